@@ -210,10 +210,13 @@ pub fn lock(dir: &Path) -> anyhow::Result<File> {
 mod tests {
     use super::*;
 
+    /// Only ends a hang.
+    const HANG: Duration = Duration::from_secs(120);
+
     /// A program of the daemon's name that sleeps as many seconds as the node's name says.
     fn sleeper(dir: &Path) -> PathBuf {
         let program = dir.join("gpund");
-        fs::copy("/bin/sleep", &program).unwrap();
+        std::os::unix::fs::symlink("/bin/sleep", &program).unwrap();
         program
     }
 
@@ -224,6 +227,11 @@ mod tests {
         assert_eq!(daemon.pid(), None);
         let mut child = daemon.start(Command::new(sleeper(dir.path())).arg("1000")).unwrap();
         daemon.note_pid(&child).unwrap();
+        // The kernel shows the command line a moment after the start has returned.
+        let started = Instant::now();
+        while daemon.pid().is_none() && started.elapsed() < HANG {
+            thread::sleep(PAUSE);
+        }
         let pid = daemon.pid().unwrap();
         assert_eq!(pid.as_raw(), i32::try_from(child.id()).unwrap());
         assert_eq!(nix::unistd::getsid(Some(pid)).unwrap(), pid, "it has a session of its own");
@@ -232,7 +240,7 @@ mod tests {
         fs::write(&other.pid_file, format!("{pid}\n")).unwrap();
         assert_eq!(other.pid(), None);
         assert_eq!(daemon.ask_to_end(), Some(pid));
-        daemon.wait_end(pid, Duration::from_secs(20)).unwrap();
+        daemon.wait_end(pid, HANG).unwrap();
         assert_eq!(daemon.pid(), None);
         child.wait().unwrap();
     }

@@ -93,6 +93,9 @@ pub fn of_login(person: &Person, limit: Duration) -> Result<Variables, String> {
 mod tests {
     use super::*;
 
+    /// Only ends a hang.
+    const HANG: Duration = Duration::from_secs(120);
+
     fn pairs(list: &[(&str, &str)]) -> Variables {
         list.iter().map(|(name, value)| (OsString::from(name), OsString::from(value))).collect()
     }
@@ -118,10 +121,10 @@ mod tests {
             home: home.path().to_string_lossy().into_owned(),
             shell: shell.into(),
         };
-        let found = of_login(&person("/bin/sh"), Duration::from_secs(20)).unwrap();
+        let found = of_login(&person("/bin/sh"), HANG).unwrap();
         assert!(found.contains(&("FROM_PROFILE".into(), "a b".into())), "{found:?}");
-        assert!(of_login(&person("/no/such/shell"), Duration::from_secs(20)).is_err());
-        fs::write(home.path().join(".profile"), "sleep 600\n").unwrap();
+        assert!(of_login(&person("/no/such/shell"), HANG).is_err());
+        fs::write(home.path().join(".profile"), "exec sleep 600\n").unwrap();
         let error = of_login(&person("/bin/sh"), Duration::from_millis(200)).unwrap_err();
         assert!(error.contains("took longer"), "{error}");
     }

@@ -13,6 +13,9 @@ use gpun_proto::core::{
     spec::{MemoryRequest, WarnSignal},
 };
 
+/// Only ends a hang.
+const HANG: Duration = Duration::from_secs(120);
+
 #[test]
 fn what_is_printed_and_the_exit_status() {
     let fake = Fake::start();
@@ -212,7 +215,7 @@ fn wait_gives_the_jobs_exit_code() {
     };
     let fake = Fake::start();
     let child = fake.command(&["sbatch", "-W", "--wrap", "exit 7"]).spawn().unwrap();
-    let deadline = std::time::Instant::now() + Duration::from_secs(20);
+    let deadline = std::time::Instant::now() + HANG;
     while fake.held.lock().unwrap().state.job_count() == 0 {
         assert!(std::time::Instant::now() < deadline);
         thread::sleep(Duration::from_millis(5));

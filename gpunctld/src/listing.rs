@@ -166,30 +166,31 @@ mod tests {
     use super::*;
 
     const NOW: Duration = Duration::from_millis(20);
-    const SOON: Duration = Duration::from_secs(30);
+    /// Only ends a hang.
+    const HANG: Duration = Duration::from_secs(120);
 
     #[tokio::test]
     async fn a_user_at_the_limit_waits_and_others_do_not() {
         let listings = Listings::default();
         let mut held = Vec::new();
         for _ in 0..PER_USER {
-            held.push(listings.slot_within(7, SOON).await.unwrap());
+            held.push(listings.slot_within(7, HANG).await.unwrap());
         }
         let refused = listings.slot_within(7, NOW).await.unwrap_err();
         assert!(matches!(refused, Error::Full(_)));
-        listings.slot_within(8, SOON).await.unwrap();
+        listings.slot_within(8, HANG).await.unwrap();
         held.pop();
-        held.push(listings.slot_within(7, SOON).await.unwrap());
+        held.push(listings.slot_within(7, HANG).await.unwrap());
         for uid in 100.. {
             if held.len() == TOTAL {
                 break;
             }
-            held.push(listings.slot_within(uid, SOON).await.unwrap());
+            held.push(listings.slot_within(uid, HANG).await.unwrap());
         }
         listings.slot_within(8, NOW).await.unwrap_err();
-        listings.slot_within(0, SOON).await.unwrap();
+        listings.slot_within(0, HANG).await.unwrap();
         held.clear();
-        listings.slot_within(8, SOON).await.unwrap();
+        listings.slot_within(8, HANG).await.unwrap();
         assert_eq!(listings.users.lock().unwrap().len(), 1, "who has no listing is not remembered");
     }
 
@@ -228,7 +229,7 @@ mod tests {
         }
         // With the only thread that there is.
         let (chunks, mut answer) = mpsc::channel(1);
-        tokio::spawn(send(threads, chunks, Box::new(count_to(50)), Handle::default(), SOON));
+        tokio::spawn(send(threads, chunks, Box::new(count_to(50)), Handle::default(), HANG));
         let mut got = 0;
         while let Some(chunk) = answer.recv().await {
             got = chunk.unwrap();

@@ -355,6 +355,9 @@ mod tests {
     use super::*;
     use crate::sys::record::Record;
 
+    /// Only ends a hang.
+    const HANG: Duration = Duration::from_secs(120);
+
     const V1: &str = "30 25 0:26 / /sys/fs/cgroup rw - tmpfs tmpfs rw\n\
         31 30 0:27 / /sys/fs/cgroup/cpu,cpuacct rw,relatime shared:9 - cgroup cgroup rw,cpu,cpuacct\n\
         32 30 0:28 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n\
@@ -433,7 +436,7 @@ mod tests {
             ("/sys/fs/cgroup/memory/j/step_0/cgroup.procs", "13\n"),
             ("/sys/fs/cgroup/freezer/j/cgroup.procs", "11\n"),
         ]);
-        Cgroups::parse(V1).kill(&sys, "/j", Duration::from_secs(1)).unwrap();
+        Cgroups::parse(V1).kill(&sys, "/j", HANG).unwrap();
         let mut acts = sys.acts.borrow().clone();
         acts.retain(|a| !a.contains("cgroup.kill"));
         let freezer = "write /sys/fs/cgroup/freezer/j/freezer.state";

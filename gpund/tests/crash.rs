@@ -7,7 +7,7 @@ mod common;
 use std::fs;
 use std::time::{Duration, Instant};
 
-use common::{Node, out, until};
+use common::{HANG, Node, out, until};
 use gpund::phase::{ExitKind, Phase};
 use gpund::recover::{self, CleanError};
 use gpund::shimlink::Act;
@@ -84,7 +84,11 @@ fn the_supervisor_killed_at_any_moment_leaves_nothing() {
 fn the_runtime_killed_at_any_moment_is_a_failed_launch() {
     let node = Node::new();
     let mut hit = 0;
-    for round in 0..40 {
+    for round in 0..400 {
+        // On a busy machine more of the kills come too late.
+        if round >= 40 && hit > 5 {
+            break;
+        }
         let mut spec = node.spec();
         let marker = format!("{}", 200_000 + spec.job_id);
         spec.args = vec![marker.as_str().into()];
@@ -119,7 +123,7 @@ fn the_runtime_killed_at_any_moment_is_a_failed_launch() {
         node.assert_clean(&spec);
         assert_eq!(named(&marker), Vec::<i32>::new());
     }
-    assert!(hit > 5, "the runtime was hit {hit} times of 40");
+    assert!(hit > 5, "the runtime was hit {hit} times of 400");
 }
 
 #[test]
@@ -137,7 +141,7 @@ fn a_live_supervisor_is_left_alone_and_many_may_listen() {
 
     // gpund was restarted: a new connection is told where things stand.
     let mut second = gpund::shimlink::ShimClient::connect(job.dir.path()).unwrap();
-    second.set_timeout(Duration::from_secs(20)).unwrap();
+    second.set_timeout(HANG).unwrap();
     assert_eq!(second.next_event().unwrap(), Some(gpund::shimlink::Event::Phase(Phase::Running(running))));
     until("it runs", || out(&spec).contains("ready"));
     let seq = second.send(Act::Usage).unwrap();

@@ -75,7 +75,7 @@ fn a_root_submitter_has_the_files_of_all_and_nothing_of_the_kernels() {
 fn the_hosts_root_is_read_only_and_tmp_is_private() {
     let node = Node::new();
     let mut spec = node.spec();
-    let marker = format!("/tmp/gpun-test-{}", std::process::id());
+    let marker = format!("/tmp/{}", node.name);
     fs::write(&marker, "host").unwrap();
     let script = format!(
         "#!/bin/sh\nfor d in / /usr /etc /opt /run /var /.gpun; do (touch $d/x) 2>/dev/null && echo wrote $d; done\n\
@@ -160,7 +160,7 @@ fn streams_and_work_directory_behave_as_in_slurm() {
 
     // A file in the host's /tmp is reached although /tmp is private.
     let mut spec = node.spec();
-    let path = format!("/tmp/gpun-test-out-{}", spec.container_id());
+    let path = format!("/tmp/{}.out", node.name);
     spec.stdio.stdout = path.as_str().into();
     spec.stdio.stderr = path.as_str().into();
     let (exit, out) = node.run(&spec, "#!/bin/sh\necho there\n");
@@ -272,7 +272,9 @@ fn a_fork_bomb_is_held_and_killed() {
     let node = Node::new();
     let mut spec = node.spec();
     spec.limits.pids_max = Some(100);
-    let mut job = node.launch(&spec, "#!/bin/bash\necho ready\nb() { b | b & }; while :; do b; done 2>/dev/null\n");
+    // A shell that cannot fork gives up, so the script itself stays out of it.
+    let script = "#!/bin/bash\necho ready\nb() { b | b & }; while :; do b; done 2>/dev/null &\nexec sleep 1000\n";
+    let mut job = node.launch(&spec, script);
     job.until_running();
     until("it forks", || out(&spec).contains("ready"));
     let procs = || {
@@ -436,8 +438,8 @@ fn no_request_is_taken_for_a_fault_of_the_node() {
 #[test]
 fn a_target_behind_a_link_changes_nothing_on_the_host() {
     let node = Node::new();
-    let name = format!("gpun-test-{}", std::process::id());
-    let on_host = std::path::Path::new("/run").join(&name);
+    let name = &node.name;
+    let on_host = std::path::Path::new("/run").join(name);
     fs::write(&on_host, "host").unwrap();
     let mut spec = node.spec();
     spec.mounts.push(bind("/etc/hostname", &format!("/var/run/{name}")));

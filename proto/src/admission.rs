@@ -482,7 +482,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_moves_in_either_direction_keeps_the_connection() {
-        let idle = Duration::from_secs(1);
+        let idle = Duration::from_secs(8);
         let (mut connection, mut peer) = connection(Patience { opening: LONG, idle });
         peer.write_all(&[1; OPENING_BYTES]).await.unwrap();
         connection.read_exact(&mut [0; OPENING_BYTES]).await.unwrap();
@@ -490,7 +490,7 @@ mod tests {
         let reader = tokio::spawn(async move {
             let (mut got, mut buffer) = (0, vec![0; 64 << 10]);
             while got < 4 << 20 {
-                tokio::time::sleep(SHORT).await;
+                tokio::time::sleep(idle / 40).await;
                 got += peer.read(&mut buffer).await.unwrap();
             }
             peer

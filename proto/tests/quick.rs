@@ -15,6 +15,9 @@ use tokio::{net::UnixListener, sync::oneshot};
 use tokio_stream::{Stream, StreamExt, wrappers::UnixListenerStream};
 use tonic::{Request, Response, Status};
 
+/// Only ends a hang.
+const HANG: Duration = Duration::from_secs(120);
+
 /// Answers with what it was sent.
 struct Echo;
 
@@ -307,7 +310,7 @@ fn who_is_refused_learns_why_or_gets_in_later() {
         }
     });
     let mut quick = Quick::connect(&path).unwrap();
-    quick.set_timeout(Some(Duration::from_secs(30))).unwrap();
+    quick.set_timeout(Some(HANG)).unwrap();
     let requests: Vec<_> = (0..50).map(|n| pb::ActRequest { act: vec![n] }).collect();
     let mut answers = 0;
     quick.acts(&requests, |place, reply| answers += usize::from(reply.unwrap().outcome == [place as u8])).unwrap();

@@ -1,5 +1,8 @@
 //! What can only be seen from inside: how often the disk is synced, snapshots over a crash, the format's version.
 
+#[path = "../tests/common/crash.rs"]
+mod crash;
+
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,6 +12,7 @@ use openraft::{BasicNode, EntryPayload};
 use rocksdb::WriteBatch;
 use rocksdb::statistics::Ticker;
 
+use self::crash::copy;
 use crate::codec::{self, Kind};
 use crate::config::Config;
 use crate::db::{APPLIED, Db, IDENTITY, MEMBERSHIP, SNAPSHOT};
@@ -60,18 +64,6 @@ fn contents(db: &Db) -> Vec<(Vec<u8>, u8)> {
     })
     .unwrap();
     out
-}
-
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &to.join(entry.file_name()));
-        } else {
-            fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
-        }
-    }
 }
 
 /// Opens a copy of the files, as after a crash at this moment.

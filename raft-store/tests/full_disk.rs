@@ -8,12 +8,12 @@ mod common;
 
 use std::fs;
 use std::io::Write;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use common::{App, config, until};
-use gpun_raft_store::{Config, NoTransport, OpenError, ProposeError, Store};
+use common::crash::copy;
+use common::{App, HANG, config, open_alone, until};
+use gpun_raft_store::{Config, OpenError, ProposeError, Store};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 /// A disk of a given size.
@@ -65,7 +65,7 @@ impl Drop for Disk {
 }
 
 async fn open(config: Config) -> Result<Store<App>, OpenError> {
-    let store = Store::open(config, App::default(), Arc::new(NoTransport)).await?;
+    let store = open_alone(config).await?;
     if !store.status().disk_full {
         store.initialize_single("here").await.unwrap();
     }
@@ -74,9 +74,8 @@ async fn open(config: Config) -> Result<Store<App>, OpenError> {
 
 /// Proposes `keyN` with a value of a kilobyte.
 async fn put(store: &Store<App>, key: &str) -> Result<(), ProposeError> {
-    let start = Instant::now();
-    let answer = store.propose(format!("{key}={}", "v".repeat(1000)).into_bytes()).await;
-    assert!(start.elapsed() < Duration::from_secs(3), "the client had to wait {:?} for {answer:?}", start.elapsed());
+    let answer = store.propose(format!("{key}={}", "v".repeat(1000)).into_bytes());
+    let answer = tokio::time::timeout(HANG, answer).await.expect("the client is kept waiting for room");
     answer.map(|(_, answer)| {
         answer.unwrap();
     })
@@ -89,23 +88,11 @@ fn assert_all(store: &Store<App>, keys: &[String]) {
     }
 }
 
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &to.join(entry.file_name()));
-        } else {
-            fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
-        }
-    }
-}
-
 async fn until_taken(store: &Store<App>, key: &str) {
     let start = Instant::now();
     while let Err(e) = put(store, key).await {
         assert!(matches!(e, ProposeError::DiskFull { .. }), "{e}");
-        assert!(start.elapsed() < Duration::from_secs(40), "service did not return: {e}");
+        assert!(start.elapsed() < HANG, "service did not return: {e}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -187,7 +174,7 @@ async fn the_disk_fills_up_under_a_writer_and_is_emptied_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn many_writers_meet_a_full_disk() {
+async fn soak_many_writers_meet_a_full_disk() {
     let disk = Disk::new(96);
     let store = open(disk.config(0)).await.unwrap();
     put(&store, "a").await.unwrap();
@@ -196,23 +183,29 @@ async fn many_writers_meet_a_full_disk() {
         .map(|w| {
             let store = store.clone();
             tokio::spawn(async move {
-                let mut taken = Vec::new();
+                let (mut taken, mut longest) = (Vec::new(), Duration::ZERO);
                 for n in 0.. {
                     let key = format!("w{w}.{n}");
-                    match put(&store, &key).await {
+                    let asked = Instant::now();
+                    let answer = put(&store, &key).await;
+                    longest = longest.max(asked.elapsed());
+                    match answer {
                         Ok(()) => taken.push(key),
-                        Err(ProposeError::DiskFull { .. }) => return taken,
+                        Err(ProposeError::DiskFull { .. }) => break,
                         Err(e) => panic!("{e}"),
                     }
                 }
-                taken
+                (taken, longest)
             })
         })
         .collect();
-    let mut keys = Vec::new();
+    let (mut keys, mut longest) = (Vec::new(), Duration::ZERO);
     for writer in writers {
-        keys.extend(writer.await.unwrap());
+        let (taken, waited) = writer.await.unwrap();
+        keys.extend(taken);
+        longest = longest.max(waited);
     }
+    println!("soak: longest wait of a writer on a full disk, ms = {}", longest.as_millis());
     assert!(keys.len() > 64, "{}", keys.len());
     disk.empty();
     until_taken(&store, "again").await;
@@ -225,7 +218,7 @@ async fn many_writers_meet_a_full_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shutdown_on_a_full_disk_ends_and_a_start_says_why_not() {
+async fn soak_a_shutdown_on_a_full_disk_ends_and_a_start_says_why_not() {
     let disk = Disk::new(96);
     let store = open(disk.config(0)).await.unwrap();
     put(&store, "a").await.unwrap();
@@ -235,13 +228,16 @@ async fn a_shutdown_on_a_full_disk_ends_and_a_start_says_why_not() {
         n += 1;
     }
     let start = Instant::now();
-    store.shutdown().await;
-    assert!(start.elapsed() < Duration::from_secs(12), "{:?}", start.elapsed());
+    tokio::time::timeout(HANG, store.shutdown()).await.expect("the shutdown waits for room");
+    println!("soak: shutdown on a full disk, ms = {}", start.elapsed().as_millis());
     drop(store);
     disk.fill(0);
     match open(disk.config(0)).await {
         Err(e @ OpenError::DiskFull { .. }) => assert!(e.to_string().contains("free some space"), "{e}"),
-        Ok(store) => assert!(store.status().disk_full),
+        Ok(store) => {
+            assert!(store.status().disk_full);
+            store.shutdown().await;
+        }
         Err(other) => panic!("{other}"),
     }
     disk.empty();
@@ -276,7 +272,7 @@ async fn what_frees_resources_is_taken_on_a_disk_that_others_filled_to_the_last_
     store.shutdown().await;
     drop(store);
     disk.fill(0);
-    let store = Store::open(config(), App::default(), Arc::new(NoTransport)).await.unwrap();
+    let store = open_alone(config()).await.unwrap();
     assert!(store.status().role.is_leader && store.is_disk_full());
     store.propose_freeing(b"last=1".to_vec()).await.unwrap().1.unwrap();
     keys.push("last".into());

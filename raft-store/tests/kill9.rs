@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use common::{App, config, records};
-use gpun_raft_store::{Config, NoTransport, Store};
-use rand::Rng;
+use common::{App, HANG, config, open_alone, records};
+use gpun_raft_store::{Config, Store};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 
 const ROUNDS: u32 = 12;
 const TASKS: u32 = 32;
@@ -34,7 +34,7 @@ fn settings(dir: &Path) -> Config {
 }
 
 async fn open(dir: &Path) -> Store<App> {
-    let store = Store::open(settings(dir), App::default(), Arc::new(NoTransport)).await.unwrap();
+    let store = open_alone(settings(dir)).await.unwrap();
     store.initialize_single("here").await.unwrap();
     store
 }
@@ -76,13 +76,16 @@ fn run_and_kill(dir: &Path, round: u32, life: Duration) -> Vec<String> {
             sender.send(String::from_utf8(line).unwrap()).unwrap();
         }
     });
-    let first = lines.recv_timeout(Duration::from_secs(30)).expect("the child did not start");
+    let first = lines.recv_timeout(HANG).expect("the child did not start");
     assert_eq!(first, "ready");
+    // Every other child has work behind it, however slow the machine; the rest may die before their first entry.
+    let at_least = if round.is_multiple_of(2) { 0 } else { TASKS };
+    let mut seen: Vec<String> = (0..at_least).map(|_| lines.recv_timeout(HANG).expect("no entry")).collect();
     std::thread::sleep(life);
     process.kill().unwrap();
     process.wait().unwrap();
     reader.join().unwrap();
-    let mut seen: Vec<String> = lines.iter().collect();
+    seen.extend(lines);
     // `split` also yields what stood behind the last line end.
     seen.pop();
     seen
@@ -98,13 +101,16 @@ fn main() {
         return;
     }
     if args.iter().any(|arg| arg == "--list") {
-        println!("killed_at_random_moments: test");
+        if !args.iter().any(|arg| arg == "--ignored") {
+            println!("killed_at_random_moments: test");
+        }
         return;
     }
     let dir = tempfile::tempdir().unwrap();
     let mut acknowledged: BTreeMap<u64, String> = BTreeMap::new();
+    let mut random = StdRng::seed_from_u64(9);
     for round in 0..ROUNDS {
-        let life = Duration::from_millis(rand::rng().random_range(0..400));
+        let life = Duration::from_millis(random.random_range(0..400));
         let lines = run_and_kill(dir.path(), round, life);
         for line in &lines {
             let (index, key) = line.split_once(' ').unwrap();

@@ -5,7 +5,7 @@ mod common;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use common::{App, VALUES, config, open_single, records, until};
+use common::{App, VALUES, config, open_alone, open_single, records, until};
 use gpun_raft_store::{Bytes, NoTransport, OpenError, ProposeError, Store};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -65,7 +65,7 @@ async fn the_log_is_purged_behind_a_snapshot_and_the_state_stays() {
         purge_step_entries: 50,
         ..config(dir.path(), 1)
     };
-    let store = Store::open(small(), App::default(), Arc::new(NoTransport)).await.unwrap();
+    let store = open_alone(small()).await.unwrap();
     store.initialize_single("here").await.unwrap();
     for i in 0..20 {
         let answers = store.propose_many((0..100).map(|j| Bytes::from(format!("k{i}.{j}=v")))).await.unwrap();
@@ -78,7 +78,7 @@ async fn the_log_is_purged_behind_a_snapshot_and_the_state_stays() {
     assert_eq!(before.len(), 2001);
     store.shutdown().await;
     drop(store);
-    let store = Store::open(small(), App::default(), Arc::new(NoTransport)).await.unwrap();
+    let store = open_alone(small()).await.unwrap();
     assert_eq!(records(&store), before);
     assert_eq!(store.view().view.count, 2000);
     store.propose("x=y".as_bytes().to_vec()).await.unwrap().1.unwrap();
@@ -87,7 +87,7 @@ async fn the_log_is_purged_behind_a_snapshot_and_the_state_stays() {
     until("the whole log is purged", || store.status().purged_index == last).await;
     store.shutdown().await;
     drop(store);
-    let store = Store::open(small(), App::default(), Arc::new(NoTransport)).await.unwrap();
+    let store = open_alone(small()).await.unwrap();
     assert_eq!(store.view().view.count, 2001);
     store.propose("after=purge".as_bytes().to_vec()).await.unwrap().1.unwrap();
     store.shutdown().await;
@@ -123,16 +123,17 @@ async fn the_mirror_is_read_by_ranges() {
 async fn a_store_knows_whose_it_is() {
     let dir = tempfile::tempdir().unwrap();
     let store = open_single(dir.path()).await.unwrap();
-    assert!(matches!(open_single(dir.path()).await.err(), Some(OpenError::InUse { .. })));
+    let second = Store::open(config(dir.path(), 1), App::default(), Arc::new(NoTransport)).await;
+    assert!(matches!(second.err(), Some(OpenError::InUse { .. })));
     assert!(store.is_initialized().await.unwrap());
     assert!(store.initialize(&[]).await.is_err());
     store.shutdown().await;
     drop(store);
-    let other = Store::open(config(dir.path(), 2), App::default(), Arc::new(NoTransport)).await.err();
+    let other = open_alone(config(dir.path(), 2)).await.err();
     assert!(matches!(other, Some(OpenError::Identity { .. })), "{other:?}");
     let mut cluster = config(dir.path(), 1);
     cluster.cluster = "another".into();
-    let other = Store::open(cluster, App::default(), Arc::new(NoTransport)).await.err();
+    let other = open_alone(cluster).await.err();
     assert!(matches!(other, Some(OpenError::Identity { .. })), "{other:?}");
     std::fs::remove_file(dir.path().join("db/CURRENT")).unwrap();
     let error = open_single(dir.path()).await.err();
@@ -152,7 +153,7 @@ async fn an_entry_that_is_too_large_is_refused() {
 async fn a_heavy_log_is_purged_before_its_number_of_entries_would() {
     let dir = tempfile::tempdir().unwrap();
     let heavy = gpun_raft_store::Config { keep_log_mib: 1, ..config(dir.path(), 1) };
-    let store = Store::open(heavy, App::default(), Arc::new(NoTransport)).await.unwrap();
+    let store = open_alone(heavy).await.unwrap();
     store.initialize_single("here").await.unwrap();
     for i in 0..40 {
         store.propose(format!("k{i}={}", "v".repeat(100_000)).into_bytes()).await.unwrap().1.unwrap();

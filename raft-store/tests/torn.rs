@@ -9,6 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use common::crash::copy;
 use common::{App, View, config, open_single};
 use gpun_raft_store::{Config, NoTransport, OnDamage, OpenError, Store};
 
@@ -29,19 +30,6 @@ fn newest(dir: &Path, suffix: &str) -> PathBuf {
         .collect();
     files.sort();
     files.pop().unwrap()
-}
-
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &target);
-        } else {
-            fs::copy(entry.path(), &target).unwrap();
-        }
-    }
 }
 
 /// Proposes `last` after two others, and copies the files of the running store before and after.

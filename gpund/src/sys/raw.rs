@@ -437,7 +437,7 @@ mod tests {
 
     #[test]
     fn a_user_comes_no_further_through_other_processes() {
-        let mut other = Command::new("sleep").arg("60").spawn().unwrap();
+        let mut other = Command::new("sleep").arg("1000").spawn().unwrap();
         let look = || std::fs::read_link(format!("/proc/{}/cwd", other.id())).map_err(|error| error.kind());
         let as_user = |uid| as_user(uid, uid, &[], || look().map_err(io::Error::from)).map_err(|error| error.kind());
         let seen = [look(), as_user(7001), look(), as_user(0)];

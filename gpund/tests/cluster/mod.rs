@@ -31,7 +31,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
-pub const UID: u32 = 7001;
+pub const UID: u32 = 61001;
+/// Only ends a hang.
+const HANG: Duration = Duration::from_secs(120);
 const KILL_WAIT_S: u64 = 1;
 
 /// A job as the controller sees it.
@@ -127,7 +129,7 @@ impl Controller {
     pub fn up(&mut self) {
         let address = self.address;
         let listener = self.runtime.block_on(async {
-            let end = Instant::now() + Duration::from_secs(10);
+            let end = Instant::now() + HANG;
             loop {
                 match tokio::net::TcpListener::bind(address).await {
                     Ok(listener) => return listener,
@@ -491,7 +493,7 @@ impl Drop for Cluster {
 
 /// Waits for a state, not for a time.
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(30);
+    let end = Instant::now() + HANG;
     while !holds() {
         assert!(Instant::now() < end, "still not: {what}");
         std::thread::sleep(Duration::from_millis(2));

@@ -5,7 +5,7 @@
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
-use std::process::Child;
+use std::process::{Child, Command};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
@@ -19,13 +19,17 @@ use gpund::spec::{Identity, LaunchSpec, Limits, OpenMode, Root, Stdio};
 use gpund::sys::Linux;
 
 pub const SHIM: &str = env!("CARGO_BIN_EXE_gpund-shim");
-pub const UID: u32 = 7001;
+pub const UID: u32 = 61001;
+/// Only ends a hang.
+pub const HANG: Duration = Duration::from_secs(120);
 
 static NEXT: AtomicU32 = AtomicU32::new(1);
 
 /// Removes everything when it goes.
 pub struct Node {
     pub root: tempfile::TempDir,
+    /// Random, for what lies outside of `root`. Tests in different PID namespaces have the same process ids.
+    pub name: String,
     pub places: NodePlaces,
     init: PathBuf,
 }
@@ -35,10 +39,10 @@ impl Node {
         assert!(nix::unistd::geteuid().is_root(), "these tests make containers and need root");
         let root = tempfile::Builder::new().prefix("gpun-node").tempdir_in("/var/tmp").unwrap();
         fs::set_permissions(root.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        let name = format!("{}_{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
-        let places = NodePlaces { cgroup_parent: format!("/gpun_test_{name}"), runc_root: root.path().join("runc") };
+        let name = root.path().file_name().unwrap().to_str().unwrap().replace("gpun-node", "gpun_test_");
+        let places = NodePlaces { cgroup_parent: format!("/{name}"), runc_root: root.path().join("runc") };
         let init = install_init(&root.path().join("bin")).unwrap();
-        Self { root, places, init }
+        Self { root, name, places, init }
     }
 
     /// A folder that belongs to the test user, outside the private /tmp.
@@ -95,25 +99,27 @@ impl Node {
         }
     }
 
-    fn start(&self, spec: &LaunchSpec, script: &str) -> (JobDir, Child) {
+    fn prepare(&self, spec: &LaunchSpec, script: &str) -> (JobDir, Command) {
         let path = self.root.path().join("jobs").join(spec.container_id());
         let dir = JobDir::prepare(path, spec, script.as_bytes()).unwrap();
-        let shim = dir.shim_command(Path::new(SHIM)).unwrap().spawn().unwrap();
+        let shim = dir.shim_command(Path::new(SHIM)).unwrap();
         (dir, shim)
     }
 
-    /// Starts a script that lasts until it is connected to.
+    /// Starts a script. The connection is made first: a script that ends takes the socket away.
     pub fn launch(&self, spec: &LaunchSpec, script: &str) -> Job {
-        let (dir, shim) = self.start(spec, script);
+        let (dir, mut shim) = self.prepare(spec, script);
         let client = ShimClient::connect(dir.path()).unwrap();
-        client.set_timeout(Duration::from_secs(60)).unwrap();
-        Job { dir, shim, client }
+        client.set_timeout(HANG).unwrap();
+        Job { dir, shim: shim.spawn().unwrap(), client }
     }
 
     /// Runs a script to its end; gives the record and the output.
     pub fn run(&self, spec: &LaunchSpec, script: &str) -> (ExitRecord, String) {
-        // Without a connection: one that ends at once takes its socket away before there could be any.
-        let (dir, mut shim) = self.start(spec, script);
+        let (dir, mut command) = self.prepare(spec, script);
+        let mut shim = command.spawn().unwrap();
+        // It holds the lock and the socket.
+        drop(command);
         assert!(shim.wait().unwrap().success());
         let exit = dir.read_exit().unwrap().unwrap();
         self.assert_clean(spec);
@@ -194,7 +200,7 @@ pub fn out(spec: &LaunchSpec) -> String {
 
 /// Waits for a state, not for a time.
 pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(20);
+    let end = Instant::now() + HANG;
     while !holds() {
         assert!(Instant::now() < end, "still not: {what}");
         std::thread::sleep(Duration::from_millis(2));

@@ -213,6 +213,9 @@ mod tests {
     use super::super::{Authority, Badge, Key, Role};
     use super::*;
 
+    /// Only ends a hang.
+    const HANG: Duration = Duration::from_secs(120);
+
     fn badge(authority: &Authority, role: Role, name: &str) -> (Badge, Who) {
         let key = Key::new().unwrap();
         let who = Who { role, name: name.to_owned(), key: key.public().unwrap() };
@@ -287,7 +290,7 @@ mod tests {
             stream.read_exact(&mut said).await.unwrap();
             stream.write_all(&said).await.unwrap();
         });
-        let mut stream = reach(authority.public(), &address, Duration::from_secs(9)).unwrap();
+        let mut stream = reach(authority.public(), &address, HANG).unwrap();
         io::Write::write_all(&mut stream, &[7; 100_000]).unwrap();
         let mut heard = Vec::new();
         io::Read::read_to_end(&mut stream, &mut heard).unwrap();

@@ -2,11 +2,15 @@
 
 #![allow(dead_code, clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "shared by several tests")]
 
+pub mod crash;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use gpun_raft_store::{Apply, BoxError, Config, MirrorBatch, MirrorRead, NoTransport, OpenError, Store};
+use gpun_raft_store::{Apply, BoxError, Config, MirrorBatch, MirrorRead, NoTransport, OpenError, Store, Transport};
+
+pub use crash::HANG;
 
 /// The table of the values.
 pub const VALUES: u8 = 1;
@@ -63,23 +67,56 @@ impl Apply for App {
 
 /// A configuration for a test: a small disk is enough.
 pub fn config(dir: &std::path::Path, node_id: u64) -> Config {
-    Config { min_free_mib: 0, reserve_mib: 0, write_buffer_mib: 8, ..Config::new(dir, node_id) }
+    Config { min_free_mib: 0, reserve_mib: 0, write_buffer_mib: 8, open_wait: HANG, ..Config::new(dir, node_id) }
+}
+
+/// Opens a store once it is free: a member that was stopped holds it until the last call to it has returned.
+pub async fn open_with(config: Config, transport: Arc<dyn Transport>) -> Result<Store<App>, OpenError> {
+    let start = Instant::now();
+    loop {
+        match Store::open(config.clone(), App::default(), transport.clone()).await {
+            Err(OpenError::InUse { .. }) if start.elapsed() < HANG => pause().await,
+            opened => return opened,
+        }
+    }
+}
+
+/// The same for a member without peers.
+pub async fn open_alone(config: Config) -> Result<Store<App>, OpenError> {
+    open_with(config, Arc::new(NoTransport)).await
 }
 
 /// Opens a cluster of one.
 pub async fn open_single(dir: &std::path::Path) -> Result<Store<App>, OpenError> {
-    let store = Store::open(config(dir, 1), App::default(), Arc::new(NoTransport)).await?;
+    let store = open_alone(config(dir, 1)).await?;
     store.initialize_single("here").await.unwrap();
     Ok(store)
 }
 
-/// Waits until `check` is true; fails after 30 s with `what`.
+/// Waits until `check` is true; fails after [`HANG`] with `what`.
 pub async fn until(what: &str, mut check: impl FnMut() -> bool) {
     let start = Instant::now();
     while !check() {
-        assert!(start.elapsed() < Duration::from_secs(30), "not in 30 s: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        assert!(start.elapsed() < HANG, "still not: {what}");
+        pause().await;
     }
+}
+
+/// Tries until there is a result; fails after [`HANG`] with `what`.
+pub async fn until_some<T>(what: &str, mut attempt: impl AsyncFnMut() -> Option<T>) -> T {
+    let tries = async {
+        loop {
+            match attempt().await {
+                Some(result) => return result,
+                None => pause().await,
+            }
+        }
+    };
+    tokio::time::timeout(HANG, tries).await.unwrap_or_else(|_| panic!("still not: {what}"))
+}
+
+async fn pause() {
+    tokio::time::sleep(Duration::from_millis(5)).await;
 }
 
 /// All records of the test application's tables, as bytes.
