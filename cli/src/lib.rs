@@ -11,6 +11,7 @@ pub mod controller;
 pub mod daemon;
 pub mod display;
 pub mod environment;
+mod handover;
 mod hostnames;
 pub mod login;
 mod man;

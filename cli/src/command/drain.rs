@@ -21,7 +21,7 @@ use gpun_proto::{
 
 use crate::{
     args::{Args, Opt, Usage},
-    cluster, controller,
+    cluster, controller, handover,
     out::Out,
 };
 
@@ -143,12 +143,8 @@ pub fn send_all_away(reason: &str, out: &mut Out) -> anyhow::Result<()> {
     let mut now = node.ask(Ask::Drain(drain))?;
     let guests: Vec<Guest> = now.guests.iter().filter(|guest| guest.in_the_way).cloned().collect();
     wait_until_free(&mut node, &mut now)?;
-    let left = follow(&guests, &mut node, out)?;
-    if left.is_empty() {
-        return Ok(());
-    }
-    let left: Vec<String> = left.iter().map(u32::to_string).collect();
-    bail!("no other node has taken over job {} yet, and what was saved of it may lie only here", left.join(", "))
+    follow(&guests, &mut node, out)?;
+    handover::wait(&now.node, out)
 }
 
 fn wait_until_free(node: &mut Door, now: &mut OwnerAnswer) -> anyhow::Result<()> {
@@ -189,16 +185,15 @@ pub fn resume(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
     Ok(0)
 }
 
-/// Says where the jobs went, as far as a controller tells that soon. Gives those that no other node has.
-fn follow(guests: &[Guest], door: &mut Door, out: &mut Out) -> anyhow::Result<Vec<u32>> {
-    let mut waiting = Vec::new();
+/// Says where the jobs went, as far as a controller tells that soon.
+fn follow(guests: &[Guest], door: &mut Door, out: &mut Out) -> anyhow::Result<()> {
     let mut left: Vec<&Guest> = guests.iter().collect();
     let started = Instant::now();
     let Ok(mut quick) = controller::connect_to(&cluster::dir(), Duration::ZERO) else {
         if !left.is_empty() {
             out.line("No controller can be reached: it hears of the jobs when the network is back.");
         }
-        return Ok(left.iter().map(|guest| guest.job_id).collect());
+        return Ok(());
     };
     while !left.is_empty() && started.elapsed() < FOLLOW {
         let asked: Vec<JobRef> =
@@ -211,16 +206,13 @@ fn follow(guests: &[Guest], door: &mut Door, out: &mut Out) -> anyhow::Result<Ve
             let went_on = is_lent || view.job.attempt.0 > guest.attempt;
             let what = match view.job.state {
                 // What was saved of it has arrived there.
-                JobState::Running if went_on && !view.nodes.is_empty() && !view.job.is_configuring() => {
+                JobState::Running if went_on && handover::has_started(&view.job) => {
                     format!("goes on on {}", view.nodes.join(","))
                 }
                 JobState::Running | JobState::Suspended => return true,
                 // No plan has looked at it yet, or the next one will.
                 JobState::Pending if view.last_evaluated.is_none() || started.elapsed() < PLACED_WITHIN => return true,
-                JobState::Pending => {
-                    waiting.push(guest.job_id);
-                    "waits for another node".to_owned()
-                }
+                JobState::Pending => "waits for another node".to_owned(),
                 _ => "has ended".to_owned(),
             };
             out.line(&printable(&format!("Job {} of {} {what}.", guest.job_id, guest.user)));
@@ -231,9 +223,8 @@ fn follow(guests: &[Guest], door: &mut Door, out: &mut Out) -> anyhow::Result<Ve
     }
     for guest in left {
         out.line(&printable(&format!("Job {} of {} is still being moved.", guest.job_id, guest.user)));
-        waiting.push(guest.job_id);
     }
-    Ok(waiting)
+    Ok(())
 }
 
 /// Who is on this machine: a table for each of its nodes, empty where nobody may ask or nothing runs.
