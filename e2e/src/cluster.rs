@@ -5,7 +5,6 @@ use std::{
     os::unix::process::CommandExt,
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
-    time::Duration,
 };
 
 use nix::{
@@ -13,7 +12,7 @@ use nix::{
     unistd::Pid,
 };
 
-use crate::{Leftovers, program, wait_for};
+use crate::{DEADLINE, Leftovers, poll, program, wait_until};
 
 /// Who runs a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,13 +105,13 @@ impl Cluster {
     /// Ends all that runs, at once, as if the machine had lost its power.
     pub fn power_off(&self) {
         let dir = self.dir.to_string_lossy().into_owned();
-        wait_for("all its processes are gone", Duration::from_secs(20), || {
+        wait_until("all its processes are gone", || {
             let mut living = processes(&["gpun", &dir]);
             living.extend(processes(&["runc", &dir]));
             let groups = self.leftovers().cgroups;
             for group in groups.iter().rev() {
                 let members = fs::read_to_string(format!("{group}/cgroup.procs")).unwrap_or_default();
-                living.extend(members.lines().filter_map(|pid| pid.parse::<i32>().ok()));
+                living.extend(members.lines().filter_map(|pid| pid.parse::<i32>().ok()).filter(|pid| *pid > 0));
                 let _ = fs::remove_dir(group);
             }
             for pid in &living {
@@ -205,32 +204,44 @@ impl Cluster {
         self.field(job, "%T").unwrap_or_default()
     }
 
+    /// [`wait_until`] that shows the queue and the logs as they are when it gives up.
+    #[track_caller]
+    pub fn wait<T>(&self, what: &str, done: impl FnMut() -> Option<T>) -> T {
+        let Some(value) = poll(DEADLINE, done) else {
+            let queue = self.run(User::Root, "squeue", &["-t", "all", "-o", "%i %j %T %N %r"]).out;
+            panic!("{what}: not after {} s\n{queue}{:?}\n{}", DEADLINE.as_secs(), self.leftovers(), self.logs())
+        };
+        value
+    }
+
+    /// Waits until a file of the work folder has so many lines more than now.
+    #[track_caller]
+    pub fn wait_more_lines(&self, name: &str, more: usize) {
+        let lines = || self.read(name).lines().count();
+        let before = lines();
+        self.wait(&format!("{name} grows"), || (lines() >= before + more).then_some(()));
+    }
+
+    /// Makes an empty file in the work folder, for a job that waits for it.
+    pub fn touch(&self, name: &str) {
+        fs::write(self.work.join(name), "").expect("the work folder takes a file");
+    }
+
     /// Waits for a state.
+    #[track_caller]
     pub fn wait_state(&self, job: u32, state: &str) {
-        let start = std::time::Instant::now();
-        loop {
-            let now = self.state(job);
-            if now == state {
-                return;
-            }
-            assert!(
-                start.elapsed() < Duration::from_secs(60),
-                "job {job} is {now}, not {state}\n{}\n{}",
-                self.run(User::Root, "scontrol", &["show", "job", &job.to_string()]).out,
-                self.logs()
-            );
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        self.wait(&format!("job {job} is {state}"), || (self.state(job) == state).then_some(()));
     }
 
     /// Waits until the job is over, whatever its end; gives its state.
+    #[track_caller]
     pub fn wait_over(&self, job: u32) -> String {
         let state = || {
             Some(self.state(job)).filter(|state| {
                 !matches!(state.as_str(), "PENDING" | "RUNNING" | "COMPLETING" | "SUSPENDED" | "CONFIGURING")
             })
         };
-        wait_for(&format!("job {job} ends\n{}", self.logs()), Duration::from_secs(120), state)
+        self.wait(&format!("job {job} ends"), state)
     }
 
     /// One key of `scontrol show job`.
@@ -260,13 +271,14 @@ impl Cluster {
     pub fn kill(&self, file: &str) {
         let pid = self.pid(file);
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-        wait_for("the process is gone", Duration::from_secs(10), || gone(pid).then_some(()));
+        wait_until("the process is gone", || gone(pid).then_some(()));
     }
 
     /// Waits until no job holds anything and nothing of any is left.
+    #[track_caller]
     pub fn wait_clean(&self) {
         let nothing = Leftovers::default();
-        wait_for("nothing is left of any job", Duration::from_secs(60), || {
+        self.wait("nothing is left of any job", || {
             let ran = self.run(User::Root, "squeue", &["-h", "-t", "R,CG", "-o", "%i"]);
             (ran.code == 0 && ran.out.trim().is_empty() && self.leftovers() == nothing).then_some(())
         });
@@ -276,10 +288,7 @@ impl Cluster {
 
     /// Cgroups and mounts of this cluster's jobs.
     pub fn leftovers(&self) -> Leftovers {
-        let dir = self.dir.to_string_lossy();
-        let unique = self.dir.parent().and_then(Path::file_name).unwrap_or_default().to_string_lossy();
-        let _ = dir;
-        Leftovers::find(&unique, &self.dir)
+        Leftovers::of(&self.dir)
     }
 
     /// The daemons' logs, for a failing test.
@@ -299,6 +308,7 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         let dir = self.dir.to_string_lossy().into_owned();
         let ran = self.run(User::Root, "gpun", &["down", "--dir", &dir]);
+        Leftovers::remove_cgroups(&self.dir);
         if ran.code != 0 && !std::thread::panicking() {
             panic!("gpun down: {ran:?}");
         }
@@ -322,7 +332,10 @@ fn run(mut command: Command, stdin: Option<&[u8]>) -> Ran {
 }
 
 fn gone(pid: i32) -> bool {
-    // A zombie is dead enough: whoever started it may not have looked yet.
+    // A zombie is dead enough: whoever started it may not have looked yet. But its other threads still hold its files.
+    if fs::read_dir(format!("/proc/{pid}/task")).is_ok_and(|threads| threads.count() > 1) {
+        return false;
+    }
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit(')').next().and_then(|rest| rest.trim().chars().next()).is_none_or(|state| state == 'Z')
 }

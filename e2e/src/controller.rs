@@ -4,7 +4,6 @@ use std::{
     fs::File,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
-    time::Duration,
 };
 
 use gpun_core::{Refusal, RequestId, spec::JobSpec, view::JobView};
@@ -14,7 +13,7 @@ use gpun_proto::{
     quick::{CallError, Quick},
 };
 
-use crate::{program, wait_for};
+use crate::{program, wait_until};
 
 /// A controller process and its folder.
 pub struct Controller {
@@ -66,7 +65,7 @@ impl Controller {
         let child = self.child.as_mut().expect("it was started");
         let socket = self.dir.join(CONTROLLER_SOCKET);
         let log = self.dir.join("ctl.log");
-        wait_for("the controller answers", Duration::from_secs(30), || {
+        wait_until("the controller answers", || {
             if let Ok(Some(status)) = child.try_wait() {
                 panic!("gpunctld ended: {status}\n{}", std::fs::read_to_string(&log).unwrap_or_default());
             }

@@ -5,10 +5,9 @@ use std::{
     os::fd::AsRawFd,
     path::{Path, PathBuf},
     process::Command,
-    time::Duration,
 };
 
-use crate::wait_for;
+use crate::wait_until;
 
 /// A file system in a file. It keeps what was synced, and of the rest what it happens to have written.
 pub struct Disk {
@@ -62,7 +61,7 @@ impl Disk {
     pub fn mend(&self) {
         // Containers that were killed have it in name spaces of their own, which go a little later. Until the last has left, another
         // mount would be the same dead file system.
-        wait_for("nobody uses the disk any more", Duration::from_secs(60), || {
+        wait_until("nobody uses the disk any more", || {
             let _ = Command::new("umount").arg(&self.at).output();
             let devices = Command::new("losetup").arg("-j").arg(&self.file).output().expect("losetup");
             devices.stdout.is_empty().then_some(())

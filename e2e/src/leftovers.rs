@@ -2,6 +2,8 @@
 
 use std::{fs, path::Path};
 
+use sha2::{Digest, Sha256};
+
 /// What is left below a node's cgroup and a cluster's folder.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Leftovers {
@@ -12,22 +14,41 @@ pub struct Leftovers {
 }
 
 impl Leftovers {
-    /// Looks for cgroups whose path has `cluster` in it and ends in a job, and for mounts below `dir`.
+    /// Those of the cluster in `dir`.
+    pub fn of(dir: &Path) -> Self {
+        Self::find(&cgroup_prefix(dir), dir)
+    }
+
+    /// Removes the empty cgroups that the nodes of a stopped cluster leave.
+    pub fn remove_cgroups(dir: &Path) {
+        for group in cgroups(&cgroup_prefix(dir)).iter().rev() {
+            let _ = fs::remove_dir(group);
+        }
+    }
+
+    /// Looks for cgroups whose path has `cluster` in it and leads through a job, and for mounts below `dir`.
     pub fn find(cluster: &str, dir: &Path) -> Self {
-        let mut cgroups = Vec::new();
-        visit(Path::new("/sys/fs/cgroup"), 5, &mut |path| {
-            let text = path.to_string_lossy();
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            if text.contains(cluster) && name.starts_with("job_") {
-                cgroups.push(text.into_owned());
-            }
-        });
+        let cgroups = cgroups(cluster).into_iter().filter(|path| path.contains("/job_")).collect();
         let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
         let mounts = table.lines().filter_map(|line| line.split(' ').nth(4));
         let dir = dir.to_string_lossy();
         let mounts = mounts.filter(|point| point.starts_with(&*dir)).map(str::to_owned).collect();
         Self { cgroups, mounts }
     }
+}
+
+/// How the cgroups of a cluster's nodes begin.
+fn cgroup_prefix(dir: &Path) -> String {
+    let digest = format!("{:x}", Sha256::digest(dir.as_os_str().as_encoded_bytes()));
+    format!("/gpun_{}_", &digest[..8])
+}
+
+/// Cgroups whose path has this in it, parents first.
+fn cgroups(part: &str) -> Vec<String> {
+    let mut found = Vec::new();
+    visit(Path::new("/sys/fs/cgroup"), 5, &mut |path| found.push(path.to_string_lossy().into_owned()));
+    found.retain(|path| path.contains(part));
+    found
 }
 
 fn visit(dir: &Path, depth: usize, see: &mut dyn FnMut(&Path)) {

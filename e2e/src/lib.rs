@@ -15,10 +15,12 @@ mod image;
 mod leftovers;
 pub mod linear;
 mod machines;
+pub mod safety;
 mod terminal;
 
 use std::{
     path::PathBuf,
+    sync::atomic::{AtomicBool, Ordering},
     time::{Duration, Instant},
 };
 
@@ -48,18 +50,58 @@ pub fn program(name: &str) -> PathBuf {
     path
 }
 
+/// How long a test waits for anything. It only ends a hang, and says nothing about speed.
+pub const DEADLINE: Duration = Duration::from_secs(120);
+
 /// Waits until `done` gives a value.
 ///
 /// # Panics
+/// It did not by the [`DEADLINE`].
+#[track_caller]
+pub fn wait_until<T>(what: &str, done: impl FnMut() -> Option<T>) -> T {
+    wait_for(what, DEADLINE, done)
+}
+
+/// [`wait_until`] for what may take longer.
+///
+/// # Panics
 /// It did not for `longest`.
-pub fn wait_for<T>(what: &str, longest: Duration, mut done: impl FnMut() -> Option<T>) -> T {
+#[track_caller]
+pub fn wait_for<T>(what: &str, longest: Duration, done: impl FnMut() -> Option<T>) -> T {
+    let Some(value) = poll(longest, done) else { panic!("{what}: not after {} s", longest.as_secs()) };
+    value
+}
+
+/// The first value that `done` gives within `longest`. The pauses grow, since most calls start a command.
+fn poll<T>(longest: Duration, mut done: impl FnMut() -> Option<T>) -> Option<T> {
     let start = Instant::now();
     loop {
-        if let Some(value) = done() {
+        let value = done();
+        if value.is_some() || start.elapsed() >= longest {
             return value;
         }
-        assert!(start.elapsed() < longest, "{what}: not after {} s", longest.as_secs());
-        std::thread::sleep(Duration::from_millis(20));
+        std::thread::sleep((start.elapsed() / 20).clamp(Duration::from_millis(20), Duration::from_millis(200)));
+    }
+}
+
+/// A shell line that prints 1, 2, 3 and so on until the file `stop` exists, then `last` and the last number.
+pub const COUNT: &str = "i=0; until [ -e stop ]; do i=$((i+1)); echo $i; sleep 0.02; done; echo last $i";
+
+/// Checks that the output of [`COUNT`] has no gap and no repeat.
+#[track_caller]
+pub fn assert_counted(output: &str) {
+    let last = output.lines().count().saturating_sub(1);
+    let numbers: String = (1..=last).map(|number| format!("{number}\n")).collect();
+    assert_safe_eq!(output, format!("{numbers}last {last}\n"));
+    assert!(last > 0, "it started again after it was told to stop");
+}
+
+/// Sets a flag when it is dropped, so that the threads of a test end also when it fails.
+pub struct Stop<'a>(pub &'a AtomicBool);
+
+impl Drop for Stop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
     }
 }
 

@@ -5,12 +5,11 @@ use std::{
     fs,
     os::unix::process::CommandExt,
     process::{Child, Command, Stdio},
-    time::Duration,
 };
 
 use nix::sched::{CloneFlags, unshare};
 
-use crate::{Cluster, wait_for};
+use crate::{Cluster, wait_until};
 
 /// Where nodes find the controller.
 pub const CONTROLLER: &str = "10.77.0.1";
@@ -79,9 +78,7 @@ impl Network {
         // On another machine nobody would find its socket.
         let door = cluster.dir().join(format!("run/step-{node}.sock"));
         fs::remove_file(&door).expect("the old daemon's socket");
-        wait_for(&format!("{node} is back\n{}", cluster.logs()), Duration::from_secs(20), || {
-            fs::remove_file(&door).ok()
-        });
+        cluster.wait(&format!("{node} is back"), || fs::remove_file(&door).ok());
         machine
     }
 
@@ -90,7 +87,7 @@ impl Network {
         let mut hold = Command::new("unshare");
         let holder = hold.args(["--net", "sleep", "infinity"]).stdin(Stdio::null()).spawn().expect("unshare starts");
         let own = fs::read_link("/proc/thread-self/ns/net").expect("a network");
-        wait_for("the machine's network", Duration::from_secs(10), || {
+        wait_until("the machine's network", || {
             fs::read_link(format!("/proc/{}/ns/net", holder.id())).ok().filter(|net| *net != own)
         });
         let machine = Machine { holder, cable: format!("cable{number}") };

@@ -7,15 +7,11 @@ use std::{
     process::{Child, Command, Stdio},
     sync::{Arc, Mutex},
     thread,
-    time::Duration,
 };
 
 use nix::pty::{Winsize, openpty};
 
-use crate::wait_for;
-
-/// How long anything may take to appear.
-const SOON: Duration = Duration::from_secs(30);
+use crate::{DEADLINE, poll};
 
 /// The terminal and its command.
 pub struct Terminal {
@@ -34,9 +30,9 @@ impl Terminal {
         let pair = openpty(Some(&size), None).expect("a terminal");
         let path = nix::unistd::ttyname(&pair.slave).expect("its name").to_string_lossy().into_owned();
         // Others of the machine's users have no terminal of root's.
-        nix::unistd::fchown(&pair.slave, Some(nix::unistd::Uid::from_raw(7001)), None).expect("given away");
+        nix::unistd::fchown(&pair.slave, Some(nix::unistd::Uid::from_raw(61001)), None).expect("given away");
         let mut own = Command::new("/usr/bin/setsid");
-        own.args(["--ctty", "--wait", "/usr/bin/setpriv", "--reuid=7001", "--regid=7001", "--clear-groups"]);
+        own.args(["--ctty", "--wait", "/usr/bin/setpriv", "--reuid=61001", "--regid=61001", "--clear-groups"]);
         own.arg(command.get_program()).args(command.get_args()).env_clear();
         own.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
         own.current_dir(command.get_current_dir().expect("a folder"));
@@ -64,10 +60,11 @@ impl Terminal {
     /// Waits until a text appears behind what was waited for before.
     pub fn until(&mut self, text: &str) {
         let seen = self.seen;
-        let found = wait_for(&format!("`{text}` in: {}", self.rest()), SOON, || {
+        let found = poll(DEADLINE, || {
             let all = self.shown.lock().expect("whole");
             all[seen..].windows(text.len()).position(|part| part == text.as_bytes())
         });
+        let found = found.unwrap_or_else(|| panic!("no `{text}` in {:?}", self.rest()));
         self.seen += found + text.len();
     }
 
@@ -86,8 +83,8 @@ impl Terminal {
 
     /// Waits for the command's end; gives its exit status, 128 and its number for a signal.
     pub fn wait(mut self) -> i32 {
-        let status =
-            wait_for(&format!("the command ends: {}", self.rest()), SOON, || self.child.try_wait().expect("asked"));
+        let status = poll(DEADLINE, || self.child.try_wait().expect("asked"));
+        let status = status.unwrap_or_else(|| panic!("the command does not end: {:?}", self.rest()));
         status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
     }
 }

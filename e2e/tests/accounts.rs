@@ -3,8 +3,7 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use gpun_e2e::{Cluster, Ran, User, wait_for};
-use std::time::Duration;
+use gpun_e2e::{Cluster, Ran, User};
 
 const TOML: &str = "[cluster]\nname = \"accounts\"\nkill_wait_s = 2\n[accounting]\nenforce = [\"associations\", \"limits\", \
                     \"qos\"]\n[[partition]]\nname = \"debug\"\n";
@@ -46,7 +45,7 @@ fn who_may_submit_and_what_a_job_is_told() {
     let rows: [(User, &[&str], String); 5] = [
         (NOBODY, &["-A", "chem"], format!("{failed} {invalid}\n")),
         (NOBODY, &["-A", "none"], format!("{failed} {invalid}\n")),
-        (User::Guest(7001), &[], format!("{failed} {invalid}\n")),
+        (User::Guest(61001), &[], format!("{failed} {invalid}\n")),
         (NOBODY, &["-q", "high"], format!("{failed} Invalid qos specification\n")),
         (
             NOBODY,
@@ -74,7 +73,7 @@ fn limits_hold_back_and_let_go_also_after_a_crash() {
     cluster.wait_state(first, "RUNNING");
     let second = cluster.sbatch(NOBODY, &sleeps);
     let held = |job: u32| cluster.field(job, "%r").is_some_and(|reason| reason == "QOSMaxJobsPerUserLimit");
-    wait_for("the limit is the reason", Duration::from_secs(30), || held(second).then_some(()));
+    cluster.wait("the limit is the reason", || held(second).then_some(()));
 
     let dump = |cluster: &Cluster| cluster.run(User::Root, "sacctmgr", &["-P", "show", "assoc"]).out;
     let before = dump(&cluster);
@@ -82,7 +81,7 @@ fn limits_hold_back_and_let_go_also_after_a_crash() {
     cluster.kill("ctl.pid");
     cluster.start();
     assert_eq!(dump(&cluster), before);
-    wait_for("the limit still holds", Duration::from_secs(30), || held(second).then_some(()));
+    cluster.wait("the limit still holds", || held(second).then_some(()));
 
     let refused = sacctmgr(&cluster, User::Root, "delete user nobody");
     assert_ne!(refused.code, 0, "an association with jobs stays: {refused:?}");

@@ -5,14 +5,12 @@
 use std::{
     io::Write,
     process::{Child, Stdio},
-    time::Duration,
 };
 
-use gpun_e2e::{Cluster, User, wait_for};
+use gpun_e2e::{Cluster, User};
 
 const TOML: &str = "[cluster]\nname = \"allocations\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n[[partition]]\nname = \"shut\"\nstate = \"down\"\n";
-const ALICE: User = User::Guest(7001);
-const SOON: Duration = Duration::from_secs(60);
+const ALICE: User = User::Guest(61001);
 
 fn cluster() -> Cluster {
     Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], TOML)
@@ -160,8 +158,9 @@ fn texts_and_statuses_are_slurms() {
     ];
     for (line, status, out, err) in rows {
         assert_eq!(ran(&cluster, line), (*status, (*out).to_owned(), (*err).to_owned()), "{line}\n{}", cluster.logs());
+        // While this job is still ending on n1, the next would get n2.
+        cluster.wait_clean();
     }
-    cluster.wait_clean();
 }
 
 /// Starts a line in the background and waits until a file says that it runs; gives it and the job's number.
@@ -169,8 +168,7 @@ fn begun(cluster: &Cluster, line: &str) -> (Child, u32) {
     let mut command = cluster.shell(ALICE, &format!("exec {line}"));
     let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
     let child = child.spawn().expect("a shell");
-    let job =
-        wait_for(&format!("{line} runs\n{}", cluster.logs()), SOON, || cluster.read_if("job")?.trim().parse().ok());
+    let job = cluster.wait(&format!("{line} runs"), || cluster.read_if("job")?.trim().parse().ok());
     std::fs::remove_file(cluster.work().join("job")).expect("removed");
     (child, job)
 }
@@ -233,10 +231,10 @@ fn steps_are_seen_and_ended_one_by_one() {
     let (one, two) = (id(" one "), id(" two "));
     let shown = cluster.run(ALICE, "scontrol", &["show", "step", &one]).out;
     assert!(shown.contains("Tasks=1 Name=one") && shown.contains("TRES=cpu=1"), "{shown}");
-    let denied = cluster.run(User::Guest(7002), "scancel", &[&one]);
+    let denied = cluster.run(User::Guest(61002), "scancel", &[&one]);
     assert!(denied.err.contains(&format!("job step id {one}: Access/permission denied")), "{denied:?}");
     assert_eq!(cluster.run(ALICE, "scancel", &[&one]).code, 0);
-    wait_for("one step is left", SOON, || (seen(&["-hs"]).lines().count() == 1).then_some(()));
+    cluster.wait("one step is left", || (seen(&["-hs"]).lines().count() == 1).then_some(()));
     assert!(seen(&["-hs", &two]).contains("two"));
     assert_eq!(cluster.run(ALICE, "scancel", &["-s", "TERM", &two]).code, 0);
     assert_eq!(salloc.wait().expect("ended").code(), Some(0));
@@ -247,7 +245,7 @@ fn steps_are_seen_and_ended_one_by_one() {
         &["-n", "-P", "-j", &job.to_string(), "-o", "jobid,state,exitcode,derivedexitcode"],
     );
     for line in
-        [format!("{job}|COMPLETED|0:0|0:15"), format!("{one}|CANCELLED by 7001|0:9|"), format!("{two}|FAILED|0:15|")]
+        [format!("{job}|COMPLETED|0:0|0:15"), format!("{one}|CANCELLED by 61001|0:9|"), format!("{two}|FAILED|0:15|")]
     {
         assert!(records.out.lines().any(|have| have == line), "{line} in {}", records.out);
     }

@@ -4,11 +4,10 @@
 
 use std::{fs, process::Stdio, time::Duration};
 
-use gpun_e2e::{Cluster, Machine, Network, User, wait_for};
+use gpun_e2e::{COUNT, Cluster, Machine, Network, User, assert_counted, assert_safe};
 
 const TOML: &str = "[cluster]\nname = \"apart\"\nkill_wait_s = 2\nnode_down_s = 10\n[[partition]]\nname = \"debug\"\n";
-const ALICE: User = User::Guest(7001);
-const SOON: Duration = Duration::from_secs(60);
+const ALICE: User = User::Guest(61001);
 
 /// Two machines with a node each. The first value goes last.
 fn machines() -> (Cluster, [Machine; 2]) {
@@ -35,28 +34,28 @@ fn a_node_behind_a_firewall_is_reached_through_the_controller() {
     assert_eq!(out(&cluster, "srun -w n2 -n1 sh -c 'exit 3'; echo $?"), "3\n");
 
     // The way is made anew when the controller is back.
-    let count = "exec srun -w n2 -n1 sh -c 'i=0; while [ $i -lt 300 ]; do i=$((i+1)); echo $i; sleep 0.01; done'";
+    let count = format!("exec srun -w n2 -n1 sh -c '{COUNT}'");
     let counted = fs::File::create(cluster.work().join("counted")).unwrap();
-    let mut srun = cluster.shell(ALICE, count).stdout(counted).stderr(Stdio::null()).spawn().unwrap();
-    wait_for("it counts", SOON, || (cluster.read("counted").lines().count() > 10).then_some(()));
+    let mut srun = cluster.shell(ALICE, &count).stdout(counted).stderr(Stdio::null()).spawn().unwrap();
+    cluster.wait("it counts", || (cluster.read("counted").lines().count() > 10).then_some(()));
     cluster.kill("ctl.pid");
     cluster.start();
-    let ended = wait_for(&format!("it ends\n{}", cluster.logs()), SOON, || srun.try_wait().unwrap());
+    cluster.wait_more_lines("counted", 50);
+    cluster.touch("stop");
+    let ended = cluster.wait("it ends", || srun.try_wait().unwrap());
     assert!(ended.success(), "{ended:?}");
-    let right: String = (1..=300).map(|number| format!("{number}\n")).collect();
-    assert_eq!(cluster.read("counted"), right);
+    assert_counted(&cluster.read("counted"));
 
     // An srun that is killed ends its step at once, as on a direct way.
     let job = cluster.sbatch(ALICE, &["-w", "n2", "--wrap", "sleep 1000"]);
     cluster.wait_state(job, "RUNNING");
     let line = format!("exec srun --jobid {job} sh -c 'touch there; exec sleep 1000'");
     let mut srun = cluster.shell(ALICE, &line).stderr(Stdio::null()).spawn().unwrap();
-    wait_for("the step runs", SOON, || cluster.read_if("there"));
+    cluster.wait("the step runs", || cluster.read_if("there"));
     srun.kill().unwrap();
     srun.wait().unwrap();
-    wait_for(&format!("the step ends\n{}", cluster.logs()), Duration::from_secs(20), || {
-        cluster.run(ALICE, "squeue", &["-h", "-s", "-o", "%i"]).out.is_empty().then_some(())
-    });
+    cluster
+        .wait("the step ends", || cluster.run(ALICE, "squeue", &["-h", "-s", "-o", "%i"]).out.is_empty().then_some(()));
     cluster.run(ALICE, "scancel", &[&job.to_string()]);
     cluster.wait_clean();
 }
@@ -69,19 +68,19 @@ fn a_cable_is_pulled_out_in_the_middle_of_a_step() {
         let line = "exec srun -N2 sh -c 'touch begun-$SLURM_PROCID; until [ -e go ]; do sleep 0.05; done'";
         let mut srun = cluster.shell(ALICE, line).stderr(Stdio::null()).spawn().unwrap();
         let begun = || ["begun-0", "begun-1"].iter().all(|file| cluster.read_if(file).is_some()).then_some(());
-        wait_for(&format!("the step runs\n{}", cluster.logs()), SOON, begun);
+        cluster.wait("the step runs", begun);
         second.cut();
         if goes_on {
             std::thread::sleep(Duration::from_secs(1));
         } else {
             let is_down = || cluster.run(ALICE, "sinfo", &["-h", "-n", "n2", "-o", "%t"]).out.starts_with("down");
-            wait_for("the node is given up", SOON, || is_down().then_some(()));
+            cluster.wait("the node is given up", || is_down().then_some(()));
         }
         second.mend();
         if goes_on {
-            fs::write(cluster.work().join("go"), "").unwrap();
+            cluster.touch("go");
         }
-        let ended = wait_for(&format!("srun ends\n{}", cluster.logs()), SOON, || srun.try_wait().unwrap());
+        let ended = cluster.wait("srun ends", || srun.try_wait().unwrap());
         assert_eq!(ended.success(), goes_on, "{ended:?}");
         cluster.wait_clean();
         assert_eq!(out(&cluster, "srun -N2 -l printenv SLURM_PROCID | sort"), "0: 0\n1: 1\n", "both take jobs");
@@ -100,27 +99,27 @@ fn a_job_never_runs_twice_at_a_time() {
     cluster.wait_state(job, "RUNNING");
     assert_eq!(cluster.field(job, "%N").as_deref(), Some("n1"));
     let beats = |run: &str| cluster.read_if("beats").map_or(0, |text| text.lines().filter(|line| *line == run).count());
-    wait_for("it runs", SOON, || (beats("0") > 20).then_some(()));
+    cluster.wait("it runs", || (beats("0") > 20).then_some(()));
     first.cut();
-    wait_for(&format!("it runs elsewhere\n{}", cluster.logs()), SOON, || (beats("1") > 20).then_some(()));
+    cluster.wait("it runs elsewhere", || (beats("1") > 20).then_some(()));
     first.mend();
     let is_up = || cluster.run(ALICE, "sinfo", &["-h", "-n", "n1", "-o", "%t"]).out.starts_with("idle");
-    wait_for("the node is back", SOON, || is_up().then_some(()));
+    cluster.wait("the node is back", || is_up().then_some(()));
     let seen = beats("1");
-    wait_for("it still runs", SOON, || (beats("1") > seen + 50).then_some(()));
+    cluster.wait("it still runs", || (beats("1") > seen + 50).then_some(()));
     let text = cluster.read("beats");
-    assert!(text.lines().is_sorted(), "the first run went on: {text}");
+    assert_safe!(text.lines().is_sorted(), "the first run went on: {text}");
 
     // An owner whose machine is cut off gets it back all the same.
     let job = cluster.sbatch(ALICE, &["--mem=100", "-w", "n1", "-o", "/dev/null", "--wrap", "touch there; sleep 1000"]);
-    wait_for("it runs", SOON, || cluster.read_if("there"));
+    cluster.wait("it runs", || cluster.read_if("there"));
     first.cut();
     let ran = cluster.run(User::Root, "gpun", &["drain", "--kill", "--node", "n1"]);
     assert!(ran.out.starts_with("n1 is yours: free of 1 job"), "{ran:?}");
     let processes = std::process::Command::new("pgrep").args(["-f", "touch there; sleep 1000"]).output().unwrap();
     assert!(processes.stdout.is_empty(), "{processes:?}");
     first.mend();
-    assert_eq!(cluster.run(ALICE, "scancel", &["-u", "7001"]).code, 0);
+    assert_eq!(cluster.run(ALICE, "scancel", &["-u", "61001"]).code, 0);
     let _ = job;
     cluster.wait_clean();
 }
@@ -129,19 +128,16 @@ fn a_job_never_runs_twice_at_a_time() {
 #[test]
 fn a_job_moves_between_machines_that_share_no_vault() {
     let (cluster, _machines) = machines();
-    let count = "i=0; while [ $i -lt 400 ]; do i=$((i+1)); echo $i; sleep 0.02; done";
-    let job = cluster.sbatch(ALICE, &["--mem=100", "-o", "count.out", "--wrap", count]);
-    let counted = || cluster.read_if("count.out").map_or(0, |text| text.lines().count());
+    let job = cluster.sbatch(ALICE, &["--mem=100", "-o", "count.out", "--wrap", COUNT]);
     for (node, next) in [("n1", "n2"), ("n2", "n1")] {
-        let before = counted();
-        wait_for("it counts", SOON, || (counted() > before + 20).then_some(()));
+        cluster.wait_more_lines("count.out", 20);
         let ran = cluster.run(User::Root, "gpun", &["drain", "--now", "--node", node]);
         assert!(ran.out.contains(&format!("goes on on {next}.")), "{ran:?}\n{}", cluster.logs());
         cluster.run(User::Root, "gpun", &["resume", "--node", node]);
     }
+    cluster.touch("stop");
     assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.logs());
-    let right: String = (1..=400).map(|number| format!("{number}\n")).collect();
-    assert_eq!(cluster.read("count.out"), right);
+    assert_counted(&cluster.read("count.out"));
     let lists = |node: &str| std::fs::read_dir(cluster.dir().join(format!("vault-{node}/lists"))).unwrap().count();
     assert!(lists("n1") > 0 && lists("n2") > 0, "each has its own");
     cluster.wait_clean();

@@ -3,10 +3,10 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use gpun_e2e::{Cluster, Terminal, User, small_image, wait_for};
+use gpun_e2e::{Cluster, Terminal, User, assert_safe, small_image};
 
 const TOML: &str = "[cluster]\nname = \"beside\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
-const ALICE: User = User::Guest(7001);
+const ALICE: User = User::Guest(61001);
 
 fn ran(cluster: &Cluster, script: &str) -> String {
     let options = ["-N2", "--ntasks-per-node=1", "--mem=500", "-o", "job-%j.out"];
@@ -45,7 +45,7 @@ fn a_step_has_a_container_of_its_own() {
                     echo > /bin/new && echo > /mnt/outside && echo wrote'; stat -c %u outside\n\
                  srun -n1 --container-image={image} sh -c 'echo > /bin/new' 2>/dev/null || echo not"
             ),
-            "0\nwrote\n7001\nnot\n",
+            "0\nwrote\n61001\nnot\n",
         ),
         (
             "srun -n1 --container-name=none true; echo $?".to_owned(),
@@ -63,11 +63,11 @@ fn a_step_has_a_container_of_its_own() {
         assert!(out.starts_with(right), "{line}: {out}");
     }
     // Signals for the job's steps find it too.
-    let wait = "trap \"echo got; exit 0\" USR1; echo > /tmp/b; while :; do read -t 1 x < /dev/zero; done";
+    let wait = "trap \"echo got; exit 0\" USR1; echo ready; while :; do read -t 1 x < /dev/zero; done";
     let script = format!("#!/bin/bash\nsrun -n1 --container-image={image} sh -c '{wait}'\n");
     let job = cluster.sbatch_script(ALICE, &["-n1", "--mem=200", "-o", "signal.out"], script.as_bytes());
-    cluster.wait_state(job, "RUNNING");
-    wait_for("the signal arrives", std::time::Duration::from_secs(20), || {
+    cluster.wait("the trap is set", || cluster.read_if("signal.out").filter(|text| text.contains("ready")));
+    cluster.wait("the signal arrives", || {
         cluster.run(ALICE, "scancel", &["-s", "USR1", &job.to_string()]);
         cluster.read_if("signal.out").filter(|text| text.contains("got"))
     });
@@ -105,12 +105,11 @@ fn others_look_on_at_a_step() {
     let script = "#!/bin/bash\nsrun -o /dev/null sh -c 'until [ -e go ]; do echo tick; sleep 0.05; done; exit $((SLURM_PROCID+3))'\ntrue\n";
     let job = cluster.sbatch_script(ALICE, &["-N2", "--mem=200", "-o", "out"], script.as_bytes());
     let step = format!("{job}.0");
-    wait_for("the step runs", std::time::Duration::from_secs(30), || {
-        (cluster.run(ALICE, "sattach", &["--layout", &step]).code == 0).then_some(())
-    });
+    cluster.wait("the step runs", || (cluster.run(ALICE, "sattach", &["--layout", &step]).code == 0).then_some(()));
     let layout = cluster.run(ALICE, "sattach", &["--layout", &step]).out;
     assert!(layout.contains("\t2 tasks, 2 nodes (n[1-2])\n\n\tNode 0 (n1), 1 task(s): 0 \n"), "{layout}");
-    let other = cluster.run(User::Guest(7002), "sattach", &[&step]);
+    let other = cluster.run(User::Guest(61002), "sattach", &[&step]);
+    assert_safe!(other.out.is_empty(), "{other:?}");
     assert!(other.code == 1 && other.err.contains("Access/permission denied"), "{other:?}");
     let attach =
         cluster.shell(ALICE, &format!("sattach -l {step} | tee seen | grep -m1 '^1: tick' && touch go")).output();
@@ -128,7 +127,7 @@ fn others_look_on_at_a_step() {
     let id = cluster.read("id");
     let job = id.trim().trim_end_matches("-2");
     let mut second = Terminal::start(&cluster.shell(ALICE, &format!("exec sattach --pty {job}.0")), 20, 80);
-    wait_for("the second window is there", std::time::Duration::from_secs(20), || {
+    cluster.wait("the second window is there", || {
         second.press("echo both-$((3+3))\n");
         first.rest().contains("both-6").then_some(())
     });

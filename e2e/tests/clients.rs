@@ -8,16 +8,15 @@ use std::{
     os::unix::process::CommandExt,
     path::Path,
     process::{Command, Stdio},
-    time::Duration,
 };
 
-use gpun_e2e::{Cluster, User, wait_for};
+use gpun_e2e::{Cluster, User};
 
 /// Where `cargo xtask setup` installs the clients: jobs see `/opt`.
 const INSTALLED: &str = "/opt/gpunion-clients";
 const TOML: &str =
     "[cluster]\nname = \"clients\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\nmax_time = \"1:00:00\"\n";
-const UID: u32 = 7001;
+const UID: u32 = 61001;
 
 /// A program of the clients, in the work folder of a cluster, where copies of the scripts lie.
 fn prepare(program: &str, args: &[&str]) -> (Cluster, Command) {
@@ -65,9 +64,7 @@ fn submitit_runs_functions() {
 fn submitits_own_checkpoints_are_taken_when_the_owner_comes() {
     let (cluster, mut command) = prepare("python3", &["save_itself.py"]);
     let client = command.stdout(Stdio::piped()).spawn().expect("python starts");
-    wait_for("it counts", Duration::from_secs(60), || {
-        cluster.read_if("at").and_then(|at| at.parse::<u32>().ok()).filter(|at| *at > 20)
-    });
+    cluster.wait("it counts", || cluster.read_if("at").and_then(|at| at.parse::<u32>().ok()).filter(|at| *at > 20));
     let node = cluster.run(User::Root, "squeue", &["-h", "-o", "%N"]).out.trim().to_owned();
     let drained = cluster.run(User::Root, "gpun", &["drain", "--now", "--node", &node]);
     assert_eq!(drained.code, 0, "{drained:?}");

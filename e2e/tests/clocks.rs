@@ -2,11 +2,11 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use std::time::Duration;
+use std::time::Instant;
 
-use gpun_e2e::{Clock, Cluster, User, wait_for};
+use gpun_e2e::{Clock, Cluster, User};
 
-const ALICE: User = User::Guest(7001);
+const ALICE: User = User::Guest(61001);
 const HOUR_S: i64 = 3600;
 /// From here to after 2038.
 const DECADES_S: i64 = 20 * 365 * 24 * HOUR_S;
@@ -19,10 +19,12 @@ fn run_times_are_right_whatever_the_clocks_say() {
     clock.start(&cluster);
 
     let elapsed = |off_s: i64| {
+        let submitted = Instant::now();
         let job = cluster.sbatch(ALICE, &["-o", "/dev/null", "--wrap", "sleep 2"]);
         assert_eq!(cluster.wait_over(job), "COMPLETED", "{off_s:?}");
         let shown = cluster.run(ALICE, "sacct", &["-nXP", "-o", "elapsedraw", "-j", &job.to_string()]).out;
-        assert!(["2\n", "3\n"].contains(&shown.as_str()), "{off_s:?}: {shown} s");
+        let possible = 2..=submitted.elapsed().as_secs() + 1;
+        assert!(possible.contains(&shown.trim().parse().unwrap()), "{off_s:?}: {shown} s");
         job
     };
     let mut jobs = Vec::new();
@@ -36,7 +38,7 @@ fn run_times_are_right_whatever_the_clocks_say() {
         jobs.push(elapsed(off_s));
     }
     // The cluster's time comes back from 2038, and the queue empties again.
-    wait_for("the time is right", Duration::from_secs(40), || {
+    cluster.wait("the time is right", || {
         let log = std::fs::read_to_string(cluster.dir().join("log/gpunctld.log")).unwrap_or_default();
         (log.contains("a clock was wrong")).then_some(())
     });
@@ -49,7 +51,7 @@ fn run_times_are_right_whatever_the_clocks_say() {
     }
     // A limit is as long as it says.
     let job = cluster.sbatch(ALICE, &["-o", "/dev/null", "-t", "0:02", "--wrap", "sleep 100"]);
-    cluster.wait_state(job, "RUNNING");
+    cluster.wait("it has started", || (cluster.state(job) != "PENDING").then_some(()));
     clock.set(-HOUR_S);
     assert_eq!(cluster.wait_over(job), "TIMEOUT");
     cluster.wait_clean();

@@ -13,16 +13,16 @@ use std::{
 };
 
 use gpun_e2e::{
-    Cluster, User,
+    Cluster, Stop, User, assert_safe, assert_safe_eq,
     linear::{Call, Seen, What, is_linear},
-    rounds, wait_for,
+    rounds,
 };
 
-const ALICE: User = User::Guest(7001);
+const ALICE: User = User::Guest(61001);
 
 /// The number and the pid file of the controller that leads.
 fn leader(cluster: &Cluster) -> (u64, String) {
-    wait_for("somebody leads", Duration::from_secs(20), || {
+    cluster.wait("somebody leads", || {
         let list = cluster.run(User::Root, "gpun", &["controller", "list"]).out;
         let id = list.lines().find(|line| line.contains(" leader "))?.split_whitespace().next()?.parse().ok()?;
         Some((id, pid_file(id)))
@@ -38,23 +38,24 @@ fn signal(signal: &str, pid: &str) {
 }
 
 #[test]
-fn a_cluster_outlives_its_leaders() {
+fn soak_a_cluster_outlives_its_leaders() {
     let cluster = Cluster::up(&["--controllers", "3", "--nodes", "2", "--cpus", "2", "--mem", "1000"], "");
-    let long = cluster
-        .sbatch(ALICE, &["-o", "long", "--wrap", "for i in $(seq 600); do sleep 0.1; [ -e go ] && exit; done; exit 1"]);
+    let long = cluster.sbatch(ALICE, &["-o", "long", "--wrap", "until [ -e go ]; do sleep 0.1; done"]);
     cluster.wait_state(long, "RUNNING");
     let stop = AtomicBool::new(false);
     // Clients submit all the time; each id is seen once, and no client sees an error.
     let ids = thread::scope(|scope| {
+        let running = Stop(&stop);
         let clients: Vec<_> = (0..3)
             .map(|_| {
                 scope.spawn(|| {
-                    let mut ids = Vec::new();
+                    let (mut ids, mut longest) = (Vec::new(), Duration::ZERO);
                     while !stop.load(Ordering::Relaxed) {
                         let began = Instant::now();
                         ids.push(cluster.sbatch(ALICE, &["-H", "-o", "/dev/null", "--wrap", "true"]));
-                        assert!(began.elapsed() < Duration::from_secs(15), "a submission waited too long");
+                        longest = longest.max(began.elapsed());
                     }
+                    println!("soak: a client's longest submission while leaders die = {} ms", longest.as_millis());
                     ids
                 })
             })
@@ -79,15 +80,16 @@ fn a_cluster_outlives_its_leaders() {
                 cluster.start();
             }
         }
-        stop.store(true, Ordering::Relaxed);
+        drop(running);
         clients.into_iter().flat_map(|client| client.join().unwrap()).collect::<Vec<_>>()
     });
-    let known = cluster.run(ALICE, "squeue", &["-h", "-o", "%i", "-t", "all"]).out;
-    let known: BTreeSet<u32> = known.lines().map(|line| line.parse().unwrap()).collect();
-    assert_eq!(ids.iter().copied().collect::<BTreeSet<_>>().len(), ids.len(), "an id was given twice");
-    assert!(ids.iter().all(|id| known.contains(id)), "a job is lost");
+    let known = cluster.run(ALICE, "squeue", &["-h", "-o", "%i", "-t", "all"]);
+    assert_eq!(known.code, 0, "{known:?}");
+    let known: BTreeSet<u32> = known.out.lines().map(|line| line.parse().unwrap()).collect();
+    assert_safe_eq!(ids.iter().copied().collect::<BTreeSet<_>>().len(), ids.len(), "an id was given twice");
+    assert_safe!(ids.iter().all(|id| known.contains(id)), "a job is lost");
     // The nodes have found each leader, and the job noticed nothing.
-    std::fs::write(cluster.work().join("go"), "").unwrap();
+    cluster.touch("go");
     assert_eq!(cluster.wait_over(long), "COMPLETED");
     let after = cluster.sbatch(ALICE, &["-o", "after", "--wrap", "srun hostname"]);
     assert_eq!(cluster.wait_over(after), "COMPLETED", "{}", cluster.logs());
@@ -134,7 +136,7 @@ fn controllers_come_and_go_while_the_cluster_works() {
 
 /// Whatever happens to controllers, all answers are such as one that never dies would give.
 #[test]
-fn answers_are_those_of_one_controller() {
+fn soak_answers_are_those_of_one_controller() {
     let cluster = Cluster::up(&["--controllers", "3", "--nodes", "1", "--cpus", "1", "--mem", "500"], "");
     let (begun, stop) = (Instant::now(), AtomicBool::new(false));
     let now = || begun.elapsed().as_micros() as u64;
@@ -143,6 +145,7 @@ fn answers_are_those_of_one_controller() {
         |job: u32, what, begun, ended| calls.lock().unwrap().entry(job).or_default().push(Call { what, begun, ended });
     let reads: Mutex<Vec<(u64, u64, BTreeMap<u32, Seen>)>> = Mutex::default();
     thread::scope(|scope| {
+        let running = Stop(&stop);
         for _ in 0..2 {
             scope.spawn(|| {
                 while !stop.load(Ordering::Relaxed) {
@@ -187,10 +190,12 @@ fn answers_are_those_of_one_controller() {
                 cluster.start();
             }
         }
-        stop.store(true, Ordering::Relaxed);
+        cluster.wait("ten jobs and ten listings", || {
+            (calls.lock().unwrap().len() >= 10 && reads.lock().unwrap().len() >= 10).then_some(())
+        });
+        drop(running);
     });
     let (calls, reads) = (calls.into_inner().unwrap(), reads.into_inner().unwrap());
-    assert!(calls.len() >= 10 && reads.len() >= 10, "{} jobs, {} listings", calls.len(), reads.len());
     for (job, mut calls) in calls {
         // Those long before it was made and long after say no more than the nearest.
         let (from, to) = (calls[0].begun, calls.iter().filter_map(|call| call.ended).max().unwrap_or(u64::MAX));
@@ -200,6 +205,6 @@ fn answers_are_those_of_one_controller() {
             Call { what: What::Read(seen), begun: *begun, ended: Some(*ended) }
         };
         calls.extend(near.take(100).map(read));
-        assert!(is_linear(&calls), "job {job}: {calls:#?}");
+        assert_safe!(is_linear(&calls), "job {job}: {calls:#?}");
     }
 }

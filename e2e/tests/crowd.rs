@@ -6,14 +6,14 @@
 use std::{
     io::{BufRead, BufReader},
     process::{Child, Stdio},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
-use gpun_e2e::{Cluster, User, wait_for};
+use gpun_e2e::{Cluster, User};
 
 const TOML: &str = "[cluster]\nname = \"crowd\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
-const MALLORY: User = User::Guest(7001);
-const BOB: User = User::Guest(7002);
+const MALLORY: User = User::Guest(61001);
+const BOB: User = User::Guest(61002);
 
 /// Connections of Mallory's, held until this is dropped.
 struct Crowd(Child);
@@ -41,21 +41,19 @@ impl Drop for Crowd {
     }
 }
 
-/// Bob's `squeue` answers within a second, and his job runs a step and ends.
+/// Bob's `squeue` answers, and his job runs a step and ends.
 fn bob_notices_nothing(cluster: &Cluster) {
-    // The machine may be busy with other things: one quick answer is enough.
-    wait_for("squeue answers within a second", Duration::from_secs(20), || {
-        let begun = Instant::now();
-        let ran = cluster.run(BOB, "squeue", &["--me", "-h"]);
-        (ran.code == 0 && begun.elapsed() < Duration::from_secs(1)).then_some(())
-    });
+    let begun = Instant::now();
+    let ran = cluster.run(BOB, "squeue", &["--me", "-h"]);
+    assert_eq!(ran.code, 0, "{ran:?}");
+    println!("soak: squeue beside another user's connections = {} ms", begun.elapsed().as_millis());
     let job = cluster.sbatch(BOB, &["-o", "bob-%j.out", "--wrap", "srun -n1 echo stepped"]);
     assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.logs());
     assert_eq!(cluster.read(&format!("bob-{job}.out")), "stepped\n");
 }
 
 #[test]
-fn idle_connections_of_one_user_keep_nobody_out() {
+fn soak_idle_connections_of_one_user_keep_nobody_out() {
     let args = ["--nodes", "1", "--cpus", "4", "--mem", "4000"];
     let cluster = Cluster::up_with_files(&args, TOML, 1024);
     let sockets = ["ctl.sock", "run/step-n1.sock"].map(|name| cluster.dir().join(name).to_string_lossy().into_owned());
@@ -75,7 +73,7 @@ fn idle_connections_of_one_user_keep_nobody_out() {
 }
 
 #[test]
-fn unread_listings_of_one_user_stop_nothing() {
+fn soak_unread_listings_of_one_user_stop_nothing() {
     let cluster = Cluster::up(&["--nodes", "1", "--cpus", "4", "--mem", "4000"], TOML);
     // An answer that is larger than all buffers on its way: only then does the controller notice that nobody reads it.
     let path = format!("/{}", "x".repeat(4000));

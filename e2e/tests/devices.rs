@@ -4,11 +4,11 @@
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
-use gpun_e2e::{Cluster, User};
+use gpun_e2e::{Cluster, User, assert_safe_eq};
 use nix::sys::stat::{Mode, SFlag, mknod, umask};
 
 const TOML: &str = "[cluster]\nname = \"devices\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
-const ALICE: User = User::Guest(7001);
+const ALICE: User = User::Guest(61001);
 
 /// Two devices of this machine that no container has by itself. `/dev/net/tun` is not among them: runc allows it to all.
 fn two_devices() -> [&'static str; 2] {
@@ -51,7 +51,7 @@ fn a_job_opens_its_own_devices_only() {
             args.extend([script.to_str().unwrap(), first, second, "copy0", "copy1"]);
             let job = cluster.sbatch(user, &args);
             assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.read(&out));
-            assert_eq!(cluster.read(&out).lines().collect::<Vec<_>>(), right, "{name} of {user:?}");
+            assert_safe_eq!(cluster.read(&out).lines().collect::<Vec<_>>(), right, "{name} of {user:?}");
         }
     }
 
@@ -63,8 +63,8 @@ fn a_job_opens_its_own_devices_only() {
     let next = cluster
         .sbatch(ALICE, &[asked.as_slice(), &["-o", "next.out", script.to_str().unwrap(), first, second]].concat());
     assert_eq!(cluster.wait_over(next), "COMPLETED");
-    assert_eq!(cluster.read("next.out").lines().collect::<Vec<_>>(), [missing, "yes"]);
-    fs::write(cluster.work().join("go"), "").unwrap();
+    assert_safe_eq!(cluster.read("next.out").lines().collect::<Vec<_>>(), [missing, "yes"]);
+    cluster.touch("go");
     assert_eq!(cluster.wait_over(holds), "COMPLETED");
     cluster.wait_clean();
 }
@@ -94,7 +94,7 @@ fn what_is_no_device_is_refused_before_it_is_written_down() {
 
 #[test]
 fn a_node_whose_device_is_gone_does_not_come_up() {
-    let device = Path::new("/dev").join(format!("gpun-test-{}", std::process::id()));
+    let device = Path::new("/dev").join(format!("gpun-test-{}", rand::random::<u32>()));
     let number = fs::metadata("/dev/full").unwrap().rdev();
     mknod(&device, SFlag::S_IFCHR, Mode::S_IRUSR, number).unwrap();
     let gres = format!("gpu:t:1:{}", device.display());

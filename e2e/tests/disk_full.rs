@@ -2,7 +2,7 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use std::{fs, path::Path, process::Command, time::Duration};
+use std::{fs, path::Path, process::Command};
 
 use gpun_core::{
     JobId, Outcome, RequestId,
@@ -10,7 +10,7 @@ use gpun_core::{
     job::JobState,
     spec::JobSpec,
 };
-use gpun_e2e::{Cluster, Controller, User, submit, wait_for};
+use gpun_e2e::{Cluster, Controller, User, assert_safe, assert_safe_eq, submit, wait_until};
 use gpun_proto::{decode, encode, pb, quick::CallError};
 
 /// A small file system of its own, for one test.
@@ -66,7 +66,7 @@ fn a_full_disk_refuses_and_loses_nothing_and_heals() {
     let mut controller = Controller::start(disk.path(), toml);
     let before = submit(&mut controller.connect().unwrap(), RequestId([1; 16]), &spec()).unwrap().unwrap();
     disk.fill_to(16);
-    let refused = wait_for("a submission is refused", Duration::from_secs(20), || {
+    let refused = wait_until("a submission is refused", || {
         let mut quick = controller.connect().unwrap();
         let id: [u8; 16] = rand::random();
         submit(&mut quick, RequestId(id), &spec()).err()
@@ -82,14 +82,14 @@ fn a_full_disk_refuses_and_loses_nothing_and_heals() {
     assert_eq!(state(before), Some(JobState::Cancelled));
     assert!(submit(&mut controller.connect().unwrap(), RequestId([3; 16]), &spec()).is_err());
     disk.free();
-    let after = wait_for("service returns without a restart", Duration::from_secs(30), || {
+    let after = wait_until("service returns without a restart", || {
         submit(&mut controller.connect().unwrap(), RequestId([2; 16]), &spec()).ok()
     });
     let acknowledged: Vec<u32> = controller.jobs().iter().map(|view| view.job.id.0).collect();
-    assert!(acknowledged.contains(&before) && acknowledged.contains(&after.unwrap()));
+    assert_safe!(acknowledged.contains(&before) && acknowledged.contains(&after.unwrap()));
     controller.kill();
     controller.restart();
-    assert_eq!(controller.jobs().iter().map(|view| view.job.id.0).collect::<Vec<_>>(), acknowledged);
+    assert_safe_eq!(controller.jobs().iter().map(|view| view.job.id.0).collect::<Vec<_>>(), acknowledged);
 }
 
 #[test]
@@ -100,27 +100,25 @@ fn a_job_that_fills_its_tmp_is_ended_and_others_go_on() {
     let writes =
         |mib: u32| format!("dd if=/dev/zero of=/tmp/x bs=1M count={mib} status=none && touch done-{mib} && sleep 1000");
     let (a_little, asked) = (writes(50), writes(420));
-    let other = cluster.sbatch(User::Guest(7301), &["-c", "1", "--mem=2000", "-o", "other", "--wrap", &a_little]);
+    let other = cluster.sbatch(User::Guest(61301), &["-c", "1", "--mem=2000", "-o", "other", "--wrap", &a_little]);
     let large =
-        cluster.sbatch(User::Guest(7301), &["-c", "1", "--mem=2000", "--tmp=450", "-o", "large", "--wrap", &asked]);
+        cluster.sbatch(User::Guest(61301), &["-c", "1", "--mem=2000", "--tmp=450", "-o", "large", "--wrap", &asked]);
     for name in ["done-50", "done-420"] {
-        wait_for(name, Duration::from_secs(60), || cluster.read_if(name));
+        cluster.wait(name, || cluster.read_if(name));
     }
     let free = || nix::sys::statvfs::statvfs(disk.path()).unwrap().blocks_available() >> 8;
     let before = free();
     let filler = "i=0; while :; do dd if=/dev/zero of=/tmp/$i bs=1M count=10 status=none; i=$((i+1)); done";
-    let job = cluster.sbatch(User::Guest(7302), &["-c", "1", "--mem=2000", "-o", "out", "--wrap", filler]);
+    let job = cluster.sbatch(User::Guest(61302), &["-c", "1", "--mem=2000", "-o", "out", "--wrap", filler]);
     assert_eq!(cluster.wait_over(job), "FAILED");
     let reason = cluster.shown(job, "Reason");
     assert!(reason.contains("private_folders") && reason.contains("--tmp"), "{reason}");
-    let why = cluster.run(User::Guest(7302), "gpun", &["why", &job.to_string()]).out;
+    let why = cluster.run(User::Guest(61302), "gpun", &["why", &job.to_string()]).out;
     assert!(why.contains("to its private folders"), "{why}");
-    wait_for("its output says why", Duration::from_secs(20), || {
-        cluster.read("out").contains("private folders").then_some(())
-    });
-    wait_for("the disk is free again", Duration::from_secs(20), || (free() + 20 >= before).then_some(()));
+    cluster.wait("its output says why", || cluster.read("out").contains("private folders").then_some(()));
+    cluster.wait("the disk is free again", || (free() + 20 >= before).then_some(()));
     assert_eq!((cluster.state(other), cluster.state(large)), ("RUNNING".into(), "RUNNING".into()));
-    let ran = cluster.run(User::Guest(7301), "scancel", &[&other.to_string(), &large.to_string()]);
+    let ran = cluster.run(User::Guest(61301), "scancel", &[&other.to_string(), &large.to_string()]);
     assert_eq!(ran.code, 0, "{ran:?}");
     cluster.wait_clean();
 }

@@ -13,11 +13,11 @@ use std::{
     time::Duration,
 };
 
-use gpun_e2e::{Cluster, User, small_image, wait_for};
+use gpun_e2e::{Cluster, User, assert_safe, assert_safe_eq, small_image, wait_for};
 
 const TOML: &str = "[cluster]\nname = \"doors\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
-const ALICE: User = User::Guest(7001);
-const BOB: u32 = 7002;
+const ALICE: User = User::Guest(61001);
+const BOB: u32 = 61002;
 
 fn cluster() -> Cluster {
     Cluster::up(&["--nodes", "1", "--cpus", "4", "--mem", "4000"], TOML)
@@ -54,12 +54,12 @@ fn images_and_the_clusters_state_are_closed_to_users() {
     let shells: Vec<_> = files(cluster.dir()).into_iter().filter(|path| path.ends_with("busybox-root")).collect();
     assert!(!shells.is_empty(), "the layer is unpacked somewhere");
     for shell in shells {
-        assert!(!as_guest(7001, &shell.to_string_lossy(), &["true"]), "{}", shell.display());
+        assert_safe!(!as_guest(61001, &shell.to_string_lossy(), &["true"]), "{}", shell.display());
     }
     let closed =
         |path: &PathBuf| path.starts_with(cluster.dir().join("state")) || path.starts_with(cluster.dir().join("nodes"));
     for file in files(cluster.dir()).iter().filter(|path| closed(path)) {
-        assert!(!as_guest(7001, "/usr/bin/head", &["-c1", &file.to_string_lossy()]), "{}", file.display());
+        assert_safe!(!as_guest(61001, "/usr/bin/head", &["-c1", &file.to_string_lossy()]), "{}", file.display());
     }
 }
 
@@ -67,7 +67,7 @@ fn images_and_the_clusters_state_are_closed_to_users() {
 fn a_mounts_place_is_made_by_its_user_or_not_at_all() {
     let cluster = cluster();
     let homes = cluster.work().join("homes");
-    for (name, uid) in [("alice", 7001), ("bob", BOB)] {
+    for (name, uid) in [("alice", 61001), ("bob", BOB)] {
         let home = homes.join(name);
         fs::create_dir_all(&home).unwrap();
         fs::set_permissions(&home, fs::Permissions::from_mode(0o755)).unwrap();
@@ -86,14 +86,15 @@ fn a_mounts_place_is_made_by_its_user_or_not_at_all() {
         let options: Vec<&str> = options.iter().map(String::as_str).collect();
         let job = cluster.sbatch_script(ALICE, &options, script(&target).as_bytes());
         let state = cluster.wait_over(job);
+        assert_safe!(runs || state != "COMPLETED", "{target}");
         assert_eq!(state == "COMPLETED", runs, "{target}: {state}\n{}\n{}", cluster.read(&out), cluster.logs());
         if runs {
             assert_eq!(cluster.read(&out), fs::read_to_string("/etc/hostname").unwrap());
         }
     }
-    assert_eq!(files(&homes.join("bob")), [] as [PathBuf; 0]);
+    assert_safe_eq!(files(&homes.join("bob")), [] as [PathBuf; 0]);
     let made = fs::metadata(homes.join("alice/new/name")).unwrap();
-    assert_eq!((std::os::unix::fs::MetadataExt::uid(&made), made.len()), (7001, 0));
+    assert_eq!((std::os::unix::fs::MetadataExt::uid(&made), made.len()), (61001, 0));
     let nodes = cluster.run(User::Root, "sinfo", &["-h", "-o", "%T"]);
     assert_eq!(nodes.out.trim(), "idle");
 }
@@ -159,22 +160,24 @@ fn an_endless_search_for_nodes_stops_nobody() {
 #[test]
 fn signals_reach_steps() {
     let cluster = cluster();
-    let task = "trap \"echo saved >> NAME\" USR1; touch begun.$SLURM_PROCID; \
+    let task = "trap \"echo saved >> NAME\" USR1; touch NAME.$SLURM_PROCID; \
         until grep -qs saved NAME; do sleep 0.05; done; true";
     let script = |name: &str| {
-        format!(
-            "#!/bin/bash\ntrap 'echo script >> {name}' USR1\nrm -f begun.*\nsrun -n2 bash -c '{}'\n",
-            task.replace("NAME", name)
-        )
+        format!("#!/bin/bash\ntrap 'echo script >> {name}' USR1\nsrun -n2 bash -c '{}'\n", task.replace("NAME", name))
     };
     let by_hand = cluster.sbatch_script(ALICE, &["-n2"], script("hand").as_bytes());
-    wait_for("both tasks run", Duration::from_secs(60), || {
-        (0..2).all(|task| cluster.read_if(&format!("begun.{task}")).is_some()).then_some(())
-    });
+    let wait_for_traps = |name: &str| {
+        cluster.wait("both tasks run", || {
+            cluster.read_if(&format!("{name}.0")).and(cluster.read_if(&format!("{name}.1")))
+        });
+    };
+    wait_for_traps("hand");
     assert_eq!(cluster.run(ALICE, "scancel", &["-s", "USR1", &by_hand.to_string()]).code, 0);
     assert_eq!(cluster.wait_over(by_hand), "COMPLETED", "{}", cluster.logs());
-    // The limit is a minute and ten seconds away, the signal a few.
-    let warned = cluster.sbatch_script(ALICE, &["-n2", "-t", "1", "--signal=USR1@57"], script("limit").as_bytes());
+    let warned = cluster.sbatch_script(ALICE, &["-n2", "-t", "60", "--signal=USR1@600"], script("limit").as_bytes());
+    wait_for_traps("limit");
+    // With this limit the signal is due.
+    assert_eq!(cluster.run(ALICE, "scontrol", &["update", &format!("jobid={warned}"), "timelimit=10"]).code, 0);
     assert_eq!(cluster.wait_over(warned), "COMPLETED", "{}", cluster.logs());
     for name in ["hand", "limit"] {
         assert!(cluster.read(name).lines().all(|line| line == "saved"), "steps only: {}", cluster.read(name));

@@ -4,19 +4,19 @@
 
 use std::time::Duration;
 
-use gpun_e2e::{Cluster, User, wait_for};
+use gpun_e2e::{Cluster, User, assert_safe_eq};
 
 const TOML: &str = "[cluster]\nname = \"lent\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
-const ALICE: User = User::Guest(7001);
+const ALICE: User = User::Guest(61001);
 
-/// Counts in several ways at once: the numbers prove that nothing was lost or done twice.
+/// Counts in several ways at once, until the file `stop` exists: the numbers prove that nothing was lost or done twice.
 const COUNTER: &str = r"#!/usr/bin/python3
-import os, socket, sys, tempfile, threading, time
+import os, socket, tempfile, threading, time
 with open('begun', 'a') as begun:
     begun.write('.')
 held = bytearray(os.urandom(1 << 20)) * 64
 before = hash(bytes(held))
-kept = open('/tmp/kept', 'w+')
+kept = open(f'/tmp/kept-{os.getpid()}', 'w+')
 gone = tempfile.TemporaryFile()
 gone.write(b'still here')
 here, there = socket.socketpair()
@@ -31,19 +31,21 @@ if os.fork() == 0:
     while True:
         there.send(there.recv(100))
 os.write(writer, b'in the pipe')
-for number in range(int(sys.argv[1])):
+number = 0
+while not os.path.exists('stop'):
     here.send(str(number).encode())
     echo = int(here.recv(100))
     kept.write(f'{number}\n')
     kept.flush()
     print(number, echo, flush=True)
+    number += 1
     time.sleep(0.02)
 gone.seek(0)
 kept.seek(0)
 assert hash(bytes(held)) == before and turns[0] > 0
 assert os.read(reader, 100) == b'in the pipe' and gone.read() == b'still here'
-assert [int(line) for line in kept] == list(range(int(sys.argv[1])))
-print('whole', flush=True)
+assert [int(line) for line in kept] == list(range(number))
+print('whole', number, flush=True)
 os._exit(0)
 ";
 
@@ -60,8 +62,8 @@ fn place(cluster: &Cluster, job: u32) -> String {
     cluster.field(job, "%N").expect("it is known")
 }
 
-fn count(cluster: &Cluster, options: &[&str], numbers: usize) -> u32 {
-    cluster.sbatch_script(ALICE, options, COUNTER.replace("sys.argv[1]", &numbers.to_string()).as_bytes())
+fn count(cluster: &Cluster, options: &[&str]) -> u32 {
+    cluster.sbatch_script(ALICE, options, COUNTER.as_bytes())
 }
 
 fn lines(cluster: &Cluster, file: &str) -> usize {
@@ -69,21 +71,31 @@ fn lines(cluster: &Cluster, file: &str) -> usize {
 }
 
 fn wait_lines(cluster: &Cluster, file: &str, more_than: usize) {
-    wait_for(&format!("{file} goes on"), Duration::from_secs(30), || (lines(cluster, file) > more_than).then_some(()));
+    cluster.wait(&format!("{file} goes on"), || (lines(cluster, file) > more_than).then_some(()));
 }
 
-/// Waits until the counter is done, and looks for a gap or a repeat.
-fn assert_whole(cluster: &Cluster, job: u32, file: &str, numbers: usize) {
+/// Looks for a gap or a repeat in the output of a counter.
+#[track_caller]
+fn assert_no_gap(output: &str) {
+    let count = output.lines().count().saturating_sub(1);
+    let numbers: String = (0..count).map(|number| format!("{number} {number}\n")).collect();
+    assert_safe_eq!(output, format!("{numbers}whole {count}\n"));
+}
+
+/// Lets the counter go on for some lines, stops it, and checks that it ran once and lost nothing.
+#[track_caller]
+fn assert_whole(cluster: &Cluster, job: u32, file: &str) {
+    cluster.wait_more_lines(file, 20);
+    cluster.touch("stop");
     assert_eq!(cluster.wait_over(job), "COMPLETED", "{}\n{}", cluster.read(file), cluster.logs());
-    let counted: String = (0..numbers).map(|number| format!("{number} {number}\n")).collect();
-    assert_eq!(cluster.read(file), counted + "whole\n");
     assert_eq!(cluster.read("begun"), ".", "it did not start again: {}", cluster.logs());
+    assert_no_gap(&cluster.read(file));
 }
 
 #[test]
 fn a_job_goes_on_elsewhere_where_it_was_as_often_as_owners_want() {
     let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], TOML);
-    let job = count(&cluster, &["--mem=500", "-o", "count.out"], 1000);
+    let job = count(&cluster, &["--mem=500", "-o", "count.out"]);
     let refused = cluster.run(ALICE, "gpun", &["drain", "--now", "--node", "n1"]);
     assert_eq!((refused.code, refused.err.contains("only root")), (1, true), "{refused:?}");
     wait_lines(&cluster, "count.out", 20);
@@ -100,7 +112,7 @@ fn a_job_goes_on_elsewhere_where_it_was_as_often_as_owners_want() {
         wait_lines(&cluster, "count.out", before);
         gpun(&cluster, &["resume", "--node", &node]);
     }
-    assert_whole(&cluster, job, "count.out", 1000);
+    assert_whole(&cluster, job, "count.out");
     cluster.wait_clean();
     let history = cluster.run(ALICE, "sacct", &["-D", "-X", "-n", "-o", "state", "-j", &job.to_string()]);
     let states: Vec<&str> = history.out.split_whitespace().collect();
@@ -111,7 +123,7 @@ fn a_job_goes_on_elsewhere_where_it_was_as_often_as_owners_want() {
 #[test]
 fn an_owner_may_change_his_mind_at_any_moment() {
     let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], TOML);
-    let job = count(&cluster, &["--mem=500", "-o", "count.out"], 800);
+    let job = count(&cluster, &["--mem=500", "-o", "count.out"]);
     wait_lines(&cluster, "count.out", 20);
     for pause_ms in [0, 100, 200, 300, 400] {
         let node = place(&cluster, job);
@@ -125,17 +137,16 @@ fn an_owner_may_change_his_mind_at_any_moment() {
         // The second may have been heard first.
         gpun(&cluster, &["resume", "--node", &node]);
     }
-    assert_whole(&cluster, job, "count.out", 800);
+    assert_whole(&cluster, job, "count.out");
 }
 
 /// Most scripts start their program by srun, whose connection leads out of the job.
 #[test]
 fn a_jobs_steps_go_on_with_it() {
     let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], TOML);
-    let counter = COUNTER.replace("sys.argv[1]", "500");
     let script = format!(
-        "#!/bin/bash\ncat > counter.py <<'END'\n{counter}END\n(sleep 8; echo from outside) | srun -l -n2 python3 counter.py > steps.out &\n\
-         srun --overlap -n1 cat < <(sleep 8; echo input) > input.out\nwait %1\necho ended $?\nsrun -n1 sh -c 'exit 3'\necho then $?\n"
+        "#!/bin/bash\ncat > counter.py <<'END'\n{COUNTER}END\n(until [ -e stop ]; do sleep 0.1; done; echo from outside) | srun -l -n2 python3 counter.py > steps.out &\n\
+         srun --overlap -n1 cat < <(until [ -e stop ]; do sleep 0.1; done; echo input) > input.out\nwait %1\necho ended $?\nsrun -n1 sh -c 'exit 3'\necho then $?\n"
     );
     let job = cluster.sbatch_script(ALICE, &["-n2", "--mem=600", "-o", "out"], script.as_bytes());
     wait_lines(&cluster, "steps.out", 40);
@@ -150,6 +161,8 @@ fn a_jobs_steps_go_on_with_it() {
         assert!(said.contains("goes on on "), "{said}\n{why}\n{}", cluster.logs());
         gpun(&cluster, &["resume", "--node", &node]);
     }
+    cluster.wait_more_lines("steps.out", 20);
+    cluster.touch("stop");
     assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.logs());
     let out = cluster.read("out");
     assert!(
@@ -161,9 +174,8 @@ fn a_jobs_steps_go_on_with_it() {
     assert_eq!(cluster.read("begun"), "..");
     let text = cluster.read("steps.out");
     for task in 0..2 {
-        let own: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix(&format!("{task}: "))).collect();
-        let counted = (0..500).map(|number| format!("{number} {number}")).chain(["whole".to_owned()]);
-        assert!(own.iter().copied().eq(counted), "task {task}: {own:?}");
+        let own = text.split_inclusive('\n').filter_map(|line| line.strip_prefix(&format!("{task}: ")));
+        assert_no_gap(&own.collect::<String>());
     }
     cluster.wait_clean();
 }
@@ -173,15 +185,15 @@ fn a_job_that_cannot_be_saved_saves_itself_and_starts_again() {
     let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], TOML);
     // The tasks of an MPI program have connections out of the container.
     let script = "#!/bin/bash\ntrap 'echo saved >> log; exit 3' USR1\necho start $SLURM_RESTART_COUNT >> log\n\
-                  [ \"$SLURM_RESTART_COUNT\" = 1 ] && exit 0\nsrun --mpi=pmi2 sleep 100 &\nwhile true; do wait; done\n";
+                  [ \"$SLURM_RESTART_COUNT\" = 1 ] && exit 0\nsrun --mpi=pmi2 sleep 1000 &\nwhile true; do wait; done\n";
     let job = cluster.sbatch_script(ALICE, &["--signal=B:USR1@60", "--mem=200", "-o", "out"], script.as_bytes());
     let node = place(&cluster, job);
-    wait_for("the step runs", Duration::from_secs(20), || {
+    cluster.wait("the step runs", || {
         let steps = cluster.run(User::Root, "squeue", &["-s", "-h", "-o", "%i"]);
         steps.out.contains(&format!("{job}.0")).then_some(())
     });
     gpun(&cluster, &["checkpoint", &job.to_string()]);
-    wait_for("its user is told why", Duration::from_secs(20), || {
+    cluster.wait("its user is told why", || {
         let why = cluster.run(ALICE, "gpun", &["why", &job.to_string()]).out;
         why.contains("cannot be saved: step 0: its tasks are an MPI program.").then_some(())
     });
@@ -193,7 +205,7 @@ fn a_job_that_cannot_be_saved_saves_itself_and_starts_again() {
 #[test]
 fn an_owner_needs_no_controller() {
     let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], TOML);
-    let job = count(&cluster, &["--mem=500", "-o", "count.out"], 300);
+    let job = count(&cluster, &["--mem=500", "-o", "count.out"]);
     let lost = cluster.sbatch(ALICE, &["--mem=100", "-o", "/dev/null", "--wrap", "sleep 1000"]);
     wait_lines(&cluster, "count.out", 20);
     let (node, other) = (place(&cluster, job), place(&cluster, lost));
@@ -205,8 +217,8 @@ fn an_owner_needs_no_controller() {
     assert_eq!(left, gpun_e2e::Leftovers::default(), "no process, mount or control group of a guest");
     gpun(&cluster, &["resume", "--node", if node == "n1" { "n2" } else { "n1" }]);
     cluster.start();
-    assert_whole(&cluster, job, "count.out", 300);
-    wait_for("the other one starts again", Duration::from_secs(30), || {
+    assert_whole(&cluster, job, "count.out");
+    cluster.wait("the other one starts again", || {
         (cluster.state(lost) == "RUNNING" && cluster.shown(lost, "Restarts") == "1").then_some(())
     });
 }
@@ -215,7 +227,7 @@ fn an_owner_needs_no_controller() {
 #[test]
 fn whatever_dies_in_the_middle_the_owner_gets_his_machine_and_the_job_ends_well() {
     let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], TOML);
-    let job = count(&cluster, &["--mem=500", "-o", "count.out"], 400);
+    let job = count(&cluster, &["--mem=500", "-o", "count.out"]);
     let own = cluster.dir().display().to_string();
     let kill = |what: &str| {
         let processes = std::fs::read_dir("/proc").unwrap().flatten();
@@ -253,30 +265,31 @@ fn whatever_dies_in_the_middle_the_owner_gets_his_machine_and_the_job_ends_well(
     std::fs::write(&vault, b"").unwrap();
     let node = place(&cluster, job);
     gpun(&cluster, &["drain", "--now", "--node", &node]);
+    cluster.touch("stop");
     assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.logs());
-    assert!(cluster.read("count.out").ends_with("399 399\nwhole\n"));
+    assert!(cluster.read("count.out").lines().last().is_some_and(|line| line.starts_with("whole ")));
 }
 
 /// A checkpoint may be damaged, and a user may want to go back further.
 #[test]
 fn a_job_goes_back_to_a_checkpoint_and_past_a_damaged_one() {
     let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], TOML);
-    let job = count(&cluster, &["--mem=500", "-o", "count.out"], 1000);
+    let job = count(&cluster, &["--mem=500", "-o", "count.out"]);
     let name = job.to_string();
     let listed = || cluster.run(ALICE, "gpun", &["checkpoints", &name]).out.lines().count();
     assert_eq!(listed(), 1, "a sentence");
     for (lines, right) in [(30, 2), (100, 3)] {
         wait_lines(&cluster, "count.out", lines);
         gpun(&cluster, &["checkpoint", &name]);
-        wait_for("it is saved", Duration::from_secs(30), || (listed() == right).then_some(()));
+        cluster.wait("it is saved", || (listed() == right).then_some(()));
     }
     wait_lines(&cluster, "count.out", 200);
-    assert_eq!(cluster.run(User::Guest(7002), "gpun", &["restore", &name]).code, 1, "it is somebody else's");
+    assert_eq!(cluster.run(User::Guest(61002), "gpun", &["restore", &name]).code, 1, "it is somebody else's");
     let refused = cluster.run(ALICE, "gpun", &["restore", "--at", "3", &name]);
     assert!(refused.err.contains("the number of the checkpoint is not valid"), "{refused:?}");
     assert_eq!(cluster.run(ALICE, "gpun", &["restore", &name]).code, 0);
     // It writes on as soon as it is back, so the number of lines says nothing for long.
-    wait_for("it went back", Duration::from_secs(60), || {
+    cluster.wait("it went back", || {
         (cluster.state(job) == "RUNNING" && cluster.shown(job, "Restarts") == "1").then_some(())
     });
     assert_eq!(listed(), 3, "both are still there");
@@ -292,19 +305,21 @@ fn a_job_goes_back_to_a_checkpoint_and_past_a_damaged_one() {
         table.lines().nth(row).and_then(|line| line.split_whitespace().nth(2)).map(str::to_owned)
     };
     wait_lines(&cluster, "count.out", 300);
+    cluster.wait_more_lines("count.out", 60);
     let (before, newest) = (chunks(), last(1));
     gpun(&cluster, &["checkpoint", &name]);
-    wait_for("it is saved", Duration::from_secs(30), || (last(2) == newest && last(1) != newest).then_some(()));
+    cluster.wait("it is saved", || (last(2) == newest && last(1) != newest).then_some(()));
     for path in chunks().iter().filter(|path| !before.contains(*path)) {
         std::fs::write(path, b"damaged").unwrap();
     }
     assert_eq!(cluster.run(ALICE, "gpun", &["restore", &name]).code, 0);
-    assert_whole(&cluster, job, "count.out", 1000);
+    cluster.wait("it went back again", || (cluster.shown(job, "Restarts") != "1").then_some(()));
+    assert_whole(&cluster, job, "count.out");
 }
 
 /// A campus keeps its checkpoints in an S3 service, which is not always there.
 #[test]
-fn jobs_move_by_way_of_an_s3_service() {
+fn soak_jobs_move_by_way_of_an_s3_service() {
     let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], TOML);
     let mut bucket = gpun_e2e::Bucket::serve(&cluster.dir().join("s3"));
     let toml = cluster.dir().join("gpund.toml");
@@ -314,39 +329,36 @@ fn jobs_move_by_way_of_an_s3_service() {
         cluster.kill(&format!("nodes/{node}/gpund.pid"));
     }
     cluster.start();
-    let job = count(&cluster, &["--mem=500", "-o", "count.out"], 800);
+    let job = count(&cluster, &["--mem=500", "-o", "count.out"]);
     wait_lines(&cluster, "count.out", 20);
     gpun(&cluster, &["drain", "--now", "--node", "n1"]);
     assert_eq!(place(&cluster, job), "n2");
-    let before = lines(&cluster, "count.out");
-    wait_lines(&cluster, "count.out", before);
+    cluster.wait_more_lines("count.out", 1);
     assert!(cluster.dir().join("s3/checkpoints/of/gpunion/lists").is_dir(), "it lies in the bucket");
 
     // The owner of n2 does not wait for a service that is away, and the job goes back to what it has.
     bucket.stop();
     gpun(&cluster, &["resume", "--node", "n1"]);
-    let asked = std::time::Instant::now();
-    gpun(&cluster, &["drain", "--now", "--node", "n2", "--grace", "3s"]);
-    assert!(asked.elapsed() < Duration::from_secs(30), "{:?}", asked.elapsed());
+    let said = gpun(&cluster, &["drain", "--now", "--node", "n2", "--grace", "3s"]);
+    let took = said.lines().next().and_then(|line| line.strip_prefix("n2 is yours: free of 1 job after "));
+    println!("soak: a drain with 3 s of grace while the vault is away = {}", took.expect(&said));
     bucket.start();
-    assert_whole(&cluster, job, "count.out", 800);
+    assert_whole(&cluster, job, "count.out");
 }
 
 /// One owner after the other wants his machine, and all sorts of jobs are on it.
 #[test]
-fn all_sorts_of_jobs_move_together() {
+fn soak_all_sorts_of_jobs_move_together() {
     let cluster = Cluster::up(&["--nodes", "3", "--cpus", "8", "--mem", "4000"], TOML);
-    let numbers = 300 * gpun_e2e::rounds(3, 10);
-    let counter = COUNTER.replace("sys.argv[1]", &numbers.to_string());
     for folder in ["one", "array", "steps"] {
         assert!(cluster.shell(ALICE, &format!("mkdir {folder}")).status().unwrap().success());
     }
     let folder = |name: &str| cluster.work().join(name).display().to_string();
-    let one = cluster.sbatch_script(ALICE, &["--mem=300", "-D", &folder("one"), "-o", "0"], counter.as_bytes());
+    let one = cluster.sbatch_script(ALICE, &["--mem=300", "-D", &folder("one"), "-o", "0"], COUNTER.as_bytes());
     let array = ["--mem=300", "-a", "0-1", "-D", &folder("array"), "-o", "%a"];
-    let array = cluster.sbatch_script(ALICE, &array, counter.as_bytes());
+    let array = cluster.sbatch_script(ALICE, &array, COUNTER.as_bytes());
     let steps = format!(
-        "#!/bin/bash\ncat > counter.py <<'END'\n{counter}END\nfor i in 0 1; do srun -n1 --exact --mem=250 -o out$i python3 counter.py & done\nwait\n"
+        "#!/bin/bash\ncat > counter.py <<'END'\n{COUNTER}END\nfor i in 0 1; do srun -n1 --exact --mem=250 -o out$i python3 counter.py & done\nwait\n"
     );
     let steps = cluster.sbatch_script(ALICE, &["-n2", "--mem=600", "-D", &folder("steps")], steps.as_bytes());
     let outputs = ["one/0", "array/0", "array/1", "steps/out0", "steps/out1"];
@@ -367,38 +379,34 @@ fn all_sorts_of_jobs_move_together() {
     // What cannot move says why.
     let said =
         "srun: the owner of n1 took the machine back: the job cannot be saved: its srun or salloc is outside of it";
-    assert!(shell.rest().contains(said), "{:?}", shell.rest());
+    shell.until(said);
     assert_eq!(shell.wait(), 137);
+    outputs.iter().for_each(|file| cluster.wait_more_lines(file, 5));
+    ["one/stop", "array/stop", "steps/stop"].iter().for_each(|file| cluster.touch(file));
     for job in [one, steps] {
         assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.logs());
     }
     let is_over = || cluster.run(ALICE, "squeue", &["-h", "-j", &array.to_string()]).out.is_empty();
-    wait_for("the array ends", Duration::from_secs(60), || is_over().then_some(()));
-    let counted: String = (0..numbers).map(|number| format!("{number} {number}\n")).collect();
-    for file in outputs {
-        assert_eq!(cluster.read(file), format!("{counted}whole\n"), "{file}");
-    }
+    cluster.wait("the array ends", || is_over().then_some(()));
     for (folder, begun) in [("one", "."), ("array", ".."), ("steps", "..")] {
         assert_eq!(cluster.read(&format!("{folder}/begun")), begun, "{folder} started again");
     }
+    outputs.iter().for_each(|file| assert_no_gap(&cluster.read(file)));
 }
 
 /// The lab that has the data nearby is worth a way back.
 #[test]
 fn a_job_returns_when_its_machine_is_lent_again() {
     let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], TOML);
-    let job = count(&cluster, &["--mem=500", "--prefer-home", "-o", "count.out"], 600);
+    let job = count(&cluster, &["--mem=500", "--prefer-home", "-o", "count.out"]);
     wait_lines(&cluster, "count.out", 20);
     assert_eq!(place(&cluster, job), "n1");
     gpun(&cluster, &["drain", "--now", "--node", "n1"]);
     assert_eq!(place(&cluster, job), "n2");
-    let before = lines(&cluster, "count.out");
-    wait_lines(&cluster, "count.out", before);
+    cluster.wait_more_lines("count.out", 1);
     gpun(&cluster, &["resume", "--node", "n1"]);
-    wait_for("it returns", Duration::from_secs(30), || {
-        (cluster.field(job, "%N").as_deref() == Some("n1")).then_some(())
-    });
-    assert_whole(&cluster, job, "count.out", 600);
+    cluster.wait("it returns", || (cluster.field(job, "%N").as_deref() == Some("n1")).then_some(()));
+    assert_whole(&cluster, job, "count.out");
     let told =
         cluster.run(ALICE, "sacct", &["-D", "-X", "-P", "-n", "-o", "nodelist,systemcomment", "-j", &job.to_string()]);
     let told: Vec<&str> = told.out.lines().collect();
@@ -410,7 +418,7 @@ fn a_job_returns_when_its_machine_is_lent_again() {
 #[test]
 fn an_owner_may_want_only_some_of_his_gpus() {
     let cluster = Cluster::up(&["--nodes", "1", "--cpus", "4", "--mem", "4000", "--gres", "gpu:2"], TOML);
-    let first = count(&cluster, &["--mem=500", "--gres=gpu:1", "-o", "count.out"], 300);
+    let first = count(&cluster, &["--mem=500", "--gres=gpu:1", "-o", "count.out"]);
     cluster.wait_state(first, "RUNNING");
     let sleeps =
         |options: &[&str]| cluster.sbatch(ALICE, &[&["--mem=100"], options, &["--wrap", "sleep 1000"]].concat());
@@ -437,12 +445,12 @@ fn an_owner_may_want_only_some_of_his_gpus() {
     let said = gpun(&cluster, &["drain", "--gpu", "1"]);
     assert_eq!(said, "GPUs 0-1 of n1 take no more jobs. One still runs there; with --now it is sent elsewhere.\n");
     gpun(&cluster, &["resume"]);
-    assert_whole(&cluster, first, "count.out", 300);
+    assert_whole(&cluster, first, "count.out");
 }
 
 /// An owner who cannot wait a second does not have to.
 #[test]
-fn nothing_of_a_guest_is_left_soon_after_a_kill() {
+fn soak_nothing_of_a_guest_is_left_soon_after_a_kill() {
     let cluster = Cluster::up(&["--nodes", "1", "--cpus", "4", "--mem", "4000"], TOML);
     for round in 0..gpun_e2e::rounds(4, 20) {
         let job = cluster.sbatch(ALICE, &["--mem=100", "-o", "/dev/null", "--wrap", "trap '' TERM; srun sleep 1000"]);
@@ -466,12 +474,11 @@ fn nothing_of_a_guest_is_left_soon_after_a_kill() {
 fn a_job_goes_on_from_its_last_checkpoint_when_its_node_is_lost() {
     let toml = TOML.replace("kill_wait_s = 2", "kill_wait_s = 2\nnode_down_s = 10") + "checkpoint = \"every=2s\"\n";
     let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], &toml);
-    let counter = COUNTER.replace("sys.argv[1]", "500");
-    let script = format!("#!/bin/bash\ncat > counter.py <<'END'\n{counter}END\nsrun python3 counter.py\n");
+    let script = format!("#!/bin/bash\ncat > counter.py <<'END'\n{COUNTER}END\nsrun python3 counter.py\n");
     let job = cluster.sbatch_script(ALICE, &["--mem=500", "-o", "count.out"], script.as_bytes());
     let node = place(&cluster, job);
     // The partition has it saved without anybody asking.
-    wait_for("it is saved", Duration::from_secs(30), || {
+    cluster.wait("it is saved", || {
         let listed = cluster.run(ALICE, "gpun", &["checkpoints", &job.to_string()]).out;
         (listed.lines().count() > 1).then_some(())
     });
@@ -487,5 +494,5 @@ fn a_job_goes_on_from_its_last_checkpoint_when_its_node_is_lost() {
     for pid in std::iter::once(daemon).chain(children.collect::<Vec<i32>>()).chain(supervisors.clone()) {
         let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL);
     }
-    assert_whole(&cluster, job, "count.out", 500);
+    assert_whole(&cluster, job, "count.out");
 }

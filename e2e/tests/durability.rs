@@ -12,7 +12,7 @@ use std::{
 };
 
 use gpun_core::{RequestId, spec::JobSpec};
-use gpun_e2e::{Controller, rounds, submit};
+use gpun_e2e::{Controller, assert_safe, assert_safe_eq, rounds, submit};
 use gpun_proto::quick::Quick;
 
 const TOML: &str = "[cluster]\nname = \"dur\"\n";
@@ -38,12 +38,12 @@ fn two_hundred_accepted_jobs_survive_kill_9() {
         (0..200).map(|n| submit(&mut quick, RequestId([n; 16]), &held(&format!("job{n}"))).unwrap().unwrap()).collect();
     controller.kill();
     controller.restart();
-    assert_eq!(ids(&controller), seen);
+    assert_safe_eq!(ids(&controller), seen);
     let next = submit(&mut controller.connect().unwrap(), RequestId([255; 16]), &held("next")).unwrap().unwrap();
-    assert!(!seen.contains(&next), "{next} was given twice");
+    assert_safe!(!seen.contains(&next), "{next} was given twice");
     // The same request again is the same job, also after the restart.
     let again = submit(&mut controller.connect().unwrap(), RequestId([7; 16]), &held("job7")).unwrap().unwrap();
-    assert_eq!(again, seen[7]);
+    assert_safe_eq!(again, seen[7]);
 }
 
 /// What one client did: the ids it was given, and the request that the kill left in doubt.
@@ -98,22 +98,22 @@ fn soak_kill_9_at_random_moments_loses_and_doubles_nothing() {
         controller.restart();
         let known = ids(controller);
         let unique: BTreeSet<u32> = known.iter().copied().collect();
-        assert_eq!(known.len(), unique.len(), "round {round}: an id stands twice");
+        assert_safe_eq!(known.len(), unique.len(), "round {round}: an id stands twice");
         // Retrying what was in doubt gives one job, whether the first try was taken or not.
         let mut quick = controller.connect().unwrap();
         for client in &mut clients {
             let doubt = client.next;
             let first = submit(&mut quick, client.request(doubt), &held("load")).unwrap().unwrap();
             let second = submit(&mut quick, client.request(doubt), &held("load")).unwrap().unwrap();
-            assert_eq!(first, second, "round {round}: a retry made another job");
+            assert_safe_eq!(first, second, "round {round}: a retry made another job");
             client.acknowledged.insert(doubt, first);
             client.next += 1;
         }
         let acknowledged: Vec<u32> = clients.iter().flat_map(|client| client.acknowledged.values().copied()).collect();
         let distinct: BTreeSet<u32> = acknowledged.iter().copied().collect();
-        assert_eq!(acknowledged.len(), distinct.len(), "round {round}: an id was given twice");
+        assert_safe_eq!(acknowledged.len(), distinct.len(), "round {round}: an id was given twice");
         let now: BTreeSet<u32> = ids(controller).into_iter().collect();
-        assert_eq!(now, distinct, "round {round}: what is known is not what was acknowledged");
+        assert_safe_eq!(now, distinct, "round {round}: what is known is not what was acknowledged");
     }
     let total: usize = clients.iter().map(|client| client.acknowledged.len()).sum();
     println!("soak: acknowledged submissions over kill -9, none lost, none doubled = {total}");
@@ -137,8 +137,8 @@ fn ten_thousand_jobs_are_there_after_a_restart() {
         }
     });
     let before = ids(&controller);
-    assert_eq!(before.len(), 10_000);
+    assert_safe_eq!(before.len(), 10_000);
     controller.kill();
     controller.restart();
-    assert_eq!(ids(&controller), before);
+    assert_safe_eq!(ids(&controller), before);
 }

@@ -4,14 +4,14 @@
 
 use std::{fs, time::Duration};
 
-use gpun_e2e::{Cluster, User, processes, rounds, wait_for};
+use gpun_e2e::{Cluster, User, processes, rounds};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 
 const TOML: &str = "[cluster]\nname = \"faults\"\nkill_wait_s = 2\n";
-const ALICE: User = User::Guest(7001);
+const ALICE: User = User::Guest(61001);
 
 fn cluster() -> Cluster {
     Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], TOML)
@@ -19,7 +19,7 @@ fn cluster() -> Cluster {
 
 /// Waits for a file in the work folder, made by a job.
 fn wait_file(cluster: &Cluster, name: &str) {
-    wait_for(&format!("{name} appears"), Duration::from_secs(30), || cluster.work().join(name).exists().then_some(()));
+    cluster.wait(&format!("{name} appears"), || cluster.work().join(name).exists().then_some(()));
 }
 
 /// A job that says that it runs, waits for a file and ends with 5.
@@ -51,7 +51,7 @@ fn a_killed_node_daemon_disturbs_no_job() {
     let job = patient(&cluster, "a");
     let node = cluster.field(job, "%N").unwrap();
     cluster.kill(&format!("nodes/{node}/gpund.pid"));
-    fs::write(cluster.work().join("a.go"), "").unwrap();
+    cluster.touch("a.go");
     // It ends while nobody looks; the next daemon reports it.
     cluster.start();
     assert_eq!(cluster.wait_over(job), "FAILED");
@@ -63,7 +63,7 @@ fn a_killed_node_daemon_disturbs_no_job() {
     cluster.kill(&format!("nodes/{node}/gpund.pid"));
     cluster.start();
     assert_eq!(cluster.state(job), "RUNNING");
-    fs::write(cluster.work().join("b.go"), "").unwrap();
+    cluster.touch("b.go");
     assert_eq!(cluster.wait_over(job), "FAILED");
     assert_eq!(cluster.shown(job, "ExitCode"), "5:0");
     cluster.wait_clean();
@@ -73,9 +73,10 @@ fn a_killed_node_daemon_disturbs_no_job() {
 fn an_end_that_no_controller_hears_is_told_later() {
     let cluster = cluster();
     let job = patient(&cluster, "c");
+    assert_ne!(cluster.leftovers().cgroups, [""; 0], "the cgroups of a running job are found");
     cluster.kill("ctl.pid");
-    fs::write(cluster.work().join("c.go"), "").unwrap();
-    wait_for("the container is gone", Duration::from_secs(30), || cluster.leftovers().cgroups.is_empty().then_some(()));
+    cluster.touch("c.go");
+    cluster.wait("the container is gone", || cluster.leftovers().cgroups.is_empty().then_some(()));
     cluster.start();
     assert_eq!(cluster.wait_over(job), "FAILED");
     assert_eq!(cluster.shown(job, "ExitCode"), "5:0");
@@ -92,8 +93,8 @@ fn a_killed_supervisor_sends_the_job_back_into_the_queue() {
     kill(Pid::from_raw(shims[0]), Signal::SIGKILL).unwrap();
     // Requeued, run again from the start, and to its own end. (Were it told to go before that, its own end would count.)
     let again = || (cluster.shown(job, "Restarts") == "1").then_some(());
-    wait_for("the job is back in the queue", Duration::from_secs(30), again);
-    fs::write(cluster.work().join("d.go"), "").unwrap();
+    cluster.wait("the job is back in the queue", again);
+    cluster.touch("d.go");
     assert_eq!(cluster.wait_over(job), "FAILED");
     assert_eq!(cluster.shown(job, "ExitCode"), "5:0");
     assert_eq!(cluster.shown(job, "Restarts"), "1");
@@ -112,7 +113,7 @@ fn a_machine_that_lost_power_gives_its_jobs_back() {
             fs::write(folder.path().join(file), "").unwrap();
         }
     }
-    fs::write(cluster.work().join("p.go"), "").unwrap();
+    cluster.touch("p.go");
     cluster.start();
     assert_eq!(cluster.wait_over(job), "FAILED", "{}", cluster.logs());
     assert_eq!((cluster.shown(job, "ExitCode").as_str(), cluster.shown(job, "Restarts").as_str()), ("5:0", "1"));
@@ -155,23 +156,17 @@ fn a_lost_node_gives_its_jobs_to_another() {
     let node = cluster.field(job, "%N").unwrap();
     let daemon = cluster.pid(&format!("nodes/{node}/gpund.pid"));
     kill(Pid::from_raw(daemon), Signal::SIGSTOP).unwrap();
-    wait_for("the job is elsewhere", Duration::from_secs(40), || {
+    cluster.wait("the job is elsewhere", || {
         let now = cluster.field(job, "%T %N").unwrap_or_default();
         (now.starts_with("RUNNING ") && !now.ends_with(&node)).then_some(())
     });
     // The old run is not wanted any more: when its node comes back, it ends without a word.
     kill(Pid::from_raw(daemon), Signal::SIGCONT).unwrap();
-    wait_for("one run is left", Duration::from_secs(30), || {
-        (cluster.leftovers().cgroups.len() <= per_job()).then_some(())
+    cluster.wait("one run is left", || {
+        cluster.leftovers().cgroups.iter().all(|group| !group.contains(&format!("_{node}/"))).then_some(())
     });
-    fs::write(cluster.work().join("e.go"), "").unwrap();
+    cluster.touch("e.go");
     assert_eq!(cluster.wait_over(job), "FAILED");
     assert_eq!(cluster.shown(job, "ExitCode"), "5:0");
     cluster.wait_clean();
-}
-
-/// Cgroup folders that one running job has: one for each hierarchy.
-fn per_job() -> usize {
-    let v1 = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    v1.lines().filter(|line| line.contains(" - cgroup ") || line.contains(" - cgroup2 ")).count()
 }

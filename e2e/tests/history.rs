@@ -2,14 +2,12 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use std::time::Duration;
-
-use gpun_e2e::{Cluster, User, wait_for};
+use gpun_e2e::{Cluster, User};
 
 const TOML: &str = "[cluster]\nname = \"past\"\nkill_wait_s = 2\nmin_job_age_s = 1\n[accounting]\nkeep_days = 30\n\
                     [[partition]]\nname = \"debug\"\n";
-const ALICE: User = User::Guest(7001);
-const BOB: User = User::Guest(7002);
+const ALICE: User = User::Guest(61001);
+const BOB: User = User::Guest(61002);
 
 fn sacct(cluster: &Cluster, user: User, args: &[&str]) -> String {
     let ran = cluster.run(user, "sacct", args);
@@ -24,7 +22,7 @@ fn jobs_are_remembered_after_they_left_the_queue() {
     let bad = cluster.sbatch(ALICE, &["-J", "bad", "-o", "/dev/null", "--wrap", "exit 3"]);
     let array = cluster.sbatch(ALICE, &["-J", "many", "-a", "1-2", "-o", "/dev/null", "--wrap", "true"]);
     let waiting = cluster.sbatch(ALICE, &["-J", "held", "-H", "--wrap", "true"]);
-    wait_for("all but one left the queue", Duration::from_secs(60), || {
+    cluster.wait("all but one left the queue", || {
         let queue = cluster.run(User::Root, "squeue", &["-h", "-t", "all", "-o", "%A"]);
         (queue.out.trim() == waiting.to_string()).then_some(())
     });
@@ -36,7 +34,7 @@ fn jobs_are_remembered_after_they_left_the_queue() {
     let fields = ["-n", "-P", "-o", "jobid,jobname,state,exitcode"];
     let by_job = format!("{good},{bad},{array}");
     let looks: [(User, &[&str]); 3] =
-        [(BOB, &["-j", &by_job]), (ALICE, &["-S", "now-1hour"]), (User::Root, &["-u", "7001", "-S", "now-1hour"])];
+        [(BOB, &["-j", &by_job]), (ALICE, &["-S", "now-1hour"]), (User::Root, &["-u", "61001", "-S", "now-1hour"])];
     let sorted = |text: &str| {
         let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
         lines.sort();

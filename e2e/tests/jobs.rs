@@ -4,10 +4,10 @@
 
 use std::{fs, time::Duration};
 
-use gpun_e2e::{Cluster, User, wait_for};
+use gpun_e2e::{Cluster, User, assert_safe_eq};
 
 const TOML: &str = "[cluster]\nname = \"jobs\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
-const ALICE: User = User::Guest(7001);
+const ALICE: User = User::Guest(61001);
 
 fn cluster() -> Cluster {
     Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], TOML)
@@ -45,9 +45,9 @@ fn output_is_the_users_and_byte_exact() {
     assert_eq!(raw.len(), 50_000_000);
     assert!(out.starts_with(&raw), "the output differs from what was written");
     let tail = String::from_utf8_lossy(&out[raw.len()..]).into_owned();
-    assert_eq!(tail, format!("7001\n7001\n0022\n{}\n", cluster.work().display()));
+    assert_eq!(tail, format!("61001\n61001\n0022\n{}\n", cluster.work().display()));
     let owner = std::os::unix::fs::MetadataExt::uid(&fs::metadata(cluster.work().join("big.out")).unwrap());
-    assert_eq!(owner, 7001);
+    assert_eq!(owner, 61001);
 }
 
 #[test]
@@ -55,18 +55,18 @@ fn a_suspended_job_stands_still() {
     let cluster = cluster();
     let job = cluster.sbatch(ALICE, &["--wrap", "while :; do echo x >> ticks.txt; sleep 0.01; done"]);
     let ticks = || fs::metadata(cluster.work().join("ticks.txt")).map_or(0, |file| file.len());
-    wait_for("the job works", Duration::from_secs(20), || (ticks() > 10).then_some(()));
+    cluster.wait("the job works", || (ticks() > 10).then_some(()));
     cluster.run(User::Root, "scontrol", &["suspend", &job.to_string()]);
     assert_eq!(cluster.shown(job, "JobState"), "SUSPENDED");
     // Two looks at the same count: its processes stand.
     let mut before = ticks();
-    wait_for("the job stands still", Duration::from_secs(20), || {
+    cluster.wait("the job stands still", || {
         std::thread::sleep(Duration::from_millis(300));
         let now = ticks();
         (std::mem::replace(&mut before, now) == now).then_some(())
     });
     cluster.run(User::Root, "scontrol", &["resume", &job.to_string()]);
-    wait_for("the job goes on", Duration::from_secs(20), || (ticks() > before).then_some(()));
+    cluster.wait("the job goes on", || (ticks() > before).then_some(()));
     cluster.run(User::Root, "scontrol", &["suspend", &job.to_string()]);
     cluster.run(ALICE, "scancel", &[&job.to_string()]);
     assert_eq!(cluster.wait_over(job), "CANCELLED");
@@ -76,9 +76,9 @@ fn a_suspended_job_stands_still() {
 #[test]
 fn root_submits_for_others_and_environments_come_from_elsewhere() {
     let cluster = cluster();
-    let job = cluster.sbatch(User::Root, &["--uid=7001", "-o", "id.txt", "--wrap", "id -u; id -g"]);
+    let job = cluster.sbatch(User::Root, &["--uid=61001", "-o", "id.txt", "--wrap", "id -u; id -g"]);
     assert_eq!(cluster.wait_over(job), "COMPLETED");
-    assert_eq!(cluster.read("id.txt"), "7001\n7001\n");
+    assert_eq!(cluster.read("id.txt"), "61001\n61001\n");
     let refused = cluster.run(ALICE, "sbatch", &["--uid=0", "--wrap", "true"]);
     assert_eq!((refused.code, refused.err.as_str()), (255, "sbatch: error: --uid only permitted by root user\n"));
     fs::write(cluster.work().join("env"), b"FROM_FILE=a b\0").unwrap();
@@ -108,14 +108,14 @@ fn the_job_knows_itself() {
         "SLURM_MEM_PER_NODE=500".to_owned(),
         "SLURM_JOB_NUM_NODES=1".to_owned(),
         "SLURM_CLUSTER_NAME=jobs".to_owned(),
-        "SLURM_JOB_UID=7001".to_owned(),
+        "SLURM_JOB_UID=61001".to_owned(),
         "SLURM_PROCID=0".to_owned(),
         format!("SLURM_SUBMIT_DIR={}", cluster.work().display()),
     ] {
         assert!(env.lines().any(|have| have == line), "{line} is missing:\n{env}");
     }
     assert!(cluster.read("cgroup.txt").contains(&format!("job_{job}")), "{}", cluster.read("cgroup.txt"));
-    assert_eq!(cluster.read("ro.txt").trim(), "Read-only");
+    assert_safe_eq!(cluster.read("ro.txt").trim(), "Read-only");
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn a_script_asks_the_cluster_and_submits_more() {
     assert!(cluster.read("self.txt").starts_with(&format!("{job} RUNNING ")), "{}", cluster.read("self.txt"));
     let next: u32 = cluster.read("next.txt").trim().parse().unwrap();
     assert_eq!(cluster.wait_over(next), "COMPLETED");
-    assert_eq!(cluster.read("next.out"), "next\n7001\n");
+    assert_eq!(cluster.read("next.out"), "next\n61001\n");
 }
 
 #[test]
@@ -148,7 +148,7 @@ fn cancel_hold_release_and_arrays() {
     let cluster = cluster();
     let long = cluster.sbatch(ALICE, &["-t", "10", "--wrap", "sleep 600"]);
     cluster.wait_state(long, "RUNNING");
-    let stranger = cluster.run(User::Guest(7002), "scancel", &[&long.to_string()]);
+    let stranger = cluster.run(User::Guest(61002), "scancel", &[&long.to_string()]);
     assert!(stranger.err.contains("Access/permission denied"), "{stranger:?}");
     assert_eq!(cluster.run(ALICE, "scancel", &[&long.to_string()]).code, 0);
     cluster.wait_state(long, "CANCELLED");
@@ -160,7 +160,7 @@ fn cancel_hold_release_and_arrays() {
     assert_eq!(cluster.read("held.out"), "free\n");
 
     let array = cluster.sbatch(ALICE, &["-a", "1-6%2", "-o", "a_%A_%a.out", "--wrap", "echo $SLURM_ARRAY_TASK_ID"]);
-    wait_for("all tasks end", Duration::from_secs(60), || {
+    cluster.wait("all tasks end", || {
         let ran = cluster.run(User::Root, "squeue", &["-h", "-r", "-t", "all", "-j", &array.to_string(), "-o", "%T"]);
         (ran.out.lines().count() == 6 && ran.out.lines().all(|line| line == "COMPLETED")).then_some(())
     });
@@ -186,7 +186,7 @@ fn a_batch_script_runs_once_whatever_the_nodes_and_tasks() {
     let cluster = cluster();
     let job = cluster.sbatch(ALICE, &["-N2", "--ntasks-per-node=2", "--wrap", "echo x >> once.txt"]);
     assert_eq!(cluster.wait_over(job), "COMPLETED");
-    assert_eq!(cluster.read("once.txt"), "x\n");
+    assert_safe_eq!(cluster.read("once.txt"), "x\n");
 }
 
 #[test]

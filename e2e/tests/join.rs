@@ -2,12 +2,13 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use std::{fs, path::PathBuf, process::Command, time::Duration};
+use std::{fs, path::PathBuf, process::Command};
 
-use gpun_e2e::{CONTROLLER, Cluster, Machine, Network, User, program, wait_for};
+use gpun_e2e::{
+    CONTROLLER, COUNT, Cluster, Leftovers, Machine, Network, User, assert_counted, assert_safe, assert_safe_eq, program,
+};
 
-const ALICE: User = User::Guest(7001);
-const SOON: Duration = Duration::from_secs(60);
+const ALICE: User = User::Guest(61001);
 
 /// A machine that joins a cluster.
 struct Lab {
@@ -35,6 +36,7 @@ impl Drop for Lab {
     fn drop(&mut self) {
         let mut command = Command::new(program("gpun"));
         let _ = command.args(["down", "--dir"]).arg(&self.dir).output();
+        Leftovers::remove_cgroups(&self.dir);
     }
 }
 
@@ -83,17 +85,17 @@ fn a_lab_lends_its_machine_and_takes_it_back() {
     {
         assert!(out.contains(said), "{out}");
     }
-    assert_eq!(cluster.state(other), "RUNNING", "{out}");
+    assert_safe_eq!(cluster.state(other), "RUNNING", "{out}");
     let ran = cluster.shell(ALICE, "srun -w lab -n1 head -c 3000000 /dev/zero | wc -c").output().unwrap();
     assert_eq!(String::from_utf8_lossy(&ran.stdout), "3000000\n", "{ran:?}\n{}", lab.logs());
 
     // Its root may say that he is anybody, and learns nothing of other nodes.
-    for uid in [0, 7001] {
+    for uid in [0, 61001] {
         for line in
             ["squeue -h", &format!("scontrol show job {other}"), "sbatch --wrap true", "sacct -n", "gpun invite"]
         {
             let (_, said) = lab.shell(uid, line);
-            assert!(
+            assert_safe!(
                 !said.contains("RUNNING") && !said.contains("Submitted") && !said.contains("gpun join"),
                 "{line}: {said}"
             );
@@ -102,27 +104,35 @@ fn a_lab_lends_its_machine_and_takes_it_back() {
         lab.shell(uid, "gpun machines remove n1");
         lab.shell(uid, "scontrol update nodename=n1 state=drain reason=x");
     }
-    assert_eq!(cluster.state(other), "RUNNING");
+    assert_safe_eq!(cluster.state(other), "RUNNING");
     assert!(cluster.run(ALICE, "sinfo", &["-h", "-n", "n1", "-o", "%t"]).out.starts_with("mix"));
     cluster.run(ALICE, "scancel", &[&other.to_string()]);
     cluster.wait_over(other);
 
     // It leaves, and what runs there goes on elsewhere.
-    let count = "i=0; while [ $i -lt 200 ]; do i=$((i+1)); echo $i; sleep 0.02; done";
     let n1 = |state: &str| {
         let ran = cluster.run(User::Root, "scontrol", &["update", "nodename=n1", state, "reason=x"]);
         assert_eq!(ran.code, 0, "{ran:?}");
     };
     n1("state=drain");
-    let job = cluster.sbatch(ALICE, &["--mem=100", "-o", "count", "--wrap", count]);
-    wait_for("it counts", SOON, || (cluster.read_if("count")?.lines().count() > 20).then_some(()));
+    let job = cluster.sbatch(ALICE, &["--mem=100", "-o", "count", "--wrap", &format!("echo >> begun; {COUNT}")]);
+    cluster.wait("it counts", || (cluster.read_if("count")?.lines().count() > 20).then_some(()));
+    // Not while its only checkpoint is here, however often the owner asks.
+    for _ in 0..2 {
+        let (left, said) = lab.shell(0, "gpun leave");
+        assert_safe!(!left && lab.dir.exists(), "{said}");
+        assert!(said.contains(&format!("no other node has taken over job {job}")), "{said}");
+    }
     n1("state=resume");
+    cluster.wait_state(job, "RUNNING");
     let (left, said) = lab.shell(0, "gpun leave");
     assert!(left, "{said}\n{}\n{}", lab.logs(), cluster.logs());
     assert!(!lab.dir.exists());
+    cluster.wait_more_lines("count", 20);
+    cluster.touch("stop");
     assert_eq!(cluster.wait_over(job), "COMPLETED");
-    let right: String = (1..=200).map(|number| format!("{number}\n")).collect();
-    assert_eq!(cluster.read("count"), right);
+    assert_counted(&cluster.read("count"));
+    assert_safe_eq!(cluster.read("begun").lines().count(), 1, "its checkpoint was lost");
     assert!(!cluster.run(ALICE, "gpun", &["machines"]).out.contains("lab"));
     let (joined, said) = join("lab");
     assert!(!joined && said.contains("used already"), "an invitation is for once: {said}");
@@ -145,21 +155,20 @@ fn people_work_on_a_login_node_as_on_the_controllers() {
     let (joined, said) = lab.shell(0, &line);
     assert!(joined, "{said}\n{}\n{}", lab.logs(), cluster.logs());
     let work = cluster.work().display().to_string();
-    let (_, said) = lab.shell(7001, &format!("cd {work} && sbatch -w n1 -o there --wrap 'echo $SLURMD_NODENAME'"));
+    let (_, said) = lab.shell(61001, &format!("cd {work} && sbatch -w n1 -o there --wrap 'echo $SLURMD_NODENAME'"));
     let job: u32 = said.trim().strip_prefix("Submitted batch job ").expect(&said).parse().unwrap();
     assert_eq!(cluster.wait_over(job), "COMPLETED");
     assert_eq!(cluster.read("there"), "n1\n");
     assert_eq!(
         cluster.shown(job, "UserId").split('(').nth(1),
-        Some("7001)"),
+        Some("61001)"),
         "the kernel of that machine says who it is"
     );
-    assert_eq!(lab.shell(7001, &format!("cd {work} && srun -w n1 -n1 echo far")), (true, "far\n".to_owned()));
+    assert_eq!(lab.shell(61001, &format!("cd {work} && srun -w n1 -n1 echo far")), (true, "far\n".to_owned()));
     // From one moment to the next nobody believes it any more.
     assert_eq!(cluster.run(User::Root, "gpun", &["machines", "remove", "lab"]).code, 0);
-    let (_, said) = lab.shell(7001, &format!("cd {work} && sbatch --wrap true"));
-    assert!(!said.contains("Submitted"), "{said}");
-    wait_for("its node is shut out", SOON, || {
-        lab.logs().contains("does not belong to this cluster any more").then_some(())
-    });
+    let (_, said) = lab.shell(61001, &format!("cd {work} && sbatch --wrap true"));
+    assert_safe!(!said.contains("Submitted"), "{said}");
+    cluster
+        .wait("its node is shut out", || lab.logs().contains("does not belong to this cluster any more").then_some(()));
 }

@@ -8,10 +8,9 @@ use std::{
     net::TcpStream,
     os::fd::FromRawFd,
     process::Stdio,
-    time::Duration,
 };
 
-use gpun_e2e::{Cluster, User, wait_for};
+use gpun_e2e::{Cluster, User};
 use gpun_proto::step::{SOCKET_FOLDER, socket_name};
 use nix::{
     libc,
@@ -20,8 +19,7 @@ use nix::{
 };
 
 const TOML: &str = "[cluster]\nname = \"many\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
-const ALICE: User = User::Guest(7001);
-const SOON: Duration = Duration::from_secs(60);
+const ALICE: User = User::Guest(61001);
 
 fn out(cluster: &Cluster, line: &str) -> String {
     let ran = cluster.shell(ALICE, line).output().expect("a shell");
@@ -53,7 +51,7 @@ fn no_line_is_lost_or_mixed() {
 
     let sums = out(
         &cluster,
-        "srun --mem=100 bash -c 'head -c 200M /dev/urandom | tee >(sha256sum > there)' | sha256sum; cat there",
+        "srun --mem=100 bash -c 'mkfifo pipe; sha256sum < pipe > there & head -c 200M /dev/urandom | tee pipe; wait' | sha256sum; cat there",
     );
     let sums: BTreeSet<&str> = sums.lines().collect();
     assert_eq!(sums.len(), 1, "{sums:?}");
@@ -72,7 +70,8 @@ fn steps_cross_the_network() {
     lines.sort_unstable();
     assert_eq!(lines, ["0: 0", "0: in", "1: 1", "1: in"]);
     assert_eq!(out(&cluster, "srun -N2 -n4 sh -c 'exit $SLURM_PROCID' || echo $?"), "3\n");
-    let sums = "srun --mem=100 bash -c 'head -c 50M /dev/urandom | tee >(sha256sum >&2)' 2>there | sha256sum > here; diff here there";
+    // The task waits for its child: as in Slurm, what outlives a task may be ended before it prints.
+    let sums = "srun --mem=100 bash -c 'mkfifo pipe; sha256sum < pipe >&2 & head -c 50M /dev/urandom | tee pipe; wait' 2>there | sha256sum > here; diff here there";
     assert_eq!(out(&cluster, sums), "");
     let job = cluster.sbatch_script(ALICE, &["-N2", "-o", "inner"], b"#!/bin/bash\nsrun -l hostname | sort\n");
     assert_eq!(cluster.wait_over(job), "COMPLETED");
@@ -153,7 +152,7 @@ fn a_step_outlives_its_connections() {
         let errors = File::create(cluster.work().join("errors")).unwrap();
         let mut srun = cluster.shell(ALICE, line).stderr(errors).spawn().expect("a shell");
         let (mut cuts, mut seen) = (0, 0);
-        let ended = wait_for(&format!("{line}\n{}", cluster.logs()), SOON, || {
+        let ended = cluster.wait(line, || {
             // Each connection brings something before it is cut.
             let size = fs::metadata(cluster.work().join(file)).map_or(0, |meta| meta.len());
             if size > seen {
@@ -201,7 +200,7 @@ fn a_step_survives_or_ends_whatever_is_killed() {
         let line = "exec srun -N2 sh -c 'touch begun-$SLURM_PROCID; until [ -e go ]; do sleep 0.05; done'";
         let mut srun = cluster.shell(ALICE, line).stderr(Stdio::null()).spawn().expect("a shell");
         let begun = || ["begun-0", "begun-1"].iter().all(|file| cluster.read_if(file).is_some()).then_some(());
-        wait_for(&format!("the step runs\n{}", cluster.logs()), SOON, begun);
+        cluster.wait("the step runs", begun);
         let hit = |pids: Vec<i32>| {
             assert!(!pids.is_empty(), "{what}");
             pids.into_iter().for_each(|pid| kill(Pid::from_raw(pid), Signal::SIGKILL).expect("killed"));
@@ -215,9 +214,9 @@ fn a_step_survives_or_ends_whatever_is_killed() {
         }
         cluster.start();
         if goes_on {
-            fs::write(cluster.work().join("go"), "").unwrap();
+            cluster.touch("go");
         }
-        let ended = wait_for(&format!("srun ends after {what}\n{}", cluster.logs()), SOON, || srun.try_wait().unwrap());
+        let ended = cluster.wait(&format!("srun ends after {what}"), || srun.try_wait().unwrap());
         assert_eq!(ended.success(), goes_on, "{what}: {ended:?}");
         cluster.wait_clean();
         for file in ["begun-0", "begun-1", "go"] {

@@ -2,16 +2,16 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use gpun_core::{Refusal, RequestId, spec::JobSpec};
-use gpun_e2e::{Cluster, User, submit, wait_for};
+use gpun_e2e::{Cluster, User, submit};
 use gpun_proto::{CONTROLLER_SOCKET, quick::Quick};
 use nix::unistd::{Uid, seteuid};
 
 const TOML: &str =
     "[cluster]\nname = \"memory\"\nkill_wait_s = 2\nmax_user_mib = 48\n[[partition]]\nname = \"debug\"\n";
-const UID: u32 = 7001;
+const UID: u32 = 61001;
 const USER: User = User::Guest(UID);
 
 fn resident_kib(cluster: &Cluster) -> u64 {
@@ -37,7 +37,7 @@ fn long_command_lines_are_kept_whole_but_not_in_memory() {
     args.extend(words.iter().map(String::as_str));
     let job = cluster.sbatch(USER, &args);
     let id = job.to_string();
-    wait_for("the steps ran", Duration::from_secs(60), || cluster.read_if("ready"));
+    cluster.wait("the steps ran", || cluster.read_if("ready"));
     assert_eq!(cluster.read("job.out"), "20000 word-19999\n");
 
     let line = words.join(" ");

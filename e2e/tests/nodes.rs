@@ -2,16 +2,16 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use std::{fs, time::Duration};
+use std::fs;
 
-use gpun_e2e::{Cluster, User, wait_for};
+use gpun_e2e::{Cluster, User};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
 
 const TOML: &str = "[cluster]\nname = \"nodes\"\nkill_wait_s = 2\nnode_down_s = 10\n";
-const ALICE: User = User::Guest(7001);
+const ALICE: User = User::Guest(61001);
 
 fn cluster() -> Cluster {
     Cluster::up(&["--nodes", "3", "--cpus", "2", "--mem", "2000"], TOML)
@@ -34,7 +34,7 @@ fn containers(cluster: &Cluster, job: u32, attempt: u32) -> Vec<&'static str> {
 fn patient(cluster: &Cluster, name: &str, args: &[&str]) -> u32 {
     let wrap = format!("echo $SLURM_JOB_NODELIST >> {name}.runs; while [ ! -e {name}.go ]; do sleep 0.05; done");
     let job = cluster.sbatch(ALICE, &[&["-N2", "-w", "n1", "--wrap", &wrap], args].concat());
-    wait_for("both containers run", Duration::from_secs(30), || {
+    cluster.wait("both containers run", || {
         (containers(cluster, job, 1).len() == 2 && cluster.read_if(&format!("{name}.runs")).is_some()).then_some(())
     });
     job
@@ -45,7 +45,7 @@ fn every_node_has_a_container_until_the_job_ends() {
     let cluster = cluster();
     let job = patient(&cluster, "a", &["-w", "n1,n2"]);
     assert_eq!((containers(&cluster, job, 1), cluster.state(job)), (vec!["n1", "n2"], "RUNNING".to_owned()));
-    fs::write(cluster.work().join("a.go"), "").unwrap();
+    cluster.touch("a.go");
     assert_eq!(cluster.wait_over(job), "COMPLETED");
     assert_eq!(containers(&cluster, job, 1), [""; 0], "over means that nothing is left");
 
@@ -78,12 +78,10 @@ fn a_job_that_loses_a_node_ends_on_the_others() {
     assert_eq!(cluster.wait_over(once), "NODE_FAIL");
     // The other job runs again, with the node that is left.
     let third = if nodes[1] == "n2" { "n3" } else { "n2" };
-    wait_for("it runs on two nodes again", Duration::from_secs(40), || {
-        (containers(&cluster, again, 2) == ["n1", third]).then_some(())
-    });
+    cluster.wait("it runs on two nodes again", || (containers(&cluster, again, 2) == ["n1", third]).then_some(()));
     assert!(containers(&cluster, again, 1).is_empty());
     assert!(cluster.read("d.out").contains("DUE TO NODE FAILURE"), "{}", cluster.read("d.out"));
-    fs::write(cluster.work().join("c.go"), "").unwrap();
+    cluster.touch("c.go");
     assert_eq!(cluster.wait_over(again), "COMPLETED");
     // What its second container left there is cleaned up once the machine is back.
     cluster.start();
@@ -110,7 +108,7 @@ fn programs_of_the_machine_run_around_each_job_and_drain_it_when_they_fail() {
     }
     cluster.start();
     // It is tried on n1 first, whose prolog fails.
-    let job = cluster.sbatch(User::Guest(7001), &["--mem=100", "-o", "out", "--wrap", "echo $SLURMD_NODENAME"]);
+    let job = cluster.sbatch(User::Guest(61001), &["--mem=100", "-o", "out", "--wrap", "echo $SLURMD_NODENAME"]);
     assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.logs());
     assert_eq!(cluster.read("out"), "n2\n");
     let told = std::fs::read_to_string(&log).unwrap();
@@ -119,8 +117,8 @@ fn programs_of_the_machine_run_around_each_job_and_drain_it_when_they_fail() {
     assert!(lines.last().unwrap().starts_with(&format!("epilog_slurmd {job} ")), "{told}");
     let reasons = cluster.run(User::Root, "sinfo", &["-h", "-N", "-o", "%N %E"]).out;
     assert!(reasons.contains("n1 Prolog error") && reasons.contains("n2 none"), "{reasons}");
-    std::fs::write(cluster.work().join("bad"), "").unwrap();
-    let job = cluster.sbatch(User::Guest(7001), &["--mem=100", "-o", "out", "--wrap", "exit 0"]);
+    cluster.touch("bad");
+    let job = cluster.sbatch(User::Guest(61001), &["--mem=100", "-o", "out", "--wrap", "exit 0"]);
     assert_eq!(cluster.wait_over(job), "COMPLETED");
     let reasons = cluster.run(User::Root, "sinfo", &["-h", "-N", "-o", "%N %E"]).out;
     assert!(reasons.contains("n2 Epilog error"), "{reasons}");

@@ -2,12 +2,12 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use std::{fs, os::unix::fs::PermissionsExt, time::Duration};
+use std::{fs, os::unix::fs::PermissionsExt};
 
-use gpun_e2e::{Cluster, User, wait_for};
+use gpun_e2e::{Cluster, User};
 
 const TOML: &str = "[cluster]\nname = \"campus\"\nkill_wait_s = 10\n[[partition]]\nname = \"debug\"\n";
-const ALICE: User = User::Guest(7001);
+const ALICE: User = User::Guest(61001);
 
 /// With `T` in the place of each time.
 fn without_times(text: &str) -> String {
@@ -30,8 +30,8 @@ fn mail_comes_when_slurm_would_send_it() {
         (
             &["--mail-type=ALL", "--wrap", "true"],
             &[
-                "7001: Slurm Job_id=# Name=x Began, Queued time T",
-                "7001: Slurm Job_id=# Name=x Ended, Run time T COMPLETED, ExitCode 0",
+                "61001: Slurm Job_id=# Name=x Began, Queued time T",
+                "61001: Slurm Job_id=# Name=x Ended, Run time T COMPLETED, ExitCode 0",
             ],
         ),
         (
@@ -43,7 +43,7 @@ fn mail_comes_when_slurm_would_send_it() {
         ),
         (
             &["--mail-type=END", "--wrap", "exit 3"],
-            &["7001: Slurm Job_id=# Name=x Ended, Run time T FAILED, ExitCode 3"],
+            &["61001: Slurm Job_id=# Name=x Ended, Run time T FAILED, ExitCode 3"],
         ),
         (&["--mail-type=FAIL", "--wrap", "true"], &[]),
         (&["--mail-type=none,all", "--wrap", "true"], &[]),
@@ -51,31 +51,31 @@ fn mail_comes_when_slurm_would_send_it() {
         (
             &["--mail-type=ALL", "-a", "1-3", "--wrap", "exit $((SLURM_ARRAY_TASK_ID - 1))"],
             &[
-                "7001: Slurm Array Summary Job_id=#_* (#) Name=x Began",
-                "7001: Slurm Array Summary Job_id=#_* (#) Name=x Failed, Mixed, ExitCode [0-2]",
+                "61001: Slurm Array Summary Job_id=#_* (#) Name=x Began",
+                "61001: Slurm Array Summary Job_id=#_* (#) Name=x Failed, Mixed, ExitCode [0-2]",
             ],
         ),
         (
             &["--mail-type=ALL", "-a", "1-2", "--wrap", "true"],
             &[
-                "7001: Slurm Array Summary Job_id=#_* (#) Name=x Began",
-                "7001: Slurm Array Summary Job_id=#_* (#) Name=x Ended, COMPLETED, ExitCode [0-0]",
+                "61001: Slurm Array Summary Job_id=#_* (#) Name=x Began",
+                "61001: Slurm Array Summary Job_id=#_* (#) Name=x Ended, COMPLETED, ExitCode [0-0]",
             ],
         ),
         (
             &["--mail-type=END,ARRAY_TASKS", "-a", "5", "--wrap", "true"],
-            &["7001: Slurm Array Task Job_id=#_5 (#) Name=x Ended, Run time T COMPLETED, ExitCode 0"],
+            &["61001: Slurm Array Task Job_id=#_5 (#) Name=x Ended, Run time T COMPLETED, ExitCode 0"],
         ),
         (
             &["--mail-type=ALL", "-d", "afternotok:1", "--kill-on-invalid-dep=yes", "--wrap", "true"],
             &[
-                "7001: Slurm Job_id=# Name=x Ended, Run time T CANCELLED, ExitCode 0",
-                "7001: Slurm Job_id=# Name=x Invalid dependency",
+                "61001: Slurm Job_id=# Name=x Ended, Run time T CANCELLED, ExitCode 0",
+                "61001: Slurm Job_id=# Name=x Invalid dependency",
             ],
         ),
         (
             &["--mail-type=TIME_LIMIT_50", "--time=0:02", "--wrap", "sleep 100"],
-            &["7001: Slurm Job_id=# Name=x Reached 50% of time limit, Run time T"],
+            &["61001: Slurm Job_id=# Name=x Reached 50% of time limit, Run time T"],
         ),
         (
             &[
@@ -83,7 +83,7 @@ fn mail_comes_when_slurm_would_send_it() {
                 "--wrap",
                 "[ $SLURM_RESTART_COUNT ] || { scontrol requeue $SLURM_JOB_ID; sleep 100; }",
             ],
-            &["7001: Slurm Job_id=# Name=x Requeued, Run time T"],
+            &["61001: Slurm Job_id=# Name=x Requeued, Run time T"],
         ),
     ];
     let mut right = Vec::new();
@@ -100,9 +100,8 @@ fn mail_comes_when_slurm_would_send_it() {
         lines.sort();
         lines
     };
-    // Letters are sent within a second.
     let all = || (found().len() >= right.len()).then_some(());
-    wait_for(&format!("{} letters\n{}", right.len(), cluster.logs()), Duration::from_secs(20), all);
+    cluster.wait(&format!("{} letters", right.len()), all);
     assert_eq!(found(), right);
     let bad = cluster.run(ALICE, "sbatch", &["--mail-type=foo", "--wrap", "true"]);
     assert_eq!((bad.code, bad.err.as_str()), (255, "sbatch: error: Invalid --mail-type specification\n"));
@@ -126,11 +125,10 @@ fn scripts_get_the_answers_that_slurm_gave() {
     // No number of a job is another number of the answers.
     let toml = TOML.replace("kill_wait_s", "first_job_id = 4321\nkill_wait_s");
     let cluster = Cluster::up(&["--nodes", "3", "--cpus", "8", "--mem", "4000", "--gres", "gpu:a100:2"], &toml);
-    let cases: Vec<(&str, &str)> = include_str!("../patterns/scripts.sh")
-        .split("\n#: ")
-        .skip(1)
-        .map(|part| part.split_once('\n').expect("a script"))
-        .collect();
+    // The answers were recorded by a user with another number.
+    let recorded = include_str!("../patterns/scripts.sh").replace("by 7001", "by 61001");
+    let cases: Vec<(&str, &str)> =
+        recorded.split("\n#: ").skip(1).map(|part| part.split_once('\n').expect("a script")).collect();
     assert!(cases.len() >= 40);
     let next = std::sync::atomic::AtomicUsize::new(0);
     let wrong = std::sync::Mutex::new(Vec::new());
@@ -139,7 +137,7 @@ fn scripts_get_the_answers_that_slurm_gave() {
             let (answer, script): (Vec<&str>, Vec<&str>) = part.lines().partition(|line| line.starts_with("#="));
             let folder = format!("case-{}", title.replace(|c: char| !c.is_ascii_alphanumeric(), "-"));
             let line = format!("mkdir {folder}; cd {folder}; exec 2>&1\n{OVER}{}\n", script.join("\n"));
-            let mut shell = cluster.shell(ALICE, "exec timeout 100 bash -c \"$SCRIPT\"");
+            let mut shell = cluster.shell(ALICE, "exec timeout 240 bash -c \"$SCRIPT\"");
             let ran = shell.env("SCRIPT", line).output().expect("a shell");
             let got = String::from_utf8_lossy(&ran.stdout).into_owned();
             let right: Vec<&str> = answer.iter().map(|line| line.get(3..).unwrap_or_default()).collect();

@@ -11,9 +11,9 @@ use std::{
     time::Duration,
 };
 
-use gpun_e2e::{Cluster, Disk, User, rounds};
+use gpun_e2e::{Cluster, Disk, User, assert_safe, rounds};
 
-const ALICE: User = User::Guest(7101);
+const ALICE: User = User::Guest(61101);
 
 #[test]
 fn soak_power_cuts_lose_no_job_and_leave_none_stuck() {
@@ -51,16 +51,13 @@ fn soak_power_cuts_lose_no_job_and_leave_none_stuck() {
     let accepted = accepted.into_inner().unwrap();
     assert!(!accepted.is_empty());
     let listed = |args: &[&str]| -> BTreeSet<u32> {
-        cluster.run(User::Root, args[0], &args[1..]).out.lines().filter_map(|line| line.trim().parse().ok()).collect()
+        let ran = cluster.run(User::Root, args[0], &args[1..]);
+        assert_eq!(ran.code, 0, "{ran:?}");
+        ran.out.lines().filter_map(|line| line.trim().parse().ok()).collect()
     };
-    let begun = std::time::Instant::now();
-    while !listed(&["squeue", "-h", "-o", "%A"]).is_empty() {
-        let queue = || cluster.run(User::Root, "squeue", &["-o", "%A %T %M %N %r %V"]).out;
-        assert!(begun.elapsed() < Duration::from_secs(120), "jobs are stuck:\n{}\n{}", queue(), cluster.logs());
-        std::thread::sleep(Duration::from_millis(200));
-    }
+    cluster.wait("no job is stuck", || listed(&["squeue", "-h", "-o", "%A"]).is_empty().then_some(()));
     let known = listed(&["sacct", "-anX", "-S", "now-1hour", "-o", "JobID%20"]);
     let lost: Vec<_> = accepted.difference(&known).collect();
-    assert!(lost.is_empty(), "{lost:?} of {} jobs are lost", accepted.len());
+    assert_safe!(lost.is_empty(), "{lost:?} of {} jobs are lost", accepted.len());
     cluster.wait_clean();
 }

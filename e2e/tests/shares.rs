@@ -6,7 +6,7 @@
 use gpun_e2e::{Cluster, User};
 
 const TOML: &str = "[cluster]\nname = \"shares\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
-const ALICE: User = User::Guest(7001);
+const ALICE: User = User::Guest(61001);
 
 /// Runs a script as a job with these options; gives what it printed on both streams.
 fn ran(cluster: &Cluster, options: &[&str], script: &str) -> String {

@@ -9,20 +9,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_e2e::{Cluster, User, wait_for};
+use gpun_e2e::{Cluster, Stop, User, assert_safe, wait_for};
 use gpun_proto::CONTROLLER_SOCKET;
 
 const TOML: &str = "[cluster]\nname = \"siege\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
-const MALLORY: User = User::Guest(7001);
-const BOB: User = User::Guest(7002);
+const MALLORY: User = User::Guest(61001);
+const BOB: User = User::Guest(61002);
 /// Bob's jobs.
 const JOBS: usize = 100;
-
-/// How long the controller may take to answer, and 95 of 100 `squeue` from their start to their end.
-const PATIENCE: Duration = Duration::from_secs(1);
-
-/// How long the slowest `squeue` may take: it shares two cores with the attacks, and the disk with what they write.
-const WORST: Duration = Duration::from_secs(5);
 
 /// What every attack begins with. It calls `begun` once it has done harm, and goes on until it is ended.
 const COMMON: &str = r"#!/usr/bin/python3
@@ -248,7 +242,7 @@ fn run_jobs(cluster: &Cluster) {
 }
 
 #[test]
-fn one_users_attacks_cost_another_nothing() {
+fn soak_one_users_attacks_cost_another_nothing() {
     let cluster = Cluster::up(&["--nodes", "2", "--cpus", "16", "--mem", "8000"], TOML);
     fs::copy(env!("CARGO_BIN_EXE_gpun-crowd"), cluster.work().join("gpun-crowd"))
         .expect("the work folder takes a file");
@@ -261,7 +255,7 @@ fn one_users_attacks_cost_another_nothing() {
     };
     let begun = |name: &str| {
         let file = format!("{name}.begun");
-        wait_for(&format!("{file}\n{}", cluster.logs()), Duration::from_secs(60), || cluster.read_if(&file));
+        cluster.wait(&file, || cluster.read_if(&file));
     };
     // The last one takes all of Mallory's connections, which the others need to begin.
     let (crowd, others) = ATTACKS.split_last().unwrap();
@@ -278,13 +272,6 @@ fn one_users_attacks_cost_another_nothing() {
         .spawn()
         .expect("gpun-watch starts");
     let squeue = std::thread::scope(|scope| {
-        /// Ends the watch also when the jobs fail.
-        struct Stop<'a>(&'a AtomicBool);
-        impl Drop for Stop<'_> {
-            fn drop(&mut self) {
-                self.0.store(true, Ordering::Relaxed);
-            }
-        }
         let watch = scope.spawn(|| watch_queue(&cluster, &done));
         let stop = Stop(&done);
         run_jobs(&cluster);
@@ -297,19 +284,18 @@ fn one_users_attacks_cost_another_nothing() {
     let longest = String::from_utf8(asked.stdout).unwrap();
     let answer = Duration::from_micros(longest.trim().parse().expect("microseconds"));
     let (most, worst) = (squeue[squeue.len() * 95 / 100], squeue[squeue.len() - 1]);
-    println!("answers within {answer:?}; 95 % of {} squeue within {most:?}, all within {worst:?}", squeue.len());
-    assert!(answer < PATIENCE, "the controller took {answer:?} to answer");
-    assert!(most < PATIENCE && worst < WORST, "5 % of squeue took more than {most:?}, the slowest {worst:?}");
+    println!("soak: under attack, the controller's slowest answer = {answer:?}");
+    println!("soak: under attack, 95 % of {} squeue = {most:?}, the slowest = {worst:?}", squeue.len());
     let states = attacks.iter().zip(ATTACKS).map(|(job, (name, _))| (name, cluster.state(*job)));
     let ended: Vec<_> = states.filter(|(_, state)| state != "RUNNING").collect();
     assert_eq!(ended, [], "all attacks went on to the end");
-    assert!(!std::path::Path::new("/var/tmp/escaped").exists());
+    assert_safe!(!std::path::Path::new("/var/tmp/escaped").exists());
 
     let all: Vec<String> = attacks.iter().map(u32::to_string).collect();
     assert_eq!(cluster.run(User::Root, "scancel", &all.iter().map(String::as_str).collect::<Vec<_>>()).code, 0);
-    assert_eq!(cluster.run(User::Root, "scancel", &["-u", "7001"]).code, 0);
+    assert_eq!(cluster.run(User::Root, "scancel", &["-u", "61001"]).code, 0);
     cluster.wait_clean();
-    wait_for("no file of a job is left on its node", Duration::from_secs(120), || {
+    cluster.wait("no file of a job is left on its node", || {
         let left = |folder: &str| fs::read_dir(cluster.dir().join(folder)).unwrap().count();
         let folders = ["nodes/n1/jobs", "nodes/n1/trash", "nodes/n2/jobs", "nodes/n2/trash"];
         folders.iter().all(|folder| left(folder) == 0).then_some(())

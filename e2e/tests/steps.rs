@@ -2,10 +2,10 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use std::{io::Write, os::unix::net::UnixStream, time::Duration};
+use std::{io::Write, os::unix::net::UnixStream};
 
 use gpun_core::step::StepSpec;
-use gpun_e2e::{Cluster, User, wait_for};
+use gpun_e2e::{Cluster, User, assert_safe_eq};
 use gpun_proto::{
     CONTROLLER_SOCKET, encode,
     pb::{self, to_step::Message},
@@ -14,7 +14,7 @@ use gpun_proto::{
 };
 
 const TOML: &str = "[cluster]\nname = \"steps\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
-const ALICE: User = User::Guest(7001);
+const ALICE: User = User::Guest(61001);
 
 fn cluster() -> Cluster {
     Cluster::up(&["--nodes", "1", "--cpus", "4", "--mem", "4000"], TOML)
@@ -66,7 +66,7 @@ fn streams_and_exit_statuses_are_slurms() {
         ),
         ("srun; echo rc $?", "srun: fatal: No command given to execute.\nrc 1\n"),
         (
-            "srun -n2 -K sh -c 'if [ $SLURM_PROCID = 0 ]; then exit 2; else sleep 30; fi'; echo rc $?",
+            "srun -n2 -K sh -c 'if [ $SLURM_PROCID = 0 ]; then exit 2; else sleep 300; fi'; echo rc $?",
             "srun: error: n1: task 0: Exited with exit code 2\nsrun: Terminating StepId=J.0\nsrun: error: n1: task 1: Terminated\nsrun: Force Terminated StepId=J.0\nrc 143\n",
         ),
         (
@@ -146,7 +146,7 @@ fn a_step_ends_with_its_srun_and_with_its_job() {
     let script = "srun -n1 sh -c 'echo $$ > one; exec sleep 1000' & pid=$!\nuntil [ -s one ]; do sleep 0.02; done\n\
         kill -9 $pid; srun -n1 echo after\nsrun -n2 sleep 1000";
     let job = cluster.sbatch_script(ALICE, &["-n4", "-o", "end.out"], format!("#!/bin/bash\n{script}").as_bytes());
-    wait_for("the CPUs of the killed srun are free", Duration::from_secs(60), || {
+    cluster.wait("the CPUs of the killed srun are free", || {
         cluster.read_if("end.out").is_some_and(|out| out.contains("after")).then_some(())
     });
     assert_eq!(cluster.run(ALICE, "scancel", &[&job.to_string()]).code, 0);
@@ -165,7 +165,7 @@ fn steps_go_on_while_the_daemons_are_killed() {
         &["-n4", "-o", "kill.out"],
         format!("#!/bin/bash\ntouch ready; {script}").as_bytes(),
     );
-    wait_for("the step runs", Duration::from_secs(60), || {
+    cluster.wait("the step runs", || {
         let records = cluster.run(User::Root, "sacct", &["-a", "-n", "-P", "-o", "jobid,state"]).out;
         records.lines().any(|line| line == format!("{job}.0|RUNNING")).then_some(())
     });
@@ -173,7 +173,7 @@ fn steps_go_on_while_the_daemons_are_killed() {
         cluster.kill(file);
     }
     cluster.start();
-    std::fs::write(cluster.work().join("go"), "").unwrap();
+    cluster.touch("go");
     assert_eq!(cluster.wait_over(job), "COMPLETED");
     assert_eq!(cluster.read("kill.out"), "0: begun\n0: ended\n1: begun\n1: ended\nlater\n");
     cluster.wait_clean();
@@ -184,7 +184,8 @@ fn nobody_else_gets_in() {
     let cluster = cluster();
     let job = cluster.sbatch(ALICE, &["-n1", "--wrap", "sleep 600"]).to_string();
     cluster.wait_state(job.parse().unwrap(), "RUNNING");
-    let other = cluster.run(User::Guest(7002), "srun", &["--jobid", &job, "--overlap", "id"]);
+    let other = cluster.run(User::Guest(61002), "srun", &["--jobid", &job, "--overlap", "id"]);
+    assert_safe_eq!(other.out, "");
     let text = format!("srun: error: Unable to create step for job {job}: Access/permission denied\n");
     assert_eq!((other.code, other.err.as_str()), (1, text.as_str()));
     let gone = cluster.run(ALICE, "srun", &["--jobid", "4000", "id"]);
@@ -223,7 +224,7 @@ fn input_beyond_its_window_ends_the_step() {
     let refused = (0..1000).any(|_| send(Message::Input(piece.clone())).is_err());
     assert!(refused, "the node took {} MiB", (1000 * PIECE_BYTES) >> 20);
     let row = format!("{job}.{}", made.step);
-    wait_for("the step has ended", Duration::from_secs(30), || {
+    cluster.wait("the step has ended", || {
         let ran = cluster.run(ALICE, "sacct", &["-n", "-P", "-o", "state", "-j", &row]);
         (ran.code == 0 && ran.out.starts_with("CANCELLED")).then_some(())
     });
@@ -236,7 +237,7 @@ fn input_beyond_its_window_ends_the_step() {
 #[test]
 fn the_steps_of_a_requeued_job_run_to_their_end() {
     let cluster = cluster();
-    let step = "srun -n1 sh -c 'trap \"\" TERM; echo begun ${SLURM_RESTART_COUNT-0} >> log; for i in 1 2 3 4 5 6 7 8 9; do sleep 0.1; done; echo ended >> log'";
+    let step = "srun -n1 sh -c 'trap \"\" TERM; echo begun ${SLURM_RESTART_COUNT-0} >> log; until [ -e log.go ]; do sleep 0.1; done; sleep 0.9; echo ended >> log'";
     let jobs: Vec<u32> = (0..3)
         .map(|at| {
             cluster
@@ -244,8 +245,9 @@ fn the_steps_of_a_requeued_job_run_to_their_end() {
         })
         .collect();
     for (at, job) in jobs.iter().enumerate() {
-        wait_for("the step begins", Duration::from_secs(30), || cluster.read_if(&format!("log{at}")));
+        cluster.wait("the step begins", || cluster.read_if(&format!("log{at}")));
         assert_eq!(cluster.run(ALICE, "scontrol", &["requeue", &job.to_string()]).code, 0);
+        cluster.touch(&format!("log{at}.go"));
     }
     for (at, job) in jobs.iter().enumerate() {
         assert_eq!(cluster.wait_over(*job), "COMPLETED", "{}", cluster.logs());
@@ -292,6 +294,6 @@ fn steps_are_what_users_of_slurm_expect() {
     let change = format!("jobid={job}");
     assert_eq!(cluster.run(ALICE, "scontrol", &["update", &change, "timelimit=0:01"]).code, 0);
     assert_eq!(cluster.wait_over(job), "TIMEOUT");
-    cluster.run(User::Root, "scancel", &["-u", "7001"]);
+    cluster.run(User::Root, "scancel", &["-u", "61001"]);
     cluster.wait_clean();
 }

@@ -5,7 +5,7 @@
 use std::{fs, process::Command, time::Duration};
 
 use gpun_core::{RequestId, spec::JobSpec};
-use gpun_e2e::{Controller, Disk, program, submit, wait_for};
+use gpun_e2e::{Controller, Disk, assert_safe, program, submit, wait_until};
 
 #[test]
 fn a_controller_with_a_broken_store_ends_and_says_why() {
@@ -17,7 +17,7 @@ fn a_controller_with_a_broken_store_ends_and_says_why() {
     let pid = controller.pid().to_string();
     let limited = Command::new("prlimit").args(["--pid", &pid, "--fsize=65536"]).status().unwrap();
     assert!(limited.success());
-    let status = wait_for("the controller ends", Duration::from_secs(60), || {
+    let status = wait_until("the controller ends", || {
         // Arguments that the log has already are not written again.
         let argument = format!("{}{}", rand::random::<u64>(), "x".repeat(20_000));
         let large = JobSpec { args: vec![argument], ..spec.clone() };
@@ -32,7 +32,7 @@ fn a_controller_with_a_broken_store_ends_and_says_why() {
     let last = log.lines().last().unwrap_or_default();
     assert!(last.contains("ERROR") && last.contains("the store failed"), "{log}");
     controller.restart();
-    assert!(controller.jobs().iter().any(|view| view.job.id.0 == kept));
+    assert_safe!(controller.jobs().iter().any(|view| view.job.id.0 == kept));
 }
 
 #[test]
@@ -44,14 +44,14 @@ fn a_controller_whose_disk_turned_read_only_ends_and_says_why() {
     let kept = submit(&mut controller.connect().unwrap(), RequestId([1; 16]), &spec).unwrap().unwrap();
     disk.die();
     // Nobody has to ask for it: a controller that can't write is of no use.
-    let status = wait_for("the controller ends", Duration::from_secs(60), || controller.ended());
+    let status = wait_until("the controller ends", || controller.ended());
     let log = controller.log();
     assert_eq!(status.code(), Some(1), "{log}");
     assert!(log.lines().last().unwrap_or_default().contains("the store failed"), "{log}");
     // The disk is mended, and nothing is lost.
     disk.mend();
     controller.restart();
-    assert!(controller.jobs().iter().any(|view| view.job.id.0 == kept));
+    assert_safe!(controller.jobs().iter().any(|view| view.job.id.0 == kept));
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn a_damaged_state_is_named_and_comes_back_from_a_backup_or_is_cut() {
     bytes[used * 3 / 4] ^= 4;
     fs::write(&log, bytes).unwrap();
     controller.spawn();
-    let status = wait_for("the controller refuses", Duration::from_secs(30), || controller.ended());
+    let status = wait_until("the controller refuses", || controller.ended());
     assert_eq!(status.code(), Some(1));
     let told = controller.log().lines().last().unwrap().to_owned();
     let name = log.file_name().unwrap().to_string_lossy().into_owned();

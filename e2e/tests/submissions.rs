@@ -12,7 +12,7 @@ use gpun_proto::{
 use nix::unistd::{Uid, seteuid};
 
 const TOML: &str = "[cluster]\nname = \"submissions\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
-const UID: u32 = 7001;
+const UID: u32 = 61001;
 const USER: User = User::Guest(UID);
 const FAILED: &str = "sbatch: error: Batch job submission failed:";
 const TOO_LONG: &str = "Pathname of a file, directory or other parameter too long";
@@ -38,7 +38,7 @@ fn a_submission_takes_no_more_than_its_user_may_have() {
         (USER, &["--priority=TOP"], Ok(&usual)),
         (USER, &["--nice=-1"], Err("Invalid --nice value")),
         (User::Root, &["--priority=4000000000"], Ok("4000000000")),
-        (User::Root, &["--priority=4000000000", "--uid=7001"], Ok("4000000000")),
+        (User::Root, &["--priority=4000000000", "--uid=61001"], Ok("4000000000")),
         (User::Root, &["--nice=-1"], Ok("1000000001")),
     ];
     for (user, asked, want) in rows {

@@ -5,21 +5,22 @@
 use gpun_e2e::{Cluster, Terminal, User};
 
 const TOML: &str = "[cluster]\nname = \"terminal\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
-const ALICE: User = User::Guest(7001);
+const ALICE: User = User::Guest(61001);
 
 /// Fills the screen, tells its size whenever that changes, and ends with `q`.
 const FULL_SCREEN: &str = r#"#!/usr/bin/python3
-import os, signal, sys, termios, tty
+import os, select, signal, termios, tty
 def draw(*_):
     columns, rows = os.get_terminal_size()
-    sys.stdout.write(f'\x1b[H\x1b[2J{rows}x{columns} \u00e9\u4e16')
-    sys.stdout.flush()
+    # Unbuffered: a second signal may interrupt this handler, and sys.stdout is not reentrant.
+    os.write(1, f'\x1b[H\x1b[2J{rows}x{columns} \u00e9\u4e16'.encode())
 before = termios.tcgetattr(0)
 tty.setraw(0)
-sys.stdout.write('\x1b[?1049h')
+os.write(1, b'\x1b[?1049h')
 signal.signal(signal.SIGWINCH, draw)
 draw()
-while os.read(0, 1) != b'q':
+# With a timeout: Python would not handle a signal that arrives just before a blocking read.
+while not select.select([0], [], [], 0.1)[0] or os.read(0, 1) != b'q':
     pass
 termios.tcsetattr(0, termios.TCSADRAIN, before)
 print('\x1b[?1049lleft')
@@ -43,10 +44,11 @@ fn a_shell_on_a_node_is_a_shell() {
     terminal.until("bash-0-2");
 
     // One process, which has the terminal when it speaks: the shell itself would let Ctrl-C pass between two commands.
-    terminal.press("sh -c 'echo sleeps-$((1+1)); exec sleep 100'\n");
+    terminal.press("sh -c 'echo sleeps-$((1+1)); exec sleep 1000'\n");
     terminal.until("sleeps-2");
     terminal.press("\x03");
     terminal.until("^C");
+    terminal.until("$ ");
     terminal.press("echo interrupted-$?\n");
     terminal.until("interrupted-130");
 
@@ -65,7 +67,8 @@ fn a_shell_on_a_node_is_a_shell() {
     terminal.until("left");
 
     // The window takes what is pasted as fast as the program reads it.
-    terminal.press("stty -echo; sha256sum\n");
+    terminal.press("stty -echo; echo reads-$((2+3)); sha256sum\n");
+    terminal.until("reads-5");
     let line = format!("{}\n", "0123456789abcdef".repeat(64));
     let pasted = line.repeat(1024);
     terminal.press(&pasted);

@@ -2,11 +2,9 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use std::time::Duration;
+use gpun_e2e::{Cluster, User};
 
-use gpun_e2e::{Cluster, User, wait_for};
-
-const ALICE: User = User::Guest(7001);
+const ALICE: User = User::Guest(61001);
 const TOML: &str =
     "[cluster]\nname = \"together\"\nkill_wait_s = 2\nlicenses = \"matlab:2\"\n[[partition]]\nname = \"debug\"\n";
 
@@ -55,7 +53,7 @@ fn licences_are_counted() {
     assert_eq!(cluster.field(second, "%r").unwrap(), "Licenses");
     let shown = cluster.run(ALICE, "scontrol", &["-o", "show", "licenses"]).out;
     assert_eq!(shown, "LicenseName=matlab Total=2 Used=2 Free=0 Reserved=0 Remote=no\n");
-    std::fs::write(cluster.work().join("go"), "").unwrap();
+    cluster.touch("go");
     assert_eq!((cluster.wait_over(first), cluster.wait_over(second)), ("COMPLETED".into(), "COMPLETED".into()));
     let refused = cluster.run(ALICE, "sbatch", &["-L", "matlab:3", "--wrap", "true"]);
     assert!(refused.err.contains("Invalid license specification"), "{}", refused.err);
@@ -69,15 +67,14 @@ fn components_start_and_end_together() {
     let leader = cluster.sbatch(ALICE, &["-J", "x", "-n1", ":", "-J", "y", "-N2", "-n2", "--wrap", wrap]);
     // The leader's number stands for all components, the first of which is shown first.
     let wait = |state: &str| {
-        let longest = Duration::from_secs(60);
-        wait_for(state, longest, || (cluster.shown(leader, "JobState") == state).then_some(()));
+        cluster.wait(state, || (cluster.shown(leader, "JobState") == state).then_some(()));
     };
     wait("RUNNING");
     let listed = cluster.run(ALICE, "squeue", &["-h", "-o", "%i %j %T %D"]).out;
     assert_eq!(listed, format!("{leader}+0 x RUNNING 1\n{leader}+1 y RUNNING 2\n"));
-    std::fs::write(cluster.work().join("go"), "").unwrap();
+    cluster.touch("go");
     wait("COMPLETED");
-    assert_eq!(cluster.shown(leader + 1, "JobState"), "COMPLETED");
+    cluster.wait("the second has ended too", || (cluster.shown(leader + 1, "JobState") == "COMPLETED").then_some(()));
     let env = cluster.read("env.txt");
     for line in ["SLURM_HET_SIZE=2".to_owned(), format!("SLURM_JOB_ID_HET_GROUP_1={}", leader + 1)] {
         assert!(env.lines().any(|have| have == line), "{line} is missing:\n{env}");
@@ -98,8 +95,7 @@ srun --het-group=2 true; echo $?
 fn steps_run_in_any_components() {
     let cluster = cluster();
     let job = cluster.sbatch(ALICE, &["-o", "out", "-n1", "-w", "n1", ":", "-n2", "-N2", "--wrap", STEPS]);
-    let longest = Duration::from_secs(60);
-    wait_for("it ends", longest, || (cluster.shown(job, "JobState") == "COMPLETED").then_some(()));
+    cluster.wait("it ends", || (cluster.shown(job, "JobState") == "COMPLETED").then_some(()));
     let right = format!(
         "0: 0\n\
         0 of 3 on n1 in n[1-3] of {job}\n1 of 3 on n2 in n[1-3] of {job}\n2 of 3 on n3 in n[1-3] of {job}\n\

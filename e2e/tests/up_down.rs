@@ -2,12 +2,10 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use std::time::Duration;
-
-use gpun_e2e::{Cluster, Leftovers, User, wait_for};
+use gpun_e2e::{Cluster, Leftovers, User};
 
 const TOML: &str = "[cluster]\nname = \"updown\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
-const ALICE: User = User::Guest(7001);
+const ALICE: User = User::Guest(61001);
 
 fn cluster() -> Cluster {
     Cluster::up(&["--nodes", "2", "--cpus", "1", "--mem", "1000"], TOML)
@@ -30,7 +28,7 @@ fn a_stopped_cluster_keeps_its_jobs_and_starts_them_again() {
     let down = gpun(&cluster, &["down"]);
     assert!(down.contains("is down; 1 running job put back into the queue"), "{down}");
     let leftovers = || (cluster.leftovers() == Leftovers::default()).then_some(());
-    wait_for("nothing is left of the jobs", Duration::from_secs(20), leftovers);
+    cluster.wait("nothing is left of the jobs", leftovers);
     assert_eq!(gpun(&cluster, &["down"]), format!("nothing was running in {}\n", cluster.dir().display()));
     // Up at once: nothing of the stopped daemons may be in the way.
     cluster.start();
@@ -47,7 +45,7 @@ fn a_stopped_cluster_keeps_its_jobs_and_starts_them_again() {
 fn kept_jobs_run_on_and_a_second_up_changes_nothing() {
     let cluster = cluster();
     let job = cluster.sbatch(ALICE, &["--wrap", "touch started; while [ ! -e end ]; do sleep 0.05; done; exit 3"]);
-    cluster.wait_state(job, "RUNNING");
+    cluster.wait("it runs", || cluster.read_if("started"));
     let controller = cluster.pid("ctl.pid");
     cluster.start();
     assert_eq!(cluster.pid("ctl.pid"), controller, "a running cluster is left alone");
@@ -55,7 +53,7 @@ fn kept_jobs_run_on_and_a_second_up_changes_nothing() {
     assert!(page.contains(".SH OPTIONS"), "man(1) finds the pages beside the bin on the PATH");
     gpun(&cluster, &["down", "--keep-jobs"]);
     // It ends while no daemon of ours is there to see it.
-    std::fs::write(cluster.work().join("end"), "").unwrap();
+    cluster.touch("end");
     cluster.start();
     assert_eq!(cluster.wait_over(job), "FAILED");
     assert_eq!(cluster.shown(job, "ExitCode"), "3:0");

@@ -2,13 +2,11 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use std::time::Duration;
-
-use gpun_e2e::{Cluster, User, wait_for};
+use gpun_e2e::{Cluster, User};
 
 const TOML: &str = "[cluster]\nname = \"usage\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
-const ALICE: User = User::Guest(7001);
-const BOB: User = User::Guest(7002);
+const ALICE: User = User::Guest(61001);
+const BOB: User = User::Guest(61002);
 
 /// Holds as many MiB as its argument says, in a child; the first task computes too.
 const PROGRAM: &str = "import os, sys, time
@@ -30,7 +28,7 @@ fn running_steps_are_measured_on_all_nodes() {
         cluster.run(who, "sstat", &args)
     };
     let format = format!("-a -n -P -o jobid,ntasks,maxrss,maxrsstask,maxrssnode,avecpu {job}");
-    let steps = wait_for("all hold their memory", Duration::from_secs(60), || {
+    let steps = cluster.wait("all hold their memory", || {
         let ran = ask(ALICE, &format);
         assert_eq!(ran.code, 0, "{ran:?}");
         let lines: Vec<Vec<String>> =

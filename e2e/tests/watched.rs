@@ -6,13 +6,11 @@ use std::{
     io::{Read, Write},
     net::{TcpListener, TcpStream},
     process::Stdio,
-    time::Duration,
 };
 
-use gpun_e2e::{Cluster, User, wait_for};
+use gpun_e2e::{Cluster, User};
 
-const ALICE: User = User::Guest(7001);
-const SOON: Duration = Duration::from_secs(60);
+const ALICE: User = User::Guest(61001);
 
 fn get(port: u16, path: &str) -> String {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
@@ -54,7 +52,7 @@ fn its_figures_are_read_by_people_and_programs() {
         assert!(metrics.lines().any(|have| have == line), "{line}\n{metrics}");
     }
     assert!(metrics.starts_with("HTTP/1.1 200 ") && get(port, "/etc/passwd").starts_with("HTTP/1.1 404 "));
-    assert!(get(port, "/metrics/jobs-users-accts").contains("slurm_user_jobs_pending{user=\"7001\"} 1"));
+    assert!(get(port, "/metrics/jobs-users-accts").contains("slurm_user_jobs_pending{user=\"61001\"} 1"));
 
     assert_ne!(sdiag(ALICE, &["-r"]).code, 0, "only operators begin anew");
     assert_eq!(sdiag(User::Root, &["-r"]).out, "Reset scheduling statistics\n");
@@ -69,7 +67,7 @@ fn what_dies_is_started_again() {
     for file in ["ctl.pid", "nodes/n1/gpund.pid"] {
         let before = cluster.pid(file);
         cluster.kill(file);
-        wait_for(&format!("{file} is back\n{}", cluster.logs()), SOON, || {
+        cluster.wait(&format!("{file} is back"), || {
             let text = cluster.dir().join(file);
             let now: i32 = std::fs::read_to_string(text).ok()?.trim().parse().ok()?;
             (now != before).then_some(())
@@ -78,6 +76,6 @@ fn what_dies_is_started_again() {
     let job = cluster.sbatch(ALICE, &["-o", "/dev/null", "--wrap", "true"]);
     assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.logs());
     assert_eq!(cluster.run(User::Root, "gpun", &["down"]).code, 0);
-    let ended = wait_for("it ends with the cluster", SOON, || service.try_wait().unwrap());
+    let ended = cluster.wait("it ends with the cluster", || service.try_wait().unwrap());
     assert!(ended.success(), "{ended:?}");
 }

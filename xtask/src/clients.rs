@@ -10,7 +10,7 @@ use crate::context::{self, Context, is_root};
 /// Where they are: ordinary users reach it, and so do their jobs. `e2e/tests/clients.rs` names it too.
 const INSTALLED: &str = "/opt/gpunion-clients";
 /// The interpreter: the system's own, as jobs see `/usr`.
-const PYTHON: &str = "/usr/bin/python3";
+pub const PYTHON: &str = "/usr/bin/python3";
 
 /// Installs them where they are missing or the pins have changed. The copy of the pins is written last: what was broken off
 /// is done again.

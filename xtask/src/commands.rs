@@ -1,6 +1,7 @@
 //! One command, one file.
 
 pub mod build;
+pub mod check;
 pub mod ci;
 pub mod demo;
 pub mod env;

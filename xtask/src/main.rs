@@ -8,6 +8,7 @@ mod clients;
 mod commands;
 mod context;
 mod deny;
+mod lint;
 mod metadata;
 mod parts;
 mod processes;
@@ -39,6 +40,8 @@ enum Task {
     Build(commands::build::Options),
     /// Bring up a cluster on this machine, run a job in it and show what happened
     Demo(commands::demo::Options),
+    /// Run the quick checks and the tests that need no daemons: for before each commit
+    Check(commands::check::Options),
     /// Run every check and every test
     Test(commands::test::Options),
     /// Run the long proofs, optimised, and print their figures
@@ -70,6 +73,7 @@ fn run(task: Task) -> Result<()> {
         Task::Env(options) => commands::env::run(&mut context, &options),
         Task::Build(options) => commands::build::run(&mut context, &options),
         Task::Demo(options) => commands::demo::run(&mut context, &options),
+        Task::Check(options) => commands::check::run(&mut context, &options),
         Task::Test(options) => commands::test::run(&mut context, &options),
         Task::Soak(options) => commands::soak::run(&mut context, &options),
         Task::Fuzz(options) => commands::fuzz::run(&context, &options),

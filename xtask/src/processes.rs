@@ -72,7 +72,7 @@ mod tests {
 
     #[test]
     fn a_child_is_found_and_ended() {
-        let mut child = Command::new("sleep").arg("60").spawn().expect("sleep starts");
+        let mut child = Command::new("sleep").arg("300").spawn().expect("sleep starts");
         let found = descendants(std::process::id());
         assert!(found.contains(&child.id()), "{found:?}");
         kill(&[child.id()]);

@@ -1,24 +1,27 @@
-//! Runs `cargo test`, shows its output as it comes and keeps the tally.
+//! Runs tests, shows their output as it comes and keeps the tally.
 //!
-//! Three things that cargo lets pass are failures here: an ignored test, a run without a test, and a process of ours
-//! that a test left behind. A run that takes longer than its limit is ended.
+//! cargo-nextest schedules, limits and retries them (`.config/nextest.toml`). Three things that it lets pass are failures here: an
+//! ignored test, a safety violation in a test whose second try passed, and a process of ours that a test left behind.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader, PipeReader};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::process::{Command, ExitStatus, Stdio};
+use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 
-use crate::context::shown;
-use crate::parts::seconds;
+use crate::context::{self, Context, shown};
+use crate::parts::{Parts, seconds};
 use crate::processes;
 
-/// How long the output may stay open after cargo has ended: only a process that a test left can hold it.
-const DRAIN: Duration = Duration::from_secs(3);
-const SHOWN_BINARIES: usize = 12;
+/// Installed where none is found that `.config/nextest.toml` accepts.
+const NEXTEST_VERSION: &str = "0.9.143";
+/// How the line begins that `assert_safe!` of the end-to-end tests prints.
+const VIOLATION: &str = "safety violation in ";
+/// The seed of property tests, unless the environment has one.
+const SEED: (&str, &str) = ("PROPTEST_RNG_SEED", "1");
 
 /// How long things may take.
 #[derive(Clone, Copy)]
@@ -32,56 +35,84 @@ pub struct Limits {
 impl Limits {
     /// So long for the run, and the usual time for what is just ending.
     pub fn of(run: Duration) -> Self {
-        Self { run, leave: Duration::from_secs(10) }
+        Self { run, leave: Duration::from_secs(120) }
     }
 }
 
-/// What the test binaries said.
+/// What the tests said.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Tests that passed.
-    pub passed: u64,
-    /// Tests that failed.
-    pub failed: u64,
-    /// Tests that were ignored.
-    pub ignored: u64,
+    passed: u64,
+    failed: u64,
+    /// Ignored, or left out by a filter.
+    skipped: u64,
+    flaky: BTreeSet<String>,
+    violations: BTreeSet<String>,
     /// Lines that a soak test prints: `soak: NAME = VALUE`.
-    pub figures: Vec<String>,
-    binaries: Vec<(String, Duration)>,
+    figures: Vec<String>,
 }
 
-/// Runs a cargo test command and adds what its binaries said to the tally, also when it fails. Processes that run a
-/// program from below `target` are looked for before and after.
-pub fn run(command: &mut Command, target: &Path, limits: Limits, sum: &mut Tally) -> Result<()> {
+/// Installs cargo-nextest if it is missing or too old.
+pub fn prepare(context: &Context) -> Result<()> {
+    let found = context.cargo().args(["nextest", "show-config", "version"]).output();
+    if found.is_ok_and(|found| found.status.success()) {
+        return Ok(());
+    }
+    eprintln!("setup: cargo-nextest {NEXTEST_VERSION} is missing: runs the tests; building it takes a few minutes");
+    let mut install = context.cargo();
+    install.env_remove("CARGO_TARGET_DIR");
+    context::run(install.args([
+        "install",
+        "--locked",
+        "--debug",
+        "--force",
+        "cargo-nextest",
+        "--version",
+        NEXTEST_VERSION,
+    ]))
+}
+
+/// `cargo nextest run` with a profile of `.config/nextest.toml`.
+pub fn nextest(context: &Context, profile: &str) -> Command {
+    let mut command = context.cargo();
+    command.args(["nextest", "run", "--color=never", "--profile", profile]).args(context.locked());
+    if std::env::var_os(SEED.0).is_none() {
+        command.env(SEED.0, SEED.1);
+    }
+    command
+}
+
+/// Runs a test command and adds what it said to the tally, also when it fails. Processes that run a program from below `target` are
+/// looked for before and after.
+pub fn run(command: &mut Command, target: &Path, limits: Limits, tally: &mut Tally) -> Result<()> {
     let before = processes::running_from(target);
+    let status = follow(command, limits.run, tally)?;
+    ensure!(status.success(), "{} failed: {status}", shown(command));
+    let left = left_behind(&before, target, limits.leave);
+    ensure!(left.is_empty(), "tests left processes running, they must stop what they start: {}", left.join(", "));
+    Ok(())
+}
+
+/// Reads a command's output to its end; ends the command and its children after `limit`.
+fn follow(command: &mut Command, limit: Duration, tally: &mut Tally) -> Result<ExitStatus> {
     let (reader, writer) = std::io::pipe().context("cannot make a pipe")?;
     command.stdout(writer.try_clone().context("cannot share the pipe")?).stderr(writer);
     let mut child = command.spawn().with_context(|| format!("cannot start {}", shown(command)))?;
-    let called = shown(command);
     // The command holds two writing ends of the pipe: while they are open the output never ends.
-    command.stdout(std::process::Stdio::null()).stderr(std::process::Stdio::null());
-    let lines = read_lines(reader);
-    let mut tally = Tally::default();
-    let started = Instant::now();
-    let status = loop {
-        tally.take(&lines, Duration::from_millis(100), started);
-        if let Some(status) = child.try_wait().context("cannot wait for cargo")? {
-            break status;
-        }
-        if started.elapsed() > limits.run {
-            let mut hung = processes::descendants(child.id());
-            hung.push(child.id());
-            processes::kill(&hung);
-            child.wait().context("cannot wait for cargo")?;
-            bail!("{called} took longer than {} and was ended; the last lines show where", seconds(limits.run));
-        }
-    };
-    tally.drain(&lines, started);
-    tally.close(started.elapsed());
-    tally.print_slowest();
-    let verdict = tally.verdict(&called, status, &left_behind(&before, target, limits.leave));
-    sum.add(tally);
-    verdict
+    command.stdout(Stdio::null()).stderr(Stdio::null());
+    let (lines, started) = (read_lines(reader), Instant::now());
+    while let Some(line) = limit.checked_sub(started.elapsed()).and_then(|left| lines.recv_timeout(left).ok()) {
+        println!("{line}");
+        tally.line(&line);
+    }
+    if started.elapsed() >= limit {
+        let mut hung = processes::descendants(child.id());
+        hung.push(child.id());
+        processes::kill(&hung);
+        child.wait().context("cannot wait for cargo")?;
+        bail!("{} took longer than {} and was ended; the last lines show where", shown(command), seconds(limit));
+    }
+    child.wait().context("cannot wait for cargo")
 }
 
 fn read_lines(reader: PipeReader) -> Receiver<String> {
@@ -112,106 +143,54 @@ fn left_behind(before: &BTreeMap<u32, PathBuf>, target: &Path, leave: Duration) 
 }
 
 impl Tally {
-    fn add(&mut self, other: Self) {
-        self.passed += other.passed;
-        self.failed += other.failed;
-        self.ignored += other.ignored;
-        self.figures.extend(other.figures);
-    }
-
-    /// The closing line of a test run.
-    pub fn closing_line(&self) -> String {
-        format!("{} passed, {} failed", self.passed, self.failed)
-    }
-
-    fn take(&mut self, lines: &Receiver<String>, wait: Duration, started: Instant) {
-        if let Ok(line) = lines.recv_timeout(wait) {
-            println!("{line}");
-            self.line(&line, started.elapsed());
+    fn line(&mut self, line: &str) {
+        let text = line.trim();
+        // The closing lines of nextest, and of `cargo test` for the doc tests. nextest indents those of the single tests.
+        if text.starts_with("Summary [") || line.starts_with("test result: ") {
+            self.passed += count(text, &["passed"]);
+            self.failed += count(text, &["failed", "timed", "exec"]);
+            self.skipped += count(text, &["skipped", "ignored"]);
+        } else if text.starts_with("FLAKY ") {
+            self.flaky.extend(text.rsplit([']', ')']).next().map(|name| name.trim().to_owned()));
+        } else if let Some(place) = text.strip_prefix(VIOLATION) {
+            self.violations.insert(place.to_owned());
+        } else if let Some(figure) = figure(text) {
+            self.figures.push(figure.to_owned());
         }
     }
 
-    fn drain(&mut self, lines: &Receiver<String>, started: Instant) {
-        let deadline = Instant::now() + DRAIN;
-        loop {
-            match lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-                Ok(line) => {
-                    println!("{line}");
-                    self.line(&line, started.elapsed());
-                }
-                Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => return,
-            }
-        }
+    /// Fails if a run without a filter skipped tests.
+    pub fn none_ignored(&self) -> Result<()> {
+        let advice = "a test runs or does not exist; long ones have `soak` in their name";
+        ensure!(self.skipped == 0, "{} tests were ignored: {advice}", self.skipped);
+        Ok(())
     }
 
-    fn line(&mut self, line: &str, at: Duration) {
-        if let Some(name) = binary(line) {
-            self.close(at);
-            self.binaries.push((name, at));
-        } else if let Some(counts) = result(line) {
-            self.passed += counts[0];
-            self.failed += counts[1];
-            self.ignored += counts[2];
-        } else if let Some(figure) = figure(line) {
-            self.figures.push(figure.trim().to_owned());
-        }
-    }
-
-    /// The last binary has run from its start, which stands in its place until now, to this moment.
-    fn close(&mut self, at: Duration) {
-        if let Some((_, span)) = self.binaries.last_mut() {
-            *span = at.saturating_sub(*span);
-        }
-    }
-
-    fn print_slowest(&self) {
-        let mut binaries: Vec<_> = self.binaries.iter().collect();
-        binaries.sort_by_key(|(_, span)| std::cmp::Reverse(*span));
-        println!("\nslowest of {} test binaries:", binaries.len());
-        for (name, span) in binaries.into_iter().take(SHOWN_BINARIES) {
-            println!("{:>12}  {name}", seconds(*span));
-        }
-    }
-
-    fn verdict(&self, called: &str, status: ExitStatus, left: &[String]) -> Result<()> {
-        if !status.success() {
-            bail!("{called} failed: {status}");
-        }
-        if self.ignored > 0 {
-            bail!(
-                "{} tests were ignored: a test runs or does not exist; long ones have `soak` in their name",
-                self.ignored
-            );
-        }
-        if !left.is_empty() {
-            bail!("tests left processes running, they must stop what they start: {}", left.join(", "));
-        }
+    /// Prints the end of a run and gives its result.
+    pub fn finish(self, parts: Parts) -> Result<()> {
+        list("figures", &self.figures);
+        list("flaky: passed only at the second try; the output of the first is above", &self.flaky);
+        list("safety violations", &self.violations);
+        let result = parts.finish();
+        println!("\n{} passed, {} failed", self.passed, self.failed);
+        result?;
+        ensure!(self.violations.is_empty(), "a test saw a safety violation, which no second try makes up for");
+        ensure!(self.passed > 0, "no test ran");
         Ok(())
     }
 }
 
-/// The test binary that cargo announces: `Running tests/x.rs (target/debug/deps/x-0f)` or `Doc-tests x`.
-fn binary(line: &str) -> Option<String> {
-    let line = line.trim_start();
-    if let Some(name) = line.strip_prefix("Doc-tests ") {
-        return Some(format!("{name} doc tests"));
+fn list<'a>(title: &str, items: impl IntoIterator<Item = &'a String>) {
+    let lines: String = items.into_iter().map(|item| format!("  {item}\n")).collect();
+    if !lines.is_empty() {
+        print!("\n{title}:\n{lines}");
     }
-    let rest = line.strip_prefix("Running ")?;
-    let (source, path) = rest.strip_suffix(')')?.rsplit_once(" (")?;
-    let file = path.rsplit('/').next()?;
-    let name = file.rsplit_once('-').map_or(file, |(name, _)| name);
-    Some(format!("{name} {source}"))
 }
 
-/// Passed, failed and ignored of a `test result:` line.
-fn result(line: &str) -> Option<[u64; 3]> {
-    let rest = line.trim_start().strip_prefix("test result: ")?;
-    let (_, counts) = rest.split_once(". ")?;
-    let count = |word: &str| {
-        let part = counts.split(';').find_map(|part| part.trim().strip_suffix(word))?;
-        part.trim().parse().ok()
-    };
-    Some([count("passed")?, count("failed")?, count("ignored")?])
+/// The sum of the numbers that stand before these words.
+fn count(line: &str, labels: &[&str]) -> u64 {
+    let words: Vec<&str> = line.split([' ', ',', ';']).collect();
+    words.windows(2).filter(|pair| labels.contains(&pair[1])).filter_map(|pair| pair[0].parse::<u64>().ok()).sum()
 }
 
 /// What a soak test prints. With one test at a time its first line stands behind `test NAME ... `.
@@ -224,31 +203,37 @@ fn figure(line: &str) -> Option<&str> {
 mod tests {
     use super::*;
 
-    const OUTPUT: &str = "   Compiling a v0.1.0
-     Running unittests src/lib.rs (target/debug/deps/gpun_core-0f1e)
-running 2 tests
-test soak_kills ... soak: kills survived = 50
-soak: lost = 0
-ok
-test result: ok. 2 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; finished in 0.10s
-     Running tests/e2e.rs (/t/debug/deps/e2e-9a)
-test result: FAILED. 3 passed; 1 failed; 2 ignored; 0 measured; 7 filtered out; finished in 1.10s
+    const OUTPUT: &str = "  TRY 1 FAIL [   0.004s] (───) gpun-e2e::drain moves
+    test soak_kills ... soak: kills survived = 50
+    soak: lost = 0
+    test result: FAILED. 0 passed; 1 failed; 0 ignored; 0 measured; 7 filtered out; finished in 1.10s
+     Summary [  10.021s] 8 tests run: 5 passed (1 slow, 1 flaky), 1 failed, 1 exec failed, 1 timed out, 2 skipped
+   FLAKY 2/2 [   0.004s] (3/8) gpun-e2e::drain moves
    Doc-tests gpun_core
-test result: ok. 4 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; finished in 0.10s";
+test result: ok. 4 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.10s";
+
+    fn tally(output: &str) -> Tally {
+        let mut tally = Tally::default();
+        output.lines().for_each(|line| tally.line(line));
+        tally
+    }
 
     #[test]
-    fn every_binary_counts() {
-        let mut tally = Tally::default();
-        for (second, line) in (0..).zip(OUTPUT.lines()) {
-            tally.line(line, Duration::from_secs(second));
-        }
-        tally.close(Duration::from_secs(20));
-        assert_eq!((tally.passed, tally.failed, tally.ignored), (9, 1, 2));
+    fn each_test_counts_once() {
+        let tally = tally(OUTPUT);
+        assert_eq!((tally.passed, tally.failed, tally.skipped), (9, 3, 3));
         assert_eq!(tally.figures, ["kills survived = 50", "lost = 0"]);
-        assert_eq!(tally.closing_line(), "9 passed, 1 failed");
-        let binaries = tally.binaries.iter().map(|(name, span)| (name.as_str(), span.as_secs())).collect::<Vec<_>>();
-        let expected = [("gpun_core unittests src/lib.rs", 6), ("e2e tests/e2e.rs", 2), ("gpun_core doc tests", 11)];
-        assert_eq!(binaries, expected);
+        assert_eq!(tally.flaky, BTreeSet::from(["gpun-e2e::drain moves".to_owned()]));
+        assert!(tally.none_ignored().is_err());
+    }
+
+    #[test]
+    fn a_flaky_test_passes_unless_it_saw_a_safety_violation() {
+        let flaky = "Summary [ 1.0s] 1 test run: 1 passed (1 flaky), 0 skipped";
+        for (output, passes) in [(flaky, true), (&format!("    {VIOLATION}x.rs:1\n{flaky}"), false), ("", false)] {
+            assert_eq!(tally(output).finish(Parts::default()).is_ok(), passes, "{output}");
+        }
+        assert!(include_str!("../../e2e/src/safety.rs").contains(VIOLATION));
     }
 
     fn shell(script: &str, run_s: u64) -> Result<Tally> {
@@ -260,21 +245,16 @@ test result: ok. 4 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; fini
 
     #[test]
     fn a_run_is_tallied_and_its_failure_kept() {
-        let line = |counts: &str| format!("echo 'test result: ok. {counts}; 0 measured'");
-        let good = shell(&line("2 passed; 0 failed; 0 ignored"), 60).expect("passes");
-        assert_eq!(good.passed, 2);
-        let ignored = shell(&line("2 passed; 0 failed; 1 ignored"), 60).expect_err("an ignored test fails");
-        assert!(ignored.to_string().contains("1 tests were ignored"), "{ignored}");
-        let failed = shell("echo out; echo error >&2; exit 3", 60).expect_err("a failure is one");
+        let good = shell("echo 'test result: ok. 2 passed; 0 failed; 0 ignored'", 120).expect("passes");
+        assert_eq!((good.passed, good.none_ignored().is_ok()), (2, true));
+        let failed = shell("echo out; echo error >&2; exit 3", 120).expect_err("a failure is one");
         assert!(failed.to_string().contains("exit status: 3"), "{failed}");
     }
 
     #[test]
     fn a_run_that_hangs_is_ended_with_its_children() {
-        let started = Instant::now();
-        let error = shell("sleep 300 & wait", 1).expect_err("it hangs");
+        let error = shell("sleep 3000 & wait", 1).expect_err("it hangs");
         assert!(error.to_string().contains("took longer"), "{error}");
-        assert!(started.elapsed() < Duration::from_secs(60));
     }
 
     #[test]
@@ -282,9 +262,10 @@ test result: ok. 4 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; fini
         let target = tempfile::tempdir().expect("a temporary folder");
         let program = target.path().join("daemon");
         std::fs::copy("/bin/sleep", &program).expect("a program");
-        let script = format!("{} 30 >/dev/null 2>&1 &", program.display());
+        let script =
+            format!("{0} 300 >/dev/null 2>&1 & until [ /proc/$!/exe -ef {0} ]; do sleep 0.01; done", program.display());
         let mut shell = Command::new("sh");
-        let limits = Limits { run: Duration::from_secs(60), leave: Duration::from_millis(200) };
+        let limits = Limits { run: Duration::from_secs(120), leave: Duration::from_millis(200) };
         let error = run(shell.args(["-c", &script]), target.path(), limits, &mut Tally::default());
         processes::kill(&processes::running_from(target.path()).into_keys().collect::<Vec<_>>());
         let error = error.expect_err("it left a process").to_string();

@@ -48,7 +48,8 @@ fn findings(files: &Files) -> Vec<Finding> {
     found
 }
 
-fn read(context: &Context) -> Result<Files> {
+/// The text files that git knows or would add.
+pub fn read(context: &Context) -> Result<Files> {
     let mut command = std::process::Command::new("git");
     command.current_dir(&context.root).args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
     let list = context::read(&mut command).context("the tidy check reads the list of files from git")?;

@@ -6,9 +6,9 @@ use std::process::{Command, Stdio};
 use anyhow::{Result, bail};
 use clap::Args;
 
-use crate::clients;
 use crate::context::{self, Context, is_root, on_path};
 use crate::rocksdb::{self, Archive};
+use crate::{clients, runner};
 
 /// Nothing to choose.
 #[derive(Args)]
@@ -58,6 +58,7 @@ const PACKAGES: &[Package] = &[
         presence: Presence::Program("busybox"),
         purpose: "the tests make a container image of it",
     },
+    Package { name: "shellcheck", presence: Presence::Program("shellcheck"), purpose: "lints shell scripts" },
     Package {
         name: "python3-venv",
         presence: Presence::PythonVenv,
@@ -67,7 +68,7 @@ const PACKAGES: &[Package] = &[
 
 /// Runs the command.
 pub fn run(context: &mut Context, _options: &Options) -> Result<()> {
-    prepare(context, Archive::Quick)?;
+    for_tests(context, Archive::Quick)?;
     clients::prepare(context)?;
     if let Some(folder) = &context.rocksdb {
         println!("rocksdb: {}", folder.display());
@@ -91,6 +92,12 @@ pub fn prepare(context: &mut Context, archive: Archive) -> Result<()> {
         context::run(Command::new(context.root.join("packaging/install-criu")).stdout(std::io::stderr()))?;
     }
     rocksdb::prepare(context, archive)
+}
+
+/// [`prepare`], and the test runner.
+pub fn for_tests(context: &mut Context, archive: Archive) -> Result<()> {
+    prepare(context, archive)?;
+    runner::prepare(context)
 }
 
 fn install(missing: &[&Package]) -> Result<()> {

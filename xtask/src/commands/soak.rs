@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::Args;
 
 use super::{build, fuzz, setup};
@@ -15,7 +15,7 @@ use crate::parts::Parts;
 use crate::rocksdb::Archive;
 use crate::runner::{self, Limits, Tally};
 
-/// Cargo's profile of the proofs.
+/// The profile of the proofs, in cargo and in nextest.
 const PROFILE: &str = "soak";
 /// What every long proof has in its name.
 const ALL: &str = "soak";
@@ -39,7 +39,7 @@ pub struct Options {
 
 /// Runs the command.
 pub fn run(context: &mut Context, options: &Options) -> Result<()> {
-    setup::prepare(context, Archive::Optimised)?;
+    setup::for_tests(context, Archive::Optimised)?;
     let context = &*context;
     let mut parts = Parts::default();
     let mut tally = Tally::default();
@@ -51,26 +51,12 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         let options = fuzz::Options { target: None, seconds: options.fuzz_seconds };
         fuzz::targets(context, &options, &mut parts)?;
     }
-    println!("\nfigures:");
-    for figure in &tally.figures {
-        println!("  {figure}");
-    }
-    let result = parts.finish();
-    println!("\n{}", tally.closing_line());
-    result?;
-    if tally.passed == 0 {
-        bail!("no soak test ran: is the filter right?");
-    }
-    Ok(())
+    tally.finish(parts)
 }
 
 fn soak(context: &Context, options: &Options, tally: &mut Tally) -> Result<()> {
-    let mut command = context.cargo();
-    // Without the benches, which know no test names.
-    command.args(["test", "--profile", PROFILE, "--no-fail-fast", "--workspace", "--lib", "--bins", "--tests"]);
-    command.args(context.locked());
-    // One at a time: each has the machine to itself, so that its figures mean something.
-    command.args(["--", "--nocapture", "--test-threads=1"]).arg(&options.filter);
+    let mut command = runner::nextest(context, PROFILE);
+    command.args(["--cargo-profile", PROFILE, "--retries=0"]).args(build::EVERYTHING).arg(&options.filter);
     command.env("GPUN_SOAK", "1");
     if let Some(rounds) = options.rounds {
         command.env("GPUN_SOAK_ROUNDS", rounds.to_string());

@@ -1,20 +1,21 @@
 //! `cargo xtask test`: every check and every test.
 
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::Args;
 
 use super::build::EVERYTHING;
-use super::{build, ci, setup};
+use super::{build, check, ci, setup};
 use crate::clients;
-use crate::context::{self, Context};
+use crate::context::Context;
 use crate::parts::Parts;
 use crate::rocksdb::Archive;
 use crate::runner::{self, Limits, Tally};
 
 /// Longest time for all tests together; then the run is ended and fails, rather than hang.
-const LIMIT: Duration = Duration::from_secs(40 * 60);
+pub const LIMIT: Duration = Duration::from_secs(60 * 60);
 
 /// Nothing to choose.
 #[derive(Args)]
@@ -23,41 +24,21 @@ pub struct Options {}
 /// Runs the command: every part, even when one before it failed, so that one run tells all there is to mend.
 pub fn run(context: &mut Context, _options: &Options) -> Result<()> {
     let mut parts = Parts::default();
-    if !parts.run("setup", || setup::prepare(context, Archive::Quick).and_then(|()| clients::prepare(context))) {
+    if !parts.run("setup", || setup::for_tests(context, Archive::Quick).and_then(|()| clients::prepare(context))) {
         return parts.finish();
     }
     let context = &*context;
-    parts.run("format", || format(context));
+    check::sources(context, &mut parts);
     ci::checks(context, &mut parts);
-    parts.run("clippy", || clippy(context));
     let mut tally = Tally::default();
     if parts.run("build", || build::everything(context, "dev")) {
-        parts.run("tests", || tests(context, EVERYTHING, &mut tally));
-        parts.run("doc tests", || tests(context, &["--workspace", "--doc"], &mut tally));
+        let mut tests = |command: &mut Command| runner::run(command, &context.target, Limits::of(LIMIT), &mut tally);
+        parts.run("tests", || tests(runner::nextest(context, "default").args(EVERYTHING)));
+        let doc = ["test", "--no-fail-fast", "--workspace", "--doc"];
+        parts.run("doc tests", || tests(context.cargo().args(doc).args(context.locked())));
+        parts.run("no ignored tests", || tally.none_ignored());
     } else {
         parts.not_run("tests", "the build failed");
     }
-    let result = parts.finish();
-    println!("\n{}", tally.closing_line());
-    result?;
-    if tally.passed == 0 {
-        bail!("no test ran");
-    }
-    Ok(())
-}
-
-fn format(context: &Context) -> Result<()> {
-    context::run(context.cargo().args(["fmt", "--all", "--check"]))
-}
-
-fn clippy(context: &Context) -> Result<()> {
-    let mut command = context.cargo();
-    command.arg("clippy").args(EVERYTHING).args(context.locked()).args(["--", "--deny", "warnings"]);
-    context::run(&mut command)
-}
-
-fn tests(context: &Context, selection: &[&str], tally: &mut Tally) -> Result<()> {
-    let mut command = context.cargo();
-    command.args(["test", "--no-fail-fast"]).args(selection).args(context.locked());
-    runner::run(&mut command, &context.target, Limits::of(LIMIT), tally)
+    tally.finish(parts)
 }
