@@ -69,6 +69,13 @@ impl Limits {
     }
 }
 
+/// The size of RocksDB's write-ahead logs.
+fn log_bytes(dir: &Path) -> u64 {
+    let files = std::fs::read_dir(dir.join("db")).into_iter().flatten().flatten();
+    let logs = files.filter(|file| file.path().extension().is_some_and(|extension| extension == "log"));
+    logs.filter_map(|log| Some(log.metadata().ok()?.len())).sum()
+}
+
 impl Space {
     /// Watches the disk of the store in `config.dir`, and gives back what the reserve has if it is too full to open a store.
     pub(crate) fn new(config: &Config) -> Self {
@@ -85,8 +92,8 @@ impl Space {
         };
         space.look();
         space.refill();
-        // A start writes what was in memory into new files, besides the log that it goes on with.
-        space.make_room(2 * space.limits.resume);
+        // A start writes all that is only in the logs into new files, besides the log that it goes on with.
+        space.make_room(2 * space.limits.resume + log_bytes(&config.dir));
         space
     }
 

@@ -350,6 +350,8 @@ async fn a_member_that_was_away_does_not_disturb() {
     until("it has asked for votes several times", || cluster.wires.refused.lock().unwrap().get(&away) >= Some(&6))
         .await;
     put(&leader, "b=2".into()).await;
+    // From now on its requests for votes arrive.
+    cluster.wires.muted.lock().unwrap().retain(|member| *member != away);
     cluster.cut(&[]);
     until("it is back", || away_store.view().view.values.contains_key("b")).await;
     assert_eq!(leader.status().role.term, term);

@@ -15,6 +15,8 @@ use common::crash::copy;
 use common::{App, HANG, config, open_alone, until};
 use gpun_raft_store::{Config, OpenError, ProposeError, Store};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use rand::distr::{Alphanumeric, SampleString};
+use rand::{SeedableRng, rngs::StdRng};
 
 /// A disk of a given size.
 struct Disk {
@@ -282,5 +284,24 @@ async fn what_frees_resources_is_taken_on_a_disk_that_others_filled_to_the_last_
     until_taken(&store, "again").await;
     let reserve = || fs::metadata(disk.dir.path().join("state/reserve")).unwrap().len();
     until("the reserve is whole again", || reserve() == 16 << 20).await;
+    store.shutdown().await;
+}
+
+/// The write-ahead logs hold more than a write buffer when flushes lag behind, and a start has to flush all of it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_start_on_a_full_disk_makes_room_for_all_that_is_only_in_the_logs() {
+    let (disk, before) = (Disk::new(96), tempfile::tempdir().unwrap());
+    let store = open(Config { reserve_mib: 32, write_buffer_mib: 32, ..config(before.path(), 1) }).await.unwrap();
+    let keys: Vec<String> = (0..32).map(|n| format!("k{n}")).collect();
+    let mut random = StdRng::seed_from_u64(1);
+    for key in &keys {
+        let value = Alphanumeric.sample_string(&mut random, 128 << 10);
+        store.propose(format!("{key}={value}").into_bytes()).await.unwrap().1.unwrap();
+    }
+    copy(before.path(), &disk.config(8).dir);
+    store.shutdown().await;
+    disk.fill(0);
+    let store = open_alone(Config { reserve_mib: 32, write_buffer_mib: 1, ..disk.config(8) }).await.unwrap();
+    assert_all(&store, &keys);
     store.shutdown().await;
 }
