@@ -170,7 +170,7 @@ fn end_runtime(sys: &dyn Sys, bundle: &Path) -> io::Result<()> {
 }
 
 /// Detaches what is mounted below these folders in this mount namespace, the innermost first.
-fn unmount_below(sys: &dyn Sys, folders: &[&Path]) -> io::Result<()> {
+pub(crate) fn unmount_below(sys: &dyn Sys, folders: &[&Path]) -> io::Result<()> {
     let mountinfo = sys.read(Path::new("/proc/self/mountinfo"))?;
     let mut result = Ok(());
     for at in mount_points(&String::from_utf8_lossy(&mountinfo)).iter().rev() {

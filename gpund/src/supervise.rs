@@ -615,10 +615,10 @@ fn release(sys: &dyn Sys, spec: &LaunchSpec, cgroups: &Cgroups) -> io::Result<()
     };
     leave::unmount_remains(sys, spec);
     let folder = spec.runc_root.join(spec.container_id());
-    // A runtime that was killed may have written into it until now.
+    // A runtime that was killed may have written into it until now, or left its program mounted there.
     let state = sys.remove_tree(&folder).or_else(|_| {
         sys.pause(Duration::from_millis(50));
-        sys.remove_tree(&folder)
+        crate::recover::unmount_below(sys, &[&folder]).and(sys.remove_tree(&folder))
     });
     removed.and(state)
 }

@@ -191,3 +191,19 @@ fn a_sweep_takes_what_has_no_folder_and_keeps_the_rest() {
     stays.client.send(Act::Kill).unwrap();
     assert_eq!(stays.wait().signal, 9);
 }
+
+/// runc 1.1 mounts its own program in the container's state folder for a moment, and may be killed just then.
+#[test]
+fn a_mount_that_a_killed_runtime_left_is_removed() {
+    let node = Node::new();
+    let mut spec = node.spec();
+    let state = spec.runc_root.join(spec.container_id()).display().to_string();
+    let runtime =
+        format!("#!/bin/sh\nmkdir -p {state} && : > {state}/runc && mount --bind $0 {state}/runc && kill -9 $$\n");
+    spec.runc = node.root.path().join("runtime");
+    fs::write(&spec.runc, runtime).unwrap();
+    fs::set_permissions(&spec.runc, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let (exit, _) = node.run(&spec, "#!/bin/sh\n");
+    assert!(exit.reason.as_deref().unwrap().contains("runtime was killed by signal 9"), "{exit:?}");
+    node.assert_clean(&spec);
+}
