@@ -87,12 +87,18 @@ fn main() -> ExitCode {
     });
     match run(&args, files) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            tracing::error!("{error:#}");
-            // At once: work that hangs on a broken disk, and the closing of the store, would keep the process.
-            std::process::exit(1)
-        }
+        Err(error) => fail(&error),
     }
+}
+
+/// Ends at once: work that hangs on a broken disk, and the closing of the store, would keep the process.
+#[allow(unsafe_code)] // `process::exit` runs RocksDB's static destructors under its running threads, which then crash.
+fn fail(error: &anyhow::Error) -> ! {
+    // Commands show the log's last line as the reason, so no other thread may write after it.
+    let _log = std::io::stderr().lock();
+    tracing::error!("{error:#}");
+    // SAFETY: it takes a number and does not return.
+    unsafe { nix::libc::_exit(1) }
 }
 
 fn run(args: &Args, files: u64) -> anyhow::Result<()> {
