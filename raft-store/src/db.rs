@@ -19,7 +19,7 @@ use std::fs;
 use std::io;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -69,6 +69,8 @@ pub(crate) struct Db {
     slot: AtomicU8,
     /// The number of the next mark.
     mark: AtomicU64,
+    /// After a start on a full disk: a compaction would take the room that the reserve gave for the log.
+    compactions_paused: AtomicBool,
     pub space: Space,
 }
 
@@ -108,13 +110,14 @@ impl Db {
             return Err(OpenError::Damaged { path, detail: "the file CURRENT is missing".into() });
         }
         check_files(&path, config.on_damage)?;
-        let (db, _options) = open_db(config, &path, false)?;
+        let (db, _options) = open_db(config, &path, false, space.began_full)?;
         let this = Self {
             db,
             #[cfg(test)]
             options: _options,
             slot: AtomicU8::new(1),
             mark: AtomicU64::new(0),
+            compactions_paused: AtomicBool::new(space.began_full),
             space,
         };
         this.check_identity(config, &path)?;
@@ -132,6 +135,17 @@ impl Db {
             _ => OpenError::Database { path: path.clone(), detail: e.to_string() },
         })?;
         Ok(this)
+    }
+
+    /// Lets RocksDB compact again after a start on a full disk, once there is room.
+    pub(crate) fn resume_compactions(&self) -> io::Result<()> {
+        if self.compactions_paused.load(Ordering::Relaxed) && self.space.has_room_to_compact() {
+            for name in [META, LOG, STATE] {
+                self.db.set_options_cf(self.cf(name)?, &[("disable_auto_compactions", "false")]).map_err(io_error)?;
+            }
+            self.compactions_paused.store(false, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Copies the database as it is now, by links where the disk is the same.
@@ -470,7 +484,7 @@ fn create(config: &Config, path: &Path) -> Result<(), OpenError> {
     if new.exists() {
         fs::remove_dir_all(&new).map_err(dir)?;
     }
-    let (db, _) = open_db(config, &new, true)?;
+    let (db, _) = open_db(config, &new, true, false)?;
     let identity = codec::Identity { node_id: config.node_id, cluster: config.cluster.clone() };
     let database = |detail: String| OpenError::Database { path: new.clone(), detail };
     let meta = db.cf_handle(META).ok_or_else(|| database("the column family meta was not made".into()))?;
@@ -484,7 +498,7 @@ fn create(config: &Config, path: &Path) -> Result<(), OpenError> {
     fs::File::open(&config.dir).and_then(|dir| dir.sync_all()).map_err(dir)
 }
 
-fn open_db(config: &Config, path: &Path, create: bool) -> Result<(DB, Options), OpenError> {
+fn open_db(config: &Config, path: &Path, create: bool, pause_compactions: bool) -> Result<(DB, Options), OpenError> {
     let mut options = Options::default();
     options.create_if_missing(create);
     options.create_missing_column_families(create);
@@ -509,6 +523,7 @@ fn open_db(config: &Config, path: &Path, create: bool) -> Result<(DB, Options), 
     let families = [("default", false), (META, false), (LOG, false), (STATE, true)].map(|(name, compressed)| {
         let mut family = Options::default();
         family.set_write_buffer_size(config.write_buffer_mib << 20);
+        family.set_disable_auto_compactions(pause_compactions && name != "default");
         family.set_level_compaction_dynamic_level_bytes(true);
         family.set_compression_type(if compressed { DBCompressionType::Lz4 } else { DBCompressionType::None });
         ColumnFamilyDescriptor::new(name, family)

@@ -626,12 +626,15 @@ async fn follow_role(raft: Raft, role: watch::Sender<Role>) {
     }
 }
 
-/// Fills the disk's reserve again, and purges a log that weighs too much before its number of entries would.
+/// Fills the disk's reserve again, resumes compactions, and purges a log that weighs too much before its number of entries would.
 async fn keep_house(raft: Raft, db: Weak<Db>, tail: Weak<Tail>, max_bytes: u64) {
     loop {
         tokio::time::sleep(HOUSEKEEPING).await;
         if let Some(db) = db.upgrade() {
             db.space.refill();
+            if let Err(error) = db.resume_compactions() {
+                tracing::warn!(%error, "compactions stay paused for now");
+            }
         }
         let Some((bytes, last)) = tail.upgrade().map(|tail| tail.weight()) else { return };
         let (applied, purged) = {

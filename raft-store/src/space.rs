@@ -40,6 +40,8 @@ pub(crate) struct Space {
     /// When a write failed for lack of room, if none has succeeded since; else 0.
     stuck_ms: AtomicU64,
     room: watch::Sender<Room>,
+    /// The disk had too little room for a start without the reserve.
+    pub began_full: bool,
 }
 
 /// Bytes that must be free.
@@ -52,6 +54,11 @@ struct Limits {
 }
 
 impl Limits {
+    /// For a start with empty logs.
+    fn start(&self) -> u64 {
+        2 * self.resume
+    }
+
     /// A little more must be free to begin again than to stop, or the answer would flicker.
     fn again(&self) -> u64 {
         self.ordinary + self.ordinary / 8
@@ -80,7 +87,7 @@ impl Space {
     /// Watches the disk of the store in `config.dir`, and gives back what the reserve has if it is too full to open a store.
     pub(crate) fn new(config: &Config) -> Self {
         let buffer = (config.write_buffer_mib as u64) << 20;
-        let space = Self {
+        let mut space = Self {
             dir: config.dir.clone(),
             limits: Limits { ordinary: config.min_free_mib << 20, resume: buffer + buffer / 8 },
             reserve: Reserve::open(&config.dir, config.reserve_mib << 20),
@@ -89,11 +96,14 @@ impl Space {
             free: AtomicU64::new(u64::MAX),
             stuck_ms: AtomicU64::new(0),
             room: watch::Sender::new(Room::Enough),
+            began_full: false,
         };
         space.look();
         space.refill();
         // A start writes all that is only in the logs into new files, besides the log that it goes on with.
-        space.make_room(2 * space.limits.resume + log_bytes(&config.dir));
+        let needed = space.limits.start() + log_bytes(&config.dir);
+        space.began_full = space.free.load(Ordering::Relaxed) < needed;
+        space.make_room(needed);
         space
     }
 
@@ -154,6 +164,12 @@ impl Space {
     pub(crate) fn is_too_small_to_flush(&self) -> bool {
         self.look();
         self.free.load(Ordering::Relaxed) < self.limits.resume
+    }
+
+    /// True if more is free than the logs and a flush need.
+    pub(crate) fn has_room_to_compact(&self) -> bool {
+        self.look();
+        self.free.load(Ordering::Relaxed) > self.limits.start()
     }
 
     /// Gives back as much of the reserve as it takes to have `needed` bytes free.

@@ -55,6 +55,14 @@ impl Disk {
         fs::remove_file(self.ballast()).unwrap();
     }
 
+    /// Whether RocksDB may compact all families, by its newest file of options.
+    fn compacts(&self) -> Option<bool> {
+        let files = fs::read_dir(self.dir.path().join("state/db")).ok()?.flatten().map(|file| file.path());
+        let newest =
+            files.filter(|path| path.to_string_lossy().contains("/OPTIONS-") && path.extension().is_none()).max()?;
+        Some(!fs::read_to_string(newest).ok()?.contains("disable_auto_compactions=true"))
+    }
+
     fn config(&self, min_free_mib: u64) -> Config {
         Config { min_free_mib, write_buffer_mib: 4, ..config(&self.dir.path().join("state"), 1) }
     }
@@ -276,6 +284,7 @@ async fn what_frees_resources_is_taken_on_a_disk_that_others_filled_to_the_last_
     disk.fill(0);
     let store = open_alone(config()).await.unwrap();
     assert!(store.status().role.is_leader && store.is_disk_full());
+    assert_eq!(disk.compacts(), Some(false), "a compaction would take the room of the log");
     store.propose_freeing(b"last=1".to_vec()).await.unwrap().1.unwrap();
     keys.push("last".into());
     assert_all(&store, &keys);
@@ -284,6 +293,7 @@ async fn what_frees_resources_is_taken_on_a_disk_that_others_filled_to_the_last_
     until_taken(&store, "again").await;
     let reserve = || fs::metadata(disk.dir.path().join("state/reserve")).unwrap().len();
     until("the reserve is whole again", || reserve() == 16 << 20).await;
+    until("compactions go on", || disk.compacts() == Some(true)).await;
     store.shutdown().await;
 }
 
