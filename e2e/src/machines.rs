@@ -60,8 +60,8 @@ impl Network {
         let line = fs::read(format!("/proc/{}/cmdline", cluster.pid(&pid_file))).expect("its command line");
         let line = String::from_utf8(line).expect("text").replace(link, &format!("{CONTROLLER}:{port}"));
         cluster.kill(&pid_file);
-        let log = fs::OpenOptions::new().append(true).open(cluster.dir().join(format!("log/gpund-{node}.log")));
-        let log = log.expect("its log");
+        let log_file = cluster.dir().join(format!("log/gpund-{node}.log"));
+        let log = fs::OpenOptions::new().append(true).open(&log_file).expect("its log");
         let mut daemon = machine.command();
         // It has the folders that it was started with, and a vault of its own.
         let own = cluster.dir().join(format!("vault-{node}"));
@@ -75,10 +75,12 @@ impl Network {
         fs::write(cluster.dir().join(&pid_file), format!("{}\n", daemon.id())).expect("the pid file");
         // `gpun down` ends it.
         std::thread::spawn(move || daemon.wait());
-        // On another machine nobody would find its socket.
-        let door = cluster.dir().join(format!("run/step-{node}.sock"));
-        fs::remove_file(&door).expect("the old daemon's socket");
-        cluster.wait(&format!("{node} is back"), || fs::remove_file(&door).ok());
+        let attached = format!("attached address=\"{CONTROLLER}:");
+        cluster.wait(&format!("{node} is back"), || {
+            fs::read_to_string(&log_file).ok().filter(|log| log.contains(&attached))
+        });
+        // On another machine nobody would find its socket. Not earlier: a daemon that is still setting it up would fail.
+        fs::remove_file(cluster.dir().join(format!("run/step-{node}.sock"))).expect("the daemon's socket");
         machine
     }
 
