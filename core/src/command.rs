@@ -29,8 +29,10 @@ use crate::{
 /// what its submitter may ask for, a change makes no text longer than a submission may, a user has a limit of bytes, a step
 /// leaves the state when it ends, and each node of a job reports a part of its own. Since 11, there are allocations without a
 /// script, and a step may run on several nodes. Since 12, the nodes of all components of a heterogeneous job hold containers, and its
-/// steps are counted together.
-pub const ENTRY_VERSION: u16 = 12;
+/// steps are counted together. Since 13, a node refuses the jobs of a user whose number is another person's there.
+///
+/// Whatever an older build could not decode, or would apply otherwise, needs a new version: that is how the older build knows to stop.
+pub const ENTRY_VERSION: u16 = 13;
 
 /// One entry of the replicated log: a batch of commands with the leader's time.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -44,6 +46,14 @@ pub struct Entry {
     /// Applied in this order; each has its own outcome.
     #[n(2)]
     pub commands: Vec<Command>,
+}
+
+impl Entry {
+    /// The version of an encoded entry, also of one whose commands this build cannot decode.
+    pub fn version_of(bytes: &[u8]) -> Option<u16> {
+        let mut decoder = minicbor::Decoder::new(bytes);
+        decoder.array().and_then(|_| decoder.u16()).ok()
+    }
 }
 
 /// A caller, as the kernel or a signature told the controller; never from a request's body.
@@ -412,6 +422,9 @@ pub enum EndedHow {
     /// It could not go on from its checkpoint.
     #[n(7)]
     RestoreFailed,
+    /// It never started: the number of its user is another person's on that node.
+    #[n(8)]
+    OtherUser,
 }
 
 /// What `scontrol update node` may change.

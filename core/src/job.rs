@@ -568,6 +568,11 @@ impl Job {
         self.end_order.is_some() && !self.state.is_final()
     }
 
+    /// True while it returns to the queue because a node refused it before anything of it ran.
+    pub fn is_refused(&self) -> bool {
+        self.state == JobState::Running && self.reason == Reason::LaunchFailure
+    }
+
     /// True if nothing changes any more.
     pub fn is_over(&self) -> bool {
         self.state.is_final() && !self.holds_resources()

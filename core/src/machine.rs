@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use minicbor::{Decode, Encode};
 
-use crate::{Digest, TimeMs};
+use crate::{Digest, NodeId, TimeMs};
 
 /// Longest name of a machine, in bytes.
 const NAME_MAX: usize = 64;
@@ -78,9 +78,23 @@ pub struct Machines {
     /// By the digest of what has to be shown.
     #[cbor(n(1), default)]
     pub invited: BTreeMap<Digest, Invitation>,
+    /// By user id: the nodes on which that number is another person's, ascending. A node says so when it refuses a job, and is
+    /// tried again once it has registered anew.
+    #[cbor(n(2), default, skip_if = "BTreeMap::is_empty")]
+    pub(crate) other_users: BTreeMap<u32, Vec<NodeId>>,
 }
 
 impl Machines {
+    /// The nodes that take no job of this user, since the number is another person's there; ascending.
+    pub fn closed_to(&self, uid: u32) -> &[NodeId] {
+        self.other_users.get(&uid).map_or(&[], Vec::as_slice)
+    }
+
+    /// True if the machine of this name belongs to somebody else.
+    pub fn is_lent(&self, name: &str) -> bool {
+        self.members.get(name).is_some_and(|one| one.role == Role::Provider)
+    }
+
     /// True if the machine that has this key was taken in under this name, and was not dismissed since.
     pub fn has(&self, name: &str, role: Role, key: Digest) -> bool {
         self.members.get(name).is_some_and(|one| one.role == role && one.key == key)

@@ -5,8 +5,11 @@ mod build;
 use build::{ALICE, ROOT, World, cpus, tasks};
 use gpun_core::{
     Command, Digest, Outcome, Refusal,
+    client::Client,
     command::{Act, EndedHow},
+    job::JobState,
     machine::{Role, is_name},
+    spec::JobSpec,
 };
 
 fn join(secret: u8, name: &str, key: u8) -> Command {
@@ -81,4 +84,40 @@ fn names_are_plain() {
     ];
     rows.iter().for_each(|(name, right)| assert_eq!(is_name(name), *right, "{name}"));
     assert!(!is_name(&"a".repeat(65)));
+}
+
+#[test]
+fn a_node_on_which_the_user_is_somebody_else_gets_no_more_jobs_of_that_user() {
+    let once = || JobSpec { requeue: Some(false), ..tasks(1) };
+    let two = |requeue| JobSpec { nodes_min: Some(2), requeue: Some(requeue), ..tasks(2) };
+    let srun = || JobSpec { client: Some(Client::Srun), ..tasks(1) };
+    // n1 refuses. The job, its nodes, what n1 is → its state and its restarts.
+    let rows: [(JobSpec, &[&str], Role, JobState, u32); 6] = [
+        (once(), &["n1"], Role::Submit, JobState::Pending, 0),
+        (two(false), &["n1", "n2"], Role::Provider, JobState::Pending, 0),
+        // The script may have begun.
+        (two(true), &["n2", "n1"], Role::Provider, JobState::Pending, 1),
+        (two(false), &["n2", "n1"], Role::Provider, JobState::NodeFail, 0),
+        (srun(), &["n1"], Role::Provider, JobState::Pending, 0),
+        (srun(), &["n1"], Role::Submit, JobState::NodeFail, 0),
+    ];
+    for (spec, nodes, role, state, restarts) in rows {
+        let mut world = World::new();
+        world.act(&ROOT, Act::Admit { name: "n1".into(), role, key: Digest([4; 32]) }).unwrap();
+        let job = world.submit(spec);
+        world.place(job, nodes);
+        world.end("n1", job, 1, EndedHow::OtherUser, (0, 0));
+        world.end("n2", job, 1, EndedHow::Ordered, (0, 15));
+        assert_eq!(
+            (world.job_state(job), world.job(job).restarts, world.job(job).launch_faults),
+            (state, restarts, 0),
+            "{nodes:?}"
+        );
+
+        let (alices, roots) = (world.submit(tasks(1)), world.try_submit(&ROOT, tasks(1)).unwrap());
+        world.try_place(world.placement(alices, None, &["n1"])).unwrap_err();
+        world.place(roots, &["n1"]);
+        world.register("n1", cpus(4));
+        world.place(alices, &["n1"]);
+    }
 }

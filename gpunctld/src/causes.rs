@@ -30,7 +30,9 @@ pub fn of(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
             let known = nodes.iter().filter_map(|node| state.node(*node)).map(|node| node.name.as_str());
             if why.is_of_named { hostlist::compress(known) } else { String::new() }
         };
-        causes.extend(why.shortages.iter().map(|(shortage, nodes)| Cause::Short {
+        // `other_user` has more to say of those.
+        let shortages = why.shortages.iter().filter(|(shortage, _)| *shortage != Shortage::OtherUser);
+        causes.extend(shortages.map(|(shortage, nodes)| Cause::Short {
             what: shortage_name(shortage),
             nodes: nodes.len() as u32,
             of: why.nodes_total,
@@ -39,6 +41,15 @@ pub fn of(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
         causes.extend(less_memory(state, job, why));
     }
     causes
+}
+
+/// The nodes that are closed to the job's user, whether the job waits or has gone elsewhere.
+pub fn other_user(state: &State, job: &Job) -> Option<Cause> {
+    let (uid, user) = (job.owner.uid, &job.owner.user);
+    let nodes = state.machines().closed_to(uid).iter().filter_map(|node| state.node(*node));
+    let names = hostlist::compress(nodes.filter(|node| !node.is_gone()).map(|node| node.name.as_str()));
+    let text = format!("jobs of {user} do not run on {names}: user number {uid} belongs to somebody else there");
+    (!names.is_empty() && !job.state.is_final()).then(|| limit(text))
 }
 
 fn limit(what: String) -> Cause {
@@ -143,6 +154,7 @@ fn shortage_name(shortage: &Shortage) -> String {
         Shortage::Down => "down".to_owned(),
         Shortage::Drained => "drained".to_owned(),
         Shortage::Excluded => "excluded".to_owned(),
+        Shortage::OtherUser => "user".to_owned(),
         Shortage::Feature(name) => format!("feature {name}"),
         Shortage::Processor(name) => format!("a processor with {name}, as where its checkpoint was taken"),
         Shortage::TooSmall => "size".to_owned(),

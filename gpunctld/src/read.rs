@@ -212,12 +212,9 @@ pub fn why(state: &State, plan: &Plan, wanted: &JobRef) -> Vec<WhyView> {
 
 fn why_job(state: &State, plan: &Plan, job: &Shared<Job>) -> WhyView {
     let view = job_view(state, plan, job);
-    match gpun_sched::why(state, plan, job.id) {
-        Some(why) => {
-            WhyView { ahead: why.ahead.try_into().unwrap_or(u32::MAX), causes: causes::of(state, job, &why), job: view }
-        }
-        None => WhyView { job: view, causes: Vec::new(), ahead: 0 },
-    }
+    let why = gpun_sched::why(state, plan, job.id);
+    let causes = why.iter().flat_map(|why| causes::of(state, job, why)).chain(causes::other_user(state, job)).collect();
+    WhyView { ahead: why.map_or(0, |why| why.ahead.try_into().unwrap_or(u32::MAX)), causes, job: view }
 }
 
 /// Accounting, as it is shown to one caller.

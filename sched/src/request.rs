@@ -1,7 +1,7 @@
 //! What a job needs, in numbers: jobs that need the same are planned with one look.
 
 use gpun_core::{
-    MemoryMib, State,
+    MemoryMib, NodeId, State,
     job::Job,
     layout::{Counted, GPU},
     need::{Memory, Need},
@@ -46,6 +46,8 @@ pub(crate) struct Request<'a> {
     /// Nodes besides which none takes part; empty if any may.
     pub choice: &'a [String],
     pub exclude: &'a [String],
+    /// Nodes on which the user's number is another person's.
+    pub other_user: &'a [NodeId],
     /// Reservations whose nodes are closed to the job, as bits by their order.
     pub closed: u128,
     /// The reservation that it shall run in, by its order.
@@ -53,7 +55,7 @@ pub(crate) struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    pub fn new(state: &State, job: &'a Job, partition: &Partition) -> Self {
+    pub fn new(state: &'a State, job: &'a Job, partition: &Partition) -> Self {
         let spec = &job.spec;
         let nodes_min = spec.nodes_min().max(partition.min_nodes.unwrap_or(1));
         let most = partition.max_nodes.unwrap_or(u32::MAX);
@@ -85,6 +87,7 @@ impl<'a> Request<'a> {
             node_list,
             choice,
             exclude: &spec.exclude,
+            other_user: state.machines().closed_to(job.owner.uid),
             closed: 0,
             within: None,
         }
@@ -213,6 +216,7 @@ impl<'a> Request<'a> {
     /// True if nothing but other jobs and the node's health could keep this request from it.
     pub fn admits(&self, node: &Node) -> bool {
         self.need.admits(&node.inventory)
+            && !self.other_user.contains(&node.id)
             && self.prefer.iter().all(|feature| node.inventory.features.contains(feature))
             && self.tmp_disk <= node.inventory.tmp_disk
     }

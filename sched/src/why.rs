@@ -24,6 +24,8 @@ pub enum Shortage {
     Drained,
     /// Named by the job's exclude list.
     Excluded,
+    /// The number of the job's user is another person's there.
+    OtherUser,
     /// Without a feature that the job wants.
     Feature(String),
     /// Its processor cannot do what the job's program may use since its last checkpoint.
@@ -177,6 +179,9 @@ fn shortage(table: &Table<'_>, shape: &Shape<'_>, slot: u32) -> Option<Shortage>
     }
     if shape.excluded.binary_search(&slot).is_ok() {
         return Some(Shortage::Excluded);
+    }
+    if request.other_user.contains(&node.id) {
+        return Some(Shortage::OtherUser);
     }
     if let Some(name) = request.need.lacking(inventory) {
         return Some(Shortage::Processor(name.to_owned()));

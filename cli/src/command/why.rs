@@ -102,6 +102,7 @@ pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
             if job.end_order.is_some() {
                 out.push_str("\n  It is being ended.");
             }
+            out.push_str(&causes(answer, zone));
             if let Some(why) = &job.unsaved {
                 let _ = write!(out, "\n  When its machine is taken back it starts again elsewhere: {why}.");
             }
@@ -141,12 +142,13 @@ fn over(job: &Job, state: JobState, zone: &TimeZone) -> String {
     format!(" {how}{ended}{ran}.{cleaning}")
 }
 
+fn causes(answer: &WhyView, zone: &TimeZone) -> String {
+    answer.causes.iter().map(|cause| format!("\n  {}", printable(&sentence(cause, zone)))).collect()
+}
+
 fn waiting(answer: &WhyView, zone: &TimeZone) -> String {
     let view = &answer.job;
-    let mut out = String::from(" waits.");
-    for cause in &answer.causes {
-        let _ = write!(out, "\n  {}", printable(&sentence(cause, zone)));
-    }
+    let mut out = format!(" waits.{}", causes(answer, zone));
     if answer.causes.is_empty() {
         out.push_str("\n  Nothing stands before it: it starts with the next plan, within moments.");
     }

@@ -65,6 +65,7 @@ impl Applying<'_> {
             node.down = None;
         }
         self.dirty.nodes.insert(id);
+        self.open_to_all(id);
         if is_lent {
             self.call_home(id);
         }

@@ -2,7 +2,7 @@
 
 use super::Applying;
 use crate::{
-    Digest, Refusal,
+    Digest, NodeId, Refusal,
     authz::decide,
     command::{Act, Identity},
     machine::{Invitation, Machine, Role, is_name},
@@ -48,6 +48,25 @@ impl Applying<'_> {
         let machine = Machine { role, key, since: self.now };
         self.state.machines.make_mut().members.insert(name.to_owned(), machine);
         Ok(())
+    }
+
+    /// Keeps the jobs of a user from a node on which the number is another person's.
+    pub(super) fn close_to(&mut self, uid: u32, node: NodeId) {
+        if let Err(at) = self.state.machines.closed_to(uid).binary_search(&node) {
+            self.state.machines.make_mut().other_users.entry(uid).or_default().insert(at, node);
+            self.dirty.machines = true;
+        }
+    }
+
+    /// Forgets to whom a node was closed: its accounts may have changed.
+    pub(super) fn open_to_all(&mut self, node: NodeId) {
+        if self.state.machines.other_users.values().any(|nodes| nodes.contains(&node)) {
+            self.state.machines.make_mut().other_users.retain(|_, nodes| {
+                nodes.retain(|one| *one != node);
+                !nodes.is_empty()
+            });
+            self.dirty.machines = true;
+        }
     }
 
     /// Takes in whoever shows an invitation. The invitation is used up.

@@ -95,6 +95,10 @@ impl Applying<'_> {
         let faults_max = self.state.settings.launch_faults_max;
         let speaks_for_all = !self.has_parts();
         let Some(mut attempt) = self.state.jobs.get(&id).cloned() else { return };
+        if ended.how == EndedHow::OtherUser {
+            self.close_to(attempt.owner.uid, node);
+        }
+        let is_lent = self.state.node(node).is_some_and(|node| self.state.machines.is_lent(&node.name));
         let allocs = attempt.run.iter().flat_map(|run| &run.allocs);
         for alloc in allocs.filter(|alloc| speaks_for_all || alloc.node == node) {
             self.touch_busy(alloc.node);
@@ -118,7 +122,7 @@ impl Applying<'_> {
         self.change(id, |job| {
             job.take_end(node, now, &ended);
             if job.end_order.is_none() {
-                job.conclude(node, now, &ended, faults_max);
+                job.conclude((node, is_lent), now, &ended, faults_max);
             }
             if speaks_for_all || !job.has_parts_left() {
                 job.end(now);
@@ -176,7 +180,7 @@ impl Job {
     }
 
     /// Decides what becomes of a job one of whose parts ended by itself, and orders the others to end.
-    fn conclude(&mut self, node: NodeId, now: TimeMs, ended: &Ended, faults_max: u32) {
+    fn conclude(&mut self, (node, is_lent): (NodeId, bool), now: TimeMs, ended: &Ended, faults_max: u32) {
         let is_first = self.run.as_ref().and_then(Run::script_node) == Some(node);
         let has_script = is_first && self.has_batch_script();
         let how = match ended.how {
@@ -198,6 +202,13 @@ impl Job {
                 }
                 (JobState::Preempted, Reason::None)
             }
+            // Nothing of it has run: a client hears of a lent node only when all containers are there.
+            EndedHow::OtherUser if has_script || (is_lent && self.spec.client.is_some()) => {
+                self.reason = Reason::LaunchFailure;
+                self.end_order = Some(EndOrder { cause: EndCause::Requeue { hold: false }, since: now });
+                return;
+            }
+            EndedHow::OtherUser => return self.order_end(now, true),
             EndedHow::Lost => {
                 self.launch_faults += 1;
                 return self.order_end(now, self.launch_faults < faults_max);
@@ -261,6 +272,7 @@ impl Job {
 
     /// Puts the job back into the queue.
     pub(super) fn requeue(&mut self, now: TimeMs, hold: Hold) {
+        let was_refused = self.is_refused();
         self.state = JobState::Pending;
         self.time_limit = self.full_limit.take().unwrap_or(self.time_limit);
         self.run = None;
@@ -270,7 +282,7 @@ impl Job {
         self.signals.clear();
         self.suspension = None;
         self.exit = ExitStatus::default();
-        self.restarts += 1;
+        self.restarts += u32::from(!was_refused);
         // One that was held while it ran stays so.
         self.hold = if hold == Hold::None { self.hold } else { hold };
         self.refresh_queueing(now);

@@ -9,7 +9,11 @@ use std::{
 };
 
 use gpun_control::HoldId;
-use gpun_core::{JobId, Shared, job::Job};
+use gpun_core::{
+    JobId, Shared, State,
+    job::{Job, JobState},
+    run::Part,
+};
 use gpun_proto::{encode, pb};
 use gpun_raft_store::Store;
 use tokio::sync::{mpsc, watch};
@@ -127,11 +131,19 @@ enum Seen {
     },
 }
 
+/// True while a lent node has not taken the job yet, or has just refused it. The job then goes elsewhere, and its client need not know.
+fn may_be_refused(state: &State, job: &Job) -> bool {
+    let Some(run) = job.run.as_ref().filter(|_| job.state == JobState::Running) else { return false };
+    let is_lent = |node| state.node(node).is_some_and(|node| state.machines().is_lent(&node.name));
+    let mut parts = run.allocs.iter().zip(&run.parts);
+    job.is_refused() || parts.any(|(alloc, part)| matches!(part, Part::Assigned) && is_lent(alloc.node))
+}
+
 impl Watched {
     fn look(&mut self) -> Seen {
         let state = self.store.view().view.clone();
         let Some(job) = state.job(self.id) else { return Seen::Gone };
-        if self.seen.as_ref().is_some_and(|seen| seen.is_same(job)) {
+        if self.seen.as_ref().is_some_and(|seen| seen.is_same(job)) || may_be_refused(&state, job) {
             return Seen::Same;
         }
         self.seen = Some(job.clone());
