@@ -208,3 +208,33 @@ fn soak_answers_are_those_of_one_controller() {
         assert_safe!(is_linear(&calls), "job {job}: {calls:#?}");
     }
 }
+
+#[test]
+fn an_emptied_controller_does_not_start_and_says_how_to_replace_it() {
+    let cluster = Cluster::up(&["--controllers", "3", "--nodes", "1", "--cpus", "1", "--mem", "1000"], "");
+    let job = cluster.sbatch(ALICE, &["-H", "--wrap", "true"]);
+    let gpun = |line: &str| {
+        let ran = cluster.shell(User::Root, line).output().unwrap();
+        (ran.status.success(), String::from_utf8_lossy(&ran.stderr).into_owned())
+    };
+    // Its state, and then its whole folder, as if a disk were not mounted.
+    for emptied in ["controllers/2/state", "controllers/2/*"] {
+        let (is_up, said) = gpun(&format!("gpun down; rm -r $GPUN_DIR/{emptied}; gpun up"));
+        assert_safe!(!cluster.dir().join("controllers/2/state/db").exists(), "it has started");
+        assert!(is_up && said.contains("has lost its state") && said.contains("`gpun controller remove 2`"), "{said}");
+    }
+    let (done, said) = gpun("gpun controller remove 2 && gpun controller add");
+    assert!(done, "{said}");
+
+    let (is_up, said) = gpun("gpun down; rm -r $GPUN_DIR/state; gpun up");
+    assert_safe!(!is_up && !cluster.dir().join("state/db").exists(), "{said}");
+    assert!(said.contains("controller 1 has lost its state") && said.contains("gpun controller backup"), "{said}");
+    cluster.wait("the others answer", || {
+        gpun("GPUN_DIR=$GPUN_DIR/controllers/3 gpun controller backup all.tar").0.then_some(())
+    });
+    let (done, said) = gpun(
+        "gpun down --keep-jobs && mkdir old && mv $GPUN_DIR/{state,controllers} old && gpun controller restore all.tar && gpun up --controllers 3",
+    );
+    assert!(done, "{said}");
+    assert_safe_eq!(cluster.state(job), "PENDING");
+}

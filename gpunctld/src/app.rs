@@ -1,7 +1,10 @@
 //! What the log's entries mean: the cluster's state behind the store's `Apply`.
 
+use std::sync::{Arc, OnceLock};
+
 use gpun_core::{
     Entry, Outcome, Refusal, State,
+    command::ENTRY_VERSION,
     mirror::{MirrorSink, Table},
 };
 use gpun_raft_store::{Apply, BoxError, MirrorBatch, MirrorRead};
@@ -10,6 +13,8 @@ use gpun_raft_store::{Apply, BoxError, MirrorBatch, MirrorRead};
 #[derive(Default)]
 pub struct App {
     state: State,
+    /// Why it stopped applying, once it has met an entry of a later version. Raft would call that a fault of the storage.
+    pub too_old: Arc<OnceLock<String>>,
 }
 
 struct Sink<'a>(&'a mut MirrorBatch);
@@ -50,11 +55,24 @@ impl Apply for App {
         match gpun_core::mirror::decode::<Entry>(entry) {
             Ok(entry) => self.state.apply(entry, &mut Sink(mirror)),
             Err(error) => {
-                // Every member comes to the same answer, so the log stays in step; the proposer sees the refusal.
+                // It is of no later version, so every member comes to the same answer; the proposer sees the refusal.
                 tracing::error!(index, %error, "an entry of the log can't be read");
                 vec![Outcome::Refused(Refusal::Invalid { what: "the entry".to_owned() })]
             }
         }
+    }
+
+    fn understands(&self, index: u64, entry: &[u8]) -> Result<(), BoxError> {
+        let version = match Entry::version_of(entry) {
+            Some(..=ENTRY_VERSION) => return Ok(()),
+            Some(later) => format!("version {later}"),
+            None => "an unknown version".to_owned(),
+        };
+        let why = format!(
+            "entry {index} of the log has {version}, and this gpunctld reads up to {ENTRY_VERSION}: install the gpunion that wrote \
+             it, or a later one, and start again. The state is unharmed: leave it where it is"
+        );
+        Err(self.too_old.get_or_init(|| why).as_str().into())
     }
 
     fn view(&self) -> State {

@@ -13,7 +13,7 @@ use std::{
 use anyhow::Context;
 use gpun_proto::{
     CONTROLLER_SOCKET,
-    folders::{CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE, RESTORED_FILE, controller_dir, other_controllers},
+    folders::{CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE, RESTORED_FILE, controller_dir, other_controllers, started_mark},
     step::RELAY_SOCKET,
     trust::{Authority, Key, Role, Tls, Who},
 };
@@ -42,18 +42,25 @@ const ROOT_PORTS: RangeInclusive<u16> = 600..=1023;
 /// # Errors
 /// It can't start, in words that say what to do; or it can't go on, and has to be started again.
 pub async fn run(start: &Start<'_>) -> anyhow::Result<()> {
+    let app = App::default();
+    let too_old = app.too_old.clone();
+    serve(start, app).await.map_err(|error| too_old.get().map_or(error, |why| anyhow::anyhow!("{why}")))
+}
+
+async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
     let (started, cluster) = (clock_now(), start.cluster);
     let config = Config::read(cluster)?;
     let dir = &controller_dir(cluster, start.number);
     fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
     let _lock = lock(dir)?;
+    refuse_if_emptied(start, dir)?;
     let authority = Arc::new(authority(cluster)?);
     let tls = badge(&authority, start.number).context("cannot make the controller's certificate")?;
     // The port that the configuration names is the first one's.
     let port = if start.number > 1 { 0 } else { config.link_address.port() };
     let link = listen_for_nodes(SocketAddr::new(config.link_address.ip(), port), &dir.join(LINK_FILE)).await?;
     let link_address = link.local_addr()?.to_string();
-    let store = open(start, dir, (&config, &tls), &link_address).await?;
+    let store = open(start, app, dir, (&config, &tls), &link_address).await?;
     let members = store.members().await?;
     let known = members.iter().find(|one| one.node_id == start.number);
     if let Some(known) = known.filter(|known| members.len() > 1 && known.addr != link_address) {
@@ -122,6 +129,7 @@ pub struct Start<'a> {
 
 async fn open(
     start: &Start<'_>,
+    app: App,
     dir: &Path,
     (config, tls): (&Config, &Tls),
     link_address: &str,
@@ -139,17 +147,56 @@ async fn open(
     store_config.adopt_at = restored.exists().then(|| link_address.to_owned());
     // A campus writes a few hundred entries of a kilobyte a second; the store's defaults are for a hundred times that.
     (store_config.cache_mib, store_config.write_buffer_mib) = (8, 16);
-    let opened = Store::open(store_config, App::default(), Arc::new(Wire::new(tls.clone()))).await;
-    let store = opened.map_err(|error| anyhow::anyhow!("cannot open the state: {error}{}", hint(&error)))?;
+    let opened = Store::open(store_config, app, Arc::new(Wire::new(tls.clone()))).await;
+    let store = opened.map_err(|error| anyhow::anyhow!("cannot open the state: {error}{}", hint(&error, start)))?;
+    if start.number > 1 {
+        let mark = started_mark(start.cluster, start.number);
+        fs::write(&mark, "").with_context(|| format!("cannot write {}", mark.display()))?;
+    }
     if restored.exists() {
         fs::remove_file(&restored).with_context(|| format!("cannot remove {}", restored.display()))?;
     }
     Ok(store)
 }
 
+/// Refuses to start one of several controllers that has lost its state. It has forgotten its votes and what it acknowledged, and
+/// the first one would elect itself, alone, while it replays the cluster's first entries.
+fn refuse_if_emptied(start: &Start<'_>, dir: &Path) -> anyhow::Result<()> {
+    let has_state = fs::read_dir(dir.join("state/db")).is_ok_and(|mut files| files.next().is_some());
+    let was_member = match start.number {
+        1 => !other_controllers(start.cluster).is_empty(),
+        number => dir.join(LINK_FILE).exists() || started_mark(start.cluster, number).exists(),
+    };
+    anyhow::ensure!(
+        has_state || !was_member,
+        "controller {} has lost its state, and must not start empty beside the others. If the disk of {} is not mounted, mount it{}",
+        start.number,
+        dir.join("state").display(),
+        replacement(start)
+    );
+    Ok(())
+}
+
+/// How to replace one of several controllers without losing what the others know.
+fn replacement(start: &Start<'_>) -> String {
+    match start.number {
+        1 => format!(
+            ". To replace its state: `GPUN_DIR={0}/controllers/N gpun controller backup FILE` asks another controller that runs; then \
+             `gpun down --keep-jobs`, move `state` and `controllers` out of {0}, `gpun controller restore FILE` and \
+             `gpun up --controllers 3`",
+            start.cluster.display()
+        ),
+        number => format!(". To replace it: `gpun controller remove {number}`, then `gpun controller add`"),
+    }
+}
+
 /// What to do about a state that can't be opened.
-fn hint(error: &OpenError) -> &'static str {
-    match error {
+fn hint(error: &OpenError, start: &Start<'_>) -> String {
+    let is_alone = other_controllers(start.cluster).is_empty();
+    let way_out = match error {
+        OpenError::DamagedLog { .. } | OpenError::Damaged { .. } | OpenError::Load(_) if !is_alone => {
+            &replacement(start)
+        }
         OpenError::DamagedLog { .. } => {
             ". If there is a backup, move the folder `state` away and use `gpun controller restore FILE`. Without one, start `gpunctld` \
              once with `--cut-damaged-log`: it goes on with what stands before the damage, and what was accepted after it is lost"
@@ -159,7 +206,9 @@ fn hint(error: &OpenError) -> &'static str {
              empty cluster"
         }
         _ => "",
-    }
+    };
+    let downgrade = ". If a later version of gpunion has run here, install that again and ignore the rest";
+    [if matches!(error, OpenError::Load(_)) { downgrade } else { "" }, way_out].concat()
 }
 
 /// Waits until this member's part in the log ends by an error, or its disk takes no more writes, and returns the reason.
@@ -276,4 +325,48 @@ fn host_name() -> String {
     nix::unistd::gethostname()
         .map(|name| name.to_string_lossy().into_owned())
         .unwrap_or_else(|_| "localhost".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use gpun_core::{Command, Entry, TimeMs, command::ENTRY_VERSION, mirror::encode};
+    use gpun_raft_store::NoTransport;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_entry_of_a_later_version_stops_the_controller_at_every_start() {
+        let entry = |version| encode(&Entry { version, stamp: TimeMs(1), commands: vec![Command::Tick] });
+        // A later version may also have commands that this one cannot decode.
+        let unreadable = |version| [&entry(version)[..2], &[0xff]].concat();
+        for later in [entry(ENTRY_VERSION + 1), unreadable(ENTRY_VERSION + 1), vec![0xff]] {
+            let dir = tempfile::tempdir().unwrap();
+            fs::write(dir.path().join("gpunion.toml"), "[cluster]\nname = \"c\"\n").unwrap();
+            let config = gpun_raft_store::Config {
+                cluster: "c".into(),
+                ..gpun_raft_store::Config::new(dir.path().join("state"), 1)
+            };
+            let store = Store::open(config, App::default(), Arc::new(NoTransport)).await.unwrap();
+            store.initialize_single("here").await.unwrap();
+            store.propose(unreadable(ENTRY_VERSION)).await.expect("no member reads it, so all refuse it");
+            let (before, _) = store.propose(entry(ENTRY_VERSION)).await.unwrap();
+            store.propose(later).await.unwrap_err();
+            assert_eq!(store.view().applied_index, before);
+            store.shutdown().await;
+            drop(store);
+
+            let start = Start { cluster: dir.path(), number: 1, files: 1024, cut_damaged_log: false };
+            let said = loop {
+                // The store's threads close it a moment later.
+                let said = run(&start).await.unwrap_err().to_string();
+                if !said.contains("open in another process") {
+                    break said;
+                }
+            };
+            assert!(
+                said.starts_with(&format!("entry {} of the log has ", before + 1)) && said.contains("unharmed"),
+                "{said}"
+            );
+        }
+    }
 }

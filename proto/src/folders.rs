@@ -20,9 +20,21 @@ pub const CLUSTER_PUBLIC_FILE: &str = "cluster.pub";
 /// Below a node's folder: what it shows to others ([`crate::trust::Badge`]).
 pub const BADGE_FILE: &str = "badge";
 
+/// Where an upgrade keeps the `gpun` of that size which it replaces, for saved jobs whose `srun` it is. `packaging/preinst` writes
+/// there too.
+pub fn earlier_gpun(cluster: &Path, size: u64) -> PathBuf {
+    cluster.join(format!("earlier/gpun-{size}"))
+}
+
 /// The folder of a controller. The first one's is the cluster's own.
 pub fn controller_dir(cluster: &Path, number: u64) -> PathBuf {
     if number <= 1 { cluster.to_owned() } else { cluster.join(OTHERS).join(number.to_string()) }
+}
+
+/// The file that says that a controller other than the first has had a state. It lies outside of that controller's folder, which may
+/// be a disk of its own.
+pub fn started_mark(cluster: &Path, number: u64) -> PathBuf {
+    controller_dir(cluster, number).with_extension("started")
 }
 
 /// The controllers of this machine besides the first, by number.

@@ -26,9 +26,18 @@ pub trait Apply: Send + Sync + 'static {
     fn load(&mut self, mirror: &dyn MirrorRead) -> Result<(), BoxError>;
 
     /// Applies the entry at `index`. It depends on nothing but the state and the entry: every member must come to the
-    /// same result. Each change of a record that [`Apply::load`] reads goes into `mirror`. An entry that cannot be
-    /// understood is answered as such, never with a panic: it would stop every member.
+    /// same result. Each change of a record that [`Apply::load`] reads goes into `mirror`. An entry that no member
+    /// understands is answered as such, never with a panic: it would stop every member.
     fn apply(&mut self, index: u64, entry: &[u8], mirror: &mut MirrorBatch) -> Self::Response;
+
+    /// Is asked before each entry is applied, and has to be quick.
+    ///
+    /// # Errors
+    /// Other members may understand the entry, and this one does not. It stops without applying it, and meets it again at
+    /// its next start.
+    fn understands(&self, _index: u64, _entry: &[u8]) -> Result<(), BoxError> {
+        Ok(())
+    }
 
     /// The view of the state as it is now.
     fn view(&self) -> Self::View;
@@ -43,10 +52,12 @@ pub struct Published<V> {
     pub view: V,
 }
 
+type Response = Box<dyn Any + Send + Sync>;
+
 /// An application without its types: openraft's generic code is compiled once, in this crate.
 pub(crate) trait ErasedApply: Send + Sync + 'static {
     fn load(&mut self, mirror: &dyn MirrorRead) -> Result<(), BoxError>;
-    fn apply(&mut self, index: u64, entry: &[u8], mirror: &mut MirrorBatch) -> Box<dyn Any + Send + Sync>;
+    fn apply(&mut self, index: u64, entry: &[u8], mirror: &mut MirrorBatch) -> Result<Response, BoxError>;
     fn publish(&mut self, applied_index: u64);
 }
 
@@ -61,8 +72,9 @@ impl<A: Apply> ErasedApply for Publisher<A> {
         self.app.load(mirror)
     }
 
-    fn apply(&mut self, index: u64, entry: &[u8], mirror: &mut MirrorBatch) -> Box<dyn Any + Send + Sync> {
-        Box::new(self.app.apply(index, entry, mirror))
+    fn apply(&mut self, index: u64, entry: &[u8], mirror: &mut MirrorBatch) -> Result<Response, BoxError> {
+        self.app.understands(index, entry)?;
+        Ok(Box::new(self.app.apply(index, entry, mirror)))
     }
 
     fn publish(&mut self, applied_index: u64) {

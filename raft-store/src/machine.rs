@@ -55,11 +55,11 @@ impl Machine {
         let mut answers = Answers::new();
         let mut membership_changed = false;
         for (entry, responder) in items {
-            self.applied = Some(entry.log_id);
             let reply = match entry.payload {
                 EntryPayload::Blank => Reply(None),
                 EntryPayload::Normal(payload) => {
-                    Reply(Some(self.app.apply(entry.log_id.index, &payload.0, &mut self.changes)))
+                    let response = self.app.apply(entry.log_id.index, &payload.0, &mut self.changes);
+                    Reply(Some(response.map_err(io::Error::other)?))
                 }
                 EntryPayload::Membership(membership) => {
                     self.membership = StoredMembership::new(Some(entry.log_id), membership);
@@ -67,6 +67,7 @@ impl Machine {
                     Reply(None)
                 }
             };
+            self.applied = Some(entry.log_id);
             if let Some(responder) = responder {
                 answers.push((responder, reply));
             }

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context, bail};
 use gpun_proto::{
-    folders::{CONTROLLERS_MAX, controller_dir, other_controllers},
+    folders::{CONTROLLERS_MAX, controller_dir, other_controllers, started_mark},
     pb,
     quick::Quick,
 };
@@ -50,16 +50,27 @@ pub fn start(dir: &Path, wanted: Option<u64>, progress: &Progress) -> anyhow::Re
     progress.say("controller");
     let known = numbers(dir);
     // All before the first answer is waited for: one alone may not be enough.
-    let mut started = known.iter().map(|number| run(dir, *number)).collect::<anyhow::Result<Vec<_>>>()?;
-    let mut quick = wait_for_answer(dir, &mut started)?;
-    wait_for_start(&mut started)?;
+    let started = known.iter().map(|number| run(dir, *number)).collect::<anyhow::Result<Vec<_>>>()?;
+    let (mut running, mut failed) = (Vec::new(), Vec::new());
+    for (number, mut one) in known.iter().copied().zip(started) {
+        match wait_for_start(&mut one) {
+            Ok(()) => running.push(one),
+            // Commands come in at the first. Any other is not needed as long as a majority runs.
+            Err(error) if number > 1 && (failed.len() + 1) * 2 < known.len() => {
+                complain(&format!("gpun up: going on without controller {number}: {error:#}"));
+                failed.push(number);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    let mut quick = wait_for_answer(dir, &mut running)?;
     if wanted.is_some_and(|wanted| wanted < known.len() as u64) {
         complain(&format!(
             "gpun up: there are {} controllers, and they stay: `gpun controller remove N` lets one leave",
             known.len()
         ));
     }
-    for number in known.iter().copied().filter(|number| *number > 1) {
+    for number in known.iter().copied().filter(|number| *number > 1 && !failed.contains(number)) {
         join(dir, number, &mut quick)?;
     }
     while wanted.is_some_and(|wanted| wanted > numbers(dir).len() as u64) {
@@ -114,6 +125,8 @@ pub fn remove(number: &str, out: &mut Out) -> anyhow::Result<u8> {
     if folder.exists() {
         fs::remove_dir_all(&folder).with_context(|| format!("cannot remove {}", folder.display()))?;
     }
+    // Not every one has started.
+    let _ = fs::remove_file(started_mark(&dir, number));
     out.line(&format!("controller {number} has left; {} remain", numbers(&dir).len()));
     Ok(0)
 }
@@ -161,14 +174,13 @@ fn wait_for_answer(dir: &Path, started: &mut [(Daemon, Option<Child>)]) -> anyho
     }
 }
 
-/// Waits until each can be dialled. It has written down its address before its process id.
-fn wait_for_start(started: &mut [(Daemon, Option<Child>)]) -> anyhow::Result<()> {
+/// Waits until it can be dialled. It has written down its address before its process id.
+fn wait_for_start(one: &mut (Daemon, Option<Child>)) -> anyhow::Result<()> {
     let begun = Instant::now();
-    while let Some(late) = started.iter().position(|(daemon, _)| daemon.pid().is_none()) {
-        check(started)?;
+    while one.0.pid().is_none() {
+        check(std::slice::from_mut(one))?;
         if begun.elapsed() > CONTROLLER_WAIT {
-            let daemon = &started[late].0;
-            bail!("{} does not start; {}", daemon.title, daemon.last_words());
+            bail!("{} does not start; {}", one.0.title, one.0.last_words());
         }
         thread::sleep(PAUSE);
     }
@@ -191,7 +203,7 @@ fn add_one(dir: &Path, quick: &mut Quick) -> anyhow::Result<u64> {
     let number = free.with_context(|| format!("there are {CONTROLLERS_MAX} controllers, and more do not help"))?;
     let folder = controller_dir(dir, number);
     fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
-    wait_for_start(&mut [run(dir, number)?])?;
+    wait_for_start(&mut run(dir, number)?)?;
     join(dir, number, quick)?;
     Ok(number)
 }
