@@ -10,8 +10,8 @@ use std::{
 use gpun_core::{Digest, command::Identity};
 use gpun_proto::{
     admission::{Connection, Gate, Handle, Limits, Newcomers, Pass, Patience},
-    errand::{self, Errand},
-    known::{Node, NodeStream, User, UserStream},
+    errand::{self, Errand, Local},
+    known::{Node, NodeStream, User, UserStream, local_name},
     quick,
     trust::{Far, Purpose, Role, Tls, Who, carry},
 };
@@ -20,7 +20,8 @@ use tokio::{
     io::{AsyncWriteExt, copy_bidirectional},
     net::{TcpListener, TcpStream, UnixListener, UnixStream},
     sync::{mpsc, watch},
-    time::{Instant, sleep, sleep_until},
+    task::spawn_blocking,
+    time::{Instant, sleep, sleep_until, timeout},
 };
 
 use crate::{
@@ -37,6 +38,9 @@ const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 const LEADER_WAIT: Duration = Duration::from_secs(8);
 /// Between two tries to reach the leader.
 const LEADER_RETRY: Duration = Duration::from_millis(100);
+
+/// How long a caller who is denied may take to read why.
+const DENIAL_WAIT: Duration = Duration::from_secs(10);
 
 /// Connections as servers take them.
 pub type Accepted<S> = io::Result<Connection<S>>;
@@ -173,12 +177,12 @@ impl Doors {
             _ => return Ok(()),
         };
         let errand = errand::errand_of(&mut stream).await?;
-        let errand = match (who.role, errand) {
+        let (errand, local) = match (who.role, errand) {
             (Role::Controller, Errand::Messages) => return peers::serve_messages(&self.store, stream).await,
             (Role::Controller, Errand::Snapshot) => return peers::serve_snapshot(&self.store, stream).await,
-            (Role::Controller, errand) => errand,
-            (_, Errand::Calls(user)) => Errand::Calls(self.believe(&who, user)?),
-            (_, Errand::Relay(user)) => Errand::Relay(self.believe(&who, user)?),
+            (Role::Controller, errand) => (errand, None),
+            (_, Errand::Calls(user)) => (Errand::Calls(self.believe(&who, &user)?), Some(Local::from(user))),
+            (_, Errand::Relay(user)) => (Errand::Relay(self.believe(&who, &user)?), Some(Local::from(user))),
             _ => return Err(stranger()),
         };
         let entered = match &errand {
@@ -186,6 +190,12 @@ impl Doors {
             Errand::Calls(user) => self.calls.enter(user.who.uid),
             Errand::Messages | Errand::Snapshot => return Ok(()),
         };
+        if let Some(local) = local
+            && let Err(why) = check_name(local, &who.name).await
+        {
+            let words = if matches!(errand, Errand::Relay(_)) { relay::refusal(&why) } else { quick::denial(&why) };
+            return deny(stream, &words).await;
+        }
         let stream = carry(stream)?;
         match entered {
             // Those of other controllers go no further; whoever else dials is brought to the leader.
@@ -200,13 +210,13 @@ impl Doors {
     }
 
     /// The user whom a machine speaks for, if it belongs to the cluster.
-    fn believe(&self, machine: &Who, user: User) -> io::Result<User> {
+    fn believe(&self, machine: &Who, user: &User) -> io::Result<User> {
         let view = self.store.view();
         if !view.view.machines().has(&machine.name, machine.role, Digest(machine.key.0)) {
             return Err(stranger());
         }
         let lent = (machine.role == Role::Provider).then(|| machine.name.clone());
-        Ok(User { lent, ..user })
+        Ok(User { lent, who: user.who.clone() })
     }
 
     async fn let_node_in(&self, stream: Far, node: Node, pass: Pass) -> io::Result<()> {
@@ -276,6 +286,27 @@ async fn pass_on(mut visitor: Visitor, mut there: Far, mut role: watch::Receiver
         }
         _ = changed => {}
     }
+}
+
+/// Refuses a caller whose number is another person's in the cluster than on the caller's machine.
+async fn check_name(Local { who: Identity { uid, .. }, name }: Local, machine: &str) -> Result<(), String> {
+    let Some(there) = name else { return Ok(()) };
+    match spawn_blocking(move || local_name(uid)).await.map_err(io::Error::other).flatten() {
+        Ok(Some(here)) if here != there => Err(format!(
+            "user number {uid} is {there} on {machine} and somebody else in the cluster: use the cluster from a machine on which you \
+             have your own number"
+        )),
+        Ok(_) => Ok(()),
+        Err(error) => Err(format!("the controller cannot look up user number {uid}: {error}")),
+    }
+}
+
+/// Sends the words, and waits a moment for the caller to close: closing with its request unread would reset the connection, and
+/// the words would be lost.
+async fn deny(mut stream: Far, words: &[u8]) -> io::Result<()> {
+    stream.write_all(words).await?;
+    stream.flush().await?;
+    timeout(DENIAL_WAIT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await?.map(drop)
 }
 
 fn stranger() -> io::Error {

@@ -1,5 +1,5 @@
 //! Users of a machine on which no controller runs: what they say is passed on to one, with who they are. What a controller believes
-//! of that depends on the machine's role.
+//! of that depends on the machine's role, and on whether the user's number has the same name in the cluster.
 
 use std::io;
 use std::path::Path;
@@ -8,8 +8,8 @@ use std::time::Duration;
 use gpun_core::command::Identity;
 use gpun_proto::CONTROLLER_SOCKET;
 use gpun_proto::admission::{Gate, Pass};
-use gpun_proto::errand::{Errand, dial};
-use gpun_proto::known::User;
+use gpun_proto::errand::{Errand, Local, dial};
+use gpun_proto::known::{User, local_name};
 use gpun_proto::pb::{FromStep, from_step};
 use gpun_proto::quick;
 use gpun_proto::step::{RELAY_SOCKET, frame};
@@ -17,6 +17,7 @@ use gpun_proto::trust::Tls;
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch::Receiver;
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use crate::step::door;
@@ -65,13 +66,19 @@ async fn let_in(listener: UnixListener, gate: Gate, way: Way, kind: Kind) {
         // Without a known peer it is gone already.
         let Ok(peer) = stream.peer_cred() else { continue };
         let who = Identity { uid: peer.uid(), gid: peer.gid() };
-        tokio::spawn(pass_on(stream, pass, way.clone(), kind, User { who, lent: None }));
+        tokio::spawn(pass_on(stream, pass, way.clone(), kind, who));
     }
 }
 
-async fn pass_on(mut stream: UnixStream, _pass: Pass, way: Way, kind: Kind, user: User) {
-    let begun = Instant::now();
-    let errand = (kind.errand)(user);
+async fn pass_on(mut stream: UnixStream, _pass: Pass, way: Way, kind: Kind, who: Identity) {
+    let (begun, uid) = (Instant::now(), who.uid);
+    let errand = match spawn_blocking(move || local_name(uid)).await.map_err(io::Error::other).flatten() {
+        Ok(name) => (kind.errand)(Local { who, name }.into()),
+        Err(error) => {
+            let _ = stream.write_all(&(kind.refusal)(&format!("cannot look up user number {uid}: {error}"))).await;
+            return;
+        }
+    };
     loop {
         let controllers = way.controllers.borrow().clone();
         for address in &controllers {

@@ -29,6 +29,27 @@ pub enum Errand {
     Relay(User),
 }
 
+/// A user as a node passes it on. A controller knows from the certificate whether the node is lent, so the place of [`User::lent`]
+/// carries the user's name on that node instead; versions that do not know this ignore it.
+pub struct Local {
+    /// Who, as the node's kernel says.
+    pub who: Identity,
+    /// The name of that number there.
+    pub name: Option<String>,
+}
+
+impl From<Local> for User {
+    fn from(Local { who, name }: Local) -> Self {
+        Self { who, lent: name }
+    }
+}
+
+impl From<User> for Local {
+    fn from(User { who, lent }: User) -> Self {
+        Self { who, name: lent }
+    }
+}
+
 impl Errand {
     fn to_bytes(&self) -> Vec<u8> {
         let (kind, user) = match self {
@@ -38,7 +59,8 @@ impl Errand {
             Self::Relay(user) => (4, Some(user)),
         };
         let Some(User { who, lent }) = user else { return vec![kind] };
-        let lent = lent.as_deref().unwrap_or_default().as_bytes();
+        let lent = lent.as_deref().unwrap_or_default();
+        let lent = &lent.as_bytes()[..lent.floor_char_boundary(u8::MAX.into())];
         [&[kind], &who.uid.to_be_bytes()[..], &who.gid.to_be_bytes(), &[lent.len() as u8], lent].concat()
     }
 

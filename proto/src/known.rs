@@ -8,6 +8,7 @@ use std::{
 };
 
 use gpun_core::command::Identity;
+use nix::errno::Errno;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::UnixStream,
@@ -33,6 +34,19 @@ pub struct User {
     pub who: Identity,
     /// The lent machine that says so. Its owner may say anything, so it is believed only about the jobs that run there.
     pub lent: Option<String>,
+}
+
+/// The name that this machine has for a user's number. It may wait for a directory server.
+///
+/// # Errors
+/// The directory cannot tell.
+pub fn local_name(uid: u32) -> io::Result<Option<String>> {
+    match nix::unistd::User::from_uid(uid.into()) {
+        Ok(user) => Ok(user.map(|user| user.name)),
+        // What some sources, and a missing file, answer for "not found".
+        Err(Errno::ENOENT | Errno::ESRCH) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// A node's.

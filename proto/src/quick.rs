@@ -74,6 +74,8 @@ impl CallError {
 
 /// gRPC `UNAVAILABLE`: not ready, or not the leader. Nothing was done.
 const CODE_UNAVAILABLE: u32 = 14;
+/// gRPC `UNAUTHENTICATED`: the controller does not take the caller for a user of the cluster.
+const CODE_UNAUTHENTICATED: u32 = 16;
 /// gRPC `ABORTED`: the leader changed, and what was asked may have been done.
 const CODE_ABORTED: u32 = 10;
 
@@ -90,6 +92,8 @@ const HEADERS_MAX_BYTES: usize = OUR_FRAME_MAX as usize;
 const IN_FLIGHT: usize = 100;
 /// HTTP/2 `ENHANCE_YOUR_CALM`.
 const CALM_DOWN: u32 = 11;
+/// HTTP/2 `INADEQUATE_SECURITY`.
+const INADEQUATE_SECURITY: u32 = 12;
 /// How long a call tries to be let in while too many connections are open.
 const BUSY_WAIT: Duration = Duration::from_secs(10);
 /// Between two tries: the first pause, and the longest.
@@ -604,7 +608,16 @@ impl Answer {
 
 /// What a server sends to a client that it does not let in: [`CallError::Busy`] with these words.
 pub fn refusal(why: &str) -> Vec<u8> {
-    let mut payload = [0, CALM_DOWN].map(u32::to_be_bytes).concat();
+    go_away(CALM_DOWN, why)
+}
+
+/// What a server sends to a client that need not try again: [`CallError::Status`] with these words.
+pub fn denial(why: &str) -> Vec<u8> {
+    go_away(INADEQUATE_SECURITY, why)
+}
+
+fn go_away(code: u32, why: &str) -> Vec<u8> {
+    let mut payload = [0, code].map(u32::to_be_bytes).concat();
     payload.extend_from_slice(why.as_bytes());
     let mut out = Vec::new();
     frame(&mut out, kind::SETTINGS, 0, 0, &[]);
@@ -617,6 +630,9 @@ fn going_away(payload: &[u8]) -> CallError {
     match payload.split_at_checked(8) {
         Some((head, why)) if head == [0, CALM_DOWN].map(u32::to_be_bytes).concat() => {
             CallError::Busy(String::from_utf8_lossy(why).into_owned())
+        }
+        Some((head, why)) if head == [0, INADEQUATE_SECURITY].map(u32::to_be_bytes).concat() => {
+            CallError::Status { code: CODE_UNAUTHENTICATED, message: String::from_utf8_lossy(why).into_owned() }
         }
         _ => io::Error::new(io::ErrorKind::ConnectionAborted, "the controller is stopping").into(),
     }
