@@ -1,31 +1,34 @@
-//! Builds `gpun-init` for embedding: always static and small, whatever profile and flags gpund itself is built with.
+//! Builds `gpun-init` and `gpun-preload` for embedding: always small, and the first static, whatever profile and flags gpund itself is
+//! built with.
 
 use std::env;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 fn main() -> ExitCode {
-    match build() {
+    let init = build("init", "gpun-init", "-Ctarget-feature=+crt-static -Crelocation-model=static");
+    match init.and_then(|()| build("preload", "libgpun_preload.so", "")) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
-            eprintln!("gpun-init cannot be built: {why}");
+            eprintln!("what gpund embeds cannot be built: {why}");
             ExitCode::FAILURE
         }
     }
 }
 
-fn build() -> Result<(), String> {
+/// Builds the crate in that folder, and puts the file that it makes into `OUT_DIR`.
+fn build(folder: &str, file: &str, flags: &str) -> Result<(), String> {
     let here = PathBuf::from(env::var("CARGO_MANIFEST_DIR").map_err(|e| e.to_string())?);
     let out = PathBuf::from(env::var("OUT_DIR").map_err(|e| e.to_string())?);
     let target = env::var("TARGET").map_err(|e| e.to_string())?;
-    for watched in ["init/src", "init/Cargo.toml", "../Cargo.toml", "build.rs"] {
+    for watched in [&format!("{folder}/src"), &format!("{folder}/Cargo.toml"), "../Cargo.toml", "build.rs"] {
         println!("cargo::rerun-if-changed={}", here.join(watched).display());
     }
     // The target is named so that the flags below are for the program and not for build scripts. Everything that the
     // outer cargo put into the environment for its own build (clippy's wrapper, coverage flags) is taken out.
     let mut cargo = Command::new(env::var("CARGO").unwrap_or_else(|_| "cargo".into()));
-    cargo.current_dir(&here).args(["build", "--quiet", "--offline", "-p", "gpun-init", "--bin", "gpun-init"]);
-    cargo.args(["--profile", "init", "--target", &target, "--target-dir"]).arg(out.join("target"));
+    cargo.current_dir(&here).args(["build", "--quiet", "--offline", "-p", &format!("gpun-{folder}")]);
+    cargo.args(["--profile", "init", "--target", &target, "--target-dir"]).arg(out.join(folder));
     for (name, _) in env::vars_os() {
         let text = name.to_string_lossy();
         let own = text.starts_with("CARGO_") || text.starts_with("RUSTC") || text.starts_with("RUSTFLAGS");
@@ -38,13 +41,13 @@ fn build() -> Result<(), String> {
             cargo.env_remove(&name);
         }
     }
-    cargo.env("RUSTFLAGS", "-Ctarget-feature=+crt-static -Crelocation-model=static");
+    cargo.env("RUSTFLAGS", flags);
     let status = cargo.status().map_err(|e| format!("{cargo:?}: {e}"))?;
     if !status.success() {
         return Err(format!("{cargo:?}: {status}"));
     }
-    let built = out.join("target").join(&target).join("init/gpun-init");
-    replace_if_other(&built, &out.join("gpun-init"))
+    let built = out.join(folder).join(&target).join("init").join(file);
+    replace_if_other(&built, &out.join(file))
 }
 
 /// Leaves the copy's time alone when nothing changed, so that gpund is not compiled again for nothing.

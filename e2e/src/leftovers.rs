@@ -19,9 +19,14 @@ impl Leftovers {
         Self::find(&cgroup_prefix(dir), dir)
     }
 
+    /// All cgroups of the nodes of the cluster in `dir`, parents first.
+    pub fn node_cgroups(dir: &Path) -> Vec<String> {
+        cgroups(&cgroup_prefix(dir))
+    }
+
     /// Removes the empty cgroups that the nodes of a stopped cluster leave.
     pub fn remove_cgroups(dir: &Path) {
-        for group in cgroups(&cgroup_prefix(dir)).iter().rev() {
+        for group in Self::node_cgroups(dir).iter().rev() {
             let _ = fs::remove_dir(group);
         }
     }

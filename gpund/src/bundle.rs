@@ -29,7 +29,7 @@ pub struct Parts<'a> {
     pub devices: &'a [Device],
     /// The host limits memory with swap.
     pub limit_swap: bool,
-    /// The host's groups are version 2; there the container sees its own under `/sys/fs/cgroup` for one mount, in
+    /// The host's groups are version 2; there the container sees them under `/sys/fs/cgroup` for one mount, in
     /// version 1 it would take one for each controller.
     pub cgroup_v2: bool,
     /// Out-of-memory score of the container, when the daemon's own must not be inherited.
@@ -65,6 +65,7 @@ pub fn config(spec: &LaunchSpec, parts: &Parts<'_>) -> Result<Vec<u8>, NotUtf8> 
         "root": {"path": text(parts.rootfs)?, "readonly": parts.read_only},
         "hostname": spec.node_name,
         "mounts": mounts(parts)?,
+        "annotations": {"org.criu.config": text(&parts.folder.join(CRIU_OPTIONS))?},
         "linux": {
             "cgroupsPath": spec.cgroup(),
             "resources": resources(&spec.limits, parts),
@@ -79,10 +80,20 @@ pub fn config(spec: &LaunchSpec, parts: &Parts<'_>) -> Result<Vec<u8>, NotUtf8> 
         config["linux"]["maskedPaths"] = json!(["/proc/keys", "/proc/timer_list"]);
         config["linux"]["readonlyPaths"] = json!([]);
         isolate(&mut config, &spec.limits);
-        config["annotations"] = json!({"org.criu.config": text(&parts.folder.join(CRIU_OPTIONS))?});
     }
     config["linux"]["seccomp"] = seccomp();
     Ok(config.to_string().into_bytes())
+}
+
+/// The text of [`CRIU_OPTIONS`].
+pub(crate) fn criu_options(spec: &LaunchSpec) -> String {
+    // The runtime makes the new node's control group, with its limits, and starts CRIU in it. CRIU would move the job back to a group
+    // of the old node's name, which has no limits.
+    let groups = "manage-cgroups=ignore\n";
+    // In a user namespace established connections cannot be restored; programs get an error on them.
+    let connections = if spec.identity.uid == 0 { "" } else { "tcp-close\n" };
+    // A program that an upgrade has replaced is a deleted file, and CRIU saves none of more than 1 MiB by itself.
+    [groups, connections, "ghost-limit 1G\n"].concat()
 }
 
 /// A user namespace in which everybody is who they are outside. It is one more wall; a checkpoint needs it where root is not
@@ -114,11 +125,16 @@ fn mounts(parts: &Parts<'_>) -> Result<Vec<Value>, NotUtf8> {
     ];
     // The first bind is `/sys`.
     for bind in parts.binds {
-        mounts.push(json!({"destination": text(&bind.target)?, "type": "bind", "source": text(&bind.source)?, "options": ["bind"]}));
+        // systemd shares all mounts, so a bind is a slave of the host's. CRIU cannot restore several slaves of one mount.
+        let options = if bind.recursive { ["rbind", "rslave"] } else { ["bind", "private"] };
+        mounts.push(json!({"destination": text(&bind.target)?, "type": "bind", "source": text(&bind.source)?,
+                           "options": options}));
     }
     if parts.cgroup_v2 {
-        mounts.push(json!({"destination": "/sys/fs/cgroup", "type": "cgroup", "source": "cgroup",
-                           "options": ["nosuid", "noexec", "nodev", "relatime", "ro"]}));
+        // Not of type `cgroup`: in a user namespace runc binds it all the same, without telling CRIU, and outside of one a new
+        // mount resets the options of the whole machine's.
+        mounts.push(json!({"destination": "/sys/fs/cgroup", "type": "bind", "source": "/sys/fs/cgroup",
+                           "options": ["bind", "private", "nosuid", "noexec", "nodev", "ro"]}));
     }
     Ok(mounts)
 }
@@ -179,8 +195,15 @@ const ROOT_CAPABILITIES: [&str; 9] = [
 /// Denied with EPERM: what no capability guards fully and no batch job needs. Keyrings are not kept apart by namespaces;
 /// the others are favourite ways into a kernel.
 fn seccomp() -> Value {
+    // A call of an architecture that is not listed kills the process.
+    let architectures: &[&str] = match std::env::consts::ARCH {
+        "x86_64" => &["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"],
+        "aarch64" => &["SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"],
+        _ => &[],
+    };
     json!({
         "defaultAction": "SCMP_ACT_ALLOW",
+        "architectures": architectures,
         "syscalls": [{
             "names": ["add_key", "keyctl", "request_key", "bpf", "userfaultfd", "kexec_load", "kexec_file_load",
                       "init_module", "finit_module", "delete_module", "open_by_handle_at"],
@@ -303,7 +326,7 @@ mod tests {
         let mounts = config["mounts"].as_array().unwrap();
         assert_eq!(
             mounts.last().unwrap(),
-            &json!({"destination": "/t", "type": "bind", "source": "/s", "options": ["bind"]})
+            &json!({"destination": "/t", "type": "bind", "source": "/s", "options": ["bind", "private"]})
         );
         assert_eq!(mounts.len(), 5);
         assert!(made(&spec(), &[], true, true)["mounts"].to_string().contains("/sys/fs/cgroup"));

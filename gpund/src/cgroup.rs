@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::phase::Usage;
-use crate::sys::{Sys, ensure_dirs, gone_is_fine, raw};
+use crate::sys::{Sys, ensure_dir, ensure_dirs, gone_is_fine, raw};
 
-/// Version 2: the group of a job's own processes, once one of its steps has a limit of memory.
+/// Version 2: the group of a job's own processes, once one of its steps has a limit of memory or a container.
 pub const BESIDE: &str = "beside_steps";
 
 /// One mounted hierarchy.
@@ -114,6 +114,26 @@ impl Cgroups {
             || self.folder("memory", "/").is_some_and(|f| sys.kind(&f.join("memory.memsw.limit_in_bytes")).is_ok())
     }
 
+    /// Those of these controllers that the machine lacks.
+    pub(crate) fn lacking(&self, sys: &dyn Sys, wanted: &[&'static str]) -> Vec<&'static str> {
+        let listed = |top: &Path| sys.read(&top.join("cgroup.controllers")).unwrap_or_default();
+        let has = |name: &str| match self.folder(name, "/") {
+            // Version 2 freezes without a controller.
+            Some(top) if self.is_v2() && name != "freezer" => {
+                String::from_utf8_lossy(&listed(&top)).split_whitespace().any(|have| have == name)
+            }
+            other => other.is_some(),
+        };
+        wanted.iter().copied().filter(|name| !has(name)).collect()
+    }
+
+    /// The memory limit of a group in bytes, if that process is in the group.
+    pub(crate) fn memory_limit_of(&self, sys: &dyn Sys, group: &str, pid: i32) -> Option<u64> {
+        let folder = self.folder("memory", group)?;
+        let limit = sys.read(&folder.join(if self.is_v2() { "memory.max" } else { "memory.limit_in_bytes" })).ok()?;
+        members(sys, &folder)?.contains(&pid).then(|| number(&String::from_utf8_lossy(&limit)))
+    }
+
     /// Takes this process out of the service that started it: a service manager that stops gpund by its group must not
     /// stop the jobs. `parent` is the node's own group. Outside a service nothing is done.
     pub fn leave_service(&self, sys: &dyn Sys, parent: &str) -> io::Result<()> {
@@ -148,22 +168,36 @@ impl Cgroups {
         if !self.is_v2() {
             return sys.write(&folder.join("memory.limit_in_bytes"), bytes.to_string().as_bytes());
         }
-        // Version 2 limits no group that stands beside processes: those of the job itself get one of their own.
-        let above = self.folder("memory", job).unwrap_or_default();
-        let beside = above.join(BESIDE);
-        ensure_dirs(sys, &beside)?;
-        const TRIES: usize = 100;
-        for _ in 0..TRIES {
-            let text = sys.read(&above.join("cgroup.procs"))?;
-            let text = String::from_utf8_lossy(&text).into_owned();
-            if text.trim().is_empty() {
-                break;
-            }
-            // One that has ended meanwhile is no obstacle.
-            text.lines().for_each(|pid| drop(sys.write(&beside.join("cgroup.procs"), pid.as_bytes())));
-        }
-        sys.write(&above.join("cgroup.subtree_control"), b"+memory")?;
+        self.make_room_below(sys, job)?;
+        sys.write(&self.folder("memory", job).unwrap_or_default().join("cgroup.subtree_control"), b"+memory")?;
         sys.write(&folder.join("memory.max"), bytes.to_string().as_bytes())
+    }
+
+    /// Lets groups below a job's have limits. Version 2 limits no group that stands beside processes, so those of the job itself
+    /// move into [`BESIDE`].
+    ///
+    /// # Errors
+    /// The job's group is gone.
+    pub(crate) fn make_room_below(&self, sys: &dyn Sys, job: &str) -> io::Result<()> {
+        let Some(above) = self.folder("memory", job).filter(|_| self.is_v2()) else { return Ok(()) };
+        let beside = above.join(BESIDE);
+        ensure_dir(sys, &beside, 0o755, None)?;
+        move_all(sys, &[above], &beside, &|_| true);
+        Ok(())
+    }
+
+    /// Moves those of a job's own processes that `belongs` names into a group below the job's.
+    pub(crate) fn gather(
+        &self,
+        sys: &dyn Sys,
+        controller: &str,
+        job: &str,
+        group: &str,
+        belongs: &dyn Fn(i32) -> bool,
+    ) {
+        if let (Some(above), Some(folder)) = (self.folder(controller, job), self.folder(controller, group)) {
+            move_all(sys, &[above.join(BESIDE), above], &folder, belongs);
+        }
     }
 
     /// Puts a process among those of a job, which count for no step.
@@ -290,6 +324,26 @@ impl Cgroups {
     }
 }
 
+/// Moves processes between groups, again and again until none is left: they may fork meanwhile.
+fn move_all(sys: &dyn Sys, from: &[PathBuf], to: &Path, is_meant: &dyn Fn(i32) -> bool) {
+    const TRIES: usize = 100;
+    for _ in 0..TRIES {
+        let pids = from.iter().filter_map(|folder| members(sys, folder)).flatten();
+        let pids: Vec<i32> = pids.filter(|pid| is_meant(*pid)).collect();
+        if pids.is_empty() {
+            break;
+        }
+        // One that has ended meanwhile is no obstacle.
+        pids.iter().for_each(|pid| drop(sys.write(&to.join("cgroup.procs"), pid.to_string().as_bytes())));
+    }
+}
+
+/// The processes of one group; `None`: there is no such group.
+fn members(sys: &dyn Sys, folder: &Path) -> Option<Vec<i32>> {
+    let text = sys.read(&folder.join("cgroup.procs")).ok()?;
+    Some(String::from_utf8_lossy(&text).lines().filter_map(|l| l.parse().ok()).filter(|&p| p > 0).collect())
+}
+
 /// The processes of these groups and of those below them, each once.
 fn processes(sys: &dyn Sys, folders: &[PathBuf]) -> Vec<i32> {
     let mut pids = Vec::new();
@@ -302,8 +356,8 @@ fn processes(sys: &dyn Sys, folders: &[PathBuf]) -> Vec<i32> {
 }
 
 fn collect(sys: &dyn Sys, folder: &Path, pids: &mut Vec<i32>) {
-    let Ok(text) = sys.read(&folder.join("cgroup.procs")) else { return };
-    pids.extend(String::from_utf8_lossy(&text).lines().filter_map(|l| l.parse::<i32>().ok()).filter(|&p| p > 0));
+    let Some(own) = members(sys, folder) else { return };
+    pids.extend(own);
     for child in children(sys, folder) {
         collect(sys, &child, pids);
     }

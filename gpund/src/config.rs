@@ -102,7 +102,7 @@ impl Args {
 pub struct Machine {
     /// The OCI runtime; none: `runc` from the usual folders.
     pub runc: Option<PathBuf>,
-    /// CRIU, which saves running jobs; none: `criu` from the usual folders, or `/opt/gpunion/criu/criu`.
+    /// CRIU, which saves running jobs; none: `/opt/gpunion/criu/criu`, else `criu` from the usual folders.
     pub criu: Option<PathBuf>,
     /// Where checkpoints are kept: a folder that all nodes share, or `s3://BUCKET/PREFIX`; none: `vault` in the cluster's folder.
     pub vault: Option<String>,
@@ -243,13 +243,17 @@ impl Machine {
 
     /// CRIU; none: there is none.
     pub fn criu(&self) -> Option<PathBuf> {
-        self.criu.clone().or_else(|| program("criu"))
+        let own = || Some(PathBuf::from(OWN_CRIU)).filter(|path| path.is_file());
+        self.criu.clone().or_else(own).or_else(|| program("criu"))
     }
 }
 
+/// Where `install-criu` puts it. Whoever ran that means it, also where the distribution has installed an older one.
+const OWN_CRIU: &str = "/opt/gpunion/criu/criu";
+
 /// A program from the usual folders.
-fn program(name: &str) -> Option<PathBuf> {
-    let usual = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin", "/opt/gpunion/criu"];
+pub(crate) fn program(name: &str) -> Option<PathBuf> {
+    let usual = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
     usual.iter().map(|dir| Path::new(dir).join(name)).find(|path| path.is_file())
 }
 

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use gpun_init::{END_FILE_SIZE, Task};
 use sha2::{Digest, Sha256};
 
+use crate::accounts;
 use crate::bundle::{self, Parts};
 use crate::cgroup::Cgroups;
 use crate::device;
@@ -70,6 +71,13 @@ struct Rooted {
 /// Makes everything that the runtime needs, in this order: a mount namespace for the shim, the root file system, the run
 /// folder, and last `config.json`.
 pub fn prepare(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups) -> Result<(), LaunchError> {
+    if spec.identity.uid != 0 && !allows_user_namespaces(sys) {
+        // The runtime would say "no space left on device".
+        return Err(LaunchError::node(format!(
+            "{} allows no user namespaces (user.max_user_namespaces = 0)",
+            spec.node_name
+        )));
+    }
     // Whatever the runtime or we mount from here on is gone when the last process of the launch is, also by kill -9.
     sys.private_mounts().map_err(|e| LaunchError::node(format!("cannot make a mount namespace: {e}")))?;
     let bundle = dir.bundle();
@@ -99,12 +107,16 @@ pub fn prepare(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups
         folder: &bundle,
         oom_score_adj: own_oom_score(sys).filter(|score| *score < 0).map(|_| 0),
     };
-    // Sockets that are connected to others cannot go on where root is not almighty; programs get an error on them.
-    sys.create(&bundle.join(bundle::CRIU_OPTIONS), b"tcp-close\n", 0o644, None)
+    sys.create(&bundle.join(bundle::CRIU_OPTIONS), bundle::criu_options(spec).as_bytes(), 0o644, None)
         .map_err(on_node("cannot write in", &bundle))?;
     let config = bundle::config(spec, &parts).map_err(|e| LaunchError::request(e.to_string()))?;
     let path = bundle.join("config.json");
     sys.create(&path, &config, 0o600, None).map_err(on_node("cannot write", &path))
+}
+
+/// False where the kernel makes no user namespace, for root neither. Every job of a user has one.
+pub(crate) fn allows_user_namespaces(sys: &dyn Sys) -> bool {
+    !sys.read(Path::new("/proc/sys/user/max_user_namespaces")).is_ok_and(|most| most.trim_ascii() == b"0")
 }
 
 /// Arguments of the runtime that start the container.
@@ -217,11 +229,15 @@ fn host_root(
     if matches!(sys.kind(Path::new("/etc/hosts")), Ok(Kind::File)) {
         wanted.push(names::bind(sys, dir, spec)?);
     }
+    names::link_resolver(sys, dir, &mut plan)?;
+    wanted.extend(accounts::for_host(sys, dir, spec)?);
     wanted.extend(commands(sys, dir, spec));
     wanted.extend(mounts);
     let (mut binds, mut landings) = (vec![own], vec![Landing::Runtime]);
     for mount in wanted {
-        let (is_dir, by_user) = (matches!(sys.kind(&mount.source), Ok(Kind::Dir)), mount.pin);
+        let by_user = mount.pin;
+        let kind = if by_user { sys.kind_as(&mount.source, &spec.identity) } else { sys.kind(&mount.source) };
+        let is_dir = matches!(kind, Ok(Kind::Dir));
         binds.push(mount);
         let landing = if by_user {
             let root = |at: &Path| plan.kind(at);
@@ -255,7 +271,7 @@ const IN_EVERY_PATH: &str = "/usr/local/bin";
 /// The cluster's commands stand among the host's own there: many scripts begin with `#!/bin/bash -l`, and then call srun.
 fn commands(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Option<Bind> {
     let there = Path::new(IN_EVERY_PATH);
-    let of_cluster = spec.mounts.iter().find(|mount| !mount.by_user)?.source.as_path().join("bin");
+    let of_cluster = spec.cluster_dir()?.join("bin");
     let are_folders = [there, &of_cluster].iter().all(|folder| matches!(sys.kind(folder), Ok(Kind::Dir)));
     let at = dir.bundle().join("commands");
     let shown = || {
@@ -284,24 +300,30 @@ fn make_stream(sys: &dyn Sys, spec: &LaunchSpec, path: &Path) -> Result<(), Laun
 }
 
 fn host_facts(sys: &dyn Sys, spec: &LaunchSpec, writable: &[PathBuf]) -> Result<HostFacts, LaunchError> {
-    let mountinfo = Path::new("/proc/self/mountinfo");
-    let mounted = sys.read(mountinfo).map_err(on_node("cannot read", mountinfo))?;
     let system = SYSTEM.into_iter().filter_map(|n| Some((n, sys.kind(&Path::new("/").join(n)).ok()?)));
-    let system: Vec<(&str, Kind)> = system.collect();
     let reach = |path: &Path| {
         let reached = nearest(sys, spec, path)?;
         // Only root's folders are under these names; where a user has one below them, it is mounted whole.
-        let is_covered = system.iter().any(|(name, _)| reached.real.starts_with(Path::new("/").join(name)));
+        let is_covered = hostroot::is_system(&reached.real);
         let held = |at: &&Path| matches!(sys.only_root_changes(at), Ok(true));
         let held = if is_covered { reached.real.ancestors().find(held)? } else { &reached.real }.to_owned();
         Some(Reached { held, ..reached })
     };
     let stream_folders = streams(spec).filter_map(Path::parent).filter_map(reach).collect();
     let folders = [&spec.identity.home, &spec.work_dir].into_iter().filter_map(|p| reach(p.as_path())).collect();
+    // Only now: reaching a folder has an automounter mount it.
+    let mountinfo = Path::new("/proc/self/mountinfo");
+    let mounted = sys.read(mountinfo).map_err(on_node("cannot read", mountinfo))?;
+    let mounted = String::from_utf8_lossy(&mounted);
+    // Of automounted homes the job gets its own folders only: it cannot be saved while it sees a mount of the automounter's.
+    let mut homes = hostroot::automounts(&mounted);
+    homes.retain(|folder| folder.starts_with("/home") || spec.identity.home.as_path().starts_with(folder));
+    let is_shown =
+        |w: &&PathBuf| !homes.iter().any(|folder| folder.starts_with(w)) && matches!(sys.kind(w), Ok(Kind::Dir));
     Ok(HostFacts {
-        system,
-        mount_points: hostroot::mount_points(&String::from_utf8_lossy(&mounted)),
-        writable: writable.iter().filter(|w| matches!(sys.kind(w), Ok(Kind::Dir))).cloned().collect(),
+        system: system.collect(),
+        mount_points: hostroot::mount_points(&mounted),
+        writable: writable.iter().filter(is_shown).cloned().collect(),
         folders,
         stream_folders,
         work_dir: sys.reach(spec.work_dir.as_path(), &spec.identity).ok(),
@@ -524,6 +546,24 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn of_automounted_homes_a_job_gets_only_its_own() {
+        let writable = [PathBuf::from("/home"), PathBuf::from("/data")];
+        for (automounted, home, right) in [
+            ("/home", "/home/alice", &["/data"][..]),
+            ("/home", "/root", &["/data"]),
+            ("/data/p", "/data/p/alice", &["/home"]),
+            ("/data", "/home/alice", &["/home", "/data"]),
+        ] {
+            let (sys, mut spec) = (host(), spec());
+            let table = format!("{MOUNTS}31 1 0:50 / {automounted} rw - autofs map rw,fd=7,indirect\n");
+            sys.files.borrow_mut().insert("/proc/self/mountinfo".into(), Some(table.into_bytes()));
+            spec.identity.home = home.into();
+            let shown = host_facts(&sys, &spec, &writable).unwrap().writable;
+            assert_eq!(shown, right.iter().map(PathBuf::from).collect::<Vec<_>>(), "{automounted} {home}");
+        }
+    }
+
+    #[test]
     fn a_container_without_a_script_is_held() {
         let sys = host();
         let dir = JobDir::new("/node/jobs/job_7.2");
@@ -584,5 +624,14 @@ pub(crate) mod tests {
                 (result, _) => panic!("{result:?} for {mount:?}"),
             }
         }
+    }
+
+    #[test]
+    fn a_machine_without_user_namespaces_says_so() {
+        let sys = host();
+        sys.files.borrow_mut().insert("/proc/sys/user/max_user_namespaces".into(), Some(b"0\n".to_vec()));
+        let cgroups = Cgroups::detect(&sys).unwrap();
+        let error = prepare(&sys, &JobDir::new("/node/jobs/job_7.2"), &spec(), &cgroups).unwrap_err();
+        assert!(error.kind == ExitKind::NodeFailed && error.reason.contains("n1 allows no user namespaces"), "{error}");
     }
 }

@@ -202,6 +202,14 @@ impl Daemon {
                 }
             }
             owner_ask::Ask::Resume(_) => Some(None),
+            owner_ask::Ask::Shutdown(drain) => {
+                tracing::info!(uid = asked.uid, "the machine shuts down; sending its jobs away");
+                match owner::Word::new(drain, None, gpus, asked.uid, probe::now()) {
+                    Ok(word) => self.obey(Some(word)),
+                    Err(why) => refused = why,
+                }
+                None
+            }
         };
         if let Some(word) = word {
             tracing::info!(uid = asked.uid, ?word, "the machine's owner speaks");

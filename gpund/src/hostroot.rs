@@ -19,7 +19,7 @@ pub struct Bind {
     pub target: PathBuf,
     /// Whether it can be written.
     pub read_only: bool,
-    /// With what is mounted below the source.
+    /// With what is mounted below the source. After [`crate::pin`] has made a bind of each file system, only an automounter's is.
     pub recursive: bool,
     /// The user names the source, or could exchange a folder above it: it is opened as the user and held before the
     /// runtime mounts it, see [`crate::pin`].
@@ -145,6 +145,11 @@ impl HostPlan {
         self.enter(target, if is_dir { Entry::Dir } else { Entry::File });
     }
 
+    /// Makes a symbolic link.
+    pub(crate) fn link(&mut self, at: &Path, to: &Path) {
+        self.enter(at, Entry::Link(to.into()));
+    }
+
     /// What the skeleton has at a path.
     ///
     /// # Errors
@@ -199,17 +204,27 @@ impl HostPlan {
                 _ => None,
             });
             let Some(next) = links.next() else { return Some(path) };
-            path = next.components().fold(PathBuf::from("/"), |mut path, part| {
-                match part {
-                    Component::Normal(name) => path.push(name),
-                    Component::ParentDir => drop(path.pop()),
-                    _ => {}
-                }
-                path
-            });
+            path = without_dots(&next);
         }
         None
     }
+}
+
+/// Resolves `.` and `..` in an absolute path, by its text.
+pub(crate) fn without_dots(path: &Path) -> PathBuf {
+    path.components().fold(PathBuf::from("/"), |mut path, part| {
+        match part {
+            Component::Normal(name) => path.push(name),
+            Component::ParentDir => drop(path.pop()),
+            _ => {}
+        }
+        path
+    })
+}
+
+/// True for paths in the host's folders that every job without an image sees.
+pub(crate) fn is_system(path: &Path) -> bool {
+    SYSTEM.iter().any(|name| path.starts_with(Path::new("/").join(name)))
 }
 
 /// Whether a path shows the same in the container as on the host, because of that bind.
@@ -231,6 +246,12 @@ fn may_bind(real: &Path) -> bool {
 /// The mount points in `/proc/PID/mountinfo`.
 pub fn mount_points(mountinfo: &str) -> Vec<PathBuf> {
     mountinfo.lines().filter_map(|l| l.split(' ').nth(4)).map(|m| unescape(m).into()).collect()
+}
+
+/// The folders in `/proc/PID/mountinfo` in which an automounter makes and mounts subfolders on demand.
+pub(crate) fn automounts(mountinfo: &str) -> Vec<PathBuf> {
+    let is_indirect = |line: &&str| line.split_once(" - autofs ").is_some_and(|(_, rest)| rest.contains(",indirect"));
+    mountinfo.lines().filter(is_indirect).flat_map(mount_points).collect()
 }
 
 #[cfg(test)]

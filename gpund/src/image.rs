@@ -8,6 +8,7 @@ pub mod manifest;
 mod source;
 pub mod unpack;
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
@@ -19,6 +20,7 @@ use self::compression::Compression;
 use self::manifest::{BadImage, Image, Layer};
 use self::source::{Source, corrupt};
 pub use self::unpack::{copy_layer, unpack};
+use crate::accounts;
 use crate::container::{LaunchError, on_node};
 use crate::hostroot::Bind;
 use crate::jobdir::JobDir;
@@ -102,7 +104,7 @@ pub fn root(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, wanted: &ImageRoot) 
         binds.push(Bind::of_user(&home, spec.identity.home.as_path(), false));
     }
     bind_network_files(sys, dir, spec, &mut binds)?;
-    bind_user_files(sys, dir, &spec.identity, &rootfs, &mut binds)?;
+    binds.extend(accounts::for_image(sys, dir, who, &rootfs)?);
     let stdio = bind_streams(sys, dir, spec, &mut binds)?;
     Ok(ImageRooted {
         rootfs,
@@ -145,7 +147,7 @@ fn put_together(
     let rootfs = dir.bundle().join("rootfs");
     let overlay = Overlay {
         layers: store.layers(),
-        lower: image.layers.iter().rev().map(|l| layer_name(&l.diff_id)).collect(),
+        lower: topmost_first(image.layers.iter().map(|l| layer_name(&l.diff_id))),
         upper: dir.path().join("upper"),
         work: dir.path().join("work"),
         target: rootfs.clone(),
@@ -171,6 +173,12 @@ fn put_together(
     Ok(rootfs)
 }
 
+/// Names each layer once, at its topmost place: overlayfs refuses a folder that is named twice, and the lower copy is hidden.
+fn topmost_first(layers: impl DoubleEndedIterator<Item = String>) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    layers.rev().filter(|name| seen.insert(name.clone())).collect()
+}
+
 /// Names resolve inside as on the node, and those of the job's nodes besides.
 fn bind_network_files(
     sys: &dyn Sys,
@@ -179,43 +187,12 @@ fn bind_network_files(
     binds: &mut Vec<Bind>,
 ) -> Result<(), LaunchError> {
     // resolv.conf is often a link; what it leads to is bound.
-    let file = Path::new("/etc/resolv.conf");
+    let file = Path::new(names::RESOLVER);
     let real = behind_links(sys, file);
     if matches!(sys.kind(&real), Ok(Kind::File)) {
         binds.push(Bind::plain(&real, file, true));
     }
     binds.push(names::bind(sys, dir, spec)?);
-    Ok(())
-}
-
-/// The user and the group have names inside, as programs such as `ssh` and `whoami` demand.
-fn bind_user_files(
-    sys: &dyn Sys,
-    dir: &JobDir,
-    who: &Identity,
-    rootfs: &Path,
-    binds: &mut Vec<Bind>,
-) -> Result<(), LaunchError> {
-    let name: String = who.user_name.chars().filter(|c| !c.is_control() && *c != ':').collect();
-    let home = who.home.lossy();
-    let home: String = home.chars().filter(|c| !c.is_control() && *c != ':').collect();
-    let rows = [
-        ("passwd", who.uid, format!("{name}:x:{}:{}::{home}:/bin/sh\n", who.uid, who.gid)),
-        ("group", who.gid, format!("{name}:x:{}:\n", who.gid)),
-    ];
-    for (file, id, line) in rows {
-        let inside = Path::new("/etc").join(file);
-        let text = sys.read_in_root(rootfs, &inside).unwrap_or_default();
-        let text = String::from_utf8_lossy(&text).into_owned();
-        if text.lines().any(|l| l.split(':').nth(2) == Some(&id.to_string())) {
-            continue;
-        }
-        let gap = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };
-        let own = dir.bundle().join(file);
-        sys.create(&own, format!("{text}{gap}{line}").as_bytes(), 0o644, None)
-            .map_err(on_node("cannot write", &own))?;
-        binds.push(Bind::plain(&own, &inside, true));
-    }
     Ok(())
 }
 
@@ -464,5 +441,11 @@ mod tests {
         };
         assert_eq!(merged(&[]), "A=image B=job C=image LIST=a=b PATH=/image");
         assert_eq!(merged(&["A", "C"]), "A=job B=job C=image LIST=a=b PATH=/image");
+    }
+
+    #[test]
+    fn a_layer_that_comes_twice_is_mounted_once() {
+        let layers = ["base", "empty", "app", "empty"].map(str::to_owned);
+        assert_eq!(topmost_first(layers.into_iter()), ["empty", "app", "base"]);
     }
 }

@@ -1,7 +1,8 @@
 //! The folder of one launch: names in it, how gpund fills it and starts the supervisor on it.
 
+use std::ffi::OsString;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
-use std::io::{self, Write};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::os::unix::net::UnixListener;
@@ -71,7 +72,7 @@ impl JobDir {
         let dir = File::open(&self.path)?;
         let socket: OwnedFd = UnixListener::bind(socket_path(&dir))?.into();
         let mut command = Command::new(shim);
-        command.arg(&self.path).env_clear().env("PATH", PROGRAMS).current_dir("/");
+        command.arg(&self.path).env_clear().env("PATH", self.search_path()).current_dir("/");
         command.stdin(Stdio::from(lock)).stdout(Stdio::from(socket)).stderr(Stdio::from(log));
         Ok(command)
     }
@@ -104,6 +105,17 @@ impl JobDir {
         read_json(&self.launch())
     }
 
+    /// Checks that process 1 of the container understands this version's orders for steps.
+    ///
+    /// # Errors
+    /// It was started before these were fixed, by a version that wrote no `hold` into `launch.json`.
+    pub(crate) fn check_takes_steps(&self) -> io::Result<()> {
+        let launch: serde_json::Map<_, _> = read_json(&self.launch())?;
+        let why = "its job was started by an older version of gpunion, and can start no steps since the upgrade; \
+                   `scontrol requeue` starts the job again";
+        if launch.contains_key("hold") { Ok(()) } else { Err(io::Error::other(why)) }
+    }
+
     /// `phase.json`, read; none: not there, or damaged.
     pub fn read_running(&self) -> io::Result<Option<Running>> {
         optional(read_json(&self.running()))
@@ -112,6 +124,18 @@ impl JobDir {
     /// `exit.json`, read; none: not there, or damaged.
     pub fn read_exit(&self) -> io::Result<Option<ExitRecord>> {
         optional(read_json(&self.exit()))
+    }
+
+    /// The end of `shim.log`, from this offset at the earliest.
+    pub(crate) fn log_from(&self, start: u64) -> String {
+        let read = || -> io::Result<String> {
+            let mut file = File::open(self.path.join("shim.log"))?;
+            file.seek(SeekFrom::Start(start.max(file.metadata()?.len().saturating_sub(LOG_END))))?;
+            let mut bytes = Vec::new();
+            file.take(LOG_END).read_to_end(&mut bytes)?;
+            Ok(String::from_utf8_lossy(&bytes).into_owned())
+        };
+        read().unwrap_or_default()
     }
 
     /// Makes room for `exit.json` before the job can fill the disk.
@@ -171,6 +195,16 @@ impl JobDir {
         self.path.join("run")
     }
 
+    /// The folder with the `criu` that the runtime is to find. Some versions of runc take no option for it.
+    pub(crate) fn programs(&self) -> PathBuf {
+        self.path.join("checkpoint/bin")
+    }
+
+    /// `PATH` of the supervisor and of the runtime.
+    fn search_path(&self) -> OsString {
+        [self.programs().as_os_str(), PROGRAMS.as_ref()].join(":".as_ref())
+    }
+
     /// The batch script's copy.
     pub fn script(&self) -> PathBuf {
         self.path.join("run/script")
@@ -178,7 +212,10 @@ impl JobDir {
 }
 
 /// Where the runtime's helpers look for programs.
-const PROGRAMS: &str = "/opt/gpunion/criu:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const PROGRAMS: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// How much of `shim.log` is read, in bytes.
+const LOG_END: u64 = 64 << 10;
 
 /// How much room is kept for `exit.json`, in bytes.
 const EXIT_ROOM: usize = 4096;

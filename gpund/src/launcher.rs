@@ -2,16 +2,19 @@
 
 use std::path::{Path, PathBuf};
 
-use gpun_core::node::GresInventory;
+use anyhow::Context;
+use gpun_core::node::{GresInventory, Inventory};
 use gpun_proto::pb;
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
+use crate::config::Machine;
 use crate::hooks::Hooks;
 use crate::leave::Means;
 use crate::phase::ExitKind;
 use crate::raw::{RawText, to_hex};
 use crate::spec::{CpuLimit, Identity, ImageRoot, LaunchSpec, Limits, Mount, OpenMode, Rlimit, Root, Stdio};
+use crate::{embed, probe};
 
 /// What all launches on this node share.
 #[derive(Clone, Debug)]
@@ -89,13 +92,42 @@ impl LaunchError {
 /// Processes and threads that every job may have, unless `pids_max` is lower still.
 const PIDS_AT_LEAST: u32 = 128;
 
+/// Parent of all job cgroups of a node: unique on the machine, also among clusters.
+pub fn cgroup_parent(cluster_dir: &Path, node_name: &str) -> String {
+    let cluster = to_hex(&Sha256::digest(cluster_dir.as_os_str().as_encoded_bytes()));
+    let node: String = node_name.chars().map(|c| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' }).collect();
+    format!("/gpun_{}_{node}", cluster.get(..8).unwrap_or(&cluster))
+}
+
 impl Site {
-    /// Parent of all job cgroups of this node: unique on the machine, also among clusters.
+    /// A node of the cluster in that folder. Installs `gpun-init` in the node's folder.
+    ///
+    /// # Errors
+    /// There is no runtime, or the folder cannot be written.
+    pub fn new(machine: &Machine, cluster_dir: &Path, name: &str, inventory: &Inventory) -> anyhow::Result<Self> {
+        let node_dir = cluster_dir.join("nodes").join(name);
+        Ok(Self {
+            node_name: name.to_owned(),
+            cluster_dir: cluster_dir.to_owned(),
+            init: embed::install_init(&node_dir)
+                .with_context(|| format!("gpun-init can't be installed in {}", node_dir.display()))?,
+            runc: machine.runtime()?,
+            writable: machine.shared_folders(),
+            pids_max: machine.pids_max,
+            machine_pids: probe::machine_pids(),
+            cpus: inventory.cpus,
+            image_percent: machine.image_percent,
+            hooks: Hooks { prolog: machine.prolog.clone(), epilog: machine.epilog.clone() },
+            means: Means { criu: machine.criu(), vault: machine.place(cluster_dir, &node_dir) },
+            cpus_stated: inventory.stated,
+            gres: inventory.gres.clone(),
+            node_dir,
+        })
+    }
+
+    /// See [`cgroup_parent`].
     pub fn cgroup_parent(&self) -> String {
-        let cluster = to_hex(&Sha256::digest(self.cluster_dir.as_os_str().as_encoded_bytes()));
-        let node: String =
-            self.node_name.chars().map(|c| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' }).collect();
-        format!("/gpun_{}_{node}", cluster.get(..8).unwrap_or(&cluster))
+        cgroup_parent(&self.cluster_dir, &self.node_name)
     }
 
     /// The runtime's own folder.

@@ -3,7 +3,9 @@
 //! Each of these is a short process of its own, a child of the job's supervisor: the container's mounts exist only in that
 //! one's mount namespace. The dump is of a frozen job, and leaves it frozen: what follows is its end, or nothing has happened.
 
+mod criu;
 mod files;
+mod replaced;
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
@@ -19,7 +21,9 @@ use serde::{Deserialize, Serialize};
 use crate::cgroup::Cgroups;
 use crate::container;
 use crate::jobdir::{JobDir, write_json};
+use crate::names::RESOLVER_COPY;
 use crate::phase::Leaving;
+use crate::runtime_error;
 use crate::spec::LaunchSpec;
 use crate::step::away::{self, Standing};
 use crate::supervise::hold_init;
@@ -142,7 +146,9 @@ fn dump_frozen(
         DirBuilder::new().recursive(true).mode(0o700).create(folder.join(part))?;
     }
     standing.write(&folder.join("img"))?;
-    let mut command = runtime(spec, criu);
+    criu::provide(&Linux, dir, criu, &spec.identity)?;
+    let mut command = Command::new(&spec.runc);
+    command.stdin(Stdio::null()).arg("--root").arg(&spec.runc_root);
     command.arg("checkpoint").args(images(dir)).args(["--leave-running", "--tcp-established", "--file-locks"]);
     let mut runtime = command.arg(spec.container_id()).process_group(0).spawn()?;
     let status = loop {
@@ -160,19 +166,10 @@ fn dump_frozen(
     };
     // Nothing else says that the images are complete.
     if !status.success() {
-        return obstacle(&problem(&folder.join("work/dump.log")));
+        return obstacle(&problem(dir, "dump.log"));
     }
     // Whoever restores it reads them without root's privileges.
     make_readable(&folder.join("img"))
-}
-
-/// The runtime, with what it needs to find CRIU: by an option in some versions, in others by the path.
-fn runtime(spec: &LaunchSpec, criu: &Path) -> Command {
-    let mut command = Command::new(&spec.runc);
-    let folder = criu.parent().unwrap_or(Path::new("/"));
-    command.env_clear().env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", folder.display()));
-    command.stdin(Stdio::null()).arg("--criu").arg(criu).arg("--root").arg(&spec.runc_root);
-    command
 }
 
 fn images(dir: &JobDir) -> Vec<String> {
@@ -180,14 +177,22 @@ fn images(dir: &JobDir) -> Vec<String> {
     vec!["--image-path".to_owned(), at("img"), "--work-path".to_owned(), at("work")]
 }
 
-/// CRIU's first error, which is the cause of the others.
-fn problem(log: &Path) -> String {
-    let text = fs::read_to_string(log).unwrap_or_default();
+/// CRIU's first error, which is the cause of the others. Without one, the runtime failed before or after CRIU.
+fn problem(dir: &JobDir, log: &str) -> String {
+    let text = fs::read(folder(dir).join("work").join(log)).unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
     // It says this also when all goes well.
     let mut lines = text.lines().filter(|line| !line.contains("rlimit: Can't setup"));
     let error = lines.find_map(|line| line.split_once("Error (").map(|(_, rest)| rest));
-    let error = error.and_then(|rest| rest.split_once("): ")).map(|(_, said)| said.trim());
-    error.map_or_else(|| "CRIU failed and did not say why".to_owned(), |said| format!("CRIU says `{said}`"))
+    if let Some((_, said)) = error.and_then(|rest| rest.split_once("): ")) {
+        let is_automounted = said.contains("has unreachable sharing");
+        let cause = if is_automounted { "it sees a folder that an automounter has mounted; " } else { "" };
+        return format!("{cause}CRIU says `{}`", said.trim());
+    }
+    match runtime_error::message(&dir.log_from(0)) {
+        said if said.is_empty() => "neither the OCI runtime nor CRIU said why".to_owned(),
+        said => format!("the OCI runtime says `{said}`"),
+    }
 }
 
 fn make_readable(folder: &Path) -> io::Result<()> {
@@ -294,15 +299,14 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
     }
     fs::rename(inside.join("checkpoint/img"), folder.join("img"))?;
     DirBuilder::new().mode(0o700).create(folder.join("work"))?;
-    go_back(&spec, &folder.join("img/files.img"))
+    let list = folder.join("img/files.img");
+    let (new, written) = files::without_sizes(&fs::read(&list)?)?;
+    fs::write(&list, replaced::provide(&spec, &folder.join("img"), &new, &inside.join("run"))?)?;
+    go_back(&spec, &written)
 }
 
 /// Lets a job that ran on after its checkpoint find its files as it left them then: what it has printed since would stand twice.
-fn go_back(spec: &LaunchSpec, list: &Path) -> io::Result<()> {
-    let (new, written) = files::without_sizes(&fs::read(list)?)?;
-    let mode = fs::metadata(list)?.permissions();
-    fs::write(list, new)?;
-    fs::set_permissions(list, mode)?;
+fn go_back(spec: &LaunchSpec, written: &[files::Written]) -> io::Result<()> {
     for stream in [&spec.stdio.stdout, &spec.stdio.stderr] {
         let name = stream.as_bytes().trim_ascii_start();
         let inside = name.strip_prefix(b"/").unwrap_or(name);
@@ -343,7 +347,7 @@ pub fn put_back(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<Ve
     let from = folder(dir).join("from");
     // The folder itself is mounted already. Its `init` is the program with which the job started, whatever this node has.
     let run = dir.run();
-    for name in sys.list(&from.join("run"))? {
+    for name in sys.list(&from.join("run"))?.into_iter().filter(|name| name != RESOLVER_COPY) {
         sys.remove_tree(&run.join(&name)).or_else(|_| sys.remove_file(&run.join(&name)))?;
         sys.rename(&from.join("run").join(&name), &run.join(&name))?;
     }
@@ -356,8 +360,8 @@ pub fn put_back(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<Ve
         }
     }
     let criu = spec.means.criu.as_ref().ok_or_else(|| io::Error::other("CRIU is not installed on this node"))?;
-    let mut arguments = vec!["--criu".to_owned(), criu.to_string_lossy().into_owned()];
-    arguments.extend(["--root".to_owned(), spec.runc_root.to_string_lossy().into_owned(), "restore".to_owned()]);
+    criu::provide(sys, dir, criu, &spec.identity)?;
+    let mut arguments = vec!["--root".to_owned(), spec.runc_root.to_string_lossy().into_owned(), "restore".to_owned()];
     arguments.extend(images(dir));
     arguments.extend(["--detach", "--tcp-established", "--file-locks", "--bundle"].map(str::to_owned));
     arguments.push(dir.bundle().to_string_lossy().into_owned());
@@ -366,9 +370,9 @@ pub fn put_back(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<Ve
     Ok(arguments)
 }
 
-/// Why the job could not go on, as CRIU says.
+/// Why the job could not go on, as CRIU or the runtime says.
 pub fn restore_problem(dir: &JobDir) -> String {
-    problem(&folder(dir).join("work/restore.log"))
+    problem(dir, "restore.log")
 }
 
 /// Takes away what a restore that was broken off has mounted in the runtime's folder. Behind it is the root file system that all jobs

@@ -280,20 +280,7 @@ impl<L> Ledger<L> {
         let entry = self.entries.entry(key).or_insert_with(|| Entry::new(None, Notices::default()));
         entry.launch = None;
         entry.closed = true;
-        let exit = ExitRecord {
-            job_id: key.job.0,
-            attempt: key.attempt.0,
-            kind,
-            code: 0,
-            signal: 0,
-            oom: false,
-            reason: Some(reason),
-            started_ms: 0,
-            ended_ms: now.0,
-            usage: crate::phase::Usage::default(),
-            drain: None,
-            leaving: None,
-        };
+        let exit = ExitRecord::unstarted(key, kind, reason, now.0);
         self.ended(key, exit.clone());
         exit
     }
@@ -432,6 +419,7 @@ pub fn ended(exit: &ExitRecord, done: &Done) -> Ended {
         (Some(Cause::Cancelled | Cause::Requeued | Cause::NodeFail | Cause::Unwanted), _) => EndedHow::Ordered,
         (Some(Cause::Missing), _) | (None, ExitKind::NodeFailed) => EndedHow::Lost,
         (None, ExitKind::LaunchFailed) => EndedHow::LaunchFailed,
+        (None, ExitKind::OtherUser) => EndedHow::OtherUser,
         (None, ExitKind::Exited) if exit.oom => EndedHow::OutOfMemory,
         (None, ExitKind::Exited) => EndedHow::Exited,
     };
@@ -462,6 +450,7 @@ mod tests {
             (ExitKind::Exited, false, None, Exited),
             (ExitKind::Exited, true, None, OutOfMemory),
             (ExitKind::LaunchFailed, false, None, LaunchFailed),
+            (ExitKind::OtherUser, false, None, EndedHow::OtherUser),
             (ExitKind::NodeFailed, false, None, Lost),
             (ExitKind::NodeFailed, true, None, Lost),
             (ExitKind::Exited, false, Some(Cause::TimeLimit), EndedHow::TimeLimit),

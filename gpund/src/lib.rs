@@ -12,6 +12,7 @@
 //! until [`phase::Phase::Ended`]. After a restart: [`recover::inspect`] each folder, reconnect where the shim lives,
 //! [`recover::clean_orphan`] where it does not, and once [`recover::sweep`].
 
+mod accounts;
 pub mod agent;
 pub mod bundle;
 pub mod cgroup;
@@ -20,6 +21,7 @@ pub mod container;
 pub mod daemon;
 pub mod device;
 pub mod disk;
+pub mod doctor;
 pub mod embed;
 pub mod hooks;
 pub mod hostroot;
@@ -41,6 +43,8 @@ mod processor;
 pub mod raw;
 pub mod recover;
 pub mod relay;
+#[cfg(test)]
+mod released;
 pub mod reports;
 mod runtime_error;
 pub mod scratch;

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
-use clap::Parser;
+use clap::{Parser, Subcommand};
 use gpun_core::checkpoint::TakenBack;
 use gpun_proto::{
     admission::{Gate, Limits, raise_file_limit},
@@ -18,15 +18,14 @@ use gpun_proto::{
 };
 use gpund::config::{Args, Machine};
 use gpund::daemon::{Daemon, Event};
-use gpund::hooks::Hooks;
-use gpund::launcher::Site;
-use gpund::leave::Means;
+use gpund::launcher::{Site, cgroup_parent};
 use gpund::link::{Link, remembered};
 use gpund::sys::Linux;
 use gpund::users::{self, Way};
 use gpund::vault::direct::Desk;
 use gpund::vault::{Place, Vault};
-use gpund::{cgroup, embed, image, owner, probe, scratch, step};
+use gpund::{cgroup, doctor, image, owner, probe, recover, scratch, step};
+use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch::{self, Receiver};
@@ -38,7 +37,53 @@ const COLLECT_EVERY: Duration = Duration::from_secs(3600);
 /// The usual soft limit of open files, which holds where it can't be raised.
 const FILES_AT_LEAST: u64 = 1024;
 
+/// What `gpun` has this program do besides being the daemon.
+#[derive(Parser)]
+#[command(name = "gpund")]
+enum Chore {
+    /// For `gpun doctor`: print as JSON whether this machine can run and save jobs
+    Doctor {
+        /// The cluster's folder
+        dir: PathBuf,
+        /// Save and restore a job too
+        #[arg(long)]
+        trial: bool,
+    },
+    /// For `gpun leave`: kill what is left of a node's jobs, and remove its control groups
+    Clean {
+        /// The cluster's folder
+        dir: PathBuf,
+        /// The node's name
+        node: String,
+    },
+}
+
+impl Chore {
+    fn run(self) -> Result<()> {
+        match self {
+            Self::Doctor { dir, trial } => {
+                lift_hard_limits();
+                let machine = Machine::read(&dir.join("gpund.toml"))?;
+                let mut findings = doctor::examine(&machine);
+                if trial {
+                    findings.push(doctor::try_move(&machine, &dir, &shim()?));
+                }
+                Ok(serde_json::to_writer(std::io::stdout(), &findings)?)
+            }
+            Self::Clean { dir, node } => {
+                let group = cgroup_parent(&fs::canonicalize(dir)?, &node);
+                recover::end_node_cgroup(&Linux, &group).with_context(|| format!("cannot remove control group {group}"))
+            }
+        }
+    }
+}
+
 fn main() -> ExitCode {
+    if std::env::args_os().nth(1).is_some_and(|word| word.to_str().is_some_and(Chore::has_subcommand)) {
+        let Err(error) = Chore::parse().run() else { return ExitCode::SUCCESS };
+        let _ = writeln!(std::io::stderr(), "{error:#}");
+        return ExitCode::FAILURE;
+    }
     let args = Args::parse();
     log(args.log_json);
     // A job takes a socket, and each connection a file.
@@ -65,6 +110,22 @@ fn log(json: bool) {
     }
 }
 
+fn shim() -> Result<PathBuf> {
+    let shim = std::env::current_exe()?.with_file_name("gpund-shim");
+    if !shim.is_file() {
+        bail!("{} is not there; it is installed beside gpund", shim.display());
+    }
+    Ok(shim)
+}
+
+/// Lets jobs lock memory and grow their stacks as far as their submitters could. systemd gives services and login sessions a hard
+/// limit of 8 MiB of locked memory. Without the capability the limits stay.
+fn lift_hard_limits() {
+    for resource in [Resource::RLIMIT_MEMLOCK, Resource::RLIMIT_STACK] {
+        let _ = getrlimit(resource).and_then(|(soft, _)| setrlimit(resource, soft, RLIM_INFINITY));
+    }
+}
+
 fn run(args: &Args, files: u64) -> Result<()> {
     let dir = fs::canonicalize(&args.dir)
         .with_context(|| format!("the cluster's folder {} is not there; `gpun up` makes it", args.dir.display()))?;
@@ -82,20 +143,24 @@ fn run(args: &Args, files: u64) -> Result<()> {
         )
     })?;
     let machine = Machine::read(&dir.join("gpund.toml"))?;
-    let inventory = probe::inventory(&args.stated()?)?;
+    let mut stated = args.stated()?;
+    if machine.private_tmp {
+        // The jobs' `/tmp` lies there. The machine's own may be in memory.
+        stated.tmp_disk_mib.get_or_insert_with(|| probe::disk_mib(&node_dir));
+    }
+    let inventory = probe::inventory(&stated)?;
+    lift_hard_limits();
     if let Err(error) = cgroup::favor_moves(&Linux) {
         tracing::info!(%error, "the kernel moves processes between control groups slowly; jobs start about 0.1 s later");
     }
-    let shim = std::env::current_exe()?.with_file_name("gpund-shim");
-    if !shim.is_file() {
-        bail!("{} is not there; it is installed beside gpund", shim.display());
-    }
+    let shim = shim()?;
     let doors = dir.join(gpun_proto::step::SOCKET_FOLDER);
     DirBuilder::new().recursive(true).mode(0o755).create(&doors).with_context(|| at(&doors))?;
     let door = doors.join(gpun_proto::step::socket_name(&args.node));
     let owner_door = doors.join(gpun_proto::step::owner_socket_name(&args.node));
-    let vault = machine.place(&dir, &node_dir);
-    let desk = match Desk::open(&vault) {
+    let site = Site::new(&machine, &dir, &args.node, &inventory)?;
+    let vault = &site.means.vault;
+    let desk = match Desk::open(vault) {
         Ok(desk) => desk,
         // A wrong word would be found only when an owner wants his machine back.
         Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => {
@@ -105,23 +170,6 @@ fn run(args: &Args, files: u64) -> Result<()> {
             tracing::error!(%error, vault = vault.at, "jobs can't be saved");
             None
         }
-    };
-    let site = Site {
-        node_name: args.node.clone(),
-        cluster_dir: dir,
-        init: embed::install_init(&node_dir)
-            .with_context(|| format!("gpun-init can't be installed in {}", node_dir.display()))?,
-        node_dir: node_dir.clone(),
-        runc: machine.runtime()?,
-        writable: machine.shared_folders(),
-        pids_max: machine.pids_max,
-        machine_pids: probe::machine_pids(),
-        cpus: inventory.cpus,
-        image_percent: machine.image_percent,
-        hooks: Hooks { prolog: machine.prolog.clone(), epilog: machine.epilog.clone() },
-        means: Means { criu: machine.criu(), vault },
-        cpus_stated: inventory.stated,
-        gres: inventory.gres.clone(),
     };
     let launches_max = machine.launches_max.unwrap_or_else(|| probe::usable_cpus() + 2);
     tracing::info!(node = args.node, cpus = inventory.cpus, memory_mib = inventory.memory.0, launches_max, "starts");

@@ -1,18 +1,44 @@
-//! The container's `/etc/hosts`: the node's own, and the job's nodes by their names. Programs look for each other by what
-//! `SLURM_JOB_NODELIST` says.
+//! How host names resolve in a container. Its `/etc/hosts` is the node's own, and the job's nodes by their names: programs look for
+//! each other by what `SLURM_JOB_NODELIST` says. Its name servers are the node's.
 
-use std::{collections::BTreeSet, path::Path};
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 use gpun_proto::HOSTS_MARK;
 
 use crate::container::{LaunchError, on_node};
-use crate::hostroot::Bind;
+use crate::hostroot::{Bind, HostPlan, is_system, without_dots};
 use crate::jobdir::JobDir;
 use crate::spec::LaunchSpec;
-use crate::sys::Sys;
+use crate::sys::{Kind, Sys, behind_links};
 
 /// Where names are looked up first.
 const HOSTS: &str = "/etc/hosts";
+
+/// Which name servers are asked.
+pub const RESOLVER: &str = "/etc/resolv.conf";
+
+/// The copy of [`RESOLVER`] in the job's run folder.
+pub const RESOLVER_COPY: &str = "resolv.conf";
+
+/// Gives a job without an image the node's name servers where [`RESOLVER`] is a link out of what the job sees, as into `/run` with
+/// systemd-resolved. The link then leads on to a copy. A bind would be a mount that the job's next node may not have.
+///
+/// # Errors
+/// The copy can't be written.
+pub fn link_resolver(sys: &dyn Sys, dir: &JobDir, plan: &mut HostPlan) -> Result<(), LaunchError> {
+    let next = |at: &PathBuf| match sys.kind(at) {
+        Ok(Kind::Link(to)) => Some(without_dots(&at.parent()?.join(to))),
+        _ => None,
+    };
+    let unseen = std::iter::successors(Some(RESOLVER.into()), next).take(16).find(|at| !is_system(at));
+    let copy = dir.run().join(RESOLVER_COPY);
+    if let (Some(at), Ok(text)) = (unseen, sys.read(&behind_links(sys, Path::new(RESOLVER)))) {
+        sys.create(&copy, &text, 0o644, None).map_err(on_node("cannot write", &copy))?;
+        plan.link(&at, &Path::new(gpun_init::RUN_DIR).join(RESOLVER_COPY));
+    }
+    Ok(())
+}
 
 /// Writes the file; gives its mount.
 ///

@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::agent::Key;
+
 /// How far a launch has come. It only moves down this list.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -58,6 +60,26 @@ pub struct ExitRecord {
     pub leaving: Option<Leaving>,
 }
 
+impl ExitRecord {
+    /// The end of an attempt that is not known to have started.
+    pub(crate) fn unstarted(key: Key, kind: ExitKind, reason: String, ended_ms: u64) -> Self {
+        Self {
+            job_id: key.job.0,
+            attempt: key.attempt.0,
+            kind,
+            code: 0,
+            signal: 0,
+            oom: false,
+            reason: Some(reason),
+            started_ms: 0,
+            ended_ms,
+            usage: Usage::default(),
+            drain: None,
+            leaving: None,
+        }
+    }
+}
+
 /// What became of a job that the machine's owner sent away, or that could not come in.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -92,6 +114,8 @@ pub enum ExitKind {
     /// The container could not be started, or was lost, for a reason that lies in the node (runtime, cgroup, disk, a
     /// killed supervisor): the job may be tried again elsewhere.
     NodeFailed,
+    /// Nothing was started: the number of the job's user is another person's on this machine.
+    OtherUser,
 }
 
 /// What a job used, from its cgroup.

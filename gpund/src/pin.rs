@@ -6,7 +6,8 @@
 //! runtime gets that place.
 //!
 //! **Each file system is mounted by itself.** A user namespace cannot take a part of a mount that has others below it, and a
-//! container that has such a bind cannot be restored. Nor may it change whether a mount is read-only.
+//! container that has such a bind cannot be restored. Nor may it change whether a mount is read-only. An automounter's folder works
+//! only as a whole, and stays so.
 //!
 //! The places are in a file system in memory that only the supervisor's mount namespace has: all is gone with it.
 
@@ -15,8 +16,8 @@ use std::path::{Path, PathBuf};
 
 use crate::container::{LaunchError, on_node};
 use crate::device::Device;
-use crate::hostroot::{Bind, mount_points};
-use crate::spec::LaunchSpec;
+use crate::hostroot::{Bind, automounts, mount_points};
+use crate::spec::{Identity, LaunchSpec};
 use crate::sys::{Kind, Sys, ensure_dirs};
 
 /// The places of one launch.
@@ -66,7 +67,7 @@ impl<'a> Places<'a> {
     pub fn hold(&self, binds: &mut [Bind]) -> Result<(), LaunchError> {
         for bind in binds.iter_mut().filter(|b| b.pin) {
             let failed = |e| LaunchError::request(format!("cannot mount {}: {e}", bind.source.display()));
-            let is_dir = matches!(self.sys.kind(&bind.source).map_err(failed)?, Kind::Dir);
+            let is_dir = matches!(self.sys.kind_as(&bind.source, &self.spec.identity).map_err(failed)?, Kind::Dir);
             let at = self.next(true, is_dir)?;
             self.sys.pin(&bind.source, &self.spec.identity, &at, bind.recursive).map_err(failed)?;
             bind.source = at;
@@ -80,8 +81,9 @@ impl<'a> Places<'a> {
     /// The node cannot mount something that is there.
     pub fn flatten(&self, binds: Vec<Bind>) -> Result<Vec<Bind>, LaunchError> {
         let table = Path::new("/proc/self/mountinfo");
-        let mounted = self.sys.read(table).map_err(on_node("cannot read", table))?;
-        let mut mounted = mount_points(&String::from_utf8_lossy(&mounted));
+        let table = self.sys.read(table).map_err(on_node("cannot read", table))?;
+        let table = String::from_utf8_lossy(&table);
+        let (mut mounted, automounts) = (mount_points(&table), automounts(&table));
         mounted.sort_by_cached_key(|at| (at.components().count(), at.clone()));
         mounted.dedup();
         let places = folder(self.spec);
@@ -93,21 +95,30 @@ impl<'a> Places<'a> {
             // The runtime mounts something in its own folder while it restores a container.
             let is_parted = !below.is_empty() || self.spec.runc_root.starts_with(&bind.source);
             let by_user = bind.source.starts_with(named(self.spec));
+            if automounts.contains(&bind.source) {
+                flat.push(self.whole(&bind.source, bind.target, bind.read_only)?);
+                continue;
+            }
             let source = if is_parted || (bind.read_only && !is_place) {
                 self.part(&bind.source, by_user)?
             } else {
                 bind.source.clone()
             };
             flat.push(self.finished(source, bind.target.clone(), bind.read_only)?);
+            let is_automounted = |at: &Path| {
+                automounts.iter().any(|above| above.starts_with(&bind.source) && at.starts_with(above) && at != above)
+            };
             let shown = below.into_iter().filter(|at| bind.recursive && (is_place || !at.starts_with(&places)));
-            for at in shown {
+            for at in shown.filter(|at| !is_automounted(at)) {
                 // One that hangs, or that only its user may look at, costs the job no more than its own files.
                 let Ok(rest) = at.strip_prefix(&bind.source) else { continue };
                 if self.sys.kind(at).is_err() {
                     continue;
                 }
-                let source = self.part(at, by_user)?;
-                flat.push(self.finished(source, bind.target.join(rest), bind.read_only)?);
+                flat.push(match automounts.contains(at) {
+                    true => self.whole(at, bind.target.join(rest), bind.read_only)?,
+                    false => self.finished(self.part(at, by_user)?, bind.target.join(rest), bind.read_only)?,
+                });
             }
         }
         Ok(flat)
@@ -123,6 +134,13 @@ impl<'a> Places<'a> {
         let at = self.next(by_user, is_dir)?;
         self.sys.bind(source, &at).map_err(failed)?;
         Ok(at)
+    }
+
+    /// Binds a mount point with all that is mounted below it, now and later.
+    fn whole(&self, source: &Path, target: PathBuf, read_only: bool) -> Result<Bind, LaunchError> {
+        let (at, root) = (self.next(false, true)?, Identity { uid: 0, ..self.spec.identity.clone() });
+        self.sys.pin(source, &root, &at, true).map_err(on_node("cannot mount", source))?;
+        Ok(Bind { recursive: true, ..self.finished(at, target, read_only)? })
     }
 
     fn finished(&self, source: PathBuf, target: PathBuf, read_only: bool) -> Result<Bind, LaunchError> {
@@ -223,5 +241,30 @@ mod tests {
             assert_eq!(flat.iter().map(|bind| bind.target.to_str().unwrap()).collect::<Vec<_>>(), targets, "{source}");
             assert_eq!(acts.iter().any(|act| act.starts_with("read-only ")), read_only, "{source}");
         }
+    }
+
+    #[test]
+    fn a_folder_that_is_closed_to_root_is_looked_at_as_the_user() {
+        let sys = Record::with(&[("/projects/lab/run1/x", "")]);
+        sys.squashed.borrow_mut().push("/projects/lab".into());
+        let run = Path::new("/projects/lab/run1");
+        let (spec, mut binds) = (spec(), [Bind::of_user(run, run, false)]);
+        Places::open(&sys, &spec).unwrap().hold(&mut binds).unwrap();
+        assert_eq!(binds[0].source, Path::new("/node/share/places/named/folder0"));
+    }
+
+    #[test]
+    fn only_an_automounters_folder_stays_whole() {
+        let (indirect, direct) = ("autofs x rw,fd=6,indirect", "autofs x rw,fd=7,direct");
+        let mounts =
+            [("/data", indirect), ("/data/a", "nfs4"), ("/s/on", indirect), ("/s/on/b", "nfs4"), ("/s/one", direct)];
+        let table: String = mounts.iter().map(|(at, kind)| format!("1 1 0:1 / {at} rw - {kind}\n")).collect();
+        let sys =
+            Record::with(&[("/data/a/x", ""), ("/s/on/b/x", ""), ("/s/one/x", ""), ("/proc/self/mountinfo", &table)]);
+        let whole = |at| Bind { recursive: true, ..Bind::plain(Path::new(at), Path::new(at), false) };
+        let spec = spec();
+        let flat = Places::open(&sys, &spec).unwrap().flatten(vec![whole("/data"), whole("/s")]).unwrap();
+        let seen: Vec<_> = flat.iter().map(|bind| (bind.target.to_str().unwrap(), bind.recursive)).collect();
+        assert_eq!(seen, [("/data", true), ("/s", false), ("/s/on", true), ("/s/one", false)]);
     }
 }

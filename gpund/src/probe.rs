@@ -273,7 +273,8 @@ fn load_hundredths(loadavg: &str) -> Option<u32> {
     whole.parse::<u32>().ok()?.checked_mul(100)?.checked_add(part)
 }
 
-fn disk_mib(path: &Path) -> u64 {
+/// The size of the file system on which a path lies; 0 if it is not known.
+pub fn disk_mib(path: &Path) -> u64 {
     statvfs(path).map(|disk| disk.blocks().saturating_mul(disk.fragment_size()) >> 20).unwrap_or_default()
 }
 

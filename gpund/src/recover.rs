@@ -92,20 +92,8 @@ pub fn clean_orphan(sys: &dyn Sys, job_dir: &Path) -> Result<ExitRecord, CleanEr
 fn record_of_nothing(sys: &dyn Sys, job_dir: &Path) -> io::Result<ExitRecord> {
     let name = job_dir.file_name().and_then(|name| name.to_str()).and_then(Key::parse);
     let key = name.ok_or_else(|| io::Error::other("it is no job's folder, and its launch.json is damaged"))?;
-    Ok(ExitRecord {
-        job_id: key.job.0,
-        attempt: key.attempt.0,
-        kind: ExitKind::NodeFailed,
-        code: 0,
-        signal: 0,
-        oom: false,
-        reason: Some("the machine lost power, and the job's files with it".to_owned()),
-        started_ms: 0,
-        ended_ms: sys.now_ms(),
-        usage: Default::default(),
-        drain: None,
-        leaving: None,
-    })
+    let reason = "the machine lost power, and the job's files with it".to_owned();
+    Ok(ExitRecord::unstarted(key, ExitKind::NodeFailed, reason, sys.now_ms()))
 }
 
 fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<ExitRecord> {
@@ -217,6 +205,12 @@ pub fn sweep(sys: &dyn Sys, places: &NodePlaces, keep: &BTreeSet<String>) -> io:
 /// Removes the node's own, empty cgroup when the node is taken down for good.
 pub fn remove_node_cgroup(sys: &dyn Sys, cgroup_parent: &str) -> io::Result<()> {
     Cgroups::detect(sys)?.remove(sys, cgroup_parent)
+}
+
+/// The same, after killing whatever is left in it.
+pub fn end_node_cgroup(sys: &dyn Sys, cgroup_parent: &str) -> io::Result<()> {
+    Cgroups::detect(sys)?.kill(sys, cgroup_parent, Duration::from_secs(30))?;
+    remove_node_cgroup(sys, cgroup_parent)
 }
 
 #[cfg(test)]

@@ -24,6 +24,18 @@ const MISFITS: [&str; 6] = [
     "must be mounted on ordinary directory",
 ];
 
+/// The last line that is not empty.
+pub fn last_line(said: &str) -> &str {
+    said.lines().rev().find(|l| !l.trim().is_empty()).unwrap_or_default()
+}
+
+/// The runtime's last error, out of its log line.
+pub fn message(said: &str) -> String {
+    let line = last_line(said);
+    let quoted = line.split_once("msg=\"").and_then(|(_, rest)| rest.rsplit_once('"')).map(|(text, _)| text);
+    quoted.map_or_else(|| line.trim().to_owned(), |text| text.replace("\\\"", "\"").replace("\\\\", "\\"))
+}
+
 /// Reads the runtime's last error: [`ExitKind::LaunchFailed`] or [`ExitKind::NodeFailed`].
 pub fn kind(message: &str, spec: &LaunchSpec) -> ExitKind {
     let has = |texts: &[&str]| texts.iter().any(|text| message.contains(text));
@@ -105,6 +117,19 @@ mod tests {
                 expected,
                 "{message}"
             );
+        }
+    }
+
+    #[test]
+    fn the_runtimes_words_are_found() {
+        let rows = [
+            ("", ""),
+            ("time=\"x\" level=error msg=\"runc run failed: no \\\"init\\\"\"\n", "runc run failed: no \"init\""),
+            ("a warning\ntime=\"x\" level=error msg=\"last\"\n\n", "last"),
+            ("fatal: plain\n", "fatal: plain"),
+        ];
+        for (said, expected) in rows {
+            assert_eq!(message(said), expected, "{said}");
         }
     }
 }

@@ -4,7 +4,7 @@
 //! `%j` are expanded before.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use gpun_core::node::signature;
 use serde::{Deserialize, Serialize};
@@ -217,6 +217,11 @@ impl LaunchSpec {
     pub fn signature(&self) -> String {
         let host = nix::unistd::gethostname().unwrap_or_default();
         signature(&self.node_name, &host.to_string_lossy())
+    }
+
+    /// The cluster's folder on this machine: the one mount that is not the user's.
+    pub(crate) fn cluster_dir(&self) -> Option<&Path> {
+        self.mounts.iter().find(|mount| !mount.by_user).map(|mount| mount.source.as_path())
     }
 
     /// The container's id in `runc_root`.

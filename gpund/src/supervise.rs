@@ -5,8 +5,7 @@
 //! `poll` and wakes for nothing else than a child's end or a word from gpund.
 
 use std::collections::VecDeque;
-use std::fs::File;
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
@@ -22,7 +21,7 @@ use crate::image;
 use crate::jobdir::{JobDir, write_json};
 use crate::leave;
 use crate::phase::{ExitKind, ExitRecord, Leaving, Phase, Running, Usage};
-use crate::runtime_error;
+use crate::runtime_error::{self, last_line};
 use crate::shimlink::{Act, Event, Request, Target};
 use crate::spec::{LaunchSpec, Root};
 use crate::step::own;
@@ -79,6 +78,8 @@ pub struct Supervisor<'a> {
     unsaved: Option<String>,
     /// The process that takes the job out of the vault.
     fetcher: Option<i32>,
+    /// The machine shuts down, and ends all processes: the job's end is not its own.
+    shuts_down: bool,
     log_start: u64,
 }
 
@@ -108,6 +109,7 @@ impl<'a> Supervisor<'a> {
             left_ms: None,
             unsaved: None,
             fetcher: None,
+            shuts_down: false,
             log_start: 0,
         }
     }
@@ -163,7 +165,7 @@ impl<'a> Supervisor<'a> {
 
     /// What a child said last.
     fn last_words(&self) -> String {
-        let said = read_from(&self.dir.path().join("shim.log"), self.log_start);
+        let said = self.dir.log_from(self.log_start);
         let line = last_line(&said);
         line.strip_prefix("gpund-shim: ").unwrap_or(line).to_owned()
     }
@@ -411,7 +413,7 @@ impl<'a> Supervisor<'a> {
         if self.spec.resume.is_some() {
             return LaunchError::node(format!("it cannot go on here: {}", leave::restore_problem(&self.dir)));
         }
-        let said = runtime_message(&read_from(&self.dir.path().join("shim.log"), self.log_start));
+        let said = runtime_error::message(&self.dir.log_from(self.log_start));
         let reason = if said.is_empty() { format!("exit code {code}") } else { said };
         LaunchError {
             kind: runtime_error::kind(&reason, &self.spec),
@@ -532,6 +534,10 @@ impl<'a> Supervisor<'a> {
                 record.reason = Some(format!("its checkpoint cannot be kept: {why}"));
                 Leaving::Lost
             })),
+            None if self.shuts_down => {
+                record.reason = Some(format!("{} shut down before the job was saved", self.spec.node_name));
+                Some(Leaving::Lost)
+            }
             None if self.spec.resume.is_some() && record.kind == ExitKind::NodeFailed => Some(Leaving::NotRestored),
             None => None,
         };
@@ -640,28 +646,6 @@ pub fn hold_init(running: &Running) -> io::Result<Held> {
     if is_same && process.lives() { Ok(process) } else { Err(io::Error::other("its process 1 is gone")) }
 }
 
-fn read_from(path: &Path, start: u64) -> String {
-    let read = || -> io::Result<String> {
-        let mut file = File::open(path)?;
-        file.seek(SeekFrom::Start(start))?;
-        let mut bytes = Vec::new();
-        file.take(64 << 10).read_to_end(&mut bytes)?;
-        Ok(String::from_utf8_lossy(&bytes).into_owned())
-    };
-    read().unwrap_or_default()
-}
-
-fn last_line(said: &str) -> &str {
-    said.lines().rev().find(|l| !l.trim().is_empty()).unwrap_or_default()
-}
-
-/// The runtime's last error, out of its log line.
-fn runtime_message(said: &str) -> String {
-    let line = last_line(said);
-    let quoted = line.split_once("msg=\"").and_then(|(_, rest)| rest.rsplit_once('"')).map(|(text, _)| text);
-    quoted.map_or_else(|| line.trim().to_owned(), |text| text.replace("\\\"", "\"").replace("\\\\", "\\"))
-}
-
 /// One connection of gpund.
 struct Client {
     stream: UnixStream,
@@ -701,7 +685,7 @@ impl Client {
     }
 }
 
-/// Runs a launch to its end. `listener` is `shim.sock`, `children` a signal descriptor for SIGCHLD.
+/// Runs a launch to its end. `listener` is `shim.sock`, `children` is [`sys::child_signal_fd`].
 pub fn run(
     supervisor: &mut Supervisor<'_>,
     listener: &UnixListener,
@@ -715,8 +699,7 @@ pub fn run(
         let ready = wait(children.as_fd(), listener.as_fd(), &clients)?;
         accept(listener, &mut clients, supervisor);
         if ready {
-            let mut drain = [0; 512];
-            let _ = nix::unistd::read(children, &mut drain);
+            supervisor.shuts_down |= sys::raw::hears_shutdown(children);
             let mut changed = false;
             while let Some(child) = sys::reap() {
                 changed |= supervisor.child_ended(child);
@@ -788,19 +771,6 @@ pub fn remove_socket(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_runtimes_words_are_found() {
-        let rows = [
-            ("", ""),
-            ("time=\"x\" level=error msg=\"runc run failed: no \\\"init\\\"\"\n", "runc run failed: no \"init\""),
-            ("a warning\ntime=\"x\" level=error msg=\"last\"\n\n", "last"),
-            ("fatal: plain\n", "fatal: plain"),
-        ];
-        for (said, expected) in rows {
-            assert_eq!(runtime_message(said), expected, "{said}");
-        }
-    }
 
     #[test]
     fn the_start_time_is_found_behind_any_name() {

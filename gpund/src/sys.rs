@@ -101,6 +101,18 @@ pub trait Sys {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// What a path is.
     fn kind(&self, path: &Path) -> io::Result<Kind>;
+    /// What a path is to that user. A file server may show root less (`root_squash`).
+    fn kind_as(&self, path: &Path, _who: &Identity) -> io::Result<Kind> {
+        self.kind(path)
+    }
+    /// What the machine's directory has for a user's number, as a line of `/etc/passwd`.
+    fn passwd_line(&self, _uid: u32) -> Option<String> {
+        None
+    }
+    /// The name that the machine's directory has for a group's number.
+    fn group_name(&self, _gid: u32) -> Option<String> {
+        None
+    }
     /// See [`Device::find`].
     fn device(&self, path: &Path) -> io::Result<Device>;
     /// The names in a folder, sorted.

@@ -12,6 +12,7 @@ use tokio::process::{Child, Command};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::task::spawn_blocking;
 
+use crate::accounts;
 use crate::agent::Key;
 use crate::daemon::Event;
 use crate::jobdir::JobDir;
@@ -19,7 +20,7 @@ use crate::notice;
 use crate::phase::{ExitRecord, Leaving, Phase};
 use crate::recover;
 use crate::shimlink::{Act, Event as Line, Request, socket_path};
-use crate::sys::Linux;
+use crate::sys::{Linux, Sys};
 
 /// How long until a supervisor that lives but does not answer is tried again.
 const AGAIN: Duration = Duration::from_millis(200);
@@ -57,7 +58,7 @@ impl Watch {
         let child = match &self.start {
             None => None,
             Some(shim) => match start(self.dir.clone(), shim.clone()).await {
-                Ok(child) => Some(child),
+                Ok(child) => child,
                 Err(error) => {
                     tracing::error!(job = %self.key, %error, "the supervisor can't be started");
                     None
@@ -181,9 +182,19 @@ impl Watch {
     }
 }
 
-async fn start(dir: JobDir, shim: PathBuf) -> io::Result<Child> {
-    let started = spawn_blocking(move || Command::from(dir.shim_command(&shim)?).spawn()).await;
-    started.map_err(io::Error::other).flatten()
+/// Starts the supervisor. `None`: the job's user may not run here, and the job's end is on disk.
+async fn start(dir: JobDir, shim: PathBuf) -> io::Result<Option<Child>> {
+    let start = move || {
+        let spec = dir.read_launch()?;
+        match accounts::check(&spec) {
+            Ok(()) => Command::from(dir.shim_command(&shim)?).spawn().map(Some),
+            Err(error) => {
+                let key = Key::new(spec.job_id, spec.attempt);
+                dir.write_exit(&ExitRecord::unstarted(key, error.kind, error.reason, Linux.now_ms())).map(|()| None)
+            }
+        }
+    };
+    spawn_blocking(start).await.map_err(io::Error::other).flatten()
 }
 
 /// The end of a job whose supervisor is gone, cleaned up. None: the supervisor lives.

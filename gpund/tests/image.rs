@@ -175,6 +175,21 @@ const LOOK: &str = "#!/bin/sh\npwd; busybox id -un; busybox id -u; cat /etc/issu
     busybox stat -c %a /suid\n";
 
 #[test]
+fn layers_may_come_twice_and_a_whiteout_hides_only_what_is_below() {
+    let node = Node::new();
+    let [low, _] = layers();
+    let mut high = Vec::new();
+    for name in [".wh.opaque", "opaque/new", "gone_dir/new", ".wh.gone_dir", "gone", ".wh.gone"] {
+        member(&mut high, name, Regular, "", b"new\n", 0o644);
+    }
+    let empty = finish(Vec::new());
+    let path = write_folder(&node.root.path().join("i"), &layout(&[low, empty.clone(), finish(high), empty]));
+    let script = "#!/bin/sh\necho /opaque/* /gone_dir/*; busybox cat /gone; busybox awk '$2 == \"/\" { print $3 }' /proc/mounts\n";
+    let (_, out) = node.run(&spec(&node, image(&path)), script);
+    assert_eq!(out, "/opaque/new /gone_dir/new\nnew\noverlay\n");
+}
+
+#[test]
 fn every_form_of_an_image_gives_the_same_job() {
     let node = Node::new();
     let layers = layers();

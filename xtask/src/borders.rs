@@ -20,6 +20,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("gpunctld", &["gpun-core", "gpun-sched", "gpun-control", "gpun-compat", "gpun-proto", "gpun-raft-store"]),
     ("gpund", &["gpun-core", "gpun-proto", "gpun-init"]),
     ("gpun-init", &[]),
+    ("gpun-preload", &[]),
     ("gpun-cli", &["gpun-core", "gpun-compat", "gpun-proto"]),
     (
         "gpun-sim",
@@ -83,14 +84,23 @@ const NOT_STORE: &[&str] = &[
     "gpunctld",
     "gpund",
     "gpun-init",
+    "gpun-preload",
     "gpun-cli",
     "gpun-sim",
     "gpun-e2e",
     "gpun-fuzz",
     "xtask",
 ];
-const BELOW_WIRE: &[&str] =
-    &["gpun-core", "gpun-sched", "gpun-control", "gpun-compat", "gpun-raft-store", "gpun-init", "xtask"];
+const BELOW_WIRE: &[&str] = &[
+    "gpun-core",
+    "gpun-sched",
+    "gpun-control",
+    "gpun-compat",
+    "gpun-raft-store",
+    "gpun-init",
+    "gpun-preload",
+    "xtask",
+];
 const ALL: &[&str] = &[
     "gpun-core",
     "gpun-sched",
@@ -101,6 +111,7 @@ const ALL: &[&str] = &[
     "gpunctld",
     "gpund",
     "gpun-init",
+    "gpun-preload",
     "gpun-cli",
     "gpun-sim",
     "gpun-bench",

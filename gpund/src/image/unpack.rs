@@ -5,7 +5,7 @@
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, lchown};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, lchown};
 use std::path::{Component, Path, PathBuf};
 
 use nix::sys::stat::{Mode, SFlag, UtimensatFlags, makedev, mknod, utimensat};
@@ -63,6 +63,7 @@ fn inside(root: &Path, name: &Path, budget: &Budget) -> io::Result<Option<PathBu
         at.push(part);
         match fs::symlink_metadata(&at) {
             Ok(meta) if meta.is_dir() => {}
+            Ok(meta) if is_whiteout(&meta) => make_opaque(&at)?,
             Ok(_) => return Err(refused("the path leads through a link or a file")),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
                 budget.entry()?;
@@ -72,6 +73,17 @@ fn inside(root: &Path, name: &Path, budget: &Budget) -> io::Result<Option<PathBu
         }
     }
     Ok(Some(at.join(last)))
+}
+
+fn is_whiteout(meta: &fs::Metadata) -> bool {
+    meta.file_type().is_char_device() && meta.rdev() == 0
+}
+
+/// Replaces a whiteout by a folder that hides the same.
+fn make_opaque(at: &Path) -> io::Result<()> {
+    fs::remove_file(at)?;
+    fs::create_dir(at)?;
+    set_xattr(at, OPAQUE_ATTRIBUTE, b"y")
 }
 
 fn refused(why: &str) -> io::Error {
@@ -89,8 +101,12 @@ fn unpack_entry(entry: &mut Entry<'_, impl Read>, root: &Path, at: &Path, budget
             return Err(refused("a whiteout of nothing"));
         }
         let at = at.with_file_name(hidden);
-        tree::remove(&at)?;
-        return Ok(mknod(&at, SFlag::S_IFCHR, Mode::empty(), makedev(0, 0))?);
+        // A whiteout hides what lower layers have, never what its own has.
+        return match fs::symlink_metadata(&at) {
+            Ok(meta) if meta.is_dir() => set_xattr(&at, OPAQUE_ATTRIBUTE, b"y"),
+            Ok(_) => Ok(()),
+            Err(_) => Ok(mknod(&at, SFlag::S_IFCHR, Mode::empty(), makedev(0, 0))?),
+        };
     }
     let kind = entry.header().entry_type();
     if !kind.is_dir() {
@@ -100,6 +116,7 @@ fn unpack_entry(entry: &mut Entry<'_, impl Read>, root: &Path, at: &Path, budget
     match kind {
         EntryType::Directory => match fs::symlink_metadata(at) {
             Ok(meta) if meta.is_dir() => {}
+            Ok(meta) if is_whiteout(&meta) => make_opaque(at)?,
             _ => {
                 tree::remove(at)?;
                 fs::create_dir(at)?;
@@ -151,9 +168,8 @@ pub fn copy_layer(layer: &Path, onto: &Path) -> io::Result<()> {
         let entry = entry?;
         let (from, to) = (entry.path(), onto.join(entry.file_name()));
         let meta = fs::symlink_metadata(&from)?;
-        use std::os::unix::fs::{FileTypeExt, MetadataExt};
         let kind = meta.file_type();
-        if kind.is_char_device() && meta.rdev() == 0 {
+        if is_whiteout(&meta) {
             tree::remove(&to)?;
             continue;
         }

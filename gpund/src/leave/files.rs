@@ -1,19 +1,45 @@
-//! CRIU's list of open files (`files.img`), as far as a job that went on after its checkpoint needs it changed.
+//! CRIU's list of open and mapped files (`files.img`), as far as a restore needs it changed.
 //!
 //! What the job wrote to after the checkpoint is longer by then than CRIU remembers, and it would refuse it. Its sizes are taken out;
-//! what they were is given back, so that standard output can be cut there and no line stands twice.
+//! what they were is given back, so that standard output can be cut there and no line stands twice. Programs that an upgrade has
+//! replaced get a path in the job's own folder.
 //!
 //! The format is that of CRIU 4: eight bytes that say what the file is, then each record behind its length, in protobuf. Records are
-//! copied as they are but for that one field.
+//! copied as they are but for those fields.
 
+use std::collections::BTreeSet;
 use std::io;
+
+use gpun_init::RUN_DIR;
 
 /// Fields of a record, and of the part of it that is about a plain file.
 mod field {
     pub const FILE: u64 = 3;
+    pub const ID: u64 = 1;
     pub const FLAGS: u64 = 2;
     pub const NAME: u64 = 6;
+    pub const MOUNT: u64 = 7;
     pub const SIZE: u64 = 8;
+    /// Of a record in `remap-fpath.img`, whose first is the file's id too.
+    pub const REMAP_KIND: u64 = 3;
+}
+
+/// The kind of a file that was deleted, and whose content is in the checkpoint.
+const GHOST: u64 = 1;
+
+/// What the list says of a plain file.
+#[derive(Debug, Default)]
+pub struct Listed<'a> {
+    /// Its number in the checkpoint.
+    pub id: u64,
+    /// Its path in the container.
+    pub name: &'a [u8],
+    /// How long it was.
+    pub size: Option<u64>,
+    flags: u64,
+    mount: Option<u64>,
+    /// The message.
+    all: &'a [u8],
 }
 
 /// A file that was open for writing.
@@ -30,48 +56,116 @@ pub struct Written {
 /// # Errors
 /// It is no such list.
 pub fn without_sizes(image: &[u8]) -> io::Result<(Vec<u8>, Vec<Written>)> {
-    let bad = || io::Error::new(io::ErrorKind::InvalidData, "files.img is not as CRIU 4 writes it");
-    let (head, mut rest) = image.split_at_checked(8).ok_or_else(bad)?;
-    let (mut out, mut written) = (head.to_vec(), Vec::new());
+    let mut written = Vec::new();
+    let out = rewrite(image, |file| {
+        let size = file.size.filter(|_| file.flags & libc::O_ACCMODE as u64 != libc::O_RDONLY as u64)?;
+        written.push(Written { name: file.name.to_vec(), size });
+        Some(without(file.all, &[field::SIZE]))
+    })?;
+    Ok((out, written))
+}
+
+/// The list in which those files lie in the job's run folder for which `name_there` returns a name.
+///
+/// # Errors
+/// It is no such list.
+pub fn relocated(image: &[u8], mut name_there: impl FnMut(&Listed<'_>) -> Option<String>) -> io::Result<Vec<u8>> {
+    // The program of process 1 is always in the list, and lies in that folder.
+    let (init, mut mount) = (format!("{RUN_DIR}/init"), None);
+    rewrite(image, |file| {
+        mount = mount.or(file.mount.filter(|_| file.name == init.as_bytes()));
+        None
+    })?;
+    rewrite(image, |file| {
+        let (mount, name) = (mount?, name_there(file)?);
+        let mut new = without(file.all, &[field::NAME, field::MOUNT]);
+        put_bytes(&mut new, field::NAME, format!("{RUN_DIR}/{name}").as_bytes());
+        put_varint(&mut new, field::MOUNT << 3);
+        put_varint(&mut new, mount);
+        Some(new)
+    })
+}
+
+/// The ids of the deleted files that `remap-fpath.img` names.
+///
+/// # Errors
+/// It is no such list.
+pub fn deleted(remaps: &[u8]) -> io::Result<BTreeSet<u64>> {
+    let ghosts = records(remaps)?.into_iter().filter(|record| number(record, field::REMAP_KIND) == Some(GHOST));
+    Ok(ghosts.filter_map(|record| number(record, field::ID)).collect())
+}
+
+fn bad() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "files.img is not as CRIU 4 writes it")
+}
+
+const HEAD_BYTES: usize = 8;
+
+fn records(image: &[u8]) -> io::Result<Vec<&[u8]>> {
+    let (mut rest, mut records) = (image.get(HEAD_BYTES..).ok_or_else(bad)?, Vec::new());
     while !rest.is_empty() {
         let (length, behind) = rest.split_first_chunk::<4>().ok_or_else(bad)?;
         let (record, behind) = behind.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or_else(bad)?;
+        records.push(record);
         rest = behind;
+    }
+    Ok(records)
+}
+
+/// Copies the list; a plain file for which `change` returns a message gets that instead of its own.
+fn rewrite(image: &[u8], mut change: impl FnMut(&Listed<'_>) -> Option<Vec<u8>>) -> io::Result<Vec<u8>> {
+    let mut out = image.get(..HEAD_BYTES).ok_or_else(bad)?.to_vec();
+    for record in records(image)? {
         let mut new = Vec::with_capacity(record.len());
         for field in fields(record) {
             let field = field.ok_or_else(bad)?;
-            match field.value {
-                Value::Bytes(file) if field.number == field::FILE => {
-                    let (file, was) = plain_file(file).ok_or_else(bad)?;
-                    written.extend(was);
-                    new.extend_from_slice(&[(field::FILE << 3 | 2) as u8]);
-                    put_varint(&mut new, file.len() as u64);
-                    new.extend_from_slice(&file);
-                }
-                _ => new.extend_from_slice(field.all),
+            let changed = match field.value {
+                Value::Bytes(file) if field.number == field::FILE => change(&listed(file).ok_or_else(bad)?),
+                _ => None,
+            };
+            match changed {
+                Some(file) => put_bytes(&mut new, field::FILE, &file),
+                None => new.extend_from_slice(field.all),
             }
         }
         out.extend_from_slice(&(new.len() as u32).to_le_bytes());
         out.extend_from_slice(&new);
     }
-    Ok((out, written))
+    Ok(out)
 }
 
-fn plain_file(file: &[u8]) -> Option<(Vec<u8>, Option<Written>)> {
-    let (mut flags, mut name, mut size) = (0, Vec::new(), None);
-    for field in fields(file) {
-        let field = field?;
-        match field.value {
-            Value::Number(value) if field.number == field::FLAGS => flags = value,
-            Value::Number(value) if field.number == field::SIZE => size = Some(value),
-            Value::Bytes(bytes) if field.number == field::NAME => name = bytes.to_vec(),
+fn listed(all: &[u8]) -> Option<Listed<'_>> {
+    let mut file = Listed { all, ..Listed::default() };
+    for field in fields(all) {
+        let Field { number, value, .. } = field?;
+        match (number, value) {
+            (field::ID, Value::Number(id)) => file.id = id,
+            (field::FLAGS, Value::Number(flags)) => file.flags = flags,
+            (field::MOUNT, Value::Number(mount)) => file.mount = Some(mount),
+            (field::SIZE, Value::Number(size)) => file.size = Some(size),
+            (field::NAME, Value::Bytes(name)) => file.name = name,
             _ => {}
         }
     }
-    let is_written = flags & libc::O_ACCMODE as u64 != libc::O_RDONLY as u64;
-    let Some(size) = size.filter(|_| is_written) else { return Some((file.to_vec(), None)) };
-    let kept = fields(file).flatten().filter(|field| field.number != field::SIZE).flat_map(|field| field.all.to_vec());
-    Some((kept.collect(), Some(Written { name, size })))
+    Some(file)
+}
+
+fn number(message: &[u8], wanted: u64) -> Option<u64> {
+    fields(message).flatten().find_map(|field| match field.value {
+        Value::Number(value) if field.number == wanted => Some(value),
+        _ => None,
+    })
+}
+
+fn without(message: &[u8], numbers: &[u64]) -> Vec<u8> {
+    let kept = fields(message).flatten().filter(|field| !numbers.contains(&field.number));
+    kept.flat_map(|field| field.all).copied().collect()
+}
+
+fn put_bytes(out: &mut Vec<u8>, number: u64, bytes: &[u8]) {
+    put_varint(out, number << 3 | 2);
+    put_varint(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
 }
 
 struct Field<'a> {

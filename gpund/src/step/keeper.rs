@@ -125,6 +125,11 @@ impl Keeper {
                         continue;
                     }
                     if files.is_begun() {
+                        // An older job's steps were numbered otherwise, so a new one may find the files of an old one.
+                        if let Err(error) = (world.dir)(key).check_takes_steps() {
+                            asked.refuse(&error.to_string());
+                            continue;
+                        }
                         self.let_back((key, number), &files, asked);
                         continue;
                     }

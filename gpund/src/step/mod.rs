@@ -13,6 +13,7 @@
 //! | [`pmi`] | what the tasks of an MPI program ask the node |
 //! | [`talk`] | what goes between the tasks and srun |
 //! | [`task`] | one task: its pipes or its terminal |
+//! | `lineage` | which processes a task has started |
 //! | [`status`] | what process 1 and the tasks say of them |
 //! | [`watchers`] | who looks on at a step |
 //! | [`told`] | which ends the controller was told |
@@ -23,6 +24,7 @@ pub mod door;
 pub mod grant;
 pub mod keeper;
 pub mod line;
+mod lineage;
 pub mod own;
 pub mod pmi;
 pub mod record;

@@ -13,6 +13,7 @@ use gpun_init::Task;
 use gpun_proto::pb::{StepContainer, StepLaunch};
 use tokio::process::{Child, Command};
 
+use crate::cgroup::Cgroups;
 use crate::hooks::Hooks;
 use crate::jobdir::JobDir;
 use crate::phase::Running;
@@ -76,6 +77,7 @@ impl Own {
             if std::fs::read_dir(&folder)?.count() > CONTAINERS_MAX {
                 return Err(io::Error::other(format!("the job has {CONTAINERS_MAX} containers, and may have no more")));
             }
+            Cgroups::detect(&Linux)?.make_room_below(&Linux, &of_job.cgroup())?;
             let spec = spec(of_job, &name, wanted, launch);
             JobDir::prepare(dir.path(), &spec, b"")?;
             let child = Command::from(dir.shim_command(&std::env::current_exe()?)?).spawn()?;

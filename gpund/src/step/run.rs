@@ -30,6 +30,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use super::away::{self, AGAIN, Ask, Session, TaskLeft};
 use super::grant::{self, Grant, SESSION};
 use super::line::{Line, Turn};
+use super::lineage;
 use super::own::Own;
 use super::pmi::server::{Facts, Server};
 use super::pmi::{News, Pmi, helper};
@@ -156,8 +157,10 @@ async fn serve(dir: &JobDir, step: u32, grant: Grant, files: &StepFiles, socket:
         Ok(_) => bail!("srun went without a word"),
         Err(_) => bail!("srun did not say what to start"),
     };
-    let system = Linux;
-    let cgroups = Cgroups::detect(&system).context("cannot read the mounted cgroups")?;
+    if let Err(error) = dir.check_takes_steps() {
+        return refuse(&mut line, &spec, &error).await;
+    }
+    let cgroups = Cgroups::detect(&Linux).context("cannot read the mounted cgroups")?;
     let mut own = None;
     if let Some(wanted) = launch.container.take() {
         match Own::open(dir, &spec, step, &wanted, &mut launch).await {
@@ -284,7 +287,7 @@ impl<'a> Placed<'a> {
         }
     }
 
-    /// Puts the tasks of a step that was restored into its group.
+    /// Puts the tasks of a step that was restored into its group, with what they have started.
     fn take_back(&self, session: &Session, files: &StepFiles) {
         let children = self.init.children();
         let live = session.tasks.iter().filter(|task| task.end.is_none());
@@ -297,6 +300,11 @@ impl<'a> Placed<'a> {
             if let Err(error) = self.enter(*pid, session.tasks.len(), 0) {
                 eprintln!("gpund-shim step: a task is not put into the step's group: {error}");
             }
+        }
+        let leaders: Vec<i32> = tasks.iter().map(|(_, pid)| *pid).collect();
+        for controller in std::iter::once("freezer").chain(self.grant.memory_mib.map(|_| "memory")) {
+            let belongs = |pid| self.init.process.lives() && lineage::descends_from(self.system, pid, &leaders);
+            self.cgroups.gather(self.system, controller, &self.job_group, &self.group, &belongs);
         }
         note(files, &tasks);
     }

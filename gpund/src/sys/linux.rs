@@ -13,6 +13,7 @@ use gpun_init::Order;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::Signal;
+use nix::unistd::{Group, User};
 
 use super::{Kind, Overlay, Owner, Place, Sys, raw};
 use crate::device::Device;
@@ -142,6 +143,19 @@ impl Sys for Linux {
         } else {
             Kind::File
         })
+    }
+
+    fn kind_as(&self, path: &Path, who: &Identity) -> io::Result<Kind> {
+        raw::as_user(who.uid, who.gid, &who.groups, || self.kind(path))
+    }
+
+    fn passwd_line(&self, uid: u32) -> Option<String> {
+        let User { name, gid, gecos, dir, shell, .. } = User::from_uid(uid.into()).ok()??;
+        Some(format!("{name}:x:{uid}:{gid}:{}:{}:{}", gecos.to_string_lossy(), dir.display(), shell.display()))
+    }
+
+    fn group_name(&self, gid: u32) -> Option<String> {
+        Some(Group::from_gid(gid.into()).ok()??.name)
     }
 
     fn device(&self, path: &Path) -> io::Result<Device> {

@@ -253,8 +253,8 @@ pub fn become_session_leader() {
     }
 }
 
-/// Blocks SIGCHLD and gives a descriptor that is readable when children have ended. SIGPIPE, SIGHUP, SIGINT and SIGTERM
-/// are ignored: a supervisor ends when its job does.
+/// Blocks SIGCHLD and SIGTERM and gives a descriptor that is readable when one has come. SIGPIPE, SIGHUP, SIGINT and SIGTERM
+/// end nothing: a supervisor ends when its job does.
 pub fn child_signal_fd() -> io::Result<OwnedFd> {
     // SAFETY: the set lives through the calls; signalfd gives a new descriptor that nobody else owns.
     unsafe {
@@ -264,10 +264,24 @@ pub fn child_signal_fd() -> io::Result<OwnedFd> {
         let mut set = std::mem::zeroed();
         libc::sigemptyset(&mut set);
         libc::sigaddset(&mut set, libc::SIGCHLD);
+        // Blocked, it is queued although it is ignored.
+        libc::sigaddset(&mut set, libc::SIGTERM);
         check(libc::sigprocmask(libc::SIG_BLOCK, &set, ptr::null_mut()))?;
         let fd = check(libc::signalfd(-1, &set, libc::SFD_CLOEXEC | libc::SFD_NONBLOCK))?;
         Ok(OwnedFd::from_raw_fd(fd))
     }
+}
+
+/// Reads what has come to [`child_signal_fd`]. True: SIGTERM from process 1, which sends it to all when the machine shuts down.
+pub fn hears_shutdown(signals: &OwnedFd) -> bool {
+    use std::mem::offset_of;
+    type Info = libc::signalfd_siginfo;
+    let (mut info, mut shutdown) = ([0; size_of::<Info>()], false);
+    while nix::unistd::read(signals, &mut info) == Ok(info.len()) {
+        let has = |at: usize, value: u32| info[at..].starts_with(&value.to_ne_bytes());
+        shutdown |= has(offset_of!(Info, ssi_signo), libc::SIGTERM as u32) && has(offset_of!(Info, ssi_pid), 1);
+    }
+    shutdown
 }
 
 /// The child is killed when the thread that starts it ends, and starts with default signals and an empty mask.

@@ -27,6 +27,10 @@ pub struct Record {
     pub links: RefCell<BTreeMap<PathBuf, PathBuf>>,
     /// What users can change though root has it.
     pub users: RefCell<Vec<PathBuf>>,
+    /// Folders into which their users can look, and root cannot.
+    pub squashed: RefCell<Vec<PathBuf>>,
+    /// Names of users and groups that the machine's directory has, by number.
+    pub directory: RefCell<BTreeMap<u32, String>>,
     /// Pids in cgroup.procs files vanish when they are killed.
     pub killed: RefCell<Vec<i32>>,
 }
@@ -120,6 +124,9 @@ impl Sys for Record {
         self.act(format!("rename {} {}", from.display(), to.display()))
     }
     fn kind(&self, path: &Path) -> io::Result<Kind> {
+        if self.squashed.borrow().iter().any(|folder| path.starts_with(folder) && path != folder) {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
         if let Some(to) = self.links.borrow().get(path) {
             return Ok(Kind::Link(to.clone()));
         }
@@ -128,6 +135,18 @@ impl Sys for Record {
             _ if self.exists(path) => Ok(Kind::Dir),
             _ => Err(io::ErrorKind::NotFound.into()),
         }
+    }
+    fn kind_as(&self, path: &Path, _: &Identity) -> io::Result<Kind> {
+        let squashed = self.squashed.take();
+        let kind = self.kind(path);
+        self.squashed.replace(squashed);
+        kind
+    }
+    fn passwd_line(&self, uid: u32) -> Option<String> {
+        self.directory.borrow().get(&uid).map(|name| format!("{name}:x:{uid}:{uid}::/home/{name}:/bin/zsh"))
+    }
+    fn group_name(&self, gid: u32) -> Option<String> {
+        self.directory.borrow().get(&gid).cloned()
     }
     fn device(&self, path: &Path) -> io::Result<Device> {
         // A device is a file with a text such as `c 195 0`.

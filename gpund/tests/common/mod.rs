@@ -183,7 +183,7 @@ impl Job {
         let exit = loop {
             match self.client.next_event().unwrap() {
                 Some(Event::Phase(Phase::Ended(exit))) => break exit,
-                Some(Event::Done { error: Some(e), .. }) => panic!("refused: {e}"),
+                Some(Event::Done { error: Some(e), .. } | Event::NotSaved { why: e }) => panic!("refused: {e}"),
                 Some(_) => {}
                 None => panic!("no end: {}", fs::read_to_string(self.dir.path().join("shim.log")).unwrap()),
             }

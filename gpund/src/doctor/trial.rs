@@ -1,0 +1,163 @@
+//! Moves a small job between two nodes that exist only for that, by the supervisor that real jobs have.
+
+use std::fs::{self, DirBuilder, File};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+use std::process::Child;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use gpun_core::node::Inventory;
+use gpun_proto::pb;
+
+use crate::cgroup::Cgroups;
+use crate::config::Machine;
+use crate::jobdir::JobDir;
+use crate::launcher::{Site, cgroup_parent};
+use crate::phase::{ExitRecord, Leaving, Phase};
+use crate::recover;
+use crate::shimlink::{Act, Event, ShimClient, Target};
+use crate::spec::LaunchSpec;
+use crate::sys::{Linux, tree};
+
+const NODES: [&str; 2] = ["from", "to"];
+const NOBODY: u32 = 65_534;
+const MEMORY_MIB: u64 = 256;
+/// For each thing that is waited for. It only ends a hang.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// Answers SIGUSR1 with a number from its memory. It ends by itself if the trial is broken off.
+const SCRIPT: &str = "#!/bin/sh\nanswer=42\ntrap 'exit $answer' USR1\n: >/tmp/ready\n\
+                      i=0; while [ $((i += 1)) -le 3000 ]; do sleep 0.1; done\n";
+
+/// Runs the trial, and leaves nothing behind.
+///
+/// # Errors
+/// What failed, as a job's user would be told.
+pub fn run(machine: &Machine, cluster_dir: &Path, shim: &Path) -> Result<()> {
+    let is_new = !cluster_dir.exists();
+    DirBuilder::new().recursive(true).mode(0o755).create(cluster_dir)?;
+    let one_at_a_time = File::open(cluster_dir)?;
+    one_at_a_time.lock()?;
+    let dir = fs::canonicalize(cluster_dir)?.join("doctor");
+    let clean = || {
+        NODES.iter().try_for_each(|node| recover::end_node_cgroup(&Linux, &cgroup_parent(&dir, node)))?;
+        tree::remove(&dir)
+    };
+    clean().and_then(|()| DirBuilder::new().mode(0o700).create(&dir))?;
+    let own = Machine { runc: machine.runc.clone(), criu: machine.criu.clone(), ..Machine::default() };
+    let moved = move_job(&Machine { writable: machine.writable.clone(), ..own }, &dir, shim);
+    let cleaned = clean().with_context(|| format!("cannot remove {}", dir.display()));
+    if is_new {
+        let _ = fs::remove_dir(cluster_dir);
+    }
+    moved.and(cleaned)
+}
+
+fn move_job(machine: &Machine, dir: &Path, shim: &Path) -> Result<()> {
+    let [from, to] = NODES.map(|name| {
+        let inventory = Inventory { cpus: 1, stated: true, ..Inventory::default() };
+        anyhow::Ok(Site::new(machine, dir, name, &inventory)?.spec(&launch())?)
+    });
+    let mut job = Job::start(dir, &from?, shim)?;
+    job.until_running().context("a user's job does not start")?;
+    let begun = Instant::now();
+    while !job.dir.path().join("tmp/ready").exists() {
+        ensure!(
+            job.dir.shim_alive()? && begun.elapsed() < PATIENCE,
+            "a user's job starts, and its script does not run"
+        );
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    let exit = job.end_by(Act::Release { within_s: PATIENCE.as_secs() / 2 })?;
+    let Some(Leaving::Saved { manifest, .. }) = exit.leaving else {
+        bail!("the job was not saved: {}", exit.reason.unwrap_or_default())
+    };
+
+    let spec = LaunchSpec { resume: Some(manifest), ..to? };
+    let mut job = Job::start(dir, &spec, shim)?;
+    let init = job.until_running().context("the job was saved")?;
+    let limit = Cgroups::detect(&Linux)?.memory_limit_of(&Linux, &spec.cgroup(), init);
+    ensure!(limit == Some(MEMORY_MIB << 20), "the job was restored without its memory limit");
+    let exit = job.end_by(Act::Signal { signal: libc::SIGUSR1, to: Target::Script })?;
+    ensure!(
+        exit.code == 42,
+        "the job was restored, and ended with {}:{} instead of continuing",
+        exit.code,
+        exit.signal
+    );
+    Ok(())
+}
+
+fn launch() -> pb::Launch {
+    let (root, null) = (|| b"/".to_vec(), || b"/dev/null".to_vec());
+    pb::Launch {
+        job_id: 1,
+        attempt: 1,
+        user: Some(pb::User { uid: NOBODY, gid: NOBODY, groups: Vec::new(), name: "nobody".into(), home: root() }),
+        work_dir: root(),
+        environment: vec![b"PATH=/usr/bin:/bin".to_vec()],
+        std_in: null(),
+        std_out: null(),
+        limits: Some(pb::Limits { cpus: 1, memory_mib: MEMORY_MIB, ..pb::Limits::default() }),
+        // Every real job has the cluster's folder.
+        mounts: vec![pb::Mount { target: b"/mnt".to_vec(), cluster: true, ..pb::Mount::default() }],
+        ..pb::Launch::default()
+    }
+}
+
+/// A job and its supervisor; both end when this is dropped.
+struct Job {
+    dir: JobDir,
+    client: ShimClient,
+    shim: Child,
+}
+
+impl Job {
+    fn start(dir: &Path, spec: &LaunchSpec, shim: &Path) -> Result<Self> {
+        let dir = JobDir::prepare(dir.join(&spec.node_name), spec, SCRIPT.as_bytes())?;
+        let mut command = dir.shim_command(shim)?;
+        let client = ShimClient::connect(dir.path())?;
+        client.set_timeout(PATIENCE)?;
+        Ok(Self { dir, client, shim: command.spawn()? })
+    }
+
+    fn next_phase(&mut self) -> Result<Phase> {
+        loop {
+            match self.client.next_event().context("the job's supervisor does not answer")? {
+                Some(Event::Phase(phase)) => return Ok(phase),
+                Some(Event::NotSaved { why } | Event::Done { error: Some(why), .. }) => bail!(why),
+                Some(Event::Saved(_) | Event::Done { .. }) => {}
+                None => bail!("the job's supervisor has ended: {}", self.dir.log_from(0).trim()),
+            }
+        }
+    }
+
+    /// Returns the container's process 1.
+    fn until_running(&mut self) -> Result<i32> {
+        loop {
+            match self.next_phase()? {
+                Phase::Creating => {}
+                Phase::Running(running) => return Ok(running.init_pid),
+                Phase::Ended(exit) => bail!(exit.reason.unwrap_or_else(|| "it ended at once".to_owned())),
+            }
+        }
+    }
+
+    fn end_by(mut self, act: Act) -> Result<ExitRecord> {
+        self.client.send(act)?;
+        loop {
+            if let Phase::Ended(exit) = self.next_phase()? {
+                return Ok(exit);
+            }
+        }
+    }
+}
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        // What it leaves goes with the node's control group and folder.
+        let _ = self.shim.kill();
+        let _ = self.shim.wait();
+    }
+}
