@@ -10,12 +10,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use gpun_proto::folders::{controller_dir, other_controllers};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+
+use crate::out::complain;
 
 /// The controller's pid file, which it writes itself.
 pub const CONTROLLER_PID: &str = "ctl.pid";
@@ -35,6 +37,17 @@ pub fn program(name: &str) -> anyhow::Result<PathBuf> {
         bail!("{} is not there: {name} has to stand beside gpun (build it with `cargo xtask build`)", path.display());
     }
     Ok(path)
+}
+
+/// Has the node daemon's program do one thing for the cluster in `dir`, and returns what it printed.
+///
+/// # Errors
+/// It is not there, or fails.
+pub fn chore(name: &str, dir: &Path, argument: Option<&str>) -> anyhow::Result<Vec<u8>> {
+    let ran = Command::new(program("gpund")?).arg(name).arg(dir).args(argument).stdin(Stdio::null()).output();
+    let ran = ran.context("cannot start gpund")?;
+    ensure!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr).trim());
+    Ok(ran.stdout)
 }
 
 /// A daemon, by its pid file.
@@ -194,10 +207,27 @@ fn own_session(command: &mut Command) -> &mut Command {
 /// # Errors
 /// The folder can't be written, or another `gpun` is at it.
 pub fn lock(dir: &Path) -> anyhow::Result<File> {
+    lock_by(dir, File::try_lock)
+}
+
+/// As [`lock`], but says so and waits if another `gpun` is at it, such as the service's.
+///
+/// # Errors
+/// The folder can't be written.
+pub fn wait_for_lock(dir: &Path) -> anyhow::Result<File> {
+    lock_by(dir, |file| {
+        file.try_lock().or_else(|_| {
+            complain(&format!("gpun: waiting for another `gpun up` or `gpun down` at work on {}", dir.display()));
+            file.lock().map_err(fs::TryLockError::Error)
+        })
+    })
+}
+
+fn lock_by(dir: &Path, take: impl Fn(&File) -> Result<(), fs::TryLockError>) -> anyhow::Result<File> {
     let path = dir.join("up.lock");
     let file = OpenOptions::new().create(true).append(true).mode(0o600).open(&path);
     let file = file.with_context(|| format!("cannot write {}", path.display()))?;
-    match file.try_lock() {
+    match take(&file) {
         Ok(()) => Ok(file),
         Err(fs::TryLockError::WouldBlock) => {
             bail!("another `gpun up` or `gpun down` is at work on {}: wait for it", dir.display())

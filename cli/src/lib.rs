@@ -18,6 +18,7 @@ mod man;
 pub mod nodefile;
 mod out;
 pub mod people;
+mod service;
 pub mod slurm;
 mod step;
 mod steps;

@@ -128,6 +128,7 @@ fn a_lab_lends_its_machine_and_takes_it_back() {
     let (left, said) = lab.shell(0, "gpun leave");
     assert!(left, "{said}\n{}\n{}", lab.logs(), cluster.logs());
     assert!(!lab.dir.exists());
+    assert_eq!(Leftovers::node_cgroups(&lab.dir), [""; 0]);
     cluster.wait_more_lines("count", 20);
     cluster.touch("stop");
     assert_eq!(cluster.wait_over(job), "COMPLETED");
@@ -171,4 +172,66 @@ fn people_work_on_a_login_node_as_on_the_controllers() {
     assert_safe!(!said.contains("Submitted"), "{said}");
     cluster
         .wait("its node is shut out", || lab.logs().contains("does not belong to this cluster any more").then_some(()));
+}
+
+#[test]
+fn a_guest_is_never_somebody_else() {
+    const BOB: User = User::Guest(61002);
+    const DORA: User = User::Guest(61003);
+    let network = Network::new();
+    let toml = format!("[controller]\nlink_address = \"{CONTROLLER}:6817\"\n");
+    let cluster = Cluster::up(&["--nodes", "1", "--cpus", "4", "--mem", "2000"], &toml);
+    let lab = Lab { machine: network.plug(1), dir: cluster.work().with_file_name("lab") };
+    // `/etc` is the test's own. The lab has other people under alice's and bob's numbers, and nobody under dora's.
+    let system = fs::read_to_string("/etc/passwd").unwrap();
+    let with = |names: &[&str]| {
+        let lines = names.iter().zip(61001..).map(|(name, uid)| format!("{name}:x:{uid}:{uid}::/:/bin/sh\n"));
+        lines.fold(system.clone(), |text, line| text + &line)
+    };
+    let labs_accounts = cluster.work().join("passwd");
+    fs::write("/etc/passwd", with(&["alice", "bob", "dora"])).unwrap();
+    fs::write(&labs_accounts, with(&["carol", "carl"])).unwrap();
+    let in_lab = |line: String| {
+        let (done, said) =
+            lab.shell(0, &format!("unshare -m sh -c 'mount --bind {} /etc/passwd && {line}'", labs_accounts.display()));
+        assert!(done, "{said}");
+        said
+    };
+    let said = in_lab(format!(
+        "{} join {} --name lab --cpus 4 --mem 2000",
+        program("gpun").display(),
+        invitation(&cluster, &[])
+    ));
+    assert!(said.contains("What this opens") && !said.contains("cannot save"), "{said}");
+    assert_eq!(cluster.run(User::Root, "scontrol", &["update", "nodename=n1", "weight=10"]).code, 0);
+
+    let line = "echo $SLURMD_NODENAME $(id -un) ${SLURM_RESTART_COUNT:-0} >> ran";
+    let job =
+        cluster.sbatch(ALICE, &["--no-requeue", "--mem=100", "-o", "count", "--wrap", &format!("{line}; {COUNT}")]);
+    cluster.wait_more_lines("count", 1);
+    assert_safe_eq!(cluster.read("ran"), "n1 alice 0\n");
+    let bound = cluster.sbatch(ALICE, &["-w", "lab", "--mem=100", "-o", "/dev/null", "--wrap", line]);
+    for job in [job, bound] {
+        let why = cluster.run(ALICE, "gpun", &["why", &job.to_string()]).out;
+        assert!(
+            why.contains("Jobs of alice do not run on lab: user number 61001 belongs to somebody else there."),
+            "{why}"
+        );
+    }
+    for (user, right) in [(BOB, "n1 bob\n"), (DORA, "lab dora\n")] {
+        let ran = cluster.shell(user, "srun --mem=100 sh -c 'echo $SLURMD_NODENAME $(id -un)'").output().unwrap();
+        assert_safe_eq!(String::from_utf8_lossy(&ran.stdout), right, "{ran:?}");
+    }
+    for line in ["squeue", &format!("scancel {job}")] {
+        let (done, said) = lab.shell(61001, line);
+        assert_safe!(!done && said.contains("user number 61001 is carol on lab"), "{line}: {said}");
+    }
+    assert_safe_eq!((cluster.state(job), cluster.state(bound)), ("RUNNING".to_owned(), "PENDING".to_owned()));
+
+    // The lab gives carol another number.
+    fs::write(&labs_accounts, with(&["alice"])).unwrap();
+    in_lab("gpun down --keep-jobs && gpun up".to_owned());
+    cluster.touch("stop");
+    assert_eq!([job, bound].map(|job| cluster.wait_over(job)), ["COMPLETED"; 2]);
+    assert_eq!(cluster.read("ran"), "n1 alice 0\nlab alice 0\n");
 }

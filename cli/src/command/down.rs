@@ -23,11 +23,12 @@ use serde_json::json;
 use crate::{
     args::{Args, Opt, Usage},
     cluster,
-    command::up,
+    command::{drain, up},
     controller,
     daemon::{self, Daemon},
     hostnames,
     out::{Out, complain},
+    service,
 };
 
 /// Of `gpun down`.
@@ -42,6 +43,11 @@ pub const USAGE: Usage = Usage {
     options: &[
         Opt { name: "--dir", value: Some("DIR"), help: "the cluster's folder (GPUN_DIR, else /var/lib/gpunion)" },
         Opt { name: "--keep-jobs", value: None, help: "let running jobs go on" },
+        Opt {
+            name: "--service",
+            value: None,
+            help: "for systemd: as --keep-jobs, but at a shutdown the jobs are saved and sent elsewhere first",
+        },
     ],
     examples: &[
         ("gpun down", "stop it"),
@@ -70,11 +76,18 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
     if !dir.exists() {
         bail!("there is no cluster in {}", dir.display());
     }
-    let _lock = daemon::lock(&dir)?;
+    let for_service = args.has("--service");
+    if for_service && !service::is_being_stopped() {
+        return Ok(0);
+    }
+    if for_service && service::machine_shuts_down() {
+        drain::for_shutdown(out);
+    }
+    let _lock = daemon::wait_for_lock(&dir)?;
     let controllers = Daemon::controllers(&dir);
     let running = controllers.iter().any(|daemon| daemon.pid().is_some());
     let mut requeued = 0;
-    if running && !args.has("--keep-jobs") {
+    if running && !args.has("--keep-jobs") && !for_service {
         requeued = clear(&dir).context("running jobs can't be put back; `gpun down --keep-jobs` stops without that")?;
     }
     let stopped = stop(&dir)?;

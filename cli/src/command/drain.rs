@@ -22,7 +22,7 @@ use gpun_proto::{
 use crate::{
     args::{Args, Opt, Usage},
     cluster, controller, handover,
-    out::Out,
+    out::{Out, complain},
 };
 
 const NODE: Opt =
@@ -119,7 +119,7 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
         ));
         return Ok(0);
     }
-    wait_until_free(&mut node, &mut now)?;
+    wait_while(&mut node, &mut now, |guest| guest.in_the_way && !guest.gone)?;
     let jobs = if guests.len() == 1 { "1 job".to_owned() } else { format!("{} jobs", guests.len()) };
     let is = if now.gpus.len() > 1 { "are" } else { "is" };
     out.line(&format!("{what} {is} yours: free of {jobs} after {:.1} s.", started.elapsed().as_secs_f32()));
@@ -134,21 +134,45 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
 /// The node daemon cannot be reached, or what was saved of a job may lie only here, and no other node has taken it yet.
 pub fn send_all_away(reason: &str, out: &mut Out) -> anyhow::Result<()> {
     let mut node = Door::find(None)?;
-    let drain = OwnerDrain {
+    let now = node.ask(Ask::Drain(saving_all(reason)))?;
+    see_off(node, now, out)
+}
+
+/// Saves the jobs of all nodes on this machine before it shuts down. It is lent again when it is back, unless its owner has it.
+pub fn for_shutdown(out: &mut Out) {
+    let drain = |name: &String| {
+        let mut node = Door::open(name)?;
+        node.ask(Ask::Shutdown(saving_all("the machine shuts down"))).map(|now| (node, now))
+    };
+    // All at once: a job is not to move to another node of this machine.
+    let nodes: Vec<_> = names(&cluster::dir()).unwrap_or_default().iter().map(drain).collect();
+    for node in nodes {
+        if let Err(error) = node.and_then(|(node, now)| see_off(node, now, out)) {
+            complain(&format!("gpun down: {error:#}"));
+        }
+    }
+}
+
+fn saving_all(reason: &str) -> OwnerDrain {
+    OwnerDrain {
         leave: OwnerLeave::Saved.into(),
         within_s: GRACE_S,
         reason: reason.to_owned(),
         ..OwnerDrain::default()
-    };
-    let mut now = node.ask(Ask::Drain(drain))?;
-    let guests: Vec<Guest> = now.guests.iter().filter(|guest| guest.in_the_way).cloned().collect();
-    wait_until_free(&mut node, &mut now)?;
+    }
+}
+
+/// Waits until the jobs of a node that is being drained are in the vault, and then until other nodes have them.
+fn see_off(mut node: Door, mut now: OwnerAnswer, out: &mut Out) -> anyhow::Result<()> {
+    let guests = now.guests.clone();
+    wait_while(&mut node, &mut now, |_| true)?;
     follow(&guests, &mut node, out)?;
     handover::wait(&now.node, out)
 }
 
-fn wait_until_free(node: &mut Door, now: &mut OwnerAnswer) -> anyhow::Result<()> {
-    while now.guests.iter().any(|guest| guest.in_the_way && !guest.gone) {
+/// Waits for as long as there is such a guest.
+fn wait_while(node: &mut Door, now: &mut OwnerAnswer, is_such: fn(&Guest) -> bool) -> anyhow::Result<()> {
+    while now.guests.iter().any(is_such) {
         thread::sleep(PAUSE);
         *now = node.ask(Ask::Look(OwnerLook {}))?;
         if now.taken_ms == 0 {

@@ -17,7 +17,7 @@ use gpun_proto::{
 };
 
 use super::{
-    down, drain,
+    doctor, down, drain,
     machines::{self, Invitation},
     up,
 };
@@ -27,6 +27,7 @@ use crate::{
     daemon::{self, Daemon},
     nodefile::{self, Wish},
     out::{Out, complain},
+    service,
 };
 
 /// Of `gpun join`.
@@ -36,7 +37,8 @@ pub const USAGE: Usage = Usage {
     count: (1, 1),
     about: "Makes this machine a node of a cluster; root of the cluster's controller gets the invitation by `gpun invite`.\n\
             Jobs come as soon as it is there. `gpun drain --now` takes the machine back at any moment, `gpun leave` for good.\n\
-            Users and their home folders have to be known here as on the machine where they submit.",
+            Guests run under their own user numbers, and need their home folders here as on the machine where they submit. The\n\
+            service is enabled, so the node comes back after a reboot.",
     options: &[
         Opt { name: "--dir", value: Some("DIR"), help: "the cluster's folder here (GPUN_DIR, else /var/lib/gpunion)" },
         Opt { name: "--name", value: Some("NAME"), help: "what the node is called (this machine's name)" },
@@ -68,6 +70,15 @@ pub const LEAVE: Usage = Usage {
     options: &[Opt { name: "--force", value: None, help: "also where jobs can't be saved or no controller answers" }],
     examples: &[("gpun leave", "the machine goes back to its lab")],
 };
+
+/// What an owner has to know of a machine that has joined.
+const OPENED: &str = "
+What this opens to the cluster:
+  Guests read what their user and group numbers may read here, and write so in /home, /scratch and /data
+  (`writable` in gpund.toml). A guest whose user number has another name here is refused.
+  Guests reach this machine's network, its services on 127.0.0.1 too.
+  Jobs of the cluster's root are root here: they read every file.
+";
 
 /// How long a controller may take to be reached.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
@@ -120,7 +131,21 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
     } else {
         complain(&format!("gpun join: this machine has joined already, with {}; its node is started", dir.display()));
     }
-    up::start(&dir, None, &name, args.has("--json"), out)
+    let status = up::start(&dir, None, &name, args.has("--json"), out)?;
+    if !args.has("--json") {
+        out.text(OPENED);
+    }
+    out.flush();
+    doctor::warn("gpun join", &dir, true);
+    if service::exists(&dir) {
+        service::enable().context("the node runs, but will not come back after a reboot")?;
+    } else {
+        let dir = dir.display();
+        complain(&format!(
+            "gpun join: there is no service for {dir}: after a reboot `gpun up --dir {dir}` starts the node"
+        ));
+    }
+    Ok(status)
 }
 
 /// Shows the invitation to a controller, and keeps what it gives.
@@ -192,9 +217,15 @@ pub fn leave(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
         };
         forgive("the cluster can't be told", dismiss())?;
     }
+    if service::exists(&dir) {
+        forgive("the service can't be disabled", service::disable())?;
+    }
     {
-        let _lock = daemon::lock(&dir)?;
+        let _lock = daemon::wait_for_lock(&dir)?;
         down::stop(&dir)?;
+    }
+    for node in &nodes {
+        daemon::chore("clean", &dir, Some(&node.name))?;
     }
     remove(&dir)?;
     out.line("This machine has left the cluster; nothing of it remains here.");

@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, bail};
+use gpun_proto::folders::earlier_gpun;
 use serde_json::json;
 
 use crate::{
@@ -63,7 +64,18 @@ pub fn install(dir: &Path) -> anyhow::Result<Vec<&'static str>> {
 pub fn install_for_jobs(dir: &Path) -> anyhow::Result<Vec<&'static str>> {
     let program = std::env::current_exe().context("cannot find this program's own file")?;
     fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    keep_earlier(&program, dir)?;
     install_from(&program, dir, others_reach(&program) && jobs_reach(&program))
+}
+
+/// Keeps the copy of another version that is about to be replaced.
+fn keep_earlier(program: &Path, bin: &Path) -> anyhow::Result<()> {
+    let (old, size) = (bin.join("gpun"), fs::metadata(program)?.len());
+    let earlier = fs::symlink_metadata(&old).ok().filter(|old| old.is_file() && old.len() != size);
+    let Some((earlier, cluster)) = earlier.zip(bin.parent()) else { return Ok(()) };
+    let kept = earlier_gpun(cluster, earlier.len());
+    kept.parent().map_or(Ok(()), fs::create_dir_all).with_context(|| format!("cannot make {}", kept.display()))?;
+    copy(&old, &kept)
 }
 
 fn install_from(program: &Path, dir: &Path, is_reachable: bool) -> anyhow::Result<Vec<&'static str>> {

@@ -5,6 +5,7 @@ pub mod checkpoint;
 pub mod completion;
 pub mod control;
 mod controllers;
+pub mod doctor;
 pub mod down;
 pub mod drain;
 pub mod help;
@@ -47,10 +48,11 @@ pub const SLURM_NAMES: [&str; 16] = [
 ];
 
 /// gpun's own commands.
-pub const OWN: [&Usage; 18] = [
+pub const OWN: [&Usage; 19] = [
     &up::USAGE,
     &down::USAGE,
     &status::USAGE,
+    &doctor::USAGE,
     &drain::USAGE,
     &drain::RESUME,
     &checkpoint::USAGE,
@@ -129,6 +131,7 @@ fn own(name: &str, args: &[String]) -> u8 {
         "up" => with(&up::USAGE, args, up::run),
         "down" => with(&down::USAGE, args, down::run),
         "status" => with(&status::USAGE, args, status::run),
+        "doctor" => with(&doctor::USAGE, args, doctor::run),
         "drain" => with(&drain::USAGE, args, drain::run),
         "resume" => with(&drain::RESUME, args, drain::resume),
         "checkpoint" => with(&checkpoint::USAGE, args, checkpoint::run),

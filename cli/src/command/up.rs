@@ -28,12 +28,13 @@ use serde_json::json;
 use crate::{
     args::{Args, Opt, Usage},
     cluster,
-    command::{controllers, down, import, join, links, man},
+    command::{controllers, doctor, down, import, join, links, man},
     controller,
     daemon::{self, Daemon},
     hostnames,
     nodefile::{self, Node, Wish},
     out::{Out, complain},
+    service,
 };
 
 /// Of `gpun up`.
@@ -108,10 +109,16 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
     if is_new && wish.nodes > Some(1) && wish.gres.iter().any(|gres| split_files(gres).is_some()) {
         complain("gpun up: all nodes have the same device files, so jobs on different nodes may share a device");
     }
+    let stays = args.has("--stay");
     let status = start(&dir, controllers, &host, args.has("--json"), out)?;
-    if args.has("--stay") {
-        out.flush();
+    out.flush();
+    // Virtual nodes are for trying things out: they are not worth the trial's time.
+    let is_real = nodefile::read(&dir, &host)?.iter().any(|node| node.name == host);
+    doctor::warn("gpun up", &dir, is_real && !stays);
+    if stays {
         stay(&dir, &host)?;
+    } else if service::exists(&dir) {
+        service::start_if_enabled()?;
     }
     Ok(status)
 }
@@ -128,7 +135,13 @@ fn stay(dir: &Path, host: &str) -> anyhow::Result<()> {
             let file = daemon.pid_file.clone();
             (daemon, file)
         });
-        let ended: Vec<_> = nodes.chain(controllers).filter(|(daemon, _)| daemon.pid().is_none()).collect();
+        let mut ended = Vec::new();
+        for (daemon, file) in nodes.chain(controllers) {
+            match daemon.pid() {
+                Some(pid) => service::adopt(pid),
+                None => ended.push((daemon, file)),
+            }
+        }
         // Whoever ends as told takes the file with its number away.
         let died: Vec<_> = ended.iter().filter(|(_, file)| file.exists()).map(|(daemon, _)| &daemon.title).collect();
         if died.is_empty() {
@@ -142,7 +155,9 @@ fn stay(dir: &Path, host: &str) -> anyhow::Result<()> {
             died.iter().map(|one| one.as_str()).collect::<Vec<_>>().join(", ")
         ));
         // It may be `gpun down` that is at work, or a disk that is full: the next look finds out.
-        if let Err(error) = start(dir, None, host, false, &mut Out::default()) {
+        let started =
+            daemon::lock(dir).and_then(|lock| start_locked(dir, lock, None, host, false, &mut Out::default()));
+        if let Err(error) = started {
             complain(&format!("gpun up: {error:#}"));
         }
     }
@@ -153,7 +168,17 @@ fn stay(dir: &Path, host: &str) -> anyhow::Result<()> {
 /// # Errors
 /// As [`run`].
 pub fn start(dir: &Path, controllers: Option<u64>, host: &str, json: bool, out: &mut Out) -> anyhow::Result<u8> {
-    let _lock = daemon::lock(dir)?;
+    start_locked(dir, daemon::wait_for_lock(dir)?, controllers, host, json, out)
+}
+
+fn start_locked(
+    dir: &Path,
+    _lock: fs::File,
+    controllers: Option<u64>,
+    host: &str,
+    json: bool,
+    out: &mut Out,
+) -> anyhow::Result<u8> {
     let progress = Progress::begin();
     let nodes = nodefile::read(dir, host)?;
     let since = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64);

@@ -185,9 +185,9 @@ const MACHINE: &[Key] = &[
     (
         "criu",
         "path",
-        "criu from the usual folders, or /opt/gpunion/criu/criu",
-        "CRIU 4.2 or later, which saves running jobs. Without it they start again from their beginning when the machine is taken back. \
-         `packaging/install-criu` installs it on Debian.",
+        "/opt/gpunion/criu/criu, else criu from the usual folders",
+        "CRIU 4 or later, which saves running jobs. Without it they start again from their beginning when the machine is taken back. \
+         `install-criu` installs it on Debian and Ubuntu, and `gpun doctor` tries it.",
     ),
     (
         "vault",

@@ -28,6 +28,7 @@ const FILES: &[(&str, &str, u32)] = &[
     ("packaging/gpunion.service", "usr/lib/systemd/system/gpunion.service", 0o644),
     ("packaging/install-criu", "usr/lib/gpunion/install-criu", 0o755),
     ("packaging/postinst", "DEBIAN/postinst", 0o755),
+    ("packaging/preinst", "DEBIAN/preinst", 0o755),
     ("packaging/prerm", "DEBIAN/prerm", 0o755),
     ("README.md", "usr/share/doc/gpunion/README.md", 0o644),
     ("CHANGELOG.md", "usr/share/doc/gpunion/CHANGELOG.md", 0o644),
@@ -36,12 +37,18 @@ const FILES: &[(&str, &str, u32)] = &[
 
 /// Runs the command.
 pub fn run(context: &mut Context, options: &Options) -> Result<()> {
-    let is_release = options.profile == "release";
+    println!("{}", build(context, &options.profile)?.display());
+    Ok(())
+}
+
+/// Builds the package with this cargo profile, and returns its file.
+pub fn build(context: &mut Context, profile: &str) -> Result<PathBuf> {
+    let is_release = profile == "release";
     setup::prepare(context, Archive::of(is_release))?;
     let mut command = context.cargo();
-    command.args(["build", "--workspace", "--bins"]).args(context.locked()).args(["--profile", &options.profile]);
+    command.args(["build", "--workspace", "--bins"]).args(context.locked()).args(["--profile", profile]);
     context::run(&mut command)?;
-    let built = context.binaries(if options.profile == "dev" { "debug" } else { &options.profile });
+    let built = context.binaries(if profile == "dev" { "debug" } else { profile });
     let folder = context.target.join("package");
     let root = folder.join("root");
     let _ = fs::remove_dir_all(&root);
@@ -66,10 +73,13 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     }
     let package = control(context, &folder, &root)?;
     let mut command = Command::new("dpkg-deb");
-    command.args(["--build", "--root-owner-group", "-Zxz"]).arg(&root).arg(&package);
+    // Unoptimised programs are large, and their package goes nowhere.
+    command
+        .args(["--build", "--root-owner-group", if is_release { "-Zxz" } else { "-Znone" }])
+        .arg(&root)
+        .arg(&package);
     context::run(&mut command)?;
-    println!("{}", package.display());
-    Ok(())
+    Ok(package)
 }
 
 /// Copies a file.

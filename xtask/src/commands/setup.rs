@@ -84,14 +84,20 @@ pub fn prepare(context: &mut Context, archive: Archive) -> Result<()> {
     if !missing.is_empty() {
         install(&missing)?;
     }
-    if !on_path("criu") && !Path::new(CRIU).is_file() {
-        eprintln!("setup: criu is missing: saves running jobs");
+    if !Path::new(CRIU).is_file() && !has_current_criu() {
+        eprintln!("setup: CRIU 4 is missing: saves running jobs");
         if !is_root() {
             bail!("only root may install it; run this and try again:\n  sudo packaging/install-criu");
         }
         context::run(Command::new(context.root.join("packaging/install-criu")).stdout(std::io::stderr()))?;
     }
     rocksdb::prepare(context, archive)
+}
+
+/// False also for the 3.17 that Debian 12 installs with runc: it fails on current kernels.
+fn has_current_criu() -> bool {
+    let said = Command::new("criu").arg("--version").stdin(Stdio::null()).output();
+    said.is_ok_and(|said| said.status.success() && !said.stdout.starts_with(b"Version: 3."))
 }
 
 /// [`prepare`], and the test runner.
