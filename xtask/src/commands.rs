@@ -11,3 +11,4 @@ pub mod package;
 pub mod setup;
 pub mod soak;
 pub mod test;
+pub mod vm;

@@ -15,6 +15,7 @@ mod processes;
 mod rocksdb;
 mod runner;
 mod tidy;
+mod vm;
 
 use std::process::ExitCode;
 
@@ -38,7 +39,7 @@ enum Task {
     Env(commands::env::Options),
     /// Build every crate
     Build(commands::build::Options),
-    /// Bring up a cluster on this machine, run a job in it and show what happened
+    /// Bring up a cluster on this machine, run a job in it, and move another between two nodes
     Demo(commands::demo::Options),
     /// Run the quick checks and the tests that need no daemons: for before each commit
     Check(commands::check::Options),
@@ -52,6 +53,8 @@ enum Task {
     Man(commands::man::Options),
     /// Make a Debian package for the machines of a cluster
     Package(commands::package::Options),
+    /// Install the package on two emulated Debian machines, follow the manual there, and move jobs between them
+    Vm(commands::vm::Options),
     /// Prove the invariants by absence: crate borders, tidiness, licences
     Ci(commands::ci::Options),
 }
@@ -79,6 +82,7 @@ fn run(task: Task) -> Result<()> {
         Task::Fuzz(options) => commands::fuzz::run(&context, &options),
         Task::Man(options) => commands::man::run(&mut context, &options),
         Task::Package(options) => commands::package::run(&mut context, &options),
+        Task::Vm(options) => commands::vm::run(&mut context, &options),
         Task::Ci(options) => commands::ci::run(&context, &options),
     }
 }

@@ -1,11 +1,11 @@
-//! `cargo xtask demo`: a cluster on this machine, one job in it, and what a user sees of it.
+//! `cargo xtask demo`: a cluster on this machine, what a user sees of a job in it, and a job that outlives a drain.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 
 use super::setup;
@@ -18,7 +18,8 @@ const PROFILE: &str = "debug";
 /// What a cluster consists of. Everything that the tests need besides would take two minutes more.
 const PROGRAMS: &[&str] = &["gpun-cli", "gpund", "gpunctld", "gpun-init"];
 const SCRIPT: &str = "examples/hello.sbatch";
-const JOB_LIMIT: Duration = Duration::from_secs(60);
+const COUNTER: &str = "examples/count.sbatch";
+const JOB_LIMIT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(100);
 /// Slurm's names of the states that a job does not leave.
 const ENDED: &[&str] = &[
@@ -53,7 +54,9 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     build(context)?;
     let cluster = Cluster { gpun: context.binaries(PROFILE).join("gpun"), dir: options.dir.clone() };
     cluster.up()?;
-    let shown = session(&cluster, &context.root.join(SCRIPT));
+    // Scripts are submitted from a folder of the user's, where their output lands.
+    let work = cluster.dir.join("work");
+    let shown = session(&cluster, &work, &context.root).and_then(|()| drain(&cluster, &work, &context.root));
     if options.keep {
         cluster.explain();
     } else {
@@ -78,14 +81,11 @@ struct Cluster {
 }
 
 /// What a user types, one after the other.
-fn session(cluster: &Cluster, script: &Path) -> Result<()> {
-    // Slurm's script is submitted from a folder of the user's, where its output lands.
-    let work = cluster.dir.join("work");
-    fs::create_dir_all(&work).with_context(|| format!("cannot make {}", work.display()))?;
-    fs::copy(script, work.join("hello.sbatch")).with_context(|| format!("cannot copy {}", script.display()))?;
+fn session(cluster: &Cluster, work: &Path, root: &Path) -> Result<()> {
+    fs::create_dir_all(work).with_context(|| format!("cannot make {}", work.display()))?;
     println!("\n==> a session in {}", work.display());
-    let id = job_id(&cluster.type_in(&work, &["sbatch", "hello.sbatch"])?)?;
-    cluster.type_in(&work, &["squeue"])?;
+    let id = cluster.submit(work, &root.join(SCRIPT))?;
+    cluster.type_in(work, &["squeue"])?;
     let state = cluster.wait(&id)?;
     let output = format!("hello-{id}.out");
     println!("$ cat {output}");
@@ -93,9 +93,9 @@ fn session(cluster: &Cluster, script: &Path) -> Result<()> {
         Ok(text) => print!("{text}"),
         Err(error) => println!("{output}: {error}"),
     }
-    cluster.type_in(&work, &["scontrol", "show", "job", &id])?;
-    cluster.type_in(&work, &["squeue"])?;
-    cluster.type_in(&work, &["sinfo"])?;
+    cluster.type_in(work, &["scontrol", "show", "job", &id])?;
+    cluster.type_in(work, &["squeue"])?;
+    cluster.type_in(work, &["sinfo"])?;
     if state != "COMPLETED" {
         bail!(
             "job {id} ended as {state}; `{} why {id}` and the logs under {} say more",
@@ -107,10 +107,62 @@ fn session(cluster: &Cluster, script: &Path) -> Result<()> {
     Ok(())
 }
 
+/// A job counts, the owner of its node takes it back, and the job counts on elsewhere.
+fn drain(cluster: &Cluster, work: &Path, root: &Path) -> Result<()> {
+    println!("\n==> an owner takes a machine back");
+    let id = cluster.submit(work, &root.join(COUNTER))?;
+    let output = format!("count-{id}.out");
+    let lines =
+        || fs::read_to_string(work.join(&output)).unwrap_or_default().lines().map(str::to_owned).collect::<Vec<_>>();
+    let count_to =
+        |least: usize| until(&format!("{output} has {least} lines"), || Ok((lines().len() >= least).then_some(())));
+    let node = || {
+        anyhow::Ok(context::read(&mut cluster.command(&["squeue", "-h", "-j", &id, "-o", "%N"])?)?.trim().to_owned())
+    };
+    count_to(3)?;
+    cluster.type_in(work, &["squeue"])?;
+    let first = node()?;
+    cluster.type_in(work, &["gpun", "drain", "--now", "--node", &first])?;
+    count_to(lines().len() + 3)?;
+    cluster.type_in(work, &["squeue"])?;
+    let (second, counted) = (node()?, lines());
+    println!("$ cat {output}\n{}", counted.join("\n"));
+    cluster.type_in(work, &["scancel", &id])?;
+    cluster.type_in(work, &["gpun", "resume", "--node", &first])?;
+    let is_whole = counted.iter().zip(1..).all(|(line, number)| line.starts_with(&format!("{number} ")));
+    let restarts = fs::read_to_string(work.join(format!("count-{id}.starts")))?.lines().count() - 1;
+    ensure!(
+        is_whole && restarts == 0,
+        "job {id} did not continue where it was; `{} doctor` says why",
+        cluster.gpun.display()
+    );
+    println!("\njob {id} began on {first} and continued on {second}, without a gap");
+    Ok(())
+}
+
+/// Waits until `done` returns a value.
+fn until<T>(what: &str, mut done: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+    let deadline = Instant::now() + JOB_LIMIT;
+    loop {
+        if let Some(value) = done()? {
+            return Ok(value);
+        }
+        ensure!(Instant::now() < deadline, "not true after {} s: {what}", JOB_LIMIT.as_secs());
+        std::thread::sleep(POLL);
+    }
+}
+
 impl Cluster {
     fn up(&self) -> Result<()> {
-        println!("\n==> gpun up --dir {}", self.dir.display());
-        context::run(Command::new(&self.gpun).args(["up", "--dir"]).arg(&self.dir))
+        println!("\n==> gpun up --nodes 2 --dir {}", self.dir.display());
+        context::run(Command::new(&self.gpun).args(["up", "--nodes", "2", "--dir"]).arg(&self.dir))
+    }
+
+    /// Submits a copy of the script, and returns the job's id.
+    fn submit(&self, work: &Path, script: &Path) -> Result<String> {
+        let name = script.file_name().unwrap_or_default().to_string_lossy();
+        fs::copy(script, work.join(&*name)).with_context(|| format!("cannot copy {}", script.display()))?;
+        job_id(&self.type_in(work, &["sbatch", &name])?)
     }
 
     fn down(&self) -> Result<()> {
@@ -142,18 +194,11 @@ impl Cluster {
 
     /// Waits until the job has ended and says how.
     fn wait(&self, id: &str) -> Result<String> {
-        let deadline = Instant::now() + JOB_LIMIT;
-        loop {
+        until(&format!("job {id} has ended"), || {
             let text = context::read(&mut self.command(&["scontrol", "show", "job", id])?)?;
             let state = job_state(&text).with_context(|| format!("scontrol says no state of job {id}:\n{text}"))?;
-            if ENDED.contains(&state) {
-                return Ok(state.to_owned());
-            }
-            if Instant::now() > deadline {
-                bail!("job {id} is {state} after {} s:\n{text}", JOB_LIMIT.as_secs());
-            }
-            std::thread::sleep(POLL);
-        }
+            Ok(ENDED.contains(&state).then(|| state.to_owned()))
+        })
     }
 }
 

@@ -1,0 +1,195 @@
+//! `cargo xtask vm`: the package on two Debian machines, as the manual has it. `n1` is controller and file server, `n2` is lent.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Args;
+
+use super::package;
+use crate::context::{Context, is_root};
+use crate::vm::{disk, machine::Machine};
+
+/// Which programs are installed.
+#[derive(Args)]
+pub struct Options {
+    /// The cargo profile of the package; `release` takes much longer to build
+    #[arg(long, default_value = "dev")]
+    profile: String,
+}
+
+/// alice comes from a source that jobs cannot read, as users from LDAP do. Her home and her lab's folder are closed to others, and
+/// come from a file server that squashes root; `/home` and `/data` are an automounter's.
+const CAMPUS: &str = "\
+sed -i -E 's/^(passwd|group):.*/& extrausers/' /etc/nsswitch.conf
+echo 'alice:x:7001:7001::/home/alice:/bin/bash' > /var/lib/extrausers/passwd
+printf 'alice:x:7001:\\nlab:x:7100:alice\\n' > /var/lib/extrausers/group
+printf '/home /etc/auto.home\\n/data /etc/auto.home\\n' > /etc/auto.master
+echo '* 10.77.0.1:/srv/home/&' > /etc/auto.home
+systemctl restart autofs
+mkdir /projects
+echo '10.77.0.1:/srv/projects /projects nfs _netdev 0 0' >> /etc/fstab
+systemctl daemon-reload
+mount /projects";
+
+const FILE_SERVER: &str = "\
+mkdir -p /srv/home/public /srv/projects
+install -d -o 7001 -g 7001 -m 700 /srv/home/alice
+install -d -o 7001 -g 7100 -m 2770 /srv/projects/lab /srv/projects/lab/run
+echo automounted > /srv/home/public/data
+echo '/srv 10.77.0.0/24(rw,root_squash,no_subtree_check)' > /etc/exports
+exportfs -r";
+
+/// An image with a shell.
+const IMAGE: &str = r#"cd "$(mktemp -d)"; mkdir bin; cp /bin/busybox bin/sh; tar -cf layer.tar bin
+printf '{"architecture":"amd64","os":"linux","rootfs":{"type":"layers","diff_ids":["sha256:%.64s"]}}' "$(sha256sum layer.tar)" > config
+config=$(sha256sum config | cut -c-64).json; mv config "$config"
+echo '[{"Config":"'"$config"'","RepoTags":["sh:1"],"Layers":["layer.tar"]}]' > manifest.json
+tar -cf /opt/sh.tar manifest.json "$config" layer.tar"#;
+
+/// Counts into the file that it is given until `/opt/stop` exists. It notes each start.
+const COUNT: &str = r#"#!/bin/sh
+echo start >> "$1.starts"
+i=0; until [ -e /opt/stop ]; do echo $((i += 1)); sleep 0.5; done > "$1""#;
+
+/// Where the jobs count: alice's script, a step of hers, and root's script. As `n1` sees them without the network.
+const COUNTS: [&str; 3] = ["/srv/home/alice/count", "/srv/projects/lab/run/count", "/srv/projects/root/count"];
+
+/// Runs the command.
+pub fn run(context: &mut Context, options: &Options) -> Result<()> {
+    if !is_root() {
+        bail!("making the machines' disk needs root: run this e.g. in `sudo -E bash`");
+    }
+    let disk = disk::prepare(context)?;
+    let package = package::build(context, &options.profile)?;
+    let folder = context.cache.join("vm");
+    let _ = fs::remove_dir_all(&folder);
+    fs::create_dir_all(&folder)?;
+    println!("\n==> two machines boot; their consoles are in {}", folder.display());
+    let (n1, n2) = (Machine::start(&disk, &folder, 1)?, Machine::start(&disk, &folder, 2)?);
+    n1.wait_for_boot(1).and_then(|()| n2.wait_for_boot(1))?;
+    let stages: [(&str, &dyn Fn() -> Result<()>); 7] = [
+        ("a campus", &|| campus(&n1, &n2)),
+        ("the package, and a cluster of two", &|| set_up(&n1, &n2, &package)),
+        ("what a job finds", &|| inside(&n1, &n2)),
+        ("a guest is never somebody else", &|| other_user(&n1, &n2)),
+        ("the owner takes the machine back", &|| drain(&n1, &n2)),
+        ("the lent machine reboots", &|| reboot(&n1, &n2)),
+        ("the lent machine leaves", &|| leave(&n1, &n2)),
+    ];
+    for (name, stage) in stages {
+        println!("\n==> {name}");
+        stage().context(name).inspect_err(|_| {
+            for machine in [&n1, &n2] {
+                let _ = machine.run("tail -n 20 /var/lib/gpunion/log/*; journalctl -n 20 -u gpunion");
+            }
+        })?;
+    }
+    println!("\nvm: every job was moved, and none lost a line");
+    Ok(())
+}
+
+fn campus(n1: &Machine, n2: &Machine) -> Result<()> {
+    n1.run(FILE_SERVER)?;
+    for machine in [n1, n2] {
+        for script in [CAMPUS, IMAGE, &format!("cat > /opt/count <<'END'\n{COUNT}\nEND\nchmod +x /opt/count")] {
+            machine.run(script)?;
+        }
+    }
+    Ok(())
+}
+
+fn set_up(n1: &Machine, n2: &Machine, package: &Path) -> Result<()> {
+    for machine in [n1, n2] {
+        machine.put(package, "/var/tmp/gpunion.deb")?;
+        machine
+            .run("DEBIAN_FRONTEND=noninteractive apt-get -qq install /var/tmp/gpunion.deb > /dev/null; gpun doctor")?;
+    }
+    n1.run("gpun up\nsystemctl enable --now gpunion")?;
+    n1.run(
+        "printf '[controller]\\nlink_address = \"10.77.0.1:6817\"\\n' >> /var/lib/gpunion/gpunion.toml\n\
+         gpun down --keep-jobs\ngpun up",
+    )?;
+    let invitation = n1.run("gpun invite")?;
+    n2.run(invitation.lines().find(|line| line.contains("gpun join")).context("there is no invitation")?)?;
+    n2.run("systemctl is-enabled gpunion").map(drop)
+}
+
+/// A line of alice's, from her home.
+fn alice(line: &str) -> String {
+    format!("runuser -l alice <<'END'\nset -e\n{line}\nEND")
+}
+
+fn inside(n1: &Machine, n2: &Machine) -> Result<()> {
+    let script = "id; grep ^nameserver /etc/resolv.conf; ulimit -Hl; cat /data/public/data; \
+                  srun -Q --container-image=/opt/sh.tar sh -c \"echo in an image\"; srun -Q --mem=50 echo a later step";
+    let said = n1.run(&alice(&format!("sbatch --quiet --wait -w n2 -o out --wrap '{script}'; cat out")))?;
+    let right = "uid=7001(alice) gid=7001(alice) groups=7001(alice),7100(lab)\nnameserver 127.0.0.53\nunlimited\nautomounted\n\
+                 in an image\na later step\n";
+    ensure!(said.ends_with(right), "the job should have printed:\n{right}");
+    // As the automounter does after five minutes. Until then no job on n2 can be saved: see docs/operators.md.
+    n2.run("umount /data/public").map(drop)
+}
+
+fn other_user(n1: &Machine, n2: &Machine) -> Result<()> {
+    n1.run("useradd --uid 7002 bob")?;
+    n2.run("useradd --uid 7002 carol")?;
+    n1.run("cd /tmp; runuser -u bob -- sbatch -w n2 -J bobs -o /dev/null --wrap true")?;
+    n1.until("gpun why $(squeue -h -n bobs -o %i) | grep 'belongs to somebody else'")?;
+    n1.run("gpun why $(squeue -h -n bobs -o %i); scancel -n bobs")?;
+    n2.run("runuser -u carol -- squeue 2>&1 | grep 'is carol on n2'").map(drop)
+}
+
+fn drain(n1: &Machine, n2: &Machine) -> Result<()> {
+    n1.run("gpun drain; install -d -m 777 /srv/projects/root")?;
+    n1.run(&alice(
+        "sbatch --mem=200 /opt/count count\ncd /projects/lab/run; sbatch --mem=200 --wrap 'srun /opt/count count'",
+    ))?;
+    n1.run("cd /projects/root; sbatch --mem=200 /opt/count count")?;
+    count_on(n1, n2)?;
+    n1.run("gpun resume")?;
+    n2.run("gpun drain --now")?;
+    count_on(n1, n1)?;
+    n2.run("gpun resume").map(drop)
+}
+
+fn reboot(n1: &Machine, n2: &Machine) -> Result<()> {
+    move_to_lent(n1, n2)?;
+    n2.reboot()?;
+    count_on(n1, n1)?;
+    n2.wait_for_boot(2)?;
+    n1.until("sinfo -h -n n2 -o %T | grep -x idle")?;
+    n2.run("gpun status").map(drop)
+}
+
+fn leave(n1: &Machine, n2: &Machine) -> Result<()> {
+    move_to_lent(n1, n2)?;
+    n2.run("gpun leave")?;
+    let left = n2.run(
+        "ls -d /var/lib/gpunion /sys/fs/cgroup/gpun_* 2> /dev/null || true; pgrep -l '^gpun' || true\n\
+         grep gpunion /proc/mounts /etc/hosts || true; systemctl is-enabled gpunion || true",
+    )?;
+    ensure!(left == "disabled\n", "something is left");
+    count_on(n1, n1)?;
+    n1.run("touch /opt/stop")?;
+    n1.until("test -z \"$(squeue -h)\"")?;
+    n1.run("sacct -D -X -o JobID,User,State,NodeList").map(drop)
+}
+
+fn move_to_lent(n1: &Machine, n2: &Machine) -> Result<()> {
+    n1.run("gpun drain --now")?;
+    count_on(n1, n2)?;
+    n1.run("gpun resume").map(drop)
+}
+
+/// Waits until all jobs count on that machine, and checks that they have their limit, started once and lost no line.
+fn count_on(n1: &Machine, machine: &Machine) -> Result<()> {
+    let busy = "for group in /sys/fs/cgroup/gpun_*/job_*; do grep -q 'populated 1' $group/cgroup.events; cat $group/memory.max; done";
+    machine.until("test $(pgrep -cf '^/bin/sh .* count$') = 3")?;
+    ensure!(machine.run(busy)? == "209715200\n".repeat(COUNTS.len()), "a job is without its memory limit");
+    for file in COUNTS {
+        n1.until(&format!("before=$(wc -l < {file}); sleep 2; test $(wc -l < {file}) -gt $before"))?;
+        n1.run(&format!("test $(cat {file}.starts) = start; awk '$0 != NR {{ exit 1 }} END {{ print NR }}' {file}"))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,87 @@
+//! The disk with which every machine begins: a stock Debian, made once into the cache.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::context::{self, Context, on_path};
+
+/// Debian 13.
+const SUITE: &str = "trixie";
+
+/// A server, what the package depends on and recommends, a file server, an automounter, and a source of users that jobs cannot read.
+const PACKAGES: &str = "linux-image-cloud-amd64,systemd-sysv,systemd-resolved,udev,dbus,libpam-systemd,openssh-server,kmod,procps,\
+                        iproute2,xz-utils,busybox-static,runc,criu,iptables,nfs-kernel-server,autofs,libnss-extrausers";
+
+/// Runs in the new system. Unpacked modules spare the emulated processor seconds at each boot.
+const PREPARE: &str = "set -e
+    echo '127.0.0.1 localhost' > /etc/hosts
+    echo '/dev/nvme0n1 / ext4 rw 0 0' > /etc/fstab
+    rm /etc/hostname /boot/initrd.img-*
+    : > /etc/machine-id
+    systemctl --quiet enable systemd-networkd systemd-network-generator
+    systemctl --quiet mask apt-daily.timer apt-daily-upgrade.timer serial-getty@ttyS0.service
+    find /usr/lib/modules -name '*.ko.xz' -exec unxz {} +
+    depmod $(ls /usr/lib/modules)
+    mkdir -p -m 700 /root/.ssh";
+
+/// Programs on this machine, and their packages.
+const TOOLS: [(&str, &str); 5] = [
+    ("qemu-system-x86_64", "qemu-system-x86"),
+    ("qemu-img", "qemu-utils"),
+    ("mmdebstrap", "mmdebstrap"),
+    ("mke2fs", "e2fsprogs"),
+    ("ssh", "openssh-client"),
+];
+
+/// The files that machines share.
+pub struct Disk {
+    pub image: PathBuf,
+    pub kernel: PathBuf,
+    /// Root's private key.
+    pub key: PathBuf,
+}
+
+/// Finds the disk, or makes it from this machine's Debian mirror.
+pub fn prepare(context: &Context) -> Result<Disk> {
+    ensure!(std::env::consts::ARCH == "x86_64", "the machines are x86-64, and get the programs that are built here");
+    let missing: Vec<&str> =
+        TOOLS.iter().filter(|(program, _)| !on_path(program)).map(|(_, package)| *package).collect();
+    ensure!(
+        missing.is_empty(),
+        "run this and try again:\n  apt-get install --no-install-recommends {}",
+        missing.join(" ")
+    );
+    let folder = context.cache.join(format!("vm-{SUITE}"));
+    let disk = Disk { image: folder.join("disk"), kernel: folder.join("vmlinuz"), key: folder.join("key") };
+    let (recipe, made_by) = ([PACKAGES, PREPARE].concat(), folder.join("recipe"));
+    if fs::read_to_string(&made_by).ok().as_ref() != Some(&recipe) {
+        println!("==> a disk with Debian {SUITE} in {} (once, about 2 minutes)", folder.display());
+        if folder.exists() {
+            // Not into what an mmdebstrap that was killed has left mounted.
+            context::run(Command::new("rm").args(["-rf", "--one-file-system"]).arg(&folder))?;
+        }
+        fs::create_dir_all(&folder)?;
+        make(&disk, &folder.join("root"))?;
+        fs::write(made_by, recipe)?;
+    }
+    Ok(disk)
+}
+
+fn make(disk: &Disk, root: &Path) -> Result<()> {
+    let sources = ["indextargets", "--format", "$(REPO_URI)", "Origin: Debian", "Created-By: Packages"];
+    let sources = context::read(Command::new("apt-get").args(sources))?;
+    let mirror = sources.lines().find(|source| !source.contains("security"));
+    let mirror = mirror.context("apt knows no Debian mirror here: run this on Debian, after `apt-get update`")?;
+    let mut install = Command::new("mmdebstrap");
+    install.args(["--quiet", "--mode=root", "--variant=minbase", "--include", PACKAGES]);
+    install.args(["--customize-hook", r#"chroot "$1" sh -c "$PREPARE""#]).env("PREPARE", PREPARE);
+    context::run(install.arg(SUITE).arg(root).arg(mirror))?;
+    context::run(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&disk.key))?;
+    fs::copy(disk.key.with_extension("pub"), root.join("root/.ssh/authorized_keys"))?;
+    fs::copy(root.join("vmlinuz"), &disk.kernel).context("the new system has no kernel")?;
+    context::run(Command::new("mke2fs").args(["-q", "-t", "ext4", "-d"]).arg(root).arg(&disk.image).arg("8G"))?;
+    Ok(fs::remove_dir_all(root)?)
+}
