@@ -110,6 +110,10 @@ fn session(cluster: &Cluster, work: &Path, root: &Path) -> Result<()> {
 /// A job counts, the owner of its node takes it back, and the job counts on elsewhere.
 fn drain(cluster: &Cluster, work: &Path, root: &Path) -> Result<()> {
     println!("\n==> an owner takes a machine back");
+    if context::read(&mut cluster.command(&["sinfo", "-h", "-N"])?)?.lines().count() < 2 {
+        println!("not shown: the cluster in {} has one node; remove that folder or use --dir", cluster.dir.display());
+        return Ok(());
+    }
     let id = cluster.submit(work, &root.join(COUNTER))?;
     let output = format!("count-{id}.out");
     let lines =
