@@ -71,7 +71,9 @@ impl Inside<'_> {
             return Ok(Landing::Runtime);
         };
         let path = bind.target.strip_prefix(&below.target).unwrap_or(Path::new("")).to_owned();
-        if path.as_os_str().is_empty() || below.source.starts_with(self.private) {
+        let is_jobs_own =
+            below.source.starts_with(self.private) && !matches!(self.sys.kind(&below.source), Ok(Kind::File));
+        if path.as_os_str().is_empty() || is_jobs_own {
             return Ok(Landing::Runtime);
         }
         if !below.read_only {

@@ -383,7 +383,7 @@ fn no_request_is_taken_for_a_fault_of_the_node() {
     type Change = fn(&mut gpund::spec::LaunchSpec);
     let long = |start: &str| format!("{start}/{}", "a".repeat(300));
     let limit = |name: &str| gpund::spec::Rlimit { name: name.into(), soft: 0 };
-    let runs: [(&str, Change, &str); 9] = [
+    let runs: [(&str, Change, &str); 10] = [
         ("memory", |s| s.limits.memory_mib = Some(1), "ran\n"),
         ("CPUs", |s| s.limits.cpu = Some(gpund::spec::CpuLimit { count: u32::MAX, quota: false, list: None }), "ran\n"),
         ("folder", |s| s.work_dir = "/etc/passwd".into(), "going to /tmp instead\nran\n"),
@@ -396,6 +396,7 @@ fn no_request_is_taken_for_a_fault_of_the_node() {
             |s| s.env.extend((0..100).map(|n| format!("A{n}={}", "a".repeat(100_000)).as_str().into())),
             "Argument list too long\n",
         ),
+        ("large user number", |s| s.identity.uid = 3_000_000_000, ""),
         ("input", |s| s.stdio.stdin = "/etc/passwd/x".into(), ""),
     ];
     for (what, change, said) in runs {
@@ -423,7 +424,11 @@ fn no_request_is_taken_for_a_fault_of_the_node() {
         ),
         ("long target", &|s| s.mounts.push(bind("/opt", &long_folder)), "name too long"),
         ("long output in /tmp", &|s| s.stdio.stdout = long("/tmp").as_str().into(), "name too long"),
-        ("user", &|s| s.identity.uid = 3_000_000_000, "uids and gids must be in range"),
+        (
+            "user without a name",
+            &|s| (s.identity.uid, s.identity.user_name) = (3_000_000_000, "3000000000".into()),
+            "uids and gids must be in range",
+        ),
     ];
     for (what, change, reason) in refused {
         let mut spec = node.spec();
