@@ -45,6 +45,9 @@ pub fn check(context: &Context) -> Result<()> {
 fn findings(files: &Files) -> Vec<Finding> {
     let mut found: Vec<Finding> = files.iter().flat_map(|(path, text)| source::check(path, text)).collect();
     found.extend(manifests::check(files));
+    let built = files.keys().filter(|path| path.split('/').rev().skip(1).any(|folder| folder == "target"));
+    let message = "it is build output; take it out with `git rm --cached`";
+    found.extend(built.map(|path| Finding { path: path.clone(), line: 1, message: message.to_owned() }));
     found
 }
 
