@@ -16,6 +16,7 @@ mod tree;
 use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -65,12 +66,50 @@ struct List {
     /// Of all checkpoints of a job, and of no others.
     salt: [u8; 32],
     entries: Vec<Entry>,
+    /// The chunks that hold small files.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    packs: Vec<String>,
 }
 
 impl List {
     /// All chunks with something in them.
     fn chunks(&self) -> impl Iterator<Item = &str> {
-        self.entries.iter().flat_map(Entry::chunks).map(String::as_str).filter(|name| !name.is_empty())
+        self.entries
+            .iter()
+            .flat_map(Entry::chunks)
+            .chain(&self.packs)
+            .map(String::as_str)
+            .filter(|name| !name.is_empty())
+    }
+
+    /// Where each chunk with something in it goes, given the files that were made of the entries.
+    fn places(&self, files: Vec<Option<PathBuf>>) -> Vec<(&str, Vec<Piece>)> {
+        let mut all: Vec<_> = self.packs.iter().map(|name| (name.as_str(), Vec::new())).collect();
+        for (entry, file) in self.entries.iter().zip(files).filter_map(|(entry, file)| Some((entry, file?))) {
+            if let What::Packed { pack, at, size } = entry.what
+                && let Some((_, pieces)) = all[..self.packs.len()].get_mut(pack)
+            {
+                pieces.push(Piece { file: file.clone(), number: 0, within: Some(at..at.saturating_add(size)) });
+            }
+            let piece = |number| vec![Piece { file: file.clone(), number, within: None }];
+            all.extend(entry.chunks().iter().enumerate().map(|(number, name)| (name.as_str(), piece(number))));
+        }
+        all.retain(|(name, _)| !name.is_empty());
+        all
+    }
+}
+
+/// A part of a file, by its number, and where it lies in its chunk; none: it is all of that.
+struct Piece {
+    file: PathBuf,
+    number: usize,
+    within: Option<Range<usize>>,
+}
+
+impl Piece {
+    fn write(&self, chunk: &[u8]) -> io::Result<()> {
+        let bytes = self.within.clone().map_or(Some(chunk), |within| chunk.get(within));
+        tree::write(&self.file, self.number, bytes.ok_or_else(|| io::Error::other("its list is damaged"))?)
     }
 }
 
@@ -124,16 +163,26 @@ impl Vault {
     /// # Errors
     /// Something cannot be read, or there is no room.
     pub fn store(&self, base: &Path, names: &[&str], before: Option<&str>) -> io::Result<Stored> {
+        self.store_and(base, names, before, || Ok(()))
+    }
+
+    /// The same. `when_read` may remove what was stored: where the vault is on the same disk, that would be flushed with it.
+    pub(crate) fn store_and(
+        &self,
+        base: &Path,
+        names: &[&str],
+        before: Option<&str>,
+        when_read: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<Stored> {
         let before = before.and_then(|before| self.runtime.block_on(self.list(before, None)).ok());
         let salt = before.as_ref().map_or_else(rand::random, |list| list.salt);
         // They stay while that checkpoint does, which is until this one counts.
         let named: BTreeSet<&str> = before.iter().flat_map(List::chunks).collect();
-        let (mut entries, files) = tree::look(base, names)?;
-        let parts = files.iter().flat_map(|file| file.parts(base));
+        let (mut entries, parts) = tree::look(base, names)?;
         let stored = |part: Part| {
             let named = &named;
             async move {
-                let (entry, number) = (part.entry, part.number);
+                let entry = part.entry;
                 let (bytes, secret) = blocking(move || {
                     let bytes = part.read()?;
                     let secret = (!tree::is_zero(&bytes)).then(|| Secret::of(&salt, &bytes));
@@ -145,25 +194,23 @@ impl Vault {
                 if let Some(secret) = secret {
                     self.put(CHUNKS, secret, bytes, &[], named.contains(name.as_str())).await?;
                 }
-                Ok::<_, io::Error>((entry, number, got, name))
+                Ok::<_, io::Error>((entry, got, name))
             }
         };
-        let mut bytes = 0;
+        let (mut bytes, mut packs) = (0, Vec::new());
         self.runtime.block_on(async {
             let mut parts = stream::iter(parts).map(stored).buffered(self.shelf.at_once());
-            while let Some((entry, number, got, name)) = parts.try_next().await? {
-                if let Some(What::File { size, chunks }) = entries.get_mut(entry).map(|entry| &mut entry.what)
-                    // What follows a short part was cut off meanwhile.
-                    && *size == (number * CHUNK) as u64
-                    && got > 0
-                {
-                    (*size, bytes) = (*size + got, bytes + got);
-                    chunks.push(name);
+            while let Some((entry, got, name)) = parts.try_next().await? {
+                bytes += got;
+                match entry.and_then(|entry| entries.get_mut(entry)).map(|entry| &mut entry.what) {
+                    Some(What::File { chunks, .. }) => chunks.push(name),
+                    _ => packs.push(name),
                 }
             }
             Ok::<_, io::Error>(())
         })?;
-        Ok(Stored { manifest: self.enter(&List { salt, entries })?, bytes })
+        when_read()?;
+        Ok(Stored { manifest: self.enter(&List { salt, entries, packs })?, bytes })
     }
 
     /// Stores a list whose chunks are there, and gives its name.
@@ -192,16 +239,12 @@ impl Vault {
         let is_here = self.runtime.block_on(self.shelf.written(LISTS, &place))?.is_some();
         let list = self.runtime.block_on(self.list(manifest, from))?;
         let files = list.entries.iter().map(|entry| entry.make(into)).collect::<io::Result<Vec<_>>>()?;
-        let parts = list.entries.iter().zip(&files).flat_map(parts);
-        let salt = list.salt;
-        let written = |(file, number, name): (&Path, usize, &str)| {
-            let (file, name) = (file.to_owned(), name.to_owned());
-            async move {
-                let bytes = self.get(CHUNKS, &salt, &name, from).await?;
-                blocking(move || tree::write(&file, number, &bytes)).await
-            }
+        let salt = &list.salt;
+        let written = |(name, pieces): (_, Vec<Piece>)| async move {
+            let bytes = self.get(CHUNKS, salt, name, from).await?;
+            blocking(move || pieces.iter().try_for_each(|piece| piece.write(&bytes))).await
         };
-        let parts = stream::iter(parts).map(written).buffer_unordered(self.shelf.at_once());
+        let parts = stream::iter(list.places(files)).map(written).buffer_unordered(self.shelf.at_once());
         self.runtime.block_on(parts.try_collect::<()>())?;
         if is_here { Ok(()) } else { self.enter(&list).map(drop) }
     }
@@ -243,7 +286,7 @@ impl Vault {
                 } else {
                     // One that was given back meanwhile names nothing.
                     match self.shelf.get(LISTS, &list, MANIFEST_MAX).await {
-                        Ok(bytes) => named.extend(split(&bytes)?.0),
+                        Ok(mut bytes) => named.extend(split(&mut bytes)?.0),
                         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                         Err(error) => return Err(error),
                     }
@@ -271,8 +314,7 @@ impl Vault {
         }
         let mut object = u32::try_from(chunks.len()).map_err(io::Error::other)?.to_le_bytes().to_vec();
         chunks.iter().for_each(|chunk| object.extend_from_slice(chunk.as_bytes()));
-        object.extend(blocking(move || secret.close(&bytes)).await?);
-        self.shelf.put(kind, &name, object).await
+        self.shelf.put(kind, &name, blocking(move || secret.close(object, &bytes)).await?).await
     }
 
     /// Contents by their name, proved.
@@ -281,9 +323,9 @@ impl Vault {
         let place = secret.place();
         let problem = |error: io::Error| io::Error::new(error.kind(), format!("{kind} {}: {error}", place.to_hex()));
         let longest = longest(kind);
-        let open = |object: Vec<u8>| {
+        let open = |mut object: Vec<u8>| {
             blocking(move || {
-                let bytes = secret.open(split(&object)?.1, longest)?;
+                let bytes = secret.open(split(&mut object)?.1, longest)?;
                 let is_right = Secret::of(&salt, &bytes) == secret;
                 is_right.then_some(bytes).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it is damaged"))
             })
@@ -311,25 +353,19 @@ impl Vault {
     }
 }
 
-/// The parts of a file that was made there, by their numbers and names. Those of nothing but zeros are as they shall be.
-fn parts<'a>((entry, file): (&'a Entry, &'a Option<PathBuf>)) -> impl Iterator<Item = (&'a Path, usize, &'a str)> {
-    let named = entry.chunks().iter().enumerate().filter(|(_, name)| !name.is_empty());
-    named.filter_map(|(number, name)| Some((file.as_deref()?, number, name.as_str())))
-}
-
 /// Runs what takes a processor for a while beside the rest.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 /// An object's two parts: the chunks that it names, for everybody to see, and its contents.
-fn split(object: &[u8]) -> io::Result<(Vec<Hash>, Vec<u8>)> {
+fn split(object: &mut [u8]) -> io::Result<(Vec<Hash>, &mut [u8])> {
     let damaged = || io::Error::new(io::ErrorKind::InvalidData, "it is damaged");
-    let (count, rest) = object.split_first_chunk::<4>().ok_or_else(damaged)?;
+    let (count, rest) = object.split_first_chunk_mut::<4>().ok_or_else(damaged)?;
     let names = (u32::from_le_bytes(*count) as usize).checked_mul(blake3::OUT_LEN).ok_or_else(damaged)?;
-    let (names, contents) = rest.split_at_checked(names).ok_or_else(damaged)?;
+    let (names, contents) = rest.split_at_mut_checked(names).ok_or_else(damaged)?;
     let names = names.chunks_exact(blake3::OUT_LEN).filter_map(|name| name.first_chunk().copied());
-    Ok((names.map(Hash::from_bytes).collect(), contents.to_vec()))
+    Ok((names.map(Hash::from_bytes).collect(), contents))
 }
 
 #[cfg(test)]
@@ -373,7 +409,7 @@ mod tests {
 
         let list = vault.runtime.block_on(vault.list(&stored.manifest, None)).unwrap();
         let chunk = Secret::of(&list.salt, &big[CHUNK..CHUNK * 2]);
-        let other = [&[0; 4], chunk.close(b"something else").unwrap().as_slice()].concat();
+        let other = chunk.close(vec![0; 4], b"something else").unwrap();
         vault.runtime.block_on(vault.shelf.put(CHUNKS, &chunk.place(), other)).unwrap();
         let second = dir.path().join("second");
         fs::create_dir(&second).unwrap();
@@ -389,14 +425,28 @@ mod tests {
     }
 
     #[test]
+    fn small_files_share_chunks() {
+        let dir = tempfile::tempdir().unwrap();
+        let [from, to] = ["from", "to"].map(|name| dir.path().join(name));
+        let vault = Vault::open(&Place::folder(dir.path().join("vault"))).unwrap();
+        fs::create_dir_all(from.join("tmp")).and(fs::create_dir(&to)).unwrap();
+        let files = || (0..300_usize).map(|number| (format!("tmp/{number}"), vec![number as u8; number * 50]));
+        files().for_each(|(name, bytes)| fs::write(from.join(name), bytes).unwrap());
+        let stored = vault.store(&from, &["tmp"], None).unwrap();
+        assert_eq!(vault.runtime.block_on(vault.shelf.all(CHUNKS)).unwrap().len(), 3, "of {} bytes", stored.bytes);
+        vault.fetch(&stored.manifest, &to, None).unwrap();
+        files().for_each(|(name, bytes)| assert_eq!(fs::read(to.join(&name)).unwrap(), bytes, "{name}"));
+    }
+
+    #[test]
     fn chunks_go_when_no_list_names_them() {
         let dir = tempfile::tempdir().unwrap();
         let (from, vault) = (dir.path().join("from"), Vault::open(&Place::folder(dir.path().join("vault"))).unwrap());
         fs::create_dir_all(from.join("a")).unwrap();
         fs::create_dir_all(from.join("b")).unwrap();
-        fs::write(from.join("a/x"), b"of both").unwrap();
+        fs::write(from.join("a/x"), b"of both".repeat(CHUNK / 8)).unwrap();
         fs::write(from.join("a/y"), b"of the first").unwrap();
-        fs::write(from.join("b/x"), b"of both").unwrap();
+        fs::write(from.join("b/x"), b"of both".repeat(CHUNK / 8)).unwrap();
         let first = vault.store(&from, &["a"], None).unwrap();
         let second = vault.store(&from, &["b"], Some(&first.manifest)).unwrap();
         let later = |days: u64| SystemTime::now() + Duration::from_secs(days * 86_400 + 60);

@@ -60,8 +60,8 @@ impl Desk {
                 to.write_all(&[HERE]).await?;
                 to.write_all(&object).await?;
             }
-            Ok(object) => {
-                let may = split(&object)?.0.contains(&blake3::hash(&asked.forget));
+            Ok(mut object) => {
+                let may = split(&mut object)?.0.contains(&blake3::hash(&asked.forget));
                 if asked.list && may {
                     self.0.delete(kind, &name).await?;
                 }

@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use blake3::Hash;
 use futures_util::TryStreamExt;
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
@@ -110,7 +111,17 @@ impl Shelf {
     /// There is no room, or the vault does not answer.
     pub async fn put(&self, kind: &str, name: &Hash, bytes: Vec<u8>) -> io::Result<()> {
         self.wait(bytes.len()).await?;
-        self.store.put(&path(kind, name), bytes.into()).await.map(drop).map_err(plain)
+        self.store.put(&path(kind, name), bytes.into()).await.map_err(plain)?;
+        self.uncache(kind, name).await;
+        Ok(())
+    }
+
+    /// Tells the kernel that an object of a folder is not needed in memory. One that was just written starts for the disk now, beside
+    /// the work on the next ones; one that was read leaves its memory to the job.
+    async fn uncache(&self, kind: &str, name: &Hash) {
+        let Some(file) = self.folder.as_ref().map(|folder| folder.join(path(kind, name).as_ref())) else { return };
+        let advise = move || Ok(posix_fadvise(File::open(file)?, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?);
+        let _ = super::blocking(advise).await;
     }
 
     /// Reads an object of at most so many bytes.
@@ -123,7 +134,9 @@ impl Shelf {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "it is longer than it can be"));
         }
         self.wait(usize::try_from(found.meta.size).unwrap_or(usize::MAX)).await?;
-        Ok(found.bytes().await.map_err(plain)?.into())
+        let bytes = found.bytes().await.map_err(plain)?;
+        self.uncache(kind, name).await;
+        Ok(bytes.into())
     }
 
     /// Removes an object, which may be gone already.

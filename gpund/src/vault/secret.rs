@@ -4,7 +4,7 @@
 use std::io::{self, Read};
 
 use blake3::Hash;
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, UnboundKey};
 
 /// What names a piece of a job to those who may read it: a hash of its contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,31 +45,40 @@ impl Secret {
         UnboundKey::new(&AES_256_GCM, &key).map(LessSafeKey::new).map_err(io::Error::other)
     }
 
-    /// Packs and encrypts.
+    /// Packs and encrypts, behind what `out` holds.
     ///
     /// # Errors
     /// There is no memory for it.
-    pub fn close(&self, bytes: &[u8]) -> io::Result<Vec<u8>> {
+    pub fn close(&self, mut out: Vec<u8>, bytes: &[u8]) -> io::Result<Vec<u8>> {
         // Few things are ever closed with one key, so a random one does not come twice.
         let nonce: [u8; NONCE_LEN] = rand::random();
-        let mut packed = zstd::bulk::compress(bytes, 1)?;
-        let closing = Nonce::assume_unique_for_key(nonce);
-        self.key()?.seal_in_place_append_tag(closing, Aad::empty(), &mut packed).map_err(io::Error::other)?;
-        packed.splice(0..0, nonce);
-        Ok(packed)
+        out.extend(nonce);
+        out.reserve(zstd::zstd_safe::compress_bound(bytes.len()) + MAX_TAG_LEN);
+        let (start, mut behind) = (out.len(), io::Cursor::new(out));
+        behind.set_position(start as u64);
+        zstd::bulk::Compressor::new(1)?.compress_to_buffer(bytes, &mut behind)?;
+        let (mut out, nonce) = (behind.into_inner(), Nonce::assume_unique_for_key(nonce));
+        let tag = self.key()?.seal_in_place_separate_tag(nonce, Aad::empty(), &mut out[start..]);
+        out.extend(tag.map_err(io::Error::other)?.as_ref());
+        Ok(out)
     }
 
     /// Gives back what was closed, at most so many bytes.
     ///
     /// # Errors
     /// It was changed, or is another's.
-    pub fn open(&self, mut closed: Vec<u8>, longest: u64) -> io::Result<Vec<u8>> {
+    pub fn open(&self, closed: &mut [u8], longest: u64) -> io::Result<Vec<u8>> {
         let damaged = || io::Error::new(io::ErrorKind::InvalidData, "it is damaged");
         let (nonce, closed) = closed.split_first_chunk_mut::<NONCE_LEN>().ok_or_else(damaged)?;
         let nonce = Nonce::assume_unique_for_key(*nonce);
         let packed = self.key()?.open_in_place(nonce, Aad::empty(), closed).map_err(|_| damaged())?;
-        let mut bytes = Vec::new();
-        zstd::stream::read::Decoder::new(&*packed)?.take(longest).read_to_end(&mut bytes)?;
+        let mut bytes = Vec::with_capacity(super::CHUNK);
+        // At once where it fits, which spares a copy.
+        if zstd::bulk::Decompressor::new()?.decompress_to_buffer(packed, &mut bytes).is_err() {
+            bytes.clear();
+            zstd::stream::read::Decoder::new(&*packed)?.take(longest).read_to_end(&mut bytes)?;
+        }
+        bytes.truncate(usize::try_from(longest).unwrap_or(usize::MAX));
         Ok(bytes)
     }
 }
@@ -81,14 +90,14 @@ mod tests {
     #[test]
     fn only_who_knows_the_name_reads_it() {
         let secret = Secret::of(&[1; 32], b"in memory");
-        let closed = secret.close(b"in memory").unwrap();
-        assert_eq!(Secret::parse(&secret.text()).unwrap().open(closed.clone(), 100).unwrap(), b"in memory");
-        assert_eq!(secret.open(closed.clone(), 2).unwrap(), b"in");
-        assert!(Secret::of(&[2; 32], b"in memory").open(closed.clone(), 100).is_err(), "another job's");
-        assert!(Secret(secret.place()).open(closed.clone(), 100).is_err(), "what everybody sees opens nothing");
+        let closed = secret.close(Vec::new(), b"in memory").unwrap();
+        assert_eq!(Secret::parse(&secret.text()).unwrap().open(&mut closed.clone(), 100).unwrap(), b"in memory");
+        assert_eq!(secret.open(&mut closed.clone(), 2).unwrap(), b"in");
+        assert!(Secret::of(&[2; 32], b"in memory").open(&mut closed.clone(), 100).is_err(), "another job's");
+        assert!(Secret(secret.place()).open(&mut closed.clone(), 100).is_err(), "what everybody sees opens nothing");
         let mut changed = closed.clone();
         changed[30] ^= 1;
-        assert!(secret.open(changed, 100).is_err() && secret.open(closed[..9].to_vec(), 100).is_err());
+        assert!(secret.open(&mut changed, 100).is_err() && secret.open(&mut closed[..9].to_vec(), 100).is_err());
         assert!(Secret::parse("../../etc/passwd").is_err());
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
-use std::io;
+use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{DirBuilderExt, FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 
@@ -14,6 +14,9 @@ use crate::sys::{has_xattr, set_xattr};
 
 /// Contents are cut at multiples of this.
 pub const CHUNK: usize = 1 << 20;
+
+/// Smaller files share a chunk: each object in the vault costs as much as many kilobytes.
+const PACKED_BELOW: u64 = CHUNK as u64 / 4;
 
 /// Marks a folder of an overlay that hides what is below it.
 const OPAQUE: &str = "trusted.overlay.opaque";
@@ -50,54 +53,72 @@ pub enum What {
         /// Names of its parts; one of nothing but zeros has none.
         chunks: Vec<String>,
     },
+    /// A small file, in one of the list's packs.
+    Packed {
+        /// In which.
+        pack: usize,
+        /// Where in it.
+        at: usize,
+        /// In bytes.
+        size: usize,
+    },
     /// Another name of a file that stands before.
     Same(RawText),
 }
 
-/// A file whose contents are still to be read.
-#[derive(Debug)]
-pub struct Contents {
-    entry: usize,
-    path: PathBuf,
-    size: u64,
-}
-
-impl Contents {
-    /// In parts, the first one first.
-    pub fn parts(&self, base: &Path) -> impl Iterator<Item = Part> {
-        let (entry, path) = (self.entry, base.join(&self.path));
-        (0..self.size.div_ceil(CHUNK as u64) as usize).map(move |number| Part { entry, number, path: path.clone() })
-    }
-}
-
-/// A part of a file.
+/// What becomes one chunk: a part of a file, or a pack of small ones.
 #[derive(Debug)]
 pub struct Part {
-    /// The file's place in the list.
-    pub entry: usize,
-    /// Which part.
-    pub number: usize,
-    path: PathBuf,
+    /// The file's place in the list; none: it is a pack.
+    pub entry: Option<usize>,
+    /// Files, and where in each how many bytes lie.
+    pieces: Vec<(PathBuf, u64, usize)>,
 }
 
 impl Part {
-    /// Its contents; less than [`CHUNK`] where the file ends.
+    /// Its contents.
     ///
     /// # Errors
-    /// The file cannot be read.
+    /// A file cannot be read, or has become shorter.
     pub fn read(&self) -> io::Result<Vec<u8>> {
-        let file = OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(&self.path)?;
-        let (mut bytes, mut got) = (vec![0; CHUNK], 0);
-        while let Some(rest) = bytes.get_mut(got..).filter(|rest| !rest.is_empty()) {
-            match file.read_at(rest, (self.number * CHUNK + got) as u64) {
-                Ok(0) => break,
-                Ok(more) => got += more,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
+        let mut bytes = Vec::with_capacity(self.pieces.iter().map(|(.., size)| size).sum());
+        for (path, at, size) in &self.pieces {
+            let mut file =
+                OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?;
+            file.seek(SeekFrom::Start(*at))?;
+            if file.take(*size as u64).read_to_end(&mut bytes)? < *size {
+                return Err(io::Error::other(format!("{} has changed while it was saved", path.display())));
             }
         }
-        bytes.truncate(got);
         Ok(bytes)
+    }
+}
+
+/// The parts of all files, as they are found.
+#[derive(Default)]
+struct Parts {
+    of_files: Vec<Part>,
+    packs: Vec<Part>,
+    /// How much the last pack holds.
+    filled: usize,
+}
+
+impl Parts {
+    fn add(&mut self, entry: usize, path: &Path, size: u64) -> What {
+        if size == 0 || size >= PACKED_BELOW {
+            let piece = |at: u64| vec![(path.to_owned(), at, (size - at).min(CHUNK as u64) as usize)];
+            self.of_files.extend((0..size).step_by(CHUNK).map(|at| Part { entry: Some(entry), pieces: piece(at) }));
+            return What::File { size, chunks: Vec::new() };
+        }
+        let size = size as usize;
+        if self.packs.is_empty() || self.filled + size > CHUNK {
+            self.packs.push(Part { entry: None, pieces: Vec::new() });
+            self.filled = 0;
+        }
+        let (pack, at) = (self.packs.len() - 1, self.filled);
+        self.packs[pack].pieces.push((path.to_owned(), 0, size));
+        self.filled += size;
+        What::Packed { pack, at, size }
     }
 }
 
@@ -115,12 +136,12 @@ pub fn write(path: &Path, number: usize, bytes: &[u8]) -> io::Result<()> {
     file.write_all_at(bytes, (number * CHUNK) as u64)
 }
 
-/// All that is below those names of a folder, and the files whose contents are to be read.
+/// All that is below those names of a folder, and the parts that are to be read, in the order of their names in the list.
 ///
 /// # Errors
 /// Something cannot be read.
-pub fn look(base: &Path, names: &[&str]) -> io::Result<(Vec<Entry>, Vec<Contents>)> {
-    let (mut entries, mut contents) = (Vec::new(), Vec::new());
+pub fn look(base: &Path, names: &[&str]) -> io::Result<(Vec<Entry>, Vec<Part>)> {
+    let (mut entries, mut parts) = (Vec::new(), Parts::default());
     // Files with several names, by device and number.
     let mut seen: BTreeMap<(u64, u64), RawText> = BTreeMap::new();
     let mut left: Vec<PathBuf> = names.iter().rev().map(|name| base.join(name)).collect();
@@ -143,8 +164,7 @@ pub fn look(base: &Path, names: &[&str]) -> io::Result<(Vec<Entry>, Vec<Contents
                 Some(other) => What::Same(other.clone()),
                 None => {
                     seen.insert((meta.dev(), meta.ino()), name.clone());
-                    contents.push(Contents { entry: entries.len(), path: inside.to_owned(), size: meta.len() });
-                    What::File { size: 0, chunks: Vec::new() }
+                    parts.add(entries.len(), &at, meta.len())
                 }
             }
         } else if kind.is_char_device() && meta.rdev() == 0 {
@@ -156,7 +176,8 @@ pub fn look(base: &Path, names: &[&str]) -> io::Result<(Vec<Entry>, Vec<Contents
         let opaque = kind.is_dir() && has_xattr(&at, OPAQUE);
         entries.push(Entry { path: name, mode: meta.mode(), uid: meta.uid(), gid: meta.gid(), opaque, what });
     }
-    Ok((entries, contents))
+    parts.of_files.append(&mut parts.packs);
+    Ok((entries, parts.of_files))
 }
 
 impl Entry {
@@ -182,10 +203,8 @@ impl Entry {
             What::Fifo => nix::unistd::mkfifo(&at, nix::sys::stat::Mode::S_IRWXU)?,
             What::Whiteout => nix::sys::stat::mknod(&at, SFlag::S_IFCHR, Mode::empty(), 0)?,
             What::Same(other) => return fs::hard_link(inside(other)?, &at).map(|()| None),
-            What::File { size, .. } => {
-                let file: File = OpenOptions::new().create_new(true).write(true).mode(0o600).open(&at)?;
-                file.set_len(*size)?;
-            }
+            What::File { size, .. } => create(&at)?.set_len(*size)?,
+            What::Packed { size, .. } => create(&at)?.set_len(*size as u64)?,
         }
         std::os::unix::fs::lchown(&at, Some(self.uid), Some(self.gid))?;
         if self.opaque {
@@ -194,8 +213,12 @@ impl Entry {
         if !matches!(self.what, What::Link(_)) {
             fs::set_permissions(&at, Permissions::from_mode(self.mode & 0o7777))?;
         }
-        Ok(matches!(self.what, What::File { .. }).then_some(at))
+        Ok(matches!(self.what, What::File { .. } | What::Packed { .. }).then_some(at))
     }
+}
+
+fn create(at: &Path) -> io::Result<File> {
+    OpenOptions::new().create_new(true).write(true).mode(0o600).open(at)
 }
 
 fn exists(error: io::Error) -> io::Result<()> {
