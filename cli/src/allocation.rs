@@ -248,7 +248,7 @@ impl Allocation {
 
     /// True once the job has ended or is being ended.
     pub fn is_over(&self) -> bool {
-        self.over || self.latest().is_some_and(|view| view.job.state.is_final() || view.job.end_order.is_some())
+        self.over || self.latest().is_some_and(|view| view.job.state.is_final())
     }
 
     /// True if the job ended at its time limit.
@@ -273,6 +273,22 @@ impl Allocation {
         let Some(view) = self.latest().filter(|view| view.job.state == JobState::Preempted) else { return };
         let why = view.job.reason_text.as_ref().or(view.job.unsaved.as_ref()).map_or("the job ended", String::as_str);
         complain(&format!("{}: the owner of {} took the machine back: {why}", self.program, view.nodes.join(",")));
+    }
+
+    /// True if its node has said that it cannot be saved.
+    pub(crate) fn is_unsaved(&self) -> bool {
+        self.latest().is_some_and(|view| view.job.unsaved.is_some())
+    }
+
+    /// Says when the job has left its node, and when it is on another. `is_away` is what was last said.
+    pub(crate) fn say_moves(&self, is_away: &mut bool) {
+        let Some(view) = self.latest() else { return };
+        if view.job.is_moving() && !std::mem::replace(is_away, true) {
+            let why = view.job.moved.as_ref().map(|moved| moved.cause()).unwrap_or_default();
+            self.say(&format!("job {} waits for a node: {}", self.job, gpun_compat::printable::printable(&why)));
+        } else if self.is_ready() && !view.job.is_moving() && std::mem::take(is_away) {
+            self.say(&format!("job {} continues on {}", self.job, view.nodes.join(",")));
+        }
     }
 
     fn has_nodes(&self) -> bool {

@@ -90,6 +90,7 @@ fn job(id: u32, user: (&str, u32), change: impl FnOnce(&mut Job, &mut JobSpec)) 
         returns: false,
         post: Default::default(),
         full_limit: None,
+        moved: None,
         dependency: None,
         het: None,
         suspension: None,

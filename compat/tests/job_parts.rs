@@ -80,6 +80,7 @@ fn job(spec: JobSpec) -> Job {
         returns: false,
         post: Default::default(),
         full_limit: None,
+        moved: None,
         het: None,
         suspension: None,
     }

@@ -64,6 +64,7 @@ fn waiting(id: u32, change: impl FnOnce(&mut Job, &mut JobSpec)) -> Record {
         returns: false,
         post: Default::default(),
         full_limit: None,
+        moved: None,
     };
     change(&mut job, &mut spec);
     job.spec = Shared::new(spec);

@@ -29,10 +29,11 @@ use crate::{
 /// what its submitter may ask for, a change makes no text longer than a submission may, a user has a limit of bytes, a step
 /// leaves the state when it ends, and each node of a job reports a part of its own. Since 11, there are allocations without a
 /// script, and a step may run on several nodes. Since 12, the nodes of all components of a heterogeneous job hold containers, and its
-/// steps are counted together. Since 13, a node refuses the jobs of a user whose number is another person's there.
+/// steps are counted together. Since 13, a node refuses the jobs of a user whose number is another person's there. Since 14, a job
+/// keeps why it had to leave a node, and an allocation moves as a batch job does.
 ///
 /// Whatever an older build could not decode, or would apply otherwise, needs a new version: that is how the older build knows to stop.
-pub const ENTRY_VERSION: u16 = 13;
+pub const ENTRY_VERSION: u16 = 14;
 
 /// One entry of the replicated log: a batch of commands with the leader's time.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -425,6 +426,9 @@ pub enum EndedHow {
     /// It never started: the number of its user is another person's on that node.
     #[n(8)]
     OtherUser,
+    /// It did not go back to its checkpoint: files that it writes to do not fit that any more, or any earlier one.
+    #[n(9)]
+    FilesChanged,
 }
 
 /// What `scontrol update node` may change.

@@ -147,7 +147,9 @@ pub fn desired(state: &State, node: NodeId) -> Desired {
             suspended: job.state == JobState::Suspended,
             steps: steps(state, job.id, node),
             checkpoint: match job.spec.checkpoint.or(of_partition).unwrap_or_default() {
-                wanted if state.is_vault_full(job.owner.uid) => Wanted { every_s: 0, ..wanted },
+                wanted if job.spec.client.is_some() || state.is_vault_full(job.owner.uid) => {
+                    Wanted { every_s: 0, ..wanted }
+                }
                 wanted => wanted,
             },
             saves: job.saves,

@@ -9,6 +9,7 @@ use crate::{
     dependency::Dependency,
     footprint::Footprint,
     mail::Post,
+    moves::Move,
     run::{Part, Run},
     spec::JobSpec,
 };
@@ -461,6 +462,9 @@ pub struct Job {
     /// The limit that it asked for, while it runs with a lower one.
     #[n(48)]
     pub full_limit: Option<TimeLimit>,
+    /// Why it last had to leave a node, and how it went on.
+    #[n(49)]
+    pub moved: Option<Box<Move>>,
 }
 
 /// When and for how long a run was stopped.

@@ -44,6 +44,7 @@ pub mod long;
 pub mod machine;
 pub mod mail;
 pub mod mirror;
+pub mod moves;
 pub mod need;
 pub mod node;
 pub mod outcome;

@@ -39,7 +39,7 @@ use gpun_core::{
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 16] = [
+const FILES: [&str; 17] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -56,6 +56,7 @@ const FILES: [&str; 16] = [
     "entries_v14",
     "entries_v15",
     "entries_v16",
+    "entries_v17",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -458,7 +459,7 @@ fn entries() -> Vec<Entry> {
         entry(36, vec![act(Act::Requeue { jobs: jobs(1), hold: true })]),
         entry(40, vec![report(1, 1, ended(EndedHow::Ordered, 0, 15)), report(5, 1, ended(EndedHow::OtherUser, 0, 0))]),
         entry(41, vec![place(4, None, 0, alloc(0, 1, 10))]),
-        entry(42, vec![report(4, 1, ended(EndedHow::Exited, 3, 0)), report(4, 1, ended(EndedHow::Lost, 0, 0))]),
+        entry(42, vec![report(4, 1, ended(EndedHow::Exited, 3, 0)), report(4, 1, ended(EndedHow::FilesChanged, 0, 0))]),
         entry(43, vec![place(5, None, 1, alloc(0, 1, 50)), report(5, 2, ended(EndedHow::LaunchFailed, 1, 0))]),
         entry(44, vec![place(2, Some(8), 0, alloc(0, 1, 50)), Command::NodeLost { node: NodeId(1) }]),
         entry(45, vec![act(Act::UpdateNode { name: "n2".into(), change: NodeChange::Drain { reason: "d".into() } })]),

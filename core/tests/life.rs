@@ -6,9 +6,11 @@ use build::*;
 use gpun_core::{
     Attempt, Command, IndexSet, JobId, MemoryMib, Outcome, Refusal, TimeLimit, TimeMs,
     checkpoint::{Checkpoint, TakenBack, Wanted},
+    client::Client,
     command::{Act, Ended, EndedHow, JobChange, JobEvent, JobRef, NodeChange},
     desired::desired,
     job::{EndCause, Hold, JobState, Reason},
+    moves::Course,
     node::Inventory,
     partition::Partition,
     settings::Settings,
@@ -657,4 +659,77 @@ fn a_job_returns_to_the_machine_from_which_it_was_sent_away() {
     world.launch("n2", first, attempt);
     world.register("n1", cpus(2));
     assert!(!world.job(first).returns, "there is no room");
+}
+
+/// What happens to a job, each after it has run for ten more seconds or was not restored; and what is said of it then.
+#[test]
+fn a_job_knows_whether_it_continues_goes_back_or_starts_again() {
+    use Course::{Continues, GoesBack, StartsAgain};
+    let rows: [(&[&str], Course, u64, &str); 11] = [
+        (&["drain"], Continues, 0, "taken back"),
+        (&["kill"], StartsAgain, 10, "taken back"),
+        (&["lost"], StartsAgain, 10, "was lost"),
+        (&["keep", "kill"], GoesBack, 10, "taken back"),
+        (&["keep", "restore"], GoesBack, 10, "gpun restore"),
+        (&["drain", "lost"], GoesBack, 10, "was lost"),
+        (&["drain", "fail"], Continues, 0, "not be restored on n1"),
+        (&["drain", "drain", "fail", "fail"], GoesBack, 10, "not be restored"),
+        (&["drain", "fail", "fail"], StartsAgain, 10, "not be restored"),
+        (&["keep", "keep", "kill", "changed"], StartsAgain, 30, "cannot be used"),
+        (&["kill", "kill"], StartsAgain, 10, "taken back"),
+    ];
+    for (events, course, lost_s, why) in rows {
+        let mut world = World::new();
+        let job = running(&mut world, tasks(1));
+        for (event, number) in events.iter().zip(1..) {
+            if world.job_state(job) == JobState::Pending {
+                world.register("n1", cpus(4));
+                world.place(job, &["n1"]);
+            }
+            let (attempt, node) = (world.job(job).attempt.0, world.state.node_named("n1").expect("node").id);
+            if !["fail", "changed"].contains(event) {
+                world.launch("n1", job, attempt);
+                world.pass(10);
+            }
+            let since = world.job(job).run.as_ref().and_then(|run| run.launched).unwrap_or(world.now);
+            let saved = Checkpoint { manifest: digest(number), ran_s: world.now.since_s(since), ..checkpoint() };
+            let released = ended(world.now, EndedHow::Released, (0, 9));
+            match *event {
+                "keep" => world.report("n1", job, attempt, JobEvent::Saved(saved)),
+                "drain" => {
+                    world.report("n1", job, attempt, JobEvent::Ended(Ended { checkpoint: Some(saved), ..released }))
+                }
+                "kill" => world.report("n1", job, attempt, JobEvent::Ended(released)),
+                "lost" => world.done(Command::NodeLost { node }),
+                "fail" => world.end("n1", job, attempt, EndedHow::RestoreFailed, (0, 0)),
+                "changed" => world.end("n1", job, attempt, EndedHow::FilesChanged, (0, 0)),
+                _ => {
+                    world.act(&ALICE, Act::Restore { jobs: one(job), back: 0 }).expect("it is hers");
+                    world.end("n1", job, attempt, EndedHow::Ordered, (0, 15))
+                }
+            };
+        }
+        let moved = world.job(job).moved.as_ref().expect("it has moved");
+        assert_eq!(
+            (world.job_state(job), moved.course, moved.lost_s),
+            (JobState::Pending, course, lost_s),
+            "{events:?}"
+        );
+        assert!(moved.why.contains(why), "{events:?}: {moved:?}");
+    }
+}
+
+/// Its srun has heard all that it said.
+#[test]
+fn an_allocation_continues_but_never_goes_back() {
+    let mut world = World::new();
+    let job = running(&mut world, JobSpec { client: Some(Client::Salloc), ..tasks(1) });
+    assert!(world.act(&ALICE, Act::Save(one(job))).is_err());
+    let released = Ended { checkpoint: Some(checkpoint()), ..ended(world.now, EndedHow::Released, (0, 9)) };
+    world.report("n1", job, 1, JobEvent::Ended(released));
+    assert!(world.job(job).is_moving());
+    world.place(job, &["n2"]);
+    world.launch("n2", job, 2);
+    world.end("n2", job, 2, EndedHow::Released, (0, 9));
+    assert_eq!(world.job_state(job), JobState::Preempted);
 }

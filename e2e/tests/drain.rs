@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use gpun_e2e::{Cluster, User, assert_safe_eq};
+use gpun_e2e::{Cluster, User, assert_safe, assert_safe_eq};
 
 const TOML: &str = "[cluster]\nname = \"lent\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
 const ALICE: User = User::Guest(61001);
@@ -85,11 +85,26 @@ fn assert_no_gap(output: &str) {
 /// Lets the counter go on for some lines, stops it, and checks that it ran once and lost nothing.
 #[track_caller]
 fn assert_whole(cluster: &Cluster, job: u32, file: &str) {
+    assert_no_gap(&finish(cluster, job, file));
+}
+
+/// The same for a counter that has gone back to a checkpoint: its output says so, and nothing else but its numbers.
+#[track_caller]
+fn assert_whole_after_going_back(cluster: &Cluster, job: u32, file: &str) {
+    let output = finish(cluster, job, file);
+    let is_notice = |line: &&str| line.contains(&format!(": *** JOB {job} AT ")) && line.contains(" goes back ");
+    let (told, numbers): (Vec<&str>, Vec<&str>) = output.split_inclusive('\n').partition(is_notice);
+    assert_safe!(!told.is_empty(), "{output}");
+    assert_no_gap(&numbers.concat());
+}
+
+#[track_caller]
+fn finish(cluster: &Cluster, job: u32, file: &str) -> String {
     cluster.wait_more_lines(file, 20);
     cluster.touch("stop");
     assert_eq!(cluster.wait_over(job), "COMPLETED", "{}\n{}", cluster.read(file), cluster.logs());
     assert_eq!(cluster.read("begun"), ".", "it did not start again: {}", cluster.logs());
-    assert_no_gap(&cluster.read(file));
+    cluster.read(file)
 }
 
 #[test]
@@ -314,7 +329,7 @@ fn a_job_goes_back_to_a_checkpoint_and_past_a_damaged_one() {
     }
     assert_eq!(cluster.run(ALICE, "gpun", &["restore", &name]).code, 0);
     cluster.wait("it went back again", || (cluster.shown(job, "Restarts") != "1").then_some(()));
-    assert_whole(&cluster, job, "count.out");
+    assert_whole_after_going_back(&cluster, job, "count.out");
 }
 
 /// A campus keeps its checkpoints in an S3 service, which is not always there.
@@ -343,7 +358,7 @@ fn soak_jobs_move_by_way_of_an_s3_service() {
     let took = said.lines().next().and_then(|line| line.strip_prefix("n2 is yours: free of 1 job after "));
     println!("soak: a drain with 3 s of grace while the vault is away = {}", took.expect(&said));
     bucket.start();
-    assert_whole(&cluster, job, "count.out");
+    assert_whole_after_going_back(&cluster, job, "count.out");
 }
 
 /// One owner after the other wants his machine, and all sorts of jobs are on it.
@@ -376,11 +391,10 @@ fn soak_all_sorts_of_jobs_move_together() {
         assert!(said.starts_with(&format!("{node} is yours")), "{said}");
         gpun(&cluster, &["resume", "--node", &node]);
     }
-    // What cannot move says why.
-    let said =
-        "srun: the owner of n1 took the machine back: the job cannot be saved: its srun or salloc is outside of it";
-    shell.until(said);
-    assert_eq!(shell.wait(), 137);
+    // It has asked for n1, and waited for that.
+    shell.until("continues on n1");
+    shell.press("exit 5\n");
+    assert_eq!(shell.wait(), 5);
     outputs.iter().for_each(|file| cluster.wait_more_lines(file, 5));
     ["one/stop", "array/stop", "steps/stop"].iter().for_each(|file| cluster.touch(file));
     for job in [one, steps] {
@@ -494,5 +508,5 @@ fn a_job_goes_on_from_its_last_checkpoint_when_its_node_is_lost() {
     for pid in std::iter::once(daemon).chain(children.collect::<Vec<i32>>()).chain(supervisors.clone()) {
         let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL);
     }
-    assert_whole(&cluster, job, "count.out");
+    assert_whole_after_going_back(&cluster, job, "count.out");
 }

@@ -323,6 +323,7 @@ mod tests {
             returns: false,
             post: Default::default(),
             full_limit: None,
+            moved: None,
             dependency: None,
             het: None,
             suspension: None,

@@ -87,8 +87,11 @@ pub fn launch(
         limits: Some(limits(node, alloc, spec)),
         image: spec.container_image.clone().map(|path| pb::Image { path, work_dir: spec.container_workdir.clone() }),
         mounts,
+        nodes: nodes_of(state, job),
         ..pb::Launch::default()
     };
+    let container = if node.id == first.id { restored(state, job, container) } else { container };
+    let paths_differ = paths.std_out != paths.std_err;
     let warn =
         spec.warn.map(|warn| pb::Warn { signal: warn.signal, before_s: warn.before_s, batch_only: warn.batch_only });
     if node.id != first.id || !job.has_batch_script() {
@@ -105,12 +108,37 @@ pub fn launch(
         std_err: paths.std_err.into_bytes(),
         append: spec.open_mode == Some(OpenMode::Append),
         script: blob(job.script)?,
-        resume: checkpoint(job, 0),
-        resume_before: checkpoint(job, 1),
+        course: course(job, node, paths_differ),
         notices: Some(notices(job, node)),
         warn,
         ..container
     })
+}
+
+/// Of all its components.
+fn nodes_of(state: &State, job: &Job) -> u32 {
+    let count = |job: &Job| job.run.as_ref().map_or(0, |run| run.allocs.len() as u32);
+    job.het.map_or(count(job), |het| state.components_of(het.leader).map(|job| count(job)).sum())
+}
+
+/// With the job's checkpoint, if it has one.
+fn restored(state: &State, job: &Job, launch: pb::Launch) -> pb::Launch {
+    let first = job.moved.as_ref().filter(|_| job.checkpoint.is_some()).and_then(|moved| state.node(moved.first_node?));
+    pb::Launch {
+        resume: checkpoint(job, 0),
+        resume_before: checkpoint(job, 1),
+        resume_is_latest: job.continues(),
+        first_node: first.map(|node| node.name.clone()).unwrap_or_default(),
+        ..launch
+    }
+}
+
+/// The line that tells a job's user how it goes on. The standard output of a job that has lost nothing stays that of an undisturbed run.
+fn course(job: &Job, node: &Node, has_own_errors: bool) -> String {
+    let Some(moved) = job.moved.as_ref().filter(|_| has_own_errors || !job.continues()) else { return String::new() };
+    let (by, outcome) =
+        (signature(&node.name, &node.inventory.host_name), moved.outcome(&format!(" on {}", node.name)));
+    format!("{by}: *** JOB {} AT {{time}} {outcome}: {} ***", job.id, moved.cause())
 }
 
 fn checkpoint(job: &Job, back: u32) -> Vec<u8> {

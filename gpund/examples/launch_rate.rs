@@ -223,6 +223,7 @@ impl Bench {
             resume: None,
             resume_before: None,
             resume_at: None,
+            moves: Default::default(),
         }
     }
 

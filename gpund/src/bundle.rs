@@ -81,20 +81,20 @@ pub fn config(spec: &LaunchSpec, parts: &Parts<'_>) -> Result<Vec<u8>, NotUtf8> 
         config["linux"]["readonlyPaths"] = json!([]);
         isolate(&mut config, &spec.limits);
     }
-    config["linux"]["seccomp"] = seccomp();
+    config["linux"]["seccomp"] = seccomp(spec.moves.by_itself || spec.moves.nodes > 1);
     Ok(config.to_string().into_bytes())
 }
 
 /// The text of [`CRIU_OPTIONS`].
-pub(crate) fn criu_options(spec: &LaunchSpec) -> String {
+pub(crate) const CRIU_OPTIONS_TEXT: &str = concat!(
     // The runtime makes the new node's control group, with its limits, and starts CRIU in it. CRIU would move the job back to a group
     // of the old node's name, which has no limits.
-    let groups = "manage-cgroups=ignore\n";
-    // In a user namespace established connections cannot be restored; programs get an error on them.
-    let connections = if spec.identity.uid == 0 { "" } else { "tcp-close\n" };
-    // A program that an upgrade has replaced is a deleted file, and CRIU saves none of more than 1 MiB by itself.
-    [groups, connections, "ghost-limit 1G\n"].concat()
-}
+    "manage-cgroups=ignore\n",
+    // Connections are saved by `leave::connections`. Somebody outside who calls while the job is frozen is no obstacle.
+    "tcp-close\nskip-in-flight\n",
+    // CRIU saves no deleted file of more than 1 MiB by itself, and none that has a second name, as a named semaphore has.
+    "ghost-limit 1024G\nlink-remap\n",
+);
 
 /// A user namespace in which everybody is who they are outside. It is one more wall; a checkpoint needs it where root is not
 /// almighty; and in it the kernel counts the job's processes by themselves. That count is looked at before the work of a fork is
@@ -193,15 +193,16 @@ const ROOT_CAPABILITIES: [&str; 9] = [
 ];
 
 /// Denied with EPERM: what no capability guards fully and no batch job needs. Keyrings are not kept apart by namespaces;
-/// the others are favourite ways into a kernel.
-fn seccomp() -> Value {
+/// the others are favourite ways into a kernel. CRIU cannot save an io_uring, so a job that may be saved is told that the kernel has
+/// none, and its libraries do without.
+fn seccomp(is_never_saved: bool) -> Value {
     // A call of an architecture that is not listed kills the process.
     let architectures: &[&str] = match std::env::consts::ARCH {
         "x86_64" => &["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"],
         "aarch64" => &["SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"],
         _ => &[],
     };
-    json!({
+    let mut filter = json!({
         "defaultAction": "SCMP_ACT_ALLOW",
         "architectures": architectures,
         "syscalls": [{
@@ -209,7 +210,11 @@ fn seccomp() -> Value {
                       "init_module", "finit_module", "delete_module", "open_by_handle_at"],
             "action": "SCMP_ACT_ERRNO",
         }],
-    })
+    });
+    if let Some(calls) = filter["syscalls"].as_array_mut().filter(|_| !is_never_saved) {
+        calls.push(json!({"names": ["io_uring_setup"], "action": "SCMP_ACT_ERRNO", "errnoRet": libc::ENOSYS}));
+    }
+    filter
 }
 
 fn text(path: &Path) -> Result<&str, NotUtf8> {

@@ -255,6 +255,18 @@ impl Cgroups {
         }
     }
 
+    /// True once all processes of a group that is being frozen have stopped.
+    pub(crate) fn is_frozen(&self, sys: &dyn Sys, group: &str) -> bool {
+        let (file, line) = if self.is_v2() { ("cgroup.events", "frozen 1") } else { ("freezer.state", "FROZEN") };
+        let text = self.folder("freezer", group).and_then(|folder| sys.read(&folder.join(file)).ok());
+        String::from_utf8_lossy(&text.unwrap_or_default()).lines().any(|have| have == line)
+    }
+
+    /// The processes of a group and of those below it.
+    pub(crate) fn processes(&self, sys: &dyn Sys, group: &str) -> Vec<i32> {
+        processes(sys, self.folder("freezer", group).as_slice())
+    }
+
     /// SIGKILL to every process of a group and of those below it, until none is left. A process that the kernel cannot
     /// end within `patience` (a hung file server) is an error that names it.
     pub fn kill(&self, sys: &dyn Sys, group: &str, patience: Duration) -> io::Result<()> {

@@ -107,7 +107,7 @@ pub fn prepare(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups
         folder: &bundle,
         oom_score_adj: own_oom_score(sys).filter(|score| *score < 0).map(|_| 0),
     };
-    sys.create(&bundle.join(bundle::CRIU_OPTIONS), bundle::criu_options(spec).as_bytes(), 0o644, None)
+    sys.create(&bundle.join(bundle::CRIU_OPTIONS), bundle::CRIU_OPTIONS_TEXT.as_bytes(), 0o644, None)
         .map_err(on_node("cannot write in", &bundle))?;
     let config = bundle::config(spec, &parts).map_err(|e| LaunchError::request(e.to_string()))?;
     let path = bundle.join("config.json");
@@ -166,6 +166,9 @@ fn fill_run_folder(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, rooted: &Root
     }
     sys.own(&dir.script(), 0o500, owner).map_err(failed())?;
     sys.create(&run.join("exit"), &[0; END_FILE_SIZE], 0o600, Some(owner)).map_err(failed())?;
+    if !spec.moves.notice.is_empty() {
+        sys.create(&dir.notice(), crate::notice::line(&spec.moves.notice).as_bytes(), 0o644, None).map_err(failed())?;
+    }
     let mut argv = Vec::new();
     if !spec.hold {
         argv.clone_from(&rooted.argv_front);
@@ -487,6 +490,7 @@ pub(crate) mod tests {
             resume: None,
             resume_before: None,
             resume_at: None,
+            moves: Default::default(),
         }
     }
 

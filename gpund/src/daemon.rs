@@ -423,7 +423,8 @@ impl Daemon {
 
     fn launch(&mut self, key: Key, launch: &pb::Launch, record: &Record) -> Result<(), (ExitKind, String)> {
         let spec = self.site.spec(launch).map_err(|error| (error.kind(), error.to_string()))?;
-        let spec = LaunchSpec { kill_wait_s: u32::try_from(record.wish.kill_wait_s).unwrap_or(u32::MAX), ..spec };
+        let mut spec = LaunchSpec { kill_wait_s: u32::try_from(record.wish.kill_wait_s).unwrap_or(u32::MAX), ..spec };
+        spec.moves.by_itself = record.wish.by_itself;
         let on_node = |what: &'static str| {
             let node = self.site.node_name.clone();
             move |error: io::Error| {

@@ -195,6 +195,16 @@ impl JobDir {
         self.path.join("run")
     }
 
+    /// What process 1 writes to the job's standard error at its start, and when it is told to.
+    pub(crate) fn notice(&self) -> PathBuf {
+        self.run().join(NOTICE)
+    }
+
+    /// Exists once the job was told to end because the machine's owner waits.
+    pub(crate) fn sent_away(&self) -> PathBuf {
+        self.path.join("sent-away")
+    }
+
     /// The folder with the `criu` that the runtime is to find. Some versions of runc take no option for it.
     pub(crate) fn programs(&self) -> PathBuf {
         self.path.join("checkpoint/bin")
@@ -210,6 +220,9 @@ impl JobDir {
         self.path.join("run/script")
     }
 }
+
+/// The name of [`JobDir::notice`].
+pub(crate) const NOTICE: &str = "notice";
 
 /// Where the runtime's helpers look for programs.
 const PROGRAMS: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

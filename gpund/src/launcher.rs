@@ -13,7 +13,7 @@ use crate::hooks::Hooks;
 use crate::leave::Means;
 use crate::phase::ExitKind;
 use crate::raw::{RawText, to_hex};
-use crate::spec::{CpuLimit, Identity, ImageRoot, LaunchSpec, Limits, Mount, OpenMode, Rlimit, Root, Stdio};
+use crate::spec::{CpuLimit, Identity, ImageRoot, LaunchSpec, Limits, Mount, Moves, OpenMode, Rlimit, Root, Stdio};
 use crate::{embed, probe};
 
 /// What all launches on this node share.
@@ -193,6 +193,13 @@ impl Site {
             resume: Some(to_hex(&launch.resume)).filter(|name| !name.is_empty()),
             resume_before: Some(to_hex(&launch.resume_before)).filter(|name| !name.is_empty()),
             resume_at: launch.resume_at.parse().ok(),
+            moves: Moves {
+                notice: launch.course.clone(),
+                is_latest: launch.resume_is_latest,
+                nodes: launch.nodes,
+                by_itself: false,
+                first_node: launch.first_node.clone(),
+            },
             hosts: launch
                 .hosts
                 .iter()

@@ -3,13 +3,20 @@
 //! Each of these is a short process of its own, a child of the job's supervisor: the container's mounts exist only in that
 //! one's mount namespace. The dump is of a frozen job, and leaves it frozen: what follows is its end, or nothing has happened.
 
+mod carried;
+mod connections;
 mod criu;
-mod files;
-mod replaced;
+mod held;
+mod images;
+mod notes;
+mod ports;
+mod view;
+mod written;
 
+use std::ffi::OsString;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -19,25 +26,37 @@ use gpun_init::Order;
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Cgroups;
-use crate::container;
-use crate::jobdir::{JobDir, write_json};
+use crate::jobdir::{JobDir, NOTICE, write_json};
 use crate::names::RESOLVER_COPY;
 use crate::phase::Leaving;
 use crate::runtime_error;
 use crate::spec::LaunchSpec;
 use crate::step::away::{self, Standing};
 use crate::supervise::hold_init;
-use crate::sys::{self, Linux, Sys};
+use crate::sys::{self, Held, Linux, Sys};
 use crate::vault::{Place, Vault};
+use crate::{bundle, container};
 
 /// The job's own folders that belong to a checkpoint: what the dump refers to and no other node has.
 const PRIVATE: [&str; 4] = ["tmp", "vartmp", "upper", "run"];
+
+/// CRIU's lists of the files that are open or mapped, and of those among them that have lost their name.
+const FILES: &str = "files.img";
+const REMAPS: &str = "remap-fpath.img";
+
+/// How `gpund-shim restore` ends when the job cannot continue on this node, and when on none. Its last line says why.
+pub const NOT_HERE: i32 = 66;
+/// See [`NOT_HERE`].
+pub const NOWHERE: i32 = 67;
 
 /// A dump that fails is tried so often.
 const TRIES: u32 = 3;
 
 /// Between two tries the job runs for so long.
 const TRY_AGAIN: Duration = Duration::from_millis(100);
+
+/// How long a job may take to stand still.
+const FROZEN_WAIT: Duration = Duration::from_secs(1);
 
 /// How long process 1 may take to obey.
 const OPEN_WAIT: Duration = Duration::from_millis(200);
@@ -76,7 +95,11 @@ pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing>
     let spec = dir.read_launch()?;
     let obstacle = |why: &str| io::Error::other(format!("the job cannot be saved: {why}"));
     let criu = spec.means.criu.as_ref().ok_or_else(|| obstacle("CRIU is not installed on this node"))?;
-    if spec.hold {
+    if spec.moves.nodes > 1 {
+        return Err(obstacle("it runs on several nodes"));
+    }
+    // A controller of an earlier version would not restore it.
+    if spec.hold && spec.moves.nodes == 0 {
         return Err(obstacle("its srun or salloc is outside of it"));
     }
     if spec.resume.is_some() {
@@ -88,8 +111,13 @@ pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing>
     let mut standing = Standing::begin(dir).map_err(|error| obstacle(&error.to_string()))?;
     let cgroups = Cgroups::detect(&Linux)?;
     for left in (0..TRIES).rev() {
-        cgroups.freeze(&Linux, &spec.cgroup(), true)?;
-        match dump_frozen(dir, &spec, criu, &mut standing, until) {
+        freeze(&cgroups, &spec.cgroup())?;
+        let dumped = dump_frozen(dir, &spec, criu, &mut standing, until).and_then(|()| {
+            notes::take(dir, &spec, &cgroups.processes(&Linux, &spec.cgroup()), stays, until)?;
+            // Whoever restores it reads them without root's privileges.
+            make_readable(&image_folder(dir))
+        });
+        match dumped {
             // A command in it may have been speaking with the controller.
             Err(_) if left > 0 && Instant::now() + TRY_AGAIN < until => {
                 cgroups.freeze(&Linux, &spec.cgroup(), false)?;
@@ -105,6 +133,29 @@ pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing>
         }
     }
     Err(obstacle("it was not tried"))
+}
+
+/// Freezes a job. CRIU hangs on a process that is stopped and frozen. So one that is stopped, as by Ctrl-Z, is continued and told to
+/// stop again: it runs no instruction, and CRIU saves it as stopped.
+fn freeze(cgroups: &Cgroups, group: &str) -> io::Result<()> {
+    let is_stopped = |pid: &i32| {
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+        stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('T'))
+    };
+    // A frozen one does not show it.
+    let stopped = cgroups.processes(&Linux, group).into_iter().filter(is_stopped);
+    let stopped: Vec<(i32, Held)> = stopped.filter_map(|pid| Some((pid, Held::open(pid).ok()?))).collect();
+    cgroups.freeze(&Linux, group, true)?;
+    // What its steps say next has to be final. CRIU waits longer for a process that is stuck.
+    let begun = Instant::now();
+    while !cgroups.is_frozen(&Linux, group) && begun.elapsed() < FROZEN_WAIT {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    let members = cgroups.processes(&Linux, group);
+    for (_, process) in stopped.iter().filter(|(pid, _)| members.contains(pid)) {
+        let _ = process.signal(libc::SIGCONT).and_then(|()| process.signal(libc::SIGSTOP));
+    }
+    Ok(())
 }
 
 /// Lets a job go on that was to be saved, and its steps.
@@ -147,6 +198,8 @@ fn dump_frozen(
     }
     standing.write(&folder.join("img"))?;
     criu::provide(&Linux, dir, criu, &spec.identity)?;
+    // Without what a restore has added.
+    fs::write(dir.bundle().join(bundle::CRIU_OPTIONS), bundle::CRIU_OPTIONS_TEXT)?;
     let mut command = Command::new(&spec.runc);
     command.stdin(Stdio::null()).arg("--root").arg(&spec.runc_root);
     command.arg("checkpoint").args(images(dir)).args(["--leave-running", "--tcp-established", "--file-locks"]);
@@ -165,11 +218,7 @@ fn dump_frozen(
         std::thread::sleep(Duration::from_millis(5));
     };
     // Nothing else says that the images are complete.
-    if !status.success() {
-        return obstacle(&problem(dir, "dump.log"));
-    }
-    // Whoever restores it reads them without root's privileges.
-    make_readable(&folder.join("img"))
+    if status.success() { Ok(()) } else { obstacle(&problem(dir, "dump.log")) }
 }
 
 fn images(dir: &JobDir) -> Vec<String> {
@@ -214,13 +263,16 @@ pub fn save(dir: &JobDir, at_ms: u64) -> io::Result<()> {
 
 /// Stores the images and the private files that lie in a folder, and notes what came of it.
 fn store(dir: &JobDir, base: &Path, at_ms: u64) -> io::Result<()> {
+    sys::raw::keep_freed_memory();
     let has = |name: &&str| base.join(name).is_dir();
     let names = std::iter::once("checkpoint/img").chain(PRIVATE.into_iter().filter(has)).collect::<Vec<_>>();
     let spec = dir.read_launch()?;
     let of = |kept: Leaving| if let Leaving::Saved { manifest, .. } = kept { Some(manifest) } else { None };
     let before = kept(dir).into_iter().filter_map(of).next_back().or(spec.resume);
-    let stored = Vault::open(&spec.means.vault)?.store(base, &names, before.as_deref())?;
-    let steps = away::saved(&base.join("checkpoint/img"));
+    let images = base.join("checkpoint/img");
+    let steps = away::saved(&images);
+    let stored =
+        Vault::open(&spec.means.vault)?.store_and(base, &names, before.as_deref(), || sys::tree::remove(&images))?;
     let saved = Leaving::Saved { manifest: stored.manifest, bytes: stored.bytes, at_ms, steps };
     write_json(&result(dir), &saved, false)
 }
@@ -285,6 +337,7 @@ const AWAY: Duration = Duration::from_secs(600);
 pub fn fetch(dir: &JobDir) -> io::Result<()> {
     let spec = dir.read_launch()?;
     let Some(manifest) = &spec.resume else { return Ok(()) };
+    sys::raw::keep_freed_memory();
     let (folder, inside) = (folder(dir), folder(dir).join("from"));
     let begun = Instant::now();
     loop {
@@ -298,31 +351,7 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
         }
     }
     fs::rename(inside.join("checkpoint/img"), folder.join("img"))?;
-    DirBuilder::new().mode(0o700).create(folder.join("work"))?;
-    let list = folder.join("img/files.img");
-    let (new, written) = files::without_sizes(&fs::read(&list)?)?;
-    fs::write(&list, replaced::provide(&spec, &folder.join("img"), &new, &inside.join("run"))?)?;
-    go_back(&spec, &written)
-}
-
-/// Lets a job that ran on after its checkpoint find its files as it left them then: what it has printed since would stand twice.
-fn go_back(spec: &LaunchSpec, written: &[files::Written]) -> io::Result<()> {
-    for stream in [&spec.stdio.stdout, &spec.stdio.stderr] {
-        let name = stream.as_bytes().trim_ascii_start();
-        let inside = name.strip_prefix(b"/").unwrap_or(name);
-        let was = written.iter().find(|file| file.name.strip_prefix(b"/").unwrap_or(&file.name) == inside);
-        let Some(was) = was else { continue };
-        let who = &spec.identity;
-        sys::as_user(who.uid, who.gid, &who.groups, || {
-            let file = fs::OpenOptions::new()
-                .write(true)
-                .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
-                .open(stream.as_path())?;
-            let meta = file.metadata()?;
-            if meta.is_file() && meta.len() > was.size { file.set_len(was.size) } else { Ok(()) }
-        })?;
-    }
-    Ok(())
+    DirBuilder::new().mode(0o700).create(folder.join("work"))
 }
 
 /// Gives the job its private files, before its container is prepared.
@@ -339,7 +368,8 @@ pub fn furnish(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
     Ok(())
 }
 
-/// Puts what the job sees of the node's own files in the place of what was prepared, and gives the runtime's arguments that let it go on.
+/// Puts what the job sees of the node's own files in the place of what was prepared, and gives the runtime's arguments that let it
+/// continue. [`restore`] starts the runtime with them.
 ///
 /// # Errors
 /// They cannot be moved.
@@ -347,7 +377,7 @@ pub fn put_back(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<Ve
     let from = folder(dir).join("from");
     // The folder itself is mounted already. Its `init` is the program with which the job started, whatever this node has.
     let run = dir.run();
-    for name in sys.list(&from.join("run"))?.into_iter().filter(|name| name != RESOLVER_COPY) {
+    for name in sys.list(&from.join("run"))?.into_iter().filter(|name| name != RESOLVER_COPY && name != NOTICE) {
         sys.remove_tree(&run.join(&name)).or_else(|_| sys.remove_file(&run.join(&name)))?;
         sys.rename(&from.join("run").join(&name), &run.join(&name))?;
     }
@@ -368,6 +398,16 @@ pub fn put_back(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<Ve
     arguments.extend(["--pid-file".to_owned(), container::pid_file(dir).to_string_lossy().into_owned()]);
     arguments.push(spec.container_id());
     Ok(arguments)
+}
+
+/// Fits a checkpoint to this machine, and becomes the runtime with these arguments. Comes back only if that fails: with
+/// [`NOT_HERE`] or [`NOWHERE`], and why.
+pub fn restore(dir: &JobDir, arguments: impl Iterator<Item = OsString>) -> (i32, io::Error) {
+    let error = match dir.read_launch().and_then(|spec| notes::apply(dir, &spec).map(|()| spec.runc)) {
+        Ok(runtime) => Command::new(runtime).args(arguments).env("CRIU_CONFIG_FILE", notes::inherited(dir)).exec(),
+        Err(error) => error,
+    };
+    (if error.get_ref().is_some_and(|cause| cause.is::<written::Changed>()) { NOWHERE } else { NOT_HERE }, error)
 }
 
 /// Why the job could not go on, as CRIU or the runtime says.

@@ -411,6 +411,7 @@ pub fn ended(exit: &ExitRecord, done: &Done) -> Ended {
     let came_to_its_end = exit.kind == ExitKind::Exited && exit.started_ms > 0 && exit.signal != SIGKILL && !was_told;
     let how = match (cause, exit.kind) {
         _ if matches!(exit.leaving, Some(Leaving::NotRestored)) => EndedHow::RestoreFailed,
+        _ if matches!(exit.leaving, Some(Leaving::Outdated)) => EndedHow::FilesChanged,
         _ if exit.leaving.is_some() => EndedHow::Released,
         (None, _) if done.unsaved && was_told => EndedHow::Released,
         (Some(Cause::Released), _) if !came_to_its_end => EndedHow::Released,

@@ -2,6 +2,7 @@
 //! each other by what `SLURM_JOB_NODELIST` says. Its name servers are the node's.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use gpun_proto::HOSTS_MARK;
@@ -63,13 +64,29 @@ fn with_nodes(of_node: &str, spec: &LaunchSpec) -> String {
         lines.flat_map(|line| line.split_whitespace().skip(1)).any(|have| have == name)
     };
     let mut text = of_node.clone();
+    // A job that has moved keeps its host name and variables, and means itself by them.
+    let first = &spec.moves.first_node;
+    if !first.is_empty() && *first != spec.node_name {
+        let without = |line: &str| {
+            let mut words: Vec<&str> = line.split('#').next().unwrap_or_default().split_whitespace().collect();
+            let count = words.len();
+            words.retain(|word| word != first);
+            match words.len() {
+                left if left == count => line.to_owned(),
+                0 | 1 => String::new(),
+                _ => words.join(" ") + "\n",
+            }
+        };
+        let own = spec.own_address().unwrap_or(Ipv4Addr::LOCALHOST.into());
+        text = format!("{own}\t{first}\n") + &of_node.split_inclusive('\n').map(without).collect::<String>();
+    }
     for (name, address) in spec.hosts.iter().filter(|(name, _)| !known(name)) {
         if !text.is_empty() && !text.ends_with('\n') {
             text.push('\n');
         }
         text.push_str(&format!("{address}\t{name}\n"));
     }
-    let mut told: BTreeSet<&str> = spec.hosts.iter().map(|(name, _)| name.as_str()).collect();
+    let mut told: BTreeSet<&str> = spec.hosts.iter().map(|(name, _)| name.as_str()).chain([first.as_str()]).collect();
     for line in ours {
         let mut words = line.split('#').next().unwrap_or_default().split_whitespace();
         let address = words.next().unwrap_or_default();
@@ -101,5 +118,8 @@ mod tests {
         ] {
             assert_eq!(with_nodes(have, &spec), right);
         }
+        spec.moves.first_node = "n0".to_owned();
+        let have = "10.0.0.9 n0\n10.0.0.9 n0 old # x\n10.0.0.9 n0 # gpunion in /x\n";
+        assert_eq!(with_nodes(have, &spec), "10.0.0.1\tn0\n10.0.0.9 old\n10.0.0.1\tn1\n::1\tn2\n");
     }
 }

@@ -100,6 +100,8 @@ pub enum Leaving {
     Lost,
     /// It could not go on here from its checkpoint.
     NotRestored,
+    /// Its files have changed since its checkpoint, which is of no use any more.
+    Outdated,
 }
 
 /// Whether the script ran.

@@ -79,6 +79,25 @@ pub struct LaunchSpec {
     /// The node that saved it, in case that the vault is not shared.
     #[serde(default)]
     pub resume_at: Option<SocketAddr>,
+    /// How it came here, and whether it can leave.
+    #[serde(default)]
+    pub moves: Moves,
+}
+
+/// What a node has to know of a job's moves.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Moves {
+    /// A line for its standard error on how it continues; `{time}` is filled in.
+    pub notice: String,
+    /// It has not run since its checkpoint.
+    pub is_latest: bool,
+    /// How many nodes it has; 0: the controller is of an earlier version.
+    pub nodes: u32,
+    /// It saves its work itself.
+    pub by_itself: bool,
+    /// The host name that its processes know, if they started on another node.
+    pub first_node: String,
 }
 
 /// The submitting user. Numbers, as the submit host authenticated them: no name is looked up here.
@@ -222,6 +241,11 @@ impl LaunchSpec {
     /// The cluster's folder on this machine: the one mount that is not the user's.
     pub(crate) fn cluster_dir(&self) -> Option<&Path> {
         self.mounts.iter().find(|mount| !mount.by_user).map(|mount| mount.source.as_path())
+    }
+
+    /// The address under which other nodes reach this one.
+    pub(crate) fn own_address(&self) -> Option<IpAddr> {
+        self.hosts.iter().find(|(name, _)| *name == self.node_name).map(|(_, address)| *address)
     }
 
     /// The container's id in `runc_root`.

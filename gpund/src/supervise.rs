@@ -78,6 +78,8 @@ pub struct Supervisor<'a> {
     unsaved: Option<String>,
     /// The process that takes the job out of the vault.
     fetcher: Option<i32>,
+    /// What it means if a job that was to be restored does not start.
+    unrestored: Option<Leaving>,
     /// The machine shuts down, and ends all processes: the job's end is not its own.
     shuts_down: bool,
     log_start: u64,
@@ -109,6 +111,7 @@ impl<'a> Supervisor<'a> {
             left_ms: None,
             unsaved: None,
             fetcher: None,
+            unrestored: Some(Leaving::NotRestored),
             shuts_down: false,
             log_start: 0,
         }
@@ -305,14 +308,17 @@ impl<'a> Supervisor<'a> {
         let prepared = furnished
             .map_err(on_files())
             .and_then(|()| container::prepare(self.sys, &self.dir, &self.spec, &self.cgroups));
-        let result = prepared.and_then(|()| {
-            let args = match self.spec.resume {
-                None => container::runtime_args(&self.dir, &self.spec),
-                Some(_) => leave::put_back(self.sys, &self.dir, &self.spec).map_err(on_files())?,
-            };
-            self.begun_ms = self.sys.now_ms();
-            let spawned = self.sys.spawn(&self.spec.runc, &args);
-            spawned.map_err(container::on_node("cannot start the OCI runtime", &self.spec.runc))
+        let arguments = prepared.and_then(|()| match self.spec.resume {
+            None => Ok(container::runtime_args(&self.dir, &self.spec)),
+            Some(_) => leave::put_back(self.sys, &self.dir, &self.spec).map_err(on_files()),
+        });
+        self.begun_ms = self.sys.now_ms();
+        let result = arguments.and_then(|arguments| match self.spec.resume {
+            None => {
+                let spawned = self.sys.spawn(&self.spec.runc, &arguments);
+                spawned.map_err(container::on_node("cannot start the OCI runtime", &self.spec.runc))
+            }
+            Some(_) => self.start_own("restore", &arguments),
         });
         match result {
             Ok(pid) => self.runtime = Some(pid),
@@ -364,6 +370,12 @@ impl<'a> Supervisor<'a> {
 
     fn runtime_ended(&mut self, child: &Reaped) {
         if child.code_signal() != (0, 0) {
+            self.unrestored = match child.code_signal() {
+                (leave::NOWHERE, 0) => Some(Leaving::Outdated),
+                (_, 0) => Some(Leaving::NotRestored),
+                // The job may have run for a moment.
+                _ => None,
+            };
             let error = self.runtime_problem(child);
             return self.finish(Err(error));
         }
@@ -387,6 +399,7 @@ impl<'a> Supervisor<'a> {
         if self.spec.resume.is_some() {
             // It may have been saved while anybody might look into it.
             self.waiting.push_front(Order::Open(false));
+            self.waiting.push_front(Order::Notice);
         }
         while let Some(order) = self.waiting.pop_front() {
             let _ = self.sys.order(pid, order);
@@ -411,7 +424,8 @@ impl<'a> Supervisor<'a> {
             return LaunchError::node(format!("the OCI runtime was killed by signal {signal}"));
         }
         if self.spec.resume.is_some() {
-            return LaunchError::node(format!("it cannot go on here: {}", leave::restore_problem(&self.dir)));
+            let is_ours = [leave::NOT_HERE, leave::NOWHERE].contains(&code);
+            return LaunchError::node(if is_ours { self.last_words() } else { leave::restore_problem(&self.dir) });
         }
         let said = runtime_error::message(&self.dir.log_from(self.log_start));
         let reason = if said.is_empty() { format!("exit code {code}") } else { said };
@@ -447,6 +461,9 @@ impl<'a> Supervisor<'a> {
             Act::Signal { signal, to } => {
                 let number = u8::try_from(signal).ok().filter(|n| (1..=64).contains(n));
                 let number = number.ok_or_else(|| format!("there is no signal {signal}"))?;
+                if signal == libc::SIGTERM && self.unsaved.is_some() {
+                    let _ = self.sys.create(&self.dir.sent_away(), b"", 0o600, None);
+                }
                 self.order(match to {
                     Target::Script => Order::Script(number),
                     Target::Group => Order::Group(number),
@@ -456,8 +473,7 @@ impl<'a> Supervisor<'a> {
                 })
             }
             Act::Notice { text } => {
-                let notice = self.dir.run().join("notice");
-                self.sys.create(&notice, text.as_bytes(), 0o644, None).map_err(|e| e.to_string())?;
+                self.sys.create(&self.dir.notice(), text.as_bytes(), 0o644, None).map_err(|e| e.to_string())?;
                 self.order(Order::Notice)
             }
         }
@@ -528,7 +544,7 @@ impl<'a> Supervisor<'a> {
             let left = format!("not all could be taken away: {e}");
             record.reason = Some(record.reason.map_or(left.clone(), |r| format!("{r}; {left}")));
         }
-        record.reason = record.reason.take().or(self.unsaved.take());
+        record.reason = record.reason.take().or(self.unsaved.take().filter(|_| self.left_ms.is_none()));
         record.leaving = match self.left_ms.take() {
             Some(at_ms) => Some(self.save(at_ms).unwrap_or_else(|why| {
                 record.reason = Some(format!("its checkpoint cannot be kept: {why}"));
@@ -538,7 +554,7 @@ impl<'a> Supervisor<'a> {
                 record.reason = Some(format!("{} shut down before the job was saved", self.spec.node_name));
                 Some(Leaving::Lost)
             }
-            None if self.spec.resume.is_some() && record.kind == ExitKind::NodeFailed => Some(Leaving::NotRestored),
+            None if self.spec.resume.is_some() && record.kind == ExitKind::NodeFailed => self.unrestored.take(),
             None => None,
         };
         if let Some(program) = &self.spec.hooks.epilog {

@@ -36,6 +36,9 @@ pub const SOCKET_FOLDER: &str = "run";
 /// While this file is in a container, its job is being saved: what runs in it opens no way out, and closes those that it has.
 pub const AWAY: &str = "/.gpun/away";
 
+/// Why a node puts a new step off for as long as that takes.
+pub const BEING_SAVED: &str = "its job is being saved";
+
 /// The node's name, in the container of a job that was restored there.
 pub const HERE: &str = "/.gpun/node";
 

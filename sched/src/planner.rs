@@ -634,7 +634,16 @@ impl<'a> Planner<'a> {
     ) -> usize {
         let (closed, within) = self.reserved.of(self.state, job, self.now).unwrap_or_default();
         let request = Request::new(self.state, job, self.parts[part].partition).preferring(prefer);
-        self.shape_for(view, request.reserved(closed, within).with_set(set))
+        let request = request.reserved(closed, within).with_set(set);
+        self.avoiding_failures(job, view, request).unwrap_or_else(|| self.shape_for(view, request))
+    }
+
+    /// The shape without the nodes on which the job's restore has failed, if another node that takes jobs is large enough.
+    fn avoiding_failures(&mut self, job: &'a Job, view: usize, request: Request<'a>) -> Option<usize> {
+        let failed_on = Some(job.moved.as_ref()?.failed_on.as_slice()).filter(|nodes| !nodes.is_empty())?;
+        let shape = self.shape_for(view, Request { failed_on, ..request });
+        let idle = Table::idle(self.state, gpun_core::node::Node::takes_jobs);
+        pick_at(&idle, &self.views[view], &self.shapes[shape], &idle.free, &mut self.work).map(|_| shape)
     }
 
     fn shape_for(&mut self, view: usize, request: Request<'a>) -> usize {

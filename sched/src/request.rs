@@ -48,6 +48,8 @@ pub(crate) struct Request<'a> {
     pub exclude: &'a [String],
     /// Nodes on which the user's number is another person's.
     pub other_user: &'a [NodeId],
+    /// Nodes on which its restore has failed.
+    pub failed_on: &'a [NodeId],
     /// Reservations whose nodes are closed to the job, as bits by their order.
     pub closed: u128,
     /// The reservation that it shall run in, by its order.
@@ -88,6 +90,7 @@ impl<'a> Request<'a> {
             choice,
             exclude: &spec.exclude,
             other_user: state.machines().closed_to(job.owner.uid),
+            failed_on: &[],
             closed: 0,
             within: None,
         }
@@ -217,6 +220,7 @@ impl<'a> Request<'a> {
     pub fn admits(&self, node: &Node) -> bool {
         self.need.admits(&node.inventory)
             && !self.other_user.contains(&node.id)
+            && !self.failed_on.contains(&node.id)
             && self.prefer.iter().all(|feature| node.inventory.features.contains(feature))
             && self.tmp_disk <= node.inventory.tmp_disk
     }

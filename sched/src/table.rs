@@ -61,9 +61,14 @@ impl<'a> Table<'a> {
 
     /// The same nodes as if all were in service and no job ran.
     pub fn all_in_service(state: &'a State) -> Self {
+        Self::idle(state, |_| true)
+    }
+
+    /// The same nodes as if no job ran.
+    pub fn idle(state: &'a State, usable: fn(&Node) -> bool) -> Self {
         let whole =
             |slot: &Slot<'_>| Level { cpus: slot.node.inventory.cpus, jobs: 0, memory: slot.node.inventory.memory.0 };
-        let mut table = Self::of(state, |_| true, whole);
+        let mut table = Self::of(state, usable, whole);
         table.free.gres =
             table.slots.iter().flat_map(|slot| slot.node.inventory.gres.iter().map(|gres| gres.count)).collect();
         table

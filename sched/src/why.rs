@@ -177,7 +177,7 @@ fn shortage(table: &Table<'_>, shape: &Shape<'_>, slot: u32) -> Option<Shortage>
         let sets: Vec<String> = request.need.feature_sets.iter().map(|set| set.join("&")).collect();
         return Some(Shortage::Feature(sets.join("|")));
     }
-    if shape.excluded.binary_search(&slot).is_ok() {
+    if shape.excluded.binary_search(&slot).is_ok() || request.failed_on.contains(&node.id) {
         return Some(Shortage::Excluded);
     }
     if request.other_user.contains(&node.id) {

@@ -413,6 +413,24 @@ fn a_saved_job_goes_on_where_the_processor_can_do_as_much() {
 }
 
 #[test]
+fn a_failed_restore_is_tried_on_another_node_if_one_could_take_the_job() {
+    for (other_cpus, is_drained, right) in [(2, false, "1=n2:2"), (2, true, "1=n1:2"), (1, false, "1=n1:2")] {
+        let all = vec![("n1", cpus(2)), ("n2", cpus(other_cpus))];
+        let mut cluster = Cluster::new(all, vec![Partition::all_nodes("batch")]);
+        let job = cluster.submit(nodes(1, 2, 600));
+        cluster.run_plan();
+        cluster.launch(job);
+        cluster.release(job, &[]);
+        cluster.run_plan();
+        cluster.end_as(job, gpun_core::command::EndedHow::RestoreFailed, None);
+        if is_drained {
+            cluster.node("n2", NodeChange::Drain { reason: "its owner".to_owned() });
+        }
+        assert_eq!(cluster.starts(&cluster.plan()), [right]);
+    }
+}
+
+#[test]
 fn a_job_that_would_take_less_time_starts_before_room_is_needed() {
     let mut cluster = Cluster::of(2, cpus(2));
     cluster.submit(on(tasks(2, 1800), &["n1"]));

@@ -202,7 +202,7 @@ impl Controller {
         let held = (run.script_node() != Some(node) || job.spec.client.is_some()).then_some(node);
         let origin = job.array_id().unwrap_or(job.id);
         let key = Key { job: job.id, attempt };
-        let resume = job.checkpoint.as_ref().filter(|_| held.is_none()).map(|saved| saved.manifest);
+        let resume = job.checkpoint.as_ref().filter(|_| run.script_node() == Some(node)).map(|saved| saved.manifest);
         Some(Launch { resume, key, cpus: alloc.cpus.clone(), task: job.array_task().unwrap_or(0), origin, held })
     }
 }

@@ -14,7 +14,12 @@ use std::{
 use anyhow::{Context, bail};
 use gpun_compat::{array, memory, printable::printable, time};
 use gpun_proto::{
-    core::{JobId, job::JobState, job_ref::JobRef},
+    core::{
+        JobId,
+        job::JobState,
+        job_ref::JobRef,
+        moves::{Course, Move},
+    },
     pb::{Guest, OwnerAnswer, OwnerAsk, OwnerDrain, OwnerLeave, OwnerLook, OwnerResume, owner_ask::Ask},
     step::{Frames, SOCKET_FOLDER, by_folder, frame},
 };
@@ -228,15 +233,26 @@ fn follow(guests: &[Guest], door: &mut Door, out: &mut Out) -> anyhow::Result<()
         left.retain(|guest| {
             let Some(view) = jobs.jobs.iter().find(|view| view.job.id.0 == guest.job_id) else { return false };
             let went_on = is_lent || view.job.attempt.0 > guest.attempt;
+            let moved = view.job.moved.as_deref().filter(|moved| moved.attempt.0 >= guest.attempt);
+            let set_back = moved.filter(|moved| moved.course != Course::Continues);
+            let cause = |moved: &Move| format!(": {}", moved.cause());
             let what = match view.job.state {
                 // What was saved of it has arrived there.
                 JobState::Running if went_on && handover::has_started(&view.job) => {
-                    format!("goes on on {}", view.nodes.join(","))
+                    let nodes = view.nodes.join(",");
+                    match set_back {
+                        Some(moved) => format!("{}: {}", moved.outcome(&format!(" on {nodes}")), moved.cause()),
+                        None => format!("goes on on {nodes}"),
+                    }
                 }
                 JobState::Running | JobState::Suspended => return true,
                 // No plan has looked at it yet, or the next one will.
                 JobState::Pending if view.last_evaluated.is_none() || started.elapsed() < PLACED_WITHIN => return true,
-                JobState::Pending => "waits for another node".to_owned(),
+                JobState::Pending => {
+                    let then = set_back.map(|moved| format!(", and then {}: {}", moved.outcome(""), moved.cause()));
+                    format!("waits for another node{}", then.unwrap_or_default())
+                }
+                JobState::Preempted => format!("has ended for good{}", set_back.map_or_else(String::new, cause)),
                 _ => "has ended".to_owned(),
             };
             out.line(&printable(&format!("Job {} of {} {what}.", guest.job_id, guest.user)));

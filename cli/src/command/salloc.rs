@@ -194,7 +194,7 @@ impl Wanted {
     fn attend(&self, allocation: &mut Allocation, signals: &SignalFd, mut child: Child) -> u8 {
         let pid = Pid::from_raw(child.id() as i32);
         let from_terminal = std::io::stdin().is_terminal();
-        let (mut revoked, mut killed) = (false, false);
+        let (mut revoked, mut killed, mut is_away) = (false, false, false);
         loop {
             // Reaped only here, so the number is the child's as long as it is used.
             if let Ok(Some(status)) = child.try_wait() {
@@ -226,6 +226,7 @@ impl Wanted {
                 }
             }
             allocation.look();
+            allocation.say_moves(&mut is_away);
             if revoked || !allocation.is_over() {
                 continue;
             }

@@ -22,6 +22,7 @@ use gpun_proto::pb::{
     WindowSize, create_step_reply,
 };
 use gpun_proto::quick::CallError;
+use gpun_proto::step::BEING_SAVED;
 use gpun_proto::{decode, encode};
 use jiff::tz::TimeZone;
 use nix::sys::signalfd::SignalFd;
@@ -32,7 +33,7 @@ use crate::allocation::{self, Allocation, Asked, Waited};
 use crate::step::link::{Link, NoLink};
 use crate::step::session::{self, Input, Rules, Session};
 use crate::step::streams::{Mode, Names, Streams, Which};
-use crate::step::{around, components, mpi, terminal, variables};
+use crate::step::{around, components, follow, mpi, terminal, variables};
 use crate::{
     cluster, controller,
     out::{Out, complain},
@@ -218,7 +219,7 @@ fn enter(
     let mut asked: Vec<_> = nodes.iter().zip(places).map(knock).collect();
     let mut links = Vec::new();
     for (place, first) in nodes.iter().zip(places).zip(asked.drain(..)) {
-        let started = Instant::now();
+        let mut started = Instant::now();
         let mut tried = first.and_then(Link::enter);
         loop {
             let why = match tried {
@@ -229,6 +230,13 @@ fn enter(
                 Err(NoLink::Refused(why)) => return Err((place.0.name.clone(), why)),
                 Err(NoLink::Connect(error)) => format!("it can't be reached: {error}"),
                 Err(NoLink::Closed) => "it closed the connection".to_owned(),
+                Err(NoLink::Busy(why)) if why == BEING_SAVED => {
+                    if !follow::is_still_there(hello) {
+                        return Err((place.0.name.clone(), "its job has left the node".to_owned()));
+                    }
+                    (started, tried) = (Instant::now(), knock(place).and_then(Link::enter));
+                    continue;
+                }
                 Err(NoLink::Busy(why)) => why,
             };
             if started.elapsed() > PATIENCE {
@@ -281,7 +289,15 @@ impl Program {
         };
         let copied = options.bcast.as_ref().map(|to| around::broadcast(job, options.job.quiet, argv, to));
         let started = match copied.transpose() {
-            Ok(copy) => self.start(job, allocation.as_ref(), copy),
+            Ok(copy) => {
+                let mut waiting = follow::Waiting::new(job, &signals, options.job.quiet);
+                loop {
+                    match self.start(job, allocation.as_ref(), copy.clone()) {
+                        Err(_) if waiting.is_worth_another_try() => {}
+                        started => break started,
+                    }
+                }
+            }
             Err(text) => Err(text.into()),
         };
         match started {

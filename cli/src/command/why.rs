@@ -8,6 +8,7 @@ use gpun_proto::{
     core::{
         JobId, TimeMs,
         job::{ArrayRole, Job, JobState, Reason},
+        moves::Course,
         view::{Cause, WhyView},
     },
     decode, encode, pb,
@@ -112,7 +113,25 @@ pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
         }
         ended => out.push_str(&over(job, ended, zone)),
     }
-    if let Some(text) = &job.reason_text {
+    let moved = job.moved.as_ref();
+    match moved {
+        // It did not come to that.
+        Some(moved) if moved.attempt == job.attempt && job.state.is_final() && job.run.is_some() => {
+            let _ = write!(out, "\n  {}.", upper(&printable(&moved.cause())));
+        }
+        Some(moved) => {
+            let _ = write!(out, "\n  Last move: {}. From there it {}.", printable(&moved.cause()), moved.outcome(""));
+            if job.restarts > 1 {
+                let _ = write!(
+                    out,
+                    "\n  `sacct -D -j {} -o NodeList,SystemComment%200` tells of its earlier moves.",
+                    job.id
+                );
+            }
+        }
+        None => {}
+    }
+    if let Some(text) = job.reason_text.as_ref().filter(|text| moved.is_none_or(|moved| moved.detail != **text)) {
         let _ = write!(out, "\n  {}", printable(text));
     }
     out.push('\n');
@@ -125,7 +144,7 @@ fn over(job: &Job, state: JobState, zone: &TimeZone) -> String {
         JobState::Cancelled => "was cancelled".to_owned(),
         JobState::Timeout => "reached its time limit and was ended".to_owned(),
         JobState::NodeFail => "lost its node".to_owned(),
-        JobState::Preempted => "gave way to another job".to_owned(),
+        JobState::Preempted => "had to leave its node, and ended for good".to_owned(),
         JobState::BootFail => "failed: its node did not come up".to_owned(),
         JobState::Deadline => "could not end by its deadline".to_owned(),
         JobState::OutOfMemory => "used more memory than it was given and was ended".to_owned(),
@@ -253,6 +272,14 @@ fn as_json(answer: &WhyView) -> Value {
         "state": format!("{:?}", job.state).to_uppercase(), "ahead": answer.ahead, "causes": causes,
         "start_estimate_ms": answer.job.start_estimate.map(|at| at.0),
         "planned_nodes": answer.job.planned_nodes, "nodes": answer.job.nodes,
+        "last_move": job.moved.as_ref().map(|moved| {
+            let course = match moved.course {
+                Course::Continues => "continues",
+                Course::GoesBack => "goes_back",
+                Course::StartsAgain => "starts_again",
+            };
+            json!({ "course": course, "lost_s": moved.lost_s, "cause": moved.cause() })
+        }),
         "text": sentences(answer, &TimeZone::UTC),
     })
 }

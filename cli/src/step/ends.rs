@@ -88,6 +88,11 @@ impl Ends {
         self.ends.values().any(|end| matches!(i32::from(end.signal), nix::libc::SIGKILL | nix::libc::SIGTERM))
     }
 
+    /// Whether a signal has ended a task.
+    pub fn any_signalled(&self) -> bool {
+        self.ends.values().any(|end| end.signal != 0)
+    }
+
     /// srun's exit status: the highest of the tasks'.
     pub fn status(&self) -> u8 {
         self.ends.values().map(|end| end.status()).max().unwrap_or(0)

@@ -13,7 +13,7 @@ use gpun_proto::pb::{StepHello, StepNode, ToStep, from_step::Message as Heard, t
 use gpun_proto::step::{AWAY, HERE, frame};
 
 pub use super::wire::NoLink;
-use super::wire::Wire;
+use super::{follow, wire::Wire};
 use crate::out::complain;
 
 /// How long a node that can't be reached any more is looked for. It waits as long.
@@ -42,10 +42,31 @@ pub struct Link {
 
 /// How the node is reached again.
 #[derive(Clone)]
-struct Way {
+pub(super) struct Way {
     cluster: PathBuf,
-    node: StepNode,
-    hello: StepHello,
+    pub node: StepNode,
+    pub hello: StepHello,
+}
+
+/// What the search for a node gives.
+pub(super) enum Found {
+    /// The job waits for a node.
+    Waits,
+    /// A connection, how many messages that node has dealt with, and the node.
+    Node(Box<(Wire, u64, StepNode)>),
+}
+
+/// What became of a connection that was not open.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Mended {
+    /// Nothing to tell.
+    Same,
+    /// The job has left its node and waits for another.
+    Waits,
+    /// The step is there again, after that or on another node.
+    Moved,
+    /// The node is gone for good.
+    Lost,
 }
 
 enum State {
@@ -53,12 +74,20 @@ enum State {
     /// The connection broke; what had arrived is still dealt with.
     Broken,
     /// The node had it closed, as the job is being saved.
-    Left,
+    Left {
+        /// This process is in that job.
+        is_inside: bool,
+    },
+    /// The step is looked for wherever its job goes.
+    Following {
+        has_waited: bool,
+        back: Receiver<Found>,
+    },
     /// Another is being made.
     Away {
         since: Instant,
         told: bool,
-        back: Receiver<(Wire, u64)>,
+        back: Receiver<Found>,
     },
     /// The node has said its last word.
     Over,
@@ -173,8 +202,9 @@ impl Link {
         match message {
             Some(Heard::Done(_) | Heard::Refused(_)) => self.state = State::Over,
             Some(Heard::Leave(_)) => {
+                // Before it is closed: then the job may be saved, with this process.
+                self.state = State::Left { is_inside: Path::new(AWAY).exists() };
                 self.wire.close()?;
-                self.state = State::Left;
             }
             _ => {}
         }
@@ -205,51 +235,73 @@ impl Link {
         matches!(self.state, State::Open | State::Over)
     }
 
-    /// Makes another connection in place of a broken one. False: the node is gone for good.
-    pub fn mend(&mut self) -> bool {
+    /// Whether the step's job is being moved, and this process is outside of it.
+    pub fn is_following(&self) -> bool {
+        matches!(self.state, State::Following { .. })
+    }
+
+    /// Makes another connection in place of one that is broken or closed.
+    pub fn mend(&mut self) -> Mended {
         match &mut self.state {
-            State::Open | State::Over => true,
-            State::Left if Path::new(AWAY).exists() => true,
-            State::Left => {
+            State::Open | State::Over => {}
+            State::Left { is_inside: true } if Path::new(AWAY).exists() => {}
+            State::Left { is_inside: true } => {
                 // It may be another one by now.
                 if let Ok(name) = fs::read_to_string(HERE) {
                     (self.way.node.name, self.node) = (name.clone(), name);
                 }
                 self.look_for_it(Instant::now() + RETURN_WAIT);
-                true
             }
-            State::Broken => {
-                self.look_for_it(Instant::now());
-                true
+            State::Left { is_inside: false } => {
+                let ((found, back), way) = (channel(), self.way_back());
+                thread::spawn(move || follow::step(way, &found));
+                self.state = State::Following { has_waited: false, back };
             }
+            State::Broken => self.look_for_it(Instant::now()),
+            State::Following { has_waited, back } => match back.try_recv() {
+                Ok(Found::Waits) if !std::mem::replace(has_waited, true) => return Mended::Waits,
+                Ok(Found::Node(found)) => {
+                    let has_moved = *has_waited || found.2.name != self.node;
+                    return self.resume(*found, if has_moved { Mended::Moved } else { Mended::Same });
+                }
+                Ok(Found::Waits) | Err(TryRecvError::Empty) => {}
+                Err(TryRecvError::Disconnected) => return Mended::Lost,
+            },
             State::Away { since, told, back } => match back.try_recv() {
-                Ok((wire, heard)) => {
+                Ok(Found::Node(found)) => {
                     if *told {
                         complain(&format!("srun: {}: connected again", self.node));
                     }
-                    (self.wire, self.state) = (wire, State::Open);
-                    self.outbox.begin(Vec::new(), heard, self.wire.seal()).is_ok() && self.flush().is_ok()
+                    return self.resume(*found, Mended::Same);
                 }
-                Err(TryRecvError::Empty) => {
-                    if !*told && since.elapsed() > TELL_AFTER {
-                        *told = true;
-                        complain(&format!(
-                            "srun: {}: the connection broke; the tasks go on while it is made anew",
-                            self.node
-                        ));
-                    }
-                    true
+                Err(TryRecvError::Disconnected) => return Mended::Lost,
+                _ if !*told && since.elapsed() > TELL_AFTER => {
+                    *told = true;
+                    complain(&format!(
+                        "srun: {}: the connection broke; the tasks go on while it is made anew",
+                        self.node
+                    ));
                 }
-                Err(TryRecvError::Disconnected) => false,
+                _ => {}
             },
         }
+        Mended::Same
+    }
+
+    /// Says on a new connection what the node lacks.
+    fn resume(&mut self, (wire, heard, node): (Wire, u64, StepNode), mended: Mended) -> Mended {
+        (self.wire, self.state, self.node, self.way.node) = (wire, State::Open, node.name.clone(), node);
+        let is_whole = self.outbox.begin(Vec::new(), heard, self.wire.seal()).is_ok() && self.flush().is_ok();
+        if is_whole { mended } else { Mended::Lost }
+    }
+
+    fn way_back(&mut self) -> Way {
+        Way { hello: StepHello { heard: self.inbox.tell(), ..self.way.hello.clone() }, ..self.way.clone() }
     }
 
     /// Makes another connection. The user is told after a while, from `since` on.
     fn look_for_it(&mut self, since: Instant) {
-        let (found, back) = channel();
-        let mut way = self.way.clone();
-        way.hello.heard = self.inbox.tell();
+        let ((found, back), way) = (channel(), self.way_back());
         thread::spawn(move || way.find().map(|it| drop(found.send(it))));
         self.state = State::Away { since, told: false, back };
     }
@@ -265,15 +317,18 @@ impl Link {
 }
 
 impl Way {
+    /// One try.
+    pub(super) fn enter(&self) -> Result<Found, NoLink> {
+        let mut wire = Wire::knock(&self.cluster, &self.node, &self.hello)?;
+        let heard = wire.enter()?;
+        Ok(Found::Node(Box::new((wire, heard, self.node.clone()))))
+    }
+
     /// Looks for the node; none: it did not come back in time, or lets nobody in any more.
-    fn find(&self) -> Option<(Wire, u64)> {
+    fn find(&self) -> Option<Found> {
         let started = Instant::now();
         while started.elapsed() < RETURN_WAIT {
-            let entered = Wire::knock(&self.cluster, &self.node, &self.hello).and_then(|mut wire| {
-                let heard = wire.enter()?;
-                Ok((wire, heard))
-            });
-            match entered {
+            match self.enter() {
                 Ok(found) => return Some(found),
                 Err(NoLink::Refused(_)) => return None,
                 Err(_) => thread::sleep(TRY_EVERY),

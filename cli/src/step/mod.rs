@@ -3,6 +3,7 @@
 pub mod around;
 pub mod components;
 pub mod ends;
+pub mod follow;
 pub mod link;
 pub mod mpi;
 pub mod session;

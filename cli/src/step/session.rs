@@ -18,7 +18,7 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 
 use super::ends::{End, Ends, named};
-use super::link::Link;
+use super::link::{Link, Mended};
 use super::streams::{Streams, Which};
 use super::terminal;
 use crate::allocation::Allocation;
@@ -81,12 +81,14 @@ pub struct Session {
     rules: Rules,
     /// The allocation that was made for the step.
     allocation: Option<Allocation>,
+    /// This process's terminal, while all keys go to the task's.
+    raw: Option<terminal::Raw>,
 }
 
 impl Session {
     /// A session over these connections.
     pub fn new(links: Vec<Link>, rules: Rules, allocation: Option<Allocation>) -> Self {
-        Self { links, rules, allocation }
+        Self { links, rules, allocation, raw: None }
     }
 
     /// Starts the tasks and stays until all have ended; gives the exit status. There is a launch for each connection.
@@ -97,7 +99,7 @@ impl Session {
                 return 1;
             }
         }
-        let raw = self.rules.pty.then(terminal::Raw::enter).flatten();
+        self.raw = self.rules.pty.then(terminal::Raw::enter).flatten();
         let mut live = Live::new(input, self.links.len());
         let result = self.converse(&mut live, signals, &mut streams);
         if result.is_ok() {
@@ -105,14 +107,16 @@ impl Session {
             let whole = self.links.iter_mut().zip(&live.gone).filter(|(_, gone)| **gone != Some(Gone::Lost));
             whole.for_each(|(link, _)| link.wait_closed(until));
         }
-        drop(raw);
+        self.raw = None;
         let finished = streams.finish();
         self.tell(&mut live);
         let lost = live.gone.contains(&Some(Gone::Lost));
         if live.ends.any_killed() && !self.rules.quiet && !lost && !live.forced {
             complain(&format!("srun: Force Terminated {}", self.rules.step));
         }
-        if let Some(allocation) = self.allocation.as_mut().filter(|_| live.ends.any_killed() && !self.rules.quiet) {
+        if let Some(allocation) = self.allocation.as_mut().filter(|_| !self.rules.quiet && !live.forced)
+            && (live.ends.any_signalled() || lost || allocation.is_unsaved())
+        {
             allocation.say_taken_back();
         }
         let status = match result.and(finished) {
@@ -134,14 +138,12 @@ impl Session {
     fn converse(&mut self, live: &mut Live, signals: &SignalFd, streams: &mut Streams) -> io::Result<()> {
         loop {
             for at in 0..self.links.len() {
-                while live.gone[at].is_none()
-                    && let Some(message) = self.links[at].waiting()?
-                {
-                    self.hear(at, message, live, streams)?;
+                self.hear_all(at, live, streams)?;
+                if live.gone[at].is_none() {
+                    self.mend(at, live);
                 }
-                if live.gone[at].is_none() && !self.links[at].mend() {
-                    self.lose(at, live);
-                }
+                // A new connection may have brought the step's last words with its greeting.
+                self.hear_all(at, live, streams)?;
             }
             if live.gone.iter().all(Option::is_some) {
                 return Ok(());
@@ -193,6 +195,40 @@ impl Session {
                     self.lose(at, live);
                 }
             }
+        }
+    }
+
+    fn hear_all(&mut self, at: usize, live: &mut Live, streams: &mut Streams) -> io::Result<()> {
+        while live.gone[at].is_none()
+            && let Some(message) = self.links[at].waiting()?
+        {
+            self.hear(at, message, live, streams)?;
+        }
+        Ok(())
+    }
+
+    /// Looks after a connection that is not open, and tells where the job is.
+    fn mend(&mut self, at: usize, live: &mut Live) {
+        let link = &mut self.links[at];
+        // Who has given the step up does not wait until it has a node.
+        if link.is_following() && (live.forced || live.terminated.is_some()) {
+            self.allocation.iter().for_each(Allocation::cancel);
+            return live.gone[at] = Some(Gone::Lost);
+        }
+        let (mended, step) = (link.mend(), &self.rules.step);
+        let news = match mended {
+            Mended::Same => return,
+            Mended::Lost => return self.lose(at, live),
+            Mended::Waits => format!("{step} had to leave {}, and waits for a node; Ctrl-C twice gives up", link.node),
+            Mended::Moved => format!("{step} continues on {}", link.node),
+        };
+        // While it waits, Ctrl-C is this process's.
+        let line_end = if self.raw.take().is_some() { "\n" } else { "" };
+        if !self.rules.quiet {
+            complain(&format!("{line_end}srun: {news}"));
+        }
+        if mended == Mended::Moved {
+            self.raw = self.rules.pty.then(terminal::Raw::enter).flatten();
         }
     }
 
@@ -349,6 +385,7 @@ impl Session {
             }
             Ok(Signal::SIGCONT) => complain("srun: got SIGCONT"),
             Ok(Signal::SIGINT) if self.rules.quit_on_interrupt => self.force(live),
+            Ok(Signal::SIGINT) if self.links.iter().any(Link::is_following) => self.interrupted(live),
             Ok(Signal::SIGINT) if !self.rules.hand_on_interrupts => self.interrupted(live),
             Ok(Signal::SIGTERM | Signal::SIGHUP) => self.force(live),
             Ok(_) => self.signal(number),

@@ -88,6 +88,11 @@ impl Applying<'_> {
     /// What only the job's present values decide. Asked before a task is split off: a refused act changes nothing.
     fn may_change(&self, who: &Identity, act: &Act, job: &Job) -> Result<(), Refusal> {
         match act {
+            Act::Save(_) | Act::Restore { .. } if job.spec.client.is_some() && self.version >= 14 => {
+                Err(Refusal::Invalid {
+                    what: "a checkpoint of an srun or salloc, which moves with a drain and never goes back,".to_owned(),
+                })
+            }
             Act::Release(_) if job.hold == Hold::Admin && !is_operator(self.state, who) => Err(Refusal::AccessDenied),
             Act::Signal { .. } | Act::SignalStep { .. } if job.signals.len() >= SIGNALS_MAX => {
                 Err(Refusal::Invalid { what: "one more signal for this run".to_owned() })
@@ -223,7 +228,13 @@ impl Applying<'_> {
 
     fn save(&mut self, who: &Identity, id: JobId) -> Result<(), Refusal> {
         self.state.admit_save(who, self.state.job(id).ok_or(Refusal::UnknownJob)?)?;
-        self.change(id, |job| job.saves = job.saves.saturating_add(1)).ok_or(Refusal::UnknownJob)
+        // What is said from now on is about this one.
+        let forgets = self.version >= 14;
+        self.change(id, |job| {
+            job.saves = job.saves.saturating_add(1);
+            job.unsaved.take_if(|_| forgets);
+        })
+        .ok_or(Refusal::UnknownJob)
     }
 
     fn restore(&mut self, id: JobId, back: u32) -> Result<(), Refusal> {
@@ -232,6 +243,7 @@ impl Applying<'_> {
         let saved = saved.ok_or_else(|| Refusal::Invalid { what: "the number of the checkpoint".into() })?;
         self.change(id, |job| {
             job.checkpoint = Some(saved);
+            job.settle_move();
             if job.holds_resources() {
                 job.end_order = Some(EndOrder { cause: EndCause::Requeue { hold: false }, since: now });
             }
@@ -243,7 +255,7 @@ impl Applying<'_> {
         let now = self.now;
         self.change(id, |job| {
             // As in Slurm, who asks for that wants it to start from its beginning.
-            job.checkpoint = None;
+            (job.checkpoint, job.moved) = (None, None);
             if job.holds_resources() {
                 job.end_order = Some(EndOrder { cause: EndCause::Requeue { hold }, since: now });
             } else {

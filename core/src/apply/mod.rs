@@ -34,6 +34,7 @@ use crate::{
     job::{ArrayRole, EndCause, Job, JobState},
     mail::Standing as Heard,
     mirror::{MirrorSink, SINGLE, Table, encode, request_key},
+    moves::Left,
 };
 
 impl State {
@@ -138,6 +139,15 @@ impl Applying<'_> {
         let heard = Heard::of(&job, self.now);
         let ran = job.holds_resources().then(|| job.clone());
         let result = how(job.make_mut());
+        // What a node reports says more.
+        if let Some(ran) = ran.as_deref().filter(|_| self.version >= 14 && self.ended_attempt.is_none()) {
+            note_order(job.make_mut(), ran, self.now);
+        }
+        if let Some(count) = self.state.step_counts.get(&id).filter(|_| job.run.is_none())
+            && let Some(moved) = &mut job.make_mut().moved
+        {
+            moved.next_step = count.next;
+        }
         self.record(&job, was_over, ran.as_deref());
         self.write_letters(&mut job, heard);
         if depend::Standing::of(&job) != before {
@@ -167,14 +177,18 @@ impl Applying<'_> {
         }
         let (Some(ran), None) = (attempt.as_deref().or(ran), &job.run) else { return };
         let by_request = ran.end_order.is_some_and(|order| matches!(order.cause, EndCause::Requeue { .. }));
+        let moved = job.moved.as_ref().filter(|moved| moved.attempt == ran.attempt);
         let (end, state) = match ran.state {
             JobState::Preempted => (AttemptEnd::WithJob, JobState::Preempted),
-            _ if by_request => (AttemptEnd::Requeued, JobState::Cancelled),
+            _ if by_request || moved.is_some_and(|moved| moved.why != NODE_LOST) => {
+                (AttemptEnd::Requeued, JobState::Cancelled)
+            }
             _ => (AttemptEnd::NodeFail, JobState::Cancelled),
         };
         let steps = self.end_steps(ran, state);
         let ended = ran.ended.unwrap_or(self.now);
-        let told = Job { reason_text: why_it_moved(job, ran, end, ended), ..ran.clone() };
+        let reason_text = moved.map(|moved| moved.summary()).or_else(|| why_it_moved(job, ran, end, ended));
+        let told = Job { reason_text, ..ran.clone() };
         history::write(self.state, &told, end, ended, steps, self.mirror);
     }
 
@@ -288,12 +302,31 @@ fn tasks_of(array: &ArrayRole) -> u64 {
     }
 }
 
-/// Says of an attempt why the job did not stay, and what that cost. `job` is as it waits now.
+/// Why a job leaves its node.
+const RETURNED: &str = "it returned to the machine from which it came";
+const TAKEN_BACK: &str = "its machine was taken back by the owner";
+const NODE_LOST: &str = "its node was lost";
+
+/// Notes why a job leaves its nodes, if a change from `ran` has ordered that.
+fn note_order(job: &mut Job, ran: &Job, now: TimeMs) {
+    if ran.end_order.is_some() || !(job.is_requeuing() || job.state == JobState::Pending) {
+        return;
+    }
+    let why = match job.end_order.map(|order| order.cause) {
+        // As in Slurm, nothing is said to who asks for that.
+        Some(EndCause::Requeue { .. }) if job.checkpoint.is_none() => return job.moved = None,
+        Some(EndCause::Requeue { .. }) => "it was sent back with gpun restore",
+        _ => NODE_LOST,
+    };
+    job.note_move(ran, Left::Unsaved, (why, ""), now);
+}
+
+/// Says of an attempt that has no [`crate::moves::Move`] why the job did not stay, and what that cost. `job` is as it waits now.
 fn why_it_moved(job: &Job, ran: &Job, end: AttemptEnd, ended: TimeMs) -> Option<String> {
     let why = match (ran.state, end) {
-        (JobState::Preempted, _) if ran.returns => "it returned to the machine from which it came",
-        (JobState::Preempted, _) => "its machine was taken back by the owner",
-        (_, AttemptEnd::NodeFail) => "its node was lost",
+        (JobState::Preempted, _) if ran.returns => RETURNED,
+        (JobState::Preempted, _) => TAKEN_BACK,
+        (_, AttemptEnd::NodeFail) => NODE_LOST,
         _ => return None,
     };
     let begun = ran.run.as_ref()?.placed;

@@ -1,11 +1,12 @@
 //! What nodes say of their jobs.
 
-use super::Applying;
+use super::{Applying, NODE_LOST, RETURNED, TAKEN_BACK};
 use crate::{
     JobId, NodeId, Outcome, Refusal, TimeMs,
     checkpoint::{Checkpoint, RESTORES_MAX, WHY_MAX},
     command::{Ended, EndedHow, JobEvent, JobReport},
     job::{EndCause, EndOrder, ExitStatus, Hold, Job, JobState, Reason},
+    moves::Left,
     node::Mark,
     quota,
     run::{Part, PartEnd, PartEvent, Run},
@@ -98,7 +99,8 @@ impl Applying<'_> {
         if ended.how == EndedHow::OtherUser {
             self.close_to(attempt.owner.uid, node);
         }
-        let is_lent = self.state.node(node).is_some_and(|node| self.state.machines.is_lent(&node.name));
+        let name = self.state.node(node).map(|node| node.name.clone()).unwrap_or_default();
+        let (is_lent, notes_moves) = (self.state.machines.is_lent(&name), self.version >= 14);
         let allocs = attempt.run.iter().flat_map(|run| &run.allocs);
         for alloc in allocs.filter(|alloc| speaks_for_all || alloc.node == node) {
             self.touch_busy(alloc.node);
@@ -118,10 +120,14 @@ impl Applying<'_> {
             // So it stands in the history, whatever becomes of the job.
             job.state = JobState::Preempted;
         }
-        self.ended_attempt = Some(attempt);
+        self.ended_attempt = Some(attempt.clone());
         self.change(id, |job| {
             job.take_end(node, now, &ended);
             if job.end_order.is_none() {
+                job.take_checkpoint(node, &ended);
+                if notes_moves {
+                    job.note_end(&attempt, (node, &name), &ended, now);
+                }
                 job.conclude((node, is_lent), now, &ended, faults_max);
             }
             if speaks_for_all || !job.has_parts_left() {
@@ -165,7 +171,7 @@ impl Job {
     /// Keeps the checkpoint of a part that the machine's owner ended, or counts one from which the job could not go on.
     fn take_checkpoint(&mut self, node: NodeId, ended: &Ended) {
         match (&ended.checkpoint, ended.how) {
-            (Some(new), _) => {
+            (Some(new), EndedHow::Released | EndedHow::RestoreFailed) => {
                 self.keep_checkpoint(node, new);
                 self.leave_home(node);
             }
@@ -175,35 +181,62 @@ impl Job {
                     if old.failed < RESTORES_MAX { Some(old) } else { old.before.map(|before| *before) }
                 });
             }
+            (None, EndedHow::FilesChanged) => self.checkpoint = None,
             _ => {}
         }
     }
 
+    fn is_first(&self, node: NodeId) -> bool {
+        self.run.as_ref().and_then(Run::script_node) == Some(node)
+    }
+
+    /// What the end of a node's part means for the job.
+    fn meaning(&self, node: NodeId, how: EndedHow) -> EndedHow {
+        match how {
+            // A container without a script never ends by itself: somebody killed it.
+            EndedHow::Exited | EndedHow::Ordered if !(self.is_first(node) && self.has_batch_script()) => EndedHow::Lost,
+            EndedHow::TimeLimit if !self.is_first(node) => EndedHow::Lost,
+            how => how,
+        }
+    }
+
+    /// Notes why a part ended, where that takes the job off its node.
+    fn note_end(&mut self, ran: &Self, (node, name): (NodeId, &str), ended: &Ended, now: TimeMs) {
+        let has_begun = ran.run.as_ref().is_some_and(|run| run.launched.is_some() || run.resumed_s.is_some());
+        let left = if ended.checkpoint.is_some() { Left::Saved } else { Left::Unsaved };
+        let (left, why) = match self.meaning(node, ended.how) {
+            EndedHow::RestoreFailed => (Left::NotRestored(node), format!("it could not be restored on {name}")),
+            EndedHow::FilesChanged => (Left::Unsaved, "its checkpoint cannot be used".to_owned()),
+            EndedHow::Released if has_begun && ran.returns => (left, RETURNED.to_owned()),
+            EndedHow::Released if has_begun => (left, TAKEN_BACK.to_owned()),
+            EndedHow::Lost if has_begun => (left, NODE_LOST.to_owned()),
+            _ => return,
+        };
+        self.note_move(ran, left, (&why, ended.text.as_deref().unwrap_or_default()), now);
+    }
+
+    /// True if it has a checkpoint to go on from. A client outside has heard all that the job said, so it cannot go back.
+    fn may_resume(&self, is_latest: bool) -> bool {
+        self.checkpoint.is_some() && (self.spec.client.is_none() || is_latest)
+    }
+
     /// Decides what becomes of a job one of whose parts ended by itself, and orders the others to end.
     fn conclude(&mut self, (node, is_lent): (NodeId, bool), now: TimeMs, ended: &Ended, faults_max: u32) {
-        let is_first = self.run.as_ref().and_then(Run::script_node) == Some(node);
-        let has_script = is_first && self.has_batch_script();
-        let how = match ended.how {
-            // A container without a script never ends by itself: somebody killed it.
-            EndedHow::Exited | EndedHow::Ordered if !has_script => EndedHow::Lost,
-            EndedHow::TimeLimit if !is_first => EndedHow::Lost,
-            how => how,
-        };
+        let (how, has_script) = (self.meaning(node, ended.how), self.is_first(node) && self.has_batch_script());
         self.reason_text.clone_from(&ended.text);
         let (state, reason) = match how {
             EndedHow::TimeLimit => (JobState::Timeout, Reason::TimeLimit),
             EndedHow::OutOfMemory => (JobState::OutOfMemory, Reason::OutOfMemory),
             EndedHow::LaunchFailed => (JobState::Failed, Reason::LaunchFailure),
-            EndedHow::Released | EndedHow::RestoreFailed => {
-                self.take_checkpoint(node, ended);
-                if self.checkpoint.is_some() || self.may_requeue() {
+            EndedHow::Released | EndedHow::RestoreFailed | EndedHow::FilesChanged => {
+                if self.may_resume(self.continues()) || self.may_requeue() {
                     self.end_order = Some(EndOrder { cause: EndCause::Requeue { hold: false }, since: now });
                     return;
                 }
                 (JobState::Preempted, Reason::None)
             }
             // Nothing of it has run: a client hears of a lent node only when all containers are there.
-            EndedHow::OtherUser if has_script || (is_lent && self.spec.client.is_some()) => {
+            EndedHow::OtherUser if has_script || self.may_resume(true) || (is_lent && self.spec.client.is_some()) => {
                 self.reason = Reason::LaunchFailure;
                 self.end_order = Some(EndOrder { cause: EndCause::Requeue { hold: false }, since: now });
                 return;
@@ -231,7 +264,7 @@ impl Job {
     /// Orders a run to end that lost a part: the job returns to the queue if it may, and fails if not.
     pub(super) fn order_end(&mut self, now: TimeMs, again: bool) {
         // --no-requeue is about starting again from the beginning.
-        if !(again && (self.may_requeue() || self.checkpoint.is_some())) {
+        if !(again && (self.may_requeue() || self.may_resume(false))) {
             (self.state, self.reason) = (JobState::NodeFail, Reason::NodeFail);
             self.ended = Some(self.run.as_ref().and_then(Run::script_end).unwrap_or(now));
         }

@@ -192,7 +192,7 @@ impl Applying<'_> {
             return;
         };
         let nodes: Vec<String> = self.state.node(held.node).map(|node| node.name.clone()).into_iter().collect();
-        let (mut free, mut next) = (held.cpus.clone(), 0);
+        let (mut free, mut next) = (held.cpus.clone(), job.moved.as_ref().map_or(0, |moved| moved.next_step));
         for step in &saved.kept {
             let mut step = step.clone();
             for part in &mut step.allocs {

@@ -129,6 +129,7 @@ impl Applying<'_> {
             returns: false,
             post: Post::default(),
             full_limit: None,
+            moved: None,
         };
         job.refresh_queueing(self.now);
         self.state.use_blobs(&job);

@@ -53,6 +53,7 @@ fn run(task: &Task) -> End {
         Ok(streams) => streams,
         Err(reason) => return failed(reason),
     };
+    write_notice(streams[2]);
     if let Some(problem) = chdir_problem {
         complain(streams[2], task, &problem);
     }
@@ -273,11 +274,13 @@ fn obey(order: Order, script: Option<i32>, stderr: RawFd, steps: &mut Steps) {
         Order::All(signal) => {
             let _ = raw::kill(-1, signal);
         }
-        Order::Notice => {
-            if let Ok(notice) = std::fs::read(format!("{RUN_DIR}/notice")) {
-                let _ = raw::write_all(stderr, &notice);
-            }
-        }
+        Order::Notice => write_notice(stderr),
+    }
+}
+
+fn write_notice(stderr: RawFd) {
+    if let Ok(notice) = std::fs::read(format!("{RUN_DIR}/notice")) {
+        let _ = raw::write_all(stderr, &notice);
     }
 }
 

@@ -3,7 +3,8 @@
 
 use std::ffi::{CStr, CString};
 use std::io;
-use std::os::fd::RawFd;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::unix::net::UnixStream;
 use std::ptr;
 use std::time::Duration;
 
@@ -234,6 +235,27 @@ pub fn connect(path: &CStr) -> io::Result<RawFd> {
         let size = size_of::<libc::sockaddr_un>() as libc::socklen_t;
         let connected = check(libc::connect(fd, (&raw const address).cast(), size));
         connected.map(|_| fd).inspect_err(|_| close(fd))
+    }
+}
+
+/// Takes the descriptor that whoever listens at `path` sends at once. Programs that this process becomes do not keep it.
+pub fn fetch_descriptor(path: &str) -> io::Result<OwnedFd> {
+    #[repr(C)]
+    struct Control {
+        head: libc::cmsghdr,
+        fd: RawFd,
+    }
+    let socket = UnixStream::connect(path)?;
+    socket.set_read_timeout(Some(std::time::Duration::from_secs(10)))?;
+    // SAFETY: all-zero values of these types are valid; the pointers and lengths are those of live ones; the descriptor is new.
+    unsafe {
+        let (mut byte, mut control, mut message): (u8, Control, libc::msghdr) = std::mem::zeroed();
+        let mut data = libc::iovec { iov_base: (&raw mut byte).cast(), iov_len: 1 };
+        (message.msg_iov, message.msg_iovlen) = (&raw mut data, 1);
+        (message.msg_control, message.msg_controllen) = ((&raw mut control).cast(), size_of::<Control>() as _);
+        check(libc::recvmsg(socket.as_raw_fd(), &raw mut message, libc::MSG_CMSG_CLOEXEC) as libc::c_int)?;
+        let has_one = control.head.cmsg_type == libc::SCM_RIGHTS;
+        has_one.then(|| OwnedFd::from_raw_fd(control.fd)).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
     }
 }
 

@@ -6,6 +6,7 @@
 
 use std::ffi::CString;
 use std::io;
+use std::os::fd::OwnedFd;
 
 use gpun_init::{RUN_DIR, STEP_TASKS, Task};
 
@@ -22,6 +23,8 @@ struct Live {
     pid: i32,
     number: u32,
     status: CString,
+    /// The node's side of its terminal: CRIU saves a terminal only if both sides are in the job.
+    _terminal: Option<OwnedFd>,
 }
 
 impl Steps {
@@ -31,10 +34,12 @@ impl Steps {
         let Ok(bytes) = std::fs::read(format!("{RUN_DIR}/steps/{number}")) else { return };
         let Ok(task) = Task::decode(&bytes) else { return };
         let Ok(status) = c_string(&task.status) else { return };
+        let offered = (!task.terminal.is_empty()).then(|| format!("{RUN_DIR}/steps/{number}.tty"));
+        let _terminal = offered.and_then(|path| raw::fetch_descriptor(&path).ok());
         match raw::fork(|| become_task(&task, number, &status)) {
             Ok(pid) => {
                 say(&status, &format!("start {number} {pid}"));
-                self.live.push(Live { pid, number, status });
+                self.live.push(Live { pid, number, status, _terminal });
             }
             Err(error) => say(&status, &format!("exit {number} {} 0 0 0 0", error.raw_os_error().unwrap_or(1))),
         }

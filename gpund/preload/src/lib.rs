@@ -1,4 +1,4 @@
-//! Preloaded into CRIU: opens as the job's user what a file server refuses to root.
+//! Preloaded into CRIU: opens as the job's user what a file server refuses to root, and keeps CRIU's links out of users' folders.
 //!
 //! CRIU looks at a job's files, and opens them again, as root. To an NFS server with `root_squash`, the default, root is nobody: it
 //! can enter no private home and write to no output file. So a call that fails with `EACCES` is made once more with the file system
@@ -97,4 +97,22 @@ pub unsafe extern "C" fn fstatat64(folder: c_int, path: *const c_char, found: *m
 pub extern "C" fn fchdir(folder: c_int) -> c_int {
     // SAFETY: it takes an integer.
     or_as_user(|| unsafe { libc::syscall(libc::SYS_fchdir, folder) })
+}
+
+/// `linkat(2)`. CRIU gives a deleted file that has a second name a third one, which is of use only in `/dev/shm`: a checkpoint holds
+/// that folder as it is during the dump. Elsewhere the file itself is copied, and its folder may be read-only.
+///
+/// # Safety
+/// As for the C function.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn linkat(from: c_int, old: *const c_char, to: c_int, new: *const c_char, flags: c_int) -> c_int {
+    // SAFETY: the caller's arguments are passed on, and `new` is a C string.
+    unsafe {
+        let path = CStr::from_ptr(new).to_bytes();
+        let is_remap = path.rsplit(|byte| *byte == b'/').next().is_some_and(|name| name.starts_with(b"link_remap."));
+        if is_remap && !path.strip_prefix(b"./").unwrap_or(path).starts_with(b"dev/shm/") {
+            return 0;
+        }
+        libc::syscall(libc::SYS_linkat, from, old, to, new, flags) as c_int
+    }
 }

@@ -54,6 +54,11 @@ fn run() -> Result<()> {
             return of_job(args, |dir, step| run::again(dir, step as u32).map_err(std::io::Error::other));
         }
         Some(first) if first == "fetch" => return of_job(args, |dir, _| leave::fetch(dir)),
+        Some(first) if first == "restore" => {
+            let (code, error) = leave::restore(&JobDir::new(args.nth(1).unwrap_or_default()), args);
+            eprintln!("{error}");
+            std::process::exit(code)
+        }
         _ => {}
     }
     let (Some(path), None) = (args.next(), args.next()) else {

@@ -76,7 +76,7 @@ fn move_job(machine: &Machine, dir: &Path, shim: &Path) -> Result<()> {
 
     let spec = LaunchSpec { resume: Some(manifest), ..to? };
     let mut job = Job::start(dir, &spec, shim)?;
-    let init = job.until_running().context("the job was saved")?;
+    let init = job.until_running().context("the job was saved, and cannot go on here")?;
     let limit = Cgroups::detect(&Linux)?.memory_limit_of(&Linux, &spec.cgroup(), init);
     ensure!(limit == Some(MEMORY_MIB << 20), "the job was restored without its memory limit");
     let exit = job.end_by(Act::Signal { signal: libc::SIGUSR1, to: Target::Script })?;

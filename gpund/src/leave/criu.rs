@@ -9,6 +9,10 @@ use crate::sys::Sys;
 
 static PRELOAD: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libgpun_preload.so"));
 
+/// CRIU has tar compress `/dev/shm` while the owner waits, at 5 to 30 MB/s; the vault compresses it anyway. What an earlier version
+/// has compressed is still unpacked.
+const GZIP: &str = "#!/bin/sh\n[ \"$1\" = -d ] && PATH=/usr/bin:/bin exec gzip -dcf\nexec cat\n";
+
 /// Fills [`JobDir::programs`], which must not exist yet.
 ///
 /// # Errors
@@ -23,6 +27,7 @@ pub fn provide(sys: &dyn Sys, dir: &JobDir, criu: &Path, who: &Identity) -> io::
         "#!/bin/sh\nexport GPUN_JOB_USER='{}' LD_PRELOAD=\"${{0%/*}}/preload.so\"\nexec \"$0-program\" \"$@\"\n",
         ids.join(" ")
     );
+    sys.create(&folder.join("gzip"), GZIP.as_bytes(), 0o500, None)?;
     sys.create(&folder.join("criu"), script.as_bytes(), 0o500, None)
 }
 
@@ -64,6 +69,18 @@ mod tests {
             let ran = squashed.arg(dir.programs().join("criu")).arg("swrk").current_dir(temp.path()).output().unwrap();
             assert_eq!(String::from_utf8_lossy(&ran.stdout), right, "{ran:?}");
             assert_eq!(fs::read(home.join("out")).unwrap().is_empty(), right.is_empty());
+        }
+    }
+
+    #[test]
+    fn shared_memory_is_not_compressed_and_unpacked_if_it_was() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = JobDir::new(temp.path());
+        fs::create_dir_all(dir.programs().parent().unwrap()).unwrap();
+        provide(&Linux, &dir, Path::new("/bin/true"), &crate::container::tests::spec().identity).unwrap();
+        for line in ["echo data | \"$0\"", "echo data | \"$0\" -d", "echo data | gzip | \"$0\" -d"] {
+            let ran = Command::new("sh").args(["-c", line]).arg(dir.programs().join("gzip")).output().unwrap();
+            assert_eq!(ran.stdout, b"data\n", "{line}: {ran:?}");
         }
     }
 }

@@ -53,6 +53,9 @@ pub struct Session {
     pub unheard: Vec<Vec<u8>>,
     /// How many of srun's messages were dealt with.
     pub taken: u64,
+    /// The number of its task's terminal in the container.
+    #[serde(default)]
+    pub terminal: Option<u32>,
 }
 
 /// One task of it.
@@ -170,6 +173,11 @@ fn stand(files: &StepFiles, step: u32) -> io::Result<Option<StdStream>> {
             why => return Err(io::Error::other(format!("step {step}: {why}"))),
         }
     }
+}
+
+/// True while the job is being saved, and once it has left: a step that began now would not be in its checkpoint.
+pub(super) fn is_away(dir: &JobDir) -> bool {
+    inside(dir, AWAY).exists() || dir.read_exit().is_ok_and(|exit| exit.is_some_and(|exit| exit.leaving.is_some()))
 }
 
 /// Lets srun come back, and new steps begin: the job goes on here.

@@ -11,7 +11,7 @@ use gpun_core::desired::Desired;
 use gpun_core::job::{ExitStatus, Usage};
 use gpun_core::{TimeMs, desired::DesiredStep};
 use gpun_proto::seal::Session;
-use gpun_proto::step::opens;
+use gpun_proto::step::{BEING_SAVED, opens};
 use tokio::process::Command;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::Instant;
@@ -47,6 +47,8 @@ pub struct Keeper {
     /// Connections of steps that have ended. They stay open until the end is in the log, and srun until then: what comes after
     /// it finds the step's CPUs free.
     closing: BTreeMap<StepKey, Held>,
+    /// Jobs that have just left the document with a step, and when.
+    departed: BTreeMap<u32, Instant>,
     /// Ends that are on their way to the log.
     told: Told,
     /// Steps whose process died before their tasks ended.
@@ -91,6 +93,10 @@ impl Keeper {
                 job.steps.iter().map(move |step| ((key, step.step), step))
             })
             .collect();
+        let is_here = |job: u32| desired.is_none_or(|desired| desired.jobs.iter().any(|here| here.job.0 == job));
+        let gone = self.seen.keys().filter(|key| !wanted.contains_key(key)).map(|(key, _)| key.job.0);
+        self.departed.extend(gone.map(|job| (job, Instant::now())));
+        self.departed.retain(|job, since| since.elapsed() < DOCUMENT_WAIT && !is_here(*job));
         self.seen.retain(|key, _| wanted.contains_key(key));
         // Its end is in the log: a job may have any number of steps, and their files must not pile up.
         let over = |(key, step): StepKey| StepFiles::new((world.dir)(key).path(), step).remove();
@@ -140,6 +146,8 @@ impl Keeper {
                 }
                 // Its container is being made, which takes as long as its image is large.
                 Some(_) => self.asked.push((since, asked)),
+                // Its srun finds out from the controller where it is, and does not wait here meanwhile.
+                None if !attach && self.departed.contains_key(&job) => asked.put_off(BEING_SAVED),
                 None if since.elapsed() > DOCUMENT_WAIT => asked.refuse("this node knows no such step"),
                 None => self.asked.push((since, asked)),
             }

@@ -168,7 +168,8 @@ impl Line {
             let interest = if is_writing { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
             let ready = tokio::select! {
                 ready = stream.ready(interest) => ready,
-                came = self.returns.next() => match self.came(came) {
+                // An srun that was told to close may be back before that is noticed.
+                came = self.returns.next(), if !self.is_leaving => match self.came(came) {
                     Some(turn) => return turn,
                     None => continue,
                 },

@@ -13,6 +13,8 @@
 //! | [`pmi`] | what the tasks of an MPI program ask the node |
 //! | [`talk`] | what goes between the tasks and srun |
 //! | [`task`] | one task: its pipes or its terminal |
+//! | `terminal` | a task's terminal, which is saved with its job |
+//! | `placed` | the container and the control group in which a step runs |
 //! | `lineage` | which processes a task has started |
 //! | [`status`] | what process 1 and the tasks say of them |
 //! | [`watchers`] | who looks on at a step |
@@ -26,6 +28,7 @@ pub mod keeper;
 pub mod line;
 mod lineage;
 pub mod own;
+mod placed;
 pub mod pmi;
 pub mod record;
 pub mod returns;
@@ -33,5 +36,6 @@ pub mod run;
 pub mod status;
 mod talk;
 pub mod task;
+mod terminal;
 pub mod told;
 pub mod watchers;

@@ -18,7 +18,7 @@ use crate::hooks::Hooks;
 use crate::jobdir::JobDir;
 use crate::phase::Running;
 use crate::raw::RawText;
-use crate::spec::{ImageRoot, LaunchSpec, Mount, OpenMode, Root, Stdio};
+use crate::spec::{ImageRoot, LaunchSpec, Mount, Moves, OpenMode, Root, Stdio};
 use crate::supervise::hold_init;
 use crate::sys::{Linux, Sys, tree};
 
@@ -156,6 +156,8 @@ fn spec(of_job: &LaunchSpec, name: &str, wanted: &StepContainer, launch: &StepLa
         resume: None,
         resume_before: None,
         resume_at: None,
+        // No job with such a container is saved.
+        moves: Moves { by_itself: true, ..Moves::default() },
         ..of_job.clone()
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -14,13 +14,10 @@ use anyhow::{Context, Result, bail};
 use gpun_core::Digest;
 use gpun_init::{Order, STEP_TASKS};
 use gpun_proto::pb::{
-    FromStep, StepBind, StepLaunch, TaskBytes, TaskEnded, TaskStarted, from_step::Message as Say,
-    to_step::Message as Heard,
+    FromStep, StepLaunch, TaskBytes, TaskEnded, TaskStarted, from_step::Message as Say, to_step::Message as Heard,
 };
 use gpun_proto::seal;
-use gpun_proto::step::{INPUT_WINDOW, PIECE_BYTES};
-use nix::sched::{CpuSet, sched_setaffinity};
-use nix::unistd::Pid;
+use gpun_proto::step::{BEING_SAVED, INPUT_WINDOW, PIECE_BYTES, frame};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::mpsc::{Receiver, Sender, UnboundedSender, channel, unbounded_channel};
@@ -30,34 +27,30 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use super::away::{self, AGAIN, Ask, Session, TaskLeft};
 use super::grant::{self, Grant, SESSION};
 use super::line::{Line, Turn};
-use super::lineage;
 use super::own::Own;
+use super::placed::{Init, Placed, note};
 use super::pmi::server::{Facts, Server};
 use super::pmi::{News, Pmi, helper};
 use super::record::{StepEnd, StepFiles};
 use super::returns::Returns;
 use super::status::{Said, Status};
-use super::talk::{DRAIN_WAIT, Input, Talk, Valve, carry, carry_terminal, converse, feed, feed_terminal, finish};
+use super::talk::{DRAIN_WAIT, Input, Talk, Valve, carry, converse, feed, finish};
 use super::task::{self, Common, Ends, Place};
+use super::terminal::Terminal;
 use super::watchers::Watchers;
 use crate::cgroup::Cgroups;
 use crate::disk;
 use crate::jobdir::JobDir;
 use crate::leave;
 use crate::phase::Running;
-use crate::probe;
 use crate::spec::LaunchSpec;
-use crate::supervise::hold_init;
-use crate::sys::{Held, Linux, Sys, wait_for_orders};
+use crate::sys::{Linux, Sys, wait_for_orders};
 
 /// How long srun may take to say what to start.
 const LAUNCH_WAIT: Duration = Duration::from_secs(60);
 
 /// How long tasks may take to be ready, from the order to start them.
 const READY_WAIT: Duration = Duration::from_secs(60);
-
-/// How long killed processes may resist.
-const KILL_PATIENCE: Duration = Duration::from_secs(10);
 
 /// How long a job may take to be restored, once its steps are ready.
 const RESTORE_WAIT: Duration = Duration::from_secs(600);
@@ -77,6 +70,12 @@ pub fn run(dir: &JobDir, step: u32, grant: Grant, socket: OwnedFd) -> Result<()>
     let Some(_claim) = files.claim().context("the step's folder can't be written")? else {
         bail!("step {step} was started before");
     };
+    // After the claim: who saves the job says so first, and then looks for claims.
+    if away::is_away(dir) {
+        files.remove();
+        let busy = frame(&FromStep { message: Some(Say::Busy(BEING_SAVED.to_owned())) });
+        return Ok(io::Write::write_all(&mut std::fs::File::from(socket), &busy)?);
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let started_ms = Linux.now_ms();
     let end = runtime.block_on(serve(dir, step, grant, &files, socket));
@@ -122,7 +121,7 @@ fn say(line: &str) {
 async fn go_on(dir: &JobDir, step: u32, session: Session, files: &StepFiles) -> Result<StepEnd> {
     let spec = dir.read_launch().context("cannot read launch.json")?;
     let returns = Returns::open(&files.socket()).context("the step's socket can't be made")?;
-    let prepared = Prepared::again(dir, step, &spec, &session)?;
+    let mut prepared = Prepared::again(dir, step, &spec, &session)?;
     // Whoever restores the job waits for this.
     say(away::READY);
     nix::unistd::dup2_stdout(std::fs::File::open("/dev/null")?)?;
@@ -137,6 +136,10 @@ async fn go_on(dir: &JobDir, step: u32, session: Session, files: &StepFiles) -> 
     let system = Linux;
     let cgroups = Cgroups::detect(&system).context("cannot read the mounted cgroups")?;
     let init = Init::hold(&running).context("the job has ended")?;
+    prepared.place.end_unused();
+    if let Some(number) = session.terminal {
+        prepared.ends.push(Ends::Terminal(Terminal::held_by(&init, number).context("its terminal is gone")?.0));
+    }
     let place = Placed::new(dir, &cgroups, &spec, step, init, session.grant.clone());
     place.take_back(&session, files);
     Ok(prepared.run(place, Line::again(&session, returns)).await)
@@ -152,7 +155,16 @@ async fn serve(dir: &JobDir, step: u32, grant: Grant, files: &StepFiles, socket:
         std::env::var(SESSION).ok().and_then(|key| Digest::from_hex(&key)).and_then(|key| seal::Session::read(&key.0));
     let returns = Returns::open(&files.socket()).context("the step's socket can't be made")?;
     let mut line = Line::new(UnixStream::from_std(stream)?, session, returns);
-    let mut launch = match timeout(LAUNCH_WAIT, line.turn()).await {
+    let first_word = async {
+        loop {
+            match line.turn().await {
+                // Who wants to look on, or to save the job, comes again.
+                Turn::Joined(..) | Turn::Dumper(_) => {}
+                turn => break turn,
+            }
+        }
+    };
+    let mut launch = match timeout(LAUNCH_WAIT, first_word).await {
         Ok(Turn::Heard(Heard::Launch(launch))) => *launch,
         Ok(_) => bail!("srun went without a word"),
         Err(_) => bail!("srun did not say what to start"),
@@ -211,168 +223,9 @@ async fn start(
         Err(error) => return refuse(&mut line, spec, &error).await,
     };
     let bind = launch.bind.filter(|_| spec.limits.cpu.as_ref().is_some_and(|cpu| cpu.list.is_some()));
-    let place = Placed { bind, ..Placed::new(dir, cgroups, spec, step, init, grant) };
+    let mut place = Placed::new(dir, cgroups, spec, step, init, grant);
+    place.bind = bind;
     Ok(prepared.run(place, line).await)
-}
-
-/// Process 1 of the job's container.
-struct Init {
-    pid: i32,
-    process: Held,
-}
-
-impl Init {
-    fn hold(running: &Running) -> io::Result<Self> {
-        Ok(Self { pid: running.init_pid, process: hold_init(running)? })
-    }
-
-    fn order(&self, order: Order) {
-        if let Err(error) = self.process.order(order) {
-            eprintln!("gpund-shim step: process 1 takes no order: {error}");
-        }
-    }
-
-    /// Its root folder, opened; an error if it has ended.
-    fn root(&self) -> io::Result<std::fs::File> {
-        use std::os::unix::fs::OpenOptionsExt;
-        let mut options = std::fs::OpenOptions::new();
-        let file = options.read(true).custom_flags(libc::O_PATH).open(format!("/proc/{}/root", self.pid))?;
-        if self.process.lives() { Ok(file) } else { Err(io::Error::other("the job has ended")) }
-    }
-
-    /// Its children: their numbers inside and outside.
-    fn children(&self) -> Vec<(i32, i32)> {
-        let path = format!("/proc/{0}/task/{0}/children", self.pid);
-        let text = std::fs::read_to_string(path).unwrap_or_default();
-        let pids = text.split_whitespace().filter_map(|pid| pid.parse().ok());
-        let children = pids.filter_map(|pid| Some((inside(pid)?, pid))).collect();
-        if self.process.lives() { children } else { Vec::new() }
-    }
-}
-
-/// Where the step is in the machine.
-struct Placed<'a> {
-    dir: JobDir,
-    system: &'a Linux,
-    cgroups: &'a Cgroups,
-    group: String,
-    job_group: String,
-    oom_before: u64,
-    step: u32,
-    init: Init,
-    grant: Grant,
-    /// How tasks are bound to the CPUs of `grant`; `None`: these are not the machine's own.
-    bind: Option<StepBind>,
-    node: String,
-}
-
-impl<'a> Placed<'a> {
-    fn new(dir: &JobDir, cgroups: &'a Cgroups, spec: &LaunchSpec, step: u32, init: Init, grant: Grant) -> Self {
-        let job_group = spec.cgroup();
-        let group = format!("{job_group}/step_{step}");
-        let oom_before = cgroups.oom_kills(&Linux, &job_group);
-        let node = spec.node_name.clone();
-        Self {
-            dir: dir.clone(),
-            system: &Linux,
-            cgroups,
-            group,
-            job_group,
-            oom_before,
-            step,
-            init,
-            grant,
-            bind: None,
-            node,
-        }
-    }
-
-    /// Puts the tasks of a step that was restored into its group, with what they have started.
-    fn take_back(&self, session: &Session, files: &StepFiles) {
-        let children = self.init.children();
-        let live = session.tasks.iter().filter(|task| task.end.is_none());
-        let found = live.filter_map(|task| {
-            let (_, pid) = children.iter().find(|(inside, _)| Some(*inside) == task.inside)?;
-            Some((task.number, *pid))
-        });
-        let tasks: Vec<(u32, i32)> = found.collect();
-        for (_, pid) in &tasks {
-            if let Err(error) = self.enter(*pid, session.tasks.len(), 0) {
-                eprintln!("gpund-shim step: a task is not put into the step's group: {error}");
-            }
-        }
-        let leaders: Vec<i32> = tasks.iter().map(|(_, pid)| *pid).collect();
-        for controller in std::iter::once("freezer").chain(self.grant.memory_mib.map(|_| "memory")) {
-            let belongs = |pid| self.init.process.lives() && lineage::descends_from(self.system, pid, &leaders);
-            self.cgroups.gather(self.system, controller, &self.job_group, &self.group, &belongs);
-        }
-        note(files, &tasks);
-    }
-
-    /// Moves a task into the step's group, so that whatever it leaves behind is found. Version 1: only where processes are
-    /// frozen, as counters are the job's, and where memory is limited if the step has a limit of its own. Returns the CPUs to which
-    /// the task was bound.
-    fn enter(&self, pid: i32, tasks: usize, local: usize) -> io::Result<Option<Vec<u32>>> {
-        let task = Held::open(pid)?;
-        if !self.init.children().iter().any(|(_, child)| *child == pid) {
-            return Err(io::Error::other("it has ended"));
-        }
-        let bound = self.bind.as_ref().and_then(|bind| self.grant.cpus_of(bind, tasks, local, &probe::place));
-        if let Some(cpus) = &bound {
-            let mut set = CpuSet::new();
-            cpus.iter().try_for_each(|cpu| set.set(*cpu as usize))?;
-            sched_setaffinity(Pid::from_raw(pid), &set)?;
-        }
-        if let Some(folder) = self.cgroups.folder("freezer", &self.group) {
-            self.join(&folder, pid)?;
-        }
-        if let (Some(mib), Some(folder)) = (self.grant.memory_mib, self.cgroups.folder("memory", &self.group)) {
-            self.join(&folder, pid)?;
-            let bytes = mib.saturating_mul(1 << 20);
-            self.cgroups.limit_memory(self.system, &self.job_group, &self.group, bytes)?;
-        }
-        if task.lives() { Ok(bound) } else { Err(io::Error::other("it ended meanwhile")) }
-    }
-
-    fn join(&self, folder: &Path, pid: i32) -> io::Result<()> {
-        match std::fs::create_dir(folder) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-            _ => {}
-        }
-        self.system.write(&folder.join("cgroup.procs"), pid.to_string().as_bytes())
-    }
-
-    /// With the job's first process its whole group goes, and soon there may be another of that name: the job's next attempt.
-    fn kill(&self) {
-        let is_ours = || self.init.process.lives();
-        if let Err(error) = self.cgroups.kill_while(self.system, &self.group, KILL_PATIENCE, &is_ours) {
-            eprintln!("gpund-shim step: {error}");
-        }
-    }
-
-    fn remove(&self) {
-        if self.init.process.lives() {
-            let _ = self.cgroups.remove(self.system, &self.group);
-        }
-    }
-
-    fn had_oom(&self) -> bool {
-        self.cgroups.oom_kills(self.system, &self.job_group) > self.oom_before
-            || (self.grant.memory_mib.is_some() && self.cgroups.oom_kills(self.system, &self.group) > 0)
-    }
-}
-
-/// Notes which processes the tasks are. Without that, all of them are measured as one.
-fn note(files: &StepFiles, tasks: &[(u32, i32)]) {
-    if let Err(error) = files.write_tasks(tasks) {
-        eprintln!("gpund-shim step: its tasks can't be noted: {error}");
-    }
-}
-
-/// The number of a process in its innermost namespace.
-fn inside(pid: i32) -> Option<i32> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    status.lines().find_map(|line| line.strip_prefix("NSpid:"))?.split_whitespace().last()?.parse().ok()
 }
 
 /// One task.
@@ -465,10 +318,9 @@ impl Prepared {
             Pmi::start(Server::new(facts, launch.tasks.iter().map(|task| task.task)), sockets)
         });
         let pmi = pmix.or(pmi);
-        let obstacle = match (&launch.terminal, &pmi, &spec.part) {
-            (Some(_), ..) => Some("it has a terminal"),
-            (_, Some(_), _) => Some("its tasks are an MPI program"),
-            (.., Some(_)) => Some("it has a container of its own"),
+        let obstacle = match (&pmi, &spec.part) {
+            (Some(_), _) => Some("its tasks are an MPI program"),
+            (_, Some(_)) => Some("it has a container of its own"),
             _ => None,
         };
         let end = StepEnd::default();
@@ -482,7 +334,8 @@ impl Prepared {
         let (status, _) = place.status(&format!("s{step}"))?;
         let (mut tasks, mut ends) = (Vec::new(), Vec::new());
         for task in &session.tasks {
-            ends.push(place.open(task.sequence, task.input)?);
+            // A terminal is there only when the job is.
+            ends.extend(session.terminal.is_none().then(|| place.open(task.sequence, task.input)).transpose()?);
             tasks.push(OneTask {
                 number: task.number,
                 sequence: task.sequence,
@@ -507,7 +360,8 @@ impl Prepared {
         let (ending, ended) = oneshot::channel();
         let (asks, mut asked) = channel(1);
         let (watchers, valve) = (Watchers::new(watched), Valve::default());
-        let talk = Talk { line, watchers, data: data_out, words: words_out, said, asks, valve: valve.clone() };
+        let files = self.files.clone();
+        let talk = Talk { line, watchers, data: data_out, words: words_out, said, asks, valve: valve.clone(), files };
         let mut talking = tokio::spawn(converse(talk, ended));
         let mut terminal = None;
         for (task, ends) in self.tasks.iter_mut().zip(std::mem::take(&mut self.ends)) {
@@ -519,19 +373,19 @@ impl Prepared {
                     tokio::spawn(carry(error, task.number, true, data.clone(), valve.clone()));
                     match input {
                         Some(pipe) => {
-                            drop(tokio::spawn(feed(pipe, inputs, task.number, data.downgrade(), valve.clone())));
+                            drop(tokio::spawn(feed(pipe, None, inputs, task.number, data.downgrade(), valve.clone())));
                         }
                         None => task.input = None,
                     }
                 }
-                Ends::Terminal(master) => match (master.try_clone(), master.try_clone()) {
-                    (Ok(one), Ok(other)) => {
-                        let as_file = |fd: OwnedFd| tokio::fs::File::from_std(fd.into());
-                        tokio::spawn(carry_terminal(as_file(one), task.number, data.clone()));
-                        tokio::spawn(feed_terminal(as_file(other), inputs, task.number, data.downgrade()));
-                        terminal = Some(master);
+                Ends::Terminal(master) => match terminal.insert(Terminal(master)).ends() {
+                    Ok((screen, keys)) => {
+                        const END_OF_TRANSMISSION: u8 = 4;
+                        let end = Some(END_OF_TRANSMISSION);
+                        tokio::spawn(carry(screen, task.number, false, data.clone(), valve.clone()));
+                        tokio::spawn(feed(keys, end, inputs, task.number, data.downgrade(), valve.clone()));
                     }
-                    _ => eprintln!("gpund-shim step: the terminal can't be watched: no more descriptors"),
+                    Err(error) => eprintln!("gpund-shim step: the terminal can't be watched: {error}"),
                 },
             }
         }
@@ -577,6 +431,11 @@ impl Prepared {
     }
 }
 
+/// True while a task has not taken its byte from that pipe, which no checkpoint holds.
+fn is_unread(go: &std::fs::File) -> bool {
+    crate::sys::raw::queued(std::os::fd::AsFd::as_fd(go), libc::FIONREAD).is_ok_and(|bytes| bytes > 0)
+}
+
 fn open_both(path: PathBuf) -> io::Result<std::fs::File> {
     std::fs::OpenOptions::new().read(true).write(true).open(path)
 }
@@ -592,7 +451,7 @@ struct Live<'a> {
     placed: Placed<'a>,
     started: Instant,
     end: StepEnd,
-    terminal: Option<OwnedFd>,
+    terminal: Option<Terminal>,
     pmi: Option<Pmi>,
     /// All tasks of an MPI program wait for those of other nodes.
     in_fence: bool,
@@ -668,19 +527,34 @@ impl Live<'_> {
                         self.give_up();
                     }
                     self.look_for_tasks();
+                    self.hang_up();
                 }
             }
         }
+        // It is the owner of the machine who has ended it, whatever its tasks made of that.
+        self.end.cancelled |= self.placed.dir.sent_away().exists();
         self.placed.kill();
         self.placed.remove();
     }
 
+    /// The machine's owner does not wait for a shell that takes no notice of SIGTERM.
+    fn hang_up(&self) {
+        let Placed { dir, init, step, .. } = &self.placed;
+        if self.terminal.as_ref().is_some_and(|terminal| dir.sent_away().exists() && terminal.shows_prompt(init)) {
+            init.order(Order::Step(*step, libc::SIGHUP as u8));
+        }
+    }
+
     fn answer(&mut self, ask: Ask) {
+        let number = self.terminal.as_ref().and_then(Terminal::number);
         match ask {
             Ask::Stand(answer) => {
                 let can = match self.obstacle {
                     Some(why) => Err(why),
-                    None if self.go.is_some() => Err(AGAIN),
+                    None if self.go.is_some() || self.gone.as_ref().is_some_and(is_unread) => Err(AGAIN),
+                    None if number.is_some_and(|number| Terminal::held_by(&self.placed.init, number).is_err()) => {
+                        Err("it has a terminal, in a job that an earlier version started")
+                    }
                     None => Ok(()),
                 };
                 self.stands = can.is_ok();
@@ -696,7 +570,7 @@ impl Live<'_> {
                 });
                 let (tasks, end, grant) = (tasks.collect(), self.end.clone(), self.placed.grant.clone());
                 self.was_saved = true;
-                let _ = answer.send(Session { grant, tasks, end, ..Session::default() });
+                let _ = answer.send(Session { grant, tasks, end, terminal: number, ..Session::default() });
             }
             Ask::GoOn => self.stands = false,
         }
@@ -831,8 +705,8 @@ impl Live<'_> {
                 }
             }
             Heard::Resize(size) => {
-                if let Some(master) = &self.terminal {
-                    let _ = task::resize(master, &size);
+                if let Some(terminal) = &self.terminal {
+                    let _ = task::resize(&terminal.0, &size);
                 }
             }
             Heard::Fenced(joined) => {

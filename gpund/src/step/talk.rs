@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use gpun_proto::pb::{FromStep, StepDone, TaskBytes, from_step::Message as Say, to_step::Message as Heard};
 use gpun_proto::step::PIECE_BYTES;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::unix::pipe;
 use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver, WeakSender};
 use tokio::sync::{RwLock, oneshot};
@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::away::{AGAIN, Ask, Dumper};
 use super::line::{Line, Turn};
+use super::record::StepFiles;
 use super::watchers::Watchers;
 
 /// How long the streams may stay open after the last task has ended and all that it left was killed.
@@ -75,6 +76,7 @@ pub struct Talk {
     pub said: Sender<Heard>,
     pub asks: Sender<Ask>,
     pub valve: Valve,
+    pub files: StepFiles,
 }
 
 /// Speaks with srun: words at once, data as it is taken. Ends, after a last word, when no more of either can come and srun has it
@@ -146,7 +148,7 @@ pub async fn finish(line: &mut Line) {
 
 /// Stands still while the job is saved: srun closes, nothing is read from the tasks, and what is known is told. False: srun is gone.
 async fn stand(talk: &mut Talk, mut dumper: Dumper) -> bool {
-    let Talk { line, watchers, data, words, said, asks, valve } = talk;
+    let Talk { line, watchers, data, words, said, asks, valve, files } = talk;
     let (answer, answered) = oneshot::channel();
     let can = match asks.send(Ask::Stand(answer)).await {
         Ok(()) if line.is_connected() => answered.await.unwrap_or(Err(AGAIN)),
@@ -202,6 +204,10 @@ async fn stand(talk: &mut Talk, mut dumper: Dumper) -> bool {
             dumper.tell(&session).await;
         }
     }
+    // An srun outside of the job comes back at once, and must not hear that the tasks are killed here.
+    while files.has_left() || !files.is_begun() {
+        sleep(LOOK_EVERY).await;
+    }
     drop(closed);
     let _ = asks.send(Ask::GoOn).await;
     line.expect_back();
@@ -228,15 +234,21 @@ pub async fn carry(from: pipe::Receiver, task: u32, is_error: bool, data: Sender
 }
 
 /// Carries srun's input to a task; each piece that was taken makes room for another. A task may end without reading all, and then
-/// nobody takes the rest: this must not keep the way to srun open.
+/// nobody takes the rest: this must not keep the way to srun open. A terminal stays open, and is told of the end by `end_key`.
 pub async fn feed(
     mut to: pipe::Sender,
+    end_key: Option<u8>,
     mut inputs: Receiver<Input>,
     task: u32,
     data: WeakSender<FromStep>,
     valve: Valve,
 ) {
-    while let Some(Input::Bytes(bytes)) = inputs.recv().await {
+    while let Some(input) = inputs.recv().await {
+        let bytes = match (input, end_key) {
+            (Input::Bytes(bytes), _) => bytes,
+            (Input::End, Some(key)) if to.write_all(&[key]).await.is_ok() => continue,
+            (Input::End, _) => break,
+        };
         let written = to.write_all(&bytes).await;
         if let Some(data) = data.upgrade().filter(|_| written.is_ok()) {
             let _ = data.send(FromStep { message: Some(Say::InputTaken(task)) }).await;
@@ -251,41 +263,6 @@ pub async fn feed(
     while let Some(input) = inputs.recv().await {
         if let Input::Bytes(_) = input {
             valve.inputs.fetch_sub(1, Ordering::Relaxed);
-        }
-    }
-}
-
-/// Carries what appears on a terminal to srun, until nobody has it open any more.
-pub async fn carry_terminal(mut master: tokio::fs::File, task: u32, data: Sender<FromStep>) {
-    let mut buffer = vec![0; PIECE_BYTES];
-    // A terminal that the last one closed reads as an error.
-    while let Ok(read @ 1..) = master.read(&mut buffer).await {
-        let piece = TaskBytes { task, bytes: buffer[..read].to_vec() };
-        if data.send(FromStep { message: Some(Say::Output(piece)) }).await.is_err() {
-            return;
-        }
-    }
-}
-
-/// Carries srun's keys to a terminal.
-pub async fn feed_terminal(
-    mut master: tokio::fs::File,
-    mut inputs: Receiver<Input>,
-    task: u32,
-    data: WeakSender<FromStep>,
-) {
-    const END_OF_TRANSMISSION: u8 = 4;
-    while let Some(input) = inputs.recv().await {
-        let bytes = match input {
-            Input::Bytes(bytes) => bytes,
-            Input::End => vec![END_OF_TRANSMISSION],
-        };
-        if master.write_all(&bytes).await.and(master.flush().await).is_err() {
-            return;
-        }
-        let Some(data) = data.upgrade() else { return };
-        if data.send(FromStep { message: Some(Say::InputTaken(task)) }).await.is_err() {
-            return;
         }
     }
 }

@@ -15,6 +15,7 @@ use tokio::net::UnixListener;
 use tokio::net::unix::pipe;
 
 use super::status::Status;
+use super::terminal::Terminal;
 use crate::spec::{LaunchSpec, Root};
 use crate::sys::raw;
 
@@ -46,12 +47,18 @@ impl Place {
         Ok(Self { outside, owner: (spec.identity.uid, spec.identity.gid), made: Vec::new() })
     }
 
+    /// The path for something new. A checkpoint may have brought along what an earlier step of that number left there.
+    fn free(&self, name: &str) -> io::Result<PathBuf> {
+        let path = self.outside.join(name);
+        crate::sys::gone_is_fine(fs::remove_file(&path)).map(|()| path)
+    }
+
     /// Makes a pipe that only the job's user may open; gives its path outside and inside.
     ///
     /// # Errors
     /// It can't be made.
     pub fn pipe(&mut self, name: &str) -> io::Result<(PathBuf, Vec<u8>)> {
-        let path = self.outside.join(name);
+        let path = self.free(name)?;
         mkfifo(&path, Mode::from_bits_truncate(0o600))?;
         self.made.push(path.clone());
         chown(&path, Some(self.owner.0), Some(self.owner.1))?;
@@ -63,7 +70,7 @@ impl Place {
     /// # Errors
     /// It can't be made.
     pub fn status(&mut self, name: &str) -> io::Result<(Status, Vec<u8>)> {
-        let path = self.outside.join(name);
+        let path = self.free(name)?;
         let status = Status::open(&path, self.owner)?;
         self.made.push(path);
         Ok((status, format!("{RUN_DIR}/steps/{name}").into_bytes()))
@@ -74,7 +81,7 @@ impl Place {
     /// # Errors
     /// It can't be made.
     pub fn socket(&mut self, name: &str) -> io::Result<(UnixListener, Vec<u8>)> {
-        let path = self.outside.join(name);
+        let path = self.free(name)?;
         let socket = by_folder(&path, UnixListener::bind)?;
         self.made.push(path.clone());
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
@@ -100,8 +107,16 @@ impl Place {
         Ok(Ends::Pipes { input, output: open(output)?, error: open(error)? })
     }
 
+    /// Once the tasks are restored: lets those of their outputs end that nobody has open any more. A pipe that never had a writer
+    /// does not.
+    pub(super) fn end_unused(&self) {
+        for path in self.made.iter().filter(|path| path.extension().is_some_and(|end| end == "out" || end == "err")) {
+            let _ = OpenOptions::new().write(true).custom_flags(libc::O_NONBLOCK).open(path);
+        }
+    }
+
     fn file(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let path = self.outside.join(name);
+        let path = self.free(name)?;
         let mut file = OpenOptions::new().create_new(true).write(true).mode(0o400).open(&path)?;
         self.made.push(path.clone());
         io::Write::write_all(&mut file, bytes)?;
@@ -180,7 +195,9 @@ pub fn prepare(
             resize(&master, size)?;
             let inside = format!("/dev/pts/{number}").into_bytes();
             task.terminal = inside;
-            (Ends::Terminal(master), vec![keep])
+            let ours = Terminal(master);
+            ours.offer(place.socket(&format!("{sequence}.tty"))?.0)?;
+            (Ends::Terminal(ours.0), vec![keep])
         }
         None => pipes(place, &mut task, asked.input, sequence)?,
     };

@@ -55,6 +55,15 @@ impl Held {
         nix::poll::poll(&mut poll, PollTimeout::ZERO).is_ok_and(|ready| ready == 0)
     }
 
+    /// A copy of one of its descriptors.
+    pub fn descriptor(&self, fd: i32) -> io::Result<OwnedFd> {
+        // SAFETY: all arguments are integers; the descriptor is new.
+        unsafe {
+            let new = libc::syscall(libc::SYS_pidfd_getfd, self.0.as_raw_fd(), fd, 0);
+            Ok(OwnedFd::from_raw_fd(check(new as libc::c_int)?))
+        }
+    }
+
     /// Sends it a signal.
     pub fn signal(&self, signal: i32) -> io::Result<()> {
         self.send(signal, ptr::null())
@@ -90,6 +99,39 @@ pub fn receive_with_descriptor(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io:
         }
     }
     Ok((received.bytes, found.pop()))
+}
+
+/// Has the allocator keep what is freed. For a short process that takes a megabyte at a time: the kernel would clear each anew.
+pub fn keep_freed_memory() {
+    // SAFETY: both calls take integers.
+    unsafe {
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 16 << 20);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 256 << 20);
+    }
+}
+
+/// The value of a socket's option, or the first bytes of a long one.
+pub fn socket_option(socket: BorrowedFd<'_>, level: i32, name: i32) -> io::Result<Vec<u8>> {
+    let (mut value, mut length) = (vec![0; 16], 16);
+    // SAFETY: the buffer has the stated length, and both live through the call.
+    check(unsafe { libc::getsockopt(socket.as_raw_fd(), level, name, value.as_mut_ptr().cast(), &raw mut length) })?;
+    value.truncate(length as usize);
+    Ok(value)
+}
+
+/// Sets an option of a socket whose value holds no pointer.
+pub fn set_socket_option(socket: BorrowedFd<'_>, level: i32, name: i32, value: &[u8]) -> io::Result<()> {
+    // SAFETY: the buffer has the stated length.
+    check(unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, value.as_ptr().cast(), value.len() as u32) })
+        .map(drop)
+}
+
+/// The bytes in a socket's queue: `FIONREAD` for those received, `TIOCOUTQ` for those sent and not acknowledged.
+pub fn queued(socket: BorrowedFd<'_>, which: libc::Ioctl) -> io::Result<usize> {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: both requests take a pointer to an integer, which lives through the call.
+    check(unsafe { libc::ioctl(socket.as_raw_fd(), which, &raw mut bytes) })?;
+    Ok(bytes.unsigned_abs() as usize)
 }
 
 /// A terminal of a container.

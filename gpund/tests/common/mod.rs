@@ -96,6 +96,7 @@ impl Node {
             resume: None,
             resume_before: None,
             resume_at: None,
+            moves: Default::default(),
         }
     }
 

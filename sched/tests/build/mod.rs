@@ -151,7 +151,7 @@ impl Cluster {
         self.end_as(job, EndedHow::Released, Some(checkpoint));
     }
 
-    fn end_as(&mut self, job: JobId, how: EndedHow, checkpoint: Option<Checkpoint>) {
+    pub fn end_as(&mut self, job: JobId, how: EndedHow, checkpoint: Option<Checkpoint>) {
         let (node, attempt) = self.place_of(job);
         let exit = ExitStatus::default();
         let ended = Ended {

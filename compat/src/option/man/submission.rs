@@ -15,7 +15,8 @@ pub const SUBMISSION: Texts = &[
         reason BeginTime. Default: at once."),
     ("chdir", "File names that do not begin with `/` are taken from there too. Default: the folder of the submission."),
     ("checkpoint", "With `auto` the node saves the job's processes when the machine's owner wants it back, and the job goes on elsewhere at the same \
-        instruction. With `signal` the job gets the signal of `--signal` and then SIGTERM instead, and starts again elsewhere. `every=30m` also saves it that \
+        instruction. With `signal` or `none` the job gets the signal of `--signal` and then SIGTERM instead, and starts again elsewhere; only such a job has \
+        io_uring. `every=30m` also saves it that \
         often, so that it can go on after its node is lost. Slurm does not have it: write it as `#GPUN --checkpoint=every=30m`. Default: auto."),
     ("clusters", "Any other name is an error, as there is one cluster; `all` means it too. With it the answer names the cluster."),
     ("comment", "Changed later by `scontrol update`. Default: none."),
