@@ -10,5 +10,6 @@ pub mod man;
 pub mod package;
 pub mod setup;
 pub mod soak;
+pub mod survive;
 pub mod test;
 pub mod vm;

@@ -5,6 +5,7 @@
 
 mod borders;
 mod clients;
+mod cluster;
 mod commands;
 mod context;
 mod deny;
@@ -55,6 +56,8 @@ enum Task {
     Package(commands::package::Options),
     /// Install the package on two emulated Debian machines, follow the manual there, and move jobs between them
     Vm(commands::vm::Options),
+    /// Take real programs through a drain, and measure a move beside bare runc; installs 7 GB of packages
+    Survive(commands::survive::Options),
     /// Prove the invariants by absence: crate borders, tidiness, licences
     Ci(commands::ci::Options),
 }
@@ -83,6 +86,7 @@ fn run(task: Task) -> Result<()> {
         Task::Man(options) => commands::man::run(&mut context, &options),
         Task::Package(options) => commands::package::run(&mut context, &options),
         Task::Vm(options) => commands::vm::run(&mut context, &options),
+        Task::Survive(options) => commands::survive::run(&mut context, &options),
         Task::Ci(options) => commands::ci::run(&context, &options),
     }
 }

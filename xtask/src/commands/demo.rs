@@ -2,25 +2,19 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 
 use super::setup;
+use crate::cluster::{Cluster, until};
 use crate::context::{self, Context, is_root};
-use crate::parts::seconds;
 use crate::rocksdb::Archive;
 
 /// Unoptimised programs are built in half the time, and do for one job.
-const PROFILE: &str = "debug";
-/// What a cluster consists of. Everything that the tests need besides would take two minutes more.
-const PROGRAMS: &[&str] = &["gpun-cli", "gpund", "gpunctld", "gpun-init"];
+const PROFILE: &str = "dev";
 const SCRIPT: &str = "examples/hello.sbatch";
 const COUNTER: &str = "examples/count.sbatch";
-const JOB_LIMIT: Duration = Duration::from_secs(120);
-const POLL: Duration = Duration::from_millis(100);
 /// Slurm's names of the states that a job does not leave.
 const ENDED: &[&str] = &[
     "COMPLETED",
@@ -51,9 +45,8 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         bail!("the demo starts containers and makes cgroups: run it as root, e.g. in `sudo -E bash`");
     }
     setup::prepare(context, Archive::Quick)?;
-    build(context)?;
-    let cluster = Cluster { gpun: context.binaries(PROFILE).join("gpun"), dir: options.dir.clone() };
-    cluster.up()?;
+    let cluster = Cluster::build(context, PROFILE, &options.dir)?;
+    cluster.up(&[])?;
     // Scripts are submitted from a folder of the user's, where their output lands.
     let work = cluster.dir.join("work");
     let shown = session(&cluster, &work, &context.root).and_then(|()| drain(&cluster, &work, &context.root));
@@ -63,21 +56,6 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         cluster.down()?;
     }
     shown
-}
-
-fn build(context: &Context) -> Result<()> {
-    println!("==> build (without optimisation; the first time takes about 3 minutes on 2 cores)");
-    let started = Instant::now();
-    let mut command = context.cargo();
-    command.args(["build", "--bins"]).args(PROGRAMS.iter().flat_map(|name| ["--package", name])).args(context.locked());
-    context::run(&mut command)?;
-    println!("built in {}", seconds(started.elapsed()));
-    Ok(())
-}
-
-struct Cluster {
-    gpun: PathBuf,
-    dir: PathBuf,
 }
 
 /// What a user types, one after the other.
@@ -144,24 +122,7 @@ fn drain(cluster: &Cluster, work: &Path, root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Waits until `done` returns a value.
-fn until<T>(what: &str, mut done: impl FnMut() -> Result<Option<T>>) -> Result<T> {
-    let deadline = Instant::now() + JOB_LIMIT;
-    loop {
-        if let Some(value) = done()? {
-            return Ok(value);
-        }
-        ensure!(Instant::now() < deadline, "not true after {} s: {what}", JOB_LIMIT.as_secs());
-        std::thread::sleep(POLL);
-    }
-}
-
 impl Cluster {
-    fn up(&self) -> Result<()> {
-        println!("\n==> gpun up --nodes 2 --dir {}", self.dir.display());
-        context::run(Command::new(&self.gpun).args(["up", "--nodes", "2", "--dir"]).arg(&self.dir))
-    }
-
     /// Submits a copy of the script, and returns the job's id.
     fn submit(&self, work: &Path, script: &Path) -> Result<String> {
         let name = script.file_name().unwrap_or_default().to_string_lossy();
@@ -169,23 +130,10 @@ impl Cluster {
         job_id(&self.type_in(work, &["sbatch", &name])?)
     }
 
-    fn down(&self) -> Result<()> {
-        println!("\n==> gpun down --dir {}", self.dir.display());
-        context::run(Command::new(&self.gpun).args(["down", "--dir"]).arg(&self.dir))
-    }
-
     fn explain(&self) {
         let (dir, gpun) = (self.dir.display(), self.gpun.display());
         println!("\nThe cluster is still up. To use it:\n  export GPUN_DIR={dir} PATH={dir}/bin:$PATH");
         println!("To stop it:\n  {gpun} down --dir {dir}");
-    }
-
-    /// A Slurm command by its name, as the links in the cluster's folder give it.
-    fn command(&self, words: &[&str]) -> Result<Command> {
-        let (name, arguments) = words.split_first().context("a command has a name")?;
-        let mut command = Command::new(self.dir.join("bin").join(name));
-        command.args(arguments).env("GPUN_DIR", &self.dir);
-        Ok(command)
     }
 
     /// Shows a command as typed and what it prints.

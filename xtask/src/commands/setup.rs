@@ -31,7 +31,7 @@ struct Package {
 }
 
 /// Where `packaging/install-criu` puts it, and the node daemon looks for it.
-const CRIU: &str = "/opt/gpunion/criu/criu";
+pub const CRIU: &str = "/opt/gpunion/criu/criu";
 
 const PACKAGES: &[Package] = &[
     Package { name: "libclang-dev", presence: Presence::Libclang, purpose: "bindgen reads RocksDB's header with it" },
@@ -80,10 +80,7 @@ pub fn run(context: &mut Context, _options: &Options) -> Result<()> {
 /// Installs what is missing; the other commands call it first. Speaks on standard error only, so that what
 /// `cargo xtask env` prints stays shell code.
 pub fn prepare(context: &mut Context, archive: Archive) -> Result<()> {
-    let missing: Vec<&Package> = PACKAGES.iter().filter(|package| !package.presence.is_there()).collect();
-    if !missing.is_empty() {
-        install(&missing)?;
-    }
+    provide(PACKAGES)?;
     if !Path::new(CRIU).is_file() && !has_current_criu() {
         eprintln!("setup: CRIU 4 is missing: saves running jobs");
         if !is_root() {
@@ -92,6 +89,18 @@ pub fn prepare(context: &mut Context, archive: Archive) -> Result<()> {
         context::run(Command::new(context.root.join("packaging/install-criu")).stdout(std::io::stderr()))?;
     }
     rocksdb::prepare(context, archive)
+}
+
+/// Installs what `cargo xtask survive` runs beside Python.
+pub fn real_programs() -> Result<()> {
+    let package = |name, program| Package { name, presence: Presence::Program(program), purpose: "it is drained" };
+    let programs = [("nodejs", "node"), ("r-base-core", "Rscript"), ("openmpi-bin", "mpirun.openmpi")];
+    provide(&programs.map(|(name, program)| package(name, program)))
+}
+
+fn provide(packages: &[Package]) -> Result<()> {
+    let missing: Vec<&Package> = packages.iter().filter(|package| !package.presence.is_there()).collect();
+    if missing.is_empty() { Ok(()) } else { install(&missing) }
 }
 
 /// False also for the 3.17 that Debian 12 installs with runc: it fails on current kernels.

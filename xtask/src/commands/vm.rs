@@ -38,6 +38,7 @@ install -d -o 7001 -g 7001 -m 700 /srv/home/alice
 install -d -o 7001 -g 7100 -m 2770 /srv/projects/lab /srv/projects/lab/run
 echo automounted > /srv/home/public/data
 echo '/srv 10.77.0.0/24(rw,root_squash,no_subtree_check)' > /etc/exports
+systemctl restart nfs-server
 exportfs -r";
 
 /// An image with a shell.
@@ -68,11 +69,12 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     println!("\n==> two machines boot; their consoles are in {}", folder.display());
     let (n1, n2) = (Machine::start(&disk, &folder, 1)?, Machine::start(&disk, &folder, 2)?);
     n1.wait_for_boot(1).and_then(|()| n2.wait_for_boot(1))?;
-    let stages: [(&str, &dyn Fn() -> Result<()>); 7] = [
+    let stages: [(&str, &dyn Fn() -> Result<()>); 8] = [
         ("a campus", &|| campus(&n1, &n2)),
         ("the package, and a cluster of two", &|| set_up(&n1, &n2, &package)),
         ("what a job finds", &|| inside(&n1, &n2)),
         ("a guest is never somebody else", &|| other_user(&n1, &n2)),
+        ("real programs move to other libraries", &|| differing(&n1, &n2, &context.root.join("e2e/programs"))),
         ("the owner takes the machine back", &|| drain(&n1, &n2)),
         ("the lent machine reboots", &|| reboot(&n1, &n2)),
         ("the lent machine leaves", &|| leave(&n1, &n2)),
@@ -138,6 +140,34 @@ fn other_user(n1: &Machine, n2: &Machine) -> Result<()> {
     n1.until("gpun why $(squeue -h -n bobs -o %i) | grep 'belongs to somebody else'")?;
     n1.run("gpun why $(squeue -h -n bobs -o %i); scancel -n bobs")?;
     n2.run("runuser -u carol -- squeue 2>&1 | grep 'is carol on n2'").map(drop)
+}
+
+/// From here on n2 has other files than n1 for the C library, the shells and Python, as after an update.
+fn differing(n1: &Machine, n2: &Machine, programs: &Path) -> Result<()> {
+    n2.run(
+        "for file in /usr/lib/*-linux-gnu/libc.so.6 /usr/bin/bash /usr/bin/dash $(readlink -f /usr/bin/python3); do\n\
+         cp -p $file $file.new; echo updated >> $file.new; mv $file.new $file; done",
+    )?;
+    for name in ["real.py", "small.py"] {
+        n1.put(&programs.join(name), &format!("/srv/home/alice/{name}"))?;
+    }
+    n1.run(&alice(
+        "sbatch --mem=400 --wrap 'for kind in connections address linked deleted; do python3 small.py $kind > $kind 2>&1 & done; wait'\n\
+         sbatch --mem=400 -o joblib --wrap 'STEPS=200 python3 real.py parallel'",
+    ))?;
+    n1.until("cd /srv/home/alice; for file in connections address linked deleted joblib; do grep -q 5 $file; done")?;
+    let said = n1.run("gpun drain --now --grace 5m")?;
+    ensure!(!said.contains("starts again"), "a job could not be saved or restored");
+    n1.until("test -z \"$(squeue -h -t PD,CF)\" && grep -q ^result /srv/home/alice/joblib")?;
+    n1.run("gpun resume; touch /srv/home/alice/stop")?;
+    n1.until("test -z \"$(squeue -h)\"")?;
+    let ends = n1.run(
+        "cd /srv/home/alice; tail -qn1 connections address linked deleted joblib; cat *.begun; grep -vc ^step joblib",
+    )?;
+    // 4 * (0 + … + 199) * (0 + … + 2^20 - 1)
+    let right = format!("{}result {}\n....1\n", "whole\n".repeat(4), 4 * 19_900 * ((1_u64 << 39) - (1 << 19)));
+    ensure!(ends == right, "the jobs should have printed:\n{right}");
+    Ok(())
 }
 
 fn drain(n1: &Machine, n2: &Machine) -> Result<()> {

@@ -1,0 +1,235 @@
+//! `cargo xtask survive`: programs as researchers run them, each once undisturbed and once through `gpun drain --now`.
+
+mod bench;
+
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Read};
+use std::os::unix::{fs::chown, process::CommandExt};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Instant;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::Args;
+
+use super::setup;
+use crate::clients::PYTHON;
+use crate::cluster::{Cluster, until};
+use crate::context::{self, Context, is_root};
+use crate::rocksdb::Archive;
+
+/// What, where, and with which build.
+#[derive(Args)]
+pub struct Options {
+    /// Only the programs whose description contains this; `bench` for the measurements alone
+    #[arg(default_value = "")]
+    filter: String,
+    /// Where the packages stay, and the cluster runs
+    #[arg(long, default_value = "/var/tmp/gpunion-survive")]
+    dir: PathBuf,
+    /// The cargo profile; the times mean something only with an optimised one
+    #[arg(long, default_value = "soak")]
+    profile: String,
+}
+
+/// The jobs' user: nobody.
+const USER: u32 = 65534;
+
+/// Steps that a program has taken when its node is drained.
+const DRAIN_AFTER: usize = 5;
+
+/// Each program, and the line that its user types. `batch` submits the rest of the line and waits; all write to `out`. The last one
+/// is the only one on several nodes.
+const PROGRAMS: [(&str, &str); 19] = [
+    ("PyTorch, DataLoader with 2 workers, batches of 19 MB", "batch python $REAL loader"),
+    ("Lightning under `srun`, TensorBoard logs", "batch srun python $REAL lightning"),
+    ("`torchrun`, 2 processes on one node", "batch torchrun --standalone --nproc-per-node 2 $REAL distributed"),
+    (
+        "keep-alive to a tracking server by `requests`",
+        "timeout 120 python $REAL server & trap \"kill $!\" EXIT; until [ -s port ]; do sleep 1; done; batch python $REAL tracked",
+    ),
+    ("a job that listens on a port", "batch python $REAL listening"),
+    ("joblib, 2 workers", "batch python $REAL parallel"),
+    ("Dask `LocalCluster`", "batch python $REAL dask"),
+    ("Optuna on SQLite in WAL mode", "batch python $REAL study"),
+    ("HDF5 and `np.memmap`", "batch python $REAL arrays"),
+    (
+        "a script that is edited while it runs",
+        "cp $REAL own.py; echo 'python own.py plain' > run.sh; \
+         (until grep -qs step out; do sleep 0.1; done; sed -i '1a # note' own.py run.sh) & batch bash run.sh",
+    ),
+    ("numpy installed anew while it runs", "batch python $REAL reinstalled"),
+    ("Node with `fs.watch` and `UV_USE_IO_URING=1`", "UV_USE_IO_URING=1 batch node -e \"'$NODE'\""),
+    ("R with `mclapply`", "batch Rscript -e \"'$R'\""),
+    ("Open MPI, `mpirun` on one node", "batch mpirun.openmpi --oversubscribe -n 2 python $REAL mpi"),
+    (
+        "Python in an image",
+        "cp $REAL own.py; OPTIONS=\"--container-image=$IMAGE --container-mounts=$PWD:/work\" \
+         batch /usr/bin/python3 /work/own.py plain",
+    ),
+    ("`srun python …` from a login shell", "srun --mem=1G python $REAL plain > out"),
+    (
+        "`srun --pty bash`",
+        "(echo 'python $REAL plain; exit'; until grep -qs '^result' out; do sleep 1; done) \
+         | script -qefc 'srun --mem=1G --pty bash --norc' /dev/null > out",
+    ),
+    ("`salloc`, then `srun`", "salloc --mem=1G srun python $REAL plain > out"),
+    (
+        "`torchrun` on two nodes",
+        "OPTIONS=-N2 batch srun -u torchrun --nnodes 2 --rdzv-backend c10d --rdzv-endpoint localhost:29400 $REAL distributed",
+    ),
+];
+
+const BATCH: &str = "batch() { sbatch --quiet --wait --mem=6G $OPTIONS -o out --wrap \"$*\"; }";
+
+const NODE: &str = r#"const fs = require("fs"); let n = 0; fs.writeFileSync("watched", "");
+const next = () => setTimeout(() => fs.promises.appendFile("watched", "x"), 100);
+const watcher = fs.watch("watched", () => {
+  console.log("step", n++);
+  if (n < 60) next(); else { watcher.close(); console.log("result", fs.statSync("watched").size); }
+});
+next();"#;
+
+const R: &str = r#"total <- 0; for (n in 0:59) { parts <- parallel::mclapply(1:2, function(i) { Sys.sleep(0.1); n * i }, mc.cores = 2); total <- total + sum(unlist(parts)); cat("step", n, "\n") }; cat("result", total, "\n")"#;
+
+/// Makes `python.tar`, as `docker save` would, of the system's Python.
+const IMAGE: &str = r#"set -e; cd "$(mktemp -d -p .)"
+version=$(readlink /usr/bin/python3)
+libraries=$(ldd /usr/bin/python3 /bin/sh /usr/lib/$version/lib-dynload/*.so | grep -o '/lib[^ :]*\.so[^ :]*' | grep -v python | sort -u)
+tar -chf layer.tar --hard-dereference /usr/bin/python3 /bin/sh /usr/lib/$version $libraries 2> /dev/null
+printf '{"architecture":"%s","os":"linux","rootfs":{"type":"layers","diff_ids":["sha256:%.64s"]}}' \
+    "$(dpkg --print-architecture)" "$(sha256sum layer.tar)" > config
+config=$(sha256sum config | cut -c-64).json; mv config "$config"
+echo '[{"Config":"'"$config"'","RepoTags":["python:3"],"Layers":["layer.tar"]}]' > manifest.json
+tar -cf ../python.tar manifest.json "$config" layer.tar"#;
+
+/// The cluster, and the folders around it.
+struct Site {
+    cluster: Cluster,
+    packages: PathBuf,
+    work: PathBuf,
+}
+
+/// Runs the command.
+pub fn run(context: &mut Context, options: &Options) -> Result<()> {
+    ensure!(is_root(), "this starts containers and makes cgroups: run it as root, e.g. in `sudo -E bash`");
+    setup::prepare(context, Archive::Quick)?;
+    setup::real_programs()?;
+    let cluster = Cluster::build(context, &options.profile, &options.dir.join("cluster"))?;
+    let site = Site { cluster, packages: options.dir.join("packages"), work: options.dir.join("work") };
+    site.prepare(&context.root.join("e2e/programs"))?;
+    site.cluster.up(&["--cpus", "8", "--mem", "16000"])?;
+    let mut done = site.table(&options.filter);
+    if "bench".contains(&options.filter) {
+        done = done.and(bench::run(&site));
+    }
+    site.cluster.down().and(done)
+}
+
+impl Site {
+    fn prepare(&self, programs: &Path) -> Result<()> {
+        println!("\n==> Python packages in {} (7 GB the first time)", self.packages.display());
+        if !self.packages.join("bin/pip").is_file() {
+            context::run(Command::new(PYTHON).args(["-m", "venv"]).arg(&self.packages))?;
+        }
+        let pip = ["install", "--quiet", "--disable-pip-version-check", "--no-input", "--requirement"];
+        context::run(Command::new(self.packages.join("bin/pip")).args(pip).arg(programs.join("requirements.txt")))?;
+        for folder in [&self.cluster.dir, &self.work] {
+            let _ = fs::remove_dir_all(folder);
+            fs::create_dir_all(folder)?;
+        }
+        fs::write(self.cluster.dir.join("gpund.toml"), format!("writable = {:?}\n", [&self.packages, &self.work]))?;
+        fs::copy(programs.join("real.py"), self.work.join("real.py"))?;
+        context::run(Command::new("sh").args(["-c", IMAGE]).current_dir(&self.work))
+    }
+
+    /// Has the user type a line, in a new folder of that name.
+    fn start(&self, name: &str, line: &str) -> Result<Run> {
+        let folder = self.work.join(name);
+        fs::create_dir(&folder)?;
+        chown(&folder, Some(USER), Some(USER))?;
+        let log = File::create(folder.join("log"))?;
+        let path = format!("{}/bin:{}/bin:/usr/bin:/bin", self.cluster.dir.display(), self.packages.display());
+        let mut shell = Command::new("bash");
+        shell.args(["-c", &format!("{BATCH}; {line}")]).current_dir(&folder).uid(USER).gid(USER).env_clear();
+        shell.envs([("PATH", path.as_str()), ("SHELL", "/bin/sh"), ("USER", "nobody"), ("NODE", NODE), ("R", R)]);
+        shell.env("GPUN_DIR", &self.cluster.dir).env("HOME", &folder).env("OMP_NUM_THREADS", "1");
+        shell.env("REAL", self.work.join("real.py")).env("IMAGE", self.work.join("python.tar"));
+        Ok(Run { shell: shell.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn()?, folder })
+    }
+
+    /// Takes n1 back, where each job starts, and lends it again. Gives what its owner reads, and after how many seconds it was free.
+    fn drain(&self) -> Result<(String, f64)> {
+        let (started, mut said) = (Instant::now(), String::new());
+        let mut drain =
+            self.cluster.command(&["gpun", "drain", "--now", "--node", "n1"])?.stdout(Stdio::piped()).spawn()?;
+        let mut lines = BufReader::new(drain.stdout.take().context("its output is a pipe")?);
+        lines.read_line(&mut said)?;
+        let free_s = started.elapsed().as_secs_f64();
+        lines.read_to_string(&mut said)?;
+        ensure!(drain.wait()?.success(), "gpun drain has failed: {said}");
+        context::read(&mut self.cluster.command(&["gpun", "resume", "--node", "n1"])?)?;
+        Ok((said, free_s))
+    }
+
+    fn table(&self, filter: &str) -> Result<()> {
+        if !PROGRAMS.iter().any(|(what, _)| what.contains(filter)) {
+            ensure!("bench".contains(filter), "no program has `{filter}` in its description");
+            return Ok(());
+        }
+        println!(
+            "\n| program | through a drain | final result | free after | owner is told the truth |\n| --- | --- | --- | --- | --- |"
+        );
+        let mut lost = Vec::new();
+        for (number, (what, line)) in PROGRAMS.iter().enumerate().filter(|(_, (what, _))| what.contains(filter)) {
+            let expected = self.start(&format!("{number}-undisturbed"), line)?.finish()?;
+            let expected = expected.with_context(|| format!("{what} fails by itself: see {}", self.work.display()))?;
+            let mut run = self.start(&format!("{number}-drained"), line)?;
+            run.wait_for_steps()?;
+            let (said, free_s) = self.drain()?;
+            let got = run.finish()?;
+            let has_restarted = run.output().contains("starts again");
+            let is_same = got.as_ref() == Some(&expected);
+            let (course, told) = match (&got, has_restarted) {
+                (None, _) => ("fails", "has ended"),
+                (_, true) => ("starts again", "starts again"),
+                (_, false) => ("continues", "goes on"),
+            };
+            let is_told = said.contains(told) || said.contains("waits for another node");
+            let (result, truth) = (if is_same { "the same" } else { "differs" }, if is_told { "yes" } else { "no" });
+            println!("| {what} | {course} | {result} | {free_s:.1} s | {truth} |");
+            if !(is_same && is_told && (course == "continues" || number == PROGRAMS.len() - 1)) {
+                lost.push(format!("{number}-drained: {said}"));
+            }
+        }
+        ensure!(lost.is_empty(), "not all survived; their folders are in {}:\n{}", self.work.display(), lost.concat());
+        Ok(())
+    }
+}
+
+/// A line that runs.
+struct Run {
+    shell: Child,
+    folder: PathBuf,
+}
+
+impl Run {
+    fn output(&self) -> String {
+        String::from_utf8_lossy(&fs::read(self.folder.join("out")).unwrap_or_default()).into_owned()
+    }
+
+    fn wait_for_steps(&mut self) -> Result<()> {
+        until(&format!("{} takes steps", self.folder.display()), || {
+            ensure!(self.shell.try_wait()?.is_none(), "{} has ended early", self.folder.display());
+            Ok((self.output().matches("step ").count() >= DRAIN_AFTER).then_some(()))
+        })
+    }
+
+    /// Its steps and its result; none: it failed.
+    fn finish(&mut self) -> Result<Option<Vec<String>>> {
+        let status = until(&format!("{} ends", self.folder.display()), || Ok(self.shell.try_wait()?))?;
+        let output = self.output();
+        let lines = output.split(['\r', '\n']).filter(|line| line.starts_with("step ") || line.starts_with("result "));
+        Ok(status.success().then(|| lines.map(str::to_owned).collect()).filter(|_| output.contains("result ")))
+    }
+}
