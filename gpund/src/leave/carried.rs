@@ -166,11 +166,8 @@ pub fn provide(
         let (id, name, size) = (file.number(plain::ID).unwrap_or(0), name_of(file), file.number(plain::SIZE));
         let kind = kinds.get(&id).copied();
         let moved = match uses.get(&(name.clone(), kind.is_some(), size)) {
-            // CRIU makes it again for a moment, as root, and the folder may be read-only or gone.
-            _ if kind == Some(remap::GHOST) => {
-                let is_read = view.is_shared(name.as_path()) && !written.contains(&name);
-                is_read.then(|| format!("deleted-{id}"))
-            }
+            // CRIU makes it again for a moment, as root, and the folder may be read-only, gone, or closed to root by a file server.
+            _ if kind == Some(remap::GHOST) => view.is_shared(name.as_path()).then(|| format!("deleted-{id}")),
             Some(Use::Copy(copy)) => {
                 found.insert(id);
                 Some(copy.clone())
