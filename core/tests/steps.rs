@@ -240,7 +240,11 @@ fn steps_go_on_with_their_job() {
     let steps: Vec<_> = world.state.steps_of(job).map(|step| (step.number, step.allocs.clone())).collect();
     let [(0, allocs)] = steps.as_slice() else { panic!("{steps:?}") };
     assert_eq!(allocs.iter().map(|one| (one.node, one.cpus.len(), one.tasks)).collect::<Vec<_>>(), [(node, 1, 1)]);
-    assert_eq!(create(&mut world, job, StepSpec { exact: true, ..spec("c") }), Ok(1), "the other CPU is free");
+    assert_eq!(
+        create(&mut world, job, StepSpec { exact: true, ..spec("c") }),
+        Ok(2),
+        "the other CPU is free, and 1 was used"
+    );
     world.report("n2", job, 2, step_end(0, world.now));
     let all =
         [record(0, "a", JobState::Preempted), record(1, "b", JobState::Failed), record(0, "a", JobState::Completed)];
