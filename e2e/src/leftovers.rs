@@ -27,6 +27,8 @@ impl Leftovers {
     /// Removes the empty cgroups that the nodes of a stopped cluster leave.
     pub fn remove_cgroups(dir: &Path) {
         for group in Self::node_cgroups(dir).iter().rev() {
+            // A test may have killed whoever froze it. In version 1 its processes cannot end then, and neither can the sandbox.
+            let _ = fs::write(Path::new(group).join("freezer.state"), "THAWED");
             let _ = fs::remove_dir(group);
         }
     }
