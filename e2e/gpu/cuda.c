@@ -364,7 +364,7 @@ static void leave(const bool *entered) {
 
 /* By machine.ini as it is now; 0 if the GPU is lost. */
 static uint64_t measure(int gpu, uint64_t (*bytes_of)(const struct machine *, int)) {
-    struct gpu found;
+    struct gpu found = {0};
     struct machine *machine = machine_named(box->gpus[gpu].machine);
     if (!machine) return 0;
     int section = find_gpu(machine, parse_uuid(box->gpus[gpu].uuid), &found);
