@@ -44,10 +44,21 @@ pub fn program(name: &str) -> anyhow::Result<PathBuf> {
 /// # Errors
 /// It is not there, or fails.
 pub fn chore(name: &str, dir: &Path, argument: Option<&str>) -> anyhow::Result<Vec<u8>> {
-    let ran = Command::new(program("gpund")?).arg(name).arg(dir).args(argument).stdin(Stdio::null()).output();
-    let ran = ran.context("cannot start gpund")?;
+    let ran = run_chore(name, dir, argument, Stdio::piped())?;
     ensure!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr).trim());
     Ok(ran.stdout)
+}
+
+/// The same for one that tells the user of its progress, and of why it fails.
+pub(crate) fn long_chore(name: &str, dir: &Path, argument: Option<&str>) -> anyhow::Result<Vec<u8>> {
+    let ran = run_chore(name, dir, argument, Stdio::inherit())?;
+    ensure!(ran.status.success(), "it did not come to its end");
+    Ok(ran.stdout)
+}
+
+fn run_chore(name: &str, dir: &Path, argument: Option<&str>, errors: Stdio) -> anyhow::Result<std::process::Output> {
+    let mut command = Command::new(program("gpund")?);
+    command.arg(name).arg(dir).args(argument).stdin(Stdio::null()).stderr(errors).output().context("cannot start gpund")
 }
 
 /// A daemon, by its pid file.

@@ -16,7 +16,7 @@ const NODES_MAX: usize = 4096;
 pub struct Node {
     /// Its name.
     pub name: String,
-    /// Arguments for its daemon, in pairs.
+    /// Arguments for its daemon.
     pub args: Vec<String>,
 }
 
@@ -106,7 +106,15 @@ pub fn read(dir: &Path, host: &str) -> anyhow::Result<Vec<Node>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
     };
-    parse(&text, host).with_context(|| format!("{} is not right", path.display()))
+    let mut nodes = parse(&text, host).with_context(|| format!("{} is not right", path.display()))?;
+    // The machine's GPUs are those of the node that has its name, or else of the first.
+    let own = nodes.iter().position(|node| node.name == host).unwrap_or(0);
+    nodes
+        .iter_mut()
+        .enumerate()
+        .filter(|(at, _)| *at != own)
+        .for_each(|(_, node)| node.args.push("--no-gpus".to_owned()));
+    Ok(nodes)
 }
 
 /// Counts the device files in the FILES of a resource, such as `/dev/nvidia[0-3]`.
@@ -170,9 +178,10 @@ fn arguments(table: &Table) -> anyhow::Result<Vec<String>> {
             "mem" => "--mem",
             "tmp_disk" => "--tmp-disk",
             "gres" => "--gres",
+            "driver_root" => "--driver-root",
             "features" => "--feature",
             _ => bail!(
-                "there is no key `{key}`: a node has name, cpus, sockets, cores, threads, mem, tmp_disk, gres, features and weight"
+                "there is no key `{key}`: a node has name, cpus, sockets, cores, threads, mem, tmp_disk, gres, driver_root, features and weight"
             ),
         };
         match value {

@@ -55,6 +55,8 @@ fn one(part: &str) -> Result<Gres, GresError> {
         ([n], eq) => (*n, None, eq),
         ([n, k], Some(eq)) => (*n, Some(*k), Some(eq)),
         ([n, x], None) if x.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') => (*n, Some(*x), None),
+        // A MIG profile, such as `1g.5gb`.
+        ([n, x], None) if x.contains("g.") => (*n, Some(*x), None),
         ([n, c], None) => (*n, None, Some(*c)),
         ([n, k, c], None) => (*n, Some(*k), Some(*c)),
         _ => return Err(GresError::Shape(part.to_owned())),

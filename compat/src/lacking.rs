@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use gpun_core::need::Memory;
+use gpun_core::need::{Memory, Need};
 use gpun_core::node::Node;
 use gpun_core::spec::JobSpec;
 
@@ -32,6 +32,12 @@ pub fn lacking(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
             }));
             return Some(format!("{who} {name}{kind}:{count}; {there}"));
         }
+    }
+    if let Some(asked) = spec.vram.filter(|_| !nodes.iter().any(|node| Need::new(spec).gpus.admits(&node.inventory))) {
+        let sizes = nodes.iter().flat_map(|node| &node.inventory.gpus).filter_map(|gpu| gpu.memory);
+        let most =
+            sizes.max().map_or_else(|| "none tells its size".to_owned(), |most| format!("the most is {}M", most.0));
+        return Some(format!("no GPU has {}M of memory; {most}", asked.0));
     }
     let cpus = u64::from(spec.cpus_on_one_node_min().max(spec.mincpus.unwrap_or(0)));
     let most = greatest(|node| u64::from(node.inventory.cpus));

@@ -46,6 +46,7 @@ pub mod jobid;
 pub mod lacking;
 pub mod license;
 pub mod mail;
+pub mod masks;
 pub mod memory;
 pub mod moment;
 pub mod mount;

@@ -94,6 +94,8 @@ fn job(id: u32, user: (&str, u32), change: impl FnOnce(&mut Job, &mut JobSpec)) 
         dependency: None,
         het: None,
         suspension: None,
+        gpu_unsavable: false,
+        gpu_wait: None,
     };
     change(&mut job, &mut spec);
     job.spec = Shared::new(spec);
@@ -527,6 +529,8 @@ fn node(id: u32, gres: Option<(&str, u32)>, features: &[&str], weight: u32) -> N
         stated: true,
         taken_back: None,
         processor: Vec::new(),
+        gpu_problem: None,
+        gpus: Vec::new(),
     };
     let node = Node {
         id: NodeId(id),
@@ -561,6 +565,7 @@ fn node(id: u32, gres: Option<(&str, u32)>, features: &[&str], weight: u32) -> N
         planned: false,
         reservation: None,
         maint: false,
+        readings: Vec::new(),
     }
 }
 

@@ -83,6 +83,8 @@ fn job(spec: JobSpec) -> Job {
         moved: None,
         het: None,
         suspension: None,
+        gpu_unsavable: false,
+        gpu_wait: None,
     }
 }
 

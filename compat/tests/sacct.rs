@@ -65,6 +65,8 @@ fn waiting(id: u32, change: impl FnOnce(&mut Job, &mut JobSpec)) -> Record {
         post: Default::default(),
         full_limit: None,
         moved: None,
+        gpu_unsavable: false,
+        gpu_wait: None,
     };
     change(&mut job, &mut spec);
     job.spec = Shared::new(spec);
@@ -120,7 +122,7 @@ fn running() -> Record {
 fn with_step() -> Record {
     let mut record = waiting(70658, |job, spec| {
         (spec.name, spec.ntasks) = ("fin".into(), Some(2));
-        let usage = Usage { max_rss_kib: 8192, user_ms: 10, system_ms: 7 };
+        let usage = Usage { max_rss_kib: 8192, user_ms: 10, system_ms: 7, gpu: None };
         let ran = Run { usage, ..run(vec![alloc(0, 2)]) };
         (job.state, job.run, job.ended) = (JobState::Completed, Some(ran), Some(at(3)));
     });
@@ -136,7 +138,7 @@ fn with_step() -> Record {
         tasks: 2,
         memory: MemoryMib(400),
         gres: Vec::new(),
-        usage: Usage { max_rss_kib: 100, user_ms: 2, system_ms: 1 },
+        usage: Usage { max_rss_kib: 100, user_ms: 2, system_ms: 1, gpu: None },
         submit_line: Some("srun -J s1 false".into()),
         cancelled_by: None,
     });

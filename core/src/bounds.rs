@@ -138,6 +138,7 @@ pub fn check_spec(spec: &JobSpec) -> Result<(), Refusal> {
         client: _,
         checkpoint: _,
         prefer_home: _,
+        vram: _,
         mail,
     } = spec;
     let names = [

@@ -189,6 +189,7 @@ impl State {
             ("array counts", rebuilt.array_counts == self.array_counts),
             ("dependents", rebuilt.dependents == self.dependents),
             ("delays", rebuilt.delays == self.delays),
+            ("waits for GPUs", rebuilt.gpu_waits == self.gpu_waits),
             ("deadlines", rebuilt.deadlines == self.deadlines),
             ("names", rebuilt.named == self.named),
             ("singletons", rebuilt.singletons == self.singletons),

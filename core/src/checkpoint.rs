@@ -2,7 +2,7 @@
 
 use minicbor::{Decode, Encode};
 
-use crate::{Digest, IndexSet, NodeId, TimeMs, step::Step};
+use crate::{Digest, IndexSet, NodeId, TimeMs, gpu::Saved, step::Step};
 
 /// Restores of one checkpoint that may fail before the job starts from its beginning.
 pub const RESTORES_MAX: u32 = 2;
@@ -47,6 +47,9 @@ pub struct Checkpoint {
     /// [`crate::node::Inventory::processor`] of its node: the program may use all of it.
     #[cbor(n(9), default, skip_if = "Vec::is_empty")]
     pub processor: Vec<String>,
+    /// The GPUs that its CUDA programs need; none if it has no such program.
+    #[n(10)]
+    pub gpus: Option<Saved>,
 }
 
 impl Checkpoint {

@@ -30,10 +30,11 @@ use crate::{
 /// leaves the state when it ends, and each node of a job reports a part of its own. Since 11, there are allocations without a
 /// script, and a step may run on several nodes. Since 12, the nodes of all components of a heterogeneous job hold containers, and its
 /// steps are counted together. Since 13, a node refuses the jobs of a user whose number is another person's there. Since 14, a job
-/// keeps why it had to leave a node, and an allocation moves as a batch job does.
+/// keeps why it had to leave a node, and an allocation moves as a batch job does. Since 15, nodes describe their GPUs, jobs and
+/// checkpoints ask for certain ones, a GPU is given either whole or in shards, and a step's options for GPUs are not added up.
 ///
 /// Whatever an older build could not decode, or would apply otherwise, needs a new version: that is how the older build knows to stop.
-pub const ENTRY_VERSION: u16 = 14;
+pub const ENTRY_VERSION: u16 = 15;
 
 /// One entry of the replicated log: a batch of commands with the leader's time.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -429,6 +430,12 @@ pub enum EndedHow {
     /// It did not go back to its checkpoint: files that it writes to do not fit that any more, or any earlier one.
     #[n(9)]
     FilesChanged,
+    /// Ended because the GPU's driver failed to save a program of it, which is lost by that.
+    #[n(10)]
+    GpuUnsavable,
+    /// Ended because one of its GPUs failed.
+    #[n(11)]
+    GpuFailed,
 }
 
 /// What `scontrol update node` may change.

@@ -6,7 +6,6 @@ use crate::{
     Attempt, Digest, IndexSet, JobId, MemoryMib, NodeId, State, TimeLimit, TimeMs,
     checkpoint::Wanted,
     job::{EndOrder, Job, JobState, SignalOrder},
-    layout::GPU,
 };
 
 /// One attempt that a node shall have.
@@ -105,11 +104,9 @@ fn steps(state: &State, job: JobId, node: NodeId) -> Vec<DesiredStep> {
     .collect()
 }
 
-fn gpus(job: &Job, node: NodeId) -> IndexSet {
-    let here = job.run.iter().flat_map(|run| &run.allocs).filter(|alloc| alloc.node == node);
-    let mut gpus = IndexSet::new();
-    here.flat_map(|alloc| &alloc.gres).filter(|gres| gres.name == GPU).for_each(|gres| gpus.insert_all(&gres.indexes));
-    gpus
+fn gpus(state: &State, job: &Job, node: NodeId) -> IndexSet {
+    let here = job.run.iter().flat_map(|run| &run.allocs).find(|alloc| alloc.node == node);
+    here.zip(state.node(node)).map(|(alloc, node)| node.inventory.gpus_used(&alloc.gres)).unwrap_or_default()
 }
 
 /// A node counts from the launch. Time in which the job was stopped is added, and while it is none ends; what it ran before it went on
@@ -138,6 +135,10 @@ pub fn desired(state: &State, node: NodeId) -> Desired {
         let attempt = state.attempt_on(*id, node)?;
         let is_first = job.run.as_ref()?.script_node() == Some(node);
         let of_partition = state.partition(&job.run.as_ref()?.partition).and_then(|partition| partition.checkpoint);
+        let gpus = gpus(state, job, node);
+        // The driver may lose a program in an attempt to save it: only its user takes that risk without need.
+        let has_found = !gpus.is_empty() && state.node(node).is_some_and(|node| !node.inventory.gpus.is_empty());
+        let of_partition = of_partition.map(|wanted| if has_found { Wanted { every_s: 0, ..wanted } } else { wanted });
         Some(DesiredJob {
             job: job.id,
             attempt,
@@ -153,7 +154,7 @@ pub fn desired(state: &State, node: NodeId) -> Desired {
                 wanted => wanted,
             },
             saves: job.saves,
-            gpus: gpus(job, node),
+            gpus,
             returns: job.returns,
         })
     });

@@ -312,6 +312,9 @@ pub struct Usage {
     /// CPU time in the kernel, in milliseconds.
     #[n(2)]
     pub system_ms: u64,
+    /// Of GPUs that were found.
+    #[n(3)]
+    pub gpu: Option<crate::gpu::GpuUsage>,
 }
 
 /// Why what is left of a run is being ended.
@@ -465,6 +468,12 @@ pub struct Job {
     /// Why it last had to leave a node, and how it went on.
     #[n(49)]
     pub moved: Option<Box<Move>>,
+    /// Until when it waits for a node with the GPUs that its checkpoint needs, and whether one was known when the wait began.
+    #[n(50)]
+    pub gpu_wait: Option<(TimeMs, bool)>,
+    /// The driver has lost a program of it in an attempt to save it, so that is not tried again.
+    #[cbor(n(51), default, skip_if = "std::ops::Not::not")]
+    pub gpu_unsavable: bool,
 }
 
 /// When and for how long a run was stopped.

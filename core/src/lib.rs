@@ -34,6 +34,7 @@ pub mod command;
 pub mod dependency;
 pub mod desired;
 pub mod footprint;
+pub mod gpu;
 pub mod history;
 pub mod id;
 pub mod index_set;

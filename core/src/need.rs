@@ -1,6 +1,7 @@
 //! What a job needs of each of its nodes: the one rule that admission, the planner and the check of a placement share.
 
 use crate::{
+    gpu::GpuNeed,
     job::Job,
     layout::{GPU, Layout},
     node::Inventory,
@@ -72,13 +73,20 @@ pub struct Need<'a> {
     pub feature_sets: &'a [Vec<String>],
     /// What the processor of its last checkpoint's node can: a program that goes on uses what it found when it started.
     pub processor: &'a [String],
+    /// What each of its GPUs has to be.
+    pub gpus: GpuNeed<'a>,
 }
 
 impl<'a> Need<'a> {
     /// As the job needs it now.
     pub fn of(job: &'a Job) -> Self {
         let saved = job.checkpoint.as_ref();
-        Self { processor: saved.map(|saved| saved.processor.as_slice()).unwrap_or_default(), ..Self::new(&job.spec) }
+        let asked = Self::new(&job.spec);
+        Self {
+            processor: saved.map(|saved| saved.processor.as_slice()).unwrap_or_default(),
+            gpus: GpuNeed { saved: saved.and_then(|saved| saved.gpus.as_ref()), ..asked.gpus },
+            ..asked
+        }
     }
 
     /// As the job asks for it.
@@ -92,6 +100,7 @@ impl<'a> Need<'a> {
             features: &spec.features,
             feature_sets: &spec.feature_sets,
             processor: &[],
+            gpus: GpuNeed { memory: spec.vram, ..GpuNeed::default() },
         }
     }
 
@@ -103,6 +112,7 @@ impl<'a> Need<'a> {
             && self.layout.fits(node)
             && self.mincpus <= node.cpus
             && self.lacking(node).is_none()
+            && self.gpus.admits(node)
     }
 
     /// What its program may use of a processor and that node's cannot do.

@@ -5,8 +5,9 @@ use minicbor::{Decode, Encode};
 use crate::{
     IndexSet, JobId, MemoryMib, NodeId, Shared, TimeMs,
     checkpoint::TakenBack,
+    gpu::{Gpu, SHARD},
     index_set::Range,
-    job::{GresAlloc, NodeAlloc},
+    job::NodeAlloc,
     layout::GPU,
 };
 
@@ -92,6 +93,12 @@ pub struct Inventory {
     /// What programs find its processor able to do, as the kernel names it, sorted.
     #[cbor(n(19), default, skip_if = "Vec::is_empty")]
     pub processor: Vec<String>,
+    /// Its GPUs by their positions, where they were found; empty where they are only stated.
+    #[cbor(n(20), default, skip_if = "Vec::is_empty")]
+    pub gpus: Vec<Gpu>,
+    /// Why GPUs that it may have are not among them.
+    #[n(21)]
+    pub gpu_problem: Option<String>,
 }
 
 /// How messages to a node's users begin. Slurm's daemon signs with the node's name where that is not the machine's own.
@@ -288,17 +295,40 @@ impl Node {
 
     /// True if the owner wants back what a job has here.
     pub fn is_left_by(&self, alloc: &NodeAlloc) -> bool {
-        let has_any = |gres: &GresAlloc| {
-            self.gres_taken_back(&gres.name).is_some_and(|mine| gres.indexes.iter().any(|index| mine.contains(index)))
-        };
-        self.taken_back_whole().is_some() || alloc.gres.iter().any(has_any)
+        let has_any = |mine: &IndexSet| !mine.is_disjoint(&self.inventory.gpus_used(&alloc.gres));
+        self.taken_back_whole().is_some() || self.gres_taken_back(GPU).is_some_and(has_any)
+    }
+
+    /// Positions of a generic resource that are not offered: GPUs that the owner has or that have a fault, and their shards.
+    pub fn gres_withheld(&self, name: &str) -> IndexSet {
+        if !matches!(name, GPU | SHARD) {
+            return IndexSet::new();
+        }
+        let faulty = (0..).zip(&self.inventory.gpus).filter(|(_, gpu)| gpu.fault.is_some());
+        let mut gpus: IndexSet = faulty.map(|(position, _)| position).collect();
+        self.gres_taken_back(GPU).into_iter().for_each(|mine| gpus.insert_all(mine));
+        if name == GPU || gpus.is_empty() {
+            return gpus;
+        }
+        let lots = self.inventory.lots().into_iter().filter(|lot| lot.of.name == SHARD && lot.count > 0);
+        let lots = lots.filter(|lot| lot.gpu.is_some_and(|gpu| gpus.contains(gpu)));
+        IndexSet::from_ranges(lots.filter_map(|lot| Range::new(lot.from, lot.end().saturating_sub(1), 1)))
     }
 
     /// Positions of a generic resource that no job can get now.
     pub fn gres_busy(&self, name: &str) -> IndexSet {
         let mut busy = self.gres_taken(name);
-        self.gres_taken_back(name).into_iter().for_each(|mine| busy.insert_all(mine));
+        busy.insert_all(&self.gres_withheld(name));
         busy
+    }
+
+    /// True if an allocation would have a GPU whole of which others have shards, or shards of one that another has whole.
+    pub(crate) fn mixes_shards(&self, alloc: &NodeAlloc) -> bool {
+        alloc.gres.iter().any(|gres| match gres.name.as_str() {
+            GPU => !self.inventory.gpus_of_shards(&self.gres_taken(SHARD)).is_disjoint(&gres.indexes),
+            SHARD => !self.inventory.gpus_of_shards(&gres.indexes).is_disjoint(&self.gres_taken(GPU)),
+            _ => false,
+        })
     }
 
     /// True if the node is down and its next word shall bring it back, as a registration does (`ReturnToService=2`): it was

@@ -242,7 +242,7 @@ mod tests {
         PartEnd {
             at: TimeMs(at),
             exit: ExitStatus { code: 0, signal: 15 },
-            usage: Usage { max_rss_kib: at, user_ms: 0, system_ms: 0 },
+            usage: Usage { max_rss_kib: at, user_ms: 0, system_ms: 0, gpu: None },
         }
     }
 

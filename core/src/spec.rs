@@ -314,6 +314,9 @@ pub struct JobSpec {
     /// When to write to its user.
     #[n(98)]
     pub mail: Option<mail::Wanted>,
+    /// Memory that each of its GPUs has at least.
+    #[n(99)]
+    pub vram: Option<MemoryMib>,
 }
 
 fn is_false(value: &bool) -> bool {

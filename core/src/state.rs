@@ -103,6 +103,8 @@ pub struct State {
     pub(crate) delays: OrdSet<(TimeMs, JobId)>,
     /// Jobs with a deadline, by the time after which they miss it.
     pub(crate) deadlines: OrdSet<(TimeMs, JobId)>,
+    /// Jobs by [`Job::gpu_wait_due`].
+    pub(crate) gpu_waits: OrdSet<(TimeMs, JobId)>,
     /// Jobs that have not ended by user and name: those that hold resources first.
     pub(crate) named: OrdSet<(NameKey, bool, JobId)>,
     /// Jobs that wait for their name to be free.
@@ -310,7 +312,8 @@ impl State {
         let reserved = self.reservations.values().map(|one| one.end).min();
         let deadline = self.deadlines.get_min().map(|(due, _)| TimeMs(due.0.saturating_add(1)));
         let letter = self.letters_due.get_min().map(|(due, _)| *due);
-        purge.into_iter().chain(forget).chain(delay).chain(reserved).chain(deadline).chain(letter).min()
+        let gpus = self.gpu_waits.get_min().map(|(due, _)| *due);
+        [purge, forget, delay, reserved, deadline, letter, gpus].into_iter().flatten().min()
     }
 
     /// Jobs with letters to send, by number.
@@ -507,6 +510,9 @@ impl State {
         if let Some(due) = job.deadline_due() {
             self.deadlines.insert((due, job.id));
         }
+        if let Some(due) = job.gpu_wait_due() {
+            self.gpu_waits.insert((due, job.id));
+        }
         if job.needs_client() {
             self.held_by_clients.insert(job.id);
         }
@@ -557,6 +563,9 @@ impl State {
         }
         if let Some(due) = job.deadline_due() {
             self.deadlines.remove(&(due, job.id));
+        }
+        if let Some(due) = job.gpu_wait_due() {
+            self.gpu_waits.remove(&(due, job.id));
         }
         self.held_by_clients.remove(&job.id);
         if !job.is_over() {

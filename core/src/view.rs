@@ -87,6 +87,9 @@ pub struct NodeView {
     /// That reservation is for maintenance.
     #[cbor(n(13), default)]
     pub maint: bool,
+    /// How its GPUs are used; not part of the replicated state.
+    #[cbor(n(14), default, skip_if = "Vec::is_empty")]
+    pub readings: Vec<crate::gpu::Reading>,
 }
 
 /// A partition as shown.

@@ -24,6 +24,7 @@ use gpun_core::{
         PartitionChange, Placement, StepEnded,
     },
     dependency::{Condition, Dependency, Kind},
+    gpu::{Gpu, GpuUsage, Model, Saved, Vendor},
     history::{Forget, RecordKey},
     job::{ExitStatus, GresAlloc, NodeAlloc, SignalScope, Usage},
     layout::Layout,
@@ -39,7 +40,7 @@ use gpun_core::{
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 17] = [
+const FILES: [&str; 18] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -57,6 +58,7 @@ const FILES: [&str; 17] = [
     "entries_v15",
     "entries_v16",
     "entries_v17",
+    "entries_v18",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -67,6 +69,20 @@ fn golden(name: &str) -> PathBuf {
 fn entries() -> Vec<Entry> {
     let text = |text: &str| Some(text.to_owned());
     let list = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
+    let model = Model { name: "A100".into(), device_id: 0x20b2, driver: "595.45.04".into() };
+    let found = Gpu {
+        uuid: "GPU-1".into(),
+        pci: "0000:01:00.0".into(),
+        vendor: Vendor::Amd,
+        model: model.clone(),
+        memory: Some(MemoryMib(81_920)),
+        numa: Some(1),
+        link: Some(0),
+        is_mig: true,
+        is_named: true,
+        unsaved: text("not proven"),
+        fault: None,
+    };
     let gpu = GresInventory { name: "gpu".into(), kind: text("a100"), count: 2, files: list(&["/dev/a", "/dev/b"]) };
     let inventory = Inventory {
         cpus: 8,
@@ -89,6 +105,8 @@ fn entries() -> Vec<Entry> {
         stated: true,
         taken_back: None,
         processor: list(&["avx", "avx2"]),
+        gpu_problem: text("one is left out"),
+        gpus: vec![found.clone(), Gpu { fault: text("XID 79"), unsaved: None, vendor: Vendor::Nvidia, ..found }],
     };
     let full = JobSpec {
         name: "full".into(),
@@ -134,6 +152,7 @@ fn entries() -> Vec<Entry> {
         reservation: text("none"),
         features_same: true,
         prefer_home: true,
+        vram: Some(MemoryMib(20_480)),
         mail: Some(Wanted { on: vec![Occasion::Begin, Occasion::Time50], each_task: true, to: text("a@b") }),
         rlimits: vec![(7, 1024)],
         ..JobSpec::default()
@@ -187,7 +206,12 @@ fn entries() -> Vec<Entry> {
         step: 0,
         at: START.plus_s(61),
         exit: ExitStatus { code: 1, signal: 0 },
-        usage: Usage { max_rss_kib: 1, user_ms: 2, system_ms: 3 },
+        usage: Usage {
+            max_rss_kib: 1,
+            user_ms: 2,
+            system_ms: 3,
+            gpu: Some(GpuUsage { percent: Some(4), memory: MemoryMib(5) }),
+        },
         cancelled: true,
         oom: true,
         ran_ms: Some(8),
@@ -253,7 +277,7 @@ fn entries() -> Vec<Entry> {
             how,
             exit: ExitStatus { code, signal },
             text: text("words"),
-            usage: Usage { max_rss_kib: 5, user_ms: 6, system_ms: 7 },
+            usage: Usage { max_rss_kib: 5, user_ms: 6, system_ms: 7, gpu: None },
             drain: Some("Epilog error".to_owned()),
             checkpoint: None,
             ran_ms: Some(9),
@@ -270,6 +294,7 @@ fn entries() -> Vec<Entry> {
         kept: Vec::new(),
         before: None,
         processor: list(&["avx"]),
+        gpus: Some(Saved { model, count: 1 }),
     };
     let saved = match ended(EndedHow::Released, 0, 9) {
         JobEvent::Ended(ended) => JobEvent::Ended(Ended { checkpoint: Some(checkpoint), ..ended }),
@@ -459,7 +484,15 @@ fn entries() -> Vec<Entry> {
         entry(36, vec![act(Act::Requeue { jobs: jobs(1), hold: true })]),
         entry(40, vec![report(1, 1, ended(EndedHow::Ordered, 0, 15)), report(5, 1, ended(EndedHow::OtherUser, 0, 0))]),
         entry(41, vec![place(4, None, 0, alloc(0, 1, 10))]),
-        entry(42, vec![report(4, 1, ended(EndedHow::Exited, 3, 0)), report(4, 1, ended(EndedHow::FilesChanged, 0, 0))]),
+        entry(
+            42,
+            vec![
+                report(4, 1, ended(EndedHow::Exited, 3, 0)),
+                report(4, 1, ended(EndedHow::FilesChanged, 0, 0)),
+                report(4, 1, ended(EndedHow::GpuUnsavable, 0, 0)),
+                report(4, 1, ended(EndedHow::GpuFailed, 0, 0)),
+            ],
+        ),
         entry(43, vec![place(5, None, 1, alloc(0, 1, 50)), report(5, 2, ended(EndedHow::LaunchFailed, 1, 0))]),
         entry(44, vec![place(2, Some(8), 0, alloc(0, 1, 50)), Command::NodeLost { node: NodeId(1) }]),
         entry(45, vec![act(Act::UpdateNode { name: "n2".into(), change: NodeChange::Drain { reason: "d".into() } })]),

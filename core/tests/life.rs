@@ -36,6 +36,7 @@ fn checkpoint() -> Checkpoint {
         kept: Vec::new(),
         before: None,
         processor: Vec::new(),
+        gpus: None,
     }
 }
 

@@ -227,8 +227,9 @@ nvmlReturn_t nvmlDeviceGetMigDeviceHandleByIndex(nvmlDevice_t device, unsigned i
 
 /* What a device is */
 
-#define NUMBER_GETTER(function, enter_kind, key) \
-    nvmlReturn_t function(nvmlDevice_t device, unsigned *value) { \
+#define NUMBER_GETTER(function, enter_kind, key) TYPED_GETTER(function, unsigned, enter_kind, key)
+#define TYPED_GETTER(function, type, enter_kind, key) \
+    nvmlReturn_t function(nvmlDevice_t device, type *value) { \
         enter_kind(value); \
         return give_number(&call, key, value); \
     }
@@ -236,7 +237,7 @@ nvmlReturn_t nvmlDeviceGetMigDeviceHandleByIndex(nvmlDevice_t device, unsigned i
 NUMBER_GETTER(nvmlDeviceGetMinorNumber, ENTER_GPU, "minor")
 NUMBER_GETTER(nvmlDeviceGetPowerUsage, ENTER_GPU, "power_mw")
 NUMBER_GETTER(nvmlDeviceGetEnforcedPowerLimit, ENTER_GPU, "power_limit_mw")
-NUMBER_GETTER(nvmlDeviceGetVirtualizationMode, ENTER_GPU, "virtualization")
+TYPED_GETTER(nvmlDeviceGetVirtualizationMode, nvmlGpuVirtualizationMode_t, ENTER_GPU, "virtualization")
 NUMBER_GETTER(nvmlDeviceGetGpuInstanceId, ENTER_DEVICE, "gi")
 NUMBER_GETTER(nvmlDeviceGetComputeInstanceId, ENTER_DEVICE, "ci")
 

@@ -172,6 +172,25 @@ static bool is_a_second_old(const struct stat *status) {
     return (now.tv_sec - status->st_mtim.tv_sec) * 1000000000LL + now.tv_nsec - status->st_mtim.tv_nsec >= 1000000000LL;
 }
 
+/* The kernel gives the inode of a namespace that is gone to the next, so a process may have the name of a dead one's folder. */
+static bool is_older_than(const char *folder, pid_t pid) {
+    char process[32];
+    snprintf(process, sizeof process, "/proc/%d", pid);
+    char *fields = read_file(process, "stat");
+    const char *field = fields ? strrchr(fields, ')') : NULL;
+    for (int i = 0; field && i < 20; i++) field = strchr(field + 1, ' ');
+    double started = field ? atof(field) / sysconf(_SC_CLK_TCK) : 0;
+    free(fields);
+    struct stat status;
+    struct timespec now, since_boot;
+    clock_gettime(CLOCK_REALTIME, &now);
+    clock_gettime(CLOCK_BOOTTIME, &since_boot);
+    if (stat(folder, &status)) return true;
+    double age = now.tv_sec - status.st_mtim.tv_sec + (now.tv_nsec - status.st_mtim.tv_nsec) / 1e9;
+    /* Times of files are those of the last tick. */
+    return age > since_boot.tv_sec + since_boot.tv_nsec / 1e9 - started + 0.02;
+}
+
 /* Returns whether the context is to be listed. */
 static bool read_context(const char *folder, pid_t pid, struct context *context) {
     struct stat status;
@@ -198,7 +217,7 @@ size_t contexts_on(const char *uuid, struct context *contexts, size_t most) {
     for (const struct dirent *entry; count < most && (entry = readdir(gpu));) {
         pid_t pid = visible_pid(entry->d_name);
         snprintf(folder, sizeof folder, "%s/gpus/%s/%s", WORLD, uuid, entry->d_name);
-        if (pid && read_context(folder, pid, &contexts[count])) count++;
+        if (pid && !is_older_than(folder, pid) && read_context(folder, pid, &contexts[count])) count++;
     }
     closedir(gpu);
     return count;

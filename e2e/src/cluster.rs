@@ -47,20 +47,25 @@ pub struct Cluster {
 impl Cluster {
     /// A cluster with these arguments of `gpun up` and this configuration.
     pub fn up(args: &[&str], toml: &str) -> Self {
-        Self::up_limited(Path::new("/var/tmp"), args, toml, None)
+        Self::up_limited(Path::new("/var/tmp"), args, (toml, None), None)
     }
 
     /// The same, with all its files below this folder. What is there before `gpun up` is on the disk.
     pub fn up_in(parent: &Path, args: &[&str], toml: &str) -> Self {
-        Self::up_limited(parent, args, toml, None)
+        Self::up_limited(parent, args, (toml, None), None)
     }
 
     /// The same, with daemons that may open no more than this many files each.
     pub fn up_with_files(args: &[&str], toml: &str, files: u64) -> Self {
-        Self::up_limited(Path::new("/var/tmp"), args, toml, Some(files))
+        Self::up_limited(Path::new("/var/tmp"), args, (toml, None), Some(files))
     }
 
-    fn up_limited(parent: &Path, args: &[&str], toml: &str, files: Option<u64>) -> Self {
+    /// A cluster with this configuration, and this `gpund.toml`.
+    pub fn up_on(toml: &str, machine: &str) -> Self {
+        Self::up_limited(Path::new("/var/tmp"), &[], (toml, Some(machine)), None)
+    }
+
+    fn up_limited(parent: &Path, args: &[&str], (toml, machine): (&str, Option<&str>), files: Option<u64>) -> Self {
         let temp = tempfile::Builder::new().prefix("gpe").tempdir_in(parent).expect("a temporary folder");
         let dir = temp.path().join("c");
         let work = temp.path().join("w");
@@ -70,6 +75,7 @@ impl Cluster {
             open_up(path);
         }
         fs::write(dir.join("gpunion.toml"), toml).expect("the folder takes a file");
+        machine.iter().for_each(|toml| fs::write(dir.join("gpund.toml"), toml).expect("the folder takes a file"));
         // Guests can't enter every target folder (such as one below root's home), so their commands are a copy.
         fs::copy(program("gpun"), temp.path().join("gpun")).expect("the program can be copied");
         let cluster = Self { dir, work, args: args.iter().map(|arg| (*arg).to_owned()).collect(), files, _temp: temp };

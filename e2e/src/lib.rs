@@ -11,6 +11,7 @@ mod clock;
 mod cluster;
 mod controller;
 mod disk;
+pub mod gpus;
 mod image;
 mod leftovers;
 pub mod linear;
@@ -73,7 +74,7 @@ pub fn wait_for<T>(what: &str, longest: Duration, done: impl FnMut() -> Option<T
 }
 
 /// The first value that `done` gives within `longest`. The pauses grow, since most calls start a command.
-fn poll<T>(longest: Duration, mut done: impl FnMut() -> Option<T>) -> Option<T> {
+pub fn poll<T>(longest: Duration, mut done: impl FnMut() -> Option<T>) -> Option<T> {
     let start = Instant::now();
     loop {
         let value = done();

@@ -10,6 +10,8 @@ use gpun_core::{
 };
 use gpun_sched::{Shortage, Verdict, Why};
 
+use crate::environment::gpus_of;
+
 /// Conditions of a dependency that are named; the others are counted.
 const CONDITIONS_MAX: usize = 5;
 
@@ -50,6 +52,26 @@ pub fn other_user(state: &State, job: &Job) -> Option<Cause> {
     let names = hostlist::compress(nodes.filter(|node| !node.is_gone()).map(|node| node.name.as_str()));
     let text = format!("jobs of {user} do not run on {names}: user number {uid} belongs to somebody else there");
     (!names.is_empty() && !job.state.is_final()).then(|| limit(text))
+}
+
+/// What a job's GPUs mean for its checkpoints: the ones that it waits for, or that programs on those that it has cannot be saved.
+pub fn gpus(state: &State, job: &Job) -> Option<Cause> {
+    if let Some(saved) = job.checkpoint.as_ref().and_then(|saved| saved.gpus.as_ref()).filter(|_| job.run.is_none()) {
+        let (count, name, driver) = (saved.count, &saved.model.name, &saved.model.driver);
+        let then = match job.gpu_wait_due().filter(|_| !state.offers_saved_gpus(job)) {
+            Some(_) if job.may_requeue() => {
+                "; none is offered, and after as long as it had run it starts from its beginning"
+            }
+            Some(_) => "; none is offered, and after as long as it had run it is held",
+            None => "",
+        };
+        return Some(limit(format!("its checkpoint needs {count} x {name} with driver {driver}{then}")));
+    }
+    let allocs = job.run.iter().filter(|_| job.holds_resources()).flat_map(|run| &run.allocs);
+    let mut gpus = allocs.filter_map(|alloc| Some(gpus_of(state.node(alloc.node)?, alloc).1)).flatten().flatten();
+    let why = gpus
+        .find_map(|gpu| gpu.unsaved.as_deref().or(job.gpu_unsavable.then_some("an attempt to do so has ended it")))?;
+    Some(limit(format!("programs on its GPU cannot be saved: {why}")))
 }
 
 fn limit(what: String) -> Cause {
@@ -157,6 +179,7 @@ fn shortage_name(shortage: &Shortage) -> String {
         Shortage::OtherUser => "user".to_owned(),
         Shortage::Feature(name) => format!("feature {name}"),
         Shortage::Processor(name) => format!("a processor with {name}, as where its checkpoint was taken"),
+        Shortage::SavedGpus => "GPUs of its checkpoint".to_owned(),
         Shortage::TooSmall => "size".to_owned(),
         Shortage::Shared => "whole nodes".to_owned(),
         Shortage::Cpus => "cpus".to_owned(),

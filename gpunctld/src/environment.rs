@@ -2,9 +2,11 @@
 //!
 //! Source: `sbatch`(1), "OUTPUT ENVIRONMENT VARIABLES"; forms as Slurm 24.11 writes them.
 
-use gpun_compat::{count::condensed, hostlist::compress};
+use gpun_compat::{count::condensed, hostlist::compress, masks};
 use gpun_core::{
-    job::{GresAlloc, Job, NodeAlloc},
+    gpu::{Gpu, SHARD},
+    job::{Job, NodeAlloc},
+    layout::GPU,
     node::Node,
     partition::Partition,
     run::Run,
@@ -41,6 +43,7 @@ const ALLOCATION: &[&str] = &[
     "SLURM_CLUSTER_NAME",
     "SLURM_CPUS_ON_NODE",
     "SLURM_GPUS_ON_NODE",
+    "SLURM_SHARDS_ON_NODE",
     "SLURM_GTIDS",
     "SLURM_HET_",
     "SLURM_PACK_",
@@ -235,22 +238,32 @@ fn array_variables(job: &Job) -> Vec<(&'static str, String)> {
 /// Variables of the first node's GPUs. Programs see only their own devices, counted from 0; `SLURM_JOB_GPUS` has the node's
 /// numbers.
 fn gpu_variables(places: &[Place<'_>]) -> Vec<(&'static str, String)> {
-    let gpus = places.first().and_then(|(_, alloc)| alloc.gres.iter().find(|gres| gres.name == "gpu"));
-    let Some(GresAlloc { indexes, .. }) = gpus else { return Vec::new() };
-    let join = |numbers: &mut dyn Iterator<Item = u32>| numbers.map(|n| n.to_string()).collect::<Vec<_>>().join(",");
-    let visible = join(&mut (0..indexes.len() as u32));
-    vec![
-        ("CUDA_VISIBLE_DEVICES", visible.clone()),
-        ("GPU_DEVICE_ORDINAL", visible.clone()),
-        ("ROCR_VISIBLE_DEVICES", visible),
-        ("SLURM_GPUS_ON_NODE", indexes.len().to_string()),
-        ("SLURM_JOB_GPUS", join(&mut indexes.iter())),
-        ("ZE_AFFINITY_MASK", join(&mut (0..indexes.len() as u32))),
-    ]
+    let Some((node, alloc)) = places.first() else { return Vec::new() };
+    let (positions, gpus) = gpus_of(node, alloc);
+    let mut out = masks::variables(&masks::of_job(&gpus), &(0..gpus.len() as u32).collect::<Vec<_>>());
+    for (resource, variable) in [(GPU, "SLURM_GPUS_ON_NODE"), (SHARD, "SLURM_SHARDS_ON_NODE")] {
+        let count: u64 = alloc.gres.iter().filter(|gres| gres.name == resource).map(|gres| gres.indexes.len()).sum();
+        out.extend((count > 0).then(|| (variable, count.to_string())));
+    }
+    let numbers: Vec<String> = positions.iter().map(u32::to_string).collect();
+    out.extend((!numbers.is_empty()).then(|| ("SLURM_JOB_GPUS", numbers.join(","))));
+    // CUDA would put the fastest first.
+    let is_mixed = |(node, alloc): &Place<'_>| {
+        gpus_of(node, alloc).1.windows(2).any(|pair| pair[0].map(|gpu| &gpu.model) != pair[1].map(|gpu| &gpu.model))
+    };
+    out.extend(places.iter().any(is_mixed).then(|| ("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned())));
+    out
+}
+
+/// The positions of the GPUs that a job has on a node, whole or in part, and what is known of each.
+pub fn gpus_of<'a>(node: &'a Node, alloc: &NodeAlloc) -> (Vec<u32>, Vec<Option<&'a Gpu>>) {
+    let used = node.inventory.gpus_used(&alloc.gres);
+    used.iter().map(|position| (position, node.inventory.gpus.get(position as usize))).unzip()
 }
 
 #[cfg(test)]
 mod tests {
+    use gpun_core::job::GresAlloc;
     use gpun_core::{
         Attempt, Digest, IndexSet, JobId, MemoryMib, NodeId, Shared, TimeLimit, TimeMs,
         job::{ArrayRole, ArrayShape, ExitStatus, Hold, JobState, Owner, Reason},
@@ -327,6 +340,8 @@ mod tests {
             dependency: None,
             het: None,
             suspension: None,
+            gpu_unsavable: false,
+            gpu_wait: None,
         }
     }
 

@@ -3,7 +3,9 @@
 use gpun_compat::{array, mount::Mount, pattern};
 use gpun_core::{
     JobId, NodeId, State,
+    gpu::SHARD,
     job::{GresAlloc, Job, NodeAlloc},
+    layout::GPU,
     mirror::Table,
     node::{GresInventory, Inventory, Node, signature},
     run::Run,
@@ -88,6 +90,7 @@ pub fn launch(
         image: spec.container_image.clone().map(|path| pb::Image { path, work_dir: spec.container_workdir.clone() }),
         mounts,
         nodes: nodes_of(state, job),
+        gpu_unsavable: job.gpu_unsavable,
         ..pb::Launch::default()
     };
     let container = if node.id == first.id { restored(state, job, container) } else { container };
@@ -203,7 +206,11 @@ fn gres_shares(inventory: &Inventory, taken: &[GresAlloc]) -> Vec<pb::GresShare>
         inventory.gres.iter().filter(same).any(|have| !have.files.is_empty())
     };
     let share = |gres: &GresAlloc| pb::GresShare { name: gres.name.clone(), positions: gres.indexes.iter().collect() };
-    taken.iter().filter(has_files).map(share).collect()
+    let shards = taken.iter().filter(|gres| gres.name == SHARD).flat_map(|gres| {
+        let positions: Vec<u32> = inventory.gpus_of_shards(&gres.indexes).iter().collect();
+        (!positions.is_empty()).then(|| pb::GresShare { name: GPU.to_owned(), positions })
+    });
+    taken.iter().filter(has_files).map(share).chain(shards).collect()
 }
 
 /// Files of the script's streams, absolute.

@@ -1,5 +1,7 @@
 //! What Prometheus asks for, with the names that Slurm 25.11 gave its own metrics. Whoever leads serves them.
 
+mod gpus;
+
 use std::{
     collections::BTreeMap,
     convert::Infallible,
@@ -69,7 +71,7 @@ pub async fn serve(address: SocketAddr, store: Store<App>, soft: Arc<Soft>) {
 
 fn answer<B>(request: &Request<B>, store: &Store<App>, soft: &Soft) -> Response<String> {
     let view = store.view();
-    let text = page(request.uri().path(), &view.view, &soft.stats.view(&view.view), &store.status());
+    let text = page(request.uri().path(), &view.view, soft, &store.status());
     let status = if text.is_some() { StatusCode::OK } else { StatusCode::NOT_FOUND };
     let mut response = Response::new(text.unwrap_or_else(|| "There is /metrics.\n".to_owned()));
     *response.status_mut() = status;
@@ -78,18 +80,20 @@ fn answer<B>(request: &Request<B>, store: &Store<App>, soft: &Soft) -> Response<
 }
 
 /// A page of metrics; `/metrics` has all but those for each user.
-fn page(path: &str, state: &State, stats: &StatsView, status: &Status) -> Option<String> {
-    let mut page = Page::default();
+fn page(path: &str, state: &State, soft: &Soft, status: &Status) -> Option<String> {
+    let (mut page, stats) = (Page::default(), &soft.stats.view(state));
     match path {
         "/metrics" => {
             jobs(&mut page, state);
             nodes(&mut page, state);
+            gpus::all(&mut page, state, soft);
             partitions(&mut page, state);
             scheduler(&mut page, stats);
             controllers(&mut page, status);
         }
         "/metrics/jobs" => jobs(&mut page, state),
         "/metrics/nodes" => nodes(&mut page, state),
+        "/metrics/gpus" => gpus::all(&mut page, state, soft),
         "/metrics/partitions" => partitions(&mut page, state),
         "/metrics/scheduler" => scheduler(&mut page, stats),
         "/metrics/jobs-users-accts" => users(&mut page, state),
@@ -124,10 +128,21 @@ impl Page {
         label: &str,
         values: impl Iterator<Item = (&'a str, V)>,
     ) {
+        self.labelled(name, help, values.map(|(of, value)| (vec![(label, of.to_owned())], value)));
+    }
+
+    /// One for each, told apart by several labels.
+    fn labelled<'a, V: Display>(
+        &mut self,
+        name: &str,
+        help: &str,
+        values: impl Iterator<Item = (Vec<(&'a str, String)>, V)>,
+    ) {
         let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} gauge");
-        for (of, value) in values {
-            let of = of.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            let _ = writeln!(self.0, "{name}{{{label}=\"{of}\"}} {value}");
+        for (labels, value) in values {
+            let quoted = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+            let labels: Vec<String> = labels.iter().map(|(label, of)| format!("{label}=\"{}\"", quoted(of))).collect();
+            let _ = writeln!(self.0, "{name}{{{}}} {value}", labels.join(","));
         }
     }
 }

@@ -13,7 +13,9 @@ use gpun_core::{
     authz::is_operator,
     command::Identity,
     command::JobRef,
+    gpu::Reading,
     job::{GresAlloc, Job, Reason},
+    node::Liveness,
     node::Node,
     partition::Partition,
     reservation::{Flag, Reservation},
@@ -25,7 +27,7 @@ use gpun_sched::Plan;
 use crate::{causes, stats::Stats};
 
 /// What a node's stream last said.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Health {
     /// When.
     pub last_contact: TimeMs,
@@ -35,6 +37,8 @@ pub struct Health {
     pub memory_unused: Option<MemoryMib>,
     /// Where its steps are reached over the network.
     pub steps_at: Option<SocketAddr>,
+    /// How its GPUs are used.
+    pub readings: Vec<Reading>,
 }
 
 /// What the loop knows and readers show; none of it is replicated.
@@ -51,7 +55,12 @@ pub struct Soft {
 impl Soft {
     /// What a node last said.
     pub fn health_of(&self, node: NodeId) -> Health {
-        self.health.lock().ok().and_then(|health| health.get(&node).copied()).unwrap_or_default()
+        self.health.lock().ok().and_then(|health| health.get(&node).cloned()).unwrap_or_default()
+    }
+
+    /// How a node's GPUs are used; nothing is known of one that is down.
+    pub fn readings_of(&self, node: &Node) -> Vec<Reading> {
+        if node.liveness == Liveness::Up { self.health_of(node.id).readings } else { Vec::new() }
     }
 }
 
@@ -112,6 +121,7 @@ pub fn node_view(
         last_contact: (health.last_contact > TimeMs(0)).then_some(health.last_contact),
         load_hundredths: health.load_hundredths,
         memory_unused: health.memory_unused,
+        readings: soft.readings_of(node),
         cpu_numbers_taken: node.taken.cpus.clone(),
         planned,
         reservation: reservation.map(|one| one.name.clone()),
@@ -213,7 +223,8 @@ pub fn why(state: &State, plan: &Plan, wanted: &JobRef) -> Vec<WhyView> {
 fn why_job(state: &State, plan: &Plan, job: &Shared<Job>) -> WhyView {
     let view = job_view(state, plan, job);
     let why = gpun_sched::why(state, plan, job.id);
-    let causes = why.iter().flat_map(|why| causes::of(state, job, why)).chain(causes::other_user(state, job)).collect();
+    let causes = why.iter().flat_map(|why| causes::of(state, job, why));
+    let causes = causes.chain(causes::other_user(state, job)).chain(causes::gpus(state, job)).collect();
     WhyView { ahead: why.map_or(0, |why| why.ahead.try_into().unwrap_or(u32::MAX)), causes, job: view }
 }
 

@@ -358,6 +358,8 @@ impl Shell {
             let entry: &mut Health = known.entry(node).or_default();
             entry.last_contact = clock_now();
             if let Some(health) = health {
+                let readings = health.gpus.iter().take(gpun_core::gpu::GPUS_MAX as usize);
+                entry.readings = readings.filter_map(|reading| gpun_proto::decode(reading).ok()).collect();
                 entry.load_hundredths = Some(health.load_hundredths);
                 entry.memory_unused = Some(gpun_core::MemoryMib(health.memory_unused_mib));
             }

@@ -224,6 +224,7 @@ impl Bench {
             resume_before: None,
             resume_at: None,
             moves: Default::default(),
+            gpus: None,
         }
     }
 

@@ -127,8 +127,13 @@ fn mounts(parts: &Parts<'_>) -> Result<Vec<Value>, NotUtf8> {
     for bind in parts.binds {
         // systemd shares all mounts, so a bind is a slave of the host's. CRIU cannot restore several slaves of one mount.
         let options = if bind.recursive { ["rbind", "rslave"] } else { ["bind", "private"] };
-        mounts.push(json!({"destination": text(&bind.target)?, "type": "bind", "source": text(&bind.source)?,
-                           "options": options}));
+        let mount = json!({"destination": text(&bind.target)?, "type": "bind", "source": text(&bind.source)?,
+                           "options": options});
+        // A `/dev` of the node's takes the place of the runtime's, below `pts` and `shm`.
+        match mounts.iter_mut().find(|own| own["type"] == "tmpfs" && own["destination"] == mount["destination"]) {
+            Some(own) => *own = mount,
+            None => mounts.push(mount),
+        }
     }
     if parts.cgroup_v2 {
         // Not of type `cgroup`: in a user namespace runc binds it all the same, without telling CRIU, and outside of one a new
@@ -143,6 +148,11 @@ fn mounts(parts: &Parts<'_>) -> Result<Vec<Value>, NotUtf8> {
 /// machines with many CPUs; this is Slurm's own least limit (`MinRAMSpace`).
 const MEMORY_MIN_MIB: u64 = 30;
 
+/// The limit of a container whose job has so many MiB.
+pub(crate) fn memory_bytes(mib: u64) -> u64 {
+    mib.max(MEMORY_MIN_MIB).saturating_mul(1 << 20)
+}
+
 fn device_type(device: &Device) -> &'static str {
     if device.is_block { "b" } else { "c" }
 }
@@ -155,7 +165,7 @@ fn resources(limits: &Limits, parts: &Parts<'_>) -> Value {
     });
     let mut resources = json!({"devices": std::iter::once(nothing).chain(given).collect::<Vec<_>>()});
     if let Some(mib) = limits.memory_mib {
-        let bytes = i64::try_from(mib.max(MEMORY_MIN_MIB).saturating_mul(1 << 20)).unwrap_or(i64::MAX);
+        let bytes = i64::try_from(memory_bytes(mib)).unwrap_or(i64::MAX);
         resources["memory"] = json!({"limit": bytes});
         if parts.limit_swap {
             // Memory and swap together: no swap beyond the limit.

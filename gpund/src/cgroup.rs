@@ -130,8 +130,43 @@ impl Cgroups {
     /// The memory limit of a group in bytes, if that process is in the group.
     pub(crate) fn memory_limit_of(&self, sys: &dyn Sys, group: &str, pid: i32) -> Option<u64> {
         let folder = self.folder("memory", group)?;
-        let limit = sys.read(&folder.join(if self.is_v2() { "memory.max" } else { "memory.limit_in_bytes" })).ok()?;
-        members(sys, &folder)?.contains(&pid).then(|| number(&String::from_utf8_lossy(&limit)))
+        limit_in(sys, &folder.join(self.memory_limit_file()))
+            .filter(|_| members(sys, &folder).is_some_and(|all| all.contains(&pid)))
+    }
+
+    fn memory_limit_file(&self) -> &'static str {
+        if self.is_v2() { "memory.max" } else { "memory.limit_in_bytes" }
+    }
+
+    /// A group and those below it, as far as they have a memory limit, each with it in bytes.
+    pub(crate) fn memory_limits(&self, sys: &dyn Sys, group: &str) -> Vec<(String, u64)> {
+        let Some(folder) = self.folder("memory", group) else { return Vec::new() };
+        let own = limit_in(sys, &folder.join(self.memory_limit_file())).map(|bytes| (group.to_owned(), bytes));
+        let below = sys.list_dirs(&folder).unwrap_or_default().into_iter();
+        own.into_iter().chain(below.flat_map(|name| self.memory_limits(sys, &format!("{group}/{name}")))).collect()
+    }
+
+    /// Changes the memory limit of a group, and with it that of memory and swap together.
+    pub(crate) fn set_memory(&self, sys: &dyn Sys, group: &str, bytes: u64) -> io::Result<()> {
+        let folder = self.folder("memory", group).ok_or(io::ErrorKind::NotFound)?;
+        let mut files = vec![folder.join(self.memory_limit_file())];
+        let with_swap = folder.join("memory.memsw.limit_in_bytes");
+        // That one is never the lower of the two.
+        match limit_in(sys, &with_swap) {
+            Some(before) if before < bytes => files.insert(0, with_swap),
+            Some(_) => files.push(with_swap),
+            None => {}
+        }
+        files.iter().try_for_each(|file| sys.write(file, bytes.to_string().as_bytes()))
+    }
+
+    /// [`Cgroups::set_memory`], once the group has given back what it had beyond that, or has had its time to.
+    pub(crate) fn lower_memory(&self, sys: &dyn Sys, group: &str, bytes: u64) -> io::Result<()> {
+        let stat = self.folder("memory", group).ok_or(io::ErrorKind::NotFound)?.join("memory.stat");
+        let name = if self.is_v2() { "anon" } else { "total_rss" };
+        let is_over = || sys.read(&stat).is_ok_and(|text| field(&String::from_utf8_lossy(&text), name) > bytes);
+        (0..250).take_while(|_| is_over()).for_each(|_| sys.pause(Duration::from_millis(20)));
+        self.set_memory(sys, group, bytes)
     }
 
     /// Takes this process out of the service that started it: a service manager that stops gpund by its group must not
@@ -224,12 +259,14 @@ impl Cgroups {
                 max_rss_kib: number(&read("memory", "memory.peak")) / 1024,
                 user_us: field(&cpu, "user_usec"),
                 sys_us: field(&cpu, "system_usec"),
+                gpu: None,
             };
         }
         Usage {
             max_rss_kib: number(&read("memory", "memory.max_usage_in_bytes")) / 1024,
             user_us: number(&read("cpuacct", "cpuacct.usage_user")) / 1000,
             sys_us: number(&read("cpuacct", "cpuacct.usage_sys")) / 1000,
+            gpu: None,
         }
     }
 
@@ -253,6 +290,13 @@ impl Cgroups {
             (false, true) => sys.write(&folder.join("freezer.state"), b"FROZEN"),
             (false, false) => sys.write(&folder.join("freezer.state"), b"THAWED"),
         }
+    }
+
+    /// Freezes a group, and waits for up to a second until that is done: a process may be stuck.
+    pub(crate) fn freeze_and_wait(&self, sys: &dyn Sys, group: &str) -> io::Result<()> {
+        self.freeze(sys, group, true)?;
+        (0..1000).take_while(|_| !self.is_frozen(sys, group)).for_each(|_| sys.pause(Duration::from_millis(1)));
+        Ok(())
     }
 
     /// True once all processes of a group that is being frozen have stopped.
@@ -299,10 +343,9 @@ impl Cgroups {
                 return Err(io::Error::other(format!("processes do not die: {}", list.join(" "))));
             }
             // Frozen, none of them can fork while the list is worked off.
-            let freeze = |state: &[u8]| frozen.as_ref().map(|f| sys.write(&f.join("freezer.state"), state));
-            let _ = freeze(b"FROZEN");
+            let _ = frozen.as_ref().map(|folder| sys.write(&folder.join("freezer.state"), b"FROZEN"));
             sys.kill_all(&|| processes(sys, &folders));
-            let _ = freeze(b"THAWED");
+            frozen.iter().for_each(|folder| thaw_all(sys, folder));
             sys.pause(pause);
             waited += pause;
             pause = (pause * 2).min(Duration::from_millis(20));
@@ -336,6 +379,11 @@ impl Cgroups {
     }
 }
 
+/// The limit in a file; `None` for `max`, and for version 1's number that means it.
+fn limit_in(sys: &dyn Sys, file: &Path) -> Option<u64> {
+    String::from_utf8_lossy(&sys.read(file).ok()?).trim().parse().ok().filter(|bytes| *bytes < 1 << 62)
+}
+
 /// Moves processes between groups, again and again until none is left: they may fork meanwhile.
 fn move_all(sys: &dyn Sys, from: &[PathBuf], to: &Path, is_meant: &dyn Fn(i32) -> bool) {
     const TRIES: usize = 100;
@@ -365,6 +413,12 @@ fn processes(sys: &dyn Sys, folders: &[PathBuf]) -> Vec<i32> {
     pids.sort_unstable();
     pids.dedup();
     pids
+}
+
+/// Version 1: a process does not die while its own group or any above is frozen.
+fn thaw_all(sys: &dyn Sys, folder: &Path) {
+    let _ = sys.write(&folder.join("freezer.state"), b"THAWED");
+    children(sys, folder).into_iter().for_each(|child| thaw_all(sys, &child));
 }
 
 fn collect(sys: &dyn Sys, folder: &Path, pids: &mut Vec<i32>) {
@@ -480,7 +534,7 @@ mod tests {
             ("/sys/fs/cgroup/j/cpu.stat", "usage_usec 1510\nuser_usec 1500\nsystem_usec 0\nnr_periods 0\n"),
             ("/sys/fs/cgroup/j/memory.events", "low 0\nhigh 0\nmax 9\noom 4\noom_kill 3\noom_group_kill 0\n"),
         ]);
-        let full = Usage { max_rss_kib: 2048, user_us: 1500, sys_us: 0 };
+        let full = Usage { max_rss_kib: 2048, user_us: 1500, sys_us: 0, gpu: None };
         let none = Record::default();
         let rows = [
             (V1, &v1, full, 3),

@@ -54,6 +54,12 @@ pub struct Args {
     /// Scheduling weight: nodes with a lower one are used first
     #[arg(long, value_name = "N")]
     pub weight: Option<u32>,
+    /// Do not look for GPUs: another node of this machine has them
+    #[arg(long)]
+    pub no_gpus: bool,
+    /// Look for the GPUs' driver below this folder, as where it runs in a container
+    #[arg(long, value_name = "DIR")]
+    pub driver_root: Option<PathBuf>,
     /// Stay in the foreground (it always does; for scripts that say so)
     #[arg(long)]
     pub foreground: bool,
@@ -130,6 +136,12 @@ pub struct Machine {
     pub epilog: Option<PathBuf>,
     /// Share of the disk that a job may take with what it writes to its private folders, unless it asked for more.
     pub tmp_percent: u32,
+    /// The machine's GPUs are looked for, and offered unless `gres` names others.
+    pub find_gpus: bool,
+    /// A job that has not used its GPUs for so many seconds is told; 0: never.
+    pub gpu_idle_s: u64,
+    /// It is ended then.
+    pub gpu_idle_ends: bool,
 }
 
 impl Default for Machine {
@@ -150,6 +162,9 @@ impl Default for Machine {
             epilog: None,
             image_percent: IMAGE_PERCENT,
             tmp_percent: 25,
+            find_gpus: true,
+            gpu_idle_s: 3600,
+            gpu_idle_ends: false,
         }
     }
 }

@@ -10,6 +10,7 @@ use crate::accounts;
 use crate::bundle::{self, Parts};
 use crate::cgroup::Cgroups;
 use crate::device;
+use crate::gpu::equip;
 use crate::hostroot::{self, Bind, Entry, HostFacts, HostPlan, Reached, SYSTEM};
 use crate::image;
 use crate::jobdir::JobDir;
@@ -82,21 +83,26 @@ pub fn prepare(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups
     sys.private_mounts().map_err(|e| LaunchError::node(format!("cannot make a mount namespace: {e}")))?;
     let bundle = dir.bundle();
     ensure_dir(sys, &bundle, 0o755, None).map_err(on_node("cannot make", &bundle))?;
-    let mounts = check_mounts(sys, spec)?;
+    let mut mounts = check_mounts(sys, spec)?;
+    let no_driver = |error| LaunchError::node(format!("cannot give the job the GPU's driver: {error}"));
+    let driver = equip::bind(spec).map_err(no_driver)?;
+    mounts.extend(driver.clone());
     // First: an image's streams lie below it, and no mount of the launch may.
     let own = Bind::plain(&dir.run(), Path::new(gpun_init::RUN_DIR), false);
     let mut rooted = match &spec.root {
         Root::Host { writable } => host_root(sys, dir, spec, writable, own, mounts)?,
         Root::Image(image) => image_root(sys, dir, spec, image, own, mounts)?,
     };
+    let image = matches!(spec.root, Root::Image(_)).then_some(rooted.rootfs.as_path());
+    driver.iter().try_for_each(|driver| equip::announce(driver, &mut rooted.env, image)).map_err(no_driver)?;
     fill_run_folder(sys, dir, spec, &rooted)?;
     let places = Places::open(sys, spec)?;
     places.hold(&mut rooted.binds)?;
     let attached = target::attach(sys, spec, rooted.binds, &rooted.landings)?;
     let mut binds = vec![places.system()?];
     binds.extend(places.flatten(attached)?);
-    let devices = device::of_job(sys, &spec.limits.devices)?;
-    binds.extend(places.devices(&devices)?);
+    let devices = device::of_launch(sys, spec)?;
+    binds.extend(if spec.equipped().is_some() { places.whole_dev(&devices)? } else { places.devices(&devices)? });
     let parts = Parts {
         rootfs: &rooted.rootfs,
         read_only: rooted.read_only,
@@ -491,6 +497,7 @@ pub(crate) mod tests {
             resume_before: None,
             resume_at: None,
             moves: Default::default(),
+            gpus: None,
         }
     }
 

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use crate::agent::{Cause, Key, Stage, Warning};
 use crate::cgroup::Cgroups;
 use crate::disk::Disk;
+use crate::gpu::monitor::Faults;
 use crate::jobdir::JobDir;
 use crate::launcher::Site;
 use crate::leave;
@@ -201,7 +202,12 @@ impl Daemon {
                     }
                 }
             }
-            owner_ask::Ask::Resume(_) => Some(None),
+            owner_ask::Ask::Resume(_) => {
+                if let Err(error) = Faults::clear(&self.site.node_dir) {
+                    tracing::error!(%error, "GPUs that have failed can't be offered again");
+                }
+                Some(None)
+            }
             owner_ask::Ask::Shutdown(drain) => {
                 tracing::info!(uid = asked.uid, "the machine shuts down; sending its jobs away");
                 match owner::Word::new(drain, None, gpus, asked.uid, probe::now()) {
@@ -247,6 +253,10 @@ impl Daemon {
         let spec = self.disk.job_dir(key).read_launch().ok()?;
         let started = self.node.ledger.entry(key).and_then(|entry| entry.started);
         let groups = self.cgroups.folders(&spec.cgroup());
+        // The groups stay until the GPUs' driver has forgotten the job. The owner does not wait for that beyond his grace.
+        let is_late = self.owner.as_ref().is_some_and(|word| word.is_grace_over(probe::now()))
+            && spec.gpus.is_some()
+            && self.cgroups.processes(&Linux, &spec.cgroup()).is_empty();
         Some(Guest {
             job_id: key.job.0,
             attempt: key.attempt.0,
@@ -257,7 +267,7 @@ impl Daemon {
             memory_mib: spec.limits.memory_mib.unwrap_or(0),
             devices: spec.limits.devices.iter().map(|path| path.display().to_string()).collect(),
             in_the_way: self.owner.as_ref().is_some_and(|word| word.gpus.is_empty() || !word.gpus.is_disjoint(gpus)),
-            gone: started.is_some() && !groups.iter().any(|group| group.exists()),
+            gone: started.is_some() && (!groups.iter().any(|group| group.exists()) || is_late),
         })
     }
 
@@ -311,10 +321,10 @@ impl Daemon {
         let Some(link) = self.link.clone() else { return };
         let key = self.node.ledger.keys().into_iter().filter(|key| key.job == job && self.node.runs(*key)).max();
         let dir = key.map(|key| self.disk.job_dir(key));
-        let (cgroups, one_by_one) = (self.cgroups.clone(), self.measuring.clone());
+        let (cgroups, one_by_one, gpus) = (self.cgroups.clone(), self.measuring.clone(), self.site.gpus.clone());
         spawn_blocking(move || {
             let _turn = one_by_one.lock();
-            let found = dir.and_then(|dir| Some(measure::job(&cgroups, &dir, &dir.read_launch().ok()?)));
+            let found = dir.and_then(|dir| Some(measure::with_gpus(&cgroups, &dir, &dir.read_launch().ok()?, &gpus)));
             let measured = pb::Measured { number, steps: found.unwrap_or_default() };
             // The controller asks again if the stream is gone.
             let _ = link.send(FromNode { message: Some(from_node::Message::Measured(measured)) });

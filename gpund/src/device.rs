@@ -1,19 +1,21 @@
-//! Device files of jobs. Which ones there are is said by the node's configuration alone; here they become the numbers by
+//! Device files of jobs. Which ones there are is said by the node alone, never by a controller; here they become the numbers by
 //! which the kernel knows them, and with which the container is allowed to open them.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use crate::container::LaunchError;
+use crate::spec::LaunchSpec;
 use crate::sys::Sys;
 
 /// What CUDA opens beside the GPUs. None of them gives access to a GPU by itself.
 const NVIDIA_CONTROL: [&str; 3] = ["/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/nvidia-uvm-tools"];
 
 /// A device file and what it stands for.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Device {
     /// The same on the host and in the container.
     pub path: PathBuf,
@@ -56,6 +58,17 @@ pub fn of_job(sys: &dyn Sys, files: &[PathBuf]) -> Result<Vec<Device>, LaunchErr
         devices.extend(control.filter_map(|path| sys.device(path).ok()));
     }
     Ok(devices)
+}
+
+/// All devices of a launch: those of its GPUs that were found, and those that are only named.
+pub(crate) fn of_launch(sys: &dyn Sys, spec: &LaunchSpec) -> Result<Vec<Device>, LaunchError> {
+    let mut all: Vec<Device> =
+        spec.gpus.iter().flat_map(|given| &given.found.units).flat_map(|unit| unit.devices.clone()).collect();
+    let named = spec.limits.devices.iter().filter(|path| all.iter().all(|device| device.path != **path));
+    all.extend(of_job(sys, &named.cloned().collect::<Vec<_>>())?);
+    let mut seen = BTreeSet::new();
+    all.retain(|device| seen.insert(device.path.clone()));
+    Ok(all)
 }
 
 fn is_nvidia_gpu(path: &Path) -> bool {

@@ -1,5 +1,6 @@
 //! Whether this machine can run and save jobs, and what to do where it cannot. `gpun doctor` prints it.
 
+pub mod gpus;
 mod trial;
 
 use std::path::{Path, PathBuf};

@@ -1,14 +1,17 @@
 //! From a controller's launch to what the supervisor needs to know.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::Context;
+use gpun_core::layout::GPU;
 use gpun_core::node::{GresInventory, Inventory};
 use gpun_proto::pb;
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 use crate::config::Machine;
+use crate::gpu::Gpus;
 use crate::hooks::Hooks;
 use crate::leave::Means;
 use crate::phase::ExitKind;
@@ -47,6 +50,8 @@ pub struct Site {
     pub cpus_stated: bool,
     /// The node's generic resources, as they were registered. Only device files that stand here are ever given to jobs.
     pub gres: Vec<GresInventory>,
+    /// The GPUs among them that were found.
+    pub gpus: Arc<Gpus>,
 }
 
 /// Why a launch can't be used.
@@ -121,6 +126,7 @@ impl Site {
             means: Means { criu: machine.criu(), vault: machine.place(cluster_dir, &node_dir) },
             cpus_stated: inventory.stated,
             gres: inventory.gres.clone(),
+            gpus: Arc::default(),
             node_dir,
         })
     }
@@ -155,7 +161,9 @@ impl Site {
         {
             return Err(LaunchError::Variable(String::from_utf8_lossy(bad).into_owned()));
         }
+        let gpus = launch.limits.iter().flat_map(|limits| &limits.gres).filter(|share| share.name == GPU);
         Ok(LaunchSpec {
+            gpus: self.gpus.give(gpus.flat_map(|share| share.positions.iter().copied()), launch.gpu_unsavable),
             job_id: launch.job_id,
             attempt: launch.attempt,
             node_name: self.node_name.clone(),
@@ -335,6 +343,7 @@ mod tests {
             gres: ["gpu:a:2:/dev/a0,/dev/a1", "net:100", "gpu:none:1", "gpu:b:1:/dev/b0"]
                 .map(|text| crate::probe::gres(text).unwrap())
                 .to_vec(),
+            gpus: Default::default(),
         }
     }
 

@@ -26,6 +26,7 @@ use gpun_init::Order;
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Cgroups;
+use crate::gpu::mover;
 use crate::jobdir::{JobDir, NOTICE, write_json};
 use crate::names::RESOLVER_COPY;
 use crate::phase::Leaving;
@@ -54,9 +55,6 @@ const TRIES: u32 = 3;
 
 /// Between two tries the job runs for so long.
 const TRY_AGAIN: Duration = Duration::from_millis(100);
-
-/// How long a job may take to stand still.
-const FROZEN_WAIT: Duration = Duration::from_secs(1);
 
 /// How long process 1 may take to obey.
 const OPEN_WAIT: Duration = Duration::from_millis(200);
@@ -111,15 +109,22 @@ pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing>
     let mut standing = Standing::begin(dir).map_err(|error| obstacle(&error.to_string()))?;
     let cgroups = Cgroups::detect(&Linux)?;
     for left in (0..TRIES).rev() {
-        freeze(&cgroups, &spec.cgroup())?;
-        let dumped = dump_frozen(dir, &spec, criu, &mut standing, until).and_then(|()| {
+        let off = match mover::take_off(dir, &spec, &cgroups, until) {
+            Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(obstacle(&error.to_string())),
+            other => other,
+        };
+        let dumped = off.and_then(|()| {
+            freeze(&cgroups, &spec.cgroup())?;
+            dump_frozen(dir, &spec, criu, &mut standing, until)?;
+            spec.equipped().map_or(Ok(()), |_| mover::note(dir))?;
             notes::take(dir, &spec, &cgroups.processes(&Linux, &spec.cgroup()), stays, until)?;
             // Whoever restores it reads them without root's privileges.
             make_readable(&image_folder(dir))
         });
         match dumped {
-            // A command in it may have been speaking with the controller.
+            // A command in it may have been speaking with the controller, or have begun to use a GPU.
             Err(_) if left > 0 && Instant::now() + TRY_AGAIN < until => {
+                mover::put_on(dir, until).map_err(|error| obstacle(&error.to_string()))?;
                 cgroups.freeze(&Linux, &spec.cgroup(), false)?;
                 std::thread::sleep(TRY_AGAIN);
             }
@@ -137,20 +142,11 @@ pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing>
 
 /// Freezes a job. CRIU hangs on a process that is stopped and frozen. So one that is stopped, as by Ctrl-Z, is continued and told to
 /// stop again: it runs no instruction, and CRIU saves it as stopped.
-fn freeze(cgroups: &Cgroups, group: &str) -> io::Result<()> {
-    let is_stopped = |pid: &i32| {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('T'))
-    };
-    // A frozen one does not show it.
-    let stopped = cgroups.processes(&Linux, group).into_iter().filter(is_stopped);
+pub(crate) fn freeze(cgroups: &Cgroups, group: &str) -> io::Result<()> {
+    let stopped = cgroups.processes(&Linux, group).into_iter().filter(|pid| mover::is_stopped(*pid));
     let stopped: Vec<(i32, Held)> = stopped.filter_map(|pid| Some((pid, Held::open(pid).ok()?))).collect();
-    cgroups.freeze(&Linux, group, true)?;
     // What its steps say next has to be final. CRIU waits longer for a process that is stuck.
-    let begun = Instant::now();
-    while !cgroups.is_frozen(&Linux, group) && begun.elapsed() < FROZEN_WAIT {
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    cgroups.freeze_and_wait(&Linux, group)?;
     let members = cgroups.processes(&Linux, group);
     for (_, process) in stopped.iter().filter(|(pid, _)| members.contains(pid)) {
         let _ = process.signal(libc::SIGCONT).and_then(|()| process.signal(libc::SIGSTOP));
@@ -158,7 +154,7 @@ fn freeze(cgroups: &Cgroups, group: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Lets a job go on that was to be saved, and its steps.
+/// Lets a job go on that was to be saved, and its steps. Its programs have to be on their GPUs.
 ///
 /// # Errors
 /// Its control group can't be written.
@@ -204,18 +200,11 @@ fn dump_frozen(
     command.stdin(Stdio::null()).arg("--root").arg(&spec.runc_root);
     command.arg("checkpoint").args(images(dir)).args(["--leave-running", "--tcp-established", "--file-locks"]);
     let mut runtime = command.arg(spec.container_id()).process_group(0).spawn()?;
-    let status = loop {
-        if let Some(status) = runtime.try_wait()? {
-            break status;
-        }
-        if Instant::now() >= until {
-            // With CRIU, which would go on for a while.
-            let _ =
-                nix::sys::signal::killpg(nix::unistd::Pid::from_raw(runtime.id() as i32), nix::sys::signal::SIGKILL);
-            runtime.wait()?;
-            return obstacle("its memory was not written in time");
-        }
-        std::thread::sleep(Duration::from_millis(5));
+    let Some(status) = sys::wait_until(&mut runtime, until)? else {
+        // With CRIU, which would go on for a while.
+        let _ = nix::sys::signal::killpg(nix::unistd::Pid::from_raw(runtime.id() as i32), nix::sys::signal::SIGKILL);
+        runtime.wait()?;
+        return obstacle("its memory was not written in time");
     };
     // Nothing else says that the images are complete.
     if status.success() { Ok(()) } else { obstacle(&problem(dir, "dump.log")) }
@@ -270,10 +259,10 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64) -> io::Result<()> {
     let of = |kept: Leaving| if let Leaving::Saved { manifest, .. } = kept { Some(manifest) } else { None };
     let before = kept(dir).into_iter().filter_map(of).next_back().or(spec.resume);
     let images = base.join("checkpoint/img");
-    let steps = away::saved(&images);
+    let (steps, gpus) = (away::saved(&images), mover::needs(&images).map(Box::new));
     let stored =
         Vault::open(&spec.means.vault)?.store_and(base, &names, before.as_deref(), || sys::tree::remove(&images))?;
-    let saved = Leaving::Saved { manifest: stored.manifest, bytes: stored.bytes, at_ms, steps };
+    let saved = Leaving::Saved { manifest: stored.manifest, bytes: stored.bytes, at_ms, steps, gpus };
     write_json(&result(dir), &saved, false)
 }
 
@@ -285,9 +274,11 @@ pub fn keep(dir: &JobDir, within: Duration) -> io::Result<()> {
     let spec = dir.read_launch()?;
     let at_ms = Linux.now_ms();
     let copied = dump(dir, within, true).and_then(|standing| copy_private(dir).map(|()| standing));
-    // Whatever came of it.
+    // After an error its supervisor lets it go on.
+    let standing = copied?;
+    mover::put_on(dir, Instant::now() + within)?;
     go_on(&Linux, dir, &spec, &Cgroups::detect(&Linux)?)?;
-    drop(copied?);
+    drop(standing);
     let all = folder(dir).join("all");
     DirBuilder::new().mode(0o700).create(all.join("checkpoint"))?;
     fs::rename(folder(dir).join("img"), all.join("checkpoint/img"))?;

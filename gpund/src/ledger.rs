@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use gpun_core::bounds::shorten;
 use gpun_core::command::{Ended, EndedHow, JobEvent, JobReport};
 use gpun_core::desired::Desired;
+use gpun_core::gpu::GpuUsage;
 use gpun_core::job::{ExitStatus, Usage};
-use gpun_core::{Digest, TimeMs, checkpoint::Checkpoint, id::JobId};
+use gpun_core::{Digest, MemoryMib, TimeMs, checkpoint::Checkpoint, id::JobId};
 use serde::{Deserialize, Serialize};
 
 use crate::agent::{Act, Cause, Done, Held, Key, Stage, View, Warning, Wish};
@@ -382,7 +383,7 @@ impl<L> Ledger<L> {
 
 /// A checkpoint as the controller is told of it.
 pub fn checkpoint(saved: &Leaving, started_ms: u64) -> Option<Checkpoint> {
-    let Leaving::Saved { manifest, bytes, at_ms, steps } = saved else { return None };
+    let Leaving::Saved { manifest, bytes, at_ms, steps, gpus } = saved else { return None };
     Some(Checkpoint {
         manifest: Digest::from_hex(manifest)?,
         at: TimeMs(*at_ms),
@@ -394,6 +395,7 @@ pub fn checkpoint(saved: &Leaving, started_ms: u64) -> Option<Checkpoint> {
         kept: Vec::new(),
         before: None,
         processor: processor::found(),
+        gpus: gpus.as_deref().map(|(chip, count)| gpun_core::gpu::Saved { model: chip.into(), count: *count }),
     })
 }
 
@@ -412,6 +414,8 @@ pub fn ended(exit: &ExitRecord, done: &Done) -> Ended {
     let how = match (cause, exit.kind) {
         _ if matches!(exit.leaving, Some(Leaving::NotRestored)) => EndedHow::RestoreFailed,
         _ if matches!(exit.leaving, Some(Leaving::Outdated)) => EndedHow::FilesChanged,
+        _ if matches!(exit.leaving, Some(Leaving::GpuUnsavable)) => EndedHow::GpuUnsavable,
+        _ if matches!(exit.leaving, Some(Leaving::GpuFailed)) => EndedHow::GpuFailed,
         _ if exit.leaving.is_some() => EndedHow::Released,
         (None, _) if done.unsaved && was_told => EndedHow::Released,
         (Some(Cause::Released), _) if !came_to_its_end => EndedHow::Released,
@@ -433,6 +437,7 @@ pub fn ended(exit: &ExitRecord, done: &Done) -> Ended {
             max_rss_kib: exit.usage.max_rss_kib,
             user_ms: exit.usage.user_us / 1000,
             system_ms: exit.usage.sys_us / 1000,
+            gpu: exit.usage.gpu.map(|(percent, mib)| GpuUsage { percent, memory: MemoryMib(mib) }),
         },
         drain: exit.drain.clone(),
         ran_ms: ran_ms(exit),

@@ -23,6 +23,7 @@ pub mod device;
 pub mod disk;
 pub mod doctor;
 pub mod embed;
+pub mod gpu;
 pub mod hooks;
 pub mod hostroot;
 pub mod image;

@@ -5,6 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use gpun_core::desired::Desired;
@@ -19,6 +20,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Streaming;
 
 use crate::daemon::{Event, boot_ms};
+use crate::gpu::Gpus;
 use crate::{probe, relay};
 
 /// Longest wait for each word of the handshake.
@@ -114,6 +116,8 @@ pub struct Link {
     pub inventory: Inventory,
     /// Whether the machine's owner has it for himself. The controller hears of a change by a new stream.
     pub taken_back: watch::Receiver<Option<TakenBack>>,
+    /// Its GPUs. A change of what is said of them takes a new stream too.
+    pub gpus: Arc<Gpus>,
     /// Where its steps are reached over the network.
     pub steps_at: Option<SocketAddr>,
     /// Where the daemon hears of it.
@@ -161,7 +165,9 @@ impl Link {
         let (out, outbound) = unbounded_channel();
         let attached = in_time(client.attach(UnboundedReceiverStream::new(outbound))).await?;
         let mut inbound = Inbound(attached?.into_inner());
+        let mut gpus = self.gpus.described.subscribe();
         let inventory = Inventory {
+            gpus: gpus.borrow_and_update().clone(),
             taken_back: self.taken_back.borrow_and_update().clone().map(Box::new),
             ..self.inventory.clone()
         };
@@ -178,7 +184,10 @@ impl Link {
         tracing::info!(address, node_id = welcome.node_id, cluster = welcome.cluster_name, "attached");
         self.tell(News::Answered(said_ms))?;
         self.tell(News::Up(out.clone()))?;
-        let end = self.talk(address, inbound, &out, Duration::from_millis(u64::from(welcome.beat_ms.max(100)))).await;
+        let end = tokio::select! {
+            end = self.talk(address, inbound, &out, Duration::from_millis(u64::from(welcome.beat_ms.max(100)))) => end,
+            _ = gpus.changed() => Err(LinkError::Changed),
+        };
         self.tell(News::Down)?;
         end
     }
@@ -196,7 +205,7 @@ impl Link {
             tokio::select! {
                 message = inbound.next() => self.hear(address, message?)?,
                 changed = self.taken_back.changed() => return Err(if changed.is_ok() { LinkError::Changed } else { LinkError::Stop }),
-                _ = beats.tick() => send(out, from_node::Message::Health(health()))?,
+                _ = beats.tick() => send(out, from_node::Message::Health(health(&self.gpus)))?,
             }
         }
     }
@@ -284,9 +293,14 @@ fn send(out: &UnboundedSender<FromNode>, message: from_node::Message) -> Result<
     out.send(FromNode { message: Some(message) }).map_err(|_| LinkError::Closed)
 }
 
-fn health() -> pb::Health {
+fn health(gpus: &Gpus) -> pb::Health {
     let health = probe::health();
-    pb::Health { load_hundredths: health.load_hundredths, memory_unused_mib: health.memory_unused_mib, said: boot_ms() }
+    pb::Health {
+        gpus: gpus.readings().iter().map(gpun_proto::encode).collect(),
+        load_hundredths: health.load_hundredths,
+        memory_unused_mib: health.memory_unused_mib,
+        said: boot_ms(),
+    }
 }
 
 /// Between half of it and the whole, so that the nodes of a restarted controller do not all come at once.

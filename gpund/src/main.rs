@@ -5,12 +5,13 @@ use std::io::{IsTerminal, Write};
 use std::net::TcpListener;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
-use gpun_core::checkpoint::TakenBack;
+use gpun_core::{checkpoint::TakenBack, node::Inventory};
 use gpun_proto::{
     admission::{Gate, Limits, raise_file_limit},
     folders::{BADGE_FILE, CLUSTER_KEY_FILE},
@@ -18,6 +19,7 @@ use gpun_proto::{
 };
 use gpund::config::{Args, Machine};
 use gpund::daemon::{Daemon, Event};
+use gpund::gpu::{Gpus, monitor};
 use gpund::launcher::{Site, cgroup_parent};
 use gpund::link::{Link, remembered};
 use gpund::sys::Linux;
@@ -49,6 +51,17 @@ enum Chore {
         #[arg(long)]
         trial: bool,
     },
+    /// For `gpun doctor --gpu`: try the GPUs, and print as JSON what came of it
+    TryGpus {
+        /// The cluster's folder
+        dir: PathBuf,
+        /// Only those of this node
+        #[arg(long)]
+        node: Option<String>,
+        /// Seconds to wait after a restored program was killed
+        #[arg(long, default_value_t = 60)]
+        settle: u64,
+    },
     /// For `gpun leave`: kill what is left of a node's jobs, and remove its control groups
     Clean {
         /// The cluster's folder
@@ -69,6 +82,12 @@ impl Chore {
                     findings.push(doctor::try_move(&machine, &dir, &shim()?));
                 }
                 Ok(serde_json::to_writer(std::io::stdout(), &findings)?)
+            }
+            Self::TryGpus { dir, node, settle } => {
+                lift_hard_limits();
+                let machine = Machine::read(&dir.join("gpund.toml"))?;
+                let report = doctor::gpus::run(&machine, &dir, &shim()?, node.as_deref(), Duration::from_secs(settle))?;
+                Ok(serde_json::to_writer(std::io::stdout(), &report)?)
             }
             Self::Clean { dir, node } => {
                 let group = cgroup_parent(&fs::canonicalize(dir)?, &node);
@@ -148,17 +167,26 @@ fn run(args: &Args, files: u64) -> Result<()> {
         // The jobs' `/tmp` lies there. The machine's own may be in memory.
         stated.tmp_disk_mib.get_or_insert_with(|| probe::disk_mib(&node_dir));
     }
-    let inventory = probe::inventory(&stated)?;
+    let shim = shim()?;
+    let root = args.driver_root.as_deref().or((!args.no_gpus).then_some(Path::new("/"))).filter(|_| machine.find_gpus);
+    let (gpus, offered) =
+        Gpus::open((&shim, machine.criu()), &node_dir, root, &mut stated.gres).with_context(|| at(&node_dir))?;
+    let gpus = Arc::new(gpus);
+    let mut inventory = Inventory { gpu_problem: gpus.found.problem.clone(), ..probe::inventory(&stated)? };
+    inventory.gres.splice(..0, offered);
     lift_hard_limits();
     if let Err(error) = cgroup::favor_moves(&Linux) {
         tracing::info!(%error, "the kernel moves processes between control groups slowly; jobs start about 0.1 s later");
     }
-    let shim = shim()?;
     let doors = dir.join(gpun_proto::step::SOCKET_FOLDER);
     DirBuilder::new().recursive(true).mode(0o755).create(&doors).with_context(|| at(&doors))?;
     let door = doors.join(gpun_proto::step::socket_name(&args.node));
     let owner_door = doors.join(gpun_proto::step::owner_socket_name(&args.node));
-    let site = Site::new(&machine, &dir, &args.node, &inventory)?;
+    let site = Site { gpus: gpus.clone(), ..Site::new(&machine, &dir, &args.node, &inventory)? };
+    let mut trial = Command::new(std::env::current_exe()?);
+    trial.arg("try-gpus").arg(&dir).args(["--node", &args.node]);
+    let idle = monitor::Idle { after_s: machine.gpu_idle_s, ends: machine.gpu_idle_ends };
+    monitor::start(gpus.clone(), shim.clone(), idle, trial).context("cannot watch the GPUs")?;
     let vault = &site.means.vault;
     let desk = match Desk::open(vault) {
         Ok(desk) => desk,
@@ -194,6 +222,7 @@ fn run(args: &Args, files: u64) -> Result<()> {
         tls,
         inventory,
         taken_back,
+        gpus,
         steps_at,
         news,
     };

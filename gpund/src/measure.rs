@@ -8,6 +8,7 @@ use gpun_proto::pb::{StepUse, TaskUse};
 use nix::unistd::{SysconfVar, sysconf};
 
 use crate::cgroup::{BESIDE, Cgroups};
+use crate::gpu::{Gpus, Sort};
 use crate::jobdir::JobDir;
 use crate::spec::LaunchSpec;
 use crate::step::own;
@@ -33,6 +34,8 @@ struct Process {
     peak_bytes: u64,
     read_bytes: u64,
     written_bytes: u64,
+    /// Bytes and percent.
+    gpu: Option<(u64, u64)>,
 }
 
 /// What the machine counts in.
@@ -44,6 +47,13 @@ struct Units {
 
 /// Measures the batch script of a job and its steps, as far as they run here.
 pub fn job(cgroups: &Cgroups, dir: &JobDir, spec: &LaunchSpec) -> Vec<StepUse> {
+    with_gpus(cgroups, dir, spec, &Gpus::default())
+}
+
+/// The same, with what their processes had of these GPUs at the last sample.
+pub(crate) fn with_gpus(cgroups: &Cgroups, dir: &JobDir, spec: &LaunchSpec, gpus: &Gpus) -> Vec<StepUse> {
+    let tell = spec.gpus.iter().flat_map(|given| &given.found.units).any(|unit| unit.sort != Sort::Amd);
+    let process = |pid| Some(Process { gpu: tell.then(|| gpus.used_by(pid)), ..process(pid)? });
     let Some(group) = cgroups.folder("freezer", &spec.cgroup()) else { return Vec::new() };
     let ask = |name, usual| sysconf(name).ok().flatten().and_then(|value| u64::try_from(value).ok()).unwrap_or(usual);
     let units =
@@ -111,6 +121,7 @@ fn parse(pid: i32, stat: &str, status: &str, io: &str) -> Option<Process> {
         peak_bytes: line(status, "VmHWM").saturating_mul(1024),
         read_bytes: line(io, "read_bytes"),
         written_bytes: line(io, "write_bytes"),
+        gpu: None,
     })
 }
 
@@ -132,6 +143,10 @@ fn usage(step: Option<u32>, tasks: &[(u32, i32)], processes: &[Process], units: 
         add(&mut sum.page_faults, process.page_faults);
         add(&mut sum.read_bytes, process.read_bytes);
         add(&mut sum.written_bytes, process.written_bytes);
+        if let Some((bytes, percent)) = process.gpu {
+            add(sum.gpu_bytes.get_or_insert(0), bytes);
+            add(&mut sum.gpu_percent, percent);
+        }
         sum.peak_bytes = sum.peak_bytes.max(process.peak_bytes);
         if tasks.iter().any(|(_, pid)| *pid == process.pid) {
             sum.cpu_khz = frequency(process.cpu);
@@ -182,6 +197,7 @@ mod tests {
             peak_bytes: 12 << 10,
             read_bytes: 4096,
             written_bytes: 512,
+            gpu: None,
         };
         assert_eq!(read, Some(right));
         assert_eq!(parse(7, "", "", ""), None, "it has ended");

@@ -99,6 +99,11 @@ impl Word {
         Ok(word)
     }
 
+    /// True once the time is over that he allows for saving.
+    pub(crate) fn is_grace_over(&self, now: TimeMs) -> bool {
+        matches!(self.leave, Some(Leave::Saved { within_s }) if now >= TimeMs(self.since_ms).plus_s(within_s))
+    }
+
     /// As the controller hears it.
     pub fn taken_back(&self) -> TakenBack {
         TakenBack {

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::agent::Key;
+use crate::gpu::Chip;
 
 /// How far a launch has come. It only moves down this list.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -95,6 +96,9 @@ pub enum Leaving {
         /// The steps in it.
         #[serde(default)]
         steps: Vec<u32>,
+        /// The model and number of the GPUs that its CUDA programs need.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        gpus: Option<Box<(Chip, u32)>>,
     },
     /// It could not be saved; the reason is in the record.
     Lost,
@@ -102,6 +106,10 @@ pub enum Leaving {
     NotRestored,
     /// Its files have changed since its checkpoint, which is of no use any more.
     Outdated,
+    /// The driver has lost its program in an attempt to save it.
+    GpuUnsavable,
+    /// One of its GPUs has failed.
+    GpuFailed,
 }
 
 /// Whether the script ran.
@@ -129,6 +137,9 @@ pub struct Usage {
     pub user_us: u64,
     /// CPU time in the kernel, in microseconds.
     pub sys_us: u64,
+    /// Mean utilisation of its GPUs in percent, and the most of their memory in MiB.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu: Option<(Option<u32>, u64)>,
 }
 
 /// What the job's folder says, see [`crate::recover::inspect`].

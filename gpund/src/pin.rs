@@ -171,6 +171,43 @@ impl<'a> Places<'a> {
         });
         made.collect()
     }
+
+    /// A whole `/dev` with these devices. A restore finds it whatever the GPUs are called there, which it would not with a bind of each.
+    ///
+    /// # Errors
+    /// It cannot be made.
+    pub fn whole_dev(&self, devices: &[Device]) -> Result<Vec<Bind>, LaunchError> {
+        let at = self.next(false, true)?.join("dev");
+        let usual =
+            [("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0)];
+        let usual = usual.map(|(name, major, minor)| Device {
+            path: Path::new("/dev").join(name),
+            is_block: false,
+            major,
+            minor,
+        });
+        let links = [
+            ("ptmx", "pts/ptmx"),
+            ("fd", "/proc/self/fd"),
+            ("stdin", "/proc/self/fd/0"),
+            ("stdout", "/proc/self/fd/1"),
+            ("stderr", "/proc/self/fd/2"),
+        ];
+        let fill = || {
+            ["pts", "shm"].iter().try_for_each(|name| ensure_dirs(self.sys, &at.join(name)))?;
+            links.iter().try_for_each(|(name, to)| self.sys.symlink(Path::new(to), &at.join(name)))?;
+            for device in usual.iter().chain(devices.iter().filter(|device| !usual.contains(device))) {
+                let file = at.join(device.path.strip_prefix("/dev").map_err(std::io::Error::other)?);
+                ensure_dirs(self.sys, file.parent().unwrap_or(&at))?;
+                self.sys.make_device(&file, device)?;
+            }
+            Ok(())
+        };
+        fill().map_err(on_node("cannot fill", &at))?;
+        // The runtime hides files behind the container's `/dev/null`, and restores them from the machine's: the mounts' flags must agree.
+        let null = Path::new("/dev/null");
+        Ok(vec![self.finished(self.part(&at, false)?, "/dev".into(), true)?, Bind::plain(null, null, false)])
+    }
 }
 
 #[cfg(test)]

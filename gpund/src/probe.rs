@@ -152,6 +152,8 @@ pub fn inventory(stated: &Stated) -> Result<Inventory, StatedError> {
         stated: sizes_stated,
         taken_back: None,
         processor: processor::found(),
+        gpu_problem: None,
+        gpus: Vec::new(),
     })
 }
 

@@ -46,6 +46,11 @@ pub enum Act {
         /// What it did, for its user.
         reason: String,
     },
+    /// As [`Act::Kill`], because one of its GPUs has failed: it goes back into the queue.
+    Evict {
+        /// Which and how, for its user.
+        reason: String,
+    },
     /// Stop all processes of the job, or let them go on.
     Freeze {
         /// Stop them.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use gpun_core::node::signature;
 use serde::{Deserialize, Serialize};
 
+use crate::gpu::Given;
 use crate::hooks::Hooks;
 use crate::leave::Means;
 use crate::raw::RawText;
@@ -82,6 +83,9 @@ pub struct LaunchSpec {
     /// How it came here, and whether it can leave.
     #[serde(default)]
     pub moves: Moves,
+    /// Its GPUs, where the node has found them.
+    #[serde(default)]
+    pub gpus: Option<Given>,
 }
 
 /// What a node has to know of a job's moves.
@@ -236,6 +240,11 @@ impl LaunchSpec {
     pub fn signature(&self) -> String {
         let host = nix::unistd::gethostname().unwrap_or_default();
         signature(&self.node_name, &host.to_string_lossy())
+    }
+
+    /// Its GPUs, if its container is [equipped](Given::is_equipped) for them.
+    pub(crate) fn equipped(&self) -> Option<&Given> {
+        self.gpus.as_ref().filter(|given| given.is_equipped)
     }
 
     /// The cluster's folder on this machine: the one mount that is not the user's.

@@ -4,18 +4,21 @@
 //! [`Supervisor`] knows what to do at each event and acts through [`Sys`]; [`run`] waits for the events. It sleeps in
 //! `poll` and wakes for nothing else than a child's end or a word from gpund.
 
+mod gpus;
+
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use gpun_init::{End, Order};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::cgroup::Cgroups;
 use crate::container::{self, LaunchError};
+use crate::gpu::mover;
 use crate::hooks;
 use crate::image;
 use crate::jobdir::{JobDir, write_json};
@@ -82,6 +85,16 @@ pub struct Supervisor<'a> {
     unrestored: Option<Leaving>,
     /// The machine shuts down, and ends all processes: the job's end is not its own.
     shuts_down: bool,
+    /// The process that puts the job's programs on their GPUs, and how many have died of that before it.
+    mover: Option<(i32, u32)>,
+    /// The job is to leave by then, once that is done.
+    leaves_by: Option<Instant>,
+    /// The container that was restored, until that is done.
+    arrived: Option<Running>,
+    /// Why the last checkpoint of the running job failed.
+    keep_failure: Option<String>,
+    /// It was killed because of its GPUs, and why.
+    evicted: Option<(Leaving, String)>,
     log_start: u64,
 }
 
@@ -113,6 +126,11 @@ impl<'a> Supervisor<'a> {
             fetcher: None,
             unrestored: Some(Leaving::NotRestored),
             shuts_down: false,
+            mover: None,
+            leaves_by: None,
+            arrived: None,
+            keep_failure: None,
+            evicted: None,
             log_start: 0,
         }
     }
@@ -191,7 +209,10 @@ impl<'a> Supervisor<'a> {
                     self.go_on();
                 }
                 self.keeps = false;
-                self.dumper = Some(self.start_own("dump", &[within_s.to_string()]).map_err(|e| e.reason)?);
+                match self.mover {
+                    Some(_) => self.leaves_by = Some(Instant::now() + Duration::from_secs(within_s)),
+                    None => self.dumper = Some(self.start_own("dump", &[within_s.to_string()]).map_err(|e| e.reason)?),
+                }
                 Ok(())
             }
         }
@@ -200,7 +221,7 @@ impl<'a> Supervisor<'a> {
     /// Takes a checkpoint; the job runs on.
     fn checkpoint(&mut self) -> Result<(), String> {
         match &self.phase {
-            Phase::Running(_) if self.dumper.is_none() && self.left_ms.is_none() => {
+            Phase::Running(_) if self.dumper.is_none() && self.mover.is_none() && self.left_ms.is_none() => {
                 self.keeps = true;
                 self.dumper = Some(self.start_own("keep", &[KEEP_WITHIN_S.to_string()]).map_err(|e| e.reason)?);
                 Ok(())
@@ -212,7 +233,9 @@ impl<'a> Supervisor<'a> {
     fn kept(&mut self, child: &Reaped) {
         let saved = if child.code_signal() == (0, 0) { leave::saved(self.sys, &self.dir) } else { None };
         let Some(saved) = saved else {
-            self.news.push(Event::NotSaved { why: self.last_words() });
+            let why = self.last_words();
+            self.news.push(Event::NotSaved { why: why.clone() });
+            self.keep_failure = Some(why);
             // It may have been killed while the job stood still.
             return self.go_on();
         };
@@ -246,7 +269,10 @@ impl<'a> Supervisor<'a> {
         }
     }
 
-    fn go_on(&self) {
+    fn go_on(&mut self) {
+        if mover::is_off(&self.dir) {
+            return self.start_mover(0);
+        }
         if let Err(error) = leave::go_on(self.sys, &self.dir, &self.spec, &self.cgroups) {
             eprintln!("cannot let go on what was to be saved: {error}");
         }
@@ -303,11 +329,16 @@ impl<'a> Supervisor<'a> {
     }
 
     fn run_container(&mut self) {
+        let launch = match self.spec.resume.is_some().then(|| mover::arrive(&self.dir, &mut self.spec)) {
+            Some(Err(error)) => return self.finish(Err(LaunchError::node(error.to_string()))),
+            Some(Ok(launch)) => launch,
+            None => self.spec.clone(),
+        };
         let on_files = || container::on_node("cannot put back the files of", self.dir.path());
         let furnished = if self.spec.resume.is_some() { leave::furnish(self.sys, &self.dir) } else { Ok(()) };
         let prepared = furnished
             .map_err(on_files())
-            .and_then(|()| container::prepare(self.sys, &self.dir, &self.spec, &self.cgroups));
+            .and_then(|()| container::prepare(self.sys, &self.dir, &launch, &self.cgroups));
         let arguments = prepared.and_then(|()| match self.spec.resume {
             None => Ok(container::runtime_args(&self.dir, &self.spec)),
             Some(_) => leave::put_back(self.sys, &self.dir, &self.spec).map_err(on_files()),
@@ -348,6 +379,10 @@ impl<'a> Supervisor<'a> {
             self.dumper_ended(&child);
             return true;
         }
+        if let Some((_, deaths)) = self.mover.take_if(|(pid, _)| *pid == child.pid) {
+            self.mover_ended(&child, deaths);
+            return true;
+        }
         if Some(child.pid) == self.runtime {
             self.runtime = None;
             self.runtime_ended(&child);
@@ -383,6 +418,14 @@ impl<'a> Supervisor<'a> {
             Ok(running) => running,
             Err(e) => return self.finish(Err(LaunchError::node(format!("the OCI runtime left no pid file: {e}")))),
         };
+        if mover::is_off(&self.dir) {
+            self.arrived = Some(running);
+            return self.start_mover(0);
+        }
+        self.begin_running(running);
+    }
+
+    fn begin_running(&mut self, running: Running) {
         let pid = running.init_pid;
         // A lost phase.json costs only what a restarted gpund shows meanwhile.
         let _ = write_json(&self.dir.running(), &running, false);
@@ -453,6 +496,9 @@ impl<'a> Supervisor<'a> {
                 self.fault = Some(reason);
                 self.kill().map(|()| None)
             }
+            Act::Evict { reason } => self.evict(Leaving::GpuFailed, reason).map(|()| None),
+            // It would run without its GPU memory.
+            Act::Freeze { on: false } if mover::is_off(&self.dir) => Ok(None),
             Act::Freeze { on } => {
                 let frozen = self.cgroups.freeze(self.sys, &self.spec.cgroup(), on);
                 frozen.map(|()| None).map_err(|e| format!("it can't be stopped or resumed: {e}"))
@@ -512,7 +558,9 @@ impl<'a> Supervisor<'a> {
             // A process that CRIU traces does not die.
             self.sys.kill(dumper, libc::SIGKILL).map_err(|e| e.to_string())?;
         }
-        if let Some(starting) = self.prolog.or(self.unpacker).or(self.fetcher).or(self.runtime) {
+        if let Some(starting) =
+            self.prolog.or(self.unpacker).or(self.fetcher).or(self.runtime).or(self.mover.map(|(pid, _)| pid))
+        {
             self.sys.kill(starting, libc::SIGKILL).map_err(|e| e.to_string())?;
         }
         self.kill_everything().map_err(|e| e.to_string())
@@ -540,6 +588,7 @@ impl<'a> Supervisor<'a> {
         if record.signal == libc::SIGKILL as u8 && self.fault.is_some() {
             record.reason = self.fault.take();
         }
+        self.leave_gpus(&mut record);
         if let Err(e) = release(self.sys, &self.spec, &self.cgroups) {
             let left = format!("not all could be taken away: {e}");
             record.reason = Some(record.reason.map_or(left.clone(), |r| format!("{r}; {left}")));
@@ -550,6 +599,10 @@ impl<'a> Supervisor<'a> {
                 record.reason = Some(format!("its checkpoint cannot be kept: {why}"));
                 Leaving::Lost
             })),
+            None if self.evicted.is_some() => self.evicted.take().map(|(how, why)| {
+                record.reason = Some(why);
+                how
+            }),
             None if self.shuts_down => {
                 record.reason = Some(format!("{} shut down before the job was saved", self.spec.node_name));
                 Some(Leaving::Lost)

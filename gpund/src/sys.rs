@@ -1,6 +1,7 @@
 //! Every act of the container side on the system, as one trait: the real one is [`Linux`], tests use a double that
 //! records the order of acts and lets any of them fail.
 
+pub mod cuda;
 mod linux;
 pub mod pmix;
 pub(crate) mod raw;
@@ -11,7 +12,8 @@ pub mod tree;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::process::{Child, ExitStatus};
+use std::time::{Duration, Instant};
 
 use gpun_init::Order;
 
@@ -166,6 +168,17 @@ pub trait Sys {
     fn pause(&self, time: Duration);
     /// Unix milliseconds, by the wall clock as it was when this process first asked: a clock that is set meanwhile changes no duration.
     fn now_ms(&self) -> u64;
+}
+
+/// Waits for a child. `None`: it was still there at that time and is killed. It is not waited for then: it may hang in the kernel.
+pub(crate) fn wait_until(child: &mut Child, until: Instant) -> io::Result<Option<ExitStatus>> {
+    loop {
+        match child.try_wait()? {
+            None if Instant::now() >= until => return child.kill().map(|()| None),
+            None => std::thread::sleep(Duration::from_millis(2)),
+            ended => return Ok(ended),
+        }
+    }
 }
 
 /// Turns "it is not there" into success.

@@ -20,6 +20,9 @@ pub const CLUSTER_PUBLIC_FILE: &str = "cluster.pub";
 /// Below a node's folder: what it shows to others ([`crate::trust::Badge`]).
 pub const BADGE_FILE: &str = "badge";
 
+/// In a node's folder: what `gpun doctor --gpu` has found.
+pub const GPU_PROOF_FILE: &str = "gpu-proof.json";
+
 /// Where an upgrade keeps the `gpun` of that size which it replaces, for saved jobs whose `srun` it is. `packaging/preinst` writes
 /// there too.
 pub fn earlier_gpun(cluster: &Path, size: u64) -> PathBuf {

@@ -15,7 +15,7 @@ pub(crate) struct Level {
 pub(crate) struct Share {
     pub cpus: u32,
     pub memory: u64,
-    /// In the order of the node's inventory; may be shorter.
+    /// Of each of the node's lots; may be shorter.
     pub gres: Vec<u32>,
 }
 

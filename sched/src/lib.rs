@@ -21,6 +21,7 @@
 mod het;
 mod level;
 mod limits;
+mod lots;
 mod natural;
 mod pick;
 mod plan;

@@ -6,7 +6,7 @@ use std::{
 };
 
 use gpun_core::{
-    JobId, State, TimeLimit, TimeMs,
+    JobId, MemoryMib, State, TimeLimit, TimeMs,
     accounting::policy::Tally,
     command::Placement,
     job::{ArrayRole, Job, JobState, Reason},
@@ -405,8 +405,10 @@ impl<'a> Planner<'a> {
             // Nodes with the preferred features first; where none is free, any will do.
             let preferred = (!job.spec.prefer.is_empty()).then_some(&job.spec.prefer);
             let preferred = preferred.into_iter().map(|all| all.as_slice()).chain(std::iter::once(&[][..]));
-            for (prefer, set) in preferred.flat_map(|prefer| sets_of(job).map(move |set| (prefer, set))) {
-                let shape = self.shape_preferring(job, *part, view, prefer, set);
+            let sizes = self.gpu_sizes_for(job);
+            let kinds = preferred.flat_map(|prefer| sizes.iter().map(move |size| (prefer, *size)));
+            for (kind, set) in kinds.flat_map(|kind| sets_of(job).map(move |set| (kind, set))) {
+                let shape = self.shape_preferring(job, *part, view, kind, set);
                 let picked = pick_now(&self.table, &self.views[view], &mut self.shapes[shape], later, &mut self.work);
                 if let Some(picked) = picked {
                     self.place(job, task, (*part, shape), picked, later, limit);
@@ -415,6 +417,12 @@ impl<'a> Planner<'a> {
             }
         }
         false
+    }
+
+    /// The bounds on the size of its GPUs that a job is tried with: one that says `--vram` gets the smallest that are free.
+    fn gpu_sizes_for(&self, job: &Job) -> Vec<Option<MemoryMib>> {
+        let smaller = self.table.gpu_sizes.split_last().filter(|_| job.spec.vram.is_some()).map(|(_, smaller)| smaller);
+        smaller.into_iter().flatten().copied().map(Some).chain([None]).collect()
     }
 
     fn place(
@@ -463,7 +471,7 @@ impl<'a> Planner<'a> {
             }
             let view = self.view_of(part);
             for set in sets_of(job) {
-                let shape = self.shape_preferring(job, part, view, &[], set);
+                let shape = self.shape_preferring(job, part, view, (&[], None), set);
                 match self.first_start(view, shape) {
                     Ok(start) if best.as_ref().is_none_or(|(_, _, best)| start.at < best.at) => {
                         best = Some((part, shape, start));
@@ -621,7 +629,7 @@ impl<'a> Planner<'a> {
     }
 
     fn shape_of(&mut self, job: &'a Job, part: usize, view: usize) -> usize {
-        self.shape_preferring(job, part, view, &[], None)
+        self.shape_preferring(job, part, view, (&[], None), None)
     }
 
     fn shape_preferring(
@@ -629,12 +637,12 @@ impl<'a> Planner<'a> {
         job: &'a Job,
         part: usize,
         view: usize,
-        prefer: &'a [String],
+        (prefer, gpu_size): (&'a [String], Option<MemoryMib>),
         set: Option<&'a [String]>,
     ) -> usize {
         let (closed, within) = self.reserved.of(self.state, job, self.now).unwrap_or_default();
         let request = Request::new(self.state, job, self.parts[part].partition).preferring(prefer);
-        let request = request.reserved(closed, within).with_set(set);
+        let request = request.reserved(closed, within).with_set(set).on_gpus_up_to(gpu_size);
         self.avoiding_failures(job, view, request).unwrap_or_else(|| self.shape_for(view, request))
     }
 

@@ -10,7 +10,7 @@ use gpun_core::{
     spec::GresRequest,
 };
 
-use crate::level::Level;
+use crate::{level::Level, lots::Choice};
 
 /// What a job needs in one partition. Equal requests fit on the same nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -125,6 +125,12 @@ impl<'a> Request<'a> {
     /// The same, on nodes with the preferred features too.
     pub fn preferring(self, prefer: &'a [String]) -> Self {
         Self { prefer, ..self }
+    }
+
+    /// The same, on GPUs with no more memory than this.
+    pub fn on_gpus_up_to(mut self, memory: Option<MemoryMib>) -> Self {
+        self.need.gpus.memory_max = memory;
+        self
     }
 
     /// The same, where all nodes have this list of features.
@@ -261,33 +267,17 @@ impl<'a> Request<'a> {
         most(self.tasks_least(), fits, has_room).unwrap_or(0)
     }
 
-    /// How many of each of the node's generic resources to take, in the order of its inventory; `None` if that is not there.
+    /// How many of each of the node's lots to take; `None` if that is not there.
     pub fn gres_split(&self, node: &Node, free: &[u32], tasks: u32, of_total: &[u32]) -> Option<Vec<u32>> {
-        let mut taken = vec![0; free.len()];
+        let mut choice = Choice::new(&node.inventory, self.need.gpus, free);
         let (typed, any): (Vec<_>, Vec<_>) = self.gres_of(tasks, of_total).partition(|(_, kind, _)| kind.is_some());
-        let asked: Vec<_> = typed.into_iter().chain(any).collect();
-        for &(name, kind, count) in &asked {
-            let mut missing = count;
-            for (at, have) in node.inventory.gres.iter().enumerate() {
-                if have.name == name && (kind.is_none() || have.kind.as_deref() == kind) {
-                    let more = missing.min(free.get(at).copied().unwrap_or(0) - taken[at]);
-                    taken[at] += more;
-                    missing -= more;
-                }
-            }
-            if missing > 0 {
-                return None;
-            }
-        }
+        let asked = typed.iter().chain(&any);
+        asked.clone().try_for_each(|one| choice.take(*one))?;
         if self.exclusive {
             // Nobody else could use the others.
-            for ((have, taken), free) in node.inventory.gres.iter().zip(&mut taken).zip(free) {
-                if asked.iter().any(|(name, _, count)| *count > 0 && *name == have.name) {
-                    *taken = *free;
-                }
-            }
+            asked.filter(|(_, _, count)| *count > 0).for_each(|(name, ..)| choice.take_rest(name));
         }
-        Some(taken)
+        Some(choice.taken)
     }
 
     /// The least that a node must have free for so many tasks: what the tree of peaks is searched with.

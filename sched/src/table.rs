@@ -1,12 +1,13 @@
 //! The nodes in the order in which they are used, and what is free on them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::{
     IndexSet, JobId, MemoryMib, NodeId, State, TimeLimit, TimeMs,
+    gpu::Lot,
     job::{GresAlloc, Job, NodeAlloc},
     layout::GPU,
-    node::{GresInventory, Node},
+    node::Node,
 };
 
 use crate::{
@@ -38,6 +39,8 @@ struct Picked<'a> {
 #[derive(Clone)]
 pub(crate) struct Table<'a> {
     pub slots: Vec<Slot<'a>>,
+    /// The sizes of GPUs that there are, ascending.
+    pub gpu_sizes: Vec<MemoryMib>,
     /// Free now.
     pub free: Levels,
     /// Free for jobs that outlast the start of a reservation: no more than what is free now and what the reservations leave.
@@ -69,8 +72,7 @@ impl<'a> Table<'a> {
         let whole =
             |slot: &Slot<'_>| Level { cpus: slot.node.inventory.cpus, jobs: 0, memory: slot.node.inventory.memory.0 };
         let mut table = Self::of(state, usable, whole);
-        table.free.gres =
-            table.slots.iter().flat_map(|slot| slot.node.inventory.gres.iter().map(|gres| gres.count)).collect();
+        table.free.gres = table.slots.iter().flat_map(|slot| slot.node.inventory.lots()).map(|lot| lot.count).collect();
         table
     }
 
@@ -92,7 +94,9 @@ impl<'a> Table<'a> {
             free.gres.extend(gres_free(slot.node));
             free.gres_at.push(free.gres.len() as u32);
         }
+        let gpus = slots.iter().flat_map(|slot| &slot.node.inventory.gpus);
         Self {
+            gpu_sizes: gpus.filter_map(|gpu| gpu.memory).collect::<BTreeSet<_>>().into_iter().collect(),
             slots,
             free,
             later: None,
@@ -185,18 +189,18 @@ impl<'a> Table<'a> {
         });
         let cpus = lowest_free(0, node.inventory.cpus, &picked.cpus, share.cpus);
         picked.cpus.insert_all(&cpus);
-        let mut gres = Vec::new();
-        let mut positions: BTreeMap<&str, u32> = BTreeMap::new();
-        for (have, count) in node.inventory.gres.iter().zip(&share.gres) {
-            let from = positions.entry(&have.name).or_insert(0);
-            let end = from.saturating_add(have.count);
-            if *count > 0 {
-                let taken = picked.gres.entry(&have.name).or_default();
-                let indexes = lowest_free(*from, end, taken, *count);
-                taken.insert_all(&indexes);
-                gres.push(GresAlloc { name: have.name.clone(), kind: have.kind.clone(), indexes });
+        let mut gres: Vec<GresAlloc> = Vec::new();
+        for (lot, count) in node.inventory.lots().into_iter().zip(&share.gres).filter(|(_, count)| **count > 0) {
+            let taken = picked.gres.entry(&lot.of.name).or_default();
+            let indexes = lowest_free(lot.from, lot.end(), taken, *count);
+            taken.insert_all(&indexes);
+            match gres
+                .last_mut()
+                .filter(|last| lot.gpu.is_some() && (&last.name, &last.kind) == (&lot.of.name, &lot.of.kind))
+            {
+                Some(last) => last.indexes.insert_all(&indexes),
+                None => gres.push(GresAlloc { name: lot.of.name.clone(), kind: lot.of.kind.clone(), indexes }),
             }
-            *from = end;
         }
         NodeAlloc { node: node.id, cpus, memory: MemoryMib(share.memory), tasks, gres }
     }
@@ -233,12 +237,12 @@ impl<'a> Table<'a> {
         let mut missing =
             alloc.gres.iter().filter(gpus).fold(0, |sum: u32, gres| sum.saturating_add(gres.indexes.len() as u32));
         let free = self.free.gres_of(slot as usize).to_vec();
-        let take = |(have, free): (&GresInventory, u32)| {
-            let here = if have.name == GPU { free.min(missing) } else { 0 };
+        let take = |(lot, free): (Lot<'_>, u32)| {
+            let here = if lot.of.name == GPU { free.min(missing) } else { 0 };
             missing -= here;
             here
         };
-        let gres = node.inventory.gres.iter().zip(free).map(take).collect();
+        let gres = node.inventory.lots().into_iter().zip(free).map(take).collect();
         self.free.take(slot as usize, &Share { cpus: alloc.cpus.len() as u32, memory: alloc.memory.0, gres });
     }
 
@@ -283,49 +287,26 @@ fn level_of(slot: &Slot<'_>) -> Level {
     Level { cpus: node.cpus_free(), memory: node.memory_free().0, jobs: node.taken.jobs.len() as u32 }
 }
 
-fn gres_free(node: &Node) -> Vec<u32> {
-    if node.inventory.gres.is_empty() {
-        return Vec::new();
-    }
-    let mut positions: BTreeMap<&str, u32> = BTreeMap::new();
-    let free = node.inventory.gres.iter().map(|have| {
-        let from = positions.entry(&have.name).or_insert(0);
-        let end = from.saturating_add(have.count);
-        let here = match node.gres_taken_back(&have.name) {
-            Some(_) => node.gres_busy(&have.name).count_between(*from, end),
-            None => {
-                let taken = node.taken.gres.iter().find(|taken| taken.name == have.name);
-                taken.map_or(0, |taken| taken.indexes.count_between(*from, end))
-            }
-        };
-        *from = end;
-        have.count.saturating_sub(here as u32)
-    });
-    free.collect()
+fn gres_free<'a>(node: &'a Node) -> Vec<u32> {
+    let mut busy = BTreeMap::new();
+    let free = |lot: Lot<'a>| {
+        let busy = busy.entry(&lot.of.name).or_insert_with(|| node.gres_busy(&lot.of.name));
+        lot.count.saturating_sub(busy.count_between(lot.from, lot.end()) as u32)
+    };
+    node.inventory.lots().into_iter().map(free).collect()
 }
 
 fn share_of(node: &Node, alloc: &NodeAlloc) -> Share {
-    let gres = if alloc.gres.is_empty() {
-        Vec::new()
-    } else {
-        let mut positions: BTreeMap<&str, u32> = BTreeMap::new();
-        let counts = node.inventory.gres.iter().map(|have| {
-            let from = positions.entry(&have.name).or_insert(0);
-            let end = from.saturating_add(have.count);
-            let mine = alloc.gres.iter().filter(|gres| gres.name == have.name);
-            // What the owner has taken back meanwhile is not free when the job ends.
-            let kept = node.gres_taken_back(&have.name);
-            let count = |gres: &GresAlloc| {
-                let kept = kept.map_or(0, |kept| kept.common(&gres.indexes).count_between(*from, end));
-                gres.indexes.count_between(*from, end) - kept
-            };
-            let here: u64 = mine.map(count).sum();
-            *from = end;
-            here as u32
-        });
-        counts.collect()
-    };
-    Share { cpus: alloc.cpus.len() as u32, memory: alloc.memory.0, gres }
+    let lots = if alloc.gres.is_empty() { Vec::new() } else { node.inventory.lots() };
+    let mut withheld = BTreeMap::new();
+    let gres = lots.into_iter().map(|lot| {
+        // What is withheld meanwhile is not free when the job ends.
+        let withheld = withheld.entry(&lot.of.name).or_insert_with(|| node.gres_withheld(&lot.of.name));
+        let within = |set: &IndexSet| set.count_between(lot.from, lot.end());
+        let mine = alloc.gres.iter().filter(|gres| gres.name == lot.of.name);
+        mine.map(|gres| within(&gres.indexes) - within(&withheld.common(&gres.indexes))).sum::<u64>() as u32
+    });
+    Share { cpus: alloc.cpus.len() as u32, memory: alloc.memory.0, gres: gres.collect() }
 }
 
 /// A job without a limit is taken to end a year after its start, as good as never.

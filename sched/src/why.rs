@@ -30,6 +30,8 @@ pub enum Shortage {
     Feature(String),
     /// Its processor cannot do what the job's program may use since its last checkpoint.
     Processor(String),
+    /// It has not the GPUs that the job's checkpoint needs.
+    SavedGpus,
     /// Smaller than the job needs, were it empty.
     TooSmall,
     /// Used by others, and the job wants whole nodes.
@@ -186,8 +188,12 @@ fn shortage(table: &Table<'_>, shape: &Shape<'_>, slot: u32) -> Option<Shortage>
     if let Some(name) = request.need.lacking(inventory) {
         return Some(Shortage::Processor(name.to_owned()));
     }
+    if request.need.gpus.saved.is_some() && !request.need.gpus.admits(inventory) {
+        return Some(Shortage::SavedGpus);
+    }
+    let lots = inventory.lots();
     let whole = Level { cpus: inventory.cpus, jobs: 0, memory: inventory.memory.0 };
-    let all_gres: Vec<u32> = inventory.gres.iter().map(|gres| gres.count).collect();
+    let all_gres: Vec<u32> = lots.iter().map(|lot| lot.count).collect();
     if !request.admits(node) || request.tasks_on(node, &whole, &all_gres, false) == 0 {
         return Some(Shortage::TooSmall);
     }
@@ -213,11 +219,7 @@ fn shortage(table: &Table<'_>, shape: &Shape<'_>, slot: u32) -> Option<Shortage>
     let mut wanted = request.gres_of(least, &of_total).peekable();
     let first = wanted.peek().copied();
     let missing = wanted.find(|(name, kind, count)| {
-        let have = inventory
-            .gres
-            .iter()
-            .zip(gres)
-            .filter(|(have, _)| have.name == *name && (kind.is_none() || have.kind.as_deref() == *kind));
+        let have = lots.iter().zip(gres).filter(|(lot, _)| lot.is(name, *kind));
         have.map(|(_, count)| u64::from(*count)).sum::<u64>() < u64::from(*count)
     });
     missing.or(first).map(|(name, _, _)| Shortage::Gres(name.to_owned()))

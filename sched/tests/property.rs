@@ -6,8 +6,9 @@ use build::*;
 use gpun_core::{
     Command, MemoryMib, Outcome, TimeLimit,
     command::NodeChange,
+    gpu::Gpu,
     job::Reason,
-    node::Inventory,
+    node::{GresInventory, Inventory},
     partition::Partition,
     spec::{GresRequest, JobSpec, MemoryRequest},
 };
@@ -15,10 +16,28 @@ use gpun_sched::PlanLimits;
 use proptest::prelude::*;
 
 fn inventory() -> impl Strategy<Value = Inventory> {
-    (1..9_u32, 0..3_u32, 0..3_u32, 0..3_u32, any::<bool>()).prop_map(|(cpus, a, b, weight, feature)| Inventory {
-        weight,
-        features: if feature { vec!["x".to_owned()] } else { Vec::new() },
-        ..gpus(cpus, &[("a", a), ("b", b)])
+    let found = (any::<bool>(), optional(1..7_u32), optional(0..4_u32));
+    (1..9_u32, 0..3_u32, 0..3_u32, 0..3_u32, any::<bool>(), found).prop_map(|(cpus, a, b, weight, feature, found)| {
+        let (is_found, shards, faulty) = found;
+        let gpu = |at| Gpu {
+            memory: Some(MemoryMib(if at < a { 20 } else { 10 })),
+            link: Some(at % 2),
+            fault: (faulty == Some(at)).then(String::new),
+            ..Gpu::default()
+        };
+        let mut node = gpus(cpus, &[("a", a), ("b", b)]);
+        node.gres.extend(shards.map(|count| GresInventory {
+            name: "shard".to_owned(),
+            kind: None,
+            count,
+            files: Vec::new(),
+        }));
+        Inventory {
+            weight,
+            features: if feature { vec!["x".to_owned()] } else { Vec::new() },
+            gpus: (0..a + b).filter(|_| is_found).map(gpu).collect(),
+            ..node
+        }
     })
 }
 
@@ -26,7 +45,9 @@ fn gres() -> impl Strategy<Value = Vec<GresRequest>> {
     let one = (prop_oneof![Just(None), Just(Some("a")), Just(Some("b"))], 1..3_u32).prop_map(|(kind, count)| {
         GresRequest { name: "gpu".to_owned(), kind: kind.map(str::to_owned), count, bare: false }
     });
-    prop_oneof![3 => Just(Vec::new()), 1 => prop::collection::vec(one, 1..3)]
+    let shards =
+        (1..3_u32).prop_map(|count| vec![GresRequest { name: "shard".to_owned(), kind: None, count, bare: false }]);
+    prop_oneof![3 => Just(Vec::new()), 1 => prop::collection::vec(one, 1..3), 1 => shards]
 }
 
 fn memory() -> impl Strategy<Value = MemoryRequest> {
@@ -56,6 +77,7 @@ prop_compose! {
         time in prop_oneof![5 => (1..500_u64).prop_map(TimeLimit::Seconds), 1 => Just(TimeLimit::Infinite)],
         partitions in names(&["all", "half"]),
         priority in 1..4_u32,
+        vram in optional(5..25_u64),
         tasks in optional((1..6_u32, optional(1..3_u32))),
     ) -> JobSpec {
         let (nodes_min, more, ntasks, ntasks_per_node, cpus_per_task) = sizes;
@@ -68,6 +90,7 @@ prop_compose! {
             ntasks_per_node,
             cpus_per_task,
             memory: shape.0,
+            vram: vram.filter(|_| !shape.1.is_empty()).map(MemoryMib),
             gres: shape.1,
             features: shape.2,
             node_list: shape.3,

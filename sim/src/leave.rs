@@ -37,7 +37,7 @@ impl Progress {
     /// What the supervisor says of it.
     pub fn saved(self, at_ms: u64) -> Leaving {
         let name = self.digest().0.iter().map(|byte| format!("{byte:02x}")).collect();
-        Leaving::Saved { manifest: name, bytes: 1, at_ms, steps: Vec::new() }
+        Leaving::Saved { manifest: name, bytes: 1, at_ms, steps: Vec::new(), gpus: None }
     }
 }
 

@@ -1,5 +1,5 @@
-//! Clients of Slurm that the end-to-end tests run: Python packages, pinned by version and digest, in a virtual environment
-//! that outlives the clone.
+//! Clients of Slurm that the end-to-end tests run, and NVIDIA's headers: Python packages, pinned by version and digest, in a virtual
+//! environment that outlives the clone.
 
 use std::{fs, path::Path, process::Command};
 

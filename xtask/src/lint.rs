@@ -1,4 +1,4 @@
-//! Linters for what is not Rust: shellcheck for shell scripts, ruff and mypy for Python.
+//! Linters for what is not Rust: shellcheck for shell scripts, ruff and mypy for Python, cppcheck for C.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -18,6 +18,7 @@ const EXEMPT: &[&str] = &[
     "e2e/clients/scale_workers.py",
     "e2e/clients/submit_functions.py",
     "e2e/clients/submit_scripts.py",
+    "e2e/src/clock.c",
     "e2e/patterns/record",
     "e2e/patterns/scripts.sh",
     "examples/hello.sbatch",
@@ -30,6 +31,7 @@ const EXEMPT: &[&str] = &[
 enum Language {
     Shell,
     Python,
+    C,
 }
 
 /// Lints every script of the clone.
@@ -43,12 +45,14 @@ pub fn check(context: &Context) -> Result<()> {
         context::run(Command::new(program).current_dir(&context.root).args(options).args(files))
     };
     run("shellcheck".into(), &[], &shell)?;
+    let c = written_in(Language::C);
+    run("cppcheck".into(), &["--quiet", "--enable=warning,portability", "--error-exitcode=1", "-DWORLD=\"/\""], &c)?;
     if !python.is_empty() {
         let tools = python_tools(context)?;
         run(tools.join("ruff"), &["check", "--no-cache"], &python)?;
         run(tools.join("mypy"), &["--strict", "--scripts-are-modules", "--cache-dir=/dev/null"], &python)?;
     }
-    println!("scripts: {} in shell, {} in Python", shell.len(), python.len());
+    println!("scripts: {} in shell, {} in Python, {} in C", shell.len(), python.len(), c.len());
     Ok(())
 }
 
@@ -62,6 +66,7 @@ fn language(path: &str, text: &str) -> Option<Language> {
     extension.into_iter().chain(interpreter.split(['/', ' '])).find_map(|word| match word {
         "sh" | "bash" => Some(Language::Shell),
         "py" | "python" | "python3" => Some(Language::Python),
+        "c" => Some(Language::C),
         _ => None,
     })
 }
@@ -86,6 +91,7 @@ mod tests {
         for (path, text, right) in [
             ("a/new.py", "import os\n", Some(Language::Python)),
             ("a/tool", "#!/usr/bin/env python3\n", Some(Language::Python)),
+            ("a/double.c", "", Some(Language::C)),
             ("a/lib.sh", "", Some(Language::Shell)),
             (".ci/run", "#!/bin/bash -e\r\n", Some(Language::Shell)),
             ("e2e/patterns/record-more", "#!/bin/sh\n", Some(Language::Shell)),

@@ -5,6 +5,7 @@ pub mod checkpoint;
 pub mod completion;
 pub mod control;
 mod controllers;
+mod devices;
 pub mod doctor;
 pub mod down;
 pub mod drain;
@@ -29,6 +30,7 @@ pub mod squeue;
 pub mod srun;
 pub mod sstat;
 pub mod status;
+mod top;
 pub mod up;
 pub mod why;
 
@@ -48,10 +50,12 @@ pub const SLURM_NAMES: [&str; 16] = [
 ];
 
 /// gpun's own commands.
-pub const OWN: [&Usage; 19] = [
+pub const OWN: [&Usage; 21] = [
     &up::USAGE,
     &down::USAGE,
     &status::USAGE,
+    &devices::USAGE,
+    &top::USAGE,
     &doctor::USAGE,
     &drain::USAGE,
     &drain::RESUME,
@@ -131,6 +135,8 @@ fn own(name: &str, args: &[String]) -> u8 {
         "up" => with(&up::USAGE, args, up::run),
         "down" => with(&down::USAGE, args, down::run),
         "status" => with(&status::USAGE, args, status::run),
+        "devices" => with(&devices::USAGE, args, devices::run),
+        "top" => with(&top::USAGE, args, top::run),
         "doctor" => with(&doctor::USAGE, args, doctor::run),
         "drain" => with(&drain::USAGE, args, drain::run),
         "resume" => with(&drain::RESUME, args, drain::resume),

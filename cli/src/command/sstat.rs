@@ -114,6 +114,8 @@ fn steps_of(job: pb::JobUse) -> Vec<(Option<String>, Step)> {
                 read: task.read_bytes,
                 written: task.written_bytes,
                 cpu_khz: task.cpu_khz,
+                gpu_bytes: task.gpu_bytes,
+                gpu_percent: task.gpu_percent,
             }));
             step.nodes.push((node.name.clone(), part.pids));
         }

@@ -212,6 +212,8 @@ fn start_locked(
         let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
         out.line(&json!({ "dir": dir, "nodes": names, "bin": dir.join("bin") }).to_string());
     } else {
+        let (views, _) = controller::list_nodes(&mut quick, nodes.iter().map(|node| node.name.clone()).collect())?;
+        super::devices::summary(&views).iter().for_each(|line| out.line(line));
         let s = if total == 1 { "" } else { "s" };
         out.line(&format!("gpunion is up in {} with {total} node{s}. To use it:\n", dir.display()));
         if dir != Path::new(cluster::DEFAULT_DIR) {

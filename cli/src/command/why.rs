@@ -224,6 +224,7 @@ fn sentence(cause: &Cause, zone: &TimeZone) -> String {
                 ("cpus", _) => format!("Not enough CPUs are free on {which}."),
                 ("memory", _) => format!("Not enough memory is free on {which}."),
                 ("gres/gpu", _) => format!("Not enough GPUs are free on {which}."),
+                ("GPUs of its checkpoint", _) => format!("The GPUs that its checkpoint needs are not on {which}."),
                 ("size", one) => format!("{} {} too small for it.", upper(&which), if one { "is" } else { "are" }),
                 ("whole nodes", one) => {
                     let run = if one { "runs" } else { "run" };

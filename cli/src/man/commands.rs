@@ -350,7 +350,8 @@ pub const COMMANDS: &[Prose] = &[
 /// What a job of `sbatch` finds in its environment; a test in `gpunctld` compares it with what is set there.
 #[rustfmt::skip]
 const IN_THE_JOB: &[(&str, &str)] = &[
-    ("CUDA_VISIBLE_DEVICES", "its GPUs on the first node, counted from 0; `ROCR_VISIBLE_DEVICES`, `GPU_DEVICE_ORDINAL` and `ZE_AFFINITY_MASK` are the same"),
+    ("CUDA_VISIBLE_DEVICES", "its GPUs on the first node, counted from 0; AMD's are in `ROCR_VISIBLE_DEVICES` instead. Those that \
+        are named by hand are in both, and in `GPU_DEVICE_ORDINAL` and `ZE_AFFINITY_MASK`"),
     ("ENVIRONMENT", "BATCH"),
     ("HOSTNAME", "the first node; `SLURMD_NODENAME` and `SLURM_TOPOLOGY_ADDR` too, with `SLURM_TOPOLOGY_ADDR_PATTERN` node"),
     ("SLURM_ARRAY_JOB_ID", "the array's number"),
@@ -361,7 +362,7 @@ const IN_THE_JOB: &[(&str, &str)] = &[
     ("SLURM_CPUS_ON_NODE", "CPUs on the first node"),
     ("SLURM_CPUS_PER_TASK", "`--cpus-per-task`, if given"),
     ("SLURM_EXPORT_ENV", "`--export`, if given and not `ALL`"),
-    ("SLURM_GPUS_ON_NODE", "number of GPUs on the first node"),
+    ("SLURM_GPUS_ON_NODE", "number of GPUs on the first node; `SLURM_SHARDS_ON_NODE` is that of shards"),
     ("SLURM_HET_SIZE", "number of components of a heterogeneous job; NAME_HET_GROUP_N is NAME of component N. `SLURM_PACK_SIZE` and NAME_PACK_GROUP_N are \
         their old names"),
     ("SLURM_JOB_ACCOUNT", "account, if the job has one"),

@@ -172,9 +172,16 @@ const NODE: &[Key] = &[
         "gres",
         "text or list of texts",
         "what is found",
-        "Generic resources, NAME:COUNT or NAME:TYPE:COUNT[:FILES], such as \"gpu:a100:4:/dev/nvidia[0-3]\". FILES are device files below \
+        "Without a GPU here, all that are found are offered; else those of them that are named, by a part of their name or by \
+         their files. shard:COUNT lets jobs share the GPUs. Generic resources are NAME:COUNT or NAME:TYPE:COUNT[:FILES], such as \"gpu:a100:4:/dev/nvidia[0-3]\". FILES are device files below \
          /dev, one for each, as File of gres.conf names them; a job can open those of its own resources and no others. NVIDIA's control \
          devices come with them.",
+    ),
+    (
+        "driver_root",
+        "text",
+        "/",
+        "The folder below which the GPUs' driver is installed, as where it runs in a container.",
     ),
     ("features", "text or list of texts", "none", "What jobs may ask for with `--constraint`."),
     ("weight", "number", "1", "Of nodes that fit, those with the lowest weight are used first."),
@@ -262,6 +269,14 @@ const MACHINE: &[Key] = &[
         "Of this machine's disk, the most that a job may write to its own /tmp, /var/tmp and image, in percent. `sbatch --tmp` asks \
          for more. A job that writes more is ended.",
     ),
+    ("find_gpus", "true or false", "true", "Whether this machine's GPUs are looked for and offered."),
+    (
+        "gpu_idle_s",
+        "number",
+        "3600",
+        "A job that has not used its GPUs for so many seconds is told in its standard error; 0: never.",
+    ),
+    ("gpu_idle_ends", "true or false", "false", "Whether such a job is ended too."),
 ];
 
 /// The pages.

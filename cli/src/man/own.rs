@@ -128,6 +128,8 @@ const GPUND: &[(&str, &str)] = &[
     ("--gres=SPEC", "A generic resource, NAME:COUNT or NAME:TYPE:COUNT[:FILES]; may be repeated."),
     ("--feature=FEATURE", "A feature that jobs may ask for; may be repeated, or hold several with commas between."),
     ("--weight=N", "Of two nodes that fit, the one with the lower weight is used first."),
+    ("--no-gpus", "Do not look for GPUs: another node of this machine has them."),
+    ("--driver-root=DIR", "Look for the GPUs' driver below this folder, as where it runs in a container."),
     ("--foreground", "Stay in the foreground, as it always does; for scripts that say so."),
     LOG_JSON,
     HELP,

@@ -6,6 +6,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
 use gpun_compat::count::condensed;
+use gpun_compat::masks;
 use gpun_compat::option::bind::gpus_of_task;
 use gpun_compat::option::srun::Options;
 use gpun_proto::core::{layout::GPU, spec::GresRequest, spec::MemoryRequest, step::Distribution};
@@ -99,7 +100,7 @@ pub fn common(own: Vec<Variable>, made: &StepMade, options: &Options, umask: u32
     // Of another program, when srun itself runs in one.
     let of_mpi = |name: &[u8]| name.starts_with(b"PMI_") || name.starts_with(b"PMIX_");
     // Each task has its own.
-    let of_gpus = |name: &[u8]| GPUS.iter().any(|one| one.as_bytes() == name);
+    let of_gpus = |name: &[u8]| GPUS.iter().chain(&masks::ALL).any(|one| one.as_bytes() == name);
     // `SLURM_CONF` names the cluster in jobs.
     let is_ours = |name: &[u8]| name == b"ENVIRONMENT" || name == b"GPUN_DIR";
     all.retain(|(name, _)| !is_ours(name) && !of_mpi(name) && !of_gpus(name));
@@ -109,15 +110,8 @@ pub fn common(own: Vec<Variable>, made: &StepMade, options: &Options, umask: u32
 /// Of the job's variables, those that stay as srun has them, if it does.
 const KEPT: [&str; 7] = ["HOME", "LOGNAME", "USER", "TMPDIR", "SLURM_SUBMIT_DIR", "SLURM_SUBMIT_HOST", "HOSTNAME"];
 
-/// Variables that say which GPUs there are.
-const GPUS: [&str; 6] = [
-    "CUDA_VISIBLE_DEVICES",
-    "GPU_DEVICE_ORDINAL",
-    "ROCR_VISIBLE_DEVICES",
-    "SLURM_GPUS_ON_NODE",
-    "SLURM_STEP_GPUS",
-    "ZE_AFFINITY_MASK",
-];
+/// Variables that say which GPUs there are, beside [`masks::ALL`].
+const GPUS: [&str; 2] = ["SLURM_GPUS_ON_NODE", "SLURM_STEP_GPUS"];
 
 /// The GPUs that a task sees, on a node where the job has some. Programs count those of the job from 0, whatever the node's own
 /// numbers are.
@@ -132,9 +126,15 @@ fn of_gpus(node: &StepNode, options: &Options, local: usize) -> Vec<String> {
     let is_bound = |at: &u32| bound.contains(at);
     let numbers = node.visible_gpus.iter().zip(&node.gpus).filter(|(at, _)| is_bound(at)).map(|(_, gpu)| *gpu);
     let numbers: Vec<u32> = numbers.collect();
-    let seen = join(&bound);
-    let [cuda, ordinal, rocr, count, step, ze] = GPUS;
-    let mut all: Vec<String> = [cuda, ordinal, rocr, ze].iter().map(|name| format!("{name}={seen}")).collect();
+    let told = node.masks.iter().map(|gpu| {
+        let entries = gpu.entries.iter().filter_map(|entry| entry.split_once('='));
+        entries.map(|(name, value)| (name, value.to_owned())).collect()
+    });
+    let of_job =
+        if node.masks.is_empty() { masks::of_job(&vec![None; node.job_gpus as usize]) } else { told.collect() };
+    let mut all: Vec<String> =
+        masks::variables(&of_job, &bound).iter().map(|(name, seen)| format!("{name}={seen}")).collect();
+    let [count, step] = GPUS;
     // A step without any is told nothing more than that it sees none.
     if !node.gpus.is_empty() {
         all.extend([format!("{count}={}", node.gpus.len()), format!("{step}={}", join(&numbers))]);
@@ -158,7 +158,8 @@ pub fn of_task(node: &StepNode, at: usize, all: &[u32], local: usize, options: &
 }
 
 /// Of a job's variables, those that are for its nodes only.
-const FOR_NODES: [&str; 17] = [
+const FOR_NODES: [&str; 18] = [
+    "SLURM_SHARDS_ON_NODE",
     "SLURM_CPUS_ON_NODE",
     "SLURM_GPUS_ON_NODE",
     "SLURM_GTIDS",

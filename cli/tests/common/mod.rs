@@ -270,6 +270,7 @@ impl Controller for Service {
             planned: false,
             reservation: None,
             maint: false,
+            readings: Vec::new(),
         };
         let nodes = wanted.map(|node| held.shown(&encode(&view(node)))).collect();
         Ok(Response::new(pb::ListNodesReply { nodes, now_ms: NOW.0 }))

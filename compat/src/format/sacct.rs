@@ -193,6 +193,7 @@ impl<'a> Line<'a> {
                 max_rss_kib: sum.max_rss_kib.max(step.usage.max_rss_kib),
                 user_ms: sum.user_ms.saturating_add(step.usage.user_ms),
                 system_ms: sum.system_ms.saturating_add(step.usage.system_ms),
+                gpu: sum.gpu,
             }),
         }
     }

@@ -126,7 +126,14 @@ fn sampled_task(line: &Line<'_>, shown: &Shown<'_>) -> String {
 
 fn usage_in(line: &Line<'_>, shown: &Shown<'_>) -> String {
     let cpu = cpu_of_task(line, shown);
-    sampled(line, shown, |usage| format!("cpu={cpu},energy=0,mem={},pages=0", size(usage.max_rss_kib, line)))
+    // GPUs are measured for the whole job, and stand on its own line too: it may have no batch script.
+    let gpus = line.usage().gpu.map(|gpu| {
+        let percent = gpu.percent.map(|percent| format!(",gres/gpuutil={percent}")).unwrap_or_default();
+        format!("gres/gpumem={}M{percent}", gpu.memory.0)
+    });
+    let Some(usage) = line.sampled(shown) else { return gpus.unwrap_or_default() };
+    let gpus = gpus.map(|gpus| gpus + ",").unwrap_or_default();
+    format!("cpu={cpu},energy=0,{gpus}mem={},pages=0", size(usage.max_rss_kib, line))
 }
 
 fn usage_in_total(line: &Line<'_>, shown: &Shown<'_>) -> String {

@@ -28,6 +28,10 @@ pub struct Task {
     pub written: u64,
     /// Speed of its CPU, in kHz.
     pub cpu_khz: u64,
+    /// GPU memory, in bytes; none: its job has no GPU that tells.
+    pub gpu_bytes: Option<u64>,
+    /// Utilisation of GPUs, in percent.
+    pub gpu_percent: u64,
 }
 
 /// A step that runs.
@@ -99,8 +103,13 @@ impl Line<'_> {
         };
         let (bytes, number) = (|value| self.size(value), |value: u64| value.to_string());
         let energy = value(|_| 0, &number);
+        let gpus = self.step.tasks.iter().any(|task| task.gpu_bytes.is_some()).then(|| {
+            let memory = value(|task| task.gpu_bytes.unwrap_or(0), &bytes);
+            format!("gres/gpumem={memory},gres/gpuutil={},", value(|task| task.gpu_percent, &number))
+        });
+        let gpus = gpus.unwrap_or_default();
         format!(
-            "cpu={},energy={energy},fs/disk={},mem={},pages={},vmem={}",
+            "cpu={},energy={energy},fs/disk={},{gpus}mem={},pages={},vmem={}",
             value(CPU, &time::long),
             value(READ, &bytes),
             value(MEMORY, &bytes),

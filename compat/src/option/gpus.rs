@@ -1,6 +1,7 @@
 //! Options that count GPUs over the job, its tasks or sockets, and CPUs, memory and tasks by GPUs.
 
 use gpun_core::MemoryMib;
+use gpun_core::gpu::SHARD;
 use gpun_core::layout::GPU;
 use gpun_core::spec::{GresRequest, JobSpec, MemoryRequest};
 
@@ -69,6 +70,11 @@ pub(super) fn mem_per_gpu(o: &mut Submission, g: &Given<'_>) -> Set {
     Ok(())
 }
 
+pub(super) fn vram(o: &mut Submission, g: &Given<'_>) -> Set {
+    o.spec.vram = Some(MemoryMib(memory::parse_mib(g.value).ok().filter(|mib| *mib > 0).ok_or(Bad::Value)?));
+    Ok(())
+}
+
 /// `cpu=2,gres/gpu=1`: CPUs and generic resources of each task.
 pub(super) fn tres_per_task(o: &mut Submission, g: &Given<'_>) -> Set {
     let bad = || Bad::Plain("Invalid Trackable RESource (TRES) specification".to_owned());
@@ -97,12 +103,20 @@ fn gpus_in(list: &[GresRequest]) -> u32 {
     list.iter().filter(|one| one.name == GPU).fold(0, |sum, one| sum.saturating_add(one.count))
 }
 
+fn asks_for(spec: &JobSpec, name: &str) -> bool {
+    let asks = [&spec.gres, &spec.gres_total, &spec.gres_per_task, &spec.gres_per_socket];
+    asks.into_iter().flatten().any(|one| one.name == name)
+}
+
 fn refuse(first: &str) -> Bad {
     Bad::Plain(format!("{first}\n{INVALID}"))
 }
 
 /// Checks that hold only for the whole, and fills in tasks, nodes and GPUs that follow from each other.
 pub(super) fn finish(spec: &mut JobSpec, nodes_given: bool) -> Result<(), Bad> {
+    if spec.vram.is_some() && !asks_for(spec, GPU) && !asks_for(spec, SHARD) && spec.ntasks_per_gpu.is_none() {
+        spec.gres.push(GresRequest { name: GPU.to_owned(), kind: None, count: 1, bare: false });
+    }
     let total = gpus_in(&spec.gres_total);
     if !spec.gres_total.is_empty() && spec.nodes_min.is_some_and(|nodes| nodes_given && total < nodes) {
         return Err(refuse("Failed to validate job spec, --gpus < -N"));
@@ -116,8 +130,7 @@ pub(super) fn finish(spec: &mut JobSpec, nodes_given: bool) -> Result<(), Bad> {
     if per_node > 0 && total > 0 && !nodes_given && total.is_multiple_of(per_node) {
         (spec.nodes_min, spec.nodes_max) = (Some(total / per_node), Some(total / per_node));
     }
-    let asks = [&spec.gres, &spec.gres_total, &spec.gres_per_task, &spec.gres_per_socket];
-    let any = asks.into_iter().any(|list| list.iter().any(|one| one.name == GPU));
+    let any = asks_for(spec, GPU);
     if let (Some(each), false) = (spec.cpus_per_gpu, any) {
         return Err(refuse(&format!("Requested cpus_per_tres=gres/gpu:{each} but did not request any GPU.")));
     }

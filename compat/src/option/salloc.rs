@@ -177,6 +177,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("use-min-nodes", None, Nothing, &["SALLOC_USE_MIN_NODES"], Harmless("the fewest nodes that fit are always preferred"), nothing, "prefer fewer nodes"),
     row("verbose", Some('v'), Nothing, &["SALLOC_DEBUG"], Done, of_job!(set::verbose), "say more; may be repeated"),
     row("version", Some('V'), Nothing, &[], Done, of_job!(set::version), "show the version"),
+    row("vram", None, Value("size"), &[], Done, of_job!(gpus::vram), "memory that each GPU has at least; the smallest such are taken"),
     row("wait-all-nodes", None, Value("0|1"), &["SALLOC_WAIT_ALL_NODES"], Harmless("a job always starts when all its nodes are ready"), of_job!(set::nothing), "start when all nodes are ready"),
     row("wckey", None, Value("key"), &["SALLOC_WCKEY"], Done, of_job!(set::wckey), "workload characterization key"),
     refused("x11", None, Optional("all|first|last"), &[], "forward X11", NEVER),

@@ -156,6 +156,7 @@ pub static ROWS: &[Row<Submission>] = &[
     row("use-min-nodes", None, Nothing, &["SBATCH_USE_MIN_NODES"], Harmless("the fewest nodes that fit are always preferred"), set::nothing, "prefer fewer nodes"),
     row("verbose", Some('v'), Nothing, &["SBATCH_DEBUG"], Done, set::verbose, "say more; may be repeated"),
     row("version", Some('V'), Nothing, &[], Done, set::version, "show the version"),
+    row("vram", None, Value("size"), &[], Done, gpus::vram, "memory that each GPU has at least; the smallest such are taken"),
     row("wait", Some('W'), Nothing, &["SBATCH_WAIT"], Done, set::wait, "return when the job has ended, with its exit code"),
     row("wait-all-nodes", None, Value("0|1"), &["SBATCH_WAIT_ALL_NODES"], Harmless("a job always starts when all its nodes are ready"), set::nothing, "start when all nodes are ready"),
     row("wckey", None, Value("key"), &["SBATCH_WCKEY"], Done, set::wckey, "workload characterization key"),

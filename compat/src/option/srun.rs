@@ -540,6 +540,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("use-min-nodes", None, Nothing, &["SLURM_USE_MIN_NODES"], Harmless("the nodes are those of the job"), nothing, "prefer fewer nodes"),
     row("verbose", Some('v'), Nothing, &["SLURM_DEBUG"], Done, of_job!(set::verbose), "say more; may be repeated"),
     row("version", Some('V'), Nothing, &[], Done, of_job!(set::version), "show the version"),
+    row("vram", None, Value("size"), &[], Done, of_job!(gpus::vram), "memory that each GPU has at least; the smallest such are taken"),
     row("wait", Some('W'), Value("seconds"), &["SLURM_WAIT"], Done, wait, "so long after the first task's end the others are ended; 0: never"),
     row("wckey", None, Value("key"), &["SLURM_WCKEY"], Done, of_job!(set::wckey), "workload characterization key"),
     refused("x11", None, Optional("all|first|last"), &["SLURM_X11"], "forward X11", NEVER),

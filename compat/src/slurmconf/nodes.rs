@@ -201,7 +201,7 @@ fn files(gres: &[Line], notes: &mut Vec<Note>) -> Files {
     let mut left = FILES_MAX;
     for line in gres {
         if let Some(how) = line.get("AutoDetect") {
-            let text = "devices are found by themselves where a node's sizes are not stated";
+            let text = "each node finds its GPUs by itself, and offers those that its Gres names";
             notes.push(note(line, format!("AutoDetect={how}"), Fate::NotNeeded, text));
         }
         if line.is("NodeName") && line.get("Name").is_none() {

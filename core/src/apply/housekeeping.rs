@@ -236,7 +236,7 @@ impl Applying<'_> {
         for id in &old {
             self.remove(*id);
         }
-        let due = self.wake_due() + self.end_reservations() + self.end_late() + self.remind();
+        let due = self.wake_due() + self.end_reservations() + self.end_late() + self.end_gpu_waits() + self.remind();
         let ends = self.state.request_ends.iter().take_while(|(forget, _)| *forget <= self.now);
         let ends: Vec<_> = ends.copied().take(PURGE_MAX).collect();
         for (forget, request) in &ends {

@@ -20,6 +20,7 @@ mod place;
 mod report;
 mod reserve;
 mod step;
+mod stranded;
 mod submit;
 mod suspend;
 mod update;

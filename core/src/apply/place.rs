@@ -43,6 +43,10 @@ impl Applying<'_> {
 
     fn place_one(&mut self, placement: Placement) -> Result<JobId, Refusal> {
         fits(self.state, &placement)?;
+        let mixes = |alloc: &NodeAlloc| self.state.node(alloc.node).is_some_and(|node| node.mixes_shards(alloc));
+        if self.version >= 15 && placement.allocs.iter().any(mixes) {
+            return Err(Refusal::StalePlacement { why: "a GPU is shared out otherwise".to_owned() });
+        }
         let id = match placement.task {
             Some(task) => self.split_task(placement.job, task)?,
             None => placement.job,
@@ -199,10 +203,11 @@ fn is_share(state: &State, job: &Job, partition: &Partition, node: &Node, alloc:
     let spec = &job.spec;
     let cpus = alloc.cpus.len();
     let gpus = given(alloc, GPU, None) as u32;
-    let need = Need::of(job);
+    let (need, used) = (Need::of(job), node.inventory.gpus_used(&alloc.gres));
     let shares = spec.overcommit && cpus == 0;
     (shares || cpus >= u64::from(need.cpus_on(&node.inventory, alloc.tasks, gpus)))
         && need.admits(&node.inventory)
+        && (0..).zip(&node.inventory.gpus).all(|(at, gpu)| !used.contains(at) || need.gpus.suits(Some(gpu)))
         && alloc.tasks <= spec.layout.tasks_max(&node.inventory)
         && (!(spec.exclusive || partition.exclusive) || cpus == u64::from(node.inventory.cpus))
         && alloc.memory == state.memory_on(job, partition, node, cpus as u32, gpus)

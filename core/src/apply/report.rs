@@ -116,7 +116,7 @@ impl Applying<'_> {
         let job = attempt.make_mut();
         job.take_end(node, now, &ended);
         job.ended = job.ended.or(job.run.as_ref().and_then(Run::script_end));
-        if ended.how == EndedHow::Released && job.end_order.is_none() {
+        if matches!(ended.how, EndedHow::Released | EndedHow::GpuUnsavable) && job.end_order.is_none() {
             // So it stands in the history, whatever becomes of the job.
             job.state = JobState::Preempted;
         }
@@ -182,6 +182,7 @@ impl Job {
                 });
             }
             (None, EndedHow::FilesChanged) => self.checkpoint = None,
+            (_, EndedHow::GpuUnsavable) => self.gpu_unsavable = true,
             _ => {}
         }
     }
@@ -209,6 +210,8 @@ impl Job {
             EndedHow::FilesChanged => (Left::Unsaved, "its checkpoint cannot be used".to_owned()),
             EndedHow::Released if has_begun && ran.returns => (left, RETURNED.to_owned()),
             EndedHow::Released if has_begun => (left, TAKEN_BACK.to_owned()),
+            EndedHow::GpuUnsavable => (left, "an attempt to save its GPU program ended it".to_owned()),
+            EndedHow::GpuFailed if has_begun => (left, format!("its GPU on {name} failed")),
             EndedHow::Lost if has_begun => (left, NODE_LOST.to_owned()),
             _ => return,
         };
@@ -228,7 +231,7 @@ impl Job {
             EndedHow::TimeLimit => (JobState::Timeout, Reason::TimeLimit),
             EndedHow::OutOfMemory => (JobState::OutOfMemory, Reason::OutOfMemory),
             EndedHow::LaunchFailed => (JobState::Failed, Reason::LaunchFailure),
-            EndedHow::Released | EndedHow::RestoreFailed | EndedHow::FilesChanged => {
+            EndedHow::Released | EndedHow::RestoreFailed | EndedHow::FilesChanged | EndedHow::GpuUnsavable => {
                 if self.may_resume(self.continues()) || self.may_requeue() {
                     self.end_order = Some(EndOrder { cause: EndCause::Requeue { hold: false }, since: now });
                     return;
@@ -242,7 +245,7 @@ impl Job {
                 return;
             }
             EndedHow::OtherUser => return self.order_end(now, true),
-            EndedHow::Lost => {
+            EndedHow::Lost | EndedHow::GpuFailed => {
                 self.launch_faults += 1;
                 return self.order_end(now, self.launch_faults < faults_max);
             }
@@ -318,6 +321,7 @@ impl Job {
         self.restarts += u32::from(!was_refused);
         // One that was held while it ran stays so.
         self.hold = if hold == Hold::None { self.hold } else { hold };
+        self.wait_for_gpus(now, false);
         self.refresh_queueing(now);
         if hold == Hold::User {
             self.reason = Reason::RequeuedHeld;

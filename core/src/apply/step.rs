@@ -36,7 +36,7 @@ impl Applying<'_> {
         if !has_nodes || job.state != JobState::Running || job.end_order.is_some() {
             return Err(Refusal::AlreadyDone);
         }
-        let allocs = self.state.share_out(&job, &new.spec, self.version < 11).map_err(|why| match why {
+        let allocs = self.state.share_out(&job, &new.spec, self.version).map_err(|why| match why {
             NoStep::Busy => Refusal::StepBusy,
             NoStep::TooManyCpus => Refusal::StepCpus,
             NoStep::TooManyNodes => Refusal::StepNodes,

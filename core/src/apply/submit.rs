@@ -130,6 +130,8 @@ impl Applying<'_> {
             post: Post::default(),
             full_limit: None,
             moved: None,
+            gpu_unsavable: false,
+            gpu_wait: None,
         };
         job.refresh_queueing(self.now);
         self.state.use_blobs(&job);

@@ -143,7 +143,7 @@ impl StepPartEnd {
     /// Of a node that was given up.
     pub(crate) const LOST: Self = Self {
         exit: ExitStatus { code: 1, signal: 0 },
-        usage: Usage { max_rss_kib: 0, user_ms: 0, system_ms: 0 },
+        usage: Usage { max_rss_kib: 0, user_ms: 0, system_ms: 0, gpu: None },
         cancelled: false,
         oom: false,
     };
@@ -158,6 +158,7 @@ impl StepPartEnd {
                 max_rss_kib: a.max_rss_kib.max(b.max_rss_kib),
                 user_ms: a.user_ms.saturating_add(b.user_ms),
                 system_ms: a.system_ms.saturating_add(b.system_ms),
+                gpu: None,
             },
             cancelled: self.cancelled || other.cancelled,
             oom: self.oom || other.oom,

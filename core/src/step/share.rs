@@ -107,7 +107,7 @@ fn take(have: &[GresAlloc], wanted: &[GresRequest]) -> Option<Vec<GresAlloc>> {
 
 impl StepSpec {
     /// What it wants for itself of the `at`th of its nodes, where it has so many tasks. `None`: what the job has.
-    fn gres_on(&self, at: u32, nodes: u32, tasks: u32) -> Option<Vec<GresRequest>> {
+    fn gres_on(&self, at: u32, nodes: u32, tasks: u32, version: u16) -> Option<Vec<GresRequest>> {
         let times = |list: &[GresRequest], count: &dyn Fn(u32) -> u32| {
             list.iter().map(|one| GresRequest { count: count(one.count), ..one.clone() }).collect::<Vec<_>>()
         };
@@ -117,7 +117,18 @@ impl StepSpec {
             times(&self.gres_total, &of_total),
             times(&self.gres_per_task, &|each| each.saturating_mul(tasks)),
         ];
-        let all = all.concat();
+        // They hold at once, as when srun has `--gpus` from its job and says `--gpus-per-task`: the one that needs most counts.
+        // Entries before version 15 add them up.
+        let all = all.into_iter().fold(Vec::<GresRequest>::new(), |mut all, option| {
+            let earlier = if version < 15 { 0 } else { all.len() };
+            for one in option {
+                match all[..earlier].iter_mut().find(|have| (&have.name, &have.kind) == (&one.name, &one.kind)) {
+                    Some(have) => have.count = have.count.max(one.count),
+                    None => all.push(one),
+                }
+            }
+            all
+        });
         (self.no_gres || !all.is_empty()).then_some(all)
     }
 
@@ -167,8 +178,9 @@ impl Place<'_> {
 }
 
 impl State {
-    /// What a step would get of the job's nodes. `first_only`: as before steps ran on several nodes.
-    pub(crate) fn share_out(&self, job: &Job, spec: &StepSpec, first_only: bool) -> Result<Vec<StepAlloc>, NoStep> {
+    /// What a step would get of the job's nodes. Before version 11 a step has one node.
+    pub(crate) fn share_out(&self, job: &Job, spec: &StepSpec, version: u16) -> Result<Vec<StepAlloc>, NoStep> {
+        let first_only = version < 11;
         let has = job.run.as_ref().map_or(0, |run| run.allocs.len());
         if first_only {
             match spec.nodes.unwrap_or(has as u32) {
@@ -204,7 +216,7 @@ impl State {
         if nodes < all {
             // The first nodes with room for a full share, then whatever is left in the job's order.
             let share = tasks.div_ceil(nodes);
-            let wanted = spec.gres_on(0, nodes, share);
+            let wanted = spec.gres_on(0, nodes, share, version);
             places.sort_by_key(|place| {
                 let too_few = place.free.is_empty() || room(place.free.len()) < share;
                 too_few || place.give(wanted.as_deref(), spec, u64::from(share) * each).is_err()
@@ -223,7 +235,7 @@ impl State {
         let share = |(at, (mut place, tasks)): (u32, (Place<'_>, u32))| {
             let wanted = (u64::from(tasks) * each).clamp(1, place.alloc.cpus.len().max(1));
             let cpus = if spec.exact { place.free.take_first(wanted) } else { std::mem::take(&mut place.free) };
-            let (gres, memory) = place.give(spec.gres_on(at, nodes, tasks).as_deref(), spec, cpus.len())?;
+            let (gres, memory) = place.give(spec.gres_on(at, nodes, tasks, version).as_deref(), spec, cpus.len())?;
             Ok(StepAlloc { node: place.alloc.node, cpus, tasks, end: None, gres, memory })
         };
         (0..).zip(places.into_iter().zip(counts).filter(|(_, tasks)| *tasks > 0)).map(share).collect()

@@ -1,10 +1,11 @@
 //! Steps: made through the log, and told to who asked with what it needs to reach the nodes.
 
+use crate::environment::gpus_of;
+use gpun_compat::masks;
 use gpun_core::{
     Command, Digest, JobId, Outcome, Refusal, RequestId,
     bounds::check_step,
-    job::{GresAlloc, NodeAlloc},
-    layout::GPU,
+    job::NodeAlloc,
     node::{Node, signature},
     step::{NewStep, StepAlloc, StepSpec},
 };
@@ -15,11 +16,6 @@ use crate::launch;
 
 /// Shorter tokens could be guessed.
 const TOKEN_BYTES_MIN: usize = 16;
-
-/// The node's numbers of GPUs.
-fn gpus(gres: &[GresAlloc]) -> Vec<u32> {
-    gres.iter().filter(|one| one.name == GPU).flat_map(|one| one.indexes.iter()).collect()
-}
 
 impl Service {
     /// Makes a step. Whoever shows the token to its nodes may join it.
@@ -74,11 +70,15 @@ impl Service {
         let of_job: &[NodeAlloc] =
             view.job(job).and_then(|job| job.run.as_ref()).map_or(&[], |run| run.allocs.as_slice());
         let node = |alloc: &StepAlloc| {
-            let held = of_job.iter().find(|held| held.node == alloc.node).map_or(&[][..], |held| held.gres.as_slice());
-            let held: Vec<u32> = gpus(held);
-            let gpus = alloc.gres.as_ref().map_or_else(|| held.clone(), |own| gpus(own));
-            let place = |gpu: &u32| held.iter().position(|one| one == gpu).map(|at| at as u32);
             let node = view.node(alloc.node);
+            let held = node.zip(of_job.iter().find(|held| held.node == alloc.node));
+            let (held, known) = held.map(|(node, held)| gpus_of(node, held)).unwrap_or_default();
+            let own = node.zip(alloc.gres.as_ref()).map(|(node, own)| node.inventory.gpus_used(own));
+            let gpus: Vec<u32> = own.map_or_else(|| held.clone(), |own| own.iter().collect());
+            let masks = masks::of_job(&known).into_iter().map(|entries| pb::GpuMasks {
+                entries: entries.iter().map(|(name, value)| format!("{name}={value}")).collect(),
+            });
+            let place = |gpu: &u32| held.iter().position(|one| one == gpu).map(|at| at as u32);
             let signed = |node: &Node| signature(&node.name, &node.inventory.host_name);
             pb::StepNode {
                 name: node.map(|node| node.name.clone()).unwrap_or_default(),
@@ -88,6 +88,7 @@ impl Service {
                 address: self.soft.health_of(alloc.node).steps_at.map(|at| at.to_string()).unwrap_or_default(),
                 visible_gpus: gpus.iter().filter_map(place).collect(),
                 job_gpus: held.len() as u32,
+                masks: masks.collect(),
                 gpus,
             }
         };

@@ -38,6 +38,10 @@ fn run() -> Result<()> {
     match std::env::args_os().nth(1) {
         Some(first) if first == "step" => return run_step(args.nth(1), args.next(), args.next()),
         Some(first) if first == "pmix" => return Ok(gpund::step::pmi::helper::run()?),
+        Some(first) if first == "gpu" => {
+            let what = args.nth(1).unwrap_or_default();
+            return Ok(gpund::gpu::run(&what.to_string_lossy(), args.next().unwrap_or_default().as_ref())?);
+        }
         Some(first) if first == "unpack" => return unpack(args.nth(1)),
         Some(first) if first == "dump" => {
             return of_job(args, |dir, within_s| leave::dump(dir, Duration::from_secs(within_s), false).map(drop));

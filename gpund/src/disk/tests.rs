@@ -48,7 +48,7 @@ fn exit(attempt: u32) -> ExitRecord {
         reason: None,
         started_ms: 1_000,
         ended_ms: 2_000,
-        usage: crate::phase::Usage { max_rss_kib: 10, user_us: 20_999, sys_us: 999 },
+        usage: crate::phase::Usage { max_rss_kib: 10, user_us: 20_999, sys_us: 999, gpu: None },
         drain: None,
         leaving: None,
     }
@@ -196,7 +196,7 @@ fn reports_come_again_until_they_are_taken_and_the_folder_stays_so_long() {
         how: EndedHow::Exited,
         exit: ExitStatus { code: 3, signal: 0 },
         text: None,
-        usage: Usage { max_rss_kib: 10, user_ms: 20, system_ms: 0 },
+        usage: Usage { max_rss_kib: 10, user_ms: 20, system_ms: 0, gpu: None },
         drain: None,
         checkpoint: None,
         ran_ms: Some(1000),

@@ -2,8 +2,10 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::process::parent_id;
 use std::path::Path;
 use std::process::Child;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -20,11 +22,11 @@ use crate::shimlink::{Act, Event, ShimClient, Target};
 use crate::spec::LaunchSpec;
 use crate::sys::{Linux, tree};
 
-const NODES: [&str; 2] = ["from", "to"];
+pub(super) const NODES: [&str; 2] = ["from", "to"];
 const NOBODY: u32 = 65_534;
 const MEMORY_MIB: u64 = 256;
 /// For each thing that is waited for. It only ends a hang.
-const PATIENCE: Duration = Duration::from_secs(120);
+pub(super) const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Answers SIGUSR1 with a number from its memory. It ends by itself if the trial is broken off.
 const SCRIPT: &str = "#!/bin/sh\nanswer=42\ntrap 'exit $answer' USR1\n: >/tmp/ready\n\
@@ -35,6 +37,15 @@ const SCRIPT: &str = "#!/bin/sh\nanswer=42\ntrap 'exit $answer' USR1\n: >/tmp/re
 /// # Errors
 /// What failed, as a job's user would be told.
 pub fn run(machine: &Machine, cluster_dir: &Path, shim: &Path) -> Result<()> {
+    apart(machine, cluster_dir, |machine, dir| move_job(machine, dir, shim))
+}
+
+/// Gives `work` a machine without hooks and a folder for its nodes, and removes what it leaves.
+pub(super) fn apart<T>(
+    machine: &Machine,
+    cluster_dir: &Path,
+    work: impl FnOnce(&Machine, &Path) -> Result<T>,
+) -> Result<T> {
     let is_new = !cluster_dir.exists();
     DirBuilder::new().recursive(true).mode(0o755).create(cluster_dir)?;
     let one_at_a_time = File::open(cluster_dir)?;
@@ -46,36 +57,49 @@ pub fn run(machine: &Machine, cluster_dir: &Path, shim: &Path) -> Result<()> {
     };
     clean().and_then(|()| DirBuilder::new().mode(0o700).create(&dir))?;
     let own = Machine { runc: machine.runc.clone(), criu: machine.criu.clone(), ..Machine::default() };
-    let moved = move_job(&Machine { writable: machine.writable.clone(), ..own }, &dir, shim);
+    let moved = work(&Machine { writable: machine.writable.clone(), ..own }, &dir);
     let cleaned = clean().with_context(|| format!("cannot remove {}", dir.display()));
     if is_new {
         let _ = fs::remove_dir(cluster_dir);
     }
-    moved.and(cleaned)
+    moved.and_then(|result| cleaned.map(|()| result))
+}
+
+/// The launch on one of [`NODES`].
+pub(super) fn spec(machine: &Machine, dir: &Path, node: &str) -> Result<LaunchSpec> {
+    let inventory = Inventory { cpus: 1, stated: true, ..Inventory::default() };
+    Ok(Site::new(machine, dir, node, &inventory)?.spec(&launch())?)
+}
+
+/// True once the process that asked for the trial is gone, as seen since the first call.
+pub(super) fn is_abandoned() -> bool {
+    static PARENT: LazyLock<u32> = LazyLock::new(parent_id);
+    *PARENT != parent_id()
+}
+
+/// Waits for something that a running job does.
+pub(super) fn wait(dir: &JobDir, or_else: &'static str, is_done: impl Fn() -> bool) -> Result<()> {
+    let begun = Instant::now();
+    while !is_done() {
+        ensure!(!is_abandoned(), "the trial was broken off");
+        ensure!(dir.shim_alive()? && begun.elapsed() < PATIENCE, or_else);
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    Ok(())
 }
 
 fn move_job(machine: &Machine, dir: &Path, shim: &Path) -> Result<()> {
-    let [from, to] = NODES.map(|name| {
-        let inventory = Inventory { cpus: 1, stated: true, ..Inventory::default() };
-        anyhow::Ok(Site::new(machine, dir, name, &inventory)?.spec(&launch())?)
-    });
-    let mut job = Job::start(dir, &from?, shim)?;
+    let [from, to] = NODES.map(|node| spec(machine, dir, node));
+    let mut job = Job::start(dir, &from?, shim, SCRIPT)?;
     job.until_running().context("a user's job does not start")?;
-    let begun = Instant::now();
-    while !job.dir.path().join("tmp/ready").exists() {
-        ensure!(
-            job.dir.shim_alive()? && begun.elapsed() < PATIENCE,
-            "a user's job starts, and its script does not run"
-        );
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    wait(&job.dir, "a user's job starts, and its script does not run", || job.dir.path().join("tmp/ready").exists())?;
     let exit = job.end_by(Act::Release { within_s: PATIENCE.as_secs() / 2 })?;
     let Some(Leaving::Saved { manifest, .. }) = exit.leaving else {
         bail!("the job was not saved: {}", exit.reason.unwrap_or_default())
     };
 
     let spec = LaunchSpec { resume: Some(manifest), ..to? };
-    let mut job = Job::start(dir, &spec, shim)?;
+    let mut job = Job::start(dir, &spec, shim, SCRIPT)?;
     let init = job.until_running().context("the job was saved, and cannot go on here")?;
     let limit = Cgroups::detect(&Linux)?.memory_limit_of(&Linux, &spec.cgroup(), init);
     ensure!(limit == Some(MEMORY_MIB << 20), "the job was restored without its memory limit");
@@ -107,47 +131,56 @@ fn launch() -> pb::Launch {
 }
 
 /// A job and its supervisor; both end when this is dropped.
-struct Job {
-    dir: JobDir,
+pub(super) struct Job {
+    pub dir: JobDir,
     client: ShimClient,
     shim: Child,
 }
 
 impl Job {
-    fn start(dir: &Path, spec: &LaunchSpec, shim: &Path) -> Result<Self> {
-        let dir = JobDir::prepare(dir.join(&spec.node_name), spec, SCRIPT.as_bytes())?;
+    pub fn start(dir: &Path, spec: &LaunchSpec, shim: &Path, script: &str) -> Result<Self> {
+        let dir = JobDir::prepare(dir.join(format!("{}.{}", spec.node_name, spec.attempt)), spec, script.as_bytes())?;
         let mut command = dir.shim_command(shim)?;
         let client = ShimClient::connect(dir.path())?;
         client.set_timeout(PATIENCE)?;
         Ok(Self { dir, client, shim: command.spawn()? })
     }
 
-    fn next_phase(&mut self) -> Result<Phase> {
+    /// `None`: a checkpoint was taken.
+    fn next_phase(&mut self) -> Result<Option<Phase>> {
         loop {
             match self.client.next_event().context("the job's supervisor does not answer")? {
-                Some(Event::Phase(phase)) => return Ok(phase),
+                Some(Event::Phase(phase)) => return Ok(Some(phase)),
+                Some(Event::Saved(_)) => return Ok(None),
                 Some(Event::NotSaved { why } | Event::Done { error: Some(why), .. }) => bail!(why),
-                Some(Event::Saved(_) | Event::Done { .. }) => {}
+                Some(Event::Done { .. }) => {}
                 None => bail!("the job's supervisor has ended: {}", self.dir.log_from(0).trim()),
             }
         }
     }
 
     /// Returns the container's process 1.
-    fn until_running(&mut self) -> Result<i32> {
+    pub fn until_running(&mut self) -> Result<i32> {
         loop {
             match self.next_phase()? {
-                Phase::Creating => {}
-                Phase::Running(running) => return Ok(running.init_pid),
-                Phase::Ended(exit) => bail!(exit.reason.unwrap_or_else(|| "it ended at once".to_owned())),
+                None | Some(Phase::Creating) => {}
+                Some(Phase::Running(running)) => return Ok(running.init_pid),
+                Some(Phase::Ended(exit)) => bail!(exit.reason.unwrap_or_else(|| "it ended at once".to_owned())),
             }
         }
     }
 
-    fn end_by(mut self, act: Act) -> Result<ExitRecord> {
+    /// Takes a checkpoint, after which it runs on.
+    pub fn checkpoint(&mut self) -> Result<()> {
+        self.client.send(Act::Save)?;
+        while self.next_phase()?.is_some() {}
+        Ok(())
+    }
+
+    pub fn end_by(mut self, act: Act) -> Result<ExitRecord> {
         self.client.send(act)?;
         loop {
-            if let Phase::Ended(exit) = self.next_phase()? {
+            if let Some(Phase::Ended(exit)) = self.next_phase()? {
                 return Ok(exit);
             }
         }

@@ -22,9 +22,12 @@ pub fn provide(sys: &dyn Sys, dir: &JobDir, criu: &Path, who: &Identity) -> io::
     sys.make_dir(&folder, 0o700, None)?;
     sys.symlink(criu, &folder.join("criu-program"))?;
     sys.create(&folder.join("preload.so"), PRELOAD, 0o500, None)?;
+    // CRIU's plugins for GPUs would thaw the job, and do again what `gpu::mover` has done.
+    sys.make_dir(&folder.join("plugins"), 0o700, None)?;
     let ids: Vec<String> = [who.uid, who.gid].iter().chain(&who.groups).map(u32::to_string).collect();
     let script = format!(
-        "#!/bin/sh\nexport GPUN_JOB_USER='{}' LD_PRELOAD=\"${{0%/*}}/preload.so\"\nexec \"$0-program\" \"$@\"\n",
+        "#!/bin/sh\nexport GPUN_JOB_USER='{}' LD_PRELOAD=\"${{0%/*}}/preload.so\" CRIU_LIBS_DIR=\"${{0%/*}}/plugins\"\n\
+         exec \"$0-program\" \"$@\"\n",
         ids.join(" ")
     );
     sys.create(&folder.join("gzip"), GZIP.as_bytes(), 0o500, None)?;

@@ -87,6 +87,9 @@ pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     files.write(&images.join(FILES))?;
     remaps.write(&images.join(REMAPS))?;
     let mut options = File::create(inherited(dir))?;
+    if crate::gpu::mover::is_off(dir) {
+        writeln!(options, "leave-stopped")?;
+    }
     for (name, socket) in &sockets {
         // The copy stays open in the runtime, and in CRIU.
         writeln!(options, "inherit-fd fd[{}]:{name}", fcntl(socket, FcntlArg::F_DUPFD(FIRST_INHERITED))?)?;
@@ -94,7 +97,7 @@ pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     Ok(())
 }
 
-/// The options that name the sockets for CRIU. They are not among the bundle's: CRIU 4.1 reads those twice, and closes each socket
+/// The options of this restore, which name the sockets for CRIU. They are not among the bundle's: CRIU 4.1 reads those twice, and closes each socket
 /// the first time.
 pub fn inherited(dir: &JobDir) -> PathBuf {
     super::folder(dir).join("inherit.conf")

@@ -250,7 +250,12 @@ fn ended(step: u32, end: &StepEnd) -> StepEnded {
         step,
         at: TimeMs(end.ended_ms),
         exit: ExitStatus { code: end.code, signal: end.signal },
-        usage: Usage { max_rss_kib: end.max_rss_kib, user_ms: end.user_us / 1000, system_ms: end.system_us / 1000 },
+        usage: Usage {
+            max_rss_kib: end.max_rss_kib,
+            user_ms: end.user_us / 1000,
+            system_ms: end.system_us / 1000,
+            gpu: None,
+        },
         cancelled: end.cancelled,
         oom: end.oom,
         ran_ms: Some(end.ran_ms).filter(|ran_ms| *ran_ms > 0),

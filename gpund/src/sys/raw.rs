@@ -1,4 +1,4 @@
-//! System calls that need unsafe code. The only such module of this crate.
+//! System calls that need unsafe code. Calls of libraries are in [`super::cuda`] and [`super::pmix`].
 #![allow(unsafe_code)]
 
 use std::ffi::CString;

@@ -449,6 +449,7 @@ impl Cluster {
             means: Default::default(),
             cpus_stated: true,
             gres: Vec::new(),
+            gpus: Default::default(),
         }
     }
 

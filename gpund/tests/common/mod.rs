@@ -97,6 +97,7 @@ impl Node {
             resume_before: None,
             resume_at: None,
             moves: Default::default(),
+            gpus: None,
         }
     }
 

@@ -147,6 +147,7 @@ impl Cluster {
             kept: Vec::new(),
             before: None,
             processor: processor.iter().map(|name| (*name).to_owned()).collect(),
+            gpus: None,
         };
         self.end_as(job, EndedHow::Released, Some(checkpoint));
     }

@@ -58,6 +58,7 @@ const PACKAGES: &[Package] = &[
         presence: Presence::Program("busybox"),
         purpose: "the tests make a container image of it",
     },
+    Package { name: "cppcheck", presence: Presence::Program("cppcheck"), purpose: "lints the tests' C" },
     Package { name: "shellcheck", presence: Presence::Program("shellcheck"), purpose: "lints shell scripts" },
     Package {
         name: "python3-venv",

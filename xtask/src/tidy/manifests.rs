@@ -14,6 +14,7 @@ const KINDS: &[&str] = &["dependencies", "dev-dependencies", "build-dependencies
 const TWO_VERSIONS: &[(&str, &str)] = &[
     ("rand", "0.8 comes with a build script of chrono-tz, 0.10 with openraft; one of ours would not make it one"),
     ("sha2", "0.11 comes with s3s, which only tests use, 0.10 with openraft"),
+    ("thiserror", "1 comes with nvml-wrapper"),
 ];
 
 /// Everything that is wrong with the manifests as a whole.

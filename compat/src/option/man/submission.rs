@@ -123,6 +123,8 @@ pub const SUBMISSION: Texts = &[
     ("tres-bind", "Such as `gres/gpu:per_task:1`; handed to the job's steps as `SLURM_TRES_BIND`."),
     ("tres-per-task", "`cpu=N` and `gres/NAME[:TYPE]=N` with commas between. Other resources are refused."),
     ("uid", "A name or a number. Refused for others than the superuser."),
+    ("vram", "Written as for `--mem`; `48G` is met by a card that is sold as 48 GB. Alone it asks for one GPU on each node. Write \
+        `#GPUN --vram=20G` in a script that Slurm runs too."),
     ("wait", "A signal that ends the command leaves the job alone. For an array: the worst of the tasks' exit codes."),
     ("wckey", "Kept with the job, for accounting. Default: none."),
     ("wrap", "It is run by /bin/sh. Not together with a script."),

@@ -1,0 +1,123 @@
+//! Jobs whose checkpoints need certain GPUs, and GPUs that fail or are shared out.
+
+mod build;
+
+use build::*;
+use gpun_core::{
+    JobId, TimeMs,
+    checkpoint::{Checkpoint, Wanted},
+    command::{Ended, EndedHow, JobEvent},
+    desired::desired,
+    gpu::{Gpu, Model, Saved},
+    job::Hold,
+    moves::Course,
+    node::{GresInventory, Inventory},
+    partition::Partition,
+    spec::{GresRequest, JobSpec},
+};
+
+fn model(driver: &str) -> Model {
+    Model { name: "A100".to_owned(), device_id: 1, driver: driver.to_owned() }
+}
+
+/// One GPU in two shards.
+fn node(driver: &str) -> Inventory {
+    let gres = [("gpu", 1), ("shard", 2)].map(|(name, count)| GresInventory {
+        name: name.to_owned(),
+        kind: None,
+        count,
+        files: Vec::new(),
+    });
+    Inventory { gres: gres.to_vec(), gpus: vec![Gpu { model: model(driver), ..Gpu::default() }], ..cpus(4) }
+}
+
+fn asking(name: &str) -> JobSpec {
+    JobSpec { gres: vec![GresRequest { name: name.to_owned(), kind: None, count: 1, bare: false }], ..tasks(1) }
+}
+
+/// A job that was saved after so many seconds on driver 595, and waits.
+fn saved(spec: JobSpec, ran_s: u64) -> (World, JobId) {
+    let mut world = World::new();
+    world.register("n1", node("595"));
+    let job = world.submit(spec);
+    world.place(job, &["n1"]);
+    world.launch("n1", job, 1);
+    let checkpoint = Checkpoint {
+        manifest: digest(7),
+        at: TimeMs(5),
+        ran_s,
+        bytes: 1,
+        node: None,
+        failed: 0,
+        steps: Vec::new(),
+        kept: Vec::new(),
+        before: None,
+        processor: Vec::new(),
+        gpus: Some(Saved { model: model("595"), count: 1 }),
+    };
+    let ended = Ended { checkpoint: Some(checkpoint), ..ended(world.now, EndedHow::Released, (0, 9)) };
+    world.report("n1", job, 1, JobEvent::Ended(ended));
+    (world, job)
+}
+
+#[test]
+fn a_checkpoint_that_no_node_can_take_is_given_up_after_as_long_as_it_had_run() {
+    for (ran_s, wait_s) in [(5, 60), (7200, 7200), (1_000_000, 86_400)] {
+        let (mut world, job) = saved(asking("gpu"), ran_s);
+        world.register("n1", node("610"));
+        assert!(world.try_place(world.placement(job, None, &["n1"])).is_err());
+        world.pass(wait_s - 1);
+        assert!(world.job(job).continues(), "{ran_s}");
+        world.pass(1);
+        assert_eq!(world.job(job).moved.as_ref().map(|moved| moved.course), Some(Course::StartsAgain), "{ran_s}");
+        world.place(job, &["n1"]);
+    }
+    let (mut world, job) = saved(JobSpec { requeue: Some(false), ..asking("gpu") }, 100);
+    world.register("n1", node("610"));
+    world.pass(100);
+    assert_eq!((world.job(job).hold, world.job(job).continues()), (Hold::User, true));
+}
+
+#[test]
+fn the_wait_begins_anew_when_the_gpus_go_while_the_job_is_in_the_queue() {
+    let (mut world, job) = saved(asking("gpu"), 100);
+    world.pass(100);
+    world.pass(99);
+    world.register("n1", node("610"));
+    world.pass(1);
+    world.pass(99);
+    assert!(world.job(job).continues());
+    world.pass(1);
+    assert!(world.job(job).checkpoint.is_none());
+}
+
+#[test]
+fn a_gpu_is_given_whole_or_in_shards_and_not_at_all_with_a_fault() {
+    for (first, second, right) in [("shard", "shard", true), ("shard", "gpu", false), ("gpu", "shard", false)] {
+        let mut world = World::new();
+        world.register("n1", node("595"));
+        let [one, other] = [first, second].map(|name| world.submit(asking(name)));
+        world.place(one, &["n1"]);
+        assert_eq!(world.try_place(world.placement(other, None, &["n1"])).is_ok(), right, "{first} {second}");
+    }
+    for name in ["gpu", "shard"] {
+        let (mut world, mut faulty) = (World::new(), node("595"));
+        faulty.gpus[0].fault = Some("XID 79".to_owned());
+        world.register("n1", faulty);
+        let job = world.submit(asking(name));
+        assert!(world.try_place(world.placement(job, None, &["n1"])).is_err(), "{name}");
+    }
+}
+
+#[test]
+fn only_its_user_has_a_job_on_a_gpu_saved_periodically() {
+    let every = Some(Wanted { every_s: 60, by_itself: false });
+    for (spec, right) in [(tasks(1), 60), (asking("gpu"), 0), (JobSpec { checkpoint: every, ..asking("gpu") }, 60)] {
+        let mut world = World::new();
+        world.configure(settings(), vec![Partition { checkpoint: every, ..Partition::all_nodes("batch") }]);
+        let id = world.register("n1", node("595"));
+        let job = world.submit(spec);
+        world.place(job, &["n1"]);
+        assert_eq!(desired(&world.state, id).jobs[0].checkpoint.every_s, right);
+    }
+}

@@ -1,0 +1,81 @@
+//! What a supervisor does about a job's GPUs: has its programs put back on them, and sees that they are empty at its end.
+
+use std::path::Path;
+use std::time::Instant;
+
+use super::{KILL_PATIENCE, Supervisor};
+use crate::container::LaunchError;
+use crate::gpu::monitor;
+use crate::phase::{ExitRecord, Leaving, Phase};
+use crate::sys::Reaped;
+
+/// So many movers may die while they put a job on its GPUs.
+const MOVERS_MAX: u32 = 3;
+
+impl Supervisor<'_> {
+    /// Has the job's programs put on their GPUs; it stands still until then.
+    pub(super) fn start_mover(&mut self, deaths: u32) {
+        let arguments = ["gpu".to_owned(), "on".to_owned(), self.dir.path().to_string_lossy().into_owned()];
+        let frozen = self.cgroups.freeze(self.sys, &self.spec.cgroup(), true);
+        match frozen.and_then(|()| self.sys.spawn(Path::new("/proc/self/exe"), &arguments)) {
+            Ok(pid) => self.mover = Some((pid, deaths)),
+            Err(error) => self.lost_off_gpus(format!("nothing can be started to put it on its GPUs: {error}")),
+        }
+    }
+
+    pub(super) fn mover_ended(&mut self, child: &Reaped, deaths: u32) {
+        match child.code_signal() {
+            _ if matches!(self.phase, Phase::Ended(_)) => {}
+            (0, 0) => match (self.arrived.take(), self.leaves_by.take().filter(|_| !self.stays)) {
+                (Some(running), _) => self.begin_running(running),
+                (None, by) => {
+                    self.go_on();
+                    let left_s = by.map(|by| by.saturating_duration_since(Instant::now()).as_secs().max(1));
+                    self.unsaved = left_s.and_then(|left_s| self.leave(left_s).err()).or(self.unsaved.take());
+                }
+            },
+            (_, 0) => self.lost_off_gpus(self.last_words()),
+            (_, libc::SIGALRM) => self.lost_off_gpus("the GPU's driver did not answer in time".to_owned()),
+            _ if !self.killed && deaths + 1 < MOVERS_MAX => self.start_mover(deaths + 1),
+            (_, signal) => {
+                self.lost_off_gpus(format!("the process that calls the GPU's driver ended with signal {signal}"))
+            }
+        }
+    }
+
+    fn lost_off_gpus(&mut self, why: String) {
+        if self.arrived.take().is_some() {
+            return self.finish(Err(LaunchError::node(why)));
+        }
+        let why = self.unsaved.take().or(self.keep_failure.take()).unwrap_or(why);
+        // What does not die is named in the job's end.
+        let _ = self.evict(Leaving::GpuUnsavable, why);
+    }
+
+    pub(super) fn evict(&mut self, how: Leaving, why: String) -> Result<(), String> {
+        if !self.killed {
+            self.evicted = Some((how, why));
+        }
+        self.kill()
+    }
+
+    /// Waits until the job's GPUs are empty of it, and adds to its end what they have to do with it.
+    pub(super) fn leave_gpus(&mut self, record: &mut ExitRecord) {
+        let Some(given) = &self.spec.gpus else { return };
+        // The owner is told that the machine is free when the group is gone.
+        let are_dead = self.cgroups.kill(self.sys, &self.spec.cgroup(), KILL_PATIENCE).is_ok();
+        let is_empty = are_dead && monitor::wait_until_empty(&self.dir, given);
+        record.usage.gpu = monitor::used(&self.dir).map(|used| used.figures());
+        match monitor::Faults::read(&given.node_dir).against(given) {
+            // The program may have failed of it before the order came.
+            Some(why) if (record.code, record.signal) != (0, 0) && !self.killed => {
+                self.evicted = Some((Leaving::GpuFailed, why))
+            }
+            None if !are_dead => {
+                self.drain = Some(format!("processes of job {}, which has GPUs, do not die", self.spec.job_id))
+            }
+            None if !is_empty => self.drain = Some(self.last_words()),
+            _ => {}
+        }
+    }
+}

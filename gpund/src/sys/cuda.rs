@@ -1,0 +1,272 @@
+//! The calls of NVIDIA's libcuda, which is loaded at run time, and two of NVML that `nvml-wrapper` lacks. Names, types and layouts are
+//! those of `cuda.h`; a test compares the layouts.
+#![allow(unsafe_code)]
+
+use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
+use std::io;
+use std::mem::{ManuallyDrop, offset_of};
+use std::path::{Path, PathBuf};
+use std::ptr::{null, null_mut};
+use std::time::Duration;
+
+use libloading::Library;
+
+use crate::gpu::library;
+
+/// `CUDA_ERROR_INVALID_VALUE`, `CUDA_ERROR_NOT_INITIALIZED` and `CUDA_ERROR_OPERATING_SYSTEM`: the process has no CUDA, or is gone.
+const NO_CUDA: [c_int; 3] = [1, 3, 304];
+
+/// The words that are copied from a GPU at once.
+const CHUNK_WORDS: u64 = 1 << 20;
+
+type Handle = *mut c_void;
+
+#[repr(C)]
+#[derive(Default)]
+struct LockArgs {
+    timeout_ms: c_uint,
+    reserved: [u32; 15],
+}
+
+#[repr(C)]
+struct GpuPair {
+    old: [u8; 16],
+    new: [u8; 16],
+}
+
+#[repr(C)]
+struct RestoreArgs {
+    pairs: *const GpuPair,
+    count: c_uint,
+    reserved: [u32; 13],
+}
+
+/// Sizes and offsets of the structures above, under the header's names.
+pub fn layout() -> [(&'static str, usize); 8] {
+    [
+        ("CUcheckpointLockArgs", size_of::<LockArgs>()),
+        ("CUcheckpointLockArgs.timeoutMs", offset_of!(LockArgs, timeout_ms)),
+        ("CUcheckpointGpuPair", size_of::<GpuPair>()),
+        ("CUcheckpointGpuPair.oldUuid", offset_of!(GpuPair, old)),
+        ("CUcheckpointGpuPair.newUuid", offset_of!(GpuPair, new)),
+        ("CUcheckpointRestoreArgs", size_of::<RestoreArgs>()),
+        ("CUcheckpointRestoreArgs.gpuPairs", offset_of!(RestoreArgs, pairs)),
+        ("CUcheckpointRestoreArgs.gpuPairsCount", offset_of!(RestoreArgs, count)),
+    ]
+}
+
+/// `CUprocessState`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum State {
+    /// It makes its calls.
+    Running,
+    /// Its calls wait.
+    Locked,
+    /// It has nothing on a GPU.
+    Checkpointed,
+    /// The driver has lost it.
+    Failed,
+}
+
+/// A call that failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{call} gave {code} ({name})")]
+pub struct Failure {
+    call: &'static str,
+    /// The `CUresult`.
+    pub code: c_int,
+    name: String,
+}
+
+impl Failure {
+    /// The `CUresult` in an error of a call.
+    pub fn code_of(error: &io::Error) -> Option<c_int> {
+        Some(error.get_ref()?.downcast_ref::<Self>()?.code)
+    }
+}
+
+/// Calls a function of the library, looked up by its name. Each argument comes with its type in the header.
+macro_rules! call {
+    ($cuda:expr, $name:ident($($value:expr => $kind:ty),*)) => {{
+        // SAFETY: the types are those of the header, and each pointer is null or leads to a live value of the size that it names.
+        let code = unsafe {
+            let function = $cuda.0.get::<unsafe extern "C" fn($($kind),*) -> c_int>(stringify!($name).as_bytes());
+            function.map(|function| function($($value),*))
+        };
+        $cuda.check(stringify!($name), code)
+    }};
+}
+
+/// The library. It is never unloaded: it starts threads.
+pub struct Cuda(ManuallyDrop<Library>);
+
+impl Cuda {
+    /// Loads that of the driver below `root`.
+    ///
+    /// # Errors
+    /// It is not there.
+    pub fn load(root: &Path) -> io::Result<Self> {
+        // SAFETY: it is the driver's library, whose initialisers are meant to run in any process.
+        let loaded = unsafe { Library::new(library(root, "libcuda.so.1")) };
+        loaded
+            .map(|loaded| Self(ManuallyDrop::new(loaded)))
+            .map_err(|error| io::Error::other(format!("CUDA cannot be loaded: {error}")))
+    }
+
+    fn check(&self, call: &'static str, code: Result<c_int, libloading::Error>) -> io::Result<()> {
+        let code = code.map_err(|_| io::Error::other(format!("libcuda has no {call}")))?;
+        if code == 0 {
+            return Ok(());
+        }
+        let mut name: *const c_char = null();
+        // SAFETY: the type is the header's; the function leaves the pointer null, or sets it to a static string.
+        let name = unsafe {
+            let function = self.0.get::<unsafe extern "C" fn(c_int, *mut *const c_char) -> c_int>(b"cuGetErrorName");
+            let is_known = function.is_ok_and(|function| function(code, &raw mut name) == 0) && !name.is_null();
+            if is_known { CStr::from_ptr(name) } else { c"unknown" }
+        };
+        Err(io::Error::other(Failure { call, code, name: name.to_string_lossy().into_owned() }))
+    }
+
+    /// `cuInit`.
+    pub fn init(&self) -> io::Result<()> {
+        call!(self, cuInit(0 => c_uint))
+    }
+
+    /// The thread of a process that does the driver's work; `None` if the process does not use CUDA.
+    pub fn restore_thread(&self, pid: i32) -> io::Result<Option<i32>> {
+        let mut thread = 0;
+        match call!(self, cuCheckpointProcessGetRestoreThreadId(pid => c_int, &raw mut thread => *mut c_int)) {
+            Err(error) if Failure::code_of(&error).is_some_and(|code| NO_CUDA.contains(&code)) => Ok(None),
+            other => other.map(|()| Some(thread)),
+        }
+    }
+
+    /// How far a process is.
+    pub fn state(&self, pid: i32) -> io::Result<State> {
+        let mut state = 0;
+        call!(self, cuCheckpointProcessGetState(pid => c_int, &raw mut state => *mut c_uint))?;
+        Ok([State::Running, State::Locked, State::Checkpointed].get(state as usize).copied().unwrap_or(State::Failed))
+    }
+
+    /// Waits for the calls of a process to end, and has later ones wait.
+    pub fn lock(&self, pid: i32, within: Duration) -> io::Result<()> {
+        // 0 would wait for ever.
+        let mut args =
+            LockArgs { timeout_ms: within.as_millis().clamp(1, u32::MAX.into()) as c_uint, ..LockArgs::default() };
+        call!(self, cuCheckpointProcessLock(pid => c_int, &raw mut args => *mut LockArgs))
+    }
+
+    /// Copies the GPU memory of a locked process into its own. After an error the process is lost.
+    pub fn checkpoint(&self, pid: i32) -> io::Result<()> {
+        call!(self, cuCheckpointProcessCheckpoint(pid => c_int, null_mut() => Handle))
+    }
+
+    /// Copies it back, to the second GPU of each pair of UUIDs.
+    pub fn restore(&self, pid: i32, pairs: &[(&str, &str)]) -> io::Result<()> {
+        let pairs = pairs.iter().map(|(old, new)| Ok(GpuPair { old: raw_uuid(old)?, new: raw_uuid(new)? }));
+        let pairs = pairs.collect::<io::Result<Vec<_>>>()?;
+        let first = if pairs.is_empty() { null() } else { pairs.as_ptr() };
+        let mut args = RestoreArgs { pairs: first, count: pairs.len() as c_uint, reserved: [0; 13] };
+        call!(self, cuCheckpointProcessRestore(pid => c_int, &raw mut args => *mut RestoreArgs))
+    }
+
+    /// Lets a process make its calls again.
+    pub fn unlock(&self, pid: i32) -> io::Result<()> {
+        call!(self, cuCheckpointProcessUnlock(pid => c_int, null_mut() => Handle))
+    }
+
+    fn device(&self) -> io::Result<c_int> {
+        let mut device = 0;
+        call!(self, cuDeviceGet(&raw mut device => *mut c_int, 0 => c_int)).map(|()| device)
+    }
+
+    /// How many GPUs this process sees, and the UUID of the first without its prefix and dashes.
+    pub fn first_gpu(&self) -> io::Result<(i32, String)> {
+        let (mut count, mut uuid, device) = (0, [0; 16], self.device()?);
+        call!(self, cuDeviceGetCount(&raw mut count => *mut c_int))?;
+        call!(self, cuDeviceGetUuid_v2(&raw mut uuid => *mut [u8; 16], device => c_int))?;
+        Ok((count, crate::raw::to_hex(&uuid)))
+    }
+
+    /// Takes so many words of the first GPU's memory, for a kernel `name(u32 *words, u64 count, u32 seed)` in PTX that ends with a NUL.
+    pub fn prepare(&self, ptx: &str, name: &CStr, words: u64) -> io::Result<Work<'_>> {
+        let (ptx, device) = (CStr::from_bytes_with_nul(ptx.as_bytes()).map_err(io::Error::other)?, self.device()?);
+        let (mut context, mut module) = (null_mut(), null_mut());
+        let mut work = Work { cuda: self, kernel: null_mut(), memory: 0, words, chunk: null_mut() };
+        call!(self, cuDevicePrimaryCtxRetain(&raw mut context => *mut Handle, device => c_int))?;
+        call!(self, cuCtxSetCurrent(context => Handle))?;
+        call!(self, cuMemAlloc_v2(&raw mut work.memory => *mut u64, words as usize * 4 => usize))?;
+        call!(self, cuMemAllocHost_v2(&raw mut work.chunk => *mut *mut u32, CHUNK_WORDS as usize * 4 => usize))?;
+        call!(self, cuModuleLoadData(&raw mut module => *mut Handle, ptx.as_ptr() => *const c_char))?;
+        call!(self, cuModuleGetFunction(&raw mut work.kernel => *mut Handle, module => Handle, name.as_ptr() => *const c_char))?;
+        Ok(work)
+    }
+}
+
+/// A kernel and its memory, for the life of the process.
+pub struct Work<'a> {
+    cuda: &'a Cuda,
+    kernel: Handle,
+    memory: u64,
+    words: u64,
+    /// [`CHUNK_WORDS`] of pinned memory.
+    chunk: *mut u32,
+}
+
+impl Work<'_> {
+    /// Runs the kernel, with a thread for each word.
+    pub fn launch(&mut self, mut seed: u32) -> io::Result<()> {
+        const THREADS: c_uint = 256;
+        let blocks = self.words.div_ceil(THREADS.into()) as c_uint;
+        let mut arguments: [Handle; 3] =
+            [(&raw mut self.memory).cast(), (&raw mut self.words).cast(), (&raw mut seed).cast()];
+        call!(self.cuda, cuLaunchKernel(
+            self.kernel => Handle, blocks => c_uint, 1 => c_uint, 1 => c_uint, THREADS => c_uint, 1 => c_uint, 1 => c_uint,
+            0 => c_uint, null_mut() => Handle, arguments.as_mut_ptr() => *mut Handle, null_mut() => *mut Handle
+        ))
+    }
+
+    /// Some words from that one on.
+    pub fn read(&mut self, from: u64) -> io::Result<&[u32]> {
+        let count = self.words.saturating_sub(from).min(CHUNK_WORDS) as usize;
+        call!(self.cuda, cuMemcpyDtoH_v2(self.chunk => *mut u32, self.memory + from * 4 => u64, count * 4 => usize))?;
+        // SAFETY: the chunk has room for so many, they were just written, and nothing writes it while `self` is borrowed.
+        Ok(unsafe { std::slice::from_raw_parts(self.chunk, count) })
+    }
+}
+
+/// The 16 bytes of NVML's `GPU-01234567-89ab-...`.
+pub(crate) fn raw_uuid(text: &str) -> io::Result<[u8; 16]> {
+    let digits = text.trim_start_matches("GPU-").trim_start_matches("MIG-").replace('-', "");
+    u128::from_str_radix(&digits, 16).map(u128::to_be_bytes).map_err(|_| io::Error::other(format!("{text} is no UUID")))
+}
+
+/// The folder of the libcuda that this process has loaded, behind all links.
+pub(crate) fn folder() -> Option<PathBuf> {
+    let maps = std::fs::read_to_string("/proc/self/maps").ok()?;
+    let line = maps.lines().find(|line| line.contains("/libcuda.so"))?;
+    Some(Path::new(&line[line.find('/')?..]).parent()?.to_owned())
+}
+
+/// Forks a child that does nothing with what it inherits, as a worker of a data loader does nothing with the GPU.
+pub(crate) fn fork_idle_child() -> io::Result<()> {
+    // SAFETY: the child only sleeps, which is safe after a fork.
+    if unsafe { nix::unistd::fork() }?.is_child() {
+        loop {
+            nix::unistd::pause();
+        }
+    }
+    Ok(())
+}
+
+/// The ids of a MIG instance's GPU instance and compute instance.
+pub(crate) fn mig_ids(instance: &nvml_wrapper::Device<'_>) -> io::Result<(u32, u32)> {
+    let library = instance.nvml().lib();
+    let ids = [&library.nvmlDeviceGetGpuInstanceId, &library.nvmlDeviceGetComputeInstanceId].map(|function| {
+        let (function, mut id) = (function.as_ref().ok()?, 0);
+        // SAFETY: the handle is alive, and the pointer is that of a live number.
+        (unsafe { function(instance.handle(), &raw mut id) } == 0).then_some(id)
+    });
+    ids[0].zip(ids[1]).ok_or_else(|| io::Error::other("a MIG instance does not tell its ids"))
+}
