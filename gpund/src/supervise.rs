@@ -280,7 +280,8 @@ impl<'a> Supervisor<'a> {
 
     /// What gpund is told when it connects, and when it changes.
     fn state(&self) -> Vec<Event> {
-        let unsaved = self.unsaved.iter().filter(|_| matches!(self.phase, Phase::Running(_)));
+        // It gets its signals then, and has to be back on its GPUs to act on them.
+        let unsaved = self.unsaved.iter().filter(|_| matches!(self.phase, Phase::Running(_)) && self.mover.is_none());
         let unsaved = unsaved.map(|why| Event::NotSaved { why: why.clone() });
         std::iter::once(Event::Phase(self.phase.clone())).chain(unsaved).collect()
     }

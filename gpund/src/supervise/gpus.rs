@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use super::{KILL_PATIENCE, Supervisor};
 use crate::container::LaunchError;
-use crate::gpu::monitor;
+use crate::gpu::{monitor, mover};
 use crate::phase::{ExitRecord, Leaving, Phase};
 use crate::sys::Reaped;
 
@@ -66,16 +66,16 @@ impl Supervisor<'_> {
         let are_dead = self.cgroups.kill(self.sys, &self.spec.cgroup(), KILL_PATIENCE).is_ok();
         let is_empty = are_dead && monitor::wait_until_empty(&self.dir, given);
         record.usage.gpu = monitor::used(&self.dir).map(|used| used.figures());
-        match monitor::Faults::read(&given.node_dir).against(given) {
-            // The program may have failed of it before the order came.
-            Some(why) if (record.code, record.signal) != (0, 0) && !self.killed => {
-                self.evicted = Some((Leaving::GpuFailed, why))
-            }
-            None if !are_dead => {
-                self.drain = Some(format!("processes of job {}, which has GPUs, do not die", self.spec.job_id))
-            }
-            None if !is_empty => self.drain = Some(self.last_words()),
-            _ => {}
+        let fault = monitor::Faults::read(&given.node_dir).against(given);
+        if fault.is_none() && !is_empty {
+            let undying = || format!("processes of job {}, which has GPUs, do not die", self.spec.job_id);
+            self.drain = Some(if are_dead { self.last_words() } else { undying() });
+        }
+        // It may have failed of a fault before the order came, or of being taken off its GPUs.
+        if (record.code, record.signal) != (0, 0) && !self.killed {
+            let was_off = mover::is_off(&self.dir).then(|| "it ended while it was off its GPUs".to_owned());
+            self.evicted =
+                fault.map(|why| (Leaving::GpuFailed, why)).or(was_off.map(|why| (Leaving::GpuUnsavable, why)));
         }
     }
 }
