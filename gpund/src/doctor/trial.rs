@@ -139,7 +139,7 @@ pub(super) struct Job {
 
 impl Job {
     pub fn start(dir: &Path, spec: &LaunchSpec, shim: &Path, script: &str) -> Result<Self> {
-        let dir = JobDir::prepare(dir.join(format!("{}.{}", spec.node_name, spec.attempt)), spec, script.as_bytes())?;
+        let dir = JobDir::prepare(dir.join(&spec.node_name).join(spec.attempt.to_string()), spec, script.as_bytes())?;
         let mut command = dir.shim_command(shim)?;
         let client = ShimClient::connect(dir.path())?;
         client.set_timeout(PATIENCE)?;
