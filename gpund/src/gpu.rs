@@ -1,5 +1,5 @@
 //! GPUs: finding them, giving them to jobs, watching them, and saving the programs on them
-//! ([ADR 0012](../../docs/adr/0012-gpus.md)).
+//! ([ADR 0012](../../docs/dev/adr/0012-gpus.md)).
 //!
 //! A driver may hang or crash whoever calls it. So NVIDIA's libraries are loaded only by children with a deadline:
 //! `gpund-shim gpu WHAT PATH`, which is [`run`].

@@ -178,7 +178,7 @@ const BANS: &[Ban] = &[
         reach: Reach::Any,
         dependencies: &["prost", "protox"],
         reason: "a second definition of the same types would have to be kept equal by hand",
-        instead: "minicbor on core's own types (docs/adr/0002); messages of the wire belong to gpun-proto",
+        instead: "minicbor on core's own types (docs/dev/adr/0002); messages of the wire belong to gpun-proto",
     },
     Ban {
         crates: NOT_STORE,
@@ -221,7 +221,7 @@ const BANS: &[Ban] = &[
             "aws-lc-sys",
             "cmake",
         ],
-        reason: "unmaintained, or it drags a C toolchain or old versions of half the tree in (docs/dependencies.md)",
+        reason: "unmaintained, or it drags a C toolchain or old versions of half the tree in (docs/dev/dependencies.md)",
         instead: "minicbor for stored bytes, toml with serde for files, our own code over /sys/fs/cgroup, runc and criu as \
                   processes, ring for TLS",
     },

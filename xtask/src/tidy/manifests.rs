@@ -6,7 +6,7 @@ use toml::{Table, Value};
 
 use super::{Files, Finding};
 
-const DEPENDENCIES: &str = "docs/dependencies.md";
+const DEPENDENCIES: &str = "docs/dev/dependencies.md";
 const CHANGELOG: &str = "CHANGELOG.md";
 const KINDS: &[&str] = &["dependencies", "dev-dependencies", "build-dependencies"];
 
