@@ -1,6 +1,5 @@
 //! How long a durable proposal takes: 300-byte entries, each acknowledged after its fsync, with so many waiting at a time.
 
-#![allow(missing_docs, reason = "criterion's macros make functions without any")]
 #![allow(clippy::expect_used, reason = "a measurement stops at the first error")]
 
 use std::{sync::Arc, time::Instant};

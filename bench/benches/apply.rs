@@ -1,7 +1,5 @@
 //! How long applying takes: entries decoded, applied and mirrored into a counting sink.
 
-#![allow(missing_docs, reason = "criterion's macros make functions without any")]
-
 use std::hint::black_box;
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};

@@ -1,7 +1,5 @@
 //! How long reading Slurm's texts takes: directives, hostlists, times, and the squeue line of a format.
 
-#![allow(missing_docs, reason = "criterion's macros make functions without any")]
-
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};

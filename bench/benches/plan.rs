@@ -1,7 +1,5 @@
 //! How long a plan takes: `plan/NODESxWAITING` on a busy cluster, `plan-empty/…` on a free one.
 
-#![allow(missing_docs, reason = "criterion's macros make functions without any")]
-
 use std::{cell::OnceCell, hint::black_box};
 
 use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};

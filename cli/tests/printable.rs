@@ -1,6 +1,6 @@
 //! Whatever users write into names, comments and reasons: no line of text output is forged, and JSON has it as it is.
 
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
+#![allow(clippy::unwrap_used, clippy::panic)]
 
 mod common;
 

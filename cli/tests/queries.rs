@@ -1,6 +1,6 @@
 //! `squeue`, `sinfo`, `scancel`, `scontrol` and gpun's own commands as processes.
 
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
+#![allow(clippy::unwrap_used, clippy::panic)]
 
 mod common;
 

@@ -1,6 +1,6 @@
 //! `sbatch` as a process, against the real state machine behind the real wire.
 
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
+#![allow(clippy::unwrap_used, clippy::panic)]
 
 mod common;
 

@@ -5,6 +5,8 @@
 //! Nothing here has to survive. A new leader starts from the state, gives every node a full period to speak, and sends it its
 //! whole document.
 
+#![warn(missing_docs)]
+
 mod clients;
 mod leader;
 mod log_clock;

@@ -23,6 +23,8 @@
 //! | [`stats`] | what was done so far |
 //! | [`mirror`] | how records are kept on disk |
 
+#![warn(missing_docs)]
+
 pub mod accounting;
 pub mod apply;
 pub mod authz;

@@ -1,5 +1,4 @@
 //! The whole node against a controller that does as it is told: real daemon, real supervisors, real containers.
-#![allow(missing_docs)]
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that can't go on fails")]
 
 mod cluster;

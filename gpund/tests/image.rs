@@ -1,5 +1,4 @@
 //! Jobs in images that the tests build: OCI layouts and tar files.
-#![allow(missing_docs)]
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "helpers of tests")]
 
 mod common;

@@ -1,5 +1,4 @@
 //! The supervisor on a machine with systemd: only cgroup v2 is mounted, and a shutdown sends SIGTERM to every process.
-#![allow(missing_docs)]
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
 
 mod common;

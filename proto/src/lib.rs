@@ -20,7 +20,7 @@ pub mod trust;
 
 /// The messages and services, generated from the schema.
 pub mod pb {
-    #![allow(missing_docs, clippy::all, clippy::pedantic)]
+    #![allow(clippy::all, clippy::pedantic)]
     tonic::include_proto!("gpunion.v1");
 }
 

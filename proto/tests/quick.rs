@@ -1,6 +1,6 @@
 //! The blocking client against tonic's own server.
 
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs)]
+#![allow(clippy::unwrap_used, clippy::panic)]
 
 use std::{path::PathBuf, pin::Pin, thread::JoinHandle, time::Duration};
 

@@ -37,6 +37,7 @@
 //! | messages to the wrong member | each names cluster and member (`serve`) |
 //! | an upgrade that changes the format | our own encoding, golden bytes in the tests (`codec`) |
 
+#![warn(missing_docs)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by a panic"))]
 
 mod adopt;

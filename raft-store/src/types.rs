@@ -31,7 +31,7 @@ impl fmt::Debug for Reply {
     }
 }
 
-#[allow(deprecated, missing_docs, reason = "the macro names openraft's own alias of its tokio runtime")]
+#[allow(deprecated, reason = "the macro names openraft's own alias of its tokio runtime")]
 mod declared {
     openraft::declare_raft_types!(
         pub TypeConfig:

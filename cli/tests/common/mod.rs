@@ -1,6 +1,6 @@
 //! A controller for tests: the real state machine behind the real wire, without a log, a planner and nodes.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, missing_docs, dead_code)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, dead_code)]
 
 use std::{
     io::Write,

@@ -6,7 +6,6 @@ use super::table::Column;
 
 /// What a column of accounts, users and associations shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(missing_docs, reason = "each is the column of its name")]
 pub enum Key {
     Account,
     Description,
@@ -117,7 +116,6 @@ pub const CLUSTER: &str = "cluster,controlhost,controlport,rpc,share,grpjobs,grp
 
 /// What a column of qualities of service shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(missing_docs, reason = "each is the column of its name")]
 pub enum QosKey {
     Name,
     Id,
