@@ -10,7 +10,7 @@ use gpun_core::{
     spec::JobSpec,
 };
 use gpun_init::{End, Order, Task};
-use gpund::{
+use gpun_node::{
     ledger::Record,
     phase::{ExitRecord, Running},
 };
@@ -69,6 +69,6 @@ pub fn shim(data: &[u8]) {
     let _ = serde_json::from_slice::<Record>(data);
     let _ = serde_json::from_slice::<Running>(data);
     if let Ok(exit) = serde_json::from_slice::<ExitRecord>(data) {
-        let _ = gpund::ledger::ended(&exit, &Default::default());
+        let _ = gpun_node::ledger::ended(&exit, &Default::default(), &[]);
     }
 }

@@ -10,9 +10,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use gpun_node::phase::{ExitKind, Phase};
+use gpun_node::shimlink::Event;
 use gpund::jobdir::JobDir;
-use gpund::phase::{ExitKind, Phase};
-use gpund::shimlink::{Event, ShimClient};
+use gpund::shim_client::ShimClient;
 use gpund::spec::{Identity, LaunchSpec, Limits, OpenMode, Root, Stdio as Streams};
 use gpund::sys::Linux;
 use nix::sys::resource::{UsageWho, getrusage};

@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use gpun_node::phase::ExitKind;
 use gpun_proto::known::local_name;
 
 use crate::container::{LaunchError, on_node};
 use crate::hostroot::Bind;
 use crate::jobdir::JobDir;
-use crate::phase::ExitKind;
 use crate::spec::{Identity, LaunchSpec};
 use crate::sys::{Kind, Sys};
 

@@ -6,7 +6,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::phase::Usage;
+use gpun_node::phase::Usage;
+
 use crate::sys::{Sys, ensure_dir, ensure_dirs, gone_is_fine, raw};
 
 /// Version 2: the group of a job's own processes, once one of its steps has a limit of memory or a container.

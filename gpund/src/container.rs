@@ -4,23 +4,20 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use gpun_init::{END_FILE_SIZE, Task};
+use gpun_node::phase::ExitKind;
 use sha2::{Digest, Sha256};
 
-use crate::accounts;
 use crate::bundle::{self, Parts};
 use crate::cgroup::Cgroups;
-use crate::device;
 use crate::gpu::equip;
 use crate::hostroot::{self, Bind, Entry, HostFacts, HostPlan, Reached, SYSTEM};
-use crate::image;
 use crate::jobdir::JobDir;
-use crate::names;
-use crate::phase::ExitKind;
 use crate::pin::Places;
 use crate::raw::{RawText, to_hex};
 use crate::spec::{ImageRoot, LaunchSpec, Root, Stdio};
 use crate::sys::{Kind, OWNED_LAYERS, Sys, ensure_dir, ensure_dirs};
 use crate::target::{self, Inside, Landing};
+use crate::{accounts, device, image, names};
 
 /// Why a container could not be made.
 #[derive(Debug, thiserror::Error)]

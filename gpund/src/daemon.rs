@@ -1,4 +1,4 @@
-//! The event loop: tells the node ([`crate::node`]) what the controller, the supervisors and the clock say, and carries its acts
+//! The event loop: tells the node ([`gpun_node`]) what the controller, the supervisors and the clock say, and carries its acts
 //! out.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,8 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use gpun_core::checkpoint::TakenBack;
 use gpun_core::command::JobEvent;
-use gpun_core::{JobId, TimeMs, checkpoint::TakenBack, layout::GPU};
+use gpun_core::layout::GPU;
+use gpun_core::{JobId, TimeMs};
+use gpun_node::agent::{Cause, Key, Stage, Warning};
+use gpun_node::ledger::{self, Arrived, Notices, Record};
+use gpun_node::phase::{ExitKind, Leaving, Phase, Running};
+use gpun_node::{self, Act, Node, Now, shimlink};
 use gpun_proto::pb::{self, FromNode, Guest, OwnerAnswer, from_node, owner_ask};
 use nix::time::{ClockId, clock_gettime};
 use nix::unistd::{SysconfVar, sysconf};
@@ -17,29 +23,19 @@ use tokio::sync::watch as watch_channel;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use crate::agent::{Cause, Key, Stage, Warning};
 use crate::cgroup::Cgroups;
 use crate::disk::Disk;
 use crate::gpu::monitor::Faults;
 use crate::jobdir::JobDir;
 use crate::launcher::Site;
-use crate::leave;
-use crate::ledger::{self, Arrived, Notices, Record};
-use crate::link;
-use crate::measure;
-use crate::node::{self, Act, Node, Now};
-use crate::notice;
-use crate::owner;
-use crate::phase::{ExitKind, Leaving, Phase, Running};
-use crate::probe;
 use crate::recover::{self, NodePlaces};
-use crate::shimlink;
 use crate::spec::LaunchSpec;
 use crate::step::door::Asked;
 use crate::step::keeper::{Keeper, World};
 use crate::sys::{Linux, tree};
 use crate::vault::Vault;
 use crate::watch::{self, Watch};
+use crate::{leave, link, measure, notice, owner, probe, processor};
 
 /// Reports of what happens within this time go in one message.
 const GATHER: Duration = Duration::from_millis(2);
@@ -114,6 +110,7 @@ impl Daemon {
             owner: None,
             taken_back: watch_channel::Sender::new(None),
         };
+        daemon.node.ledger.processor = processor::found();
         daemon.node.ledger.view.answered_ms = daemon.disk.answered().unwrap_or_else(boot_ms);
         let said = owner::read(&daemon.site.node_dir)?;
         daemon.obey(said);
@@ -284,7 +281,7 @@ impl Daemon {
     }
 
     /// Tells the node of an event and does what it wants.
-    fn tell(&mut self, event: node::Event<Box<pb::Launch>>) {
+    fn tell(&mut self, event: gpun_node::Event<Box<pb::Launch>>) {
         let acts = self.node.on(event, now());
         acts.into_iter().for_each(|act| self.carry_out(act));
     }
@@ -294,21 +291,21 @@ impl Daemon {
             link::News::Up(out) => {
                 self.link = Some(out);
                 self.steps.nothing_taken();
-                self.tell(node::Event::Linked);
+                self.tell(gpun_node::Event::Linked);
             }
             link::News::Down => {
                 self.link = None;
-                self.tell(node::Event::Unlinked);
+                self.tell(gpun_node::Event::Unlinked);
             }
             link::News::Answered(said_ms) => {
-                self.tell(node::Event::Answered(said_ms));
+                self.tell(gpun_node::Event::Answered(said_ms));
                 self.disk.write_answered(said_ms);
             }
-            link::News::Taken(number) => self.tell(node::Event::Taken(number)),
+            link::News::Taken(number) => self.tell(gpun_node::Event::Taken(number)),
             link::News::Measure(number, job) => self.measure(number, job),
             link::News::Sync(desired, launches) => {
                 let as_of = desired.as_of;
-                self.tell(node::Event::Sync(desired, launches.into_iter().map(arrived).collect()));
+                self.tell(gpun_node::Event::Sync(desired, launches.into_iter().map(arrived).collect()));
                 if self.node.desired().is_none_or(|have| have.as_of != as_of) {
                     tracing::warn!(as_of = as_of.0, "document is older than one that was obeyed; ignoring it");
                 }
@@ -339,37 +336,38 @@ impl Daemon {
         let (reports, wake) = self.steps.look(node.desired(), &world, &self.news);
         for (key, step) in self.steps.take_broken() {
             let to = shimlink::Target::Step(step);
-            self.carry_out(node::Act::Order(key, shimlink::Act::Signal { signal: libc::SIGKILL, to }));
+            self.carry_out(gpun_node::Act::Order(key, shimlink::Act::Signal { signal: libc::SIGKILL, to }));
         }
         if !reports.is_empty() {
-            self.tell(node::Event::Reports(reports));
+            self.tell(gpun_node::Event::Reports(reports));
         }
         wake
     }
 
     fn hear_job(&mut self, key: Key, news: watch::News) {
         let event = match news {
-            watch::News::Phase(Phase::Creating) => node::Event::Creating(key),
+            watch::News::Phase(Phase::Creating) => gpun_node::Event::Creating(key),
             watch::News::Phase(Phase::Running(running)) => {
                 let since_ms = self.since_ms(&running);
-                node::Event::Running { key, started: TimeMs(running.started_ms), since_ms }
+                gpun_node::Event::Running { key, started: TimeMs(running.started_ms), since_ms }
             }
             watch::News::Phase(Phase::Ended(exit)) => {
                 tracing::info!(job = %key, kind = ?exit.kind, code = exit.code, signal = exit.signal, reason = exit.reason, "ended");
-                node::Event::Ended(key, exit)
+                gpun_node::Event::Ended(key, exit)
             }
             watch::News::Saved(saved) => {
                 let started = self.node.ledger.entry(key).and_then(|entry| entry.started);
-                let Some(checkpoint) = ledger::checkpoint(&saved, started.map_or(0, |at| at.0)) else { return };
-                node::Event::Kept(key, JobEvent::Saved(checkpoint))
+                let (started_ms, processor) = (started.map_or(0, |at| at.0), &self.node.ledger.processor);
+                let Some(checkpoint) = ledger::checkpoint(&saved, started_ms, processor) else { return };
+                gpun_node::Event::Kept(key, JobEvent::Saved(checkpoint))
             }
             watch::News::NotSaved(why) => {
-                self.tell(node::Event::Kept(key, JobEvent::NotSaved { why }));
-                node::Event::NotSaved(key)
+                self.tell(gpun_node::Event::Kept(key, JobEvent::NotSaved { why }));
+                gpun_node::Event::NotSaved(key)
             }
             watch::News::Closed => {
                 self.orders.remove(&key);
-                node::Event::Closed(key)
+                gpun_node::Event::Closed(key)
             }
         };
         self.tell(event);
@@ -404,7 +402,7 @@ impl Daemon {
             Act::Launch(key, launch, record) => {
                 if let Err((kind, reason)) = self.launch(key, &launch, &record) {
                     tracing::warn!(job = %key, reason, "not started");
-                    self.tell(node::Event::NotLaunched(key, kind, reason));
+                    self.tell(gpun_node::Event::NotLaunched(key, kind, reason));
                 }
             }
             Act::Save(key, record) => {
@@ -463,7 +461,7 @@ impl Daemon {
         let cause = self.node.ledger.view.held.get(&key).and_then(|held| held.done.cause);
         match self.disk.to_trash(key) {
             Ok(folder) => {
-                self.tell(node::Event::Forgotten(key, as_of));
+                self.tell(gpun_node::Event::Forgotten(key, as_of));
                 folder.into_iter().for_each(|folder| {
                     drop(spawn_blocking(move || {
                         give_back(key, &JobDir::new(&folder), cause);
@@ -473,7 +471,7 @@ impl Daemon {
             }
             Err(error) => {
                 tracing::error!(job = %key, %error, "its folder can't be removed");
-                self.tell(node::Event::NotForgotten(key));
+                self.tell(gpun_node::Event::NotForgotten(key));
             }
         }
     }

@@ -2,10 +2,9 @@
 //! which the kernel knows them, and with which the container is allowed to open them.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use crate::container::LaunchError;
 use crate::spec::LaunchSpec;
@@ -79,8 +78,8 @@ fn is_nvidia_gpu(path: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::phase::ExitKind;
     use crate::sys::record::Record;
+    use gpun_node::phase::ExitKind;
 
     #[test]
     fn control_devices_come_with_nvidias_gpus_only() {

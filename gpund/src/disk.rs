@@ -1,6 +1,6 @@
 //! What the node keeps on disk of the attempts that it holds: one folder each, `jobs/<job>.<attempt>` below the node's folder.
 //!
-//! The folder's own files say how far an attempt is ([`crate::phase`]); beside them stands `agent.json`, a [`Record`] of what was
+//! The folder's own files say how far an attempt is ([`gpun_node::phase`]); beside them stands `agent.json`, a [`Record`] of what was
 //! asked for and done. A folder is removed once the attempt's end is in the replicated log and the desired document does not
 //! name it.
 
@@ -10,12 +10,12 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use gpun_core::TimeMs;
+use gpun_node::agent::Key;
+use gpun_node::ledger::{Record, Saved};
+use gpun_node::phase::ExitRecord;
 use serde::{Deserialize, Serialize};
 
-use crate::agent::Key;
 use crate::jobdir::{JobDir, write_json};
-use crate::ledger::{Record, Saved};
-use crate::phase::ExitRecord;
 
 /// See [`Disk::answered`].
 #[derive(Serialize, Deserialize)]

@@ -23,16 +23,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use gpun_core::gpu::Model;
+use gpun_node::phase::Chip;
 use serde::{Deserialize, Serialize};
-
-pub use offer::Gpus;
-pub use proof::Permit;
-use sample::Sampler;
 
 use crate::device::Device;
 use crate::jobdir::{JobDir, read_json};
 use crate::sys::raw::die_with_parent;
+use sample::Sampler;
+
+pub use offer::Gpus;
+pub use proof::Permit;
 
 /// One GPU, or one MIG instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,23 +56,6 @@ pub struct Unit {
     pub is_named: bool,
     /// What a program opens to use it; its own file first.
     pub devices: Vec<Device>,
-}
-
-/// A [`Model`], for the node's own files.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Chip {
-    /// As its driver calls it.
-    pub name: String,
-    /// Its PCI device id.
-    pub device_id: u32,
-    /// The driver's version.
-    pub driver: String,
-}
-
-impl From<&Chip> for Model {
-    fn from(chip: &Chip) -> Self {
-        Self { name: chip.name.clone(), device_id: chip.device_id, driver: chip.driver.clone() }
-    }
 }
 
 /// The sorts of GPUs.

@@ -9,11 +9,11 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use gpun_node::phase::{ExitRecord, Running};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::phase::{ExitRecord, Running};
-use crate::shimlink::{SOCKET, socket_path};
+use crate::shim_client::{SOCKET, socket_path};
 use crate::spec::LaunchSpec;
 
 /// The folder of one `(job, attempt)` on a node. Only root can enter it.
@@ -22,7 +22,7 @@ use crate::spec::LaunchSpec;
 /// | --- | --- |
 /// | `launch.json` | [`LaunchSpec`], written by gpund |
 /// | `shim.lock` | locked for as long as the shim lives |
-/// | `shim.sock` | see [`crate::shimlink`] |
+/// | `shim.sock` | see [`gpun_node::shimlink`] |
 /// | `shim.log` | what the shim and the runtime had to say; mostly empty |
 /// | `bundle/` | the OCI bundle |
 /// | `run/` | `/.gpun` of the container: `init`, `script`, `task`, `exit` |

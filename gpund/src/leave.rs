@@ -23,20 +23,19 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use gpun_init::Order;
+use gpun_node::phase::Leaving;
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Cgroups;
 use crate::gpu::mover;
 use crate::jobdir::{JobDir, NOTICE, write_json};
 use crate::names::RESOLVER_COPY;
-use crate::phase::Leaving;
-use crate::runtime_error;
 use crate::spec::LaunchSpec;
 use crate::step::away::{self, Standing};
 use crate::supervise::hold_init;
 use crate::sys::{self, Held, Linux, Sys};
 use crate::vault::{Place, Vault};
-use crate::{bundle, container};
+use crate::{bundle, container, runtime_error};
 
 /// The job's own folders that belong to a checkpoint: what the dump refers to and no other node has.
 const PRIVATE: [&str; 4] = ["tmp", "vartmp", "upper", "run"];

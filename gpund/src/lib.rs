@@ -9,11 +9,10 @@
 //! supervisor and how to talk to it ([`shimlink`]), and what to do when it was killed ([`recover`]).
 //!
 //! For gpund a launch is: [`jobdir::JobDir::prepare`], [`jobdir::JobDir::shim_command`], then events from `shim.sock`
-//! until [`phase::Phase::Ended`]. After a restart: [`recover::inspect`] each folder, reconnect where the shim lives,
+//! until [`gpun_node::phase::Phase::Ended`]. After a restart: [`recover::inspect`] each folder, reconnect where the shim lives,
 //! [`recover::clean_orphan`] where it does not, and once [`recover::sweep`].
 
 mod accounts;
-pub mod agent;
 pub mod bundle;
 pub mod cgroup;
 pub mod config;
@@ -23,6 +22,7 @@ pub mod device;
 pub mod disk;
 pub mod doctor;
 pub mod embed;
+mod former;
 pub mod gpu;
 pub mod hooks;
 pub mod hostroot;
@@ -30,14 +30,11 @@ pub mod image;
 pub mod jobdir;
 pub mod launcher;
 pub mod leave;
-pub mod ledger;
 pub mod link;
 pub mod measure;
 mod names;
-pub mod node;
 pub mod notice;
 pub mod owner;
-pub mod phase;
 mod pin;
 pub mod probe;
 mod processor;
@@ -46,10 +43,9 @@ pub mod recover;
 pub mod relay;
 #[cfg(test)]
 mod released;
-pub mod reports;
 mod runtime_error;
 pub mod scratch;
-pub mod shimlink;
+pub mod shim_client;
 pub mod spec;
 pub mod step;
 pub mod supervise;
@@ -58,3 +54,6 @@ pub mod target;
 pub mod users;
 pub mod vault;
 pub mod watch;
+
+#[doc(hidden)]
+pub use former::*;

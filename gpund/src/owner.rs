@@ -4,12 +4,13 @@
 //! the group that `gpund.toml` names.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
-use gpun_core::{TimeMs, checkpoint::TakenBack};
+use gpun_core::TimeMs;
+use gpun_core::checkpoint::TakenBack;
+use gpun_node::agent::Leave;
 use gpun_proto::admission::Gate;
 use gpun_proto::pb::{OwnerAnswer, OwnerAsk, OwnerDrain, OwnerLeave, owner_ask};
 use gpun_proto::step::{Frames, frame};
@@ -21,7 +22,6 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::agent::Leave;
 use crate::daemon::Event;
 use crate::jobdir::write_json;
 

@@ -245,7 +245,7 @@ mod tests {
         let spec = spec();
         let places = Places::open(&sys, &spec).unwrap();
         let error = places.hold(&mut [Bind::of_user(data, data, false)]).unwrap_err();
-        assert_eq!(error.kind, crate::phase::ExitKind::LaunchFailed);
+        assert_eq!(error.kind, gpun_node::phase::ExitKind::LaunchFailed);
         assert!(error.reason.starts_with("cannot mount /data/p: Permission denied"), "{error}");
         let error = places.hold(&mut [Bind::of_user(Path::new("/none"), data, false)]).unwrap_err();
         assert!(error.reason.starts_with("cannot mount /none: "), "{error}");

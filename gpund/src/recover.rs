@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use gpun_init::End;
+use gpun_node::agent::Key;
+use gpun_node::phase::{ExitKind, ExitRecord, Inspection, Phase};
 
-use crate::agent::Key;
 use crate::cgroup::Cgroups;
 use crate::hostroot::mount_points;
 use crate::jobdir::JobDir;
-use crate::phase::{ExitKind, ExitRecord, Inspection, Phase};
 use crate::spec::LaunchSpec;
 use crate::supervise;
 use crate::sys::Sys;

@@ -5,11 +5,11 @@
 use std::path::{Path, PathBuf};
 
 use gpun_init::{Order, Task};
+use gpun_node::ledger::Record;
+use gpun_node::shimlink::{Act, Target};
 use serde_json::json;
 
 use crate::jobdir::JobDir;
-use crate::ledger::Record;
-use crate::shimlink::{Act, Target};
 use crate::{leave, step};
 
 fn folder(commit: &str) -> PathBuf {

@@ -3,7 +3,8 @@
 
 use std::path::Path;
 
-use crate::phase::ExitKind;
+use gpun_node::phase::ExitKind;
+
 use crate::pin;
 use crate::spec::{LaunchSpec, Root};
 

@@ -5,14 +5,15 @@
 //! may have reached its limit are the folders measured. A job over its limit is ended by its supervisor. When the disk is
 //! nearly full though nobody is over a limit, the job that takes most beyond what it asked for is ended.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
+
+use gpun_node::shimlink::{Act, Event};
 
 use crate::jobdir::JobDir;
 use crate::notice;
-use crate::shimlink::{Act, Event, ShimClient};
+use crate::shim_client::ShimClient;
 use crate::spec::LaunchSpec;
 use crate::sys::tree::{self, Amount};
 

@@ -14,21 +14,19 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use gpun_init::{End, Order};
+use gpun_node::phase::{ExitKind, ExitRecord, Leaving, Phase, Running, Usage};
+use gpun_node::shimlink::{Act, Event, Request, Target};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::cgroup::Cgroups;
 use crate::container::{self, LaunchError};
 use crate::gpu::mover;
-use crate::hooks;
-use crate::image;
 use crate::jobdir::{JobDir, write_json};
-use crate::leave;
-use crate::phase::{ExitKind, ExitRecord, Leaving, Phase, Running, Usage};
 use crate::runtime_error::{self, last_line};
-use crate::shimlink::{Act, Event, Request, Target};
 use crate::spec::{LaunchSpec, Root};
 use crate::step::own;
 use crate::sys::{self, Held, Reaped, Sys, gone_is_fine};
+use crate::{hooks, image, leave};
 
 /// How long a process may resist SIGKILL (in a hung file system) until the supervisor gives its cgroup up.
 const KILL_PATIENCE: Duration = Duration::from_secs(30);
@@ -835,7 +833,7 @@ fn serve(supervisor: &mut Supervisor<'_>, clients: &mut Vec<Client>) {
 
 /// Removes the launch's socket: there is nobody behind it any more.
 pub fn remove_socket(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
-    gone_is_fine(sys.remove_file(&dir.path().join(crate::shimlink::SOCKET)))
+    gone_is_fine(sys.remove_file(&dir.path().join(crate::shim_client::SOCKET)))
 }
 
 #[cfg(test)]

@@ -6,21 +6,20 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use gpun_node::agent::Key;
+use gpun_node::phase::{ExitRecord, Leaving, Phase};
+use gpun_node::shimlink::{Act, Event as Line, Request};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::task::spawn_blocking;
 
-use crate::accounts;
-use crate::agent::Key;
 use crate::daemon::Event;
 use crate::jobdir::JobDir;
-use crate::notice;
-use crate::phase::{ExitRecord, Leaving, Phase};
-use crate::recover;
-use crate::shimlink::{Act, Event as Line, Request, socket_path};
+use crate::shim_client::socket_path;
 use crate::sys::{Linux, Sys};
+use crate::{accounts, notice, recover};
 
 /// How long until a supervisor that lives but does not answer is tried again.
 const AGAIN: Duration = Duration::from_millis(200);

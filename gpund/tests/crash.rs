@@ -6,11 +6,12 @@ mod common;
 use std::fs;
 use std::time::{Duration, Instant};
 
-use common::{HANG, Node, out, until};
-use gpund::phase::{ExitKind, Phase};
+use gpun_node::phase::{ExitKind, Phase};
+use gpun_node::shimlink::Act;
 use gpund::recover::{self, CleanError};
-use gpund::shimlink::Act;
 use gpund::sys::Linux;
+
+use common::{HANG, Node, out, until};
 
 /// Processes whose command line names that text.
 fn named(text: &str) -> Vec<i32> {
@@ -106,8 +107,8 @@ fn the_runtime_killed_at_any_moment_is_a_failed_launch() {
         // It hit before the container ran, or too late.
         let exit = loop {
             match job.client.next_event().unwrap() {
-                Some(gpund::shimlink::Event::Phase(Phase::Ended(exit))) => break exit,
-                Some(gpund::shimlink::Event::Phase(Phase::Running(_))) => {
+                Some(gpun_node::shimlink::Event::Phase(Phase::Ended(exit))) => break exit,
+                Some(gpun_node::shimlink::Event::Phase(Phase::Running(_))) => {
                     job.client.send(Act::Kill).unwrap();
                 }
                 Some(_) => {}
@@ -139,20 +140,20 @@ fn a_live_supervisor_is_left_alone_and_many_may_listen() {
     assert_eq!(seen.phase, Phase::Running(running.clone()));
 
     // gpund was restarted: a new connection is told where things stand.
-    let mut second = gpund::shimlink::ShimClient::connect(job.dir.path()).unwrap();
+    let mut second = gpund::shim_client::ShimClient::connect(job.dir.path()).unwrap();
     second.set_timeout(HANG).unwrap();
-    assert_eq!(second.next_event().unwrap(), Some(gpund::shimlink::Event::Phase(Phase::Running(running))));
+    assert_eq!(second.next_event().unwrap(), Some(gpun_node::shimlink::Event::Phase(Phase::Running(running))));
     until("it runs", || out(&spec).contains("ready"));
     let seq = second.send(Act::Usage).unwrap();
-    let Some(gpund::shimlink::Event::Done { seq: answered, error: None, usage: Some(usage) }) =
+    let Some(gpun_node::shimlink::Event::Done { seq: answered, error: None, usage: Some(usage) }) =
         second.next_event().unwrap()
     else {
         panic!("no usage")
     };
     assert_eq!(answered, seq);
     assert!(usage.max_rss_kib > 0);
-    second.send(Act::Signal { signal: 99, to: gpund::shimlink::Target::All }).unwrap();
-    assert!(matches!(second.next_event().unwrap(), Some(gpund::shimlink::Event::Done { error: Some(_), .. })));
+    second.send(Act::Signal { signal: 99, to: gpun_node::shimlink::Target::All }).unwrap();
+    assert!(matches!(second.next_event().unwrap(), Some(gpun_node::shimlink::Event::Done { error: Some(_), .. })));
     second.send(Act::Kill).unwrap();
     assert_eq!(job.wait().signal, 9);
     node.assert_clean(&spec);

@@ -8,13 +8,15 @@ use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use common::Node;
+use gpun_node::phase::ExitKind;
 use gpund::image::Budget;
-use gpund::phase::ExitKind;
 use gpund::raw::to_hex;
 use gpund::spec::{ImageRoot, LaunchSpec, Mount, Root};
 use serde_json::json;
 use sha2::{Digest, Sha256};
+use tar::EntryType::{Directory, Link, Regular, Symlink};
+
+use common::Node;
 
 fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", to_hex(&Sha256::digest(bytes)))
@@ -47,8 +49,6 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
     gz.write_all(bytes).unwrap();
     gz.finish().unwrap()
 }
-
-use tar::EntryType::{Directory, Link, Regular, Symlink};
 
 /// Two layers: the second hides a file, replaces a folder's content and a file.
 fn layers() -> [Vec<u8>; 2] {
@@ -241,7 +241,7 @@ fn a_layer_stays_while_a_job_uses_it() {
     let mut job = node.launch(&spec, "#!/bin/sh\nbusybox sleep 1000\n");
     job.until_running();
     assert_eq!(collect(&store, later, Duration::ZERO).unwrap().layers, [] as [String; 0]);
-    job.signal(9, gpund::shimlink::Target::All);
+    job.signal(9, gpun_node::shimlink::Target::All);
     job.wait();
     assert_eq!(collect(&store, later, Duration::ZERO).unwrap().layers.len(), 2);
     // The next job unpacks them again.
@@ -572,7 +572,7 @@ fn soak_an_image_that_is_being_unpacked_is_given_up() {
         unpacked.is_some()
     });
     let asked = std::time::Instant::now();
-    job.client.send(gpund::shimlink::Act::Kill).unwrap();
+    job.client.send(gpun_node::shimlink::Act::Kill).unwrap();
     let exit = job.wait();
     println!("soak: giving up an image that is being unpacked, ms = {}", asked.elapsed().as_millis());
     assert!(unpacked.unwrap().metadata().unwrap().len() < 32 << 30, "it was unpacked to its end");

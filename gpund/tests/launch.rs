@@ -6,11 +6,12 @@ mod common;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use common::{Node, UID, out, until};
+use gpun_node::phase::ExitKind;
+use gpun_node::shimlink::Target;
 use gpund::cgroup::Cgroups;
-use gpund::phase::ExitKind;
-use gpund::shimlink::Target;
 use gpund::sys::Linux;
+
+use common::{Node, UID, out, until};
 
 #[test]
 fn exit_codes_and_signals_are_the_scripts() {
@@ -211,7 +212,7 @@ fn term_ignored_then_kill() {
     until("the script has started", || out(&spec).contains("ready"));
     job.signal(15, Target::Script);
     until("TERM came", || out(&spec).contains("got TERM"));
-    job.client.send(gpund::shimlink::Act::Kill).unwrap();
+    job.client.send(gpun_node::shimlink::Act::Kill).unwrap();
     let exit = job.wait();
     node.assert_clean(&spec);
     assert_eq!((exit.kind, exit.code, exit.signal), (ExitKind::Exited, 0, 9));
@@ -241,7 +242,7 @@ fn signals_go_to_the_script_its_group_or_all() {
         };
         until("the signal came", || heard().len() >= expected.len());
         assert_eq!(heard(), expected, "{to:?}");
-        job.client.send(gpund::shimlink::Act::Kill).unwrap();
+        job.client.send(gpun_node::shimlink::Act::Kill).unwrap();
         assert_eq!(job.wait().signal, 9);
         node.assert_clean(&spec);
     }
@@ -258,7 +259,7 @@ fn what_the_script_leaves_is_killed_and_a_notice_reaches_its_output() {
     );
     job.until_running();
     until("started", || out(&spec).contains("ready"));
-    job.client.send(gpund::shimlink::Act::Notice { text: "slurmstepd: error: *** JOB ***\n".into() }).unwrap();
+    job.client.send(gpun_node::shimlink::Act::Notice { text: "slurmstepd: error: *** JOB ***\n".into() }).unwrap();
     until("the notice", || out(&spec).contains("*** JOB ***"));
     job.signal(10, Target::Script);
     let exit = job.wait();
@@ -283,7 +284,7 @@ fn a_fork_bomb_is_held_and_killed() {
     };
     until("it is at its limit", || procs() > 50);
     assert!(procs() <= 100);
-    job.client.send(gpund::shimlink::Act::Kill).unwrap();
+    job.client.send(gpun_node::shimlink::Act::Kill).unwrap();
     let exit = job.wait();
     node.assert_clean(&spec);
     assert_eq!((exit.kind, exit.signal), (ExitKind::Exited, 9));
@@ -328,7 +329,7 @@ fn cpu_and_memory_limits_are_the_cgroups() {
     // Scripts find their job's id in it.
     assert!(out(&spec).contains(&format!("/job_{}\n", spec.job_id)), "{}", out(&spec));
     assert!(out(&spec).contains("\n1\nready"), "bound to one CPU: {}", out(&spec));
-    job.client.send(gpund::shimlink::Act::Kill).unwrap();
+    job.client.send(gpun_node::shimlink::Act::Kill).unwrap();
     assert_eq!(job.wait().signal, 9);
     node.assert_clean(&spec);
 }

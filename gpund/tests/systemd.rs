@@ -7,14 +7,15 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use common::{Node, SHIM, UID, out, until};
+use gpun_node::phase::Leaving;
+use gpun_node::shimlink::{Act, Target};
 use gpund::config::Machine;
 use gpund::jobdir::JobDir;
 use gpund::leave::Means;
-use gpund::phase::Leaving;
-use gpund::shimlink::{Act, Target};
 use gpund::spec::{LaunchSpec, Limits};
 use nix::sys::signal::{Signal, kill};
+
+use common::{Node, SHIM, UID, out, until};
 
 /// Leaves only cgroup v2 mounted, in the test's own mount namespace. Where version 1 has the controllers, it has none.
 const ONLY_V2: &str = r#"set -e

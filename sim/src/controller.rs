@@ -11,7 +11,7 @@ use gpun_core::{
     job::Job,
     mirror::{MirrorSink, Table, decode, encode},
 };
-use gpund::agent::Key;
+use gpun_node::agent::Key;
 
 use crate::{
     Break, START,

@@ -2,7 +2,7 @@
 //! all that is in it.
 
 use gpun_core::{Digest, JobId};
-use gpund::{agent::Key, phase::Leaving};
+use gpun_node::{agent::Key, phase::Leaving};
 
 use crate::{dice::Dice, message::Ms};
 

@@ -15,8 +15,7 @@ use gpun_core::{
     spec::{ArrayRequest, GresRequest, JobSpec, MemoryRequest},
     step::{NewStep, StepSpec},
 };
-
-use gpund::agent::Key;
+use gpun_node::agent::Key;
 
 use crate::{START, dice::Dice, message::Ms};
 

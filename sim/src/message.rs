@@ -6,7 +6,7 @@ use gpun_core::{
     desired::Desired,
     step::NewStep,
 };
-use gpund::agent::{Key, Leave};
+use gpun_node::agent::{Key, Leave};
 
 /// Virtual time, in milliseconds since the start of a run.
 pub type Ms = u64;

@@ -1,4 +1,4 @@
-//! A node: gpund's real decisions ([`gpund::node`]) over processes that are only told of, and a disk in memory.
+//! A node: gpund's real decisions ([`gpun_node`]) over processes that are only told of, and a disk in memory.
 //!
 //! A node that is cut off goes on with what it runs, as `gpund` does.
 
@@ -11,13 +11,13 @@ use gpun_core::{
     job::{ExitStatus, Usage},
     node::Inventory,
 };
-use gpund::{
+use gpun_node::{
+    Act, Event, Node, Now,
     agent::{Key, Leave},
     ledger::{Arrived, Notices, Record, Saved},
-    node::{Act, Event, Node, Now},
     phase::{ExitKind, ExitRecord, Leaving},
     shimlink::{Act as Order, Target},
-    step::told::{StepKey, Told},
+    told::{StepKey, Told},
 };
 
 use crate::{
@@ -538,7 +538,7 @@ impl SimNode {
         let started = self.folders.get(&key).and_then(|folder| folder.started).map_or(0, |at| at.0);
         let wall = self.wall(now);
         let Some(process) = self.processes.get(&key).filter(|process| process.is_live(now)) else { return };
-        let saved = gpund::ledger::checkpoint(&process.progress(now).saved(wall.0), started);
+        let saved = gpun_node::ledger::checkpoint(&process.progress(now).saved(wall.0), started, &[]);
         if let Some(event) = saved.map(JobEvent::Saved) {
             self.tell(Event::Kept(key, event), now);
         }

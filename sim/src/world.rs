@@ -12,8 +12,8 @@ use gpun_core::{
     spec::JobSpec,
     step::StepSpec,
 };
+use gpun_node::agent::Leave;
 use gpun_sched::PlanLimits;
-use gpund::agent::Leave;
 
 use crate::{
     Break, Failure, Plan, Report,

@@ -14,33 +14,23 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("gpun-core", &[]),
     ("gpun-sched", &["gpun-core"]),
     ("gpun-control", &["gpun-core"]),
+    ("gpun-node", &["gpun-core"]),
     ("gpun-compat", &["gpun-core"]),
     ("gpun-proto", &["gpun-core"]),
     ("gpun-raft-store", &[]),
     ("gpunctld", &["gpun-core", "gpun-sched", "gpun-control", "gpun-compat", "gpun-proto", "gpun-raft-store"]),
-    ("gpund", &["gpun-core", "gpun-proto", "gpun-init"]),
+    ("gpund", &["gpun-core", "gpun-node", "gpun-proto", "gpun-init"]),
     ("gpun-init", &[]),
     ("gpun-preload", &[]),
     ("gpun-cli", &["gpun-core", "gpun-compat", "gpun-proto"]),
-    (
-        "gpun-sim",
-        &[
-            "gpun-core",
-            "gpun-sched",
-            "gpun-control",
-            "gpun-compat",
-            "gpun-proto",
-            "gpun-raft-store",
-            "gpund",
-            "gpun-init",
-        ],
-    ),
+    ("gpun-sim", &["gpun-core", "gpun-sched", "gpun-control", "gpun-node"]),
     (
         "gpun-bench",
         &[
             "gpun-core",
             "gpun-sched",
             "gpun-control",
+            "gpun-node",
             "gpun-compat",
             "gpun-proto",
             "gpun-raft-store",
@@ -53,7 +43,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
     // Tests drive real programs; the types and the client are what they may share with them.
     ("gpun-e2e", &["gpun-core", "gpun-compat", "gpun-proto"]),
     // Whatever reads what others wrote is a target of its own.
-    ("gpun-fuzz", &["gpun-core", "gpun-compat", "gpun-proto", "gpund", "gpun-init", "gpun-cli"]),
+    ("gpun-fuzz", &["gpun-core", "gpun-compat", "gpun-proto", "gpun-node", "gpund", "gpun-init", "gpun-cli"]),
     ("xtask", &[]),
 ];
 
@@ -74,11 +64,12 @@ struct Ban {
     instead: &'static str,
 }
 
-const PURE: &[&str] = &["gpun-core", "gpun-sched", "gpun-control"];
+const PURE: &[&str] = &["gpun-core", "gpun-sched", "gpun-control", "gpun-node"];
 const NOT_STORE: &[&str] = &[
     "gpun-core",
     "gpun-sched",
     "gpun-control",
+    "gpun-node",
     "gpun-compat",
     "gpun-proto",
     "gpunctld",
@@ -95,6 +86,7 @@ const BELOW_WIRE: &[&str] = &[
     "gpun-core",
     "gpun-sched",
     "gpun-control",
+    "gpun-node",
     "gpun-compat",
     "gpun-raft-store",
     "gpun-init",
@@ -105,6 +97,7 @@ const ALL: &[&str] = &[
     "gpun-core",
     "gpun-sched",
     "gpun-control",
+    "gpun-node",
     "gpun-compat",
     "gpun-proto",
     "gpun-raft-store",
@@ -341,6 +334,7 @@ mod tests {
             (("gpun-core", &["imbl"], &["getrandom"]), ["gpun-core depends on getrandom", "BTreeMap"]),
             (("gpun-sched", &["jiff"], &[]), ["gpun-sched depends on jiff", "no clock is read"]),
             (("gpun-sched", &["gpun-core"], &["libc"]), ["gpun-sched depends on libc", "data in, data out"]),
+            (("gpun-node", &["nix"], &[]), ["gpun-node depends on nix", "data in, data out"]),
             (("gpun-compat", &["tonic"], &[]), ["gpun-compat depends on tonic", "gpun-proto converts"]),
             (("gpun-raft-store", &["gpun-core"], &[]), ["gpun-raft-store depends on gpun-core", "none of our crates"]),
             (("gpun-raft-store", &[], &["tonic"]), ["gpun-raft-store depends on tonic", "knows the wire"]),

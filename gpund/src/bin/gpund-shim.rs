@@ -11,10 +11,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use gpun_node::phase::ExitKind;
 use gpund::cgroup::Cgroups;
 use gpund::jobdir::JobDir;
 use gpund::leave;
-use gpund::phase::ExitKind;
 use gpund::step::{away, run};
 use gpund::supervise::{self, Supervisor};
 use gpund::sys::{self, Linux};

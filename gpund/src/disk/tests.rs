@@ -4,11 +4,11 @@ use gpun_core::command::{Ended, EndedHow, JobEvent, JobReport};
 use gpun_core::desired::{Desired, DesiredJob};
 use gpun_core::job::{ExitStatus, Usage};
 use gpun_core::{Attempt, JobId, TimeLimit};
+use gpun_node::agent::{Act, Cause, Done, Stage, Warning, Wish};
+use gpun_node::ledger::{Arrived, Ledger, Notices};
+use gpun_node::phase::ExitKind;
 
 use super::*;
-use crate::agent::{Act, Cause, Done, Stage, Warning, Wish};
-use crate::ledger::{Arrived, Ledger, Notices};
-use crate::phase::ExitKind;
 
 fn key(attempt: u32) -> Key {
     Key::new(7, attempt)
@@ -48,7 +48,7 @@ fn exit(attempt: u32) -> ExitRecord {
         reason: None,
         started_ms: 1_000,
         ended_ms: 2_000,
-        usage: crate::phase::Usage { max_rss_kib: 10, user_us: 20_999, sys_us: 999, gpu: None },
+        usage: gpun_node::phase::Usage { max_rss_kib: 10, user_us: 20_999, sys_us: 999, gpu: None },
         drain: None,
         leaving: None,
     }

@@ -8,6 +8,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use gpun_node::phase::Leaving;
+use gpun_node::shimlink::Act;
 use serde::Serialize;
 
 use super::Finding;
@@ -17,9 +19,7 @@ use crate::gpu::monitor::guests;
 use crate::gpu::proof::{Outcome, Proofs, never_saved};
 use crate::gpu::{Found, Given, Gpus, Permit, Sort, Unit, mover, program};
 use crate::jobdir::JobDir;
-use crate::phase::Leaving;
 use crate::raw::to_hex;
-use crate::shimlink::Act;
 use crate::spec::{LaunchSpec, Mount};
 use crate::sys::cuda::raw_uuid;
 use crate::sys::raw::open_in_root;

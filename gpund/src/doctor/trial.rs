@@ -10,15 +10,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use gpun_core::node::Inventory;
+use gpun_node::phase::{ExitRecord, Leaving, Phase};
+use gpun_node::shimlink::{Act, Event, Target};
 use gpun_proto::pb;
 
 use crate::cgroup::Cgroups;
 use crate::config::Machine;
 use crate::jobdir::JobDir;
 use crate::launcher::{Site, cgroup_parent};
-use crate::phase::{ExitRecord, Leaving, Phase};
 use crate::recover;
-use crate::shimlink::{Act, Event, ShimClient, Target};
+use crate::shim_client::ShimClient;
 use crate::spec::LaunchSpec;
 use crate::sys::{Linux, tree};
 

@@ -61,7 +61,7 @@ impl Used {
         limit_s > 0 && idle_s >= limit_s && !std::mem::replace(&mut self.is_told, true)
     }
 
-    /// See [`crate::phase::Usage::gpu`].
+    /// See [`gpun_node::phase::Usage::gpu`].
     pub fn figures(&self) -> (Option<u32>, u64) {
         (self.percent_sum.checked_div(self.figures).map(|mean| mean as u32), self.memory_mib)
     }

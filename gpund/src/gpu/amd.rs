@@ -1,14 +1,14 @@
 //! Finds AMD's GPUs in the topology that the kernel's driver shows in sysfs, and reads how they are used.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use gpun_core::gpu::GPUS_MAX;
+use gpun_node::phase::Chip;
 
 use super::sample::Seen;
-use super::{Chip, Sort, Unit, character_device, link};
+use super::{Sort, Unit, character_device, link};
 use crate::device::Device;
 
 const RENDER_MAJOR: u32 = 226;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use gpun_core::gpu::Reading;
 use gpun_core::{JobId, MemoryMib};
+use gpun_node::shimlink::Act;
 use serde::{Deserialize, Serialize};
 
 use super::account::{self, Used};
@@ -21,7 +22,7 @@ use crate::cgroup::Cgroups;
 use crate::daemon::boot_ms;
 use crate::jobdir::{JobDir, read_json, write_json};
 use crate::notice;
-use crate::shimlink::{Act, ShimClient};
+use crate::shim_client::ShimClient;
 use crate::spec::LaunchSpec;
 use crate::sys::{Linux, gone_is_fine, wait_until};
 
@@ -260,7 +261,7 @@ fn order(dir: &JobDir, acts: Vec<Act>) -> io::Result<()> {
     client.set_timeout(Duration::from_secs(1))?;
     for act in acts {
         client.send(act)?;
-        while client.next_event()?.is_some_and(|event| !matches!(event, crate::shimlink::Event::Done { .. })) {}
+        while client.next_event()?.is_some_and(|event| !matches!(event, gpun_node::shimlink::Event::Done { .. })) {}
     }
     Ok(())
 }

@@ -12,11 +12,12 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use gpun_node::phase::Chip;
 use serde::{Deserialize, Serialize};
 
 use super::hold::{detach, hold};
 use super::obstacle::{self, Facts, Holder};
-use super::{Chip, Found, Given, Sampler, child};
+use super::{Found, Given, Sampler, child};
 use crate::cgroup::Cgroups;
 use crate::jobdir::{JobDir, read_json, write_json};
 use crate::leave::{freeze, image_folder};

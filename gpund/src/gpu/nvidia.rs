@@ -1,15 +1,15 @@
 //! Finds NVIDIA's GPUs through NVML. Their device numbers are known without their files, which are missing after a boot.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
+use gpun_node::phase::Chip;
 use nvml_wrapper::enum_wrappers::device::GpuVirtualizationMode;
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device as Handle, Nvml};
 
-use super::{Chip, Found, Sort, Unit, character_device, library, link};
+use super::{Found, Sort, Unit, character_device, library, link};
 use crate::device::Device;
 use crate::sys::cuda::{self, Cuda};
 

@@ -125,7 +125,8 @@ pub(super) fn against(facts: &Facts, permit: Permit) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gpu::{Chip, Unit, character_device};
+    use crate::gpu::{Unit, character_device};
+    use gpun_node::phase::Chip;
 
     #[test]
     fn each_case_is_named() {

@@ -211,7 +211,8 @@ fn resources(chosen: &[(Option<String>, Unit)]) -> Vec<GresInventory> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gpu::{Chip, character_device};
+    use crate::gpu::character_device;
+    use gpun_node::phase::Chip;
 
     #[test]
     fn types_are_what_people_call_the_cards() {

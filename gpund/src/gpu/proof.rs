@@ -5,9 +5,10 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use gpun_node::phase::Chip;
 use serde::{Deserialize, Serialize};
 
-use super::{Chip, Sort, Unit};
+use super::{Sort, Unit};
 use crate::jobdir::{read_json, write_json};
 
 /// The first driver that restores a program on another GPU.

@@ -37,5 +37,7 @@ pub mod status;
 mod talk;
 pub mod task;
 mod terminal;
-pub mod told;
 pub mod watchers;
+
+#[doc(hidden)]
+pub use crate::former::step::*;

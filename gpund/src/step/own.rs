@@ -10,13 +10,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use gpun_init::Task;
+use gpun_node::phase::Running;
 use gpun_proto::pb::{StepContainer, StepLaunch};
 use tokio::process::{Child, Command};
 
 use crate::cgroup::Cgroups;
 use crate::hooks::Hooks;
 use crate::jobdir::JobDir;
-use crate::phase::Running;
 use crate::raw::RawText;
 use crate::spec::{ImageRoot, LaunchSpec, Mount, Moves, OpenMode, Root, Stdio};
 use crate::supervise::hold_init;

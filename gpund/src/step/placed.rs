@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use gpun_init::Order;
+use gpun_node::phase::Running;
 use gpun_proto::pb::StepBind;
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
@@ -15,7 +16,6 @@ use super::lineage;
 use super::record::StepFiles;
 use crate::cgroup::Cgroups;
 use crate::jobdir::JobDir;
-use crate::phase::Running;
 use crate::probe;
 use crate::spec::LaunchSpec;
 use crate::supervise::hold_init;

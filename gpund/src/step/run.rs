@@ -13,9 +13,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use gpun_core::Digest;
 use gpun_init::{Order, STEP_TASKS};
-use gpun_proto::pb::{
-    FromStep, StepLaunch, TaskBytes, TaskEnded, TaskStarted, from_step::Message as Say, to_step::Message as Heard,
-};
+use gpun_node::phase::Running;
+use gpun_proto::pb::from_step::Message as Say;
+use gpun_proto::pb::to_step::Message as Heard;
+use gpun_proto::pb::{FromStep, StepLaunch, TaskBytes, TaskEnded, TaskStarted};
 use gpun_proto::seal;
 use gpun_proto::step::{BEING_SAVED, INPUT_WINDOW, PIECE_BYTES, frame};
 use tokio::net::UnixStream;
@@ -39,12 +40,10 @@ use super::task::{self, Common, Ends, Place};
 use super::terminal::Terminal;
 use super::watchers::Watchers;
 use crate::cgroup::Cgroups;
-use crate::disk;
 use crate::jobdir::JobDir;
-use crate::leave;
-use crate::phase::Running;
 use crate::spec::LaunchSpec;
 use crate::sys::{Linux, Sys, wait_for_orders};
+use crate::{disk, leave};
 
 /// How long srun may take to say what to start.
 const LAUNCH_WAIT: Duration = Duration::from_secs(60);

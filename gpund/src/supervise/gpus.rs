@@ -3,10 +3,11 @@
 use std::path::Path;
 use std::time::Instant;
 
+use gpun_node::phase::{ExitRecord, Leaving, Phase};
+
 use super::{KILL_PATIENCE, Supervisor};
 use crate::container::LaunchError;
 use crate::gpu::{monitor, mover};
-use crate::phase::{ExitRecord, Leaving, Phase};
 use crate::sys::Reaped;
 
 /// So many movers may die while they put a job on its GPUs.

@@ -9,12 +9,13 @@ use std::process::{Child, Command};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use gpun_node::phase::{ExitRecord, Phase, Running};
+use gpun_node::shimlink::{Act, Event, Target};
 use gpund::cgroup::Cgroups;
 use gpund::embed::install_init;
 use gpund::jobdir::JobDir;
-use gpund::phase::{ExitRecord, Phase, Running};
 use gpund::recover::{self, NodePlaces};
-use gpund::shimlink::{Act, Event, ShimClient, Target};
+use gpund::shim_client::ShimClient;
 use gpund::spec::{Identity, LaunchSpec, Limits, OpenMode, Root, Stdio};
 use gpund::sys::Linux;
 

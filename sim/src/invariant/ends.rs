@@ -1,7 +1,7 @@
 //! What the state says of an end is what happened.
 
 use gpun_core::job::{Job, JobState, Reason};
-use gpund::{agent::Key, phase::ExitKind};
+use gpun_node::{agent::Key, phase::ExitKind};
 
 use super::Broken;
 use crate::{message::Ms, world::World};

@@ -20,7 +20,7 @@ use std::{
 };
 
 use gpun_core::{JobId, NodeId, RequestId, TimeMs};
-use gpund::{agent::Key, phase::ExitKind};
+use gpun_node::{agent::Key, phase::ExitKind};
 
 use crate::{message::Ms, world::World};
 

@@ -1,7 +1,7 @@
 //! What runs is what the controller believes to run, but for nodes that it had given up, and there not for long after they
 //! are back.
 
-use gpund::agent::Key;
+use gpun_node::agent::Key;
 
 use super::Broken;
 use crate::{message::Ms, world::World};

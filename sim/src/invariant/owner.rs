@@ -1,6 +1,6 @@
 //! An owner has his machine back in the time that he gave, whatever else breaks, and no job reads another's checkpoint.
 
-use gpund::agent::Leave;
+use gpun_node::agent::Leave;
 
 use super::Broken;
 use crate::{message::Ms, node::SimNode, world::World};

@@ -1,6 +1,6 @@
 //! No part of a job outlives it for long.
 
-use gpund::agent::Key;
+use gpun_node::agent::Key;
 
 use super::Broken;
 use crate::{message::Ms, world::World};

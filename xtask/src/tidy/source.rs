@@ -29,11 +29,12 @@ struct Ban {
     instead: &'static str,
 }
 
-const PURE: &[&str] = &["core/src/", "sched/src/", "control/src/"];
+const PURE: &[&str] = &["core/src/", "sched/src/", "control/src/", "node/src/"];
 const LIBRARIES: &[&str] = &[
     "core/src/",
     "sched/src/",
     "control/src/",
+    "node/src/",
     "compat/src/",
     "proto/src/",
     "raft-store/src/",
@@ -77,7 +78,7 @@ const BANS: &[Ban] = &[
         instead: "BTreeMap and BTreeSet, or imbl::OrdMap and OrdSet where a view must be cheap",
     },
     Ban {
-        within: &["core/src/state"],
+        within: &["core/src/"],
         patterns: &[Pattern::Word("f32"), Pattern::Word("f64")],
         in_tests: false,
         reason: "floating-point results may differ between processors and compilers, and State must be byte-equal",
@@ -258,7 +259,7 @@ mod tests {
             ("sched/src/a.rs", "use std::collections::HashMap;", 1, "BTreeMap"),
             ("core/src/a.rs", "fn f(s: &HashSet<u8>) {}", 1, "BTreeSet"),
             ("core/src/state.rs", "struct A { b: f64 }", 1, "integers"),
-            ("core/src/state/jobs.rs", "f32", 1, "integers"),
+            ("core/src/job.rs", "f32", 1, "integers"),
             ("sched/src/plan.rs", "fn f(state: &mut State) {}", 1, "only apply"),
             ("core/src/a.rs", "let x = \"SLURM_JOB_ID\";", 1, "gpun-compat"),
             ("raft-store/src/log.rs", "println!(\"x\")", 1, "tracing"),
@@ -288,7 +289,7 @@ mod tests {
             ("core/src/a.rs", "let x = \"HashMap\"; let y = InstantRate;"),
             ("core/src/job/tests.rs", "use std::fs;"),
             ("core/tests/a.rs", "use std::fs; println!()"),
-            ("core/src/priority.rs", "let share: f64;"),
+            ("sched/src/priority.rs", "let share: f64;"),
             ("compat/src/env.rs", "\"SLURM_JOB_ID\""),
             ("gpund/src/main.rs", "//! x\nprintln!()"),
             ("cli/src/squeue.rs", "println!()"),

@@ -1,13 +1,8 @@
 //! The wire between gpund and `gpund-shim`: JSON lines over `shim.sock` in the job's folder.
 //!
 //! On every connection the shim first sends [`Event::Phase`]; it sends it again at each change. The connection closes
-//! after `Phase::Ended`, when `exit.json` is on disk and the shim leaves; when it closes without that, look at
-//! [`crate::recover::inspect`]. Requests carry a number that the [`Event::Done`] names. Any number of connections.
-
-use std::io::{self, BufRead, BufReader, Write};
-use std::os::unix::net::UnixStream;
-use std::path::Path;
-use std::time::Duration;
+//! after `Phase::Ended`, when `exit.json` is on disk and the shim leaves; when it closes without that, the job's
+//! folder says what happened. Requests carry a number that the [`Event::Done`] names. Any number of connections.
 
 use serde::{Deserialize, Serialize};
 
@@ -107,53 +102,4 @@ pub enum Event {
         /// The answer to [`Act::Usage`].
         usage: Option<Usage>,
     },
-}
-
-/// Path to connect to, short enough for a socket address whatever the folder's length: keep `dir` open meanwhile.
-pub fn socket_path(dir: &std::fs::File) -> std::path::PathBuf {
-    use std::os::fd::AsRawFd;
-    format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd()).into()
-}
-
-/// The socket's name in the job's folder.
-pub const SOCKET: &str = "shim.sock";
-
-/// A blocking connection to a shim. gpund itself speaks the same lines asynchronously.
-pub struct ShimClient {
-    reader: BufReader<UnixStream>,
-    seq: u64,
-}
-
-impl ShimClient {
-    /// Connects to the shim of that job folder. Fails with `NotFound` or `ConnectionRefused` when there is none (yet).
-    pub fn connect(job_dir: &Path) -> io::Result<Self> {
-        let dir = std::fs::File::open(job_dir)?;
-        let stream = UnixStream::connect(socket_path(&dir))?;
-        Ok(Self { reader: BufReader::new(stream), seq: 0 })
-    }
-
-    /// Fails reads with `WouldBlock` after that long.
-    pub fn set_timeout(&self, timeout: Duration) -> io::Result<()> {
-        self.reader.get_ref().set_read_timeout(Some(timeout))
-    }
-
-    /// Sends a request and gives its number.
-    pub fn send(&mut self, act: Act) -> io::Result<u64> {
-        self.seq += 1;
-        let mut line = serde_json::to_vec(&Request { seq: self.seq, act })?;
-        line.push(b'\n');
-        self.reader.get_mut().write_all(&line)?;
-        Ok(self.seq)
-    }
-
-    /// The next event; none: the shim closed.
-    pub fn next_event(&mut self) -> io::Result<Option<Event>> {
-        let mut line = String::new();
-        match self.reader.read_line(&mut line) {
-            Ok(0) => Ok(None),
-            Ok(_) => Ok(Some(serde_json::from_str(&line)?)),
-            Err(e) if e.kind() == io::ErrorKind::ConnectionReset => Ok(None),
-            Err(e) => Err(e),
-        }
-    }
 }

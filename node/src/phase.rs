@@ -1,9 +1,9 @@
 //! How far a launch has come, as told over `shim.sock` and kept in the job's folder.
 
+use gpun_core::gpu::Model;
 use serde::{Deserialize, Serialize};
 
 use crate::agent::Key;
-use crate::gpu::Chip;
 
 /// How far a launch has come. It only moves down this list.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -63,7 +63,7 @@ pub struct ExitRecord {
 
 impl ExitRecord {
     /// The end of an attempt that is not known to have started.
-    pub(crate) fn unstarted(key: Key, kind: ExitKind, reason: String, ended_ms: u64) -> Self {
+    pub fn unstarted(key: Key, kind: ExitKind, reason: String, ended_ms: u64) -> Self {
         Self {
             job_id: key.job.0,
             attempt: key.attempt.0,
@@ -142,12 +142,28 @@ pub struct Usage {
     pub gpu: Option<(Option<u32>, u64)>,
 }
 
-/// What the job's folder says, see [`crate::recover::inspect`].
+/// What the job's folder says.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Inspection {
     /// How far it came.
     pub phase: Phase,
-    /// Whether the supervisor lives. When it does not and the phase is not `Ended`, call
-    /// [`crate::recover::clean_orphan`].
+    /// Whether the supervisor lives. When it does not and the phase is not `Ended`, `gpund` cleans up.
     pub shim_alive: bool,
+}
+
+/// A [`Model`], for the node's own files.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Chip {
+    /// As its driver calls it.
+    pub name: String,
+    /// Its PCI device id.
+    pub device_id: u32,
+    /// The driver's version.
+    pub driver: String,
+}
+
+impl From<&Chip> for Model {
+    fn from(chip: &Chip) -> Self {
+        Self { name: chip.name.clone(), device_id: chip.device_id, driver: chip.driver.clone() }
+    }
 }

@@ -1,19 +1,20 @@
 //! What this node holds, as a state machine: which attempts, how far each is, and what of it the replicated log has. Pure:
-//! [`crate::disk`] keeps it, and reports are derived from it, so none is lost whenever the daemon is killed.
+//! `gpund` keeps it, and reports are derived from it, so none is lost whenever the daemon is killed.
 
 use std::collections::BTreeMap;
 
 use gpun_core::bounds::shorten;
+use gpun_core::checkpoint::Checkpoint;
 use gpun_core::command::{Ended, EndedHow, JobEvent, JobReport};
 use gpun_core::desired::Desired;
 use gpun_core::gpu::GpuUsage;
+use gpun_core::id::JobId;
 use gpun_core::job::{ExitStatus, Usage};
-use gpun_core::{Digest, MemoryMib, TimeMs, checkpoint::Checkpoint, id::JobId};
+use gpun_core::{Digest, MemoryMib, TimeMs};
 use serde::{Deserialize, Serialize};
 
 use crate::agent::{Act, Cause, Done, Held, Key, Stage, View, Warning, Wish};
 use crate::phase::{ExitKind, ExitRecord, Leaving};
-use crate::processor;
 
 /// Attempts that were forgotten and are still remembered in memory as past.
 const PAST_MAX: usize = 100_000;
@@ -126,6 +127,8 @@ impl<L> Entry<L> {
 pub struct Ledger<L> {
     /// What the agent decides by.
     pub view: View,
+    /// The features of this machine's processor, which checkpoints record.
+    pub processor: Vec<String>,
     entries: BTreeMap<Key, Entry<L>>,
     /// The oldest desired document that may still be obeyed.
     floor: TimeMs,
@@ -135,7 +138,7 @@ impl<L> Ledger<L> {
     /// The ledger of a daemon that starts: with what was found on disk.
     pub fn new(launches_max: usize, floor: TimeMs, saved: Vec<Saved>) -> Self {
         let view = View { launches_max, ..View::default() };
-        let mut ledger = Self { view, entries: BTreeMap::new(), floor };
+        let mut ledger = Self { view, processor: Vec::new(), entries: BTreeMap::new(), floor };
         for Saved { key, record: Record { wish, warning, notices, done }, exit } in saved {
             ledger.view.held.insert(key, Held { stage: Stage::Found, wish, warning, done });
             ledger.view.mark_past(key);
@@ -348,7 +351,7 @@ impl<L> Ledger<L> {
         let started = entry.started.filter(|_| !entry.start_taken && !entry.exit_taken);
         let started = started.map(|at| JobEvent::Launched { at });
         let exit = entry.exit.as_ref().filter(|_| !entry.exit_taken);
-        let ended = exit.map(|exit| JobEvent::Ended(ended(exit, &held.done)));
+        let ended = exit.map(|exit| JobEvent::Ended(ended(exit, &held.done, &self.processor)));
         let kept = entry.kept.iter().filter(|_| !entry.exit_taken).cloned();
         let events = started.into_iter().chain(kept).chain(ended);
         let mut reports: Vec<_> = events.map(|event| JobReport { job: key.job, attempt: key.attempt, event }).collect();
@@ -382,7 +385,7 @@ impl<L> Ledger<L> {
 }
 
 /// A checkpoint as the controller is told of it.
-pub fn checkpoint(saved: &Leaving, started_ms: u64) -> Option<Checkpoint> {
+pub fn checkpoint(saved: &Leaving, started_ms: u64, processor: &[String]) -> Option<Checkpoint> {
     let Leaving::Saved { manifest, bytes, at_ms, steps, gpus } = saved else { return None };
     Some(Checkpoint {
         manifest: Digest::from_hex(manifest)?,
@@ -394,7 +397,7 @@ pub fn checkpoint(saved: &Leaving, started_ms: u64) -> Option<Checkpoint> {
         steps: steps.clone(),
         kept: Vec::new(),
         before: None,
-        processor: processor::found(),
+        processor: processor.to_vec(),
         gpus: gpus.as_deref().map(|(chip, count)| gpun_core::gpu::Saved { model: chip.into(), count: *count }),
     })
 }
@@ -406,7 +409,7 @@ fn ran_ms(exit: &ExitRecord) -> Option<u64> {
 }
 
 /// How an attempt ended, as the controller is told.
-pub fn ended(exit: &ExitRecord, done: &Done) -> Ended {
+pub fn ended(exit: &ExitRecord, done: &Done, processor: &[String]) -> Ended {
     let cause = done.cause;
     // A script that came to its end before it heard of anything has ended.
     let was_told = done.term_ms.is_some() || (done.unsaved && done.warned_ms >= done.released_ms);
@@ -441,7 +444,7 @@ pub fn ended(exit: &ExitRecord, done: &Done) -> Ended {
         },
         drain: exit.drain.clone(),
         ran_ms: ran_ms(exit),
-        checkpoint: exit.leaving.as_ref().and_then(|leaving| checkpoint(leaving, exit.started_ms)),
+        checkpoint: exit.leaving.as_ref().and_then(|leaving| checkpoint(leaving, exit.started_ms, processor)),
     }
 }
 
@@ -482,7 +485,7 @@ mod tests {
                 drain: None,
                 leaving: None,
             };
-            assert_eq!(ended(&exit, &Done { cause, ..Done::default() }).how, how, "{kind:?} {oom} {cause:?}");
+            assert_eq!(ended(&exit, &Done { cause, ..Done::default() }, &[]).how, how, "{kind:?} {oom} {cause:?}");
         }
     }
 }

@@ -1,8 +1,15 @@
-//! What this node decides: events in, acts out. Pure: [`crate::daemon`] carries the acts out, and the simulator runs the same
+//! What this node decides: events in, acts out. Pure: `gpund` carries the acts out, and the simulator runs the same
 //! code over processes that are only told of.
 //!
 //! An act may have a result that matters, such as a launch that turns out to be impossible. It comes back as an event, before the
 //! node is asked for its next acts.
+
+pub mod agent;
+pub mod ledger;
+pub mod phase;
+pub mod reports;
+pub mod shimlink;
+pub mod told;
 
 use std::collections::BTreeMap;
 
@@ -11,7 +18,7 @@ use gpun_core::command::{JobEvent, JobReport};
 use gpun_core::desired::Desired;
 use gpun_core::job::SignalScope;
 
-use crate::agent::{self, Cause, Key, Stage};
+use crate::agent::{Cause, Key, Stage};
 use crate::ledger::{Arrived, Ledger, Record, Saved};
 use crate::phase::{ExitKind, ExitRecord};
 use crate::reports::{Outbox, Said};
