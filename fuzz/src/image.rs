@@ -2,7 +2,10 @@
 
 use std::fs;
 
-use gpund::image::{Budget, compression::Compression, manifest, unpack};
+use gpund::{
+    container::image::{compression::Compression, manifest},
+    sys::{budget::Budget, layer},
+};
 
 /// Bytes that a layer may unfold to here: decompression is bounded by the reader's disk, not by the input.
 const UNFOLDED_MAX: u64 = 1 << 20;
@@ -41,9 +44,9 @@ pub fn layer(data: &[u8]) {
     }
     let Ok(stream) = Compression::of(data).decoder(data) else { return };
     let budget = Budget::new(UNFOLDED_MAX, UNFOLDED_MAX);
-    let unpacked = unpack::unpack(&mut stream.take(UNFOLDED_MAX), &root, &budget);
+    let unpacked = layer::unpack(&mut stream.take(UNFOLDED_MAX), &root, &budget);
     if unpacked.is_ok() {
-        let _ = unpack::copy_layer(&root, &copy);
+        let _ = layer::copy_layer(&root, &copy);
     }
     assert_eq!(fs::read_to_string(&canary).ok().as_deref(), Some("whole"));
     assert_eq!(fs::read_dir(dir.path()).map(Iterator::count).ok(), Some(3), "something was made outside the layer");

@@ -12,10 +12,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use gpun_node::phase::{ExitKind, Phase};
 use gpun_node::shimlink::Event;
-use gpund::jobdir::JobDir;
-use gpund::shim_client::ShimClient;
-use gpund::spec::{Identity, LaunchSpec, Limits, OpenMode, Root, Stdio as Streams};
+use gpund::launch::folder::JobDir;
+use gpund::launch::shim_client::ShimClient;
+use gpund::launch::spec::{LaunchSpec, Limits, OpenMode, Root, Stdio as Streams};
 use gpund::sys::Linux;
+use gpund::sys::identity::Identity;
 use nix::sys::resource::{UsageWho, getrusage};
 
 const RUNC: &str = "runc";
@@ -30,7 +31,7 @@ fn main() -> Result<()> {
     println!("{jobs} jobs, {parallel} in parallel, {rounds} rounds; CPU is user + system of all processes, a job");
     if std::env::args().any(|a| a == "--shim") {
         measure("gpund-shim", jobs, parallel, |n| bench.shim(n))?;
-        return Ok(gpund::recover::remove_node_cgroup(&Linux, &bench.cgroup)?);
+        return Ok(gpund::shim::recover::remove_node_cgroup(&Linux, &bench.cgroup)?);
     }
     for _ in 0..rounds {
         let bare = measure("runc create, start, delete (`runc spec`)", jobs, parallel, |n| bench.bare("bare", n))?;
@@ -38,7 +39,7 @@ fn main() -> Result<()> {
         let shim = measure("gpund-shim", jobs, parallel, |n| bench.shim(n))?;
         println!("gpund-shim / bare: {:.0} %; with our config: {:.0} %", 100.0 * shim / bare, 100.0 * shim / ours);
     }
-    gpund::recover::remove_node_cgroup(&Linux, &bench.cgroup)?;
+    gpund::shim::recover::remove_node_cgroup(&Linux, &bench.cgroup)?;
     Ok(())
 }
 
@@ -86,7 +87,7 @@ impl Bench {
         if !shim.exists() {
             bail!("{} is missing: run `cargo build --release -p gpund --bins` first", shim.display());
         }
-        let init = gpund::embed::install_init(&root.join("bin"))?;
+        let init = gpund::container::embed::install_init(&root.join("bin"))?;
         let bench = Self {
             root: root.into(),
             shim,
@@ -124,8 +125,9 @@ impl Bench {
         }
         fs::create_dir_all(&run)?;
         fs::copy(&self.init, run.join("init"))?;
-        let bind =
-            |source: &Path, target: &str, read_only| gpund::hostroot::Bind::plain(source, Path::new(target), read_only);
+        let bind = |source: &Path, target: &str, read_only| {
+            gpund::container::hostroot::Bind::plain(source, Path::new(target), read_only)
+        };
         let binds = [
             bind(Path::new("/usr"), "/usr", true),
             bind(Path::new("/etc"), "/etc", true),
@@ -135,7 +137,7 @@ impl Bench {
             bind(&run, "/home", false),
             bind(&run, "/.gpun", false),
         ];
-        let parts = gpund::bundle::Parts {
+        let parts = gpund::container::bundle::Parts {
             folder: Path::new("/"),
             rootfs: &bundle.join("rootfs"),
             read_only: true,
@@ -145,7 +147,7 @@ impl Bench {
             cgroup_v2: false,
             oom_score_adj: None,
         };
-        fs::write(bundle.join("config.json"), gpund::bundle::config(&self.spec(0), &parts)?)?;
+        fs::write(bundle.join("config.json"), gpund::container::bundle::config(&self.spec(0), &parts)?)?;
         Ok(())
     }
 
@@ -203,7 +205,7 @@ impl Bench {
             umask: 0o022,
             rlimits: vec![],
             limits: Limits {
-                cpu: Some(gpund::spec::CpuLimit { count: 1, quota: false, list: None }),
+                cpu: Some(gpund::launch::spec::CpuLimit { count: 1, quota: false, list: None }),
                 memory_mib: Some(200),
                 pids_max: Some(1000),
                 ..Limits::default()

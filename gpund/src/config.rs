@@ -1,18 +1,17 @@
 //! What gpund is told: its command line, and `gpund.toml` in the cluster's folder for what belongs to the machine.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use clap::Parser;
 use serde::Deserialize;
 use thiserror::Error;
 
-use crate::image::IMAGE_PERCENT;
-use crate::probe::{self, Stated, StatedError};
-use crate::vault::{Pace, Place};
+use crate::container::image::IMAGE_PERCENT;
+use crate::launch::spec::{Pace, Place};
+use crate::sys::probe::{self, Stated, StatedError};
 
 /// The node daemon of gpunion: runs the cluster's jobs on this machine.
 #[derive(Debug, Parser)]

@@ -16,49 +16,36 @@ use gpun_node::ledger::{self, Arrived, Notices, Record};
 use gpun_node::phase::{ExitKind, Leaving, Phase, Running};
 use gpun_node::{self, Act, Node, Now, shimlink};
 use gpun_proto::pb::{self, FromNode, Guest, OwnerAnswer, from_node, owner_ask};
-use nix::time::{ClockId, clock_gettime};
 use nix::unistd::{SysconfVar, sysconf};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch as watch_channel;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use crate::cgroup::Cgroups;
-use crate::disk::Disk;
+use crate::checkpoint::vault::Vault;
+use crate::event;
 use crate::gpu::monitor::Faults;
-use crate::jobdir::JobDir;
+use crate::launch::attempts::Disk;
+use crate::launch::folder::JobDir;
+use crate::launch::spec::LaunchSpec;
 use crate::launcher::Site;
-use crate::recover::{self, NodePlaces};
-use crate::spec::LaunchSpec;
-use crate::step::door::Asked;
+use crate::shim::recover::{self, NodePlaces};
 use crate::step::keeper::{Keeper, World};
-use crate::sys::{Linux, tree};
-use crate::vault::Vault;
-use crate::watch::{self, Watch};
-use crate::{leave, link, measure, notice, owner, probe, processor};
+use crate::sys::cgroup::Cgroups;
+use crate::sys::clock;
+use crate::sys::{Linux, probe, processor, tree};
+use crate::watch::Watch;
+use crate::{checkpoint, eviction, measure, notice};
+
+pub use crate::event::Event;
+#[doc(hidden)]
+pub use crate::former::daemon::*;
 
 /// Reports of what happens within this time go in one message.
 const GATHER: Duration = Duration::from_millis(2);
 
 /// The agent is asked at least this often: its clock also runs while the machine sleeps, the timer's does not.
 const ASK_AT_LEAST: Duration = Duration::from_secs(30);
-
-/// Everything that can happen to the daemon.
-#[derive(Debug)]
-pub enum Event {
-    /// The stream to the controller.
-    Link(link::News),
-    /// A job's supervisor.
-    Job(Key, watch::News),
-    /// Somebody asks for a step.
-    Step(Asked),
-    /// The machine's owner says something.
-    Owner(owner::Asked),
-    /// The process of a step is gone.
-    StepOver(Key, u32),
-    /// The daemon is asked to stop.
-    Stop,
-}
 
 /// The node daemon: the shell around [`Node`].
 pub struct Daemon {
@@ -76,7 +63,7 @@ pub struct Daemon {
     /// Held by who measures a job.
     measuring: Arc<Mutex<()>>,
     /// What the machine's owner said, while he has it for himself.
-    owner: Option<owner::Word>,
+    owner: Option<eviction::EvictionOrder>,
     /// What of it the controller is to hear.
     taken_back: watch_channel::Sender<Option<TakenBack>>,
 }
@@ -111,8 +98,8 @@ impl Daemon {
             taken_back: watch_channel::Sender::new(None),
         };
         daemon.node.ledger.processor = processor::found();
-        daemon.node.ledger.view.answered_ms = daemon.disk.answered().unwrap_or_else(boot_ms);
-        let said = owner::read(&daemon.site.node_dir)?;
+        daemon.node.ledger.view.answered_ms = daemon.disk.answered().unwrap_or_else(clock::boot_ms);
+        let said = eviction::read(&daemon.site.node_dir)?;
         daemon.obey(said);
         daemon.sweep();
         let trash = daemon.disk.trash();
@@ -172,15 +159,15 @@ impl Daemon {
         self.taken_back.subscribe()
     }
 
-    fn obey(&mut self, word: Option<owner::Word>) {
+    fn obey(&mut self, word: Option<eviction::EvictionOrder>) {
         self.node.ledger.view.leave = word.as_ref().and_then(|word| word.leave);
         self.node.ledger.view.leave_gpus = word.as_ref().map(|word| word.gpus.clone()).unwrap_or_default();
-        let taken_back = word.as_ref().map(owner::Word::taken_back);
+        let taken_back = word.as_ref().map(eviction::EvictionOrder::taken_back);
         self.taken_back.send_if_modified(|have| std::mem::replace(have, taken_back.clone()) != taken_back);
         self.owner = word;
     }
 
-    fn hear_owner(&mut self, asked: owner::Asked) {
+    fn hear_owner(&mut self, asked: event::OwnerRequest) {
         let gpus = self
             .site
             .gres
@@ -191,7 +178,7 @@ impl Daemon {
         let word = match asked.ask {
             owner_ask::Ask::Look(_) => None,
             owner_ask::Ask::Drain(drain) => {
-                match owner::Word::new(drain, self.owner.as_ref(), gpus, asked.uid, probe::now()) {
+                match eviction::EvictionOrder::new(drain, self.owner.as_ref(), gpus, asked.uid, probe::now()) {
                     Ok(word) => Some(Some(word)),
                     Err(why) => {
                         refused = why;
@@ -207,7 +194,7 @@ impl Daemon {
             }
             owner_ask::Ask::Shutdown(drain) => {
                 tracing::info!(uid = asked.uid, "the machine shuts down; sending its jobs away");
-                match owner::Word::new(drain, None, gpus, asked.uid, probe::now()) {
+                match eviction::EvictionOrder::new(drain, None, gpus, asked.uid, probe::now()) {
                     Ok(word) => self.obey(Some(word)),
                     Err(why) => refused = why,
                 }
@@ -216,7 +203,7 @@ impl Daemon {
         };
         if let Some(word) = word {
             tracing::info!(uid = asked.uid, ?word, "the machine's owner speaks");
-            match owner::write(&self.site.node_dir, word.as_ref()) {
+            match eviction::write(&self.site.node_dir, word.as_ref()) {
                 Ok(()) => self.obey(word),
                 // It would not be lent again by itself after a restart, so nobody shall rely on it.
                 Err(error) => refused = format!("{} can't be written: {error}", self.site.node_dir.display()),
@@ -273,7 +260,7 @@ impl Daemon {
         let until_ms = self.owner.as_ref().and_then(|word| word.until_ms);
         if until_ms.is_some_and(|until_ms| until_ms <= probe::now().0) {
             tracing::info!("the owner's time is over: the machine is lent again");
-            if let Err(error) = owner::write(&self.site.node_dir, None) {
+            if let Err(error) = eviction::write(&self.site.node_dir, None) {
                 tracing::error!(%error, "owner.json can't be removed");
             }
             self.obey(None);
@@ -286,24 +273,24 @@ impl Daemon {
         acts.into_iter().for_each(|act| self.carry_out(act));
     }
 
-    fn hear_controller(&mut self, news: link::News) {
+    fn hear_controller(&mut self, news: event::LinkEvent) {
         match news {
-            link::News::Up(out) => {
+            event::LinkEvent::Up(out) => {
                 self.link = Some(out);
                 self.steps.nothing_taken();
                 self.tell(gpun_node::Event::Linked);
             }
-            link::News::Down => {
+            event::LinkEvent::Down => {
                 self.link = None;
                 self.tell(gpun_node::Event::Unlinked);
             }
-            link::News::Answered(said_ms) => {
+            event::LinkEvent::Answered(said_ms) => {
                 self.tell(gpun_node::Event::Answered(said_ms));
                 self.disk.write_answered(said_ms);
             }
-            link::News::Taken(number) => self.tell(gpun_node::Event::Taken(number)),
-            link::News::Measure(number, job) => self.measure(number, job),
-            link::News::Sync(desired, launches) => {
+            event::LinkEvent::Taken(number) => self.tell(gpun_node::Event::Taken(number)),
+            event::LinkEvent::Measure(number, job) => self.measure(number, job),
+            event::LinkEvent::Sync(desired, launches) => {
                 let as_of = desired.as_of;
                 self.tell(gpun_node::Event::Sync(desired, launches.into_iter().map(arrived).collect()));
                 if self.node.desired().is_none_or(|have| have.as_of != as_of) {
@@ -344,28 +331,28 @@ impl Daemon {
         wake
     }
 
-    fn hear_job(&mut self, key: Key, news: watch::News) {
+    fn hear_job(&mut self, key: Key, news: event::ShimEvent) {
         let event = match news {
-            watch::News::Phase(Phase::Creating) => gpun_node::Event::Creating(key),
-            watch::News::Phase(Phase::Running(running)) => {
+            event::ShimEvent::Phase(Phase::Creating) => gpun_node::Event::Creating(key),
+            event::ShimEvent::Phase(Phase::Running(running)) => {
                 let since_ms = self.since_ms(&running);
                 gpun_node::Event::Running { key, started: TimeMs(running.started_ms), since_ms }
             }
-            watch::News::Phase(Phase::Ended(exit)) => {
+            event::ShimEvent::Phase(Phase::Ended(exit)) => {
                 tracing::info!(job = %key, kind = ?exit.kind, code = exit.code, signal = exit.signal, reason = exit.reason, "ended");
                 gpun_node::Event::Ended(key, exit)
             }
-            watch::News::Saved(saved) => {
+            event::ShimEvent::Saved(saved) => {
                 let started = self.node.ledger.entry(key).and_then(|entry| entry.started);
                 let (started_ms, processor) = (started.map_or(0, |at| at.0), &self.node.ledger.processor);
                 let Some(checkpoint) = ledger::checkpoint(&saved, started_ms, processor) else { return };
                 gpun_node::Event::Kept(key, JobEvent::Saved(checkpoint))
             }
-            watch::News::NotSaved(why) => {
+            event::ShimEvent::NotSaved(why) => {
                 self.tell(gpun_node::Event::Kept(key, JobEvent::NotSaved { why }));
                 gpun_node::Event::NotSaved(key)
             }
-            watch::News::Closed => {
+            event::ShimEvent::Closed => {
                 self.orders.remove(&key);
                 gpun_node::Event::Closed(key)
             }
@@ -375,7 +362,7 @@ impl Daemon {
 
     /// When the container's process 1 started, by the boot clock.
     fn since_ms(&self, running: &Running) -> u64 {
-        let now_ms = boot_ms();
+        let now_ms = clock::boot_ms();
         // 0: its supervisor could not tell, as it had ended already.
         let told = Some(running.init_start_ticks).filter(|ticks| *ticks > 0);
         told.map_or(now_ms, |ticks| ticks.saturating_mul(self.clock_tick_ms).min(now_ms))
@@ -531,7 +518,7 @@ fn remove(folder: &Path) {
 }
 
 fn now() -> Now {
-    Now { boot_ms: boot_ms(), wall: probe::now() }
+    Now { boot_ms: clock::boot_ms(), wall: probe::now() }
 }
 
 /// Gives back the checkpoints that an attempt knows, once its job has no more use for them: it has ended, or has two newer ones.
@@ -539,7 +526,7 @@ fn give_back(key: Key, dir: &JobDir, cause: Option<Cause>) {
     let (Ok(spec), Ok(Some(exit))) = (dir.read_launch(), dir.read_exit()) else { return };
     let of = |saved: Leaving| if let Leaving::Saved { manifest, .. } = saved { Some(manifest) } else { None };
     let (given, at) = (spec.resume_before.into_iter().chain(spec.resume), spec.resume_at);
-    let mut old: Vec<String> = given.chain(leave::kept(dir).into_iter().filter_map(of)).collect();
+    let mut old: Vec<String> = given.chain(checkpoint::kept(dir).into_iter().filter_map(of)).collect();
     let is_over = exit.kind == ExitKind::Exited && matches!(cause, None | Some(Cause::Cancelled | Cause::TimeLimit));
     let has_left = matches!(exit.leaving, Some(Leaving::Saved { .. }));
     if has_left {
@@ -552,10 +539,4 @@ fn give_back(key: Key, dir: &JobDir, cause: Option<Cause>) {
             tracing::warn!(job = %key, %error, "its old checkpoint can't be given back; it goes after a month");
         }
     }
-}
-
-/// The machine's boot clock, in milliseconds.
-pub fn boot_ms() -> u64 {
-    let now = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from);
-    now.map(|now| now.as_millis() as u64).unwrap_or_default()
 }

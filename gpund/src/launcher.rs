@@ -12,12 +12,17 @@ use sha2::{Digest, Sha256};
 use thiserror::Error;
 
 use crate::config::Machine;
+use crate::container::embed;
 use crate::gpu::Gpus;
-use crate::hooks::Hooks;
-use crate::leave::Means;
-use crate::raw::{RawText, to_hex};
-use crate::spec::{CpuLimit, Identity, ImageRoot, LaunchSpec, Limits, Mount, Moves, OpenMode, Rlimit, Root, Stdio};
-use crate::{embed, probe};
+use crate::launch::spec::{
+    CpuLimit, Hooks, ImageRoot, LaunchSpec, Limits, Means, Mount, Moves, OpenMode, Rlimit, Root, Stdio,
+};
+use crate::sys::identity::Identity;
+use crate::sys::probe;
+use crate::sys::text::{RawText, to_hex};
+
+#[doc(hidden)]
+pub use crate::former::launcher::*;
 
 /// What all launches on this node share.
 #[derive(Clone, Debug)]
@@ -56,7 +61,7 @@ pub struct Site {
 
 /// Why a launch can't be used.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum LaunchError {
+pub enum BadLaunch {
     /// The message lacks a part.
     #[error("the controller's launch has no {0}")]
     Missing(&'static str),
@@ -84,7 +89,7 @@ pub enum LaunchError {
     },
 }
 
-impl LaunchError {
+impl BadLaunch {
     /// Whether another attempt would fail alike.
     pub fn kind(&self) -> ExitKind {
         match self {
@@ -150,8 +155,8 @@ impl Site {
     ///
     /// # Errors
     /// The launch is not complete or not sound.
-    pub fn spec(&self, launch: &pb::Launch) -> Result<LaunchSpec, LaunchError> {
-        let user = launch.user.as_ref().ok_or(LaunchError::Missing("user"))?;
+    pub fn spec(&self, launch: &pb::Launch) -> Result<LaunchSpec, BadLaunch> {
+        let user = launch.user.as_ref().ok_or(BadLaunch::Missing("user"))?;
         let texts = [("an argument", &launch.args), ("the environment", &launch.environment)];
         for (what, list) in texts {
             list.iter().try_for_each(|text| no_nul(what, text))?;
@@ -159,7 +164,7 @@ impl Site {
         if let Some(bad) =
             launch.environment.iter().find(|text| text.iter().position(|b| *b == b'=').is_none_or(|at| at == 0))
         {
-            return Err(LaunchError::Variable(String::from_utf8_lossy(bad).into_owned()));
+            return Err(BadLaunch::Variable(String::from_utf8_lossy(bad).into_owned()));
         }
         let gpus = launch.limits.iter().flat_map(|limits| &limits.gres).filter(|share| share.name == GPU);
         Ok(LaunchSpec {
@@ -184,7 +189,7 @@ impl Site {
                 open_mode: if launch.append { OpenMode::Append } else { OpenMode::Truncate },
             },
             umask: launch.umask & 0o777,
-            rlimits: launch.rlimits.iter().filter_map(rlimit).collect(),
+            rlimits: launch.rlimits.iter().filter_map(|limit| Rlimit::new(limit.resource, limit.soft)).collect(),
             limits: self.limits(&launch.limits.clone().unwrap_or_default())?,
             root: self.root(launch.image.as_ref())?,
             mounts: launch.mounts.iter().map(|mount| self.mount(mount)).collect::<Result<_, _>>()?,
@@ -216,7 +221,7 @@ impl Site {
         })
     }
 
-    fn limits(&self, limits: &pb::Limits) -> Result<Limits, LaunchError> {
+    fn limits(&self, limits: &pb::Limits) -> Result<Limits, BadLaunch> {
         let list = Some(limits.cpu_list.clone()).filter(|list| !list.is_empty() && !self.cpus_stated);
         let positions =
             limits.gres.iter().flat_map(|share| share.positions.iter().map(|at| (share.name.as_str(), *at)));
@@ -242,7 +247,7 @@ impl Site {
     }
 
     /// The device file of one resource; `None`: it has none.
-    fn device_file(&self, name: &str, position: u32) -> Result<Option<PathBuf>, LaunchError> {
+    fn device_file(&self, name: &str, position: u32) -> Result<Option<PathBuf>, BadLaunch> {
         let mut left = position;
         for have in self.gres.iter().filter(|have| have.name == name) {
             match left.checked_sub(have.count) {
@@ -250,10 +255,10 @@ impl Site {
                 None => return Ok(have.files.get(left as usize).map(PathBuf::from)),
             }
         }
-        Err(LaunchError::NoSuchGres { name: name.to_owned(), position })
+        Err(BadLaunch::NoSuchGres { name: name.to_owned(), position })
     }
 
-    fn root(&self, image: Option<&pb::Image>) -> Result<Root, LaunchError> {
+    fn root(&self, image: Option<&pb::Image>) -> Result<Root, BadLaunch> {
         let Some(image) = image else {
             let writable = self.writable.iter().filter(|path| path.is_dir()).cloned().collect();
             return Ok(Root::Host { writable });
@@ -272,7 +277,7 @@ impl Site {
         }))
     }
 
-    fn mount(&self, mount: &pb::Mount) -> Result<Mount, LaunchError> {
+    fn mount(&self, mount: &pb::Mount) -> Result<Mount, BadLaunch> {
         // The one mount that the controller adds by itself; all others are the user's and checked as such.
         let source = if mount.cluster { self.cluster_dir.as_os_str().as_encoded_bytes() } else { &mount.source };
         let source = absolute("a mount's source", source)?;
@@ -286,39 +291,14 @@ fn or<'a>(text: &'a [u8], default: &'a [u8]) -> &'a [u8] {
     if text.is_empty() { default } else { text }
 }
 
-fn no_nul(what: &'static str, text: &[u8]) -> Result<(), LaunchError> {
-    if text.contains(&0) { Err(LaunchError::Nul(what)) } else { Ok(()) }
+fn no_nul(what: &'static str, text: &[u8]) -> Result<(), BadLaunch> {
+    if text.contains(&0) { Err(BadLaunch::Nul(what)) } else { Ok(()) }
 }
 
-fn absolute(what: &'static str, path: &[u8]) -> Result<RawText, LaunchError> {
+fn absolute(what: &'static str, path: &[u8]) -> Result<RawText, BadLaunch> {
     no_nul(what, path)?;
     let text = RawText(path.to_vec());
-    if Path::is_absolute(text.as_path()) { Ok(text) } else { Err(LaunchError::Relative { what, path: text.lossy() }) }
-}
-
-/// Names of Linux resource limits, by their numbers.
-const RLIMITS: [&str; 16] = [
-    "CPU",
-    "FSIZE",
-    "DATA",
-    "STACK",
-    "CORE",
-    "RSS",
-    "NPROC",
-    "NOFILE",
-    "MEMLOCK",
-    "AS",
-    "LOCKS",
-    "SIGPENDING",
-    "MSGQUEUE",
-    "NICE",
-    "RTPRIO",
-    "RTTIME",
-];
-
-fn rlimit(limit: &pb::Rlimit) -> Option<Rlimit> {
-    let name = RLIMITS.get(limit.resource as usize)?;
-    Some(Rlimit { name: (*name).to_owned(), soft: limit.soft })
+    if Path::is_absolute(text.as_path()) { Ok(text) } else { Err(BadLaunch::Relative { what, path: text.lossy() }) }
 }
 
 #[cfg(test)]
@@ -341,7 +321,7 @@ mod tests {
             means: Means::default(),
             cpus_stated,
             gres: ["gpu:a:2:/dev/a0,/dev/a1", "net:100", "gpu:none:1", "gpu:b:1:/dev/b0"]
-                .map(|text| crate::probe::gres(text).unwrap())
+                .map(|text| crate::sys::probe::gres(text).unwrap())
                 .to_vec(),
             gpus: Default::default(),
         }

@@ -11,22 +11,26 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
-use gpun_core::{checkpoint::TakenBack, node::Inventory};
-use gpun_proto::{
-    admission::{Gate, Limits, raise_file_limit},
-    folders::{BADGE_FILE, CLUSTER_KEY_FILE},
-    trust::Badge,
-};
+use gpun_core::checkpoint::TakenBack;
+use gpun_core::node::Inventory;
+use gpun_proto::admission::{Gate, Limits, raise_file_limit};
+use gpun_proto::folders::{BADGE_FILE, CLUSTER_KEY_FILE};
+use gpun_proto::trust::Badge;
+use gpund::checkpoint::vault::Vault;
+use gpund::checkpoint::vault::direct::Desk;
 use gpund::config::{Args, Machine};
-use gpund::daemon::{Daemon, Event};
+use gpund::container::image;
+use gpund::daemon::Daemon;
+use gpund::event::Event;
 use gpund::gpu::{Gpus, monitor};
+use gpund::launch::spec::Place;
 use gpund::launcher::{Site, cgroup_parent};
-use gpund::link::{Link, remembered};
-use gpund::sys::Linux;
-use gpund::users::{self, Way};
-use gpund::vault::direct::Desk;
-use gpund::vault::{Place, Vault};
-use gpund::{cgroup, doctor, image, owner, probe, recover, scratch, step};
+use gpund::network::controller::{Link, remembered};
+use gpund::network::users::{self, Way};
+use gpund::network::{owner, steps};
+use gpund::shim::recover;
+use gpund::sys::{Linux, cgroup, probe};
+use gpund::{doctor, scratch};
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::UnboundedSender;
@@ -200,9 +204,15 @@ fn run(args: &Args, files: u64) -> Result<()> {
         }
     };
     let launches_max = machine.launches_max.unwrap_or_else(|| probe::usable_cpus() + 2);
-    tracing::info!(node = args.node, cpus = inventory.cpus, memory_mib = inventory.memory.0, launches_max, "starts");
+    tracing::info!(
+        node = args.node,
+        cpus = inventory.cpus,
+        memory_mib = inventory.memory.0,
+        launches_max,
+        "node daemon starts"
+    );
     // Bound before the controller hears of this node: whoever is told the port finds it.
-    let network = step::door::open_network(&args.controllers, &node_dir.join("step.port")).inspect_err(|error| {
+    let network = steps::open_network(&args.controllers, &node_dir.join("step.port")).inspect_err(|error| {
         tracing::warn!(%error, "steps are not reached from other machines: no port can be listened on");
     });
     let network = network.ok();
@@ -308,17 +318,17 @@ async fn serve(
         let _ = stop.send(Event::Stop);
     });
     let door = doors.local;
-    let listener = step::door::open(door).with_context(|| format!("{} can't be listened on", door.display()))?;
-    tokio::spawn(step::door::serve(listener, gate.clone(), daemon.events()));
+    let listener = steps::open(door).with_context(|| format!("{} can't be listened on", door.display()))?;
+    tokio::spawn(steps::serve(listener, gate.clone(), daemon.events()));
     let listener =
-        step::door::open(doors.owner).with_context(|| format!("{} can't be listened on", doors.owner.display()))?;
+        steps::open(doors.owner).with_context(|| format!("{} can't be listened on", doors.owner.display()))?;
     tokio::spawn(owner::serve(listener, gate.clone(), doors.owners.clone(), daemon.events()));
     if let Some((dir, way)) = &doors.users {
         users::serve(dir, &gate, way).with_context(|| format!("users can't be let in at {}", dir.display()))?;
     }
     if let Some(listener) = doors.network {
         let listener = tokio::net::TcpListener::from_std(listener)?;
-        tokio::spawn(step::door::serve_network(listener, gate, daemon.events(), doors.desk));
+        tokio::spawn(steps::serve_network(listener, gate, daemon.events(), doors.desk));
     }
     tokio::spawn(link(daemon.events(), daemon.taken_back()).run());
     daemon.run(events).await;

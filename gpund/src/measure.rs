@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use gpun_proto::pb::{StepUse, TaskUse};
 use nix::unistd::{SysconfVar, sysconf};
 
-use crate::cgroup::{BESIDE, Cgroups};
-use crate::gpu::{Gpus, Sort};
-use crate::jobdir::JobDir;
-use crate::spec::LaunchSpec;
-use crate::step::own;
+use crate::gpu::Gpus;
+use crate::launch::folder::JobDir;
+use crate::launch::gpus::Sort;
+use crate::launch::spec::LaunchSpec;
+use crate::step::own_container;
 use crate::step::record::StepFiles;
+use crate::sys::cgroup::{BESIDE, Cgroups};
 
 /// Most processes of a step that are looked at.
 const PROCESSES_MAX: usize = 4096;
@@ -67,7 +68,8 @@ pub(crate) fn with_gpus(cgroups: &Cgroups, dir: &JobDir, spec: &LaunchSpec, gpus
         found.push(usage(None, &[(0, first)], &script, units));
     }
     // A step with a container of its own has its group below that, which may have the same name.
-    let containers = folders(&group).into_iter().filter(|(name, _)| own::is_part(name)).map(|(_, folder)| folder);
+    let containers =
+        folders(&group).into_iter().filter(|(name, _)| own_container::is_part(name)).map(|(_, folder)| folder);
     for container in containers.chain([group.clone()]) {
         for (name, folder) in folders(&container).into_iter().filter(|(name, folder)| !folder.join(name).is_dir()) {
             let Some(step) = name.strip_prefix("step_").and_then(|step| step.parse().ok()) else { continue };

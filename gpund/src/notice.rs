@@ -4,7 +4,7 @@ use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 
-use crate::spec::LaunchSpec;
+use crate::launch::spec::LaunchSpec;
 use crate::sys::as_user;
 
 /// The text with `{time}` replaced by the present local time, ending in a line feed.

@@ -9,8 +9,8 @@ use gpun_node::ledger::Record;
 use gpun_node::shimlink::{Act, Target};
 use serde_json::json;
 
-use crate::jobdir::JobDir;
-use crate::{leave, step};
+use crate::launch::folder::JobDir;
+use crate::{checkpoint, step};
 
 fn folder(commit: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(commit)
@@ -29,7 +29,7 @@ fn the_files_of_04f654c_are_read() {
     dir.check_takes_steps().unwrap();
     assert_eq!(dir.read_launch().unwrap().limits.memory_mib, Some(200));
     assert!(dir.read_running().unwrap().is_some());
-    assert_eq!(leave::kept(&dir).len(), 1);
+    assert_eq!(checkpoint::kept(&dir).len(), 1);
     assert_eq!(step::away::read(dir.path(), 0).unwrap().grant.memory_mib, Some(100));
     let record: Record = serde_json::from_slice(&std::fs::read(dir.path().join("agent.json")).unwrap()).unwrap();
     assert_eq!(record.wish.node_down_s, 300);

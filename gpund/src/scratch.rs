@@ -11,10 +11,10 @@ use std::{fs, io};
 
 use gpun_node::shimlink::{Act, Event};
 
-use crate::jobdir::JobDir;
+use crate::launch::folder::JobDir;
+use crate::launch::shim_client::ShimClient;
+use crate::launch::spec::LaunchSpec;
 use crate::notice;
-use crate::shim_client::ShimClient;
-use crate::spec::LaunchSpec;
 use crate::sys::tree::{self, Amount};
 
 /// A job is expected to write no more than this in a second; files that are allocated without being written are faster.

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use gpun_node::agent::Key;
-use gpun_node::phase::{ExitRecord, Leaving, Phase};
+use gpun_node::phase::{ExitRecord, Phase};
 use gpun_node::shimlink::{Act, Event as Line, Request};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
@@ -15,27 +15,19 @@ use tokio::process::{Child, Command};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::task::spawn_blocking;
 
-use crate::daemon::Event;
-use crate::jobdir::JobDir;
-use crate::shim_client::socket_path;
+use crate::container::accounts;
+use crate::event::{Event, ShimEvent};
+use crate::launch::folder::JobDir;
+use crate::launch::shim_client::socket_path;
+use crate::notice;
+use crate::shim::recover;
 use crate::sys::{Linux, Sys};
-use crate::{accounts, notice, recover};
+
+#[doc(hidden)]
+pub use crate::former::watch::*;
 
 /// How long until a supervisor that lives but does not answer is tried again.
 const AGAIN: Duration = Duration::from_millis(200);
-
-/// What the daemon hears of one job.
-#[derive(Debug)]
-pub enum News {
-    /// How far it is.
-    Phase(Phase),
-    /// It runs on, and could not be saved.
-    NotSaved(String),
-    /// It runs on, and could go on from here.
-    Saved(Leaving),
-    /// Its supervisor is gone; always the last word.
-    Closed,
-}
 
 /// What a task needs to know.
 pub struct Watch {
@@ -80,10 +72,10 @@ impl Watch {
         {
             tracing::warn!(job = %self.key, %error, "the supervisor can't be waited for");
         }
-        self.tell(News::Closed);
+        self.tell(ShimEvent::Closed);
     }
 
-    fn tell(&self, news: News) {
+    fn tell(&self, news: ShimEvent) {
         // The daemon ends first: then nobody has to hear it.
         let _ = self.news.send(Event::Job(self.key, news));
     }
@@ -128,12 +120,12 @@ impl Watch {
                 Ok(ended)
             }
             Line::Saved(saved) => {
-                self.tell(News::Saved(saved));
+                self.tell(ShimEvent::Saved(saved));
                 Ok(false)
             }
             Line::NotSaved { why } => {
                 tracing::info!(job = %self.key, why, "not saved");
-                self.tell(News::NotSaved(why));
+                self.tell(ShimEvent::NotSaved(why));
                 Ok(false)
             }
             Line::Done { seq, error, usage: _ } => {
@@ -152,7 +144,7 @@ impl Watch {
         {
             self.say_oom().await;
         }
-        self.tell(News::Phase(phase));
+        self.tell(ShimEvent::Phase(phase));
     }
 
     async fn say_oom(&self) {

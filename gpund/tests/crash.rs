@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use gpun_node::phase::{ExitKind, Phase};
 use gpun_node::shimlink::Act;
-use gpund::recover::{self, CleanError};
+use gpund::shim::recover::{self, CleanError};
 use gpund::sys::Linux;
 
 use common::{HANG, Node, out, until};
@@ -140,7 +140,7 @@ fn a_live_supervisor_is_left_alone_and_many_may_listen() {
     assert_eq!(seen.phase, Phase::Running(running.clone()));
 
     // gpund was restarted: a new connection is told where things stand.
-    let mut second = gpund::shim_client::ShimClient::connect(job.dir.path()).unwrap();
+    let mut second = gpund::launch::shim_client::ShimClient::connect(job.dir.path()).unwrap();
     second.set_timeout(HANG).unwrap();
     assert_eq!(second.next_event().unwrap(), Some(gpun_node::shimlink::Event::Phase(Phase::Running(running))));
     until("it runs", || out(&spec).contains("ready"));

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use gpund::gpu::Found;
+use gpund::launch::gpus::Found;
 use gpund::sys::cuda::{self, Cuda, Failure};
 
 fn doubles() -> tempfile::TempDir {

@@ -9,9 +9,9 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use gpun_node::phase::ExitKind;
-use gpund::image::Budget;
-use gpund::raw::to_hex;
-use gpund::spec::{ImageRoot, LaunchSpec, Mount, Root};
+use gpund::launch::spec::{ImageRoot, LaunchSpec, Mount, Root};
+use gpund::sys::budget::Budget;
+use gpund::sys::text::to_hex;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use tar::EntryType::{Directory, Link, Regular, Symlink};
@@ -231,11 +231,11 @@ fn every_form_of_an_image_gives_the_same_job() {
 
 #[test]
 fn a_layer_stays_while_a_job_uses_it() {
-    use gpund::image::collect::collect;
+    use gpund::container::image::collect::collect;
     use std::time::{Duration, SystemTime};
     let node = Node::new();
     let path = write_folder(&node.root.path().join("layout"), &layout(&layers()));
-    let store = gpund::image::store(&node.root.path().join("share"));
+    let store = gpund::container::image::store(&node.root.path().join("share"));
     let later = SystemTime::now() + Duration::from_secs(86_400);
     let spec = spec(&node, image(&path));
     let mut job = node.launch(&spec, "#!/bin/sh\nbusybox sleep 1000\n");
@@ -435,7 +435,8 @@ fn no_layer_writes_outside_its_folder() {
         }
         let into = dir.path().join(format!("into{i}"));
         fs::create_dir(&into).unwrap();
-        let error = gpund::image::unpack(&mut finish(tar).as_slice(), &into, &Budget::new(1 << 30, 1000)).unwrap_err();
+        let error =
+            gpund::sys::layer::unpack(&mut finish(tar).as_slice(), &into, &Budget::new(1 << 30, 1000)).unwrap_err();
         assert!(!error.to_string().is_empty());
         assert_eq!(fs::read_dir(&outside).unwrap().count(), 1, "row {i}");
         assert_eq!(fs::metadata(outside.join("file")).unwrap().nlink(), 1, "row {i}");
@@ -447,7 +448,7 @@ fn no_layer_writes_outside_its_folder() {
     member(&mut tar, "link", Regular, "", b"replaced", 0o644);
     let into = dir.path().join("good");
     fs::create_dir(&into).unwrap();
-    gpund::image::unpack(&mut finish(tar).as_slice(), &into, &Budget::new(1 << 30, 1000)).unwrap();
+    gpund::sys::layer::unpack(&mut finish(tar).as_slice(), &into, &Budget::new(1 << 30, 1000)).unwrap();
     assert_eq!(fs::read_to_string(into.join("abs/file")).unwrap(), "x");
     assert_eq!(fs::read_to_string(into.join("link")).unwrap(), "replaced");
     assert_eq!(fs::metadata(into.join("link")).unwrap().mtime(), 1_000_000_000);
@@ -461,8 +462,8 @@ fn a_copy_is_what_the_overlay_shows() {
     for (i, layer) in layers().iter().enumerate() {
         let into = dir.path().join(format!("layer{i}"));
         fs::create_dir(&into).unwrap();
-        gpund::image::unpack(&mut layer.as_slice(), &into, &Budget::new(1 << 30, 1000)).unwrap();
-        gpund::image::copy_layer(&into, &whole).unwrap();
+        gpund::sys::layer::unpack(&mut layer.as_slice(), &into, &Budget::new(1 << 30, 1000)).unwrap();
+        gpund::sys::layer::copy_layer(&into, &whole).unwrap();
     }
     let mut names: Vec<String> =
         fs::read_dir(&whole).unwrap().map(|e| e.unwrap().file_name().into_string().unwrap()).collect();

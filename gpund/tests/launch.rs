@@ -8,8 +8,8 @@ use std::os::unix::fs::PermissionsExt;
 
 use gpun_node::phase::ExitKind;
 use gpun_node::shimlink::Target;
-use gpund::cgroup::Cgroups;
 use gpund::sys::Linux;
+use gpund::sys::cgroup::Cgroups;
 
 use common::{Node, UID, out, until};
 
@@ -149,7 +149,7 @@ fn streams_and_work_directory_behave_as_in_slurm() {
     let mut spec = node.spec();
     let work = spec.work_dir.as_path().to_owned();
     spec.stdio.stderr = work.join("new/dir/err").as_path().into();
-    spec.stdio.open_mode = gpund::spec::OpenMode::Append;
+    spec.stdio.open_mode = gpund::launch::spec::OpenMode::Append;
     fs::write(work.join("out"), "before\n").unwrap();
     std::os::unix::fs::chown(work.join("out"), Some(UID), Some(UID)).unwrap();
     fs::write(work.join("in"), "input\n").unwrap();
@@ -175,7 +175,7 @@ fn arguments_environment_and_limits_reach_the_script() {
     spec.args = vec!["a b".into(), "".into(), vec![0xff].into()];
     spec.env.push(b"RAW=\xfe".to_vec().into());
     spec.umask = 0o077;
-    spec.rlimits = vec![gpund::spec::Rlimit { name: "NOFILE".into(), soft: 77 }];
+    spec.rlimits = vec![gpund::launch::spec::Rlimit { name: "NOFILE".into(), soft: 77 }];
     let script = "#!/bin/sh\nprintf '%s|' \"$@\"; printf '%s|' \"$RAW\"; env | grep -v TASK_PID | sort | tr '\\n' '|'; umask; ulimit -n\n";
     let exit = node.launch(&spec, script).wait();
     node.assert_clean(&spec);
@@ -197,7 +197,7 @@ fn fifty_megabytes_come_out_byte_exact() {
     let bytes = fs::read(spec.stdio.stdout.as_path()).unwrap();
     assert_eq!(bytes.len(), 52_428_800);
     use sha2::Digest;
-    let sum = gpund::raw::to_hex(&sha2::Sha256::digest(&bytes));
+    let sum = gpund::sys::text::to_hex(&sha2::Sha256::digest(&bytes));
     assert!(fs::read_to_string(spec.work_dir.as_path().join("sum")).unwrap().starts_with(&sum));
     node.assert_clean(&spec);
 }
@@ -279,7 +279,7 @@ fn a_fork_bomb_is_held_and_killed() {
     until("it forks", || out(&spec).contains("ready"));
     let procs = || {
         let folder =
-            gpund::cgroup::Cgroups::detect(&gpund::sys::Linux).unwrap().folder("pids", &spec.cgroup()).unwrap();
+            gpund::sys::cgroup::Cgroups::detect(&gpund::sys::Linux).unwrap().folder("pids", &spec.cgroup()).unwrap();
         fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default().lines().count()
     };
     until("it is at its limit", || procs() > 50);
@@ -305,7 +305,7 @@ fn over_its_memory_is_told() {
 fn cpu_and_memory_limits_are_the_cgroups() {
     let node = Node::new();
     let mut spec = node.spec();
-    spec.limits.cpu = Some(gpund::spec::CpuLimit { count: 2, quota: true, list: Some("0".into()) });
+    spec.limits.cpu = Some(gpund::launch::spec::CpuLimit { count: 2, quota: true, list: Some("0".into()) });
     spec.limits.memory_mib = Some(64);
     let mut job = node.launch(&spec, "#!/bin/sh\ncat /proc/self/cgroup; nproc; echo ready; sleep 1000\n");
     job.until_running();
@@ -359,7 +359,7 @@ fn a_job_that_fills_the_nodes_disk_still_reports_its_end() {
 #[test]
 fn what_cannot_be_launched_says_why() {
     let node = Node::new();
-    type Change = fn(&mut gpund::spec::LaunchSpec);
+    type Change = fn(&mut gpund::launch::spec::LaunchSpec);
     let rows: [(Change, ExitKind, &str); 5] = [
         (|s| s.limits.devices.push("/dev/none".into()), ExitKind::NodeFailed, "cannot give the job /dev/none"),
         (|s| s.runc = "/no/such/runc".into(), ExitKind::NodeFailed, "cannot start the OCI runtime /no/such/runc"),
@@ -380,12 +380,16 @@ fn what_cannot_be_launched_says_why() {
 #[test]
 fn no_request_is_taken_for_a_fault_of_the_node() {
     let node = Node::new();
-    type Change = fn(&mut gpund::spec::LaunchSpec);
+    type Change = fn(&mut gpund::launch::spec::LaunchSpec);
     let long = |start: &str| format!("{start}/{}", "a".repeat(300));
-    let limit = |name: &str| gpund::spec::Rlimit { name: name.into(), soft: 0 };
+    let limit = |name: &str| gpund::launch::spec::Rlimit { name: name.into(), soft: 0 };
     let runs: [(&str, Change, &str); 10] = [
         ("memory", |s| s.limits.memory_mib = Some(1), "ran\n"),
-        ("CPUs", |s| s.limits.cpu = Some(gpund::spec::CpuLimit { count: u32::MAX, quota: false, list: None }), "ran\n"),
+        (
+            "CPUs",
+            |s| s.limits.cpu = Some(gpund::launch::spec::CpuLimit { count: u32::MAX, quota: false, list: None }),
+            "ran\n",
+        ),
         ("folder", |s| s.work_dir = "/etc/passwd".into(), "going to /tmp instead\nran\n"),
         ("folder below a file", |s| s.work_dir = "/etc/passwd/x".into(), "going to /tmp instead\nran\n"),
         ("home", |s| s.identity.home = "relative".into(), "ran\n"),
@@ -413,7 +417,7 @@ fn no_request_is_taken_for_a_fault_of_the_node() {
         assert_eq!(exit.kind, ExitKind::Exited, "{name}: {exit:?}");
     }
     let long_folder = long("/data");
-    let refused: [(&str, &dyn Fn(&mut gpund::spec::LaunchSpec), &str); 7] = [
+    let refused: [(&str, &dyn Fn(&mut gpund::launch::spec::LaunchSpec), &str); 7] = [
         ("target in the system", &|s| s.mounts.push(bind("/opt", "/usr/none")), "it is not there"),
         ("folder on a file", &|s| s.mounts.push(bind("/opt", "/etc/passwd")), "not a directory"),
         ("target below a file", &|s| s.mounts.push(bind("/opt", "/etc/passwd/x")), "it is not there"),
@@ -516,7 +520,7 @@ fn an_exchanged_link_makes_nothing_in_other_folders() {
     link("work", "first");
     link("first/output", "second");
     let mut spec = node.spec();
-    spec.root = gpund::spec::Root::Host { writable: vec![homes] };
+    spec.root = gpund::launch::spec::Root::Host { writable: vec![homes] };
     spec.work_dir = mine.join("work").as_path().into();
     spec.stdio.stdout = mine.join("work/output/out").as_path().into();
     spec.stdio.stderr = spec.stdio.stdout.clone();
@@ -545,8 +549,8 @@ fn nobody_but_root_controls_process_1() {
     assert!(out.ends_with("/\n") && out.lines().count() == 4, "{out}");
 }
 
-fn bind(source: &str, target: &str) -> gpund::spec::Mount {
-    gpund::spec::Mount {
+fn bind(source: &str, target: &str) -> gpund::launch::spec::Mount {
+    gpund::launch::spec::Mount {
         source: source.into(),
         target: target.into(),
         read_only: false,

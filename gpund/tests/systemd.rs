@@ -10,9 +10,8 @@ use std::process::Command;
 use gpun_node::phase::Leaving;
 use gpun_node::shimlink::{Act, Target};
 use gpund::config::Machine;
-use gpund::jobdir::JobDir;
-use gpund::leave::Means;
-use gpund::spec::{LaunchSpec, Limits};
+use gpund::launch::folder::JobDir;
+use gpund::launch::spec::{LaunchSpec, Limits, Means};
 use nix::sys::signal::{Signal, kill};
 
 use common::{Node, SHIM, UID, out, until};

@@ -1,6 +1,7 @@
 //! Invariants by absence, at the level of text: what no file may hold.
 
 mod manifests;
+mod rings;
 mod source;
 mod text;
 
@@ -36,7 +37,7 @@ pub fn check(context: &Context) -> Result<()> {
         println!("tidy: {finding}");
     }
     if findings.is_empty() {
-        println!("tidy: {} files are", files.len());
+        println!("tidy: {} files are in order", files.len());
         return Ok(());
     }
     bail!("tidy found {} things that do not belong", findings.len())
@@ -45,6 +46,7 @@ pub fn check(context: &Context) -> Result<()> {
 fn findings(files: &Files) -> Vec<Finding> {
     let mut found: Vec<Finding> = files.iter().flat_map(|(path, text)| source::check(path, text)).collect();
     found.extend(manifests::check(files));
+    found.extend(rings::check(files));
     let built = files.keys().filter(|path| path.split('/').rev().skip(1).any(|folder| folder == "target"));
     let message = "it is build output; take it out with `git rm --cached`";
     found.extend(built.map(|path| Finding { path: path.clone(), line: 1, message: message.to_owned() }));

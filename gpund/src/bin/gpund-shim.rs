@@ -1,6 +1,6 @@
 //! The per-job supervisor: parent of one container, outlives gpund.
 //!
-//! Started by [`gpund::jobdir::JobDir::shim_command`] with the job's folder as its argument, its lock as standard input
+//! Started by [`gpund::launch::folder::JobDir::shim_command`] with the job's folder as its argument, its lock as standard input
 //! and its listening socket as standard output.
 
 use std::ffi::OsString;
@@ -10,14 +10,17 @@ use std::os::unix::net::UnixListener;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
+use clap::ValueEnum;
 use gpun_node::phase::ExitKind;
-use gpund::cgroup::Cgroups;
-use gpund::jobdir::JobDir;
-use gpund::leave;
-use gpund::step::{away, run};
-use gpund::supervise::{self, Supervisor};
+use gpund::launch::folder::JobDir;
+use gpund::launch::shim_mode::ShimMode;
+use gpund::shim::socket;
+use gpund::shim::supervisor::{self, Supervisor};
+use gpund::step::{away, pmi, run};
+use gpund::sys::cgroup::Cgroups;
 use gpund::sys::{self, Linux};
+use gpund::{checkpoint, gpu};
 use nix::sys::resource::{Resource, setrlimit};
 
 /// The most memory that unpacking an image may take, in bytes.
@@ -35,40 +38,45 @@ fn main() -> ExitCode {
 
 fn run() -> Result<()> {
     let mut args = std::env::args_os().skip(1);
-    match std::env::args_os().nth(1) {
-        Some(first) if first == "step" => return run_step(args.nth(1), args.next(), args.next()),
-        Some(first) if first == "pmix" => return Ok(gpund::step::pmi::helper::run()?),
-        Some(first) if first == "gpu" => {
-            let what = args.nth(1).unwrap_or_default();
-            return Ok(gpund::gpu::run(&what.to_string_lossy(), args.next().unwrap_or_default().as_ref())?);
+    let first = args.next().context("usage: gpund-shim JOB_FOLDER; gpund starts it")?;
+    let Some(mode) = first.to_str().and_then(|word| ShimMode::from_str(word, false).ok()) else {
+        ensure!(args.next().is_none(), "there is no mode {}", first.display());
+        return supervise(JobDir::new(first));
+    };
+    let mut next = || args.next().with_context(|| format!("gpund-shim {} lacks an argument", mode.word()));
+    let number = |word: OsString| word.to_str().and_then(|word| word.parse::<u64>().ok()).context("not a number");
+    // The last line of an error is what the job's user reads.
+    match mode {
+        ShimMode::Step => run_step(&JobDir::new(next()?), number(next()?)?.try_into()?, &next()?)?,
+        ShimMode::Steps => {
+            let dir = JobDir::new(next()?);
+            away::start_again(&dir, &dir.images())?;
         }
-        Some(first) if first == "unpack" => return unpack(args.nth(1)),
-        Some(first) if first == "dump" => {
-            return of_job(args, |dir, within_s| leave::dump(dir, Duration::from_secs(within_s), false).map(drop));
-        }
-        Some(first) if first == "keep" => {
-            return of_job(args, |dir, within_s| leave::keep(dir, Duration::from_secs(within_s)));
-        }
-        Some(first) if first == "save" => return of_job(args, leave::save),
-        Some(first) if first == "steps" => {
-            return of_job(args, |dir, _| away::start_again(dir, &leave::image_folder(dir)));
-        }
-        Some(first) if first == "step-again" => {
+        ShimMode::StepAgain => {
             sys::become_session_leader();
-            return of_job(args, |dir, step| run::again(dir, step as u32).map_err(std::io::Error::other));
+            run::again(&JobDir::new(next()?), number(next()?)?.try_into()?)?;
         }
-        Some(first) if first == "fetch" => return of_job(args, |dir, _| leave::fetch(dir)),
-        Some(first) if first == "restore" => {
-            let (code, error) = leave::restore(&JobDir::new(args.nth(1).unwrap_or_default()), args);
+        ShimMode::Pmix => pmi::helper::run()?,
+        ShimMode::Gpu => match (&*next()?.to_string_lossy(), next()?) {
+            ("off", folder) => checkpoint::gpu::off(&JobDir::new(folder))?,
+            ("on", folder) => checkpoint::gpu::on(&JobDir::new(folder))?,
+            (what, path) => gpu::run(what, path.as_ref())?,
+        },
+        ShimMode::Unpack => unpack(&JobDir::new(next()?))?,
+        ShimMode::Dump => drop(checkpoint::dump(&JobDir::new(next()?), Duration::from_secs(number(next()?)?), false)?),
+        ShimMode::Keep => checkpoint::keep(&JobDir::new(next()?), Duration::from_secs(number(next()?)?))?,
+        ShimMode::Save => checkpoint::save(&JobDir::new(next()?), number(next()?)?)?,
+        ShimMode::Fetch => checkpoint::fetch(&JobDir::new(next()?))?,
+        ShimMode::Restore => {
+            let (code, error) = checkpoint::restore(&JobDir::new(next()?), args);
             eprintln!("{error}");
             std::process::exit(code)
         }
-        _ => {}
     }
-    let (Some(path), None) = (args.next(), args.next()) else {
-        bail!("usage: gpund-shim JOB_FOLDER, started by gpund")
-    };
-    let dir = JobDir::new(path);
+    Ok(())
+}
+
+fn supervise(dir: JobDir) -> Result<()> {
     if dir.lock()?.is_some() {
         bail!("{} is not locked: start it as gpund does", dir.path().display());
     }
@@ -86,52 +94,32 @@ fn run() -> Result<()> {
         eprintln!("gpund-shim: cannot leave the service's cgroup: {e}");
     }
     let mut supervisor = Supervisor::new(&system, dir.clone(), spec, cgroups);
-    supervise::run(&mut supervisor, &listener, &children, log_start)?;
-    supervise::remove_socket(&system, &dir)?;
+    socket::run(&mut supervisor, &listener, &children, log_start)?;
+    socket::remove_socket(&system, &dir)?;
     Ok(())
 }
 
-/// `gpund-shim step JOB_FOLDER STEP GRANT`, with srun's connection as standard input.
-fn run_step(folder: Option<OsString>, step: Option<OsString>, grant: Option<OsString>) -> Result<()> {
-    let step = step.and_then(|step| step.into_string().ok()).and_then(|step| step.parse().ok());
-    let grant = grant.and_then(|grant| serde_json::from_str(&grant.to_string_lossy()).ok());
-    let (Some(folder), Some(step), Some(grant)) = (folder, step, grant) else {
-        bail!("usage: gpund-shim step JOB_FOLDER STEP GRANT, started by gpund")
-    };
+fn run_step(dir: &JobDir, step: u32, grant: &OsString) -> Result<()> {
+    let grant = serde_json::from_str(&grant.to_string_lossy()).context("cannot read the step's grant")?;
     sys::become_session_leader();
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
-    let dir = JobDir::new(folder);
     let spec = dir.read_launch().context("cannot read launch.json")?;
     let cgroups = Cgroups::detect(&Linux).context("cannot read the mounted cgroups")?;
     if let Err(e) = cgroups.leave_service(&Linux, &spec.cgroup_parent) {
         eprintln!("gpund-shim: cannot leave the service's cgroup: {e}");
     }
     let socket: OwnedFd = std::io::stdin().as_fd().try_clone_to_owned()?;
-    gpund::step::run::run(&dir, step, grant, socket)
+    run::run(dir, step, grant, socket)
 }
 
-/// `gpund-shim dump|keep|save|fetch|steps|step-again JOB_FOLDER [NUMBER]`, children of the job's supervisor.
-fn of_job(args: impl Iterator<Item = OsString>, work: impl Fn(&JobDir, u64) -> std::io::Result<()>) -> Result<()> {
-    let mut args = args.skip(1);
-    let Some(folder) = args.next() else {
-        bail!("usage: gpund-shim dump|save|fetch JOB_FOLDER, started by gpund-shim")
-    };
-    let number = args.next().and_then(|number| number.to_str()?.parse().ok()).unwrap_or(0);
-    // The last line is what the job's user reads.
-    work(&JobDir::new(folder), number).map_err(Into::into)
-}
-
-/// `gpund-shim unpack JOB_FOLDER`, a child of the job's supervisor.
-fn unpack(folder: Option<OsString>) -> Result<()> {
-    let Some(folder) = folder else { bail!("usage: gpund-shim unpack JOB_FOLDER, started by gpund-shim") };
+fn unpack(dir: &JobDir) -> Result<()> {
     // Some headers of an archive are read as a whole, however long they are.
     setrlimit(Resource::RLIMIT_AS, UNPACK_MEMORY, UNPACK_MEMORY)?;
-    let dir = JobDir::new(folder);
     let spec = dir.read_launch().context("cannot read launch.json")?;
-    let Err(error) = gpund::image::unpack_for(&Linux, &dir, &spec) else { return Ok(()) };
+    let Err(error) = gpund::container::image::unpack_for(&Linux, dir, &spec) else { return Ok(()) };
     eprintln!("{}", error.reason.replace('\n', " "));
     let refused = error.kind == ExitKind::LaunchFailed;
-    std::process::exit(if refused { supervise::UNPACK_REFUSED } else { 1 })
+    std::process::exit(if refused { supervisor::UNPACK_REFUSED } else { 1 })
 }
 
 /// Copies of the inherited descriptors that the runtime does not inherit in its turn.

@@ -14,15 +14,17 @@ use serde::Serialize;
 
 use super::Finding;
 use super::trial::{self, Job, PATIENCE};
+use crate::checkpoint::gpu;
 use crate::config::Machine;
 use crate::gpu::monitor::guests;
 use crate::gpu::proof::{Outcome, Proofs, never_saved};
-use crate::gpu::{Found, Given, Gpus, Permit, Sort, Unit, mover, program};
-use crate::jobdir::JobDir;
-use crate::raw::to_hex;
-use crate::spec::{LaunchSpec, Mount};
+use crate::gpu::{Gpus, program};
+use crate::launch::folder::JobDir;
+use crate::launch::gpus::{Found, Given, Permit, Sort, Unit};
+use crate::launch::spec::{LaunchSpec, Mount};
 use crate::sys::cuda::raw_uuid;
 use crate::sys::raw::open_in_root;
+use crate::sys::text::to_hex;
 
 /// The job's memory limit: less than what it has on a GPU of 8 GiB or more, so that the limit has to be raised.
 const MEMORY_MIB: u64 = 900;
@@ -238,7 +240,7 @@ impl Trial<'_> {
     fn note_calls(&self, dir: &JobDir) {
         self.calls
             .borrow_mut()
-            .extend(fs::read_to_string(mover::log_file(dir)).unwrap_or_default().lines().map(str::to_owned));
+            .extend(fs::read_to_string(gpu::log_file(dir)).unwrap_or_default().lines().map(str::to_owned));
     }
 }
 

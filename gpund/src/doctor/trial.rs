@@ -14,13 +14,13 @@ use gpun_node::phase::{ExitRecord, Leaving, Phase};
 use gpun_node::shimlink::{Act, Event, Target};
 use gpun_proto::pb;
 
-use crate::cgroup::Cgroups;
 use crate::config::Machine;
-use crate::jobdir::JobDir;
+use crate::launch::folder::JobDir;
+use crate::launch::shim_client::ShimClient;
+use crate::launch::spec::LaunchSpec;
 use crate::launcher::{Site, cgroup_parent};
-use crate::recover;
-use crate::shim_client::ShimClient;
-use crate::spec::LaunchSpec;
+use crate::shim::recover;
+use crate::sys::cgroup::Cgroups;
 use crate::sys::{Linux, tree};
 
 pub(super) const NODES: [&str; 2] = ["from", "to"];

@@ -17,7 +17,7 @@ pub(super) fn fault(seen: &Seen) -> Option<String> {
 }
 
 /// What a job with these processes uses of a GPU. Where the driver does not tell processes apart, all counts as the job's.
-pub(super) fn share(seen: &Seen, pids: &[i32]) -> GpuUsage {
+pub(crate) fn share(seen: &Seen, pids: &[i32]) -> GpuUsage {
     let Some(all) = &seen.processes else {
         return GpuUsage { percent: seen.percent, memory: MemoryMib(seen.used_mib.unwrap_or(0)) };
     };

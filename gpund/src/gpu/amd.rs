@@ -8,8 +8,9 @@ use gpun_core::gpu::GPUS_MAX;
 use gpun_node::phase::Chip;
 
 use super::sample::Seen;
-use super::{Sort, Unit, character_device, link};
-use crate::device::Device;
+use super::{character_device, link};
+use crate::launch::gpus::{Sort, Unit};
+use crate::sys::device::Device;
 
 const RENDER_MAJOR: u32 = 226;
 

@@ -17,13 +17,14 @@ use super::account::{self, Used};
 use super::offer::list_file;
 use super::proof::Proofs;
 use super::sample::{EMPTY_WITHIN, Seen};
-use super::{Given, Gpus, Sort, Unit, child};
-use crate::cgroup::Cgroups;
-use crate::daemon::boot_ms;
-use crate::jobdir::{JobDir, read_json, write_json};
+use super::{Gpus, child};
+use crate::launch::folder::{JobDir, read_json, write_json};
+use crate::launch::gpus::{Given, Sort, Unit};
+use crate::launch::shim_client::ShimClient;
+use crate::launch::spec::LaunchSpec;
 use crate::notice;
-use crate::shim_client::ShimClient;
-use crate::spec::LaunchSpec;
+use crate::sys::cgroup::Cgroups;
+use crate::sys::clock::boot_ms;
 use crate::sys::{Linux, gone_is_fine, wait_until};
 
 /// A driver that gives no sample for so long hangs.
@@ -211,7 +212,7 @@ impl Monitor {
             let _ = order(&dir, acts);
         }
         let is_stale = || Proofs::read(&gpus.node_dir, gpus.criu.as_deref()).is_stale(units);
-        let is_lent = || matches!(crate::owner::read(&gpus.node_dir), Ok(None));
+        let is_lent = || matches!(crate::eviction::read(&gpus.node_dir), Ok(None));
         if !has_guests && self.tried.is_none_or(|at| at.elapsed() > TRIAL_AGAIN) && is_stale() && is_lent() {
             self.tried = Some(Instant::now());
             tracing::info!("something was updated since `gpun doctor --gpu` passed; repeating it");

@@ -9,9 +9,10 @@ use nvml_wrapper::enum_wrappers::device::GpuVirtualizationMode;
 use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device as Handle, Nvml};
 
-use super::{Found, Sort, Unit, character_device, library, link};
-use crate::device::Device;
-use crate::sys::cuda::{self, Cuda};
+use super::{character_device, link};
+use crate::launch::gpus::{Found, Sort, Unit};
+use crate::sys::cuda::{self, Cuda, library};
+use crate::sys::device::Device;
 
 const MAJOR: u32 = 195;
 const CONTROL_MINOR: u32 = 255;

@@ -15,11 +15,12 @@ use gpun_core::node::GresInventory;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
+use super::child;
 use super::monitor::{Faults, guests};
 use super::proof::Proofs;
 use super::sample::Seen;
-use super::{Found, Given, Sort, Unit, child};
-use crate::jobdir::{read_json, write_json};
+use crate::launch::folder::{read_json, write_json};
+use crate::launch::gpus::{Found, Given, Sort, Unit};
 use crate::sys::wait_until;
 
 /// A machine with many GPUs and no persistence daemon takes its time.
@@ -247,7 +248,7 @@ mod tests {
             (&["gpu:t:1:/dev/fuse"], None),
         ];
         for (stated, right) in rows {
-            let stated: Vec<GresInventory> = stated.iter().map(|text| crate::probe::gres(text).unwrap()).collect();
+            let stated: Vec<GresInventory> = stated.iter().map(|text| crate::sys::probe::gres(text).unwrap()).collect();
             let offered = choose(&found, &stated.iter().collect::<Vec<_>>()).map(|chosen| {
                 let each = resources(&chosen)
                     .into_iter()

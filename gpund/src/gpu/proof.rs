@@ -8,20 +8,11 @@ use std::path::{Path, PathBuf};
 use gpun_node::phase::Chip;
 use serde::{Deserialize, Serialize};
 
-use super::{Sort, Unit};
-use crate::jobdir::{read_json, write_json};
+use crate::launch::folder::{read_json, write_json};
+use crate::launch::gpus::{Permit, Sort, Unit};
 
 /// The first driver that restores a program on another GPU.
 const DRIVER_MIN: u32 = 580;
-
-/// What a trial that passed allows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Permit {
-    /// How fast the driver copied a GPU's memory, in bytes a second; 0: not known.
-    pub bytes_s: u64,
-    /// A program with forked children was saved too.
-    pub forks: bool,
-}
 
 /// How a trial ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

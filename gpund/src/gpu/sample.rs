@@ -14,10 +14,11 @@ use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{EventSet, Nvml};
 use serde::{Deserialize, Serialize};
 
-use super::{Found, Sort, Unit, amd, nvidia};
-use crate::cgroup::Cgroups;
-use crate::jobdir::JobDir;
+use super::{amd, nvidia};
+use crate::launch::folder::JobDir;
+use crate::launch::gpus::{Found, Sort, Unit};
 use crate::sys::Linux;
+use crate::sys::cgroup::Cgroups;
 
 /// How long the driver may take to forget a job's processes.
 pub(super) const EMPTY_WITHIN: Duration = Duration::from_secs(4);

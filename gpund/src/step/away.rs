@@ -3,13 +3,12 @@
 //! srun's connection leads out of the job and cannot be saved. So srun closes it before, and comes back when the file
 //! [`AWAY`] is gone from the container. What the step's process knows goes with the job's processes, as a [`Session`].
 
-use std::fs;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::UnixStream as StdStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use gpun_proto::step::{AWAY, HERE};
 use serde::{Deserialize, Serialize};
@@ -20,7 +19,8 @@ use tokio::sync::oneshot;
 use super::grant::Grant;
 use super::record::{StepEnd, StepFiles};
 use super::returns;
-use crate::jobdir::JobDir;
+use crate::launch::folder::JobDir;
+use crate::launch::shim_mode::ShimMode;
 use crate::sys::{Linux, Sys, gone_is_fine};
 
 /// How long a step may take to come to where it can stand still: it may be starting or ending.
@@ -211,7 +211,7 @@ pub fn arrive(sys: &dyn Sys, dir: &JobDir, node: &str) -> io::Result<()> {
 pub fn start_again(dir: &JobDir, images: &Path) -> io::Result<()> {
     for step in saved(images) {
         let mut command = Command::new("/proc/self/exe");
-        command.arg("step-again").arg(dir.path()).arg(step.to_string());
+        command.arg(ShimMode::StepAgain.word()).arg(dir.path()).arg(step.to_string());
         // Whoever started this process waits for the end of its standard error.
         let log = fs::OpenOptions::new().append(true).create(true).open(dir.path().join("shim.log"))?;
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn()?;

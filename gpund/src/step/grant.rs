@@ -4,7 +4,7 @@ use gpun_core::desired::DesiredStep;
 use gpun_proto::pb::StepBind;
 use serde::{Deserialize, Serialize};
 
-use crate::probe::Place;
+use crate::sys::probe::Place;
 
 /// In the environment of the step's process: the key of the connection that it begins with, if that comes over a network.
 pub const SESSION: &str = "GPUN_STEP_KEY";

@@ -18,14 +18,14 @@ use tokio::process::Command;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::Instant;
 
-use super::door::{Asked, Held};
 use super::grant::{Grant, SESSION};
 use super::record::{StepEnd, StepFiles};
 use super::returns;
-use crate::daemon::Event;
-use crate::jobdir::JobDir;
-use crate::probe;
-use crate::raw::to_hex;
+use crate::event::{Event, StepConnection, StepRequest};
+use crate::launch::folder::JobDir;
+use crate::launch::shim_mode::ShimMode;
+use crate::sys::probe;
+use crate::sys::text::to_hex;
 
 /// How long somebody who asks may be ahead of the document that names the step.
 const DOCUMENT_WAIT: Duration = Duration::from_secs(10);
@@ -39,14 +39,14 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// What is known of steps.
 #[derive(Default)]
 pub struct Keeper {
-    asked: Vec<(Instant, Asked)>,
+    asked: Vec<(Instant, StepRequest)>,
     /// Since when a step is on the document.
     seen: BTreeMap<StepKey, Instant>,
     /// Steps whose processes are this one's children, with another hold on srun's connection.
-    children: BTreeMap<StepKey, Held>,
+    children: BTreeMap<StepKey, StepConnection>,
     /// Connections of steps that have ended. They stay open until the end is in the log, and srun until then: what comes after
     /// it finds the step's CPUs free.
-    closing: BTreeMap<StepKey, Held>,
+    closing: BTreeMap<StepKey, StepConnection>,
     /// Jobs that have just left the document with a step, and when.
     departed: BTreeMap<u32, Instant>,
     /// Ends that are on their way to the log.
@@ -57,7 +57,7 @@ pub struct Keeper {
 
 impl Keeper {
     /// Somebody asks.
-    pub fn ask(&mut self, asked: Asked) {
+    pub fn ask(&mut self, asked: StepRequest) {
         self.asked.push((Instant::now(), asked));
     }
 
@@ -155,7 +155,7 @@ impl Keeper {
     }
 
     /// srun comes back to a step that runs: a connection broke.
-    fn let_back(&mut self, step: StepKey, files: &StepFiles, asked: Asked) {
+    fn let_back(&mut self, step: StepKey, files: &StepFiles, asked: StepRequest) {
         match returns::hand_over(&files.socket(), &asked.hello, &asked.stream) {
             // Who looks on is not waited for at the end.
             Ok(()) if asked.hello.attach => {}
@@ -212,16 +212,20 @@ fn start(
     world: &World<'_>,
     key: Key,
     step: &DesiredStep,
-    asked: Asked,
+    asked: StepRequest,
     news: &UnboundedSender<Event>,
-) -> std::io::Result<Held> {
+) -> std::io::Result<StepConnection> {
     let dir = (world.dir)(key);
     let log = std::fs::OpenOptions::new().create(true).append(true).open(dir.path().join("shim.log"))?;
     let asked_key = Session::read(&asked.hello.random).map(|key| (SESSION, to_hex(key.bytes())));
     let (stream, held) = asked.hold()?;
     let socket: std::os::fd::OwnedFd = stream.into();
     let mut command = Command::new(world.shim);
-    command.arg("step").arg(dir.path()).arg(step.step.to_string()).arg(serde_json::to_string(&Grant::from(step))?);
+    command
+        .arg(ShimMode::Step.word())
+        .arg(dir.path())
+        .arg(step.step.to_string())
+        .arg(serde_json::to_string(&Grant::from(step))?);
     command
         .env_clear()
         .envs(asked_key)

@@ -22,12 +22,11 @@
 //! | [`record`] | how a step ended, as a file |
 
 pub mod away;
-pub mod door;
 pub mod grant;
 pub mod keeper;
 pub mod line;
 mod lineage;
-pub mod own;
+pub mod own_container;
 mod placed;
 pub mod pmi;
 pub mod record;

@@ -14,12 +14,11 @@ use super::away::Session;
 use super::grant::Grant;
 use super::lineage;
 use super::record::StepFiles;
-use crate::cgroup::Cgroups;
-use crate::jobdir::JobDir;
-use crate::probe;
-use crate::spec::LaunchSpec;
-use crate::supervise::hold_init;
-use crate::sys::{Held, Linux, Sys};
+use crate::launch::folder::JobDir;
+use crate::launch::spec::LaunchSpec;
+use crate::sys::cgroup::Cgroups;
+use crate::sys::process::hold_init;
+use crate::sys::{Held, Linux, Sys, probe};
 
 /// How long killed processes may resist.
 const KILL_PATIENCE: Duration = Duration::from_secs(10);

@@ -28,7 +28,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use super::away::{self, AGAIN, Ask, Session, TaskLeft};
 use super::grant::{self, Grant, SESSION};
 use super::line::{Line, Turn};
-use super::own::Own;
+use super::own_container::Own;
 use super::placed::{Init, Placed, note};
 use super::pmi::server::{Facts, Server};
 use super::pmi::{News, Pmi, helper};
@@ -39,11 +39,11 @@ use super::talk::{DRAIN_WAIT, Input, Talk, Valve, carry, converse, feed, finish}
 use super::task::{self, Common, Ends, Place};
 use super::terminal::Terminal;
 use super::watchers::Watchers;
-use crate::cgroup::Cgroups;
-use crate::jobdir::JobDir;
-use crate::spec::LaunchSpec;
+use crate::launch::attempts;
+use crate::launch::folder::JobDir;
+use crate::launch::spec::LaunchSpec;
+use crate::sys::cgroup::Cgroups;
 use crate::sys::{Linux, Sys, wait_for_orders};
-use crate::{disk, leave};
 
 /// How long srun may take to say what to start.
 const LAUNCH_WAIT: Duration = Duration::from_secs(60);
@@ -99,7 +99,7 @@ pub fn again(dir: &JobDir, step: u32) -> Result<()> {
     let Some(_claim) = files.claim().context("the step's folder can't be written")? else {
         bail!("step {step} was started before");
     };
-    let session = away::read(&leave::image_folder(dir), step).context("the checkpoint does not tell of it")?;
+    let session = away::read(&dir.images(), step).context("the checkpoint does not tell of it")?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let started_ms = Linux.now_ms();
     let end = runtime.block_on(go_on(dir, step, session, &files));
@@ -693,7 +693,7 @@ impl Live<'_> {
             }
             Heard::InputEnd(task) => return self.give(task, Input::End),
             // Its tasks have been told to end, as all of the job. What still runs after a while is killed with it.
-            Heard::Signal(signal) if signal.signal == libc::SIGKILL && disk::is_ending(&self.placed.dir) => {}
+            Heard::Signal(signal) if signal.signal == libc::SIGKILL && attempts::is_ending(&self.placed.dir) => {}
             Heard::Signal(signal) if signal.signal == libc::SIGKILL => {
                 self.end.cancelled = true;
                 self.kill();

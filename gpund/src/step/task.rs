@@ -16,7 +16,7 @@ use tokio::net::unix::pipe;
 
 use super::status::Status;
 use super::terminal::Terminal;
-use crate::spec::{LaunchSpec, Root};
+use crate::launch::spec::{LaunchSpec, Root};
 use crate::sys::raw;
 
 /// The number under which process 1 starts a task, `index` being below [`STEP_TASKS`].

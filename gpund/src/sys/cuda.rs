@@ -3,15 +3,13 @@
 #![allow(unsafe_code)]
 
 use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
-use std::io;
+use std::io::{self, Write};
 use std::mem::{ManuallyDrop, offset_of};
 use std::path::{Path, PathBuf};
 use std::ptr::{null, null_mut};
 use std::time::Duration;
 
 use libloading::Library;
-
-use crate::gpu::library;
 
 /// `CUDA_ERROR_INVALID_VALUE`, `CUDA_ERROR_NOT_INITIALIZED` and `CUDA_ERROR_OPERATING_SYSTEM`: the process has no CUDA, or is gone.
 const NO_CUDA: [c_int; 3] = [1, 3, 304];
@@ -186,7 +184,7 @@ impl Cuda {
         let (mut count, mut uuid, device) = (0, [0; 16], self.device()?);
         call!(self, cuDeviceGetCount(&raw mut count => *mut c_int))?;
         call!(self, cuDeviceGetUuid_v2(&raw mut uuid => *mut [u8; 16], device => c_int))?;
-        Ok((count, crate::raw::to_hex(&uuid)))
+        Ok((count, super::text::to_hex(&uuid)))
     }
 
     /// Takes so many words of the first GPU's memory, for a kernel `name(u32 *words, u64 count, u32 seed)` in PTX that ends with a NUL.
@@ -269,4 +267,18 @@ pub(crate) fn mig_ids(instance: &nvml_wrapper::Device<'_>) -> io::Result<(u32, u
         (unsafe { function(instance.handle(), &raw mut id) } == 0).then_some(id)
     });
     ids[0].zip(ids[1]).ok_or_else(|| io::Error::other("a MIG instance does not tell its ids"))
+}
+
+/// Where one of NVIDIA's libraries is loaded from: on the machine's own root the dynamic linker knows.
+pub(crate) fn library(root: &Path, name: &str) -> PathBuf {
+    if root == Path::new("/") {
+        return name.into();
+    }
+    let places = library_folders().map(|folder| root.join(folder).join(name));
+    places.into_iter().find(|path| path.exists()).unwrap_or_else(|| root.join(name))
+}
+
+/// Where distributions keep libraries.
+pub(crate) fn library_folders() -> [String; 3] {
+    [format!("usr/lib/{}-linux-gnu", std::env::consts::ARCH), "usr/lib64".to_owned(), "usr/lib".to_owned()]
 }

@@ -15,10 +15,10 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::Signal;
 use nix::unistd::{Group, User};
 
+use super::budget::Budget;
+use super::device::Device;
+use super::identity::Identity;
 use super::{Kind, Overlay, Owner, Place, Sys, raw};
-use crate::device::Device;
-use crate::image::Budget;
-use crate::spec::Identity;
 
 /// The most that is read of one file: a job may have made it as large as its disk.
 const READ_MAX: u64 = 16 << 20;
@@ -68,16 +68,16 @@ impl Sys for Linux {
 
     fn hold_layer(&self, used: &Path) -> io::Result<()> {
         // The lock ends with the process, which ends with the job.
-        std::mem::forget(crate::image::collect::hold(used)?);
+        std::mem::forget(super::layer::hold(used)?);
         Ok(())
     }
 
     fn unpack(&self, layer: &mut dyn Read, into: &Path, budget: &Budget) -> io::Result<()> {
-        crate::image::unpack(layer, into, budget)
+        super::layer::unpack(layer, into, budget)
     }
 
     fn copy_layer(&self, layer: &Path, onto: &Path) -> io::Result<()> {
-        crate::image::copy_layer(layer, onto)
+        super::layer::copy_layer(layer, onto)
     }
 
     fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use gpun_init::Order;
 
+use super::budget::Budget;
+use super::device::Device;
+use super::identity::Identity;
 use super::{Kind, Overlay, Owner, Place, Sys};
-use crate::device::Device;
-use crate::image::Budget;
-use crate::spec::Identity;
 
 /// Records acts. Reads come from `files`; folders exist as far as a file or folder below them does.
 #[derive(Default)]

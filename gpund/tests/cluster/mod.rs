@@ -1,8 +1,6 @@
 //! A controller that does as it is told, and a real gpund with real containers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
@@ -10,6 +8,7 @@ use std::pin::Pin;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use gpun_core::command::{Ended, JobEvent, JobReport};
 use gpun_core::desired::{Desired, DesiredJob};
@@ -21,7 +20,7 @@ use gpun_proto::known::{Node, NodeStream};
 use gpun_proto::pb::{self, FromNode, ToNode, from_node, node_link_server, to_node};
 use gpun_proto::trust::{Authority, Badge, Key, Role, Tls, Who};
 use gpund::launcher::Site;
-use gpund::recover::{self, NodePlaces};
+use gpund::shim::recover::{self, NodePlaces};
 use gpund::sys::Linux;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

@@ -11,13 +11,14 @@ use std::time::{Duration, Instant};
 
 use gpun_node::phase::{ExitRecord, Phase, Running};
 use gpun_node::shimlink::{Act, Event, Target};
-use gpund::cgroup::Cgroups;
-use gpund::embed::install_init;
-use gpund::jobdir::JobDir;
-use gpund::recover::{self, NodePlaces};
-use gpund::shim_client::ShimClient;
-use gpund::spec::{Identity, LaunchSpec, Limits, OpenMode, Root, Stdio};
+use gpund::container::embed::install_init;
+use gpund::launch::folder::JobDir;
+use gpund::launch::shim_client::ShimClient;
+use gpund::launch::spec::{LaunchSpec, Limits, OpenMode, Root, Stdio};
+use gpund::shim::recover::{self, NodePlaces};
 use gpund::sys::Linux;
+use gpund::sys::cgroup::Cgroups;
+use gpund::sys::identity::Identity;
 
 pub const SHIM: &str = env!("CARGO_BIN_EXE_gpund-shim");
 pub const UID: u32 = 61001;

@@ -178,7 +178,7 @@ fn shape(path: &str, source: &str) -> Vec<Finding> {
 }
 
 /// Whether the whole file is test code.
-fn is_test(path: &str) -> bool {
+pub(super) fn is_test(path: &str) -> bool {
     let file = path.rsplit('/').next().unwrap_or(path);
     file == "tests.rs"
         || file.ends_with("_tests.rs")
@@ -188,7 +188,7 @@ fn is_test(path: &str) -> bool {
 /// A program's own file: it owns the output of its process. The loops of a job's supervisor and of a step
 /// are such, their standard error is their log.
 fn is_program(path: &str) -> bool {
-    let loops = ["gpund/src/step/placed.rs", "gpund/src/step/run.rs", "gpund/src/supervise.rs"];
+    let loops = ["gpund/src/step/placed.rs", "gpund/src/step/run.rs", "gpund/src/shim/supervisor/mod.rs"];
     path.ends_with("/src/main.rs") || path.contains("/src/bin/") || loops.contains(&path)
 }
 

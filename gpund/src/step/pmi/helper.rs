@@ -17,7 +17,8 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::timeout;
 
 use super::{News, Order, Pmi};
-use crate::spec::Identity;
+use crate::launch::shim_mode::ShimMode;
+use crate::sys::identity::Identity;
 use crate::sys::pmix::{self, Fence, Told};
 
 /// How long the library may take to be ready.
@@ -140,7 +141,12 @@ pub async fn start(
     adopt: impl FnOnce(u32) -> io::Result<()>,
 ) -> io::Result<(BTreeMap<u32, Vec<Vec<u8>>>, Pmi)> {
     let mut command = Command::new(std::env::current_exe()?);
-    command.arg("pmix").env_clear().env("PMIX_MCA_gds", "hash").env("PATH", "/usr/bin:/bin").current_dir("/");
+    command
+        .arg(ShimMode::Pmix.word())
+        .env_clear()
+        .env("PMIX_MCA_gds", "hash")
+        .env("PATH", "/usr/bin:/bin")
+        .current_dir("/");
     command.uid(user.uid).gid(user.gid).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn()?;
     let (Some(mut to), Some(mut from), Some(pid)) = (child.stdin.take(), child.stdout.take(), child.id()) else {

@@ -1,0 +1,392 @@
+//! A job leaves this machine, or comes in: its processes are dumped by CRIU, and with its private files go to the vault.
+//!
+//! Each of these is a short process of its own, a child of the job's supervisor: the container's mounts exist only in that
+//! one's mount namespace. The dump is of a frozen job, and leaves it frozen: what follows is its end, or nothing has happened.
+
+mod carried;
+mod connections;
+mod criu;
+pub mod gpu;
+mod held;
+mod images;
+mod notes;
+mod ports;
+pub mod vault;
+mod view;
+mod written;
+
+use std::ffi::OsString;
+use std::fs::{self, DirBuilder, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use gpun_init::Order;
+use gpun_node::phase::Leaving;
+
+use crate::container::hosts::RESOLVER_COPY;
+use crate::container::{bundle, runtime_error};
+use crate::launch::folder::{JobDir, NOTICE, write_json};
+use crate::launch::shim_mode::ShimMode;
+use crate::launch::spec::LaunchSpec;
+use crate::step::away::{self, Standing};
+use crate::sys::cgroup::Cgroups;
+use crate::sys::process::hold_init;
+use crate::sys::{self, Held, Linux, Sys};
+use vault::Vault;
+
+/// The job's own folders that belong to a checkpoint: what the dump refers to and no other node has.
+const PRIVATE: [&str; 4] = ["tmp", "vartmp", "upper", "run"];
+
+/// CRIU's lists of the files that are open or mapped, and of those among them that have lost their name.
+const FILES: &str = "files.img";
+const REMAPS: &str = "remap-fpath.img";
+
+/// How `gpund-shim restore` ends when the job cannot continue on this node, and when on none. Its last line says why.
+pub const NOT_HERE: i32 = 66;
+/// See [`NOT_HERE`].
+pub const NOWHERE: i32 = 67;
+
+/// A dump that fails is tried so often.
+const TRIES: u32 = 3;
+
+/// Between two tries the job runs for so long.
+const TRY_AGAIN: Duration = Duration::from_millis(100);
+
+/// How long process 1 may take to obey.
+const OPEN_WAIT: Duration = Duration::from_millis(200);
+
+fn result(dir: &JobDir) -> PathBuf {
+    dir.path().join("saved.json")
+}
+
+/// Stops a job and dumps it. It is stopped afterwards, and its steps stand still as long as what is returned is held. A job that
+/// `stays` leaves room in the vault for those that have to go.
+///
+/// # Errors
+/// Why it cannot be saved, for its user. [`go_on`] lets it go on then.
+pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing> {
+    let until = Instant::now() + within;
+    let spec = dir.read_launch()?;
+    let obstacle = |why: &str| io::Error::other(format!("the job cannot be saved: {why}"));
+    let criu = spec.means.criu.as_ref().ok_or_else(|| obstacle("CRIU is not installed on this node"))?;
+    if spec.moves.nodes > 1 {
+        return Err(obstacle("it runs on several nodes"));
+    }
+    // A controller of an earlier version would not restore it.
+    if spec.hold && spec.moves.nodes == 0 {
+        return Err(obstacle("its srun or salloc is outside of it"));
+    }
+    if spec.resume.is_some() {
+        open_init(dir).map_err(|error| obstacle(&error.to_string()))?;
+    }
+    let no_vault = |error: io::Error| obstacle(&format!("the vault {}: {error}", spec.means.vault.at));
+    let vault = Vault::open(&spec.means.vault).map_err(no_vault)?;
+    vault.expect(0, stays).map_err(no_vault)?;
+    let mut standing = Standing::begin(dir).map_err(|error| obstacle(&error.to_string()))?;
+    let cgroups = Cgroups::detect(&Linux)?;
+    for left in (0..TRIES).rev() {
+        let off = match gpu::take_off(dir, &spec, &cgroups, until) {
+            Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(obstacle(&error.to_string())),
+            other => other,
+        };
+        let dumped = off.and_then(|()| {
+            freeze(&cgroups, &spec.cgroup())?;
+            dump_frozen(dir, &spec, criu, &mut standing, until)?;
+            spec.equipped().map_or(Ok(()), |_| gpu::note(dir))?;
+            notes::take(dir, &spec, &cgroups.processes(&Linux, &spec.cgroup()), stays, until)?;
+            // Whoever restores it reads them without root's privileges.
+            make_readable(&dir.images())
+        });
+        match dumped {
+            // A command in it may have been speaking with the controller, or have begun to use a GPU.
+            Err(_) if left > 0 && Instant::now() + TRY_AGAIN < until => {
+                gpu::put_on(dir, until).map_err(|error| obstacle(&error.to_string()))?;
+                cgroups.freeze(&Linux, &spec.cgroup(), false)?;
+                std::thread::sleep(TRY_AGAIN);
+            }
+            Err(error) => return Err(obstacle(&error.to_string())),
+            Ok(()) => {
+                let images = fs::read_dir(dir.images())?.flatten().filter_map(|file| Some(file.metadata().ok()?.len()));
+                vault.expect(images.sum(), stays).map_err(no_vault)?;
+                return Ok(standing);
+            }
+        }
+    }
+    Err(obstacle("it was not tried"))
+}
+
+/// Freezes a job. CRIU hangs on a process that is stopped and frozen. So one that is stopped, as by Ctrl-Z, is continued and told to
+/// stop again: it runs no instruction, and CRIU saves it as stopped.
+pub(crate) fn freeze(cgroups: &Cgroups, group: &str) -> io::Result<()> {
+    let stopped = cgroups.processes(&Linux, group).into_iter().filter(|pid| gpu::is_stopped(*pid));
+    let stopped: Vec<(i32, Held)> = stopped.filter_map(|pid| Some((pid, Held::open(pid).ok()?))).collect();
+    // What its steps say next has to be final. CRIU waits longer for a process that is stuck.
+    cgroups.freeze_and_wait(&Linux, group)?;
+    let members = cgroups.processes(&Linux, group);
+    for (_, process) in stopped.iter().filter(|(pid, _)| members.contains(pid)) {
+        let _ = process.signal(libc::SIGCONT).and_then(|()| process.signal(libc::SIGSTOP));
+    }
+    Ok(())
+}
+
+/// Lets a job go on that was to be saved, and its steps. Its programs have to be on their GPUs.
+///
+/// # Errors
+/// Its control group can't be written.
+pub fn go_on(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups) -> io::Result<()> {
+    away::go_on(sys, dir).and(cgroups.freeze(sys, &spec.cgroup(), false))?;
+    match dir.read_running()?.filter(|_| spec.resume.is_some()) {
+        Some(running) => sys.order(running.init_pid, Order::Open(false)),
+        None => Ok(()),
+    }
+}
+
+/// CRIU looks at process 1 from within the job's user namespace. After a restore the kernel allows that only if anybody may.
+fn open_init(dir: &JobDir) -> io::Result<()> {
+    let running = dir.read_running()?.ok_or_else(|| io::Error::other("it does not run"))?;
+    hold_init(&running)?.order(Order::Open(true))?;
+    let begun = Instant::now();
+    // Its files are root's until then.
+    let is_open = || fs::metadata(format!("/proc/{}/stat", running.init_pid)).is_ok_and(|meta| meta.uid() != 0);
+    while !is_open() && begun.elapsed() < OPEN_WAIT {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
+}
+
+fn dump_frozen(
+    dir: &JobDir,
+    spec: &LaunchSpec,
+    criu: &Path,
+    standing: &mut Standing,
+    until: Instant,
+) -> io::Result<()> {
+    let obstacle = |why: &str| Err(io::Error::other(why.to_owned()));
+    let folder = dir.checkpoint();
+    sys::tree::remove(&folder)?;
+    for part in ["img", "work"] {
+        DirBuilder::new().recursive(true).mode(0o700).create(folder.join(part))?;
+    }
+    standing.write(&folder.join("img"))?;
+    criu::provide(&Linux, dir, criu, &spec.identity)?;
+    // Without what a restore has added.
+    fs::write(dir.bundle().join(bundle::CRIU_OPTIONS), bundle::CRIU_OPTIONS_TEXT)?;
+    let mut command = Command::new(&spec.runc);
+    command.stdin(Stdio::null()).arg("--root").arg(&spec.runc_root);
+    command.arg("checkpoint").args(images(dir)).args(["--leave-running", "--tcp-established", "--file-locks"]);
+    let mut runtime = command.arg(spec.container_id()).process_group(0).spawn()?;
+    let Some(status) = sys::wait_until(&mut runtime, until)? else {
+        // With CRIU, which would go on for a while.
+        let _ = nix::sys::signal::killpg(nix::unistd::Pid::from_raw(runtime.id() as i32), nix::sys::signal::SIGKILL);
+        runtime.wait()?;
+        return obstacle("its memory was not written in time");
+    };
+    // Nothing else says that the images are complete.
+    if status.success() { Ok(()) } else { obstacle(&problem(dir, "dump.log")) }
+}
+
+fn images(dir: &JobDir) -> Vec<String> {
+    let at = |part: &str| dir.checkpoint().join(part).to_string_lossy().into_owned();
+    vec!["--image-path".to_owned(), at("img"), "--work-path".to_owned(), at("work")]
+}
+
+/// CRIU's first error, which is the cause of the others. Without one, the runtime failed before or after CRIU.
+fn problem(dir: &JobDir, log: &str) -> String {
+    let text = fs::read(dir.checkpoint().join("work").join(log)).unwrap_or_default();
+    let text = String::from_utf8_lossy(&text);
+    // It says this also when all goes well.
+    let mut lines = text.lines().filter(|line| !line.contains("rlimit: Can't setup"));
+    let error = lines.find_map(|line| line.split_once("Error (").map(|(_, rest)| rest));
+    if let Some((_, said)) = error.and_then(|rest| rest.split_once("): ")) {
+        let is_automounted = said.contains("has unreachable sharing");
+        let cause = if is_automounted { "it sees a folder that an automounter has mounted; " } else { "" };
+        return format!("{cause}CRIU says `{}`", said.trim());
+    }
+    match runtime_error::message(&dir.log_from(0)) {
+        said if said.is_empty() => "neither the OCI runtime nor CRIU said why".to_owned(),
+        said => format!("the OCI runtime says `{said}`"),
+    }
+}
+
+fn make_readable(folder: &Path) -> io::Result<()> {
+    fs::set_permissions(folder, Permissions::from_mode(0o755))?;
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        fs::set_permissions(path, Permissions::from_mode(0o644))?;
+    }
+    Ok(())
+}
+
+/// Puts a dumped job, of which no process is left, into the vault.
+///
+/// # Errors
+/// The vault cannot be written.
+pub fn save(dir: &JobDir, at_ms: u64) -> io::Result<()> {
+    store(dir, dir.path(), at_ms)
+}
+
+/// Stores the images and the private files that lie in a folder, and notes what came of it.
+fn store(dir: &JobDir, base: &Path, at_ms: u64) -> io::Result<()> {
+    sys::raw::keep_freed_memory();
+    let has = |name: &&str| base.join(name).is_dir();
+    let names = std::iter::once("checkpoint/img").chain(PRIVATE.into_iter().filter(has)).collect::<Vec<_>>();
+    let spec = dir.read_launch()?;
+    let of = |kept: Leaving| if let Leaving::Saved { manifest, .. } = kept { Some(manifest) } else { None };
+    let before = kept(dir).into_iter().filter_map(of).next_back().or(spec.resume);
+    let images = base.join("checkpoint/img");
+    let (steps, gpus) = (away::saved(&images), gpu::needs(&images).map(Box::new));
+    let stored =
+        Vault::open(&spec.means.vault)?.store_and(base, &names, before.as_deref(), || sys::tree::remove(&images))?;
+    let saved = Leaving::Saved { manifest: stored.manifest, bytes: stored.bytes, at_ms, steps, gpus };
+    write_json(&result(dir), &saved, false)
+}
+
+/// Takes a checkpoint of a job that runs on. It stands still while its memory and its private files are copied on this machine.
+///
+/// # Errors
+/// Why it cannot be saved, for its user.
+pub fn keep(dir: &JobDir, within: Duration) -> io::Result<()> {
+    let spec = dir.read_launch()?;
+    let at_ms = Linux.now_ms();
+    let copied = dump(dir, within, true).and_then(|standing| copy_private(dir).map(|()| standing));
+    // After an error its supervisor lets it go on.
+    let standing = copied?;
+    gpu::put_on(dir, Instant::now() + within)?;
+    go_on(&Linux, dir, &spec, &Cgroups::detect(&Linux)?)?;
+    drop(standing);
+    let all = dir.checkpoint().join("all");
+    DirBuilder::new().mode(0o700).create(all.join("checkpoint"))?;
+    fs::rename(dir.checkpoint().join("img"), all.join("checkpoint/img"))?;
+    store(dir, &all, at_ms)?;
+    sys::tree::remove(&dir.checkpoint())
+}
+
+fn copy_private(dir: &JobDir) -> io::Result<()> {
+    let all = dir.checkpoint().join("all");
+    DirBuilder::new().mode(0o700).create(&all)?;
+    let has = |name: &&str| dir.path().join(name).is_dir();
+    let names = PRIVATE.into_iter().filter(has).map(|name| dir.path().join(name));
+    let copied = Command::new("cp").args(["--archive", "--reflink=auto", "--"]).args(names).arg(&all).output()?;
+    let said = String::from_utf8_lossy(&copied.stderr).into_owned();
+    if copied.status.success() {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!("its files cannot be copied: {}", said.trim())))
+    }
+}
+
+/// The checkpoints that were taken of a job while it ran, in its folder.
+pub const KEPT: &str = "kept.json";
+
+/// Those in [`KEPT`].
+pub fn kept(dir: &JobDir) -> Vec<Leaving> {
+    fs::read(dir.path().join(KEPT)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
+}
+
+/// Gives a checkpoint back to the vault. One that cannot be given back goes after a month.
+pub fn forget(spec: &LaunchSpec, manifest: &str) {
+    let _ = Vault::open(&spec.means.vault).and_then(|vault| vault.forget(manifest, spec.resume_at));
+}
+
+/// What [`save`] left.
+pub fn saved(sys: &dyn Sys, dir: &JobDir) -> Option<Leaving> {
+    serde_json::from_slice(&sys.read(&result(dir)).ok()?).ok()
+}
+
+/// How long a job waits for a vault that is away, so that it need not begin again.
+const AWAY: Duration = Duration::from_secs(600);
+
+/// Takes a job out of the vault. Its private files lie beside the images until the container is prepared.
+///
+/// # Errors
+/// Something of it is missing or damaged.
+pub fn fetch(dir: &JobDir) -> io::Result<()> {
+    let spec = dir.read_launch()?;
+    let Some(manifest) = &spec.resume else { return Ok(()) };
+    sys::raw::keep_freed_memory();
+    let (folder, inside) = (dir.checkpoint(), dir.checkpoint().join("from"));
+    let begun = Instant::now();
+    loop {
+        sys::tree::remove(&folder)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(inside.join("checkpoint"))?;
+        match Vault::open(&spec.means.vault)?.fetch(manifest, &inside, spec.resume_at) {
+            Err(error) if error.kind() == io::ErrorKind::TimedOut && begun.elapsed() < AWAY => {
+                std::thread::sleep(Duration::from_secs(1));
+            }
+            other => break other?,
+        }
+    }
+    fs::rename(inside.join("checkpoint/img"), folder.join("img"))?;
+    DirBuilder::new().mode(0o700).create(folder.join("work"))
+}
+
+/// Gives the job its private files, before its container is prepared.
+///
+/// # Errors
+/// They cannot be moved.
+pub fn furnish(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
+    let from = dir.checkpoint().join("from");
+    for name in PRIVATE.into_iter().filter(|name| *name != "run" && sys.kind(&from.join(name)).is_ok()) {
+        let at = dir.path().join(name);
+        sys.remove_tree(&at)?;
+        sys.rename(&from.join(name), &at)?;
+    }
+    Ok(())
+}
+
+/// Puts what the job sees of the node's own files in the place of what was prepared, and gives the runtime's arguments that let it
+/// continue. [`restore`] starts the runtime with them.
+///
+/// # Errors
+/// They cannot be moved.
+pub fn put_back(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<Vec<String>> {
+    let from = dir.checkpoint().join("from");
+    // The folder itself is mounted already. Its `init` is the program with which the job started, whatever this node has.
+    let run = dir.run();
+    for name in sys.list(&from.join("run"))?.into_iter().filter(|name| name != RESOLVER_COPY && name != NOTICE) {
+        sys.remove_tree(&run.join(&name)).or_else(|_| sys.remove_file(&run.join(&name)))?;
+        sys.rename(&from.join("run").join(&name), &run.join(&name))?;
+    }
+    away::arrive(sys, dir, &spec.node_name)?;
+    if !away::saved(&dir.images()).is_empty() {
+        let begun =
+            sys.run(Path::new("/proc/self/exe"), &[ShimMode::Steps.word(), dir.path().to_string_lossy().into_owned()])?;
+        if let (false, said) = begun {
+            return Err(io::Error::other(said));
+        }
+    }
+    let criu = spec.means.criu.as_ref().ok_or_else(|| io::Error::other("CRIU is not installed on this node"))?;
+    criu::provide(sys, dir, criu, &spec.identity)?;
+    let mut arguments = vec!["--root".to_owned(), spec.runc_root.to_string_lossy().into_owned(), "restore".to_owned()];
+    arguments.extend(images(dir));
+    arguments.extend(["--detach", "--tcp-established", "--file-locks", "--bundle"].map(str::to_owned));
+    arguments.push(dir.bundle().to_string_lossy().into_owned());
+    arguments.extend(["--pid-file".to_owned(), dir.pid_file().to_string_lossy().into_owned()]);
+    arguments.push(spec.container_id());
+    Ok(arguments)
+}
+
+/// Fits a checkpoint to this machine, and becomes the runtime with these arguments. Comes back only if that fails: with
+/// [`NOT_HERE`] or [`NOWHERE`], and why.
+pub fn restore(dir: &JobDir, arguments: impl Iterator<Item = OsString>) -> (i32, io::Error) {
+    let error = match dir.read_launch().and_then(|spec| notes::apply(dir, &spec).map(|()| spec.runc)) {
+        Ok(runtime) => Command::new(runtime).args(arguments).env("CRIU_CONFIG_FILE", notes::inherited(dir)).exec(),
+        Err(error) => error,
+    };
+    (if error.get_ref().is_some_and(|cause| cause.is::<written::Changed>()) { NOWHERE } else { NOT_HERE }, error)
+}
+
+/// Why the job could not go on, as CRIU or the runtime says.
+pub fn restore_problem(dir: &JobDir) -> String {
+    problem(dir, "restore.log")
+}
+
+/// Takes away what a restore that was broken off has mounted in the runtime's folder. Behind it is the root file system that all jobs
+/// share: to remove the folder before would remove that.
+pub fn unmount_remains(sys: &dyn Sys, spec: &LaunchSpec) {
+    let _ = sys.unmount(&spec.runc_root.join(spec.container_id()).join("criu-root"));
+}

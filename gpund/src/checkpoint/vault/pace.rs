@@ -1,0 +1,66 @@
+//! How fast a node may send to the vault and fetch from it: all its jobs' processes share one file that says until when the line is
+//! taken.
+
+use std::fs::OpenOptions;
+use std::io::{self, Read, Seek, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crate::launch::spec::Pace;
+use crate::sys::clock::boot_ms;
+
+/// The line is never taken for longer: a file that says so is wrong.
+const LONGEST_MS: u64 = 3_600_000;
+
+impl Pace {
+    /// Takes the line for so many bytes. Gives how long to wait before they are sent.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn take(&self, bytes: u64) -> io::Result<Duration> {
+        let mut file =
+            OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(0o600).open(&self.file)?;
+        file.lock()?;
+        let mut text = String::new();
+        Read::take(&mut file, 32).read_to_string(&mut text)?;
+        let now_us = boot_ms().saturating_mul(1000);
+        let (until_us, wait) = self.after(text.trim().parse().unwrap_or(0), now_us, bytes);
+        file.rewind()?;
+        // Always as long as before.
+        write!(file, "{until_us:020}")?;
+        Ok(wait)
+    }
+
+    fn after(&self, until_us: u64, now_us: u64, bytes: u64) -> (u64, Duration) {
+        let is_sound = until_us <= now_us.saturating_add(LONGEST_MS * 1000);
+        let begin_us = if is_sound { until_us.max(now_us) } else { now_us };
+        let rate = u64::from(self.mib_s.max(1)) << 20;
+        let takes_us = u128::from(bytes) * 1_000_000 / u128::from(rate);
+        let end_us = begin_us.saturating_add(u64::try_from(takes_us).unwrap_or(u64::MAX));
+        (end_us, Duration::from_micros(begin_us - now_us))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_comes_later_waits_for_those_before() {
+        let pace = Pace { mib_s: 2, file: PathBuf::new() };
+        let ms = Duration::from_millis;
+        let rows = [
+            ("free since long", 5, 1_000_000, 1 << 20, (1_500_000, ms(0))),
+            ("taken", 1_500_000, 1_000_000, 1 << 20, (2_000_000, ms(500))),
+            ("after a restart of the machine", u64::MAX, 1_000_000, 1 << 20, (1_500_000, ms(0))),
+        ];
+        for (what, until_us, now_us, bytes, right) in rows {
+            assert_eq!(pace.after(until_us, now_us, bytes), right, "{what}");
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let pace = Pace { mib_s: 1, file: dir.path().join("pace") };
+        assert_eq!(pace.take(100 << 20).unwrap(), ms(0));
+        assert!(pace.take(1).unwrap() > ms(90_000));
+    }
+}

@@ -1,0 +1,141 @@
+//! The files that a job shares with its machine, reached from outside by their paths in the container, and as the job's user.
+
+use std::fs::{self, File, Metadata, OpenOptions};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use serde::{Deserialize, Serialize};
+
+use crate::launch::folder::JobDir;
+use crate::sys::identity::Identity;
+use crate::sys::{as_user, raw};
+
+/// The container's mounts. Their sources exist only in the supervisor's mount namespace.
+pub struct View {
+    mounts: Vec<Mount>,
+    /// Sources whose files are part of a checkpoint.
+    private: Vec<PathBuf>,
+    who: Identity,
+}
+
+#[derive(Deserialize)]
+struct Mount {
+    destination: PathBuf,
+    source: PathBuf,
+}
+
+impl View {
+    /// Of the container that is prepared in that folder.
+    pub fn of(dir: &JobDir, who: &Identity) -> io::Result<Self> {
+        #[derive(Deserialize)]
+        struct Config {
+            mounts: Vec<Mount>,
+        }
+        let Config { mounts } = serde_json::from_slice(&fs::read(dir.bundle().join("config.json"))?)?;
+        Ok(Self { mounts, private: super::PRIVATE.map(|name| dir.path().join(name)).into(), who: who.clone() })
+    }
+
+    /// A bind's source, and the way from there. None: it is the kernel's, the image's or the job's own.
+    fn place<'a>(&'a self, name: &'a Path) -> Option<(&'a Path, &'a Path)> {
+        let on = |mount: &'a Mount| Some((mount.source.as_path(), name.strip_prefix(&mount.destination).ok()?));
+        let (source, rest) = self.mounts.iter().rev().find_map(on)?;
+        let is_shared = source.is_absolute() && !self.private.iter().any(|own| own == source);
+        (is_shared && !name.starts_with("/sys")).then_some((source, rest))
+    }
+
+    /// Whether it lies outside of what a checkpoint holds.
+    pub fn is_shared(&self, name: &Path) -> bool {
+        self.place(name).is_some()
+    }
+
+    /// Finds it through no link; nothing is opened yet.
+    fn find(&self, name: &Path) -> io::Result<File> {
+        let (source, rest) = self.place(name).ok_or(io::ErrorKind::NotFound)?;
+        let source = pin(source)?;
+        if rest.as_os_str().is_empty() { Ok(source) } else { self.as_user(|| raw::open_below(&source, rest, 0)) }
+    }
+
+    /// Opens a plain file.
+    pub fn open(&self, name: &Path, how: &OpenOptions) -> io::Result<File> {
+        self.reopen(&self.find(name)?, how)
+    }
+
+    /// Opens a plain file that was found with [`pin`].
+    pub fn reopen(&self, found: &File, how: &OpenOptions) -> io::Result<File> {
+        self.as_user(|| match found.metadata()?.is_file() {
+            true => how.open(again(found)),
+            false => Err(io::Error::other("it is no plain file")),
+        })
+    }
+
+    /// Makes a file that only the user can read.
+    pub fn create(&self, folder: &Path, name: &str) -> io::Result<File> {
+        let folder = self.find(folder)?;
+        self.as_user(|| File::options().write(true).create_new(true).mode(0o600).open(again(&folder).join(name)))
+    }
+
+    pub fn as_user<T>(&self, act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        as_user(self.who.uid, self.who.gid, &self.who.groups, act)
+    }
+}
+
+/// Holds what a path leads to, without opening it.
+pub fn pin(path: &Path) -> io::Result<File> {
+    File::options().read(true).custom_flags(libc::O_PATH).open(path)
+}
+
+fn again(found: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", found.as_raw_fd()).into()
+}
+
+/// Tells a file from another of its name, also on another client of its file server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    inode: u64,
+    /// A new file often gets the number of the one that it replaces.
+    born: Option<SystemTime>,
+}
+
+impl Origin {
+    pub fn of(meta: &Metadata) -> Self {
+        Self { inode: meta.ino(), born: meta.created().ok() }
+    }
+
+    pub fn is(&self, other: &Self) -> bool {
+        self.inode == other.inode && self.born.zip(other.born).is_none_or(|(one, other)| one == other)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_mount_over_a_path_says_whether_it_is_shared() {
+        let mounts = [
+            ("/dev/shm", "shm"),
+            ("/sys", "/places/0"),
+            ("/usr", "/places/1"),
+            ("/tmp", "/job/tmp"),
+            ("/tmp/work", "/places/2"),
+            ("/tmp/out", "/places/3"),
+        ];
+        let mounts = mounts.map(|(at, source)| Mount { destination: at.into(), source: source.into() }).into();
+        let view = View { mounts, private: vec!["/job/tmp".into()], who: crate::container::tests::spec().identity };
+        for (name, right) in [
+            ("/usr/lib/x", Some(("/places/1", "lib/x"))),
+            ("/tmp/work/x", Some(("/places/2", "x"))),
+            ("/tmp/out", Some(("/places/3", ""))),
+            ("/tmp/output", None),
+            ("/dev/shm/x", None),
+            ("/sys/x", None),
+            ("/of/the/image", None),
+        ] {
+            let right = right.map(|(source, rest)| (Path::new(source), Path::new(rest)));
+            assert_eq!(view.place(Path::new(name)), right, "{name}");
+        }
+    }
+}

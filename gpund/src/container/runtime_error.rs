@@ -1,0 +1,136 @@
+//! Whose fault it is that the OCI runtime could not start a container. What lies in the request fails alike on every node,
+//! so the job ends; what lies in the node lets the job try another.
+
+use std::path::Path;
+
+use gpun_node::phase::ExitKind;
+
+use super::pin;
+use crate::launch::spec::{LaunchSpec, Root};
+
+/// What a node has run out of, whatever was asked of it.
+const SHORTAGES: [&str; 4] =
+    ["no space left on device", "cannot allocate memory", "input/output error", "too many open files"];
+
+/// Limits and ids that the request names and runc refuses. Other limits are the node's own or what it registered.
+const REFUSED: [&str; 3] = ["unable to set memory limit", "memory limit too low", "unable to setup user"];
+
+/// An image has something else where the container needs a folder or a file.
+const MISFITS: [&str; 6] = [
+    "not a directory",
+    "is a directory",
+    "file exists",
+    "too many levels of symbolic links",
+    "cannot be mounted because it is inside",
+    "must be mounted on ordinary directory",
+];
+
+/// The last line that is not empty.
+pub fn last_line(said: &str) -> &str {
+    said.lines().rev().find(|l| !l.trim().is_empty()).unwrap_or_default()
+}
+
+/// The runtime's last error, out of its log line.
+pub fn message(said: &str) -> String {
+    let line = last_line(said);
+    let quoted = line.split_once("msg=\"").and_then(|(_, rest)| rest.rsplit_once('"')).map(|(text, _)| text);
+    quoted.map_or_else(|| line.trim().to_owned(), |text| text.replace("\\\"", "\"").replace("\\\\", "\\"))
+}
+
+/// Reads the runtime's last error: [`ExitKind::LaunchFailed`] or [`ExitKind::NodeFailed`].
+pub fn kind(message: &str, spec: &LaunchSpec) -> ExitKind {
+    let has = |texts: &[&str]| texts.iter().any(|text| message.contains(text));
+    let mounted = message.split_once("error mounting \"").map(|(_, source)| Path::new(source));
+    let by_user = mounted.is_some_and(|source| source.starts_with(pin::named(spec)));
+    let by_image = mounted.is_some() && matches!(spec.root, Root::Image(_)) && has(&MISFITS);
+    if !has(&SHORTAGES) && (has(&REFUSED) || by_user || by_image) {
+        ExitKind::LaunchFailed
+    } else {
+        ExitKind::NodeFailed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::container::tests::spec;
+    use crate::launch::spec::ImageRoot;
+
+    #[test]
+    fn each_error_of_the_runtime_has_its_side() {
+        // What runc 1.1.5 said to each of these, without the common beginning.
+        let rows = [
+            (false, true, "unable to set memory limit to 1048576 (current usage: 1515520, peak usage: 1728512)"),
+            (false, true, "container init was OOM-killed (memory limit too low?)"),
+            (false, true, "unable to setup user: uids and gids must be in range 0-2147483647"),
+            (
+                false,
+                true,
+                "error mounting \"/node/share/places/named/folder0\" to rootfs at \"/usr/x\": mkdir /r/usr/x: read-only file system",
+            ),
+            (
+                false,
+                true,
+                "error mounting \"/node/share/places/named/file1\" to rootfs at \"/usr/share\": mount /f1:/usr/share (via /proc/self/fd/6), \
+                 flags: 0x1000: not a directory",
+            ),
+            (
+                false,
+                false,
+                "error mounting \"/node/share/places/named/folder0\" to rootfs at \"/data\": mkdir /r/data: no space left on device",
+            ),
+            (true, true, "error mounting \"tmpfs\" to rootfs at \"/dev\": mount tmpfs:/dev: not a directory"),
+            (
+                true,
+                true,
+                "error mounting \"/n/run\" to rootfs at \"/.gpun\": \"/r/proc/1\" cannot be mounted because it is inside /proc",
+            ),
+            (true, false, "error mounting \"proc\" to rootfs at \"/proc\": mount proc:/proc: operation not permitted"),
+            (false, false, "error mounting \"tmpfs\" to rootfs at \"/dev\": mount tmpfs:/dev: not a directory"),
+            (false, false, "unable to apply cgroup configuration: mountpoint for cgroup not found"),
+            (
+                false,
+                false,
+                "unable to apply cgroup configuration: failed to write \"0-99\": write /sys/fs/cgroup/cpuset/x/cpuset.cpus: \
+                 numerical result out of range",
+            ),
+            (false, false, "exec: \"/.gpun/init\": stat /.gpun/init: no such file or directory"),
+            (false, false, "sethostname: invalid argument"),
+            (false, false, "container with id job_7.2 already exists"),
+            (false, false, "exit code 1"),
+        ];
+        let image = Root::Image(ImageRoot {
+            path: "/i".into(),
+            tag: None,
+            digest: None,
+            read_only: false,
+            remap_root: false,
+            entrypoint: false,
+            mount_home: false,
+            work_dir: None,
+            env_override: vec![],
+        });
+        for (of_image, is_request, message) in rows {
+            let root = if of_image { image.clone() } else { spec().root };
+            let expected = if is_request { ExitKind::LaunchFailed } else { ExitKind::NodeFailed };
+            assert_eq!(
+                kind(&format!("runc run failed: {message}"), &LaunchSpec { root, ..spec() }),
+                expected,
+                "{message}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_runtimes_words_are_found() {
+        let rows = [
+            ("", ""),
+            ("time=\"x\" level=error msg=\"runc run failed: no \\\"init\\\"\"\n", "runc run failed: no \"init\""),
+            ("a warning\ntime=\"x\" level=error msg=\"last\"\n\n", "last"),
+            ("fatal: plain\n", "fatal: plain"),
+        ];
+        for (said, expected) in rows {
+            assert_eq!(message(said), expected, "{said}");
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! The owner's order to clear the machine or some of its GPUs. It is on disk before it is carried out, and needs no controller.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use gpun_core::TimeMs;
+use gpun_core::checkpoint::TakenBack;
+use gpun_node::agent::Leave;
+use gpun_proto::pb::{OwnerDrain, OwnerLeave};
+use serde::{Deserialize, Serialize};
+
+use crate::launch::folder::write_json;
+
+/// Longest reason that is kept, in bytes.
+pub(crate) const REASON_MAX_BYTES: usize = 256;
+
+/// What the owner said last; kept as `owner.json` in the node's folder while he has the machine.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EvictionOrder {
+    /// Since when, in Unix milliseconds.
+    pub since_ms: u64,
+    /// Until when; none: until he lends it again.
+    pub until_ms: Option<u64>,
+    /// Who.
+    pub uid: u32,
+    /// Why.
+    pub reason: String,
+    /// Positions of the GPUs that he has; empty: the whole machine.
+    #[serde(default)]
+    pub gpus: BTreeSet<u32>,
+    /// What becomes of the jobs; none: they end in their own time.
+    pub leave: Option<Leave>,
+}
+
+impl EvictionOrder {
+    /// From a question that was allowed, on a machine with so many GPUs of which he has `before`. Those he keeps: what he says last
+    /// counts for all.
+    ///
+    /// # Errors
+    /// What he asks for is not there, or his already.
+    pub fn new(drain: OwnerDrain, before: Option<&Self>, gpus: u32, uid: u32, now: TimeMs) -> Result<Self, String> {
+        let leave = match drain.leave() {
+            OwnerLeave::Stay => None,
+            OwnerLeave::Saved => Some(Leave::Saved { within_s: drain.within_s.clamp(1, 3600) }),
+            OwnerLeave::Killed => Some(Leave::Killed),
+        };
+        let printable = drain.reason.chars().filter(|sign| !sign.is_control());
+        let reason = printable.scan(0, |bytes, sign| {
+            *bytes += sign.len_utf8();
+            (*bytes <= REASON_MAX_BYTES).then_some(sign)
+        });
+        let until_ms = (drain.for_s > 0).then(|| now.0.saturating_add(drain.for_s.saturating_mul(1000)));
+        let mut word = Self {
+            since_ms: now.0,
+            until_ms,
+            uid,
+            reason: reason.collect(),
+            gpus: drain.gpus.into_iter().collect(),
+            leave,
+        };
+        match (word.gpus.last(), before) {
+            (None, _) => {}
+            (Some(last), _) if *last >= gpus => {
+                return Err(match gpus {
+                    0 => "this node has no GPUs".to_owned(),
+                    1 => "this node has one GPU, number 0".to_owned(),
+                    many => format!("this node has {many} GPUs, numbers 0 to {}", many - 1),
+                });
+            }
+            (_, Some(before)) if before.gpus.is_empty() => {
+                return Err("the whole machine is yours already; `gpun resume` lends it again".to_owned());
+            }
+            (_, Some(before)) => {
+                word.gpus.extend(&before.gpus);
+                word.until_ms = word.until_ms.zip(before.until_ms).map(|(one, other)| one.max(other));
+            }
+            (_, None) => {}
+        }
+        Ok(word)
+    }
+
+    /// True once the time is over that he allows for saving.
+    pub(crate) fn is_grace_over(&self, now: TimeMs) -> bool {
+        matches!(self.leave, Some(Leave::Saved { within_s }) if now >= TimeMs(self.since_ms).plus_s(within_s))
+    }
+
+    /// As the controller hears it.
+    pub fn taken_back(&self) -> TakenBack {
+        TakenBack {
+            since: TimeMs(self.since_ms),
+            until: self.until_ms.map(TimeMs),
+            uid: self.uid,
+            reason: self.reason.clone(),
+            gpus: self.gpus.iter().copied().collect(),
+        }
+    }
+}
+
+pub(crate) fn file(node_dir: &Path) -> PathBuf {
+    node_dir.join("owner.json")
+}
+
+/// What he said before this daemon was started.
+///
+/// # Errors
+/// The file is there and cannot be read.
+pub fn read(node_dir: &Path) -> io::Result<Option<EvictionOrder>> {
+    match fs::read(file(node_dir)) {
+        Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Keeps what he says. It is on disk when this returns.
+///
+/// # Errors
+/// The folder cannot be written.
+pub fn write(node_dir: &Path, word: Option<&EvictionOrder>) -> io::Result<()> {
+    match word {
+        Some(word) => write_json(&file(node_dir), word, true),
+        None => crate::sys::gone_is_fine(fs::remove_file(file(node_dir))),
+    }
+}

@@ -1,0 +1,9 @@
+//! One attempt as data on disk. The daemon and the supervisor share this and nothing else.
+
+pub mod attempts;
+pub mod error;
+pub mod folder;
+pub mod gpus;
+pub mod shim_client;
+pub mod shim_mode;
+pub mod spec;

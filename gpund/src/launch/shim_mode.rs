@@ -1,0 +1,37 @@
+//! The first argument of `gpund-shim`. With a job's folder in its place, the program is that job's supervisor.
+
+use clap::ValueEnum;
+
+/// What a process of `gpund-shim` does. Unless arguments are named, it takes the job's folder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum ShimMode {
+    /// `FOLDER STEP GRANT`: runs a step, with srun's connection as standard input.
+    Step,
+    /// Starts the process of each saved step in a restored job.
+    Steps,
+    /// `FOLDER STEP`: continues one saved step.
+    StepAgain,
+    /// No arguments: serves PMIx to the tasks of a step.
+    Pmix,
+    /// `WHAT PATH`: calls a GPU's driver.
+    Gpu,
+    /// Unpacks the job's image.
+    Unpack,
+    /// `FOLDER SECONDS`: dumps the job and leaves it frozen.
+    Dump,
+    /// `FOLDER SECONDS`: takes a checkpoint and lets the job continue.
+    Keep,
+    /// `FOLDER TIME`: puts a dump into the vault.
+    Save,
+    /// Fetches the job's checkpoint from the vault.
+    Fetch,
+    /// `FOLDER ARGUMENTS...`: restores the job by calling the runtime with these arguments.
+    Restore,
+}
+
+impl ShimMode {
+    /// The argument that selects it.
+    pub fn word(self) -> String {
+        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    }
+}

@@ -1,0 +1,309 @@
+//! The one stream to a controller: this node dials, proves itself, and starts again whenever the stream ends.
+
+use std::hash::{BuildHasher, RandomState};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use gpun_core::JobId;
+use gpun_core::checkpoint::TakenBack;
+use gpun_core::node::Inventory;
+use gpun_proto::pb::{self, FromNode, ToNode, from_node, to_node};
+use gpun_proto::trust::Tls;
+use gpun_proto::{WIRE_VERSION, client};
+use thiserror::Error;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::Streaming;
+
+use super::relay;
+use crate::event::{Event, LinkEvent};
+use crate::gpu::Gpus;
+use crate::sys::clock::boot_ms;
+use crate::sys::probe;
+
+/// Longest wait for each word of the handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// First wait after a round of controllers that did not answer; it doubles from round to round.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+
+/// Longest wait between two rounds.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+/// A stream that lasted this long was a good one: the next wait is short again.
+const GOOD: Duration = Duration::from_secs(5);
+
+/// Why a stream ended.
+#[derive(Debug, Error)]
+pub enum LinkError {
+    /// Nobody answers.
+    #[error(transparent)]
+    Connect(#[from] client::ConnectError),
+    /// It answers, but not in time.
+    #[error("the controller did not speak within {0:?}")]
+    Silent(Duration),
+    /// It refused, or the stream broke.
+    #[error("{}", .0.message())]
+    Refused(Box<tonic::Status>),
+    /// It closed the stream.
+    #[error("the controller closed the stream")]
+    Closed,
+    /// It says what it should not.
+    #[error("the controller sent {0} where it should not; is it of the same version as this node?")]
+    OutOfPlace(&'static str),
+    /// Its document can't be read.
+    #[error("the controller's document can't be read; is it of the same version as this node?")]
+    Document(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// Something else is to be said at the beginning of a stream.
+    #[error("the node has to introduce itself anew")]
+    Changed,
+    /// The daemon ended.
+    #[error("the daemon stops")]
+    Stop,
+}
+
+impl LinkError {
+    /// True if the controller's machine says that nothing listens there.
+    fn is_refusal(&self) -> bool {
+        let mut cause: Option<&dyn std::error::Error> = Some(self);
+        while let Some(error) = cause {
+            if error.downcast_ref::<std::io::Error>().is_some_and(|e| e.kind() == std::io::ErrorKind::ConnectionRefused)
+            {
+                return true;
+            }
+            cause = error.source();
+        }
+        false
+    }
+}
+
+impl From<tonic::Status> for LinkError {
+    fn from(status: tonic::Status) -> Self {
+        Self::Refused(Box::new(status))
+    }
+}
+
+/// How to find and convince a controller.
+pub struct Link {
+    /// Addresses of controllers, as `host:port`.
+    pub controllers: watch::Sender<Vec<String>>,
+    /// They are kept here for the next start.
+    pub controllers_file: PathBuf,
+    /// This node's name.
+    pub name: String,
+    /// What this node shows.
+    pub tls: Tls,
+    /// What this node has.
+    pub inventory: Inventory,
+    /// Whether the machine's owner has it for himself. The controller hears of a change by a new stream.
+    pub taken_back: watch::Receiver<Option<TakenBack>>,
+    /// Its GPUs. A change of what is said of them takes a new stream too.
+    pub gpus: Arc<Gpus>,
+    /// Where its steps are reached over the network.
+    pub steps_at: Option<SocketAddr>,
+    /// Where the daemon hears of it.
+    pub news: UnboundedSender<Event>,
+}
+
+impl Link {
+    /// Keeps one stream up until the daemon ends.
+    pub async fn run(mut self) {
+        let mut backoff = BACKOFF_MIN;
+        loop {
+            let (mut good, mut changed, mut nobody_ms) = (false, false, u64::MAX);
+            let controllers = self.controllers.borrow().clone();
+            for address in &controllers {
+                let (before, before_ms) = (Instant::now(), boot_ms());
+                let error = match self.stream(address).await {
+                    Err(LinkError::Stop) => return,
+                    Err(LinkError::Changed) => {
+                        changed = true;
+                        break;
+                    }
+                    Err(error) => error,
+                    Ok(never) => match never {},
+                };
+                // Where no controller runs, none gives this node up; one that is started later waits for the whole time first.
+                nobody_ms = nobody_ms.min(if error.is_refusal() { before_ms } else { 0 });
+                good |= before.elapsed() >= GOOD;
+                tracing::warn!(address, error = %Words(&error), "no stream to the controller");
+            }
+            if changed {
+                continue;
+            }
+            if nobody_ms > 0 && self.tell(LinkEvent::Answered(nobody_ms)).is_err() {
+                return;
+            }
+            backoff = if good { BACKOFF_MIN } else { backoff };
+            sleep(jitter(backoff)).await;
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+
+    /// One stream, from the dial to its end.
+    async fn stream(&mut self, address: &str) -> Result<std::convert::Infallible, LinkError> {
+        let mut client = client::connect_link(address, &self.tls).await?;
+        let (out, outbound) = unbounded_channel();
+        let attached = in_time(client.attach(UnboundedReceiverStream::new(outbound))).await?;
+        let mut inbound = Inbound(attached?.into_inner());
+        let mut gpus = self.gpus.described.subscribe();
+        let inventory = Inventory {
+            gpus: gpus.borrow_and_update().clone(),
+            taken_back: self.taken_back.borrow_and_update().clone().map(Box::new),
+            ..self.inventory.clone()
+        };
+        let hello = pb::Hello {
+            inventory: gpun_proto::encode(&inventory),
+            wire_version: WIRE_VERSION,
+            step_port: self.steps_at.map_or(0, |at| at.port()).into(),
+        };
+        let said_ms = boot_ms();
+        send(&out, from_node::Message::Hello(hello))?;
+        let to_node::Message::Welcome(welcome) = in_time(inbound.next()).await?? else {
+            return Err(LinkError::OutOfPlace("no welcome"));
+        };
+        tracing::info!(address, node_id = welcome.node_id, cluster = welcome.cluster_name, "attached");
+        self.tell(LinkEvent::Answered(said_ms))?;
+        self.tell(LinkEvent::Up(out.clone()))?;
+        let end = tokio::select! {
+            end = self.talk(address, inbound, &out, Duration::from_millis(u64::from(welcome.beat_ms.max(100)))) => end,
+            _ = gpus.changed() => Err(LinkError::Changed),
+        };
+        self.tell(LinkEvent::Down)?;
+        end
+    }
+
+    async fn talk(
+        &mut self,
+        address: &str,
+        mut inbound: Inbound,
+        out: &UnboundedSender<FromNode>,
+        beat: Duration,
+    ) -> Result<std::convert::Infallible, LinkError> {
+        let mut beats = interval(beat);
+        beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                message = inbound.next() => self.hear(address, message?)?,
+                changed = self.taken_back.changed() => return Err(if changed.is_ok() { LinkError::Changed } else { LinkError::Stop }),
+                _ = beats.tick() => send(out, from_node::Message::Health(health(&self.gpus)))?,
+            }
+        }
+    }
+
+    fn hear(&mut self, address: &str, message: to_node::Message) -> Result<(), LinkError> {
+        match message {
+            to_node::Message::Controllers(known) => {
+                if !known.addresses.is_empty() && *self.controllers.borrow() != known.addresses {
+                    if let Err(error) = remember(&self.controllers_file, &known.addresses) {
+                        tracing::warn!(%error, "where the controllers are can't be kept for the next start");
+                    }
+                    self.controllers.send_replace(known.addresses);
+                }
+                Ok(())
+            }
+            to_node::Message::Sync(sync) => {
+                let desired = gpun_proto::decode(&sync.desired).map_err(|e| LinkError::Document(e.into()))?;
+                self.tell(LinkEvent::Sync(desired, sync.launches))
+            }
+            to_node::Message::ReportsTaken(number) => self.tell(LinkEvent::Taken(number)),
+            to_node::Message::Beat(beat) => self.tell(LinkEvent::Answered(beat.said)),
+            to_node::Message::Measure(asked) => self.tell(LinkEvent::Measure(asked.number, JobId(asked.job_id))),
+            to_node::Message::Relay(asked) => {
+                if let Some(steps_at) = self.steps_at {
+                    tokio::spawn(relay::carry(address.to_owned(), self.tls.clone(), asked, steps_at));
+                }
+                Ok(())
+            }
+            to_node::Message::Welcome(_) => Err(LinkError::OutOfPlace("a welcome")),
+        }
+    }
+
+    fn tell(&self, news: LinkEvent) -> Result<(), LinkError> {
+        self.news.send(Event::Link(news)).map_err(|_| LinkError::Stop)
+    }
+}
+
+/// The addresses that were kept; none: nothing was.
+pub fn remembered(file: &Path) -> Vec<String> {
+    fs::read_to_string(file).unwrap_or_default().lines().map(str::to_owned).collect()
+}
+
+fn remember(file: &Path, addresses: &[String]) -> io::Result<()> {
+    let new = file.with_extension("new");
+    fs::write(&new, addresses.join("\n"))?;
+    fs::rename(&new, file)
+}
+
+/// An error with its causes on one line.
+struct Words<'a>(&'a LinkError);
+
+impl std::fmt::Display for Words<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}", self.0)?;
+        let mut cause = std::error::Error::source(self.0);
+        while let Some(error) = cause {
+            write!(f, ": {error}")?;
+            cause = error.source();
+        }
+        Ok(())
+    }
+}
+
+async fn in_time<T>(wait: impl Future<Output = T>) -> Result<T, LinkError> {
+    timeout(HANDSHAKE_TIMEOUT, wait).await.map_err(|_| LinkError::Silent(HANDSHAKE_TIMEOUT))
+}
+
+/// What the controller says.
+struct Inbound(Streaming<ToNode>);
+
+impl Inbound {
+    /// The next message; one that this version does not know is passed over.
+    async fn next(&mut self) -> Result<to_node::Message, LinkError> {
+        loop {
+            let message = self.0.message().await?.ok_or(LinkError::Closed)?;
+            match message.message {
+                Some(message) => return Ok(message),
+                None => tracing::debug!("a message of a kind that this version does not know"),
+            }
+        }
+    }
+}
+
+fn send(out: &UnboundedSender<FromNode>, message: from_node::Message) -> Result<(), LinkError> {
+    out.send(FromNode { message: Some(message) }).map_err(|_| LinkError::Closed)
+}
+
+fn health(gpus: &Gpus) -> pb::Health {
+    let health = probe::health();
+    pb::Health {
+        gpus: gpus.readings().iter().map(gpun_proto::encode).collect(),
+        load_hundredths: health.load_hundredths,
+        memory_unused_mib: health.memory_unused_mib,
+        said: boot_ms(),
+    }
+}
+
+/// Between half of it and the whole, so that the nodes of a restarted controller do not all come at once.
+fn jitter(wait: Duration) -> Duration {
+    let parts = RandomState::new().hash_one(0) % 512;
+    wait * (512 + parts as u32) / 1024
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wait_is_never_longer_than_asked_and_never_under_half() {
+        for _ in 0..1000 {
+            let wait = jitter(BACKOFF_MAX);
+            assert!(wait <= BACKOFF_MAX && wait >= BACKOFF_MAX / 2, "{wait:?}");
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! Users of a machine on which no controller runs: what they say is passed on to one, with who they are. What a controller believes
+//! of that depends on the machine's role, and on whether the user's number has the same name in the cluster.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use gpun_core::command::Identity;
+use gpun_proto::admission::{Gate, Pass};
+use gpun_proto::errand::{Errand, Local, dial};
+use gpun_proto::known::{User, local_name};
+use gpun_proto::pb::{FromStep, from_step};
+use gpun_proto::step::{RELAY_SOCKET, frame};
+use gpun_proto::trust::Tls;
+use gpun_proto::{CONTROLLER_SOCKET, quick};
+use tokio::io::{AsyncWriteExt, copy_bidirectional};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::watch::Receiver;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+use super::steps;
+
+/// How long a user waits while no controller can be reached.
+const CONTROLLER_WAIT: Duration = Duration::from_secs(8);
+
+/// Between two rounds of controllers.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// The way to the controllers.
+#[derive(Clone)]
+pub struct Way {
+    /// What this machine shows.
+    pub tls: Tls,
+    /// Where they are, as `HOST:PORT`.
+    pub controllers: Receiver<Vec<String>>,
+}
+
+/// What one of the two sockets is for.
+#[derive(Clone, Copy)]
+struct Kind {
+    errand: fn(User) -> Errand,
+    refusal: fn(&str) -> Vec<u8>,
+}
+
+/// Opens the sockets that a controller would have in the cluster's folder.
+///
+/// # Errors
+/// One can't be listened on.
+pub fn serve(dir: &Path, gate: &Gate, way: &Way) -> io::Result<()> {
+    let no_step = |why: &str| frame(&FromStep { message: Some(from_step::Message::Busy(why.to_owned())) });
+    let kinds = [
+        (CONTROLLER_SOCKET, Kind { errand: Errand::Calls, refusal: quick::refusal }),
+        (RELAY_SOCKET, Kind { errand: Errand::Relay, refusal: no_step }),
+    ];
+    for (name, kind) in kinds {
+        tokio::spawn(let_in(steps::open(&dir.join(name))?, gate.clone(), way.clone(), kind));
+    }
+    Ok(())
+}
+
+async fn let_in(listener: UnixListener, gate: Gate, way: Way, kind: Kind) {
+    loop {
+        let (stream, pass) = gate.accept(&listener, kind.refusal).await;
+        // Without a known peer it is gone already.
+        let Ok(peer) = stream.peer_cred() else { continue };
+        let who = Identity { uid: peer.uid(), gid: peer.gid() };
+        tokio::spawn(pass_on(stream, pass, way.clone(), kind, who));
+    }
+}
+
+async fn pass_on(mut stream: UnixStream, _pass: Pass, way: Way, kind: Kind, who: Identity) {
+    let (begun, uid) = (Instant::now(), who.uid);
+    let errand = match spawn_blocking(move || local_name(uid)).await.map_err(io::Error::other).flatten() {
+        Ok(name) => (kind.errand)(Local { who, name }.into()),
+        Err(error) => {
+            let _ = stream.write_all(&(kind.refusal)(&format!("cannot look up user number {uid}: {error}"))).await;
+            return;
+        }
+    };
+    loop {
+        let controllers = way.controllers.borrow().clone();
+        for address in &controllers {
+            match dial(address, &way.tls, &errand).await {
+                Ok(mut there) => {
+                    // Whoever waits for an answer sees that it broke.
+                    let _ = copy_bidirectional(&mut stream, &mut there).await;
+                    return;
+                }
+                Err(error) => tracing::debug!(address, %error, "a controller is not reached for a user"),
+            }
+        }
+        if begun.elapsed() > CONTROLLER_WAIT {
+            let why = format!("no controller can be reached from this machine, at {}", controllers.join(", "));
+            let _ = stream.write_all(&(kind.refusal)(&why)).await;
+            return;
+        }
+        sleep(PAUSE).await;
+    }
+}
