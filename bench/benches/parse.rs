@@ -3,7 +3,10 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use gpun_compat::{array, directive, hostlist, time::Limit};
+use gpun_compat::{
+    submit::directive,
+    text::{array, hostlist, time::Limit},
+};
 
 const SCRIPT: &str = "#!/bin/bash\n#SBATCH --job-name=train\n#SBATCH -N 2 -n 16\n#SBATCH --cpus-per-task=4\n\
                       # a comment in between\n#SBATCH --mem=64G --time=1-12:00:00\n#SBATCH --output=\"logs/%x-%j.out\"\n\

@@ -142,7 +142,7 @@ pub fn lacking(specs: &[JobSpec], refusal: &Refusal) -> Option<String> {
             partitions.iter().map(|view| &view.partition).filter(|one| is_meant(one)).collect();
         let nodes = nodes.iter().map(|view| &view.node);
         let nodes: Vec<_> = nodes.filter(|node| meant.iter().any(|partition| partition.has_node(&node.name))).collect();
-        gpun_compat::lacking::lacking(spec, &nodes)
+        gpun_compat::submit::lacking::lacking(spec, &nodes)
     })
 }
 
@@ -285,7 +285,7 @@ impl Allocation {
         let Some(view) = self.latest() else { return };
         if view.job.is_moving() && !std::mem::replace(is_away, true) {
             let why = view.job.moved.as_ref().map(|moved| moved.cause()).unwrap_or_default();
-            self.say(&format!("job {} waits for a node: {}", self.job, gpun_compat::printable::printable(&why)));
+            self.say(&format!("job {} waits for a node: {}", self.job, gpun_compat::text::printable::printable(&why)));
         } else if self.is_ready() && !view.job.is_moving() && std::mem::take(is_away) {
             self.say(&format!("job {} continues on {}", self.job, view.nodes.join(",")));
         }

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 
-use gpun_compat::{format::Shown, moment::Style};
+use gpun_compat::{format::Shown, text::moment::Style};
 use gpun_proto::core::view::ClusterView;
 use jiff::tz::TimeZone;
 

@@ -5,8 +5,7 @@
 
 use std::{ffi::OsString, os::unix::ffi::OsStringExt, path::Path};
 
-use gpun_compat::option::submission::Submission;
-
+use gpun_compat::submit::submission::Submission;
 use gpun_proto::core::spec::JobSpec;
 
 use crate::{login::Variables, people::Person};
@@ -115,7 +114,7 @@ fn login_environment(person: &Person, all: &mut Vec<(Vec<u8>, Vec<u8>)>) {
 
 #[cfg(test)]
 mod tests {
-    use gpun_compat::option::submission::Export;
+    use gpun_compat::submit::submission::Export;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::{fs, io, os::unix::fs::FileTypeExt, path::Path};
 
 use anyhow::{Context, bail};
-use gpun_compat::{hostlist::Hostlist, memory};
+use gpun_compat::text::{hostlist::Hostlist, memory};
 use toml::{Table, Value};
 
 use crate::cluster::CONFIG_FILE;

@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal, Write};
 
-use gpun_compat::printable::printable_lines;
+use gpun_compat::text::printable::printable_lines;
 
 /// Exit status of a program whose reader is gone, as a shell shows it.
 pub const GONE: u8 = 141;

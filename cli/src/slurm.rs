@@ -2,8 +2,10 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use gpun_compat::format::sacct_json::Meta;
-use gpun_compat::option::{Command, Context, OptionError, help, submission::Show};
+use gpun_compat::{
+    format::json::Meta,
+    option::{Command, Context, OptionError, Show, help},
+};
 use gpun_proto::quick::{CallError, Quick};
 use jiff::tz::TimeZone;
 

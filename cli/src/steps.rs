@@ -1,6 +1,6 @@
 //! Steps that run, asked of the controller.
 
-use gpun_compat::jobid::Selector;
+use gpun_compat::text::jobid::Selector;
 use gpun_proto::{
     core::{history::Record, job::JobState},
     encode, pb,

@@ -3,20 +3,28 @@
 
 use std::collections::BTreeSet;
 
-use gpun_compat::format::job_block::{self, Detail};
-use gpun_compat::format::sinfo::Cluster;
-use gpun_compat::format::squeue::Caller;
-use gpun_compat::format::{Report, Shown, config, node_block, partition_block, sinfo, squeue};
-use gpun_compat::moment::Style;
-use gpun_compat::option::{self, Context};
-use gpun_core::job::{ArrayRole, ArrayShape, ExitStatus, GresAlloc, Hold, Job, JobState, NodeAlloc, Owner, Reason};
-use gpun_core::node::{GresInventory, Inventory, Liveness, Mark, Node, Taken};
-use gpun_core::partition::{Partition, PartitionState};
-use gpun_core::run::Run;
-use gpun_core::settings::Settings;
-use gpun_core::spec::{GresRequest, JobSpec, MemoryRequest};
-use gpun_core::view::{ClusterView, HistoryView, JobView, NodeView, PartitionView};
-use gpun_core::{Attempt, Digest, IndexSet, JobId, MemoryMib, NodeId, Shared, TimeLimit, TimeMs};
+use gpun_compat::{
+    format::{Report, Shown},
+    option::Context,
+    scontrol::{
+        config,
+        job::{self, Detail},
+        node, partition,
+    },
+    sinfo::{self, report::Cluster},
+    squeue::{self, report::Caller},
+    text::moment::Style,
+};
+use gpun_core::{
+    Attempt, Digest, IndexSet, JobId, MemoryMib, NodeId, Shared, TimeLimit, TimeMs,
+    job::{ArrayRole, ArrayShape, ExitStatus, GresAlloc, Hold, Job, JobState, NodeAlloc, Owner, Reason},
+    node::{GresInventory, Inventory, Liveness, Mark, Node, Taken},
+    partition::{Partition, PartitionState},
+    run::Run,
+    settings::Settings,
+    spec::{GresRequest, JobSpec, MemoryRequest},
+    view::{ClusterView, HistoryView, JobView, NodeView, PartitionView},
+};
 use jiff::tz::TimeZone;
 
 /// 2026-12-01T05:35:39Z.
@@ -185,8 +193,8 @@ fn queue() -> Vec<JobView> {
 fn squeue_with(line: &[&str], views: &[JobView], shown: &Shown<'_>) -> Report {
     let args: Vec<String> = line.iter().map(|a| (*a).to_owned()).collect();
     let context = Context { now_s: 0, zone: &TimeZone::UTC, is_root: false };
-    let options = option::squeue::parse(&args, &|_| None, &context).unwrap();
-    squeue::report(views, &options, Caller { uid: 7001, users: &[7002] }, shown)
+    let options = squeue::options::parse(&args, &|_| None, &context).unwrap();
+    squeue::report::report(views, &options, Caller { uid: 7001, users: &[7002] }, shown)
 }
 
 #[test]
@@ -379,7 +387,7 @@ fn long_arrays_are_cut() {
 
 #[test]
 fn a_job_is_shown_as_a_block() {
-    let block = job_block::show(&queue()[0], Detail { details: true, one_line: false }, &shown());
+    let block = job::show(&queue()[0], Detail { details: true, one_line: false }, &shown());
     assert_eq!(
         block,
         "JobId=70539 JobName=run1
@@ -431,7 +439,7 @@ fn a_waiting_job_and_one_line() {
         j.time_limit = TimeLimit::Seconds(1800);
     });
     let v = view(held, &[], Reason::HeldUser);
-    let block = job_block::show(&v, Detail::default(), &shown());
+    let block = job::show(&v, Detail::default(), &shown());
     let want = "JobId=70373 JobName=hold1
    UserId=alice(7001) GroupId=alice(7001) MCS_label=N/A
    Priority=0 Nice=0 Account=physics QOS=normal
@@ -462,7 +470,7 @@ fn a_waiting_job_and_one_line() {
 
 ";
     assert_eq!(block, want);
-    let line = job_block::show(&v, Detail { one_line: true, details: false }, &shown());
+    let line = job::show(&v, Detail { one_line: true, details: false }, &shown());
     assert!(line.starts_with("JobId=70373 JobName=hold1 UserId=alice(7001) GroupId"), "{line}");
     assert!(
         line.ends_with("Comment=cc  StdErr=/tmp/slurm-70373.out StdIn=/dev/null StdOut=/tmp/slurm-70373.out \n"),
@@ -473,7 +481,7 @@ fn a_waiting_job_and_one_line() {
 #[test]
 fn arrays_and_ended_jobs_in_blocks() {
     let views = queue();
-    let block = |v: &JobView| job_block::show(v, Detail::default(), &shown());
+    let block = |v: &JobView| job::show(v, Detail::default(), &shown());
     let waiting = block(&views[1]);
     assert!(
         waiting.starts_with("JobId=70540 ArrayJobId=70540 ArrayTaskId=1-3%1 ArrayTaskThrottle=1 JobName=arr\n"),
@@ -623,10 +631,10 @@ fn partitions() -> Vec<PartitionView> {
 fn sinfo_with(line: &[&str]) -> Report {
     let args: Vec<String> = line.iter().map(|a| (*a).to_owned()).collect();
     let context = Context { now_s: 0, zone: &TimeZone::UTC, is_root: false };
-    let options = option::sinfo::parse(&args, &|_| None, &context).unwrap();
+    let options = sinfo::options::parse(&args, &|_| None, &context).unwrap();
     let planned: BTreeSet<String> = (1..=6).map(|n| format!("n{n}")).collect();
     let (partitions, nodes) = (partitions(), nodes());
-    sinfo::report(Cluster { partitions: &partitions, nodes: &nodes, planned: &planned }, &options, &shown())
+    sinfo::report::report(Cluster { partitions: &partitions, nodes: &nodes, planned: &planned }, &options, &shown())
 }
 
 #[test]
@@ -757,7 +765,7 @@ fn nodes_and_partitions_are_shown_as_blocks() {
     let planned = BTreeSet::new();
     let all = nodes();
     assert_eq!(
-        node_block::show(&all[0], &planned, Detail::default(), &shown()),
+        node::show(&all[0], &planned, Detail::default(), &shown()),
         "NodeName=n1 Arch=x86_64 CoresPerSocket=4 
    CPUAlloc=1 CPUEfctv=8 CPUTot=8 CPULoad=4.43
    AvailableFeatures=a100,gpu,ib
@@ -777,16 +785,16 @@ fn nodes_and_partitions_are_shown_as_blocks() {
 
 "
     );
-    let drained = node_block::show(&all[3], &planned, Detail::default(), &shown());
+    let drained = node::show(&all[3], &planned, Detail::default(), &shown());
     assert!(
         drained.ends_with("   CurrentWatts=0 AveWatts=0\n   \n   Reason=bad dimm [root@2026-12-01T05:35:40]\n\n"),
         "{drained}"
     );
-    let line = node_block::show(&all[0], &planned, Detail { one_line: true, details: false }, &shown());
+    let line = node::show(&all[0], &planned, Detail { one_line: true, details: false }, &shown());
     assert!(line.starts_with("NodeName=n1 Arch=x86_64 CoresPerSocket=4  CPUAlloc=1 "), "{line}");
     assert!(line.ends_with(" CurrentWatts=0 AveWatts=0 \n"), "{line}");
     assert_eq!(
-        partition_block::show(&partitions()[0], &all, Detail::default()),
+        partition::show(&partitions()[0], &all, Detail::default()),
         "PartitionName=debug
    AllowGroups=ALL AllowAccounts=ALL AllowQos=ALL
    AllocNodes=ALL Default=YES QoS=N/A
@@ -855,7 +863,7 @@ fn an_active_reservation_shows_in_its_node() {
         let mut view = node(6, None, &["cpu"], 10);
         (view.reservation, view.maint) = (Some("fix".to_owned()), maint);
         view.node.drain = drained.then(|| Mark { reason: "x".to_owned(), uid: 0, since: at(1) });
-        let block = node_block::show(&view, &planned, Detail::default(), &shown());
+        let block = node::show(&view, &planned, Detail::default(), &shown());
         assert!(block.contains(state), "{block}");
         assert!(block.ends_with(end), "{block}");
     }

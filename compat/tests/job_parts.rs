@@ -1,19 +1,24 @@
 //! What jobs wait for, ask for and belong to, as Slurm 24.11 printed it.
 #![expect(clippy::unwrap_used, reason = "a test helper may fail its test")]
 
-use gpun_compat::format::Shown;
-use gpun_compat::format::job_block::{self, Detail};
-use gpun_compat::format::squeue::{self, Caller};
-use gpun_compat::moment::Style;
-use gpun_compat::option::sbatch::{Line, resolve};
-use gpun_compat::option::{self, Context};
-use gpun_core::job::{
-    EndCause, EndOrder, ExitStatus, HetRole, Hold, Job, JobState, NodeAlloc, Owner, Reason, Suspension,
+use gpun_compat::{
+    format::Shown,
+    option::Context,
+    scontrol::job::{self, Detail},
+    squeue::{
+        options,
+        report::{self, Caller},
+    },
+    submit::sbatch::{Line, resolve},
+    text::moment::Style,
 };
-use gpun_core::run::Run;
-use gpun_core::spec::JobSpec;
-use gpun_core::view::JobView;
-use gpun_core::{Attempt, Digest, JobId, MemoryMib, NodeId, Shared, TimeLimit, TimeMs};
+use gpun_core::{
+    Attempt, Digest, JobId, MemoryMib, NodeId, Shared, TimeLimit, TimeMs,
+    job::{EndCause, EndOrder, ExitStatus, HetRole, Hold, Job, JobState, NodeAlloc, Owner, Reason, Suspension},
+    run::Run,
+    spec::JobSpec,
+    view::JobView,
+};
 use jiff::tz::TimeZone;
 
 static UTC: TimeZone = TimeZone::UTC;
@@ -108,14 +113,14 @@ fn view(job: Job) -> JobView {
 }
 
 fn block(job: Job) -> String {
-    job_block::show(&view(job), Detail::default(), &shown())
+    job::show(&view(job), Detail::default(), &shown())
 }
 
 fn queue(views: &[JobView], line: &[&str]) -> String {
     let args: Vec<String> = line.iter().map(|word| (*word).to_owned()).collect();
     let context = Context { now_s: 0, zone: &UTC, is_root: false };
-    let options = option::squeue::parse(&args, &|_| None, &context).unwrap();
-    squeue::report(views, &options, Caller { uid: 0, users: &[] }, &shown()).stdout
+    let options = options::parse(&args, &|_| None, &context).unwrap();
+    report::report(views, &options, Caller { uid: 0, users: &[] }, &shown()).stdout
 }
 
 #[track_caller]

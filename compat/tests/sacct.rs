@@ -1,19 +1,24 @@
 //! `sacct` as Slurm 24.11 printed it, on records like those of the recorded cluster.
 #![expect(clippy::unwrap_used, reason = "a test helper may fail its test")]
 
-use gpun_compat::format::Shown;
-use gpun_compat::format::sacct::{Listing, list};
-use gpun_compat::format::sacct_json::{Document, Meta};
-use gpun_compat::moment::Style;
-use gpun_compat::option::{self, Context, sacct::List};
-use gpun_core::history::{AttemptEnd, Record, StepId, StepRecord};
-use gpun_core::job::{
-    ArrayRole, ArrayShape, ExitStatus, GresAlloc, Hold, Job, JobState, NodeAlloc, Owner, Reason, Usage,
+use gpun_compat::{
+    format::{Shown, json::Meta},
+    option::Context,
+    sacct::{
+        json::Document,
+        options::{self, List},
+        report::{Listing, list},
+    },
+    text::moment::Style,
 };
-use gpun_core::run::Run;
-use gpun_core::spec::{GresRequest, JobSpec};
-use gpun_core::view::JobView;
-use gpun_core::{Attempt, Digest, JobId, MemoryMib, NodeId, Shared, TimeLimit, TimeMs};
+use gpun_core::{
+    Attempt, Digest, JobId, MemoryMib, NodeId, Shared, TimeLimit, TimeMs,
+    history::{AttemptEnd, Record, StepId, StepRecord},
+    job::{ArrayRole, ArrayShape, ExitStatus, GresAlloc, Hold, Job, JobState, NodeAlloc, Owner, Reason, Usage},
+    run::Run,
+    spec::{GresRequest, JobSpec},
+    view::JobView,
+};
 use jiff::tz::TimeZone;
 
 /// 2026-12-01T03:50:56Z.
@@ -162,7 +167,7 @@ fn printed(line: &str, records: &[Record]) -> Result<String, String> {
     let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
     let now_s = SUBMITTED_S as i64 + 6;
     let context = Context { now_s, zone: &TimeZone::UTC, is_root: false };
-    let options = option::sacct::parse(&args, &|_| None, &context).map_err(|error| error.text)?;
+    let options = options::parse(&args, &|_| None, &context).map_err(|error| error.text)?;
     let shown = shown(now_s, options.noconvert);
     let window = options.window(now_s, now_s - 10_000).unwrap();
     let mut listing = Listing::new(&options, window)?;

@@ -3,13 +3,15 @@
 //! What is read and written again must be read as the same; lists say how many they are before they are spelled out.
 
 use gpun_compat::{
-    array, constraint, count, dependency, directive,
-    format::{sort_fields, squeue_fields, template::Template},
-    gres,
-    hostlist::Hostlist,
-    jobid, license, memory, moment,
-    option::{Context, sbatch},
-    pattern, signal, time, tres, update,
+    format::{sort_fields, template::Template},
+    option::Context,
+    scontrol::update,
+    squeue::fields,
+    submit::{directive, sbatch},
+    text::{
+        array, constraint, count, dependency, gres, hostlist::Hostlist, jobid, license, memory, moment, pattern,
+        signal, time, tres,
+    },
 };
 use jiff::tz::TimeZone;
 
@@ -68,8 +70,7 @@ pub fn sbatch(data: &[u8]) {
 /// `-o` and `-O`.
 pub fn format(data: &[u8]) {
     let text = text(data);
-    for template in [Template::letters(&text, squeue_fields::by_letter), Template::names(&text, squeue_fields::by_name)]
-    {
+    for template in [Template::letters(&text, fields::by_letter), Template::names(&text, fields::by_name)] {
         let mut line = String::new();
         // Widths are bounded, so a line is by its number of columns.
         if template.columns.len() <= 16 {
@@ -184,7 +185,7 @@ pub fn update(data: &[u8]) {
 pub fn multi_prog(data: &[u8]) {
     let Some((count, text)) = data.split_first() else { return };
     let text = String::from_utf8_lossy(text);
-    if let Ok(commands) = gpun_compat::multi_prog::parse(&text, u32::from(*count)) {
+    if let Ok(commands) = gpun_compat::step::multi_prog::parse(&text, u32::from(*count)) {
         assert_eq!(commands.len(), usize::from(*count));
         assert!(commands.iter().all(|command| !command.is_empty()));
     }

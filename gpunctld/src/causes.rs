@@ -1,6 +1,6 @@
 //! Why a job waits, for people. The reason that the scheduler acted on comes first, and alone where nothing else would help.
 
-use gpun_compat::{hostlist, names::reason};
+use gpun_compat::{names::reason, submit::environment::gpus_of, text::hostlist};
 use gpun_core::{
     State,
     dependency::{Condition, Dependency, Kind},
@@ -9,8 +9,6 @@ use gpun_core::{
     view::Cause,
 };
 use gpun_sched::{Shortage, Verdict, Why};
-
-use crate::environment::gpus_of;
 
 /// Conditions of a dependency that are named; the others are counted.
 const CONDITIONS_MAX: usize = 5;

@@ -338,7 +338,7 @@ impl Lines<'_> {
 }
 
 fn time_limit(text: &str) -> anyhow::Result<TimeLimit> {
-    Ok(match gpun_compat::time::Limit::parse(text)?.seconds() {
+    Ok(match gpun_compat::text::time::Limit::parse(text)?.seconds() {
         Some(seconds) => TimeLimit::Seconds(seconds),
         None => TimeLimit::Infinite,
     })
@@ -352,19 +352,19 @@ fn default_time(text: &str) -> anyhow::Result<TimeLimit> {
 }
 
 fn checkpoint(text: &str) -> anyhow::Result<Wanted> {
-    Ok(gpun_compat::checkpoint::parse(text)?)
+    Ok(gpun_compat::text::checkpoint::parse(text)?)
 }
 
 fn memory(text: &str) -> anyhow::Result<MemoryMib> {
-    Ok(MemoryMib(gpun_compat::memory::parse_mib(text)?))
+    Ok(MemoryMib(gpun_compat::text::memory::parse_mib(text)?))
 }
 
 fn licenses(text: &str) -> anyhow::Result<Vec<License>> {
-    Ok(gpun_compat::license::parse_totals(text)?)
+    Ok(gpun_compat::text::license::parse_totals(text)?)
 }
 
 fn hosts(text: &str) -> anyhow::Result<Vec<String>> {
-    Ok(gpun_compat::hostlist::expand(text)?)
+    Ok(gpun_compat::text::hostlist::expand(text)?)
 }
 
 #[cfg(test)]

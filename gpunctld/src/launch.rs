@@ -1,6 +1,9 @@
 //! All that a node needs to start one attempt: paths expanded, the environment complete.
 
-use gpun_compat::{array, mount::Mount, pattern};
+use gpun_compat::{
+    submit::environment::{Facts, Place, environment},
+    text::{array, mount::Mount, pattern},
+};
 use gpun_core::{
     JobId, NodeId, State,
     gpu::SHARD,
@@ -15,10 +18,7 @@ use gpun_proto::pb;
 use gpun_raft_store::{MirrorError, MirrorRead};
 use thiserror::Error;
 
-use crate::{
-    environment::{Facts, Place, environment},
-    long,
-};
+use crate::long;
 
 /// A mount that was not understood.
 #[derive(Debug, Error)]

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::Context;
-use gpun_compat::{hostlist, mail};
+use gpun_compat::{submit::mail, text::hostlist};
 use gpun_core::{State, job::Job, mail::Letter};
 use lettre::{AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor, message::Mailbox};
 use serde::Deserialize;

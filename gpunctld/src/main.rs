@@ -9,7 +9,6 @@ mod app;
 mod causes;
 mod config;
 mod doors;
-mod environment;
 mod estimate;
 mod event;
 mod filter;

@@ -123,3 +123,56 @@ pub fn write(node_dir: &Path, word: Option<&EvictionOrder>) -> io::Result<()> {
         None => crate::sys::gone_is_fine(fs::remove_file(file(node_dir))),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_the_owner_says_is_bounded_and_kept() {
+        let drain = |leave: OwnerLeave, within_s, for_s, reason: &str| OwnerDrain {
+            leave: leave.into(),
+            within_s,
+            for_s,
+            reason: reason.to_owned(),
+            gpus: Vec::new(),
+        };
+        let long = "é".repeat(200);
+        let rows = [
+            (drain(OwnerLeave::Stay, 0, 0, "deadline\x1b[2J"), None, None, "deadline[2J"),
+            (drain(OwnerLeave::Saved, 0, 60, ""), Some(Leave::Saved { within_s: 1 }), Some(61_000), ""),
+            (
+                drain(OwnerLeave::Saved, u64::MAX, u64::MAX, ""),
+                Some(Leave::Saved { within_s: 3600 }),
+                Some(u64::MAX),
+                "",
+            ),
+            (drain(OwnerLeave::Killed, 5, 0, &long), Some(Leave::Killed), None, &long[..256]),
+        ];
+        let dir = tempfile::tempdir().unwrap();
+        for (said, leave, until_ms, reason) in rows {
+            let word = EvictionOrder::new(said, None, 0, 1000, TimeMs(1000)).unwrap();
+            assert_eq!((word.leave, word.until_ms, word.reason.as_str()), (leave, until_ms, reason));
+            write(dir.path(), Some(&word)).unwrap();
+            assert_eq!(read(dir.path()).unwrap(), Some(word));
+        }
+        write(dir.path(), None).unwrap();
+        write(dir.path(), None).unwrap();
+        assert_eq!(read(dir.path()).unwrap(), None);
+    }
+
+    #[test]
+    fn the_owner_may_take_some_gpus_and_then_more() {
+        let word = |gpus: &[u32], for_s, before: Option<&EvictionOrder>| {
+            let drain = OwnerDrain { gpus: gpus.to_vec(), for_s, ..OwnerDrain::default() };
+            EvictionOrder::new(drain, before, 4, 0, TimeMs(0))
+        };
+        let some = word(&[0, 2], 60, None).unwrap();
+        let more = word(&[1], 10, Some(&some)).unwrap();
+        assert_eq!((more.gpus.clone(), more.until_ms), ([0, 1, 2].into(), Some(60_000)));
+        assert_eq!(word(&[3], 0, Some(&more)).unwrap().until_ms, None, "none is lent again earlier than was ordered");
+        let whole = word(&[], 0, Some(&more)).unwrap();
+        assert!(whole.gpus.is_empty());
+        assert!(word(&[1], 0, Some(&whole)).is_err() && word(&[4], 0, None).is_err());
+    }
+}

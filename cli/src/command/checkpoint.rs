@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use gpun_compat::{memory, printable::printable, time};
+use gpun_compat::text::{memory, printable::printable, time};
 use gpun_proto::core::{
     JobId, MemoryMib, Outcome, Shared,
     command::{Act, JobRef},

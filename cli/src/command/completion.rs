@@ -3,12 +3,16 @@
 use std::fmt::Write as _;
 
 use anyhow::bail;
-use gpun_compat::option::{Flag, Support, scontrol};
+use gpun_compat::{
+    option::{Flag, Support},
+    scontrol::options,
+};
 use serde_json::json;
 
+use super::{OWN, SLURM_NAMES};
 use crate::{
     args::{Args, Usage},
-    command::{self, OWN, SLURM_NAMES},
+    command,
     out::Out,
 };
 
@@ -55,7 +59,7 @@ fn flags(name: &str) -> Vec<&'static Flag> {
 /// The words that a Slurm command's line may hold besides options.
 fn operands(name: &str) -> Vec<&'static str> {
     match name {
-        "scontrol" => scontrol::KEYWORDS.iter().map(|(word, _)| *word).collect(),
+        "scontrol" => options::KEYWORDS.iter().map(|(word, _)| *word).collect(),
         _ => Vec::new(),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gpun_compat::{hostlist, printable::printable};
+use gpun_compat::text::{hostlist, printable::printable};
 use gpun_proto::core::{
     gpu::{Gpu, Lot, Model, Reading, SHARD},
     layout::GPU,

@@ -1,10 +1,12 @@
 //! `gpun doctor`: whether this machine can run and save jobs. The node daemon's program knows what that takes, and is asked.
 
-use std::io::{IsTerminal, stdin};
-use std::path::Path;
+use std::{
+    io::{IsTerminal, stdin},
+    path::Path,
+};
 
 use anyhow::{Context, ensure};
-use gpun_compat::printable::printable;
+use gpun_compat::text::printable::printable;
 use gpun_proto::folders::GPU_PROOF_FILE;
 use serde_json::{Value, json};
 

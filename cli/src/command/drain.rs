@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use gpun_compat::{array, memory, printable::printable, time};
+use gpun_compat::text::{array, memory, printable::printable, time};
 use gpun_proto::{
     core::{
         JobId,

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use anyhow::{Context, bail};
-use gpun_compat::{moment, time};
+use gpun_compat::text::{moment, time};
 use gpun_proto::{
     core::{Digest, command::Act, machine::Role, outcome::Outcome},
     folders::CLUSTER_PUBLIC_FILE,

@@ -36,7 +36,7 @@ pub mod why;
 
 use std::{ffi::OsString, path::Path};
 
-use gpun_compat::option::{self, Flag};
+use gpun_compat::{option::Flag, step, submit};
 
 use crate::{
     args::{Args, Usage},
@@ -77,19 +77,19 @@ pub const OWN: [&Usage; 21] = [
 /// The options of a Slurm command; `None` for one that this version does not have yet.
 pub fn flags(name: &str) -> Option<Vec<&'static Flag>> {
     Some(match name {
-        "sacct" => option::sacct::COMMAND.flags(),
+        "sacct" => gpun_compat::sacct::options::COMMAND.flags(),
         "sacctmgr" => sacctmgr::FLAGS.iter().collect(),
-        "salloc" => option::salloc::COMMAND.flags(),
-        "sattach" => option::sattach::COMMAND.flags(),
-        "sbatch" => option::sbatch::COMMAND.flags(),
-        "sbcast" => option::sbcast::COMMAND.flags(),
-        "scancel" => option::scancel::COMMAND.flags(),
-        "scontrol" => option::scontrol::COMMAND.flags(),
-        "sdiag" => option::sdiag::COMMAND.flags(),
-        "sinfo" => option::sinfo::COMMAND.flags(),
-        "squeue" => option::squeue::COMMAND.flags(),
-        "srun" => option::srun::COMMAND.flags(),
-        "sstat" => option::sstat::COMMAND.flags(),
+        "salloc" => submit::salloc::COMMAND.flags(),
+        "sattach" => step::sattach::COMMAND.flags(),
+        "sbatch" => submit::sbatch::COMMAND.flags(),
+        "sbcast" => step::sbcast::COMMAND.flags(),
+        "scancel" => gpun_compat::scancel::COMMAND.flags(),
+        "scontrol" => gpun_compat::scontrol::options::COMMAND.flags(),
+        "sdiag" => gpun_compat::sdiag::options::COMMAND.flags(),
+        "sinfo" => gpun_compat::sinfo::options::COMMAND.flags(),
+        "squeue" => gpun_compat::squeue::options::COMMAND.flags(),
+        "srun" => step::srun::COMMAND.flags(),
+        "sstat" => gpun_compat::sstat::options::COMMAND.flags(),
         _ => return None,
     })
 }

@@ -1,16 +1,14 @@
 //! `sacct`: jobs and their steps, those that ended too.
 
 use gpun_compat::{
-    format::{
-        sacct::{Listing, blob_header, list},
-        sacct_json::Document,
-    },
-    moment,
     names::job_state::{self, Name},
-    option::{
-        sacct::{COMMAND, Options, USAGE, Window, parse},
-        submission::Show,
+    option::Show,
+    sacct::{
+        json::Document,
+        options::{COMMAND, Options, USAGE, Window, parse},
+        report::{Listing, blob_header, list},
     },
+    text::moment,
 };
 use gpun_proto::{
     core::{history::Record, job::JobState},

@@ -12,13 +12,13 @@ use gpun_compat::{
         getopt::{self, Parsed},
         man,
     },
-    printable::printable_lines,
     sacctmgr::{
         COMMIT_QUESTION, COMMIT_WAIT_S, DISCARDED, Proposal, Stop, World, add, delete, dump, load, modify,
         show::{self, Controller, Look},
         table::Style,
         words::{Verb, verb},
     },
+    text::printable::printable_lines,
 };
 use gpun_proto::{
     core::{Outcome, Refusal, accounting::Book, command::Act},
@@ -26,8 +26,8 @@ use gpun_proto::{
 };
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
+use super::help::slurm_version;
 use crate::{
-    command::help::slurm_version,
     controller,
     out::{Out, complain},
 };

@@ -12,11 +12,9 @@ use std::{
 };
 
 use gpun_compat::{
-    hostlist,
-    option::{
-        OptionError,
-        salloc::{self, COMMAND, Options},
-    },
+    option::OptionError,
+    submit::salloc::{self, COMMAND, Options},
+    text::hostlist,
 };
 use gpun_proto::core::{client::Client, job::ExitStatus, spec::JobSpec};
 use jiff::tz::TimeZone;

@@ -3,9 +3,9 @@
 use std::{fs::File, io::IsTerminal, os::fd::AsFd, time::Duration};
 
 use gpun_compat::{
-    hostlist,
     names::error,
-    option::sattach::{self, COMMAND, Options},
+    step::sattach::{self, COMMAND, Options},
+    text::hostlist,
 };
 use gpun_proto::{
     core::{Refusal, step},

@@ -9,14 +9,14 @@ use std::{
 };
 
 use gpun_compat::{
-    directive::{self, Directives},
-    hostlist, jobid, moment,
     names::error,
-    option::{
-        OptionError,
+    option::OptionError,
+    submit::{
+        directive::{self, Directives},
         sbatch::{self, COMMAND, Line, Resolved},
         submission::Submission,
     },
+    text::{hostlist, jobid, moment},
 };
 use gpun_proto::{
     core::{Refusal, bounds::check_submission, job::JobState, spec::JobSpec},
@@ -31,10 +31,9 @@ use nix::sys::{
 };
 use rand::TryRngCore;
 
+use super::up::host_name;
 use crate::{
-    allocation, cluster,
-    command::up::host_name,
-    controller,
+    allocation, cluster, controller,
     environment::{self, Caller},
     login::{self, Variables},
     out::{self, complain},

@@ -2,15 +2,14 @@
 //!
 //! A task on each node writes the copy, inside of the job's container and with its user's rights.
 
-use std::fs::File;
-use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::{fs::File, io, os::unix::fs::MetadataExt};
 
-use gpun_compat::option::sbcast::{self, COMMAND};
+use gpun_compat::step::sbcast::{self, COMMAND};
 use jiff::tz::TimeZone;
 use nix::errno::Errno;
 
-use crate::{command::srun, out::complain, slurm};
+use super::srun;
+use crate::{out::complain, slurm};
 
 /// Slurm's exit status where the file can't be sent at all.
 const NOT_SENT: u8 = 255;

@@ -3,10 +3,9 @@
 use std::io::{self, BufRead, Write};
 
 use gpun_compat::{
-    jobid::Selector,
     names::{error, job_state},
-    option::scancel::{self, COMMAND, Options},
-    printable::printable,
+    scancel::{self, COMMAND, Options},
+    text::{jobid::Selector, printable::printable},
 };
 use gpun_proto::{
     core::{
@@ -21,7 +20,8 @@ use gpun_proto::{
 use jiff::tz::TimeZone;
 use nix::libc::SIGKILL;
 
-use crate::{command::why::shown_id, controller, out::complain, slurm};
+use super::why::shown_id;
+use crate::{controller, out::complain, slurm};
 
 /// What the quality of service of a job is called that asked for none.
 const DEFAULT_QOS: &str = "normal";
@@ -95,7 +95,7 @@ fn shown(job: &Selector) -> String {
     match &job.tasks {
         None => job.job.to_string(),
         Some(tasks) if tasks.len() == 1 => format!("{}_{}", job.job, tasks.first().unwrap_or_default()),
-        Some(tasks) => format!("{}_[{}]", job.job, gpun_compat::array::show(tasks)),
+        Some(tasks) => format!("{}_[{}]", job.job, gpun_compat::text::array::show(tasks)),
     }
 }
 

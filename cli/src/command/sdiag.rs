@@ -1,8 +1,11 @@
 //! `sdiag`: what the controller has done, and how long that took.
 
 use gpun_compat::{
-    format::{json, sdiag},
-    option::sdiag::{COMMAND, Options, parse},
+    format::json,
+    sdiag::{
+        options::{COMMAND, Options, parse},
+        report,
+    },
 };
 use gpun_proto::{
     core::stats::StatsView,
@@ -51,10 +54,10 @@ fn show(quick: &mut Quick, asked: &Options, zone: &TimeZone, out: &mut Out) -> R
     match asked.document {
         Some(syntax) => {
             let meta = slurm::meta("sdiag", &controller::show_cluster(quick)?.settings.cluster_name);
-            let value = sdiag::value(&stats, asked.order, &mut name);
+            let value = report::value(&stats, asked.order, &mut name);
             out.text(&json::wrapped("statistics", value, &meta, syntax));
         }
-        None => out.text(&sdiag::text(&stats, asked.order, zone, &mut name)),
+        None => out.text(&report::text(&stats, asked.order, zone, &mut name)),
     }
     Ok(0)
 }

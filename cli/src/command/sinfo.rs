@@ -3,12 +3,14 @@
 use std::{collections::BTreeSet, thread, time::Duration};
 
 use gpun_compat::{
-    format::{
-        json, reservation,
-        sinfo::{Cluster, list, report, shows_node, shows_partition},
+    format::json,
+    scontrol::reservation,
+    sinfo::{
+        self,
+        options::{COMMAND, Options, parse},
+        report::{Cluster, list, report, shows_node, shows_partition},
     },
-    moment,
-    option::sinfo::{COMMAND, Options, parse},
+    text::moment,
 };
 use gpun_proto::{
     core::view::{NodeView, PartitionView},
@@ -89,7 +91,7 @@ fn once(asked: &Options, zone: &TimeZone, out: &mut Out) -> u8 {
             let members = partitions.iter().filter(|view| shows_partition(view, asked)).flat_map(|partition| {
                 let here = nodes.iter().filter(|view| partition.nodes.contains(&view.node.name));
                 let here = here.filter(|view| shows_node(view, cluster, asked));
-                here.map(|view| json::member(partition, view, &nodes, &planned, shown)).collect::<Vec<_>>()
+                here.map(|view| sinfo::json::member(partition, view, &nodes, &planned, shown)).collect::<Vec<_>>()
             });
             let meta = slurm::meta(COMMAND.program, shown.cluster);
             json::document("sinfo", members.collect(), shown.now(), &meta, syntax)

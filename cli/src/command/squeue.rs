@@ -3,18 +3,16 @@
 use std::{thread, time::Duration};
 
 use gpun_compat::{
-    format::{
-        json,
-        squeue::{Caller, Listing, list, matches},
-        step,
-    },
-    jobid::Selector,
-    moment,
+    format::json,
     names::job_state::{self, Filter},
-    option::{
-        squeue::{COMMAND, Options, USAGE, parse},
-        submission::Show,
+    option::Show,
+    scontrol::step,
+    squeue::{
+        self,
+        options::{COMMAND, Options, USAGE, parse},
+        report::{Caller, Listing, list, matches},
     },
+    text::{jobid::Selector, moment},
 };
 use gpun_proto::{
     core::job::JobState,
@@ -137,7 +135,7 @@ fn show(quick: &mut Quick, asked: &Options, users: &[String], zone: &TimeZone, o
             display.with(asked.noconvert, |shown| {
                 if asked.document.is_some() {
                     let meant = chunk.jobs.iter().filter(|job| matches(job, asked, caller));
-                    values.extend(meant.map(|view| json::job(view, shown)));
+                    values.extend(meant.map(|view| squeue::json::job(view, shown)));
                 } else {
                     chunk.jobs.iter().for_each(|job| listing.add(job, shown));
                 }
@@ -237,7 +235,7 @@ fn unknown_node(quick: &mut Quick, asked: &Options) -> Option<u8> {
 
 #[cfg(test)]
 mod tests {
-    use gpun_compat::jobid;
+    use gpun_compat::text::jobid;
 
     use super::*;
 

@@ -1,43 +1,59 @@
 //! `srun`: tasks run inside a job, their streams here. Outside of a job it makes one first.
 
-use std::fs::File;
-use std::io::IsTerminal;
-use std::os::fd::AsFd;
-use std::os::unix::ffi::OsStringExt;
-use std::path::Path;
-use std::thread;
-use std::time::{Duration, Instant};
-
-use gpun_compat::mount::Mount;
-use gpun_compat::multi_prog;
-use gpun_compat::names::error;
-use gpun_compat::option::OptionError;
-use gpun_compat::option::srun::{self, COMMAND, Container, Options};
-use gpun_proto::core::client::Client;
-use gpun_proto::core::job::ExitStatus;
-use gpun_proto::core::spec::{GresRequest, JobSpec, OpenMode};
-use gpun_proto::core::{Refusal, TimeLimit, step, step::StepSpec};
-use gpun_proto::pb::{
-    self, StepBind, StepContainer, StepCpus, StepHello, StepLaunch, StepLimit, StepMade, StepMount, StepMpi, StepTask,
-    WindowSize, create_step_reply,
+use std::{
+    fs::File,
+    io::IsTerminal,
+    os::{fd::AsFd, unix::ffi::OsStringExt},
+    path::Path,
+    thread,
+    time::{Duration, Instant},
 };
-use gpun_proto::quick::CallError;
-use gpun_proto::step::BEING_SAVED;
-use gpun_proto::{decode, encode};
+
+use gpun_compat::{
+    names::error,
+    option::OptionError,
+    step::{
+        multi_prog,
+        srun::{self, COMMAND, Container, Options},
+    },
+    text::mount::Mount,
+};
+use gpun_proto::{
+    core::{
+        Refusal, TimeLimit,
+        client::Client,
+        job::ExitStatus,
+        spec::{GresRequest, JobSpec, OpenMode},
+        step::{self, StepSpec},
+    },
+    decode, encode,
+    pb::{
+        self, StepBind, StepContainer, StepCpus, StepHello, StepLaunch, StepLimit, StepMade, StepMount, StepMpi,
+        StepTask, WindowSize, create_step_reply,
+    },
+    quick::CallError,
+    step::BEING_SAVED,
+};
 use jiff::tz::TimeZone;
-use nix::sys::signalfd::SignalFd;
-use nix::sys::stat::{Mode as FileMode, umask};
+use nix::sys::{
+    signalfd::SignalFd,
+    stat::{Mode as FileMode, umask},
+};
 use rand::TryRngCore;
 
-use crate::allocation::{self, Allocation, Asked, Waited};
-use crate::step::link::{Link, NoLink};
-use crate::step::session::{self, Input, Rules, Session};
-use crate::step::streams::{Mode, Names, Streams, Which};
-use crate::step::{around, components, follow, mpi, terminal, variables};
 use crate::{
+    allocation::{self, Allocation, Asked, Waited},
     cluster, controller,
     out::{Out, complain},
     slurm,
+    step::{
+        around, components, follow,
+        link::{Link, NoLink},
+        mpi,
+        session::{self, Input, Rules, Session},
+        streams::{Mode, Names, Streams, Which},
+        terminal, variables,
+    },
 };
 
 /// Between two tries for a step whose CPUs others have: the first, and the longest.

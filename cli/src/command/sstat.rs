@@ -1,10 +1,12 @@
 //! `sstat`: what the tasks of running steps use at this moment.
 
 use gpun_compat::{
-    format::sstat::{Listing, Step, Task, fields},
-    jobid::Selector,
     names::error,
-    option::sstat::{self, COMMAND, Options},
+    sstat::{
+        options::{self, COMMAND, Options},
+        report::{Listing, Step, Task, fields},
+    },
+    text::jobid::Selector,
 };
 use gpun_proto::{
     core::Refusal,
@@ -22,7 +24,7 @@ use crate::{
 /// Runs the command; gives the exit status.
 pub fn run(args: &[String]) -> u8 {
     let utc = TimeZone::UTC;
-    let asked = match sstat::parse(args, &slurm::context(&utc)) {
+    let asked = match options::parse(args, &slurm::context(&utc)) {
         Ok(asked) => asked,
         Err(error) => return slurm::refuse(&error),
     };

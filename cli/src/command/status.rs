@@ -1,6 +1,6 @@
 //! `gpun status`: the cluster at a glance.
 
-use gpun_compat::{gres, memory, printable::printable};
+use gpun_compat::text::{gres, memory, printable::printable};
 use gpun_proto::{
     core::{
         MemoryMib,
@@ -12,11 +12,10 @@ use gpun_proto::{
 };
 use serde_json::{Value, json};
 
+use super::drain;
 use crate::{
     args::{Args, Usage},
-    cluster,
-    command::drain,
-    controller,
+    cluster, controller,
     daemon::Daemon,
     out::Out,
 };
@@ -100,7 +99,7 @@ fn history_text(cluster: &ClusterView) -> Option<String> {
         0 => "less than 1 MiB".to_owned(),
         mib => format!("{mib} MiB"),
     };
-    Some(format!("History: {size} of ended jobs, the oldest {} ago, {kept}", gpun_compat::time::long(age_s)))
+    Some(format!("History: {size} of ended jobs, the oldest {} ago, {kept}", gpun_compat::text::time::long(age_s)))
 }
 
 /// One word for how a node is.
@@ -117,7 +116,7 @@ fn condition(view: &NodeView) -> &'static str {
 
 fn text(cluster: &ClusterView, nodes: &[NodeView], now_ms: u64) -> String {
     let up_s = now_ms.saturating_sub(cluster.started.0) / 1000;
-    let up = gpun_compat::time::long(up_s);
+    let up = gpun_compat::text::time::long(up_s);
     let mut out = format!(
         "Cluster {}: controller {} on {}, up {up}\n\n{:<16} {:<9} {:>5} {:>11} {:>17}  {:<20} {}\n",
         cluster.settings.cluster_name,

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use gpun_compat::{gres, memory};
+use gpun_compat::text::{gres, memory};
 use gpun_proto::{
     core::{
         TimeMs,
@@ -25,11 +25,10 @@ use gpun_proto::{
 };
 use serde_json::json;
 
+use super::{controllers, doctor, down, import, join, links, man};
 use crate::{
     args::{Args, Opt, Usage},
-    cluster,
-    command::{controllers, doctor, down, import, join, links, man},
-    controller,
+    cluster, controller,
     daemon::{self, Daemon},
     hostnames,
     nodefile::{self, Node, Wish},

@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use anyhow::{Context, bail};
-use gpun_compat::{array, hostlist, jobid, moment, printable::printable, time};
+use gpun_compat::text::{array, hostlist, jobid, moment, printable::printable, time};
 use gpun_proto::{
     core::{
         JobId, TimeMs,

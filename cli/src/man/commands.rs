@@ -1,7 +1,6 @@
 //! Pages of Slurm's commands: the prose around their tables.
 
-use gpun_compat::format::{sacct_fields, sinfo_fields, squeue_fields, sstat, words};
-use gpun_compat::option::scontrol;
+use gpun_compat::{format::words, sacct, scontrol, sinfo, squeue, sstat::report};
 
 use super::{Page, options, variables};
 use crate::command::flags;
@@ -464,18 +463,18 @@ fn fields(page: &mut Page, name: &str) {
     let (says, rows): (&str, String) = match name {
         "squeue" => {
             let of = |name| words::of(words::SQUEUE, name);
-            (letters, squeue_fields::FIELDS.iter().map(|f| row(f.letter, f.name, of(f.name))).collect())
+            (letters, squeue::fields::FIELDS.iter().map(|f| row(f.letter, f.name, of(f.name))).collect())
         }
         "sinfo" => {
             let of = |name| words::of(words::SINFO, name);
-            (letters, sinfo_fields::FIELDS.iter().map(|f| row(f.letter, f.name, of(f.name))).collect())
+            (letters, sinfo::fields::FIELDS.iter().map(|f| row(f.letter, f.name, of(f.name))).collect())
         }
         "sacct" => {
             let of = |name| words::of(words::SACCT, name);
-            let row = |f: &sacct_fields::Field| format!("{:22}{:>4}  {}\n", f.name, f.width.abs(), of(f.name));
+            let row = |f: &sacct::fields::Field| format!("{:22}{:>4}  {}\n", f.name, f.width.abs(), of(f.name));
             let says = "The name for `--format`, in any case, the usual width, and what it is. A name may be followed by `%` and \
                 another width, negative for text on the left:";
-            (says, sacct_fields::FIELDS.iter().map(row).collect())
+            (says, sacct::fields::FIELDS.iter().map(row).collect())
         }
         "sstat" => {
             let row = |(name, width): (&str, i16)| {
@@ -487,7 +486,7 @@ fn fields(page: &mut Page, name: &str) {
                 format!("{name:22}{:>4}  {says}\n", width.abs())
             };
             let says = "The name for `--format`, in any case, the usual width, and what it is:";
-            (says, sstat::widths().map(row).collect())
+            (says, report::widths().map(row).collect())
         }
         _ => return,
     };
@@ -553,7 +552,7 @@ fn scontrol_commands(page: &mut Page) {
     for (word, operands, text) in SCONTROL {
         page.item(format!("`{word}` {operands}").trim_end(), text);
     }
-    let other = scontrol::KEYWORDS.iter().map(|(word, _)| *word);
+    let other = scontrol::options::KEYWORDS.iter().map(|(word, _)| *word);
     let (as_options, later): (Vec<&str>, Vec<&str>) = other
         .filter(|word| !SCONTROL.iter().any(|(known, ..)| known == word))
         .partition(|word| AS_OPTIONS.contains(word));
@@ -573,7 +572,7 @@ mod tests {
             assert_eq!(flags(name).is_some(), COMMANDS.iter().any(|prose| prose.name == name), "{name}");
         }
         for word in SCONTROL.iter().map(|(word, ..)| word).chain(AS_OPTIONS) {
-            assert!(scontrol::KEYWORDS.iter().any(|(known, _)| known == word), "{word}");
+            assert!(scontrol::options::KEYWORDS.iter().any(|(known, _)| known == word), "{word}");
         }
     }
 

@@ -1,10 +1,12 @@
 //! What runs before and after the tasks: programs here, programs beside each task, and a copy of the program itself.
 
-use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::{
+    os::unix::process::CommandExt,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
-use gpun_compat::option::srun::Options;
+use gpun_compat::step::srun::Options;
 
 use crate::out::complain;
 

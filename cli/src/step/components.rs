@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use gpun_compat::count::{condensed, uncondensed};
-use gpun_compat::hostlist;
+use gpun_compat::text::{
+    count::{condensed, uncondensed},
+    hostlist,
+};
 use gpun_proto::pb::StepMade;
 
 /// The steps as one, as its tasks are told. `leader` is the job's number; the nodes stand in the order of their names.

@@ -1,6 +1,6 @@
 //! What the tasks of an MPI program are told of each other when they begin.
 
-use gpun_compat::option::srun::Mpi;
+use gpun_compat::step::srun::Mpi;
 use gpun_proto::pb::{StepMpi, StepRanks};
 
 /// The program whose ranks these are, node by node. `secret` keeps others from joining it.

@@ -1,28 +1,35 @@
 //! The conversation with the nodes that run a step: streams both ways, signals, and the end.
 
-use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, Read};
-use std::os::fd::AsFd;
-use std::time::{Duration, Instant};
-
-use gpun_compat::moment;
-use gpun_proto::core::job::ExitStatus;
-use gpun_proto::pb::{
-    StepLaunch, StepSignal, TaskBytes, WindowSize, from_step::Message as Heard, to_step::Message as Say,
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io::{self, Read},
+    os::fd::AsFd,
+    time::{Duration, Instant},
 };
-use gpun_proto::step::{INPUT_WINDOW, PIECE_BYTES};
-use jiff::tz::TimeZone;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::signal::{SigSet, Signal};
-use nix::sys::signalfd::{SfdFlags, SignalFd};
 
-use super::ends::{End, Ends, named};
-use super::link::{Link, Mended};
-use super::streams::{Streams, Which};
-use super::terminal;
-use crate::allocation::Allocation;
-use crate::{out::complain, slurm};
+use gpun_compat::text::moment;
+use gpun_proto::{
+    core::job::ExitStatus,
+    pb::{StepLaunch, StepSignal, TaskBytes, WindowSize, from_step::Message as Heard, to_step::Message as Say},
+    step::{INPUT_WINDOW, PIECE_BYTES},
+};
+use jiff::tz::TimeZone;
+use nix::{
+    poll::{PollFd, PollFlags, PollTimeout, poll},
+    sys::{
+        signal::{SigSet, Signal},
+        signalfd::{SfdFlags, SignalFd},
+    },
+};
+
+use super::{
+    ends::{End, Ends, named},
+    link::{Link, Mended},
+    streams::{Streams, Which},
+    terminal,
+};
+use crate::{allocation::Allocation, out::complain, slurm};
 
 /// Another Ctrl-C within this time counts as the next.
 const AGAIN: Duration = Duration::from_secs(1);

@@ -1,11 +1,13 @@
 //! Where the tasks' output goes: srun's own streams, files, or nowhere; with labels or as it is.
 
-use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
-use std::path::Path;
+use std::{
+    collections::BTreeMap,
+    fs::{File, OpenOptions},
+    io::{self, Write},
+    path::Path,
+};
 
-use gpun_compat::pattern;
+use gpun_compat::text::pattern;
 
 /// Which output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

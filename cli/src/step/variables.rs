@@ -2,15 +2,20 @@
 //!
 //! Source: srun(1), OUTPUT ENVIRONMENT VARIABLES, and what `srun env` of Slurm 24.11 prints.
 
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
+use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
 
-use gpun_compat::count::condensed;
-use gpun_compat::masks;
-use gpun_compat::option::bind::gpus_of_task;
-use gpun_compat::option::srun::Options;
-use gpun_proto::core::{layout::GPU, spec::GresRequest, spec::MemoryRequest, step::Distribution};
-use gpun_proto::pb::{StepMade, StepNode};
+use gpun_compat::{
+    step::{bind::gpus_of_task, srun::Options},
+    text::{count::condensed, masks},
+};
+use gpun_proto::{
+    core::{
+        layout::GPU,
+        spec::{GresRequest, MemoryRequest},
+        step::Distribution,
+    },
+    pb::{StepMade, StepNode},
+};
 
 type Variable = (Vec<u8>, Vec<u8>);
 
@@ -37,7 +42,7 @@ pub fn common(own: Vec<Variable>, made: &StepMade, options: &Options, umask: u32
     let tasks: u32 = made.nodes.iter().map(|node| node.tasks).sum();
     let per_node: Vec<u32> = made.nodes.iter().map(|node| node.tasks).collect();
     let per_node = condensed(&per_node);
-    let nodes = gpun_compat::hostlist::compress(made.nodes.iter().map(|node| node.name.as_str()));
+    let nodes = gpun_compat::text::hostlist::compress(made.nodes.iter().map(|node| node.name.as_str()));
     let umask = format!("{umask:04o}");
     let cpus = options.cpus_per_task.map(|cpus| cpus.to_string());
     let of_task = |one: &GresRequest| {

@@ -1,7 +1,6 @@
 //! Tables of named fields, as `sacct` and `sstat` print them.
 
-use crate::option::sacct::Ending;
-use crate::printable::printable;
+use crate::text::printable::printable;
 
 /// A field's name and width; negative where it stands on the left.
 pub type Named = (&'static str, i16);
@@ -125,4 +124,13 @@ fn columns(fields: &[Named], text: &str) -> Result<Vec<Column>, String> {
 pub fn rows(names: impl Iterator<Item = String>, in_line: usize, width: usize) -> String {
     let cells: Vec<String> = names.map(|name| format!("{name:<width$}")).collect();
     cells.chunks(in_line).map(|line| format!("{}\n", line.join(" "))).collect()
+}
+
+/// What ends a line with delimiters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ending {
+    /// A delimiter (`-p`).
+    Delimiter,
+    /// Nothing (`-P`).
+    Nothing,
 }

@@ -1,15 +1,19 @@
 //! A job as a line or block shows it: what the record says, with Slurm's rules for what it does not say.
 
-use gpun_core::job::{ArrayRole, Hold, JobState};
-use gpun_core::spec::{GresRequest, MemoryRequest};
-use gpun_core::view::JobView;
-use gpun_core::{TimeLimit, TimeMs};
+use gpun_core::{
+    TimeLimit, TimeMs,
+    job::{ArrayRole, Hold, JobState},
+    spec::{GresRequest, MemoryRequest},
+    view::JobView,
+};
 
 use super::Shown;
-use crate::pattern::{self, Values};
-use crate::time::{self, Limit};
-use crate::tres::Tres;
-use crate::{array, dependency, hostlist, license, memory};
+use crate::text::{
+    array, dependency, hostlist, license, memory,
+    pattern::{self, Values},
+    time::{self, Limit},
+    tres::Tres,
+};
 
 /// A job to show; or one waiting task of an array, with `squeue --array`.
 #[derive(Clone, Copy)]
@@ -403,4 +407,20 @@ impl From<TimeLimit> for Limit {
             TimeLimit::Infinite => Self::Infinite,
         }
     }
+}
+
+/// The quality of service; `normal` where none was asked for.
+pub fn qos(r: &JobRow<'_>) -> String {
+    r.view.job.spec.qos.clone().unwrap_or_else(|| "normal".to_owned())
+}
+
+/// The features asked for, as one expression.
+pub fn features(r: &JobRow<'_>) -> String {
+    let spec = &r.view.job.spec;
+    or_null(Some(&spec.features_text.clone().unwrap_or_else(|| spec.features.join("&"))))
+}
+
+/// `code:signal`.
+pub fn exit_code(r: &JobRow<'_>) -> String {
+    format!("{}:{}", r.view.job.exit.code, r.view.job.exit.signal)
 }

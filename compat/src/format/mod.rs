@@ -3,35 +3,23 @@
 //! A field is one row of a table: letter, long name, header, and a function from the record to its text. The same row serves
 //! `-o`, `-O`, sorting and `--helpformat`.
 
-mod columns;
-pub mod config;
+pub mod columns;
 pub mod job;
-pub mod job_block;
 pub mod json;
-pub mod license;
-pub mod node_block;
-pub mod partition_block;
-pub mod reservation;
-pub mod sacct;
-pub mod sacct_fields;
-pub mod sacct_json;
-pub mod sdiag;
-pub mod sinfo;
-pub mod sinfo_fields;
-pub mod squeue;
-pub mod squeue_fields;
-pub mod sstat;
-pub mod step;
+pub mod node;
 pub mod template;
 pub mod words;
 
 use gpun_core::TimeMs;
 use jiff::tz::TimeZone;
 
-use crate::{
+use crate::text::{
     moment::{self, Style},
     printable::printable,
 };
+
+#[doc(hidden)]
+pub use crate::former::format::*;
 
 /// What printing depends on besides the records. Nothing is read from the system here.
 pub struct Shown<'a> {
@@ -88,7 +76,7 @@ pub struct Report {
 }
 
 /// Joins the lines of a block. Each stays one line, whatever the names and comments in it hold.
-fn block(lines: &[String], joint: &str, end: &str) -> String {
+pub(crate) fn block(lines: &[String], joint: &str, end: &str) -> String {
     let lines: Vec<_> = lines.iter().map(|line| printable(line)).collect();
     lines.join(joint) + end
 }
@@ -135,14 +123,14 @@ pub fn sort_fields(text: &str) -> Vec<SortField> {
 }
 
 /// Compares two rows of keys, each in its own direction.
-fn compare_keys(a: &[Key], b: &[Key], fields: &[SortField]) -> std::cmp::Ordering {
+pub(crate) fn compare_keys(a: &[Key], b: &[Key], fields: &[SortField]) -> std::cmp::Ordering {
     let pairs = a.iter().zip(b).zip(fields);
     let mut orders = pairs.map(|((x, y), f)| if f.reverse { y.cmp(x) } else { x.cmp(y) });
     orders.find(|o| o.is_ne()).unwrap_or(std::cmp::Ordering::Equal)
 }
 
 /// Letters in rows of eight, as `--helpformat` prints them.
-fn letter_list(letters: impl Iterator<Item = char>) -> String {
+pub(crate) fn letter_list(letters: impl Iterator<Item = char>) -> String {
     let mut out = String::new();
     for (i, c) in letters.enumerate() {
         if i > 0 && i % 8 == 0 {
@@ -155,7 +143,7 @@ fn letter_list(letters: impl Iterator<Item = char>) -> String {
 }
 
 /// Names in rows of four, as `--helpFormat` prints them.
-fn name_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
+pub(crate) fn name_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
     let mut out = String::new();
     for (i, name) in names.enumerate() {
         if i > 0 && i % 4 == 0 {

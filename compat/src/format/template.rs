@@ -1,6 +1,6 @@
 //! Formats: `%[[.]width]letter` text (`-o`) and `name[:[.][width][suffix]]` lists (`-O`).
 
-use crate::printable::printable;
+use crate::text::printable::printable;
 
 /// Where the value of a column comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -306,15 +306,15 @@ pub const SACCT: Words = &[
 
 #[cfg(test)]
 mod tests {
-    use super::super::{sacct_fields, sinfo_fields, squeue_fields};
     use super::*;
+    use crate::{sacct, sinfo, squeue};
 
     #[test]
     fn every_field_has_words() {
         for (program, fields, words) in [
-            ("squeue", squeue_fields::FIELDS.iter().map(|f| f.name).collect::<Vec<_>>(), SQUEUE),
-            ("sinfo", sinfo_fields::FIELDS.iter().map(|f| f.name).collect(), SINFO),
-            ("sacct", sacct_fields::FIELDS.iter().map(|f| f.name).collect(), SACCT),
+            ("squeue", squeue::fields::FIELDS.iter().map(|f| f.name).collect::<Vec<_>>(), SQUEUE),
+            ("sinfo", sinfo::fields::FIELDS.iter().map(|f| f.name).collect(), SINFO),
+            ("sacct", sacct::fields::FIELDS.iter().map(|f| f.name).collect(), SACCT),
         ] {
             let named: Vec<_> = words.iter().map(|(name, _)| *name).collect();
             assert_eq!(fields, named, "{program}: in compat/src/format/words.rs stands what each field is");

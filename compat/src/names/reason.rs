@@ -1,10 +1,12 @@
 //! Why a job waits or how it ended, as Slurm writes it.
 
-use gpun_core::accounting::{Policy, Rule, TresClass};
-use gpun_core::job::{EndCause, Reason};
-use gpun_core::view::JobView;
+use gpun_core::{
+    accounting::{Policy, Rule, TresClass},
+    job::{EndCause, Reason},
+    view::JobView,
+};
 
-use crate::{hostlist, signal};
+use crate::text::{hostlist, signal};
 
 /// All reasons that need no number, as lists name them.
 pub const ALL: [Reason; 24] = [

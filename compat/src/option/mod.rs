@@ -4,27 +4,14 @@
 //! done or refused with a message. Parser, help, usage, man page and completion all come from the same rows. A flag that is in
 //! no table is an error, and a flag that is refused says so: none is silently ignored.
 
-pub mod bind;
 pub mod getopt;
-mod gpus;
 pub mod help;
-mod layout;
 pub mod man;
-pub mod sacct;
-pub mod salloc;
-pub mod sattach;
-pub mod sbatch;
-pub mod sbcast;
-pub mod scancel;
-pub mod scontrol;
-pub mod sdiag;
-pub mod sinfo;
-pub mod squeue;
-pub mod srun;
-pub mod sstat;
-pub mod submission;
 
 use jiff::tz::TimeZone;
+
+#[doc(hidden)]
+pub use crate::former::option::*;
 
 /// Whether a flag takes a value, and what the value is called.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -260,7 +247,7 @@ impl<T> Command<T> {
         (row.set)(into, &Given { value, source, flag, context }).map_err(|bad| self.report(flag, bad))
     }
 
-    fn report(&self, flag: &Flag, bad: Bad) -> OptionError {
+    pub(crate) fn report(&self, flag: &Flag, bad: Bad) -> OptionError {
         let invalid = || {
             OptionError::new(self.program, &format!("Invalid {} specification", flag.dashed()), self.bad_option_status)
         };
@@ -276,4 +263,31 @@ impl<T> Command<T> {
             Bad::Fatal(text) => OptionError { text: format!("{}: fatal: {text}\n", self.program), status: 1 },
         }
     }
+}
+
+/// A request to print something instead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Show {
+    /// `--help`.
+    Help,
+    /// `--usage`.
+    Usage,
+    /// `--version`.
+    Version,
+}
+
+/// A list to print instead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum List {
+    /// State names.
+    States,
+    /// Letters of `-o`.
+    Letters,
+    /// Names of `-O`.
+    Names,
+}
+
+/// A list by commas.
+pub(super) fn list(value: &str) -> Vec<String> {
+    value.split(',').filter(|p| !p.is_empty()).map(str::to_owned).collect()
 }

@@ -6,7 +6,7 @@ use super::{
     limit,
     show::{admin_name, qos_names},
 };
-use crate::printable::printable;
+use crate::text::printable::printable;
 
 /// How such a file is written, for those who edit it.
 const HEAD: &str = "\

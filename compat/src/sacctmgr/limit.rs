@@ -5,7 +5,7 @@ use gpun_core::accounting::{
     limit::{Limit, LimitEdit},
 };
 
-use crate::{memory, time};
+use crate::text::{memory, time};
 
 /// An option that sets a limit: its name, the rule, and the resource where the name tells it.
 type Row = (&'static str, Rule, Option<Tres>);

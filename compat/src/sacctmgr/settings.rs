@@ -8,7 +8,7 @@ use super::{
     limit,
     words::{Sign, Word},
 };
-use crate::time;
+use crate::text::time;
 
 /// Flags by name, in the order that Slurm lists them.
 pub const FLAGS: &[(&str, QosFlag)] = &[

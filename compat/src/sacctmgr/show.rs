@@ -14,7 +14,7 @@ use super::{
     table::{self, Chosen, Column, Style},
     words::{Entity, Word, clauses, unknown_condition},
 };
-use crate::time;
+use crate::text::time;
 
 /// What a list is filtered by and how it is printed.
 #[derive(Debug, Clone, Default)]
@@ -349,7 +349,7 @@ fn number_of(limits: &Limits, rule: Rule, tres: &Tres) -> String {
     let found = limits.of(rule).find(|(of, _)| *of == Some(tres)).map(|(_, value)| value);
     match (found, tres) {
         (None, _) => String::new(),
-        (Some(value), Tres::Memory) => crate::memory::exact(value),
+        (Some(value), Tres::Memory) => crate::text::memory::exact(value),
         (Some(value), _) => value.to_string(),
     }
 }

@@ -1,7 +1,7 @@
 //! Tables: columns with widths, `format=`, and the ways to print them.
 
 use super::Stop;
-use crate::printable::printable;
+use crate::text::printable::printable;
 
 /// How tables are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

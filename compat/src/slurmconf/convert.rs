@@ -9,7 +9,7 @@ use super::{
     nodes::{self, Node, note},
     partitions::{self, Partition, Value},
 };
-use crate::hostlist;
+use crate::text::hostlist;
 
 /// Nodes show themselves every 5 seconds: a shorter silence says nothing.
 const NODE_DOWN_MIN_S: u64 = 10;

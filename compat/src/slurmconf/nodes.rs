@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Fate, Note, lines::Line};
-use crate::hostlist::{self, Hostlist};
+use crate::text::hostlist::{self, Hostlist};
 
 /// What a node has, as `[[node]]` says it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

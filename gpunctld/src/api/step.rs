@@ -1,7 +1,6 @@
 //! Steps: made through the log, and told to who asked with what it needs to reach the nodes.
 
-use crate::environment::gpus_of;
-use gpun_compat::masks;
+use gpun_compat::{submit::environment::gpus_of, text::masks};
 use gpun_core::{
     Command, Digest, JobId, Outcome, Refusal, RequestId,
     bounds::check_step,

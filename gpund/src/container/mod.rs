@@ -406,6 +406,8 @@ fn check_mounts(sys: &dyn Sys, spec: &LaunchSpec) -> Result<Vec<Bind>, PrepareEr
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use gpun_node::phase::ExitKind;
+
     use super::*;
     use crate::launch::spec::{Limits, Mount, OpenMode};
     use crate::sys::identity::Identity;

@@ -4,7 +4,6 @@ use std::io;
 use std::path::Path;
 
 use gpun_node::phase::ExitKind;
-use sha2::Digest;
 
 use crate::sys::Sys;
 

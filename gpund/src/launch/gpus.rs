@@ -1,7 +1,5 @@
 //! GPUs as a node found them, and as a launch gets them.
 
-use std::io::Write;
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use gpun_node::phase::Chip;

@@ -6,10 +6,8 @@
 use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
-use futures_util::TryStreamExt;
 use gpun_core::node::signature;
 use object_store::ObjectStoreExt;
 use serde::{Deserialize, Serialize};

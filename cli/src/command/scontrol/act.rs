@@ -1,9 +1,9 @@
 //! What `scontrol` changes.
 
 use gpun_compat::{
-    array, hostlist, jobid,
     names::error::{self, Doing},
-    update::{self, JobsMeant, Update},
+    scontrol::update::{self, JobsMeant, Update},
+    text::{array, hostlist, jobid},
 };
 use gpun_proto::{
     core::{

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use gpun_compat::hostlist::{self, Form};
+use gpun_compat::text::hostlist::{self, Form};
 
 use crate::{
     out::{Out, complain},

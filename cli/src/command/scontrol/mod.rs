@@ -17,15 +17,15 @@ use std::{
 };
 
 use gpun_compat::{
-    jobid,
     names::error,
-    option::scontrol::{self, COMMAND, Options, message},
+    scontrol::options::{self, COMMAND, Options, message},
+    text::jobid,
 };
 use gpun_proto::{core::job::JobState, pb};
 use jiff::tz::TimeZone;
 
+use super::help::slurm_version;
 use crate::{
-    command::help::slurm_version,
     controller,
     out::{Out, complain},
     slurm,
@@ -37,7 +37,7 @@ const WAIT_PAUSE: Duration = Duration::from_millis(100);
 /// Runs the command; gives the exit status.
 pub fn run(args: &[String]) -> u8 {
     let zone = TimeZone::UTC;
-    let asked = match scontrol::parse(args, &slurm::variable, &slurm::context(&zone)) {
+    let asked = match options::parse(args, &slurm::variable, &slurm::context(&zone)) {
         Ok(asked) => asked,
         Err(error) => return slurm::refuse(&error),
     };
@@ -80,7 +80,7 @@ fn converse(asked: &Options, out: &mut Out) -> u8 {
         }
         last.clone_from(&line);
         let words = words::split(&line);
-        match words.first().and_then(|word| scontrol::keyword(word)) {
+        match words.first().and_then(|word| options::keyword(word)) {
             Some("exit" | "quit") => return status,
             _ if words.is_empty() => {}
             _ => status = status.max(one(asked, &words, out)),
@@ -95,7 +95,7 @@ fn converse(asked: &Options, out: &mut Out) -> u8 {
 /// One command.
 fn one(asked: &Options, words: &[String], out: &mut Out) -> u8 {
     let Some((first, rest)) = words.split_first() else { return 0 };
-    let Some(keyword) = scontrol::keyword(first) else { return wrong(&message::invalid_keyword(first)) };
+    let Some(keyword) = options::keyword(first) else { return wrong(&message::invalid_keyword(first)) };
     match (keyword, rest) {
         ("exit" | "quit" | "all" | "details" | "hide" | "oneliner" | "quiet" | "verbose" | "cluster", _) => 0,
         ("help", _) => {

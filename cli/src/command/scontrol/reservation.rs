@@ -2,7 +2,7 @@
 
 use gpun_compat::{
     names::error::{self, Doing},
-    reservation::{self, Change},
+    scontrol::reservation_keys::{self, Change},
 };
 use gpun_proto::{
     core::{Outcome, Refusal, command::Act},
@@ -41,7 +41,7 @@ pub fn run(keyword: &str, words: &[String], out: &mut Out) -> u8 {
 
 fn create(words: &[String], out: &mut Out) -> u8 {
     let zone = TimeZone::system();
-    let wanted = match reservation::create(words, &slurm::context(&zone)) {
+    let wanted = match reservation_keys::create(words, &slurm::context(&zone)) {
         Ok(wanted) => wanted,
         Err(text) => return wrong(&text),
     };

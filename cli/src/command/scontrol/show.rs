@@ -1,12 +1,19 @@
 //! `scontrol show`: records in blocks.
 
 use gpun_compat::{
-    format::{
-        Shown, config, job_block, job_block::Detail, json, license, node_block, partition_block, reservation, step,
+    format::{Shown, json},
+    scontrol::{
+        self, config,
+        job::{self, Detail},
+        license, node,
+        options::{Options, entity as entity_of, message},
+        partition, reservation, step,
     },
-    hostlist::{self, Form},
-    jobid::{self, Selector},
-    option::scontrol::{Options, entity as entity_of, message},
+    squeue,
+    text::{
+        hostlist::{self, Form},
+        jobid::{self, Selector},
+    },
 };
 use gpun_proto::{
     core::{command::JobRef, view::JobView},
@@ -107,7 +114,7 @@ fn show_jobs(asked: &Options, name: Option<&str>, out: &mut Out) -> u8 {
     }
     if let Some(syntax) = asked.document {
         return display.with(false, |shown| {
-            let list = views.iter().map(|view| json::job(view, shown)).collect();
+            let list = views.iter().map(|view| squeue::json::job(view, shown)).collect();
             written(out, "jobs", list, shown, syntax)
         });
     }
@@ -115,7 +122,7 @@ fn show_jobs(asked: &Options, name: Option<&str>, out: &mut Out) -> u8 {
         out.line("No jobs in the system");
     }
     display.with(false, |shown| {
-        views.iter().for_each(|view| out.text(&job_block::show(view, detail(asked), shown)));
+        views.iter().for_each(|view| out.text(&job::show(view, detail(asked), shown)));
     });
     0
 }
@@ -151,11 +158,17 @@ fn nodes(asked: &Options, name: Option<&str>, out: &mut Out) -> u8 {
     display.with(false, |shown| {
         if let Some(syntax) = asked.document {
             let meant = views.iter().filter(|view| wanted.contains(&view.node.name));
-            return written(out, "nodes", meant.map(|view| json::node(view, &planned, shown)).collect(), shown, syntax);
+            return written(
+                out,
+                "nodes",
+                meant.map(|view| scontrol::json::node(view, &planned, shown)).collect(),
+                shown,
+                syntax,
+            );
         }
         let show = |name: &String| match views.iter().find(|view| view.node.name == *name) {
-            Some(view) => (node_block::show(view, &planned, detail(asked), shown), 0),
-            None => (node_block::not_found(name), 1),
+            Some(view) => (node::show(view, &planned, detail(asked), shown), 0),
+            None => (node::not_found(name), 1),
         };
         wanted.iter().map(show).fold(0, |status, (text, one)| {
             out.text(&text);
@@ -177,16 +190,16 @@ fn partitions(asked: &Options, name: Option<&str>, out: &mut Out) -> u8 {
         None => asked.all || !view.partition.hidden,
     });
     if let Some(syntax) = asked.document {
-        let list = shown.map(|view| json::partition(view, &nodes)).collect();
+        let list = shown.map(|view| scontrol::json::partition(view, &nodes)).collect();
         let now_ms = u64::try_from(slurm::now_s()).unwrap_or(0).saturating_mul(1000);
         return Display::plain(now_ms, &TimeZone::system())
             .with(false, |shown| written(out, "partitions", list, shown, syntax));
     }
-    let texts: Vec<String> = shown.map(|view| partition_block::show(view, &nodes, detail(asked))).collect();
+    let texts: Vec<String> = shown.map(|view| partition::show(view, &nodes, detail(asked))).collect();
     texts.iter().for_each(|text| out.text(text));
     match name {
         Some(name) if texts.is_empty() => {
-            out.text(&partition_block::not_found(name));
+            out.text(&partition::not_found(name));
             1
         }
         _ => 0,
@@ -253,7 +266,7 @@ pub fn completing(out: &mut Out) -> u8 {
                     "JobId={} EndTime={} CompletingTime={} Nodes(COMPLETING)={nodes}",
                     view.job.id,
                     view.job.ended.unwrap_or_default().as_s(),
-                    gpun_compat::time::long(seconds)
+                    gpun_compat::text::time::long(seconds)
                 ));
             }
             0

@@ -1,8 +1,8 @@
 //! `scontrol top`: jobs before the others of the same user, account, quality of service and partition.
 
 use gpun_compat::{
-    jobid,
     names::error::{self, Doing},
+    text::jobid,
 };
 use gpun_proto::{
     core::{

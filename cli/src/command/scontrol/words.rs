@@ -1,6 +1,6 @@
 //! `scontrol` as a conversation: cutting lines into words, and its help.
 
-use gpun_compat::option::{help, scontrol::COMMAND};
+use gpun_compat::{option::help, scontrol::options::COMMAND};
 
 /// What stands behind the program's name.
 pub const SYNOPSIS: &str = "[OPTIONS...] [COMMAND [ARGS...]]";

@@ -46,10 +46,13 @@ const fn is_same(a: &[u8], b: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{
-        Flag, Support, sacct, salloc, sattach, sbatch, sbcast, scancel, scontrol, sdiag, sinfo, squeue, srun, sstat,
-    };
+    use super::super::{Flag, Support};
     use super::*;
+    use crate::{
+        sacct, scancel, scontrol, sdiag, sinfo, squeue, sstat,
+        step::{sattach, sbcast, srun},
+        submit::{salloc, sbatch},
+    };
 
     /// What needs no more words than its line for `--help`.
     const PLAIN: &[&str] = &["help", "usage", "version", "verbose"];
@@ -58,17 +61,17 @@ mod tests {
     fn every_option_has_words_and_every_word_an_option() {
         for (program, flags, texts) in [
             ("sbatch", sbatch::COMMAND.flags(), SUBMISSION),
-            ("squeue", squeue::COMMAND.flags(), SQUEUE),
-            ("sinfo", sinfo::COMMAND.flags(), SINFO),
+            ("squeue", squeue::options::COMMAND.flags(), SQUEUE),
+            ("sinfo", sinfo::options::COMMAND.flags(), SINFO),
             ("scancel", scancel::COMMAND.flags(), SCANCEL),
-            ("scontrol", scontrol::COMMAND.flags(), SCONTROL),
-            ("sdiag", sdiag::COMMAND.flags(), SDIAG),
-            ("sacct", sacct::COMMAND.flags(), SACCT),
+            ("scontrol", scontrol::options::COMMAND.flags(), SCONTROL),
+            ("sdiag", sdiag::options::COMMAND.flags(), SDIAG),
+            ("sacct", sacct::options::COMMAND.flags(), SACCT),
             ("srun", srun::COMMAND.flags(), STEP),
             ("salloc", salloc::COMMAND.flags(), ALLOCATION),
             ("sattach", sattach::COMMAND.flags(), SATTACH),
             ("sbcast", sbcast::COMMAND.flags(), SBCAST),
-            ("sstat", sstat::COMMAND.flags(), SSTAT),
+            ("sstat", sstat::options::COMMAND.flags(), SSTAT),
         ] {
             let needs_words = |flag: &&&Flag| flag.support == Support::Done && !PLAIN.contains(&flag.long);
             let without: Vec<_> = flags.iter().filter(needs_words).filter(|flag| flag.man.is_empty()).collect();

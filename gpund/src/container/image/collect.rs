@@ -9,7 +9,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use crate::sys::layer::{hold, is_at};
+use crate::sys::layer::is_at;
 use crate::sys::tree;
 
 /// The lock file of a layer.
@@ -115,6 +115,7 @@ fn names(dir: &Path) -> io::Result<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sys::layer::hold;
 
     const DAY: Duration = Duration::from_secs(86_400);
 

@@ -1,0 +1,74 @@
+//! Paths and names that released versions had, so that programs written against them still compile. New code does not use them.
+
+pub use crate::{
+    scontrol::{reservation_keys as reservation, update},
+    step::multi_prog,
+    submit::{directive, lacking, mail},
+    text::{
+        array, checkpoint, constraint, count, dependency, gres, hostlist, jobid, license, memory, moment, mount,
+        pattern, printable, signal, time, tres,
+    },
+};
+
+pub mod format {
+    pub use crate::{
+        sacct::{fields as sacct_fields, report as sacct},
+        scontrol::{
+            config, job as job_block, license, node as node_block, partition as partition_block, reservation, step,
+        },
+        sdiag::report as sdiag,
+        sinfo::report as sinfo,
+        squeue::report as squeue,
+        sstat::report as sstat,
+    };
+
+    pub mod json {
+        pub use crate::{
+            scontrol::json::{node, partition},
+            sinfo::json::member,
+            squeue::json::job,
+        };
+    }
+
+    pub mod sacct_json {
+        pub use crate::{format::json::Meta, sacct::json::*};
+    }
+
+    pub mod sinfo_fields {
+        pub use crate::{
+            format::node::{gres, gres_used},
+            sinfo::fields::*,
+        };
+    }
+
+    pub mod squeue_fields {
+        pub use crate::{
+            format::job::{exit_code, features, qos},
+            squeue::fields::*,
+        };
+    }
+}
+
+pub mod option {
+    pub use crate::{
+        scancel,
+        scontrol::options as scontrol,
+        sdiag::options as sdiag,
+        sinfo::options as sinfo,
+        sstat::options as sstat,
+        step::{bind, sattach, sbcast, srun},
+        submit::{salloc, sbatch},
+    };
+
+    pub mod sacct {
+        pub use crate::{format::columns::Ending, sacct::options::*};
+    }
+
+    pub mod squeue {
+        pub use crate::{option::List, squeue::options::*};
+    }
+
+    pub mod submission {
+        pub use crate::{option::Show, submit::submission::*};
+    }
+}

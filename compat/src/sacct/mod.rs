@@ -1,0 +1,6 @@
+//! `sacct`: its options, the fields that `--format` names, and its output.
+
+pub mod fields;
+pub mod json;
+pub mod options;
+pub mod report;

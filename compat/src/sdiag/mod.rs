@@ -1,0 +1,4 @@
+//! `sdiag`: its options and its output.
+
+pub mod options;
+pub mod report;

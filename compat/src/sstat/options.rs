@@ -1,0 +1,138 @@
+//! `sstat`: options.
+
+use crate::{
+    format::columns::Ending,
+    option::{
+        Bad, Command, Flag, Given, OptionError, Row, Show,
+        Support::{self, Done, Harmless},
+        Takes::{self, Nothing, Value},
+        man,
+    },
+    text::jobid::{self, Selector},
+};
+
+/// What was asked for.
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    /// All steps of jobs that are named without one.
+    pub all_steps: bool,
+    /// Fields.
+    pub format: Option<String>,
+    /// The jobs and steps.
+    pub jobs: Vec<Selector>,
+    /// No header.
+    pub no_header: bool,
+    /// No units.
+    pub noconvert: bool,
+    /// Fields with a delimiter, and whether one stands at the end.
+    pub parsable: Option<Ending>,
+    /// One line for each node, with its processes.
+    pub pids: bool,
+    /// Print the names of the fields and do nothing.
+    pub list: bool,
+    /// Print something else and do nothing.
+    pub show: Option<Show>,
+}
+
+/// The fields where none are named.
+pub const USUAL: &str = "jobid,maxvmsize,maxvmsizenode,maxvmsizetask,avevmsize,maxrss,maxrssnode,maxrsstask,averss,maxpages,\
+    maxpagesnode,maxpagestask,avepages,mincpu,mincpunode,mincputask,avecpu,ntasks,avecpufreq,reqcpufreqmin,reqcpufreqmax,\
+    reqcpufreqgov,consumedenergy,maxdiskread,maxdiskreadnode,maxdiskreadtask,avediskread,maxdiskwrite,maxdiskwritenode,\
+    maxdiskwritetask,avediskwrite,tresusageinave,tresusageinmax,tresusageinmaxnode,tresusageinmaxtask,tresusageinmin,\
+    tresusageinminnode,tresusageinmintask,tresusageintot,tresusageoutave,tresusageoutmax,tresusageoutmaxnode,\
+    tresusageoutmaxtask,tresusageoutmin,tresusageoutminnode,tresusageoutmintask,tresusageouttot";
+/// The fields of `--pidformat`.
+pub const PIDS: &str = "jobid,nodelist,pids";
+
+type Set = fn(&mut Options, &Given<'_>) -> Result<(), Bad>;
+
+const fn row(
+    long: &'static str,
+    short: Option<char>,
+    takes: Takes,
+    support: Support,
+    set: Set,
+    help: &'static str,
+) -> Row<Options> {
+    Row { flag: Flag { long, short, takes, env: &[], help, man: man::of(man::SSTAT, long), support }, set }
+}
+
+/// Reads a list of jobs and steps; an error names the part that is none.
+fn selectors(text: &str) -> Result<Vec<Selector>, String> {
+    let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
+    parts.map(|part| jobid::parse(part).ok_or_else(|| format!("Bad job/step specified: {part}"))).collect()
+}
+
+/// How `sstat` reads its command line.
+pub const COMMAND: Command<Options> =
+    Command { program: "sstat", rows: ROWS, bad_option_status: 1, options_first: false };
+
+/// The options, sorted by name.
+#[rustfmt::skip]
+pub static ROWS: &[Row<Options>] = &[
+    row("allsteps", Some('a'), Nothing, Done, |o, _| { o.all_steps = true; Ok(()) }, "all steps of a job, and its batch script"),
+    row("format", Some('o'), Value("fields"), Done, |o, g| { o.format = Some(g.value.to_owned()); Ok(()) }, "fields, comma separated, each with %[-]width"),
+    row("help", Some('h'), Nothing, Done, |o, _| { o.show = o.show.or(Some(Show::Help)); Ok(()) }, "show this help"),
+    row("helpformat", Some('e'), Nothing, Done, |o, _| { o.list = true; Ok(()) }, "list the fields"),
+    row("jobs", Some('j'), Value("ids"), Done, |o, g| { o.jobs.extend(selectors(g.value).map_err(Bad::Fatal)?); Ok(()) }, "these jobs or steps, such as 17,18.0,19.batch"),
+    row("noconvert", None, Nothing, Done, |o, _| { o.noconvert = true; Ok(()) }, "sizes in bytes"),
+    row("noheader", Some('n'), Nothing, Done, |o, _| { o.no_header = true; Ok(()) }, "no header lines"),
+    row("parsable", Some('p'), Nothing, Done, |o, _| { o.parsable = Some(Ending::Delimiter); Ok(()) }, "a delimiter behind each field"),
+    row("parsable2", Some('P'), Nothing, Done, |o, _| { o.parsable = Some(Ending::Nothing); Ok(()) }, "a delimiter between fields"),
+    row("pidformat", Some('i'), Nothing, Done, |o, _| { o.pids = true; Ok(()) }, "the processes of each step, node by node"),
+    row("usage", None, Nothing, Done, |o, _| { o.show = o.show.or(Some(Show::Usage)); Ok(()) }, "show the options in short"),
+    row("verbose", Some('v'), Nothing, Harmless("there is nothing more to say"), |_, _| Ok(()), "say more"),
+    row("version", Some('V'), Nothing, Done, |o, _| { o.show = o.show.or(Some(Show::Version)); Ok(()) }, "show the version"),
+];
+
+/// Reads a command line.
+///
+/// # Errors
+/// What is refused, as `sstat` prints it.
+pub fn parse(args: &[String], context: &crate::option::Context<'_>) -> Result<Options, OptionError> {
+    let first_line = |error: OptionError| OptionError {
+        text: error.text.lines().next().map_or_else(String::new, |line| format!("{line}\n")),
+        ..error
+    };
+    let parsed = COMMAND.split(args).map_err(first_line)?;
+    let mut out = Options::default();
+    COMMAND.apply(&mut out, &parsed.options, crate::option::Source::CommandLine, context)?;
+    // Jobs may be named without --jobs.
+    for operand in &parsed.operands {
+        let named = selectors(operand);
+        out.jobs.extend(named.map_err(|why| OptionError { text: format!("sstat: fatal: {why}\n"), status: 1 })?);
+    }
+    if out.jobs.is_empty() && out.show.is_none() && !out.list {
+        return Err(OptionError::new("sstat", "You didn't give me any jobs to stat.", 1));
+    }
+    Ok(out)
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::tz::TimeZone;
+
+    use super::*;
+
+    #[test]
+    fn lines_are_read_as_slurm_reads_them() {
+        let context = crate::option::Context { now_s: 0, zone: &TimeZone::UTC, is_root: false };
+        let read = |line: &str| {
+            let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+            let named = |one: &Selector| (one.job, one.step.clone().unwrap_or_default());
+            parse(&args, &context).map(|o| o.jobs.iter().map(named).collect::<Vec<_>>()).map_err(|error| error.text)
+        };
+        let step = |job, step: &str| (job, step.to_owned());
+        for (line, said) in [
+            ("-j 7", Ok(vec![step(7, "")])),
+            ("-j 7.0,8.batch -a 9", Ok(vec![step(7, "0"), step(8, "batch"), step(9, "")])),
+            ("--helpformat", Ok(Vec::new())),
+            ("", Err("sstat: error: You didn't give me any jobs to stat.\n".to_owned())),
+            ("-j x", Err("sstat: fatal: Bad job/step specified: x\n".to_owned())),
+            ("7 y", Err("sstat: fatal: Bad job/step specified: y\n".to_owned())),
+            ("--foo", Err("sstat: unrecognized option '--foo'\n".to_owned())),
+        ] {
+            assert_eq!(read(line), said, "{line}");
+        }
+    }
+}

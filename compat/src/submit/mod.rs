@@ -1,0 +1,11 @@
+//! From the options and directives of `sbatch` and `salloc` to a job and its environment.
+
+pub mod directive;
+pub mod environment;
+pub(crate) mod gpus;
+pub mod lacking;
+pub(crate) mod layout;
+pub mod mail;
+pub mod salloc;
+pub mod sbatch;
+pub mod submission;

@@ -1,0 +1,254 @@
+//! `salloc`: every option of Slurm 24.11, and how they become an allocation.
+
+use super::{
+    gpus, layout,
+    submission::{Submission, set},
+};
+use crate::{
+    option::{
+        Bad, Command, Context, Flag, Given, OptionError, Row, Source,
+        Support::{self, Done, Harmless, Refused},
+        Takes::{self, Nothing, Optional, Value},
+        getopt, man,
+    },
+    text::signal,
+};
+
+/// What `salloc` is asked for.
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    /// What is the same as for a job.
+    pub job: Submission,
+    /// Ring the terminal's bell; where nothing is said, after a long wait.
+    pub bell: Option<bool>,
+    /// Leave when the allocation is there.
+    pub no_shell: bool,
+    /// The signal for the command when the allocation ends before it.
+    pub kill_command: Option<i32>,
+    /// Give up if it cannot start within so many seconds.
+    pub immediate_s: Option<u64>,
+}
+
+type Set = Result<(), Bad>;
+
+const fn row(
+    long: &'static str,
+    short: Option<char>,
+    takes: Takes,
+    env: &'static [&'static str],
+    support: Support,
+    set: fn(&mut Options, &Given<'_>) -> Set,
+    help: &'static str,
+) -> Row<Options> {
+    let man = man::of_either(man::ALLOCATION, man::SUBMISSION, long);
+    Row { flag: Flag { long, short, takes, env, help, man, support }, set }
+}
+
+const fn refused(
+    long: &'static str,
+    short: Option<char>,
+    takes: Takes,
+    env: &'static [&'static str],
+    help: &'static str,
+    why: &'static str,
+) -> Row<Options> {
+    row(long, short, takes, env, Refused(why), nothing, help)
+}
+
+fn nothing(_: &mut Options, _: &Given<'_>) -> Set {
+    Ok(())
+}
+
+/// An option that means for an allocation what it means for a job.
+macro_rules! of_job {
+    ($set:path) => {
+        |o, g| $set(&mut o.job, g)
+    };
+}
+
+const LATER: &str = "it comes in a later release; leave it out";
+const NEVER: &str = "there is nothing like it here; leave it out";
+
+fn immediate(o: &mut Options, g: &Given<'_>) -> Set {
+    o.immediate_s = Some(if g.value.is_empty() { 1 } else { g.value.parse().map_err(|_| Bad::Value)? });
+    Ok(())
+}
+
+fn kill_command(o: &mut Options, g: &Given<'_>) -> Set {
+    const SIGTERM: i32 = 15;
+    let signal = if g.value.is_empty() { Some(SIGTERM) } else { signal::parse(g.value) };
+    o.kill_command = Some(signal.ok_or(Bad::Value)?);
+    Ok(())
+}
+
+/// How `salloc` reads its command line.
+pub const COMMAND: Command<Options> =
+    Command { program: "salloc", rows: ROWS, bad_option_status: 255, options_first: true };
+
+/// The options, sorted by name.
+#[rustfmt::skip]
+pub static ROWS: &[Row<Options>] = &[
+    row("account", Some('A'), Value("name"), &["SALLOC_ACCOUNT"], Done, of_job!(set::account), "account to charge"),
+    row("acctg-freq", None, Value("freq"), &["SALLOC_ACCTG_FREQ"], Harmless("usage is always measured by the kernel"), of_job!(set::nothing), "how often usage is sampled"),
+    row("bb", None, Value("spec"), &[], Harmless("there are no burst buffers"), of_job!(set::nothing), "burst buffer"),
+    row("bbf", None, Value("file"), &[], Harmless("there are no burst buffers"), of_job!(set::nothing), "burst buffer, from a file"),
+    row("begin", Some('b'), Value("time"), &[], Done, of_job!(set::begin), "do not start before this time (16:00, tomorrow, now+2hours, 2030-01-02T03:04)"),
+    row("bell", None, Nothing, &["SALLOC_BELL"], Done, |o, _| { o.bell = Some(true); Ok(()) }, "ring the terminal's bell when the allocation is there"),
+    row("chdir", Some('D'), Value("directory"), &[], Done, of_job!(set::chdir), "run the script in this folder"),
+    row("checkpoint", None, Value("how"), &[], Done, of_job!(set::checkpoint), "none: the job is not saved when its machine is taken back, and may use io_uring"),
+    row("cluster-constraint", None, Value("list"), &["SALLOC_CLUSTER_CONSTRAINT"], Harmless("there is one cluster"), of_job!(set::nothing), "features of the cluster to submit to"),
+    row("clusters", Some('M'), Value("names"), &["SALLOC_CLUSTERS", "SLURM_CLUSTERS"], Done, of_job!(set::clusters), "cluster to submit to; only this one's own name"),
+    row("comment", None, Value("text"), &[], Done, of_job!(set::comment), "free text, shown by squeue and scontrol"),
+    row("constraint", Some('C'), Value("features"), &["SALLOC_CONSTRAINT"], Done, of_job!(set::constraint), "features that every node must have, joined by & and |"),
+    refused("container", None, Value("path"), &["SALLOC_CONTAINER"], "OCI bundle to run in", "use --container-image with an OCI layout or a tarball"),
+    refused("container-id", None, Value("id"), &["SALLOC_CONTAINER_ID"], "id of the container", "the name is made of the job's id; leave it out"),
+    row("container-image", None, Value("image"), &["SALLOC_CONTAINER_IMAGE"], Done, of_job!(set::container_image), "image to run in: an OCI layout or a tarball"),
+    row("container-mounts", None, Value("list"), &["SALLOC_CONTAINER_MOUNTS"], Done, of_job!(set::container_mounts), "what to mount in the container, SOURCE:TARGET[:ro], comma separated"),
+    row("container-workdir", None, Value("directory"), &["SALLOC_CONTAINER_WORKDIR"], Done, of_job!(set::container_workdir), "folder inside the container to start in"),
+    row("contiguous", None, Nothing, &[], Done, of_job!(set::contiguous), "neighbouring nodes only"),
+    row("core-spec", Some('S'), Value("cores"), &["SALLOC_CORE_SPEC"], Done, of_job!(layout::core_spec), "cores kept for the system: said to be ignored, as AllowSpecResourcesUsage is not offered"),
+    row("cores-per-socket", None, Value("n"), &[], Done, of_job!(layout::cores_per_socket), "least cores of a socket"),
+    row("cpu-freq", None, Value("spec"), &["SLURM_CPU_FREQ_REQ"], Harmless("frequencies are left alone"), of_job!(set::nothing), "CPU frequency"),
+    row("cpus-per-gpu", None, Value("n"), &["SALLOC_CPUS_PER_GPU"], Done, of_job!(gpus::cpus_per_gpu), "CPUs for each GPU"),
+    row("cpus-per-task", Some('c'), Value("n"), &[], Done, of_job!(set::cpus_per_task), "CPUs for each task"),
+    row("deadline", None, Value("time"), &[], Done, of_job!(set::deadline), "give the job up if it cannot end by this time"),
+    row("delay-boot", None, Value("minutes"), &["SALLOC_DELAY_BOOT"], Harmless("nodes are not booted for a job"), of_job!(set::nothing), "how long to wait for nodes with the features"),
+    row("dependency", Some('d'), Value("list"), &[], Done, of_job!(set::dependency), "wait for other jobs: after, afterany, afterok, afternotok or aftercorr:ID[_TASK][:ID...], singleton; joined by , for all or ? for any"),
+    row("distribution", Some('m'), Value("method"), &["SALLOC_DISTRIBUTION"], Done, of_job!(layout::distribution), "how tasks are laid over nodes"),
+    row("exclude", Some('x'), Value("nodes"), &[], Done, of_job!(set::exclude), "nodes that are not to be used"),
+    row("exclusive", None, Optional("user|mcs|topo"), &["SALLOC_EXCLUSIVE"], Done, of_job!(set::exclusive), "whole nodes, shared with no other job"),
+    row("extra", None, Value("text"), &[], Done, of_job!(layout::extra), "free text for scheduling plugins"),
+    row("extra-node-info", Some('B'), Value("s[:c[:t]]"), &[], Done, of_job!(layout::extra_node_info), "least sockets, cores and threads of a node"),
+    row("gpu-bind", None, Value("type"), &["SALLOC_GPU_BIND"], Done, of_job!(layout::gpu_bind), "how tasks are bound to GPUs"),
+    row("gpu-freq", None, Value("spec"), &["SALLOC_GPU_FREQ"], Harmless("frequencies are left alone"), of_job!(set::nothing), "GPU frequency"),
+    row("gpus", Some('G'), Value("[type:]n"), &["SALLOC_GPUS"], Done, of_job!(gpus::gpus), "GPUs for the whole job"),
+    row("gpus-per-node", None, Value("[type:]n"), &["SALLOC_GPUS_PER_NODE"], Done, of_job!(gpus::gpus_per_node), "GPUs on each node"),
+    row("gpus-per-socket", None, Value("[type:]n"), &[], Done, of_job!(gpus::gpus_per_socket), "GPUs for each socket"),
+    row("gpus-per-task", None, Value("[type:]n"), &["SALLOC_GPUS_PER_TASK"], Done, of_job!(gpus::gpus_per_task), "GPUs for each task"),
+    row("gres", None, Value("list"), &["SALLOC_GRES"], Done, of_job!(gpus::gres), "generic resources on each node, such as gpu:a100:2"),
+    row("gres-flags", None, Value("flags"), &["SALLOC_GRES_FLAGS"], Done, of_job!(layout::gres_flags), "how generic resources are bound"),
+    row("help", Some('h'), Nothing, &[], Done, of_job!(set::help), "show this help"),
+    row("hint", None, Value("type"), &["SALLOC_HINT", "SLURM_HINT"], Done, of_job!(layout::hint), "what the job needs most: compute_bound, memory_bound, multithread, nomultithread"),
+    row("hold", Some('H'), Nothing, &[], Done, of_job!(set::hold), "submit held; scontrol release lets it run"),
+    row("immediate", Some('I'), Optional("seconds"), &["SALLOC_IMMEDIATE"], Done, immediate, "give up if the allocation cannot start within so many seconds (1 if not said)"),
+    row("job-name", Some('J'), Value("name"), &["SALLOC_JOB_NAME"], Done, of_job!(set::job_name), "name of the job"),
+    row("kill-command", Some('K'), Optional("signal"), &["SALLOC_KILL_CMD"], Done, kill_command, "end the command when the allocation ends; with this signal, SIGTERM if none is said"),
+    row("licenses", Some('L'), Value("names"), &[], Done, of_job!(set::licenses), "licences that the job needs, NAME[:COUNT], comma separated"),
+    row("mail-type", None, Value("events"), &[], Done, of_job!(set::mail_type), "when to send mail: BEGIN, END, FAIL, REQUEUE, ALL, TIME_LIMIT_80 and others"),
+    row("mail-user", None, Value("address"), &[], Done, of_job!(set::mail_user), "whom to send mail; yourself if not given"),
+    row("mcs-label", None, Value("label"), &[], Harmless("there are no security labels"), of_job!(set::nothing), "security label"),
+    row("mem", None, Value("size"), &["SALLOC_MEM_PER_NODE"], Done, of_job!(set::mem), "memory on each node, with K, M, G or T; 0 is all of it"),
+    row("mem-bind", None, Value("type"), &["SALLOC_MEM_BIND"], Done, of_job!(layout::mem_bind), "how tasks are bound to memory"),
+    row("mem-per-cpu", None, Value("size"), &["SALLOC_MEM_PER_CPU"], Done, of_job!(set::mem_per_cpu), "memory for each CPU"),
+    row("mem-per-gpu", None, Value("size"), &["SALLOC_MEM_PER_GPU"], Done, of_job!(gpus::mem_per_gpu), "memory for each GPU"),
+    row("mincpus", None, Value("n"), &[], Done, of_job!(layout::mincpus), "least CPUs of a node"),
+    row("network", None, Value("spec"), &["SALLOC_NETWORK"], Harmless("all of the network may be used"), of_job!(set::nothing), "network to use"),
+    row("nice", None, Optional("value"), &[], Done, of_job!(set::nice), "lower the priority by this (100 if not said)"),
+    row("no-bell", None, Nothing, &["SALLOC_NO_BELL"], Done, |o, _| { o.bell = Some(false); Ok(()) }, "never ring the terminal's bell"),
+    row("no-kill", Some('k'), Optional("off"), &["SALLOC_NO_KILL"], Done, of_job!(layout::no_kill), "go on when a node is lost that does not run the script"),
+    row("no-shell", None, Nothing, &[], Done, |o, _| { o.no_shell = true; Ok(()) }, "leave when the allocation is there; it lasts until it is cancelled"),
+    row("nodefile", Some('F'), Value("file"), &[], Done, of_job!(set::nodefile), "nodes to use, from a file"),
+    row("nodelist", Some('w'), Value("nodes"), &[], Done, of_job!(set::nodelist), "nodes that must be among those used"),
+    row("nodes", Some('N'), Value("min[-max]"), &[], Done, of_job!(set::nodes), "number of nodes"),
+    row("ntasks", Some('n'), Value("n"), &[], Done, of_job!(set::ntasks), "number of tasks"),
+    row("ntasks-per-core", None, Value("n"), &[], Done, of_job!(layout::ntasks_per_core), "most tasks on a core"),
+    row("ntasks-per-gpu", None, Value("n"), &[], Done, of_job!(gpus::ntasks_per_gpu), "tasks for each GPU"),
+    row("ntasks-per-node", None, Value("n"), &[], Done, of_job!(set::ntasks_per_node), "tasks on each node"),
+    row("ntasks-per-socket", None, Value("n"), &[], Done, of_job!(layout::ntasks_per_socket), "most tasks on a socket"),
+    refused("oom-kill-step", None, Optional("0|1"), &["SALLOC_OOM_KILL_STEP"], "end the whole step when one task is out of memory", LATER),
+    row("overcommit", Some('O'), Nothing, &["SALLOC_OVERCOMMIT"], Done, of_job!(set::overcommit), "more tasks than CPUs are fine"),
+    row("oversubscribe", Some('s'), Nothing, &[], Done, of_job!(set::oversubscribe), "CPUs may be shared with jobs that say the same"),
+    row("partition", Some('p'), Value("names"), &["SALLOC_PARTITION"], Done, of_job!(set::partition), "partition to run in; the first of several that can"),
+    row("prefer", None, Value("features"), &[], Done, of_job!(layout::prefer), "features that nodes should have; others are used where none is free"),
+    row("priority", None, Value("value"), &[], Done, of_job!(set::priority), "a fixed priority, for operators; or TOP"),
+    row("profile", None, Value("type"), &["SALLOC_PROFILE"], Harmless("no profile is recorded"), of_job!(set::nothing), "record a profile"),
+    row("qos", Some('q'), Value("name"), &["SALLOC_QOS"], Done, of_job!(set::qos), "quality of service"),
+    row("quiet", Some('Q'), Nothing, &[], Done, of_job!(set::quiet), "print nothing but errors"),
+    refused("reboot", None, Nothing, &[], "reboot the nodes first", NEVER),
+    row("reservation", None, Value("name"), &["SALLOC_RESERVATION"], Done, of_job!(set::reservation), "reservation to run in"),
+    refused("resv-ports", None, Optional("n"), &[], "reserve ports", NEVER),
+    row("segment", None, Value("n"), &[], Harmless("nodes have no topology"), of_job!(set::nothing), "nodes of one block of the topology"),
+    row("signal", None, Value("[B:]sig[@seconds]"), &["SALLOC_SIGNAL"], Done, of_job!(set::signal), "send a signal before the time is over (60 seconds if not said)"),
+    row("sockets-per-node", None, Value("n"), &[], Done, of_job!(layout::sockets_per_node), "least sockets of a node"),
+    row("spread-job", None, Nothing, &["SALLOC_SPREAD_JOB"], Done, of_job!(layout::spread_job), "use as many nodes as possible"),
+    row("stepmgr", None, Nothing, &[], Harmless("steps are always managed on the nodes"), of_job!(set::nothing), "manage steps on the first node"),
+    row("switches", None, Value("n[@time]"), &["SALLOC_REQ_SWITCH"], Harmless("nodes have no topology"), of_job!(set::nothing), "most switches between the nodes"),
+    row("test-only", None, Nothing, &[], Done, of_job!(set::test_only), "say whether the job would be accepted, and submit nothing"),
+    row("thread-spec", None, Value("n"), &["SALLOC_THREAD_SPEC"], Done, of_job!(layout::core_spec), "threads kept for the system: said to be ignored, as --core-spec"),
+    row("threads-per-core", None, Value("n"), &["SALLOC_THREADS_PER_CORE"], Done, of_job!(layout::threads_per_core), "least threads of a core; no more are used"),
+    row("time", Some('t'), Value("limit"), &["SALLOC_TIMELIMIT"], Done, of_job!(set::time), "limit of the run time: minutes, M:S, H:M:S, D-H, D-H:M, D-H:M:S"),
+    row("time-min", None, Value("limit"), &[], Done, of_job!(set::time_min), "the shortest limit that is of use"),
+    row("tmp", None, Value("size"), &[], Done, of_job!(set::tmp), "least temporary disk of a node"),
+    row("tres-bind", None, Value("spec"), &["SALLOC_TRES_BIND"], Done, of_job!(layout::tres_bind), "how tasks are bound to resources"),
+    row("tres-per-task", None, Value("list"), &["SALLOC_TRES_PER_TASK"], Done, of_job!(gpus::tres_per_task), "resources for each task"),
+    row("usage", None, Nothing, &[], Done, of_job!(set::usage), "show the options in short"),
+    row("use-min-nodes", None, Nothing, &["SALLOC_USE_MIN_NODES"], Harmless("the fewest nodes that fit are always preferred"), nothing, "prefer fewer nodes"),
+    row("verbose", Some('v'), Nothing, &["SALLOC_DEBUG"], Done, of_job!(set::verbose), "say more; may be repeated"),
+    row("version", Some('V'), Nothing, &[], Done, of_job!(set::version), "show the version"),
+    row("vram", None, Value("size"), &[], Done, of_job!(gpus::vram), "memory that each GPU has at least; the smallest such are taken"),
+    row("wait-all-nodes", None, Value("0|1"), &["SALLOC_WAIT_ALL_NODES"], Harmless("a job always starts when all its nodes are ready"), of_job!(set::nothing), "start when all nodes are ready"),
+    row("wckey", None, Value("key"), &["SALLOC_WCKEY"], Done, of_job!(set::wckey), "workload characterization key"),
+    refused("x11", None, Optional("all|first|last"), &[], "forward X11", NEVER),
+];
+
+/// A command line of `salloc`, understood.
+#[derive(Debug, Clone)]
+pub struct Line {
+    /// The options.
+    pub options: Options,
+    /// The command and its arguments; a shell if there is none.
+    pub operands: Vec<String>,
+    /// For standard error, complete with prefix and line end; empty if there is nothing to say.
+    pub warning: String,
+}
+
+/// Puts environment and command line together.
+///
+/// # Errors
+/// The first thing that is refused, as `salloc` prints it.
+pub fn parse(
+    args: &[String],
+    env: &dyn Fn(&str) -> Option<String>,
+    context: &Context<'_>,
+) -> Result<Line, OptionError> {
+    let parsed: getopt::Parsed = COMMAND.split(args)?;
+    let mut options = Options::default();
+    COMMAND.apply_env(&mut options, env, context)?;
+    COMMAND.apply(&mut options, &parsed.options, Source::CommandLine, context)?;
+    let warning = options.job.finish().map_err(|bad| COMMAND.report(&COMMAND.rows[0].flag, bad))?;
+    let warning = warning.map(|text| format!("{}: warning: {text}\n", COMMAND.program)).unwrap_or_default();
+    Ok(Line { options, operands: parsed.operands, warning })
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::tz::TimeZone;
+
+    use super::*;
+
+    #[test]
+    fn the_table_is_sorted_and_no_letter_stands_twice() {
+        assert!(ROWS.is_sorted_by_key(|row| row.flag.long));
+        let mut letters: Vec<char> = ROWS.iter().filter_map(|row| row.flag.short).collect();
+        letters.sort_unstable();
+        let count = letters.len();
+        letters.dedup();
+        assert_eq!(letters.len(), count);
+    }
+
+    #[test]
+    fn options_become_an_allocation() {
+        let args: Vec<String> = ["-N2", "-n3", "-K", "--gres=gpu:1", "-J", "x", "bash", "-l"].map(String::from).into();
+        let env = |name: &str| (name == "SALLOC_PARTITION").then(|| "gpu".to_owned());
+        let line = parse(&args, &env, &Context { now_s: 0, zone: &TimeZone::UTC, is_root: false }).unwrap();
+        let (o, spec) = (&line.options, &line.options.job.spec);
+        assert_eq!(
+            (spec.nodes_min, spec.ntasks, spec.name.as_str(), o.kill_command),
+            (Some(2), Some(3), "x", Some(15))
+        );
+        assert_eq!(
+            (spec.partitions.join(","), spec.gres.len(), line.operands.join(" ")),
+            ("gpu".into(), 1, "bash -l".into())
+        );
+    }
+}

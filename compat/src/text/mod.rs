@@ -1,0 +1,20 @@
+//! Slurm's notations, one a file: host lists, times, sizes, job ids and the like.
+
+pub mod array;
+pub mod checkpoint;
+pub mod constraint;
+pub mod count;
+pub mod dependency;
+pub mod gres;
+pub mod hostlist;
+pub mod jobid;
+pub mod license;
+pub mod masks;
+pub mod memory;
+pub mod moment;
+pub mod mount;
+pub mod pattern;
+pub mod printable;
+pub mod signal;
+pub mod time;
+pub mod tres;
