@@ -12,7 +12,7 @@ use gpun_core::{
 use serde::Deserialize;
 use toml::Spanned;
 
-use crate::mail::{MailFile, Mailer};
+use crate::leader::mail::{MailFile, Mailer};
 
 /// The file's name below the cluster's folder.
 pub const FILE: &str = "gpunion.toml";

@@ -1,36 +1,16 @@
 //! The controller daemon: rpc, propose, plan, dispatch, read side.
 //!
-//! One closed [`event::Event`] and one loop ([`shell`]) decide what happens; [`api`] answers users, and [`link`] nodes; nothing
-//! changes the cluster's state but an applied log entry ([`app`]), and every change goes through [`propose`]. Of several controllers
-//! one leads: [`reign`] is what runs on that one, [`doors`] what runs on all, and [`peers`] how they speak with each other.
+//! [`network`] runs on every member, [`leadership`] starts [`leader`] and [`api`] on the one that is elected. One loop
+//! ([`leader::shell`]) carries out what [`gpun_control`] decides. Nothing changes the cluster's state but an applied entry of
+//! the [`log`].
 
 mod api;
-mod app;
-mod causes;
 mod config;
-mod doors;
-mod estimate;
-mod event;
-mod filter;
-mod freeing;
-mod join;
-mod launch;
-mod link;
-mod listing;
-mod long;
-mod mail;
-mod measure;
-mod metrics;
-mod peers;
-mod propose;
-mod read;
-mod records;
-mod reign;
-mod relay;
-mod retention;
+mod leader;
+mod leadership;
+mod log;
+mod network;
 mod serve;
-mod shell;
-mod stats;
 mod users;
 
 use std::{path::PathBuf, process::ExitCode};

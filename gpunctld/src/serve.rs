@@ -26,7 +26,13 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::{app::App, config::Config, doors::Doors, peers::Wire, propose::clock_now, read::About, reign::Throne};
+use crate::{
+    config::Config,
+    leader::volatile::About,
+    leadership::Leadership,
+    log::{app::App, propose::clock_now},
+    network::{listeners::Listeners, peers::Wire},
+};
 
 /// The file with the controller's process id, below the cluster's folder.
 const PID_FILE: &str = "ctl.pid";
@@ -80,22 +86,22 @@ async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
     }
     let cluster_dir = fs::canonicalize(cluster)?.to_string_lossy().into_owned();
     let about = About { host: host_name(), started, cluster_dir, more: Arc::default() };
-    let (desk, leads) = watch::channel(None);
-    let doors = Doors::new(start.number, tls, store.clone(), leads, start.files);
+    let (services, leads) = watch::channel(None);
+    let listeners = Listeners::new(start.number, tls, store.clone(), leads, start.files);
     let member = Member { node_id: start.number, addr: link_address.clone() };
-    let throne = Throne { store: store.clone(), config, authority, member, about, desk };
+    let leadership = Leadership { store: store.clone(), config, authority, member, about, services };
 
     // Before the socket: whoever finds it answering finds the address and the process too.
     write_whole(&dir.join(LINK_FILE), &format!("{link_address}\n"))?;
     write_whole(&dir.join(PID_FILE), &format!("{}\n", std::process::id()))?;
     let mut listening = JoinSet::new();
-    listening.spawn(doors.clone().network(link));
-    listening.spawn(doors.clone().calls(listen_local(&dir.join(CONTROLLER_SOCKET))?));
-    listening.spawn(doors.relays(listen_local(&dir.join(RELAY_SOCKET))?));
+    listening.spawn(listeners.clone().network(link));
+    listening.spawn(listeners.clone().calls(listen_local(&dir.join(CONTROLLER_SOCKET))?));
+    listening.spawn(listeners.relays(listen_local(&dir.join(RELAY_SOCKET))?));
     tracing::info!(dir = %dir.display(), nodes = link_address, "the controller serves");
 
     let (stop, stopping) = watch::channel(false);
-    let mut turns = std::pin::pin!(throne.take_turns(stopping));
+    let mut turns = std::pin::pin!(leadership.run(stopping));
     tokio::select! {
         stop = wait_for_stop() => stop?,
         why = failure(&store) => {

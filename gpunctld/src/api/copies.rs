@@ -9,7 +9,7 @@ use std::{
 
 use gpun_raft_store::Store;
 
-use crate::app::App;
+use crate::log::app::App;
 
 /// No client reads a copy for longer.
 const KEPT: Duration = Duration::from_secs(24 * 3600);

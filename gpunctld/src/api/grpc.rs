@@ -1,4 +1,4 @@
-//! The door for local commands: gRPC on a Unix socket. Bytes become values, callers are told by the kernel, errors become
+//! The service for local commands: gRPC on a Unix socket. Bytes become values, callers are told by the kernel, errors become
 //! statuses; nothing is decided here.
 
 use std::pin::Pin;
@@ -16,16 +16,16 @@ use tonic::{Request, Response, Status};
 
 use super::{
     Error,
-    identity::Caller,
+    read::listing::Listing,
     service::{JobFile, Service},
     submission::Submission,
 };
-use crate::{listing::Listing, propose::clock_now};
+use crate::{log::propose::clock_now, network::identity::Caller};
 
 /// Largest act, in bytes.
 const ACT_BYTES_MAX: usize = 2 << 20;
 
-/// The door.
+/// Serves [`Service`] over gRPC.
 pub struct Grpc(pub Service);
 
 /// A long answer.

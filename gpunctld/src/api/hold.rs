@@ -19,12 +19,11 @@ use gpun_raft_store::Store;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::{Stream, wrappers::ReceiverStream};
 
-use super::{Error, identity::Caller, service::Service};
+use super::{Error, read::views, service::Service};
 use crate::{
-    app::App,
-    event::Event,
-    launch,
-    read::{self, Soft},
+    leader::{event::Event, launch, volatile::Volatile},
+    log::app::App,
+    network::identity::Caller,
 };
 
 /// The client hears at least this often: connections on which nothing moves are closed.
@@ -72,7 +71,7 @@ impl Service {
         let mut watched = Watched {
             id,
             store: self.store.clone(),
-            soft: self.soft.clone(),
+            volatile: self.volatile.clone(),
             cluster_dir: self.about.cluster_dir.clone(),
             seen: None,
             has_environment: false,
@@ -115,7 +114,7 @@ async fn is_true(flag: &mut watch::Receiver<bool>) {
 struct Watched {
     id: JobId,
     store: Store<App>,
-    soft: Arc<Soft>,
+    volatile: Arc<Volatile>,
     cluster_dir: String,
     seen: Option<Shared<Job>>,
     has_environment: bool,
@@ -150,7 +149,7 @@ impl Watched {
         let has_run = job.run.is_some();
         let is_new = has_run && !std::mem::replace(&mut self.has_environment, has_run);
         let environment = if is_new { launch::job_environment(&state, self.id, &self.cluster_dir) } else { Vec::new() };
-        let view = read::job_view(&state, &self.soft.plan.load(), job);
+        let view = views::job_view(&state, &self.volatile.plan.load(), job);
         Seen::Changed { reply: pb::HoldReply { job: encode(&view), environment }, is_over: job.is_over() }
     }
 }

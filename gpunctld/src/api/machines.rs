@@ -3,8 +3,11 @@
 use gpun_core::{Command, Digest, Outcome, command::Act, machine::Role};
 use gpun_proto::pb;
 
-use super::{Error, identity::Caller, service::Service};
-use crate::join::{certify, key};
+use super::{Error, service::Service};
+use crate::network::{
+    identity::Caller,
+    join::{certify, key},
+};
 
 impl Service {
     /// The machines that were taken in, by name.

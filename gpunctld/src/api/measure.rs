@@ -9,8 +9,8 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{Error, identity::Caller, service::Service};
-use crate::event::Event;
+use super::{Error, service::Service};
+use crate::{leader::event::Event, network::identity::Caller};
 
 /// How long nodes may take to answer.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -4,11 +4,10 @@ use std::net::SocketAddr;
 
 use gpun_proto::{folders::CONTROLLERS_MAX, pb};
 use gpun_raft_store::{Member, MemberError};
-
 use tokio::sync::oneshot;
 
-use super::{Error, identity::Caller, service::Service};
-use crate::event::Event;
+use super::{Error, service::Service};
+use crate::{leader::event::Event, network::identity::Caller};
 
 impl Service {
     /// The controllers, by number.

@@ -17,16 +17,29 @@ use gpun_proto::{encode, pb, trust::Authority};
 use gpun_raft_store::Store;
 use tokio::sync::mpsc;
 
-use super::{Error, copies::copy_state, hold::Holds, identity::Caller, names};
+use super::{
+    Error,
+    copies::copy_state,
+    hold::Holds,
+    names,
+    read::{
+        filter::Filter,
+        listing::{CHUNK_BYTES, Chunk, Listing, Listings},
+        records, views,
+    },
+};
 use crate::{
-    app::App,
-    event::Event,
-    filter::Filter,
-    listing::{CHUNK_BYTES, Chunk, Listing, Listings},
-    long,
-    propose::{Proposer, clock_now},
-    read::{self, About, Soft},
-    records, retention,
+    leader::{
+        event::Event,
+        retention,
+        volatile::{About, Volatile},
+    },
+    log::{
+        app::App,
+        long,
+        propose::{Proposer, clock_now},
+    },
+    network::identity::Caller,
     users::Users,
 };
 
@@ -37,7 +50,7 @@ pub struct Service {
     /// The way into the log.
     pub proposer: Proposer,
     /// What the loop knows.
-    pub soft: Arc<Soft>,
+    pub volatile: Arc<Volatile>,
     /// Names of users.
     pub users: Arc<Users>,
     /// Long answers under way.
@@ -99,7 +112,7 @@ impl Service {
         request: pb::ListJobsRequest,
     ) -> Result<Listing<pb::ListJobsReply>, Error> {
         let slot = self.listings.slot(caller.uid()).await?;
-        let (state, plan, users) = (self.fresh_view().await?, self.soft.plan.load_full(), self.users.clone());
+        let (state, plan, users) = (self.fresh_view().await?, self.volatile.plan.load_full(), self.users.clone());
         let (who, mirror, caller) = (caller.identity().clone(), self.store.mirror(), caller.clone());
         let mut found: Option<std::vec::IntoIter<JobId>> = None;
         let next = move || {
@@ -116,7 +129,7 @@ impl Service {
             };
             let mut bytes = 0;
             for job in jobs.filter_map(|id| state.job(id)) {
-                let mut view = read::job_view(&state, &plan, job);
+                let mut view = views::job_view(&state, &plan, job);
                 if request.long {
                     long::put_back(&*mirror, &mut view.job)?;
                 }
@@ -142,7 +155,7 @@ impl Service {
         request: pb::ListRecordsRequest,
     ) -> Result<Listing<pb::ListRecordsReply>, Error> {
         let slot = self.listings.slot(caller.uid()).await?;
-        let (state, plan) = (self.fresh_view().await?, self.soft.plan.load_full());
+        let (state, plan) = (self.fresh_view().await?, self.volatile.plan.load_full());
         let mut records = records::Listing::new(request, self.users.clone(), state, plan, self.store.mirror());
         Ok(Listing::new(slot, move || records.next()))
     }
@@ -155,11 +168,11 @@ impl Service {
         let state = self.fresh_view().await?;
         let mut nodes: Vec<_> = state.nodes().filter(|node| names.is_empty() || names.contains(&node.name)).collect();
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
-        let planned = read::planned_nodes(&self.soft.plan.load());
-        let reserved = read::active_reservations(&state, clock_now());
+        let planned = views::planned_nodes(&self.volatile.plan.load());
+        let reserved = views::active_reservations(&state, clock_now());
         let view = |node: &Node| {
             let reservation = reserved.get(node.name.as_str()).copied();
-            read::node_view(&state, &self.soft, node, planned.contains(&node.id), reservation)
+            views::node_view(&state, &self.volatile, node, planned.contains(&node.id), reservation)
         };
         Ok(nodes.into_iter().map(|node| view(node)).collect())
     }
@@ -173,7 +186,7 @@ impl Service {
         let mut wanted: Vec<_> =
             state.partitions().filter(|one| names.is_empty() || names.contains(&one.name)).collect();
         wanted.sort_by(|a, b| (a.rank, &a.name).cmp(&(b.rank, &b.name)));
-        Ok(wanted.into_iter().map(|partition| read::partition_view(&state, partition)).collect())
+        Ok(wanted.into_iter().map(|partition| views::partition_view(&state, partition)).collect())
     }
 
     /// All reservations.
@@ -181,7 +194,7 @@ impl Service {
     /// # Errors
     /// The state can't be read.
     pub async fn reservations(&self) -> Result<Vec<ReservationView>, Error> {
-        Ok(read::reservation_views(&*self.fresh_view().await?))
+        Ok(views::reservation_views(&*self.fresh_view().await?))
     }
 
     /// The cluster and its settings.
@@ -189,7 +202,7 @@ impl Service {
     /// # Errors
     /// The state can't be read.
     pub async fn cluster(&self, with_history: bool) -> Result<ClusterView, Error> {
-        let mut view = read::cluster_view(&*self.fresh_view().await?, &self.about, clock_now());
+        let mut view = views::cluster_view(&*self.fresh_view().await?, &self.about, clock_now());
         if with_history {
             view.history = retention::size(&self.store).map_err(|error| Error::Internal(error.to_string()))?;
         }
@@ -206,9 +219,9 @@ impl Service {
             if !is_operator(&state, caller.identity()) {
                 return Err(Refusal::AccessDenied.into());
             }
-            self.soft.stats.reset(&state);
+            self.volatile.stats.reset(&state);
         }
-        Ok(self.soft.stats.view(&state))
+        Ok(self.volatile.stats.view(&state))
     }
 
     /// Copies the whole state into a folder; gives its path.
@@ -236,7 +249,7 @@ impl Service {
     pub async fn accounting(&self, caller: &Caller) -> Result<BookView, Error> {
         let state = self.fresh_view().await?;
         let name = self.owner(caller.identity().clone()).await?.user;
-        Ok(read::book_view(&state, caller.identity(), name))
+        Ok(views::book_view(&state, caller.identity(), name))
     }
 
     /// Why jobs wait.
@@ -246,8 +259,8 @@ impl Service {
     pub async fn why(&self, caller: &Caller, wanted: JobRef) -> Result<Vec<WhyView>, Error> {
         // It looks at every job, as a listing does.
         let _slot = self.listings.slot(caller.uid()).await?;
-        let (state, soft) = (self.fresh_view().await?, self.soft.clone());
-        let answers = tokio::task::spawn_blocking(move || read::why(&state, &soft.plan.load(), &wanted));
+        let (state, volatile) = (self.fresh_view().await?, self.volatile.clone());
+        let answers = tokio::task::spawn_blocking(move || views::why(&state, &volatile.plan.load(), &wanted));
         answers.await.map_err(Error::internal)
     }
 

@@ -10,8 +10,8 @@ use gpun_core::{
 };
 use gpun_proto::{pb, step::token_digest};
 
-use super::{Error, identity::Caller, service::Service};
-use crate::launch;
+use super::{Error, service::Service};
+use crate::{leader::launch, network::identity::Caller};
 
 /// Shorter tokens could be guessed.
 const TOKEN_BYTES_MIN: usize = 16;
@@ -84,7 +84,7 @@ impl Service {
                 signature: node.map(|node| signed(node)).unwrap_or_default(),
                 tasks: alloc.tasks,
                 cpus: alloc.cpus.len() as u32,
-                address: self.soft.health_of(alloc.node).steps_at.map(|at| at.to_string()).unwrap_or_default(),
+                address: self.volatile.health_of(alloc.node).steps_at.map(|at| at.to_string()).unwrap_or_default(),
                 visible_gpus: gpus.iter().filter_map(place).collect(),
                 job_gpus: held.len() as u32,
                 masks: masks.collect(),

@@ -9,11 +9,12 @@ use gpun_core::{
 };
 use gpun_proto::encode;
 
-use super::{Error, identity::Caller, service::Service};
-use crate::{
-    estimate::{Asked, Estimate, estimate},
-    propose::clock_now,
+use super::{
+    Error,
+    read::estimate::{Asked, Estimate, estimate},
+    service::Service,
 };
+use crate::{log::propose::clock_now, network::identity::Caller};
 
 /// A job, or several that start together, as a caller asks for it.
 #[derive(Debug)]

@@ -6,8 +6,7 @@
 mod gpus;
 
 use std::collections::VecDeque;
-use std::io::{self, Read, Write};
-use std::os::fd::AsFd;
+use std::io::{self, Read};
 use std::path::Path;
 use std::time::{Duration, Instant};
 

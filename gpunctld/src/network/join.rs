@@ -11,7 +11,7 @@ use gpun_proto::{
 use gpun_raft_store::Store;
 use tokio::{io::AsyncWriteExt, time::timeout};
 
-use crate::{app::App, propose::Proposer};
+use crate::log::{app::App, propose::Proposer};
 
 /// How long a newcomer may take to say what it shows.
 const HELLO_WAIT: Duration = Duration::from_secs(10);
@@ -19,7 +19,7 @@ const HELLO_WAIT: Duration = Duration::from_secs(10);
 const HELLO_MAX_BYTES: usize = 1024;
 
 /// Takes machines in, on the controller that leads.
-pub struct Gatekeeper {
+pub struct Admission {
     /// The state.
     pub store: Store<App>,
     /// The way into the log.
@@ -34,11 +34,11 @@ pub struct Gatekeeper {
 ///
 /// # Errors
 /// It is gone, or says nothing that can be answered.
-pub async fn attend(gatekeeper: Option<Arc<Gatekeeper>>, stream: &mut Far) -> io::Result<()> {
+pub async fn attend(admission: Option<Arc<Admission>>, stream: &mut Far) -> io::Result<()> {
     let asked: pb::Join = timeout(HELLO_WAIT, first_frame(stream, HELLO_MAX_BYTES)).await??;
-    let answer = match gatekeeper {
-        Some(gatekeeper) => {
-            let joined = gatekeeper.join(asked).await;
+    let answer = match admission {
+        Some(admission) => {
+            let joined = admission.join(asked).await;
             joined.unwrap_or_else(|refusal| pb::Joined { refusal, ..pb::Joined::default() })
         }
         None => pb::Joined { elsewhere: true, ..pb::Joined::default() },
@@ -47,7 +47,7 @@ pub async fn attend(gatekeeper: Option<Arc<Gatekeeper>>, stream: &mut Far) -> io
     stream.shutdown().await
 }
 
-impl Gatekeeper {
+impl Admission {
     async fn join(&self, asked: pb::Join) -> Result<pb::Joined, String> {
         let key = key(&asked.key)?;
         let secret = Digest(*blake3::hash(&asked.secret).as_bytes());

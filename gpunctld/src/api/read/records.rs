@@ -17,12 +17,13 @@ use gpun_proto::{decode, encode, pb};
 use gpun_raft_store::MirrorRead;
 use gpun_sched::Plan;
 
+use super::{
+    listing::{CHUNK_BYTES, Chunk},
+    views::job_view,
+};
 use crate::{
     api::Error,
-    listing::{CHUNK_BYTES, Chunk},
-    long,
-    propose::clock_now,
-    read::job_view,
+    log::{long, propose::clock_now},
     users::Users,
 };
 

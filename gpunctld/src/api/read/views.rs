@@ -1,21 +1,13 @@
 //! What is shown: records joined with what the last plan and the nodes' streams know.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    sync::{Arc, Mutex},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-use arc_swap::ArcSwap;
 use gpun_core::{
     IndexSet, MemoryMib, NodeId, Shared, State, TimeMs,
     accounting::book::BookView,
     authz::is_operator,
-    command::Identity,
-    command::JobRef,
-    gpu::Reading,
+    command::{Identity, JobRef},
     job::{GresAlloc, Job, Reason},
-    node::Liveness,
     node::Node,
     partition::Partition,
     reservation::{Flag, Reservation},
@@ -24,45 +16,8 @@ use gpun_core::{
 };
 use gpun_sched::Plan;
 
-use crate::{causes, stats::Stats};
-
-/// What a node's stream last said.
-#[derive(Debug, Clone, Default)]
-pub struct Health {
-    /// When.
-    pub last_contact: TimeMs,
-    /// Load, in hundredths.
-    pub load_hundredths: Option<u32>,
-    /// Free memory.
-    pub memory_unused: Option<MemoryMib>,
-    /// Where its steps are reached over the network.
-    pub steps_at: Option<SocketAddr>,
-    /// How its GPUs are used.
-    pub readings: Vec<Reading>,
-}
-
-/// What the loop knows and readers show; none of it is replicated.
-#[derive(Default)]
-pub struct Soft {
-    /// The last plan; its verdicts are the words on waiting jobs.
-    pub plan: ArcSwap<Plan>,
-    /// What nodes last said.
-    pub health: Mutex<BTreeMap<NodeId, Health>>,
-    /// What was done so far.
-    pub stats: Stats,
-}
-
-impl Soft {
-    /// What a node last said.
-    pub fn health_of(&self, node: NodeId) -> Health {
-        self.health.lock().ok().and_then(|health| health.get(&node).cloned()).unwrap_or_default()
-    }
-
-    /// How a node's GPUs are used; nothing is known of one that is down.
-    pub fn readings_of(&self, node: &Node) -> Vec<Reading> {
-        if node.liveness == Liveness::Up { self.health_of(node.id).readings } else { Vec::new() }
-    }
-}
+use super::causes;
+use crate::leader::volatile::{About, Volatile};
 
 /// A job as shown.
 pub fn job_view(state: &State, plan: &Plan, job: &Shared<Job>) -> JobView {
@@ -104,12 +59,12 @@ pub fn active_reservations(state: &State, now: TimeMs) -> BTreeMap<&str, &Reserv
 /// A node as shown; `reservation` is the one that holds it now.
 pub fn node_view(
     state: &State,
-    soft: &Soft,
+    volatile: &Volatile,
     node: &Node,
     planned: bool,
     reservation: Option<&Reservation>,
 ) -> NodeView {
-    let health = soft.health_of(node.id);
+    let health = volatile.health_of(node.id);
     let jobs = node.taken.jobs.iter().filter_map(|id| state.job(*id));
     NodeView {
         cpus_taken: node.taken.cpus.len() as u32,
@@ -121,7 +76,7 @@ pub fn node_view(
         last_contact: (health.last_contact > TimeMs(0)).then_some(health.last_contact),
         load_hundredths: health.load_hundredths,
         memory_unused: health.memory_unused,
-        readings: soft.readings_of(node),
+        readings: volatile.readings_of(node),
         cpu_numbers_taken: node.taken.cpus.clone(),
         planned,
         reservation: reservation.map(|one| one.name.clone()),
@@ -175,19 +130,6 @@ pub fn reservation_views(state: &State) -> Vec<ReservationView> {
         }
     };
     all.into_iter().map(view).collect()
-}
-
-/// The controller as shown.
-#[derive(Debug, Clone)]
-pub struct About {
-    /// Its host.
-    pub host: String,
-    /// When it started.
-    pub started: TimeMs,
-    /// The cluster's folder.
-    pub cluster_dir: String,
-    /// More that the configuration says.
-    pub more: Arc<Vec<(String, String)>>,
 }
 
 /// The cluster as shown.

@@ -23,21 +23,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Server;
 
 use crate::{
-    api::{grpc::Grpc, hold::Holds, service::Service},
-    app::App,
+    api::{grpc::Grpc, hold::Holds, metrics, read::listing::Listings, service::Service},
     config::Config,
-    doors::Desk,
-    event::Event,
-    join::Gatekeeper,
-    link::Link,
-    listing::Listings,
-    mail::Mailer,
-    metrics,
-    propose::Proposer,
-    read::{About, Soft},
-    relay::Door,
-    retention,
-    shell::{EVENTS_MAX, Shell},
+    leader::{
+        event::Event,
+        mail::Mailer,
+        retention,
+        shell::{EVENTS_MAX, Shell},
+        volatile::{About, Volatile},
+    },
+    log::{app::App, propose::Proposer},
+    network::{join::Admission, listeners::LeaderServices, nodes::Link, relay::RelayService},
     users::Users,
 };
 
@@ -52,8 +48,8 @@ const NODE_CALLS_MAX: u32 = 4;
 /// Largest headers of a request, in bytes.
 const HEADERS_MAX_BYTES: u32 = 16 << 10;
 
-/// What a leader needs to begin.
-pub struct Throne {
+/// Everything that is needed to serve as leader.
+pub struct Leadership {
     /// The log and the state.
     pub store: Store<App>,
     /// `gpunion.toml`.
@@ -64,16 +60,16 @@ pub struct Throne {
     pub member: Member,
     /// This controller, as it is shown.
     pub about: About,
-    /// Where the doors look for whoever leads here.
-    pub desk: watch::Sender<Option<Desk>>,
+    /// Tells the listeners where to send connections while this member leads.
+    pub services: watch::Sender<Option<LeaderServices>>,
 }
 
-impl Throne {
-    /// Leads whenever the others let this member, until `stopping` says so.
+impl Leadership {
+    /// Serves as leader whenever this member is elected, until `stopping` is set.
     ///
     /// # Errors
     /// This process can't go on, and has to be started again.
-    pub async fn take_turns(&self, mut stopping: watch::Receiver<bool>) -> anyhow::Result<()> {
+    pub async fn run(&self, mut stopping: watch::Receiver<bool>) -> anyhow::Result<()> {
         let mut role = self.store.watch_role();
         loop {
             tokio::select! {
@@ -81,19 +77,19 @@ impl Throne {
                 led = role.wait_for(|role| role.is_leader) => if led.is_err() { return std::future::pending().await },
                 () = is_true(&mut stopping) => return Ok(()),
             }
-            let Some(mut reign) = self.begin(&mut role).await? else { continue };
+            let Some(mut tasks) = self.start(&mut role).await? else { continue };
             tokio::select! {
                 _ = role.wait_for(|role| !role.is_leader) => {
                     tracing::warn!("another controller leads from now on");
-                    self.desk.send_replace(None);
-                    // Its calls may take some time to end, and the next turn may come sooner.
-                    tokio::spawn(reign.end());
+                    self.services.send_replace(None);
+                    // Its calls may take some time to end, and the next term may come sooner.
+                    tokio::spawn(tasks.end());
                 }
                 () = is_true(&mut stopping) => {
-                    reign.end().await;
+                    tasks.end().await;
                     return Ok(());
                 }
-                ended = &mut reign.leader => {
+                ended = &mut tasks.leader => {
                     let why = ended.err().map(|error| error.to_string()).unwrap_or_default();
                     anyhow::bail!("the controller's loop ended, and with it the controller: start it again: {why}")
                 }
@@ -102,7 +98,7 @@ impl Throne {
     }
 
     /// Starts all that a leader does; `None` if another leads already.
-    async fn begin(&self, role: &mut watch::Receiver<Role>) -> anyhow::Result<Option<Reign>> {
+    async fn start(&self, role: &mut watch::Receiver<Role>) -> anyhow::Result<Option<LeaderTasks>> {
         let Self { store, config, authority, about, .. } = self;
         let proposer = Proposer::start(store.clone(), config.log_batch_max);
         tokio::select! {
@@ -113,12 +109,12 @@ impl Throne {
         if !is_known && let Err(error) = store.move_member(&self.member).await {
             tracing::warn!(%error, "the cluster does not know this controller's address yet");
         }
-        let soft = Arc::new(Soft::default());
+        let volatile = Arc::new(Volatile::default());
         let (events, inbox) = mpsc::channel(EVENTS_MAX);
         let shell = Shell::new(
             store.clone(),
             proposer.clone(),
-            soft.clone(),
+            volatile.clone(),
             events.clone(),
             about.cluster_dir.clone(),
             config.mailer.clone().map(Mailer::start),
@@ -126,9 +122,9 @@ impl Throne {
         let leader = tokio::spawn(shell.run(inbox));
         let mut tasks = JoinSet::new();
         tasks.spawn(tick(store.clone(), events.clone()));
-        soft.stats.reset(&store.view().view);
+        volatile.stats.reset(&store.view().view);
         if let Some(address) = config.metrics_address {
-            tasks.spawn(metrics::serve(address, store.clone(), soft.clone()));
+            tasks.spawn(metrics::serve(address, store.clone(), volatile.clone()));
         }
         tasks.spawn(retention::keep(store.clone(), proposer.clone()));
 
@@ -141,7 +137,7 @@ impl Throne {
             beat: config.beat,
             sessions: Arc::new(AtomicU64::new(0)),
         };
-        let gatekeeper = Arc::new(Gatekeeper {
+        let admission = Arc::new(Admission {
             store: store.clone(),
             proposer: proposer.clone(),
             authority: authority.clone(),
@@ -151,7 +147,7 @@ impl Throne {
             store: store.clone(),
             authority: authority.clone(),
             proposer,
-            soft: soft.clone(),
+            volatile: volatile.clone(),
             users: Arc::new(Users::default()),
             listings: Listings::default(),
             about: about.clone(),
@@ -167,26 +163,26 @@ impl Throne {
         let ((users, callers), (nodes, dialling)) = (mpsc::channel(1), mpsc::channel(1));
         let mut servers = JoinSet::new();
         let shutdown = stopped(stopping.clone());
-        let serving = server(CLIENT_CALLS_MAX).add_service(Metered::new(rpc, soft));
+        let serving = server(CLIENT_CALLS_MAX).add_service(Metered::new(rpc, volatile));
         servers.spawn(serving.serve_with_incoming_shutdown(ReceiverStream::new(callers), shutdown));
         let serving = server(NODE_CALLS_MAX).add_service(link);
         servers.spawn(serving.serve_with_incoming_shutdown(ReceiverStream::new(dialling), stopped(stopping)));
-        let relays = Arc::new(Door { store: store.clone(), events });
-        self.desk.send_replace(Some(Desk { users, nodes, relays, gatekeeper }));
+        let relays = Arc::new(RelayService { store: store.clone(), events });
+        self.services.send_replace(Some(LeaderServices { users, nodes, relays, admission }));
         tracing::info!(jobs = store.view().view.job_count(), "this controller leads");
-        Ok(Some(Reign { stop, leader, tasks, servers }))
+        Ok(Some(LeaderTasks { stop, leader, tasks, servers }))
     }
 }
 
-/// What was started.
-struct Reign {
+/// What runs during one term as leader.
+struct LeaderTasks {
     stop: watch::Sender<bool>,
     leader: JoinHandle<()>,
     tasks: JoinSet<()>,
     servers: JoinSet<Result<(), tonic::transport::Error>>,
 }
 
-impl Reign {
+impl LeaderTasks {
     async fn end(mut self) {
         self.stop.send_replace(true);
         // Streams of nodes never end by themselves: the loop drops them, and with it the last sender of documents.

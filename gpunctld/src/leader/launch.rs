@@ -18,11 +18,11 @@ use gpun_proto::pb;
 use gpun_raft_store::{MirrorError, MirrorRead};
 use thiserror::Error;
 
-use crate::long;
+use crate::log::long;
 
-/// A mount that was not understood.
+/// Why a launch cannot be put together.
 #[derive(Debug, Error)]
-pub enum LaunchError {
+pub enum AssembleError {
     /// The job is not placed any more.
     #[error("job {0} is not placed")]
     NotPlaced(JobId),
@@ -48,21 +48,22 @@ pub fn launch(
     on: NodeId,
     blobs: &dyn MirrorRead,
     cluster_dir: &str,
-) -> Result<pb::Launch, LaunchError> {
-    let job = state.job(id).ok_or(LaunchError::NotPlaced(id))?;
-    let run = job.run.as_ref().ok_or(LaunchError::NotPlaced(id))?;
+) -> Result<pb::Launch, AssembleError> {
+    let job = state.job(id).ok_or(AssembleError::NotPlaced(id))?;
+    let run = job.run.as_ref().ok_or(AssembleError::NotPlaced(id))?;
     let place = |on| Some((&**state.node(on)?, run.allocs.iter().find(|alloc| alloc.node == on)?));
-    let (node, alloc) = place(on).ok_or(LaunchError::NotPlaced(id))?;
-    let (first, _) = run.script_node().and_then(place).ok_or(LaunchError::NotPlaced(id))?;
+    let (node, alloc) = place(on).ok_or(AssembleError::NotPlaced(id))?;
+    let (first, _) = run.script_node().and_then(place).ok_or(AssembleError::NotPlaced(id))?;
     let blob = |digest: gpun_core::Digest| {
-        let found = blobs.get(Table::Blob as u8, &digest.0).map_err(|source| LaunchError::Blob { job: id, source })?;
-        found.ok_or(LaunchError::BlobMissing(id))
+        let found =
+            blobs.get(Table::Blob as u8, &digest.0).map_err(|source| AssembleError::Blob { job: id, source })?;
+        found.ok_or(AssembleError::BlobMissing(id))
     };
     let spec = &job.spec;
     let long = match &spec.long {
         Some(digest) => {
-            let found = long::read(blobs, digest).map_err(|source| LaunchError::Blob { job: id, source })?;
-            Some(found.ok_or(LaunchError::BlobMissing(id))?)
+            let found = long::read(blobs, digest).map_err(|source| AssembleError::Blob { job: id, source })?;
+            Some(found.ok_or(AssembleError::BlobMissing(id))?)
         }
         None => None,
     };

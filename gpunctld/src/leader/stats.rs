@@ -14,7 +14,8 @@ use gpun_core::{
 use gpun_proto::meter::Watch;
 use gpun_sched::Plan;
 
-use crate::{propose::clock_now, read::Soft};
+use super::volatile::Volatile;
+use crate::log::propose::clock_now;
 
 /// The calls that there are. Anybody may ask for others.
 const CALLS: [&str; 20] = [
@@ -110,7 +111,7 @@ impl Stats {
     }
 }
 
-impl Watch for Soft {
+impl Watch for Volatile {
     fn begun(&self) {
         self.stats.inner().under_way += 1;
     }

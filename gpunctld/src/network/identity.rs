@@ -3,7 +3,7 @@
 use gpun_core::{State, command::Identity, job::Job};
 use gpun_proto::{admission::Peer, known::User};
 
-use super::Error;
+use crate::api::Error;
 
 /// Whoever sent a request.
 #[derive(Debug, Clone)]

@@ -1,13 +1,14 @@
-//! What users may ask of the controller: [`service`] knows the caller and decides; doors such as [`grpc`] only translate.
+//! What users may ask of the controller: [`service`] knows the caller and decides; [`grpc`] only translates.
 
 mod copies;
 pub mod grpc;
 pub mod hold;
-pub mod identity;
 mod machines;
 mod measure;
 mod members;
+pub mod metrics;
 mod names;
+pub mod read;
 pub mod service;
 mod step;
 mod submission;

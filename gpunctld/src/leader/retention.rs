@@ -10,7 +10,7 @@ use gpun_core::{
 };
 use gpun_raft_store::{BoxError, MirrorRead, Store};
 
-use crate::{app::App, propose::Proposer};
+use crate::log::{app::App, propose::Proposer};
 
 /// Between two looks.
 const LOOK_EVERY: Duration = Duration::from_secs(600);
@@ -146,7 +146,7 @@ mod tests {
     use nix::sys::resource::{UsageWho, getrusage};
 
     use super::*;
-    use crate::propose::clock_now;
+    use crate::log::propose::clock_now;
 
     struct Sink(MirrorBatch);
 

@@ -1,4 +1,4 @@
-//! Where users, nodes and other controllers come in, whoever leads. Users are served here if this member leads; else their
+//! Accepts users, nodes and other controllers, on every member. Users are served here if this member leads; else their
 //! connections are passed on to the one that does. Nodes look for it themselves.
 
 use std::{
@@ -24,11 +24,11 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use crate::{
-    app::App,
-    join::{self, Gatekeeper},
+use super::{
+    join::{self, Admission},
     peers, relay,
 };
+use crate::log::app::App;
 
 /// Clients wait at most a minute for an answer, and nodes show themselves every few seconds.
 const PATIENCE: Patience = Patience { opening: Duration::from_secs(10), idle: Duration::from_secs(90) };
@@ -47,24 +47,24 @@ pub type Accepted<S> = io::Result<Connection<S>>;
 
 /// What takes connections while this member leads.
 #[derive(Clone)]
-pub struct Desk {
+pub struct LeaderServices {
     /// Users' calls.
     pub users: mpsc::Sender<Accepted<UserStream>>,
     /// Nodes' streams.
     pub nodes: mpsc::Sender<Accepted<NodeStream>>,
     /// Users' ways to steps.
-    pub relays: Arc<relay::Door>,
+    pub relays: Arc<relay::RelayService>,
     /// Machines that want to belong to the cluster.
-    pub gatekeeper: Arc<Gatekeeper>,
+    pub admission: Arc<Admission>,
 }
 
-/// The doors of this member.
-pub struct Doors {
+/// The sockets of this member.
+pub struct Listeners {
     /// Its number.
     number: u64,
     tls: Tls,
     store: Store<App>,
-    desk: watch::Receiver<Option<Desk>>,
+    services: watch::Receiver<Option<LeaderServices>>,
     /// Counts connections of users, by what they are for, and those over the network.
     calls: Gate,
     relays: Gate,
@@ -72,8 +72,8 @@ pub struct Doors {
     newcomers: Mutex<Newcomers>,
 }
 
-/// A user who came in.
-struct Visitor {
+/// A user's connection.
+struct Incoming {
     stream: UnixStream,
     errand: Errand,
     pass: Pass,
@@ -81,9 +81,15 @@ struct Visitor {
     is_passed_on: bool,
 }
 
-impl Doors {
-    /// Doors of a process that may open `files` files.
-    pub fn new(number: u64, tls: Tls, store: Store<App>, desk: watch::Receiver<Option<Desk>>, files: u64) -> Arc<Self> {
+impl Listeners {
+    /// For a process that may open `files` files.
+    pub fn new(
+        number: u64,
+        tls: Tls,
+        store: Store<App>,
+        services: watch::Receiver<Option<LeaderServices>>,
+        files: u64,
+    ) -> Arc<Self> {
         let limits = Limits::for_files(files);
         // The kernel does not say whose a TCP connection is.
         let network = Limits { per_user: limits.total, ..limits };
@@ -91,7 +97,7 @@ impl Doors {
             number,
             tls,
             store,
-            desk,
+            services,
             calls: Gate::new(limits),
             relays: Gate::new(limits),
             network: Gate::new(network),
@@ -142,9 +148,9 @@ impl Doors {
                     continue;
                 }
             };
-            let doors = self.clone();
+            let listeners = self.clone();
             tokio::spawn(async move {
-                if let Err(error) = doors.attend(stream, pass).await {
+                if let Err(error) = listeners.attend(stream, pass).await {
                     tracing::debug!(%error, "a connection from the network ended");
                 }
             });
@@ -155,7 +161,7 @@ impl Doors {
         // Without a known peer it is gone already.
         let Ok(peer) = stream.peer_cred() else { return };
         let errand = errand(User { who: Identity { uid: peer.uid(), gid: peer.gid() }, lent: None });
-        tokio::spawn(self.usher(Visitor { stream, errand, pass, is_passed_on: false }));
+        tokio::spawn(self.route(Incoming { stream, errand, pass, is_passed_on: false }));
     }
 
     async fn attend(self: Arc<Self>, stream: TcpStream, pass: Pass) -> io::Result<()> {
@@ -171,8 +177,8 @@ impl Doors {
             (Purpose::Peer, Some(who)) => who,
             (Purpose::Node, Some(who)) => return self.let_node_in(stream, Node { who, address }, pass).await,
             (Purpose::Join, _) => {
-                let gatekeeper = self.desk.borrow().as_ref().map(|desk| desk.gatekeeper.clone());
-                return join::attend(gatekeeper, &mut stream).await;
+                let admission = self.services.borrow().as_ref().map(|services| services.admission.clone());
+                return join::attend(admission, &mut stream).await;
             }
             _ => return Ok(()),
         };
@@ -181,8 +187,8 @@ impl Doors {
             (Role::Controller, Errand::Messages) => return peers::serve_messages(&self.store, stream).await,
             (Role::Controller, Errand::Snapshot) => return peers::serve_snapshot(&self.store, stream).await,
             (Role::Controller, errand) => (errand, None),
-            (_, Errand::Calls(user)) => (Errand::Calls(self.believe(&who, &user)?), Some(Local::from(user))),
-            (_, Errand::Relay(user)) => (Errand::Relay(self.believe(&who, &user)?), Some(Local::from(user))),
+            (_, Errand::Calls(user)) => (Errand::Calls(self.admit_user(&who, &user)?), Some(Local::from(user))),
+            (_, Errand::Relay(user)) => (Errand::Relay(self.admit_user(&who, &user)?), Some(Local::from(user))),
             _ => return Err(stranger()),
         };
         let entered = match &errand {
@@ -201,16 +207,16 @@ impl Doors {
             // Those of other controllers go no further; whoever else dials is brought to the leader.
             Ok(pass) => {
                 let is_passed_on = who.role == Role::Controller;
-                let ushered = self.clone().usher(Visitor { stream, errand, pass, is_passed_on });
-                ushered.await;
+                let routed = self.clone().route(Incoming { stream, errand, pass, is_passed_on });
+                routed.await;
             }
             Err(refused) => refuse(stream, &errand, &refused.to_string()).await,
         }
         Ok(())
     }
 
-    /// The user whom a machine speaks for, if it belongs to the cluster.
-    fn believe(&self, machine: &Who, user: &User) -> io::Result<User> {
+    /// Accepts the user that a machine names, if the machine belongs to the cluster.
+    fn admit_user(&self, machine: &Who, user: &User) -> io::Result<User> {
         let view = self.store.view();
         if !view.view.machines().has(&machine.name, machine.role, Digest(machine.key.0)) {
             return Err(stranger());
@@ -221,22 +227,22 @@ impl Doors {
 
     async fn let_node_in(&self, stream: Far, node: Node, pass: Pass) -> io::Result<()> {
         // If another member leads, the node finds it as the next on its list.
-        let Some(desk) = self.desk.borrow().clone() else { return Ok(()) };
+        let Some(services) = self.services.borrow().clone() else { return Ok(()) };
         let connection = Connection::new(NodeStream::new(stream, node), pass, PATIENCE);
-        desk.nodes.send(Ok(connection)).await.map_err(io::Error::other)
+        services.nodes.send(Ok(connection)).await.map_err(io::Error::other)
     }
 
-    /// Takes a user to whoever leads; while nobody does, the user waits.
-    async fn usher(self: Arc<Self>, visitor: Visitor) {
+    /// Passes a user's connection to the leader. During an election it waits.
+    async fn route(self: Arc<Self>, incoming: Incoming) {
         let too_late = Instant::now() + LEADER_WAIT;
-        let (mut desk, mut role) = (self.desk.clone(), self.store.watch_role());
+        let (mut services, mut role) = (self.services.clone(), self.store.watch_role());
         loop {
-            let here = desk.borrow_and_update().clone();
+            let here = services.borrow_and_update().clone();
             let leader = role.borrow_and_update().leader.clone().filter(|leader| leader.node_id != self.number);
             if let Some(here) = here {
-                match &visitor.errand {
+                match &incoming.errand {
                     Errand::Relay(user) => {
-                        if let Err(error) = here.relays.attend(visitor.stream, user, visitor.pass).await {
+                        if let Err(error) = here.relays.attend(incoming.stream, user, incoming.pass).await {
                             tracing::debug!(%error, "a relay broke");
                         }
                         return;
@@ -244,31 +250,31 @@ impl Doors {
                     Errand::Calls(user) => {
                         // No place: this member just stopped leading.
                         if let Ok(place) = here.users.reserve().await {
-                            let stream = UserStream::new(visitor.stream, user.clone());
-                            place.send(Ok(Connection::new(stream, visitor.pass, PATIENCE)));
+                            let stream = UserStream::new(incoming.stream, user.clone());
+                            place.send(Ok(Connection::new(stream, incoming.pass, PATIENCE)));
                             return;
                         }
                     }
                     Errand::Messages | Errand::Snapshot => return,
                 }
-            } else if let Some(leader) = leader.filter(|_| !visitor.is_passed_on) {
+            } else if let Some(leader) = leader.filter(|_| !incoming.is_passed_on) {
                 let dialled = tokio::select! {
-                    dialled = errand::dial(&leader.addr, &self.tls, &visitor.errand) => dialled,
+                    dialled = errand::dial(&leader.addr, &self.tls, &incoming.errand) => dialled,
                     // One that hangs takes its time, and another leads meanwhile.
                     changed = role.changed() => if changed.is_ok() { continue } else { return },
                 };
                 match dialled {
-                    Ok(there) => return pass_on(visitor, there, role, leader.node_id).await,
+                    Ok(there) => return pass_on(incoming, there, role, leader.node_id).await,
                     Err(error) => tracing::debug!(leader = leader.node_id, %error, "the leader is not reached yet"),
                 }
             }
             tokio::select! {
-                changed = desk.changed() => if changed.is_err() { return },
+                changed = services.changed() => if changed.is_err() { return },
                 changed = role.changed() => if changed.is_err() { return },
                 () = sleep(LEADER_RETRY) => {}
                 () = sleep_until(too_late) => {
                     let why = "no controller leads: a majority of them does not answer; try again later";
-                    return refuse(visitor.stream, &visitor.errand, why).await;
+                    return refuse(incoming.stream, &incoming.errand, why).await;
                 }
             }
         }
@@ -276,10 +282,15 @@ impl Doors {
 }
 
 /// Carries bytes between a user and the leader until one of them closes, or another leads.
-async fn pass_on(mut visitor: Visitor, mut there: Far, mut role: watch::Receiver<gpun_raft_store::Role>, leader: u64) {
+async fn pass_on(
+    mut incoming: Incoming,
+    mut there: Far,
+    mut role: watch::Receiver<gpun_raft_store::Role>,
+    leader: u64,
+) {
     let changed = role.wait_for(|role| role.leader.as_ref().is_none_or(|now| now.node_id != leader));
     tokio::select! {
-        carried = copy_bidirectional(&mut visitor.stream, &mut there) => {
+        carried = copy_bidirectional(&mut incoming.stream, &mut there) => {
             if let Err(error) = carried {
                 tracing::debug!(%error, "a connection that was passed on broke");
             }

@@ -6,12 +6,12 @@ use gpun_core::{
 };
 
 use super::Page;
-use crate::read::Soft;
+use crate::leader::volatile::Volatile;
 
-pub(super) fn all(page: &mut Page, state: &State, soft: &Soft) {
+pub(super) fn all(page: &mut Page, state: &State, volatile: &Volatile) {
     let mut gpus = Vec::new();
     for node in state.nodes().filter(|node| !node.inventory.gpus.is_empty()) {
-        let readings = soft.readings_of(node);
+        let readings = volatile.readings_of(node);
         for (position, gpu) in (0..).zip(&node.inventory.gpus) {
             let labels = vec![("node", node.name.clone()), ("gpu", position.to_string()), ("uuid", gpu.uuid.clone())];
             let reading = readings.iter().find(|reading| reading.position == position);

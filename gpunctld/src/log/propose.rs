@@ -10,7 +10,7 @@ use gpun_core::{Command, Entry, Outcome, TimeMs, command::ENTRY_VERSION, mirror:
 use gpun_raft_store::{ProposeError, Store};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use crate::{app::App, freeing::frees_resources};
+use super::{app::App, freeing::frees_resources};
 
 /// Entries under way at the same time. The next one is filled while this many are being written.
 const ENTRIES_IN_FLIGHT: usize = 4;

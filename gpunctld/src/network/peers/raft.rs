@@ -19,7 +19,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::app::App;
+use crate::log::app::App;
 
 /// Largest message, in bytes: the store's own are smaller.
 const MESSAGE_MAX: u32 = 16 << 20;

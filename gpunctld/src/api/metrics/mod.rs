@@ -26,7 +26,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{app::App, read::Soft};
+use crate::{leader::volatile::Volatile, log::app::App};
 
 /// Who comes at the same time.
 const VISITORS_MAX: usize = 16;
@@ -36,7 +36,7 @@ const VISIT_WAIT: Duration = Duration::from_secs(10);
 const LISTEN_RETRY: Duration = Duration::from_millis(500);
 
 /// Answers at that address for as long as it lives.
-pub async fn serve(address: SocketAddr, store: Store<App>, soft: Arc<Soft>) {
+pub async fn serve(address: SocketAddr, store: Store<App>, volatile: Arc<Volatile>) {
     let mut told = false;
     let listener = loop {
         match TcpListener::bind(address).await {
@@ -55,9 +55,9 @@ pub async fn serve(address: SocketAddr, store: Store<App>, soft: Arc<Soft>) {
             sleep(LISTEN_RETRY).await;
             continue;
         };
-        let (store, soft) = (store.clone(), soft.clone());
+        let (store, volatile) = (store.clone(), volatile.clone());
         let answer = service_fn(move |request: Request<_>| {
-            let answer = answer(&request, &store, &soft);
+            let answer = answer(&request, &store, &volatile);
             async move { Ok::<_, Infallible>(answer) }
         });
         tokio::spawn(async move {
@@ -69,9 +69,9 @@ pub async fn serve(address: SocketAddr, store: Store<App>, soft: Arc<Soft>) {
     }
 }
 
-fn answer<B>(request: &Request<B>, store: &Store<App>, soft: &Soft) -> Response<String> {
+fn answer<B>(request: &Request<B>, store: &Store<App>, volatile: &Volatile) -> Response<String> {
     let view = store.view();
-    let text = page(request.uri().path(), &view.view, soft, &store.status());
+    let text = page(request.uri().path(), &view.view, volatile, &store.status());
     let status = if text.is_some() { StatusCode::OK } else { StatusCode::NOT_FOUND };
     let mut response = Response::new(text.unwrap_or_else(|| "There is /metrics.\n".to_owned()));
     *response.status_mut() = status;
@@ -80,20 +80,20 @@ fn answer<B>(request: &Request<B>, store: &Store<App>, soft: &Soft) -> Response<
 }
 
 /// A page of metrics; `/metrics` has all but those for each user.
-fn page(path: &str, state: &State, soft: &Soft, status: &Status) -> Option<String> {
-    let (mut page, stats) = (Page::default(), &soft.stats.view(state));
+fn page(path: &str, state: &State, volatile: &Volatile, status: &Status) -> Option<String> {
+    let (mut page, stats) = (Page::default(), &volatile.stats.view(state));
     match path {
         "/metrics" => {
             jobs(&mut page, state);
             nodes(&mut page, state);
-            gpus::all(&mut page, state, soft);
+            gpus::all(&mut page, state, volatile);
             partitions(&mut page, state);
             scheduler(&mut page, stats);
             controllers(&mut page, status);
         }
         "/metrics/jobs" => jobs(&mut page, state),
         "/metrics/nodes" => nodes(&mut page, state),
-        "/metrics/gpus" => gpus::all(&mut page, state, soft),
+        "/metrics/gpus" => gpus::all(&mut page, state, volatile),
         "/metrics/partitions" => partitions(&mut page, state),
         "/metrics/scheduler" => scheduler(&mut page, stats),
         "/metrics/jobs-users-accts" => users(&mut page, state),

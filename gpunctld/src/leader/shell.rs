@@ -22,15 +22,19 @@ use gpun_raft_store::Store;
 use gpun_sched::{Plan, PlanLimits};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::{
-    app::App,
+use super::{
     event::Event,
     launch::launch,
     mail::{self, Mail},
     measure::Questions,
-    propose::{Proposer, clock_now},
-    read::{Health, Soft},
-    relay::Relays,
+    volatile::{Health, Volatile},
+};
+use crate::{
+    log::{
+        app::App,
+        propose::{Proposer, clock_now},
+    },
+    network::relay::Relays,
 };
 
 /// Events that wait at most; senders wait beyond that.
@@ -46,7 +50,7 @@ const REPORT_RETRY: Duration = Duration::from_secs(1);
 pub struct Shell {
     store: Store<App>,
     proposer: Proposer,
-    soft: Arc<Soft>,
+    volatile: Arc<Volatile>,
     events: mpsc::Sender<Event>,
     cluster_dir: String,
     leader: Leader,
@@ -80,7 +84,7 @@ impl Shell {
     pub fn new(
         store: Store<App>,
         proposer: Proposer,
-        soft: Arc<Soft>,
+        volatile: Arc<Volatile>,
         events: mpsc::Sender<Event>,
         cluster_dir: String,
         mailer: Option<mpsc::Sender<Mail>>,
@@ -89,7 +93,7 @@ impl Shell {
         Self {
             store,
             proposer,
-            soft,
+            volatile,
             events,
             cluster_dir,
             leader: Leader::new(Now { ms: 0, wall: clock_now() }),
@@ -139,7 +143,7 @@ impl Shell {
                     );
                 }
                 let (costly, unfinished) = (plan.costly.clone(), plan.unfinished);
-                self.soft.plan.store(Arc::new(plan));
+                self.volatile.plan.store(Arc::new(plan));
                 self.lead(gpun_control::Event::Planned { number, costly, unfinished });
             }
             Event::Attached { stream, node, to_node, steps_at } => {
@@ -148,7 +152,7 @@ impl Shell {
                     self.ways.insert(node, (stream, to_node));
                 }
                 self.heard(node, None);
-                if let Ok(mut known) = self.soft.health.lock() {
+                if let Ok(mut known) = self.volatile.health.lock() {
                     known.entry(node).or_default().steps_at = steps_at;
                 }
                 self.lead(gpun_control::Event::Attached { node, stream });
@@ -246,7 +250,7 @@ impl Shell {
             }
             Act::Plan { number, aside } => self.plan(view.clone(), number, aside),
             Act::Post => self.post(view),
-            Act::NothingToPlan => self.soft.plan.store(Arc::default()),
+            Act::NothingToPlan => self.volatile.plan.store(Arc::default()),
             Act::GiveUpPlan { number } => {
                 self.watched.given_up.store(true, Ordering::Relaxed);
                 let job = JobId(self.watched.job.load(Ordering::Relaxed));
@@ -289,11 +293,11 @@ impl Shell {
         let watched = Arc::new(Watched::default());
         self.watched = watched.clone();
         let (made, plan) = oneshot::channel();
-        let (looks, soft) = (watched.clone(), self.soft.clone());
+        let (looks, volatile) = (watched.clone(), self.volatile.clone());
         let thread = std::thread::Builder::new().name("planner".to_owned()).spawn(move || {
             let begun = Instant::now();
             let plan = make_plan(&view, &aside, &looks);
-            soft.stats.planned(&plan, view.queue_len(), begun.elapsed());
+            volatile.stats.planned(&plan, view.queue_len(), begun.elapsed());
             let _ = made.send(plan);
         });
         if let Err(error) = thread {
@@ -354,7 +358,7 @@ impl Shell {
     }
 
     fn heard(&mut self, node: NodeId, health: Option<pb::Health>) {
-        if let Ok(mut known) = self.soft.health.lock() {
+        if let Ok(mut known) = self.volatile.health.lock() {
             let entry: &mut Health = known.entry(node).or_default();
             entry.last_contact = clock_now();
             if let Some(health) = health {
@@ -379,7 +383,7 @@ impl Shell {
     fn hosts_of(&self, view: &State, job: JobId) -> Vec<pb::HostName> {
         let nodes = view.job(job).and_then(|job| job.run.as_ref()).into_iter().flat_map(|run| &run.allocs);
         let found = nodes.filter_map(|alloc| {
-            let address = self.soft.health_of(alloc.node).steps_at?.ip();
+            let address = self.volatile.health_of(alloc.node).steps_at?.ip();
             Some((view.node(alloc.node)?.name.clone(), address))
         });
         let found: Vec<(String, IpAddr)> = found.collect();
@@ -391,7 +395,7 @@ impl Shell {
     /// Where the node is reached that saved a job which goes on on another.
     fn saved_at(&self, view: &State, job: JobId, on: NodeId) -> String {
         let by = view.job(job).and_then(|job| job.checkpoint.as_ref()?.node).filter(|by| *by != on);
-        by.and_then(|by| self.soft.health_of(by).steps_at).map(|at| at.to_string()).unwrap_or_default()
+        by.and_then(|by| self.volatile.health_of(by).steps_at).map(|at| at.to_string()).unwrap_or_default()
     }
 
     /// Sends a node its document with the launches that it lacks.

@@ -25,7 +25,12 @@ use tokio::sync::mpsc;
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::{api::Error, app::App, event::Event, propose::Proposer, relay::Ends};
+use super::relay::Ends;
+use crate::{
+    api::Error,
+    leader::event::Event,
+    log::{app::App, propose::Proposer},
+};
 
 /// How long a node may take to answer the challenge.
 const HELLO_WAIT: Duration = Duration::from_secs(10);

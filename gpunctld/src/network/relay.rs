@@ -21,7 +21,8 @@ use tokio::{
 };
 use tonic::{Status, Streaming};
 
-use crate::{api::identity::may_speak_of, app::App, event::Event};
+use super::identity::may_speak_of;
+use crate::{leader::event::Event, log::app::App};
 
 /// How long srun may take to say where it wants to go.
 const HELLO_WAIT: Duration = Duration::from_secs(10);
@@ -65,14 +66,14 @@ impl Relays {
 }
 
 /// Where srun comes.
-pub struct Door {
+pub struct RelayService {
     /// The state.
     pub store: Store<App>,
     /// The loop.
     pub events: mpsc::Sender<Event>,
 }
 
-impl Door {
+impl RelayService {
     /// Serves one srun of this user.
     pub async fn attend(&self, mut stream: UnixStream, user: &User, _pass: Pass) -> io::Result<()> {
         let wanted: RelayTo = timeout(HELLO_WAIT, first_frame(&mut stream, HELLO_MAX_BYTES)).await??;

@@ -8,7 +8,7 @@ use gpun_proto::pb;
 use gpun_sched::Plan;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::relay::Ends;
+use crate::network::relay::Ends;
 
 /// What happened.
 #[derive(Debug)]

@@ -1,0 +1,8 @@
+//! Who comes in, and as whom: users, nodes, other controllers and machines that join.
+
+pub mod identity;
+pub mod join;
+pub mod listeners;
+pub mod nodes;
+pub mod peers;
+pub mod relay;
