@@ -431,7 +431,7 @@ fn listen(job: u32, told: &Sender<News>, mut ring: &UnixStream) {
 
 /// True where another call may be answered.
 fn may_return(error: &CallError) -> bool {
-    !matches!(error, CallError::Status { code: 5 | 7, .. })
+    !error.is_refusal()
 }
 
 /// The working folder that was asked for, as a path of this machine.

@@ -16,7 +16,7 @@ use gpun_proto::{
         view::{JobView, NodeView, PartitionView, ReservationView},
     },
     decode, encode, pb,
-    quick::{CallError, Quick},
+    quick::{CallError, Code, Quick},
     step::AWAY,
 };
 
@@ -31,13 +31,6 @@ const ANSWER_WAIT: Duration = Duration::from_secs(60);
 
 /// What Slurm says when nobody answers.
 pub const UNREACHABLE: &str = "Unable to contact slurm controller (connect failure)";
-
-/// gRPC codes that have words of their own.
-mod code {
-    pub const PERMISSION_DENIED: u32 = 7;
-    pub const NOT_FOUND: u32 = 5;
-    pub const UNIMPLEMENTED: u32 = 12;
-}
 
 /// Connects to the controller of the cluster that is meant.
 ///
@@ -85,12 +78,12 @@ pub fn words(error: &CallError) -> String {
             "Access/permission denied".to_owned()
         }
         CallError::Connect { .. } | CallError::Io(_) => UNREACHABLE.to_owned(),
-        CallError::Status { code: code::PERMISSION_DENIED, .. } => "Access/permission denied".to_owned(),
-        CallError::Status { code: code::NOT_FOUND, .. } => "Invalid job id specified".to_owned(),
-        CallError::Status { code: code::UNIMPLEMENTED, .. } => {
-            "The controller is of an older version than this command".to_owned()
-        }
-        CallError::Status { message, .. } => message.clone(),
+        CallError::Status { message, .. } => match error.code() {
+            Some(Code::PermissionDenied) => "Access/permission denied".to_owned(),
+            Some(Code::NotFound) => "Invalid job id specified".to_owned(),
+            Some(Code::Unimplemented) => "The controller is of an older version than this command".to_owned(),
+            _ => message.clone(),
+        },
         CallError::Busy(_) | CallError::Protocol(_) => error.to_string(),
     }
 }

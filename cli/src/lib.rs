@@ -1,7 +1,7 @@
 //! One binary, `gpun`, with Slurm's command names as links: one file for each command below [`command`].
 //!
-//! `sbatch` as a whole process has to take about a millisecond. So there is no runtime, no thread, no log set-up and no user
-//! directory on the way of a command; the controller is asked through [`gpun_proto::quick`].
+//! `sbatch` is called in loops, so its start counts. There is no thread, no log set-up and no user directory on the way of
+//! a command; the controller is asked through [`gpun_proto::quick`].
 
 pub mod allocation;
 pub mod args;

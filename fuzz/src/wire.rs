@@ -1,6 +1,10 @@
-//! The wire, as the client without a runtime reads it.
+//! The wire, as the commands' client and srun read it.
 
-use std::{io::Write as _, net::Shutdown, os::unix::net::UnixStream};
+use std::{
+    io::{Read as _, Write as _},
+    net::Shutdown,
+    os::unix::net::UnixStream,
+};
 
 use gpun_proto::{
     pb,
@@ -24,15 +28,19 @@ pub fn quick(data: &[u8]) {
     let Some((call, frames)) = data.split_first() else { return };
     let Ok((ours, mut peer)) = UnixStream::pair() else { return };
     let frames = &frames[..frames.len().min(SENT_MAX)];
-    if peer.write_all(frames).and_then(|()| peer.shutdown(Shutdown::Write)).is_err() {
-        return;
-    }
-    let mut quick = Quick::over(ours);
-    match call % 3 {
-        0 => drop(quick.submit(&pb::SubmitRequest::default())),
-        1 => drop(quick.list_jobs(&pb::ListJobsRequest::default(), drop)),
-        _ => drop(quick.acts(&[pb::ActRequest::default(), pb::ActRequest::default()], |_, reply| drop(reply))),
-    }
+    std::thread::scope(|scope| {
+        // The byte after the preface comes with the request: an answer before that would be refused unread.
+        scope.spawn(|| {
+            let _ = peer.read_exact(&mut [0; 25]).and_then(|()| peer.write_all(frames));
+            let _ = peer.shutdown(Shutdown::Write);
+        });
+        let mut quick = Quick::over(ours);
+        match call % 3 {
+            0 => drop(quick.submit(&pb::SubmitRequest::default())),
+            1 => drop(quick.list_jobs(&pb::ListJobsRequest::default(), drop)),
+            _ => drop(quick.acts(&[pb::ActRequest::default(), pb::ActRequest::default()], |_, reply| drop(reply))),
+        }
+    });
 }
 
 /// What srun and a step's node say to each other, in pieces of a size that the first byte chooses: however it is cut, the same

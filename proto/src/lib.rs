@@ -9,7 +9,7 @@ pub mod admission;
 pub mod client;
 pub mod errand;
 pub mod folders;
-pub mod hpack;
+mod former;
 pub mod known;
 pub mod meter;
 pub mod outbox;
@@ -24,6 +24,8 @@ pub mod pb {
     tonic::include_proto!("gpunion.v1");
 }
 
+#[doc(hidden)]
+pub use former::*;
 pub use gpun_core as core;
 pub use gpun_core::mirror::{decode, encode};
 

@@ -8,7 +8,7 @@
 
 use std::{
     io::{ErrorKind, Read, Write},
-    net::{Shutdown, TcpStream},
+    net::TcpStream,
     os::{fd::OwnedFd, unix::net::UnixStream},
     sync::mpsc::{RecvTimeoutError, channel},
     time::Duration,
@@ -64,11 +64,12 @@ fn is_open(stream: &mut UnixStream) -> bool {
 /// What `squeue -t all` sends.
 fn listing_request() -> Vec<u8> {
     let (ours, mut peer) = UnixStream::pair().expect("a pair of sockets");
-    peer.shutdown(Shutdown::Write).expect("a socket can be closed");
+    ours.set_read_timeout(Some(Duration::from_millis(100))).expect("a socket has options");
     // It sends all, and finds that no answer comes.
     let request = pb::ListJobsRequest { all_states: true, ..Default::default() };
     Quick::over(ours).list_jobs(&request, |_| {}).expect_err("nobody answers");
     let mut sent = Vec::new();
     peer.read_to_end(&mut sent).expect("what was sent");
+    assert!(sent.ends_with(&gpun_proto::step::frame(&request)[4..]), "the request was not sent");
     sent
 }

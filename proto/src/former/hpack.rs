@@ -1,4 +1,4 @@
-//! Reading HTTP/2 header blocks (HPACK, RFC 7541), for [`crate::quick`].
+//! Reading HTTP/2 header blocks (HPACK, RFC 7541).
 //!
 //! Only what a peer may send that was told to keep no table of its own (`SETTINGS_HEADER_TABLE_SIZE` 0): static names,
 //! literals, Huffman texts.

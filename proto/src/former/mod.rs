@@ -1,0 +1,3 @@
+//! Public items of released versions that nothing here uses any more. They stay so that programs written against them compile.
+
+pub mod hpack;

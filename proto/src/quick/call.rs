@@ -1,0 +1,99 @@
+//! One gRPC call on an HTTP/2 stream: a request, then messages, then a status.
+
+use bytes::{Buf, Bytes, BytesMut};
+use h2::{RecvStream, client::SendRequest};
+use prost::Message;
+use tonic::{
+    Code, Status,
+    codegen::http::{HeaderMap, Request},
+};
+
+use super::CallError;
+use crate::MESSAGE_MAX_BYTES;
+
+/// What a gRPC message has before it: whether it is compressed, and its length.
+const MESSAGE_HEAD: usize = 5;
+
+/// A message as it travels.
+pub(super) fn body_of(request: &impl Message) -> Bytes {
+    let message = request.encode_to_vec();
+    [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into()
+}
+
+/// A call whose answer has begun.
+pub(super) struct Call {
+    /// The answer's headers. They hold the status if there is no message.
+    headers: HeaderMap,
+    stream: RecvStream,
+    unread: BytesMut,
+}
+
+impl Call {
+    /// Sends a request to a method of the controller, and waits for the headers of the answer.
+    pub(super) async fn start(sender: SendRequest<Bytes>, method: &str, body: Bytes) -> Result<Self, CallError> {
+        let request = Request::post(format!("http://controller/gpunion.v1.Controller/{method}"))
+            .header("te", "trailers")
+            .header("content-type", "application/grpc")
+            .body(())
+            .map_err(CallError::unreadable)?;
+        let mut sender = sender.ready().await.map_err(CallError::of_http2)?;
+        let (answer, mut stream) = sender.send_request(request, false).map_err(CallError::of_http2)?;
+        // If the stream is closed already, the answer says why.
+        let _ = stream.send_data(body, true);
+        let (head, stream) = answer.await.map_err(CallError::of_http2)?.into_parts();
+        Ok(Self { headers: head.headers, stream, unread: BytesMut::new() })
+    }
+
+    /// The next message; `None` after the last one of a call that succeeded.
+    pub(super) async fn next<R: Message + Default>(&mut self) -> Result<Option<R>, CallError> {
+        loop {
+            if let Some(message) = self.take_message()? {
+                return Ok(Some(message));
+            }
+            if self.headers.contains_key(Status::GRPC_STATUS) {
+                return self.finish().map(|()| None);
+            }
+            match self.stream.data().await.transpose().map_err(CallError::of_http2)? {
+                Some(data) => {
+                    self.unread.extend_from_slice(&data);
+                    self.stream.flow_control().release_capacity(data.len()).map_err(CallError::of_http2)?;
+                }
+                None => {
+                    self.headers = self.stream.trailers().await.map_err(CallError::of_http2)?.unwrap_or_default();
+                    return self.finish().map(|()| None);
+                }
+            }
+        }
+    }
+
+    /// The answer of a method that has one message.
+    pub(super) async fn only<R: Message + Default>(mut self) -> Result<R, CallError> {
+        let reply = self.next().await?.ok_or_else(|| CallError::unreadable("there is no message in it"))?;
+        while self.next::<R>().await?.is_some() {}
+        Ok(reply)
+    }
+
+    fn take_message<R: Message + Default>(&mut self) -> Result<Option<R>, CallError> {
+        let Some(&[compressed, length @ ..]) = self.unread.first_chunk::<MESSAGE_HEAD>() else { return Ok(None) };
+        let length = u32::from_be_bytes(length) as usize;
+        if compressed != 0 || length > MESSAGE_MAX_BYTES {
+            return Err(CallError::unreadable("a message is compressed or too large"));
+        }
+        if self.unread.len() < MESSAGE_HEAD + length {
+            return Ok(None);
+        }
+        self.unread.advance(MESSAGE_HEAD);
+        R::decode(self.unread.split_to(length)).map(Some).map_err(CallError::unreadable)
+    }
+
+    fn finish(&mut self) -> Result<(), CallError> {
+        // We use no details, and tonic panics at some that are not base64.
+        self.headers.remove(Status::GRPC_STATUS_DETAILS);
+        let status = Status::from_header_map(&self.headers).ok_or_else(|| CallError::unreadable("no gRPC status"))?;
+        match status.code() {
+            Code::Ok if self.unread.is_empty() => Ok(()),
+            Code::Ok => Err(CallError::unreadable("a message is cut")),
+            code => Err(CallError::Status { code: code as u32, message: status.message().to_owned() }),
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! How a call fails, and how a server turns a client away before any call.
+
+use std::{io, path::PathBuf};
+
+use h2::Reason;
+use thiserror::Error;
+use tonic::Code;
+
+/// How a call failed.
+#[derive(Debug, Error)]
+pub enum CallError {
+    /// Nothing listens at the controller's socket, or the caller may not use it.
+    #[error("no controller answers at {at}")]
+    Connect {
+        /// Where it was looked for.
+        at: PathBuf,
+        /// The cause.
+        #[source]
+        source: io::Error,
+    },
+    /// The controller lets nobody in for now, in its words. Nothing was done.
+    #[error("{0}")]
+    Busy(String),
+    /// The connection broke or the answer took too long. The request may have been done.
+    #[error("the connection to the controller broke")]
+    Io(#[from] io::Error),
+    /// The controller refused the call as a whole.
+    #[error("the controller refuses: {message}")]
+    Status {
+        /// gRPC status code.
+        code: u32,
+        /// In words.
+        message: String,
+    },
+    /// What came is not what a controller says.
+    #[error("the controller's answer can't be read: {0}")]
+    Protocol(String),
+}
+
+impl CallError {
+    /// True where trying again may help: nobody is there, or is not ready (gRPC `UNAVAILABLE`), or too many are connected, or the
+    /// leader changed (`ABORTED`). What was asked may have been done.
+    pub fn is_unreachable(&self) -> bool {
+        self.is_for_another() || matches!(self, Self::Io(_)) || self.code() == Some(Code::Aborted)
+    }
+
+    /// True if the controller answered that the caller may not do this, or that what was named does not exist.
+    pub fn is_refusal(&self) -> bool {
+        matches!(self.code(), Some(Code::PermissionDenied | Code::NotFound))
+    }
+
+    /// The gRPC status, if the controller sent one.
+    pub fn code(&self) -> Option<Code> {
+        match self {
+            Self::Status { code, .. } => Some(Code::from_i32(*code as i32)),
+            _ => None,
+        }
+    }
+
+    /// True if nothing was done, and another controller may do it.
+    pub(super) fn is_for_another(&self) -> bool {
+        matches!(self, Self::Connect { .. } | Self::Busy(_)) || self.code() == Some(Code::Unavailable)
+    }
+
+    pub(super) fn unreadable(why: impl ToString) -> Self {
+        Self::Protocol(why.to_string())
+    }
+
+    pub(super) fn of_http2(error: h2::Error) -> Self {
+        if error.is_library() || error.is_reset() {
+            return Self::unreadable(error);
+        }
+        let stopping = || io::Error::new(io::ErrorKind::ConnectionAborted, "the controller closed the connection");
+        Self::Io(error.into_io().unwrap_or_else(stopping))
+    }
+}
+
+/// An empty SETTINGS frame, with which every HTTP/2 server begins.
+const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+/// What follows the length of a GOAWAY frame that has served no stream, up to its error code.
+const GOAWAY: [u8; 10] = [7, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+
+/// What a server sends to a client that it does not let in: [`CallError::Busy`] with these words.
+pub fn refusal(why: &str) -> Vec<u8> {
+    go_away(Reason::ENHANCE_YOUR_CALM, why)
+}
+
+/// What a server sends to a client that need not try again: [`CallError::Status`] with these words.
+pub fn denial(why: &str) -> Vec<u8> {
+    go_away(Reason::INADEQUATE_SECURITY, why)
+}
+
+/// `h2` can neither send nor return the text of a GOAWAY frame, so this one frame is written and read here.
+fn go_away(reason: Reason, why: &str) -> Vec<u8> {
+    let [_, length @ ..] = (8 + why.len() as u32).to_be_bytes();
+    [&SETTINGS[..], &length, &GOAWAY, &u32::from(reason).to_be_bytes(), why.as_bytes()].concat()
+}
+
+/// The error that a [`refusal`] or a [`denial`] stands for, if that is what the server sent.
+pub(super) fn turned_away(sent: &[u8]) -> Option<CallError> {
+    let (reason, why) = sent.strip_prefix(&SETTINGS)?.get(3..)?.strip_prefix(&GOAWAY)?.split_first_chunk()?;
+    let message = String::from_utf8_lossy(why).into_owned();
+    match Reason::from(u32::from_be_bytes(*reason)) {
+        Reason::ENHANCE_YOUR_CALM => Some(CallError::Busy(message)),
+        Reason::INADEQUATE_SECURITY => Some(CallError::Status { code: Code::Unauthenticated as u32, message }),
+        _ => None,
+    }
+}

@@ -1,0 +1,355 @@
+//! A blocking client for a command that starts, asks the controller on this machine and ends.
+//!
+//! It starts no thread. Where the cluster has several controllers it finds one that answers, and repeats a request only if that
+//! is safe.
+
+mod call;
+mod connection;
+mod error;
+
+use std::{
+    fmt, io,
+    os::unix::net::UnixStream,
+    path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant},
+};
+
+use futures_util::{StreamExt, stream};
+use prost::Message;
+
+use crate::{folders, pb};
+use call::{Call, body_of};
+use connection::{Connection, Patience, first_readable};
+
+pub use error::{CallError, denial, refusal};
+pub use tonic::Code;
+
+/// Calls of [`Quick::acts`] under way at a time: fewer than the streams that servers allow.
+const IN_FLIGHT: usize = 100;
+/// How long a call tries to be let in while too many connections are open.
+const BUSY_WAIT: Duration = Duration::from_secs(10);
+/// Between two tries: the first pause, and the longest.
+const BUSY_PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+/// How long a controller may be silent where another could answer, before it is pinged.
+const GREETING_WAIT: Duration = Duration::from_millis(500);
+/// An election, and some.
+const LEADER_WAIT: Duration = Duration::from_secs(8);
+
+/// A connection to the controller on this machine.
+pub struct Quick {
+    /// Its read timeout is the longest wait for each part of an answer.
+    stream: UnixStream,
+    /// Where it was connected; `None` if it was handed a stream.
+    socket: Option<PathBuf>,
+    /// There are other controllers on this machine.
+    has_others: bool,
+    /// Made by the first call.
+    connection: Option<Connection>,
+}
+
+impl fmt::Debug for Quick {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Quick").field("socket", &self.socket).finish_non_exhaustive()
+    }
+}
+
+/// What happens if a request is done twice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Twice {
+    /// Nothing more: it only asks, or has an id by which it is known again.
+    Harmless,
+    /// Who asked has to find out first what became of it.
+    Never,
+}
+
+impl Quick {
+    /// Connects to the controller behind a Unix socket, or to another one of its cluster if it does not run.
+    ///
+    /// # Errors
+    /// [`CallError::Connect`].
+    pub fn connect(socket: &Path) -> Result<Self, CallError> {
+        let others = sockets_beside(socket);
+        let failed = |source| CallError::Connect { at: socket.to_owned(), source };
+        let over =
+            |stream| Self { socket: Some(socket.to_owned()), has_others: !others.is_empty(), ..Self::over(stream) };
+        let mut silent = Vec::new();
+        match UnixStream::connect(socket).map(over) {
+            Ok(first) => {
+                silent.push(first);
+                if others.is_empty() || first_to_speak(&silent, GREETING_WAIT).is_some() {
+                    return silent.pop().ok_or_else(|| failed(io::ErrorKind::NotConnected.into()));
+                }
+            }
+            Err(error) if others.is_empty() => return Err(failed(error)),
+            Err(error) if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound) => {}
+            Err(error) => return Err(failed(error)),
+        }
+        silent.extend(others.iter().filter_map(|other| UnixStream::connect(other).ok()).map(over));
+        let first = first_to_speak(&silent, LEADER_WAIT).unwrap_or(0);
+        if first < silent.len() {
+            Ok(silent.swap_remove(first))
+        } else {
+            Err(failed(io::ErrorKind::ConnectionRefused.into()))
+        }
+    }
+
+    /// Speaks to whoever is at the stream's other end. Nothing is sent before the first call.
+    pub fn over(stream: UnixStream) -> Self {
+        Self { stream, socket: None, has_others: false, connection: None }
+    }
+
+    /// The longest wait for the peer, for every later call; `None` for no end.
+    ///
+    /// # Errors
+    /// The system refuses it.
+    pub fn set_timeout(&self, longest: Option<Duration>) -> io::Result<()> {
+        self.stream.set_read_timeout(longest)
+    }
+
+    fn connection(&mut self) -> Result<(&mut Connection, Patience), CallError> {
+        let patience = Patience { longest: self.stream.read_timeout()?, pings: self.has_others };
+        let connection = self.connection.take().map_or_else(|| Connection::open(&self.stream), Ok)?;
+        Ok((self.connection.insert(connection), patience))
+    }
+
+    fn unary<Q: Message, R: Message + Default>(
+        &mut self,
+        method: &str,
+        request: &Q,
+        twice: Twice,
+    ) -> Result<R, CallError> {
+        let body = body_of(request);
+        self.until_let_in(|this| {
+            let reply = this.connection().and_then(|(connection, patience)| {
+                let call = Call::start(connection.sender.clone(), method, body.clone());
+                connection.wait(patience, async { call.await?.only().await })
+            });
+            (reply, twice)
+        })
+    }
+
+    fn call<Q: Message, R: Message + Default>(
+        &mut self,
+        method: &str,
+        request: &Q,
+        twice: Twice,
+        mut each: impl FnMut(R),
+    ) -> Result<(), CallError> {
+        let body = body_of(request);
+        self.until_let_in(|this| {
+            let mut twice = twice;
+            let result = this.connection().and_then(|(connection, patience)| {
+                let mut call =
+                    connection.wait(patience, Call::start(connection.sender.clone(), method, body.clone()))?;
+                while let Some(message) = connection.wait(patience, call.next())? {
+                    // Half an answer is not begun anew.
+                    twice = Twice::Never;
+                    each(message);
+                }
+                Ok(())
+            });
+            (result, twice)
+        })
+    }
+
+    /// Calls; while too many connections are open, again on new ones. Where there are several controllers, also when the one
+    /// that was asked has died or does not lead any more.
+    fn until_let_in<T>(
+        &mut self,
+        mut call: impl FnMut(&mut Self) -> (Result<T, CallError>, Twice),
+    ) -> Result<T, CallError> {
+        let started = Instant::now();
+        let mut pause = BUSY_PAUSE.0;
+        loop {
+            let (result, twice) = call(self);
+            let (Err(error), Some(socket)) = (&result, &self.socket) else { return result };
+            let may_be_elsewhere = || !sockets_beside(socket).is_empty();
+            let again = match error {
+                CallError::Busy(_) => true,
+                error if error.is_for_another() => may_be_elsewhere(),
+                error if error.is_unreachable() => twice == Twice::Harmless && may_be_elsewhere(),
+                _ => false,
+            };
+            if !again || started.elapsed() >= BUSY_WAIT {
+                return result;
+            }
+            thread::sleep(pause);
+            pause = (pause * 3 / 2).min(BUSY_PAUSE.1);
+            let again = Self::connect(socket)?;
+            again.set_timeout(self.stream.read_timeout()?)?;
+            *self = again;
+        }
+    }
+
+    /// Asks for many changes, up to a hundred at a time, so that they share the controller's writes to the disk. `each` gets
+    /// the place of the request and its answer, in the order of the answers.
+    ///
+    /// # Errors
+    /// The connection failed; requests without an answer may have been done.
+    pub fn acts(
+        &mut self,
+        requests: &[pb::ActRequest],
+        mut each: impl FnMut(usize, Result<pb::ActReply, CallError>),
+    ) -> Result<(), CallError> {
+        self.until_let_in(|this| (this.acts_once(requests, &mut each), Twice::Never))
+    }
+
+    fn acts_once(
+        &mut self,
+        requests: &[pb::ActRequest],
+        mut each: impl FnMut(usize, Result<pb::ActReply, CallError>),
+    ) -> Result<(), CallError> {
+        let (connection, patience) = self.connection()?;
+        let sender = connection.sender.clone();
+        let calls: Vec<_> = requests
+            .iter()
+            .enumerate()
+            .map(|(place, request)| {
+                let call = Call::start(sender.clone(), "Act", body_of(request));
+                async move { (place, async { call.await?.only().await }.await) }
+            })
+            .collect();
+        let mut answers = stream::iter(calls).buffer_unordered(IN_FLIGHT);
+        loop {
+            let next = async {
+                match answers.next().await {
+                    Some((_, Err(error))) if error.code().is_none() => Err(error),
+                    answer => Ok(answer),
+                }
+            };
+            let Some((place, answer)) = connection.wait(patience, next)? else { return Ok(()) };
+            each(place, answer);
+        }
+    }
+}
+
+/// Which of these controllers speaks first. A process that hangs still has its socket, and says nothing.
+fn first_to_speak(all: &[Quick], longest: Duration) -> Option<usize> {
+    // One that has gone meanwhile is readable too, and the call finds out.
+    first_readable(&all.iter().map(|one| &one.stream).collect::<Vec<_>>(), longest)
+}
+
+/// The sockets of a cluster's other controllers on this machine.
+fn sockets_beside(socket: &Path) -> Vec<PathBuf> {
+    let (Some(cluster), Some(name)) = (socket.parent(), socket.file_name()) else { return Vec::new() };
+    folders::other_controllers(cluster).into_iter().map(|(_, folder)| folder.join(name)).collect()
+}
+
+macro_rules! unary {
+    ($(#[$doc:meta])* $name:ident, $rpc:literal, $request:ident, $reply:ident) => {
+        unary!($(#[$doc])* $name, $rpc, $request, $reply, Twice::Harmless);
+    };
+    ($(#[$doc:meta])* $name:ident, $rpc:literal, $request:ident, $reply:ident, $twice:expr) => {
+        $(#[$doc])*
+        ///
+        /// # Errors
+        /// [`CallError`].
+        pub fn $name(&mut self, request: &pb::$request) -> Result<pb::$reply, CallError> {
+            self.unary($rpc, request, $twice)
+        }
+    };
+}
+
+impl Quick {
+    unary!(
+        /// Submits a job.
+        submit, "Submit", SubmitRequest, SubmitReply
+    );
+    unary!(
+        /// A change of jobs, nodes or partitions.
+        act, "Act", ActRequest, ActReply, Twice::Never
+    );
+    unary!(
+        /// Nodes, by name.
+        list_nodes, "ListNodes", ListNodesRequest, ListNodesReply
+    );
+    unary!(
+        /// Partitions, by name.
+        list_partitions, "ListPartitions", ListPartitionsRequest, ListPartitionsReply
+    );
+    unary!(
+        /// Reservations, in the order in which they were made.
+        list_reservations, "ListReservations", ListReservationsRequest, ListReservationsReply
+    );
+    unary!(
+        /// Settings and the controller itself.
+        show_cluster, "ShowCluster", ShowClusterRequest, ShowClusterReply
+    );
+    unary!(
+        /// Accounts, users, associations and qualities of service.
+        show_accounting, "ShowAccounting", ShowAccountingRequest, ShowAccountingReply
+    );
+    unary!(
+        /// Why a job waits.
+        why, "Why", WhyRequest, WhyReply
+    );
+    unary!(
+        /// A job's batch script.
+        show_script, "ShowScript", ShowScriptRequest, ShowScriptReply
+    );
+    unary!(
+        /// Makes a step of a running job.
+        create_step, "CreateStep", CreateStepRequest, CreateStepReply
+    );
+    unary!(
+        /// Where a step runs.
+        find_step, "FindStep", FindStepRequest, FindStepReply
+    );
+    unary!(
+        /// What running jobs use at this moment.
+        measure_jobs, "MeasureJobs", MeasureJobsRequest, MeasureJobsReply
+    );
+    unary!(
+        /// A copy of the whole state.
+        backup, "Backup", BackupRequest, BackupReply, Twice::Never
+    );
+    unary!(
+        /// The consensus group.
+        show_members, "ShowMembers", ShowMembersRequest, ShowMembersReply
+    );
+    unary!(
+        /// Another consensus group.
+        change_member, "ChangeMember", ChangeMemberRequest, ChangeMemberReply
+    );
+    unary!(
+        /// What the controller has done.
+        show_stats, "ShowStats", ShowStatsRequest, ShowStatsReply
+    );
+    unary!(
+        /// Takes in a machine.
+        admit, "Admit", AdmitRequest, AdmitReply
+    );
+
+    /// Holds an allocation for as long as this call lasts, and hands on what becomes of the job.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub fn hold(&mut self, request: &pb::HoldRequest, each: impl FnMut(pb::HoldReply)) -> Result<(), CallError> {
+        self.call("Hold", request, Twice::Never, each)
+    }
+
+    /// Jobs by number, a chunk at a time.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub fn list_jobs(
+        &mut self,
+        request: &pb::ListJobsRequest,
+        each: impl FnMut(pb::ListJobsReply),
+    ) -> Result<(), CallError> {
+        self.call("ListJobs", request, Twice::Harmless, each)
+    }
+
+    /// Records of jobs by submission, a chunk at a time.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub fn list_records(
+        &mut self,
+        request: &pb::ListRecordsRequest,
+        each: impl FnMut(pb::ListRecordsReply),
+    ) -> Result<(), CallError> {
+        self.call("ListRecords", request, Twice::Harmless, each)
+    }
+}
