@@ -1,9 +1,9 @@
 //! What the output depends on besides the records: the cluster, its time, the zone, names of users.
 
-use std::cell::RefCell;
+use std::{cell::RefCell, collections::BTreeSet};
 
 use gpun_compat::{format::Shown, text::moment::Style};
-use gpun_proto::core::view::ClusterView;
+use gpun_proto::core::view::{ClusterView, NodeView};
 use jiff::tz::TimeZone;
 
 use crate::{people::People, slurm};
@@ -58,4 +58,9 @@ impl Display {
             noconvert,
         })
     }
+}
+
+/// Names of the nodes that the last plan keeps for waiting jobs.
+pub fn planned(nodes: &[NodeView]) -> BTreeSet<String> {
+    nodes.iter().filter(|view| view.planned).map(|view| view.node.name.clone()).collect()
 }

@@ -9,11 +9,7 @@ use gpun_compat::{
 use gpun_proto::quick::{CallError, Quick};
 use jiff::tz::TimeZone;
 
-use crate::{
-    command::help::{SLURM_SPOKEN, slurm_version},
-    controller, out,
-    people::People,
-};
+use crate::{controller, out, people::People};
 
 /// A variable of the environment as text.
 pub fn variable(name: &str) -> Option<String> {
@@ -85,4 +81,12 @@ pub fn meta(program: &str, cluster: &str) -> Meta {
         cluster: cluster.to_owned(),
         version: SLURM_SPOKEN.to_owned(),
     }
+}
+
+/// The Slurm whose options, output and messages are spoken.
+pub const SLURM_SPOKEN: &str = "24.11.5";
+
+/// The first line of Slurm's commands' `--version`; tools read its second word.
+pub fn slurm_version() -> String {
+    format!("slurm {SLURM_SPOKEN} (gpunion {})", env!("CARGO_PKG_VERSION"))
 }

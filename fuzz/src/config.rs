@@ -8,8 +8,8 @@ const CUT: &str = "\n---\n";
 /// The nodes in a `gpunion.toml`.
 pub fn nodefile(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
-    let _ = gpun_cli::nodefile::names_nodes(&text);
-    let _ = gpun_cli::nodefile::parse(&text, "host");
+    let _ = gpun_cli::machine::nodefile::names_nodes(&text);
+    let _ = gpun_cli::machine::nodefile::parse(&text, "host");
 }
 
 /// A slurm.conf, the file that it includes by any name, and a gres.conf, with a cut between them. The result must be read by
@@ -25,5 +25,5 @@ pub fn slurmconf(data: &[u8]) {
     let made = slurmconf::import(&conf, &gres);
     let _ = made.report();
     let toml = made.to_toml("slurm.conf");
-    assert!(gpun_cli::nodefile::names_nodes(&toml).is_ok(), "what was made is no TOML:\n{toml}");
+    assert!(gpun_cli::machine::nodefile::names_nodes(&toml).is_ok(), "what was made is no TOML:\n{toml}");
 }

@@ -6,14 +6,15 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use gpun_compat::text::printable::printable;
 use gpun_proto::folders::GPU_PROOF_FILE;
 use serde_json::{Value, json};
 
-use super::up::{self, Progress};
 use crate::{
     args::{Args, Opt, Usage},
-    daemon,
+    machine::{
+        checks::{advice, examine, found},
+        daemon, folder,
+    },
     out::{Out, complain},
 };
 
@@ -50,7 +51,7 @@ pub const USAGE: Usage = Usage {
 /// # Errors
 /// The daemon's program is missing, or `gpund.toml` is invalid.
 pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let (dir, of_gpus) = (up::dir(args)?, args.has("--gpu"));
+    let (dir, of_gpus) = (folder::dir(args)?, args.has("--gpu"));
     let mut report = if of_gpus { try_gpus(&dir, args)? } else { json!({ "checks": examine(&dir, true)? }) };
     let findings = report["checks"].as_array().cloned().unwrap_or_default();
     let is_well = findings.iter().all(|finding| advice(finding).is_none());
@@ -88,36 +89,4 @@ fn try_gpus(dir: &Path, args: &Args) -> anyhow::Result<Value> {
     }
     let said = daemon::long_chore("try-gpus", dir, settle.map(|seconds| format!("--settle={seconds}")).as_deref())?;
     serde_json::from_slice(&said).context("gpund is of another version than gpun")
-}
-
-/// Tells the user of `command` if this machine cannot save jobs. The trial takes a second or two.
-pub fn warn(command: &str, dir: &Path, trial: bool) {
-    match examine(dir, trial) {
-        Ok(findings) => {
-            if let Some((finding, advice)) = findings.iter().find_map(|one| Some((one, advice(one)?))) {
-                complain(&format!(
-                    "{command}: this machine cannot save jobs, so a drain starts them again from their beginning.\n  {}\n  What to \
-                     do: {advice}. `gpun doctor` checks again.",
-                    found(finding)
-                ));
-            }
-        }
-        Err(error) => complain(&format!("{command}: cannot tell whether this machine can save jobs: {error:#}")),
-    }
-}
-
-fn examine(dir: &Path, trial: bool) -> anyhow::Result<Vec<Value>> {
-    let progress = Progress::begin();
-    progress.say("checking whether jobs can be saved");
-    let said = daemon::chore("doctor", dir, trial.then_some("--trial"))?;
-    serde_json::from_slice(&said).context("gpund is of another version than gpun")
-}
-
-fn found(finding: &Value) -> String {
-    let text = |key: &str| finding[key].as_str().unwrap_or_default();
-    printable(&format!("{}: {}", text("check"), text("found"))).into_owned()
-}
-
-fn advice(finding: &Value) -> Option<&str> {
-    finding["advice"].as_str()
 }

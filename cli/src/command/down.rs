@@ -1,7 +1,6 @@
 //! `gpun down`: stops an embedded cluster. What was accepted stays in the queue.
 
 use std::{
-    fs,
     path::Path,
     thread,
     time::{Duration, Instant},
@@ -22,14 +21,17 @@ use serde_json::json;
 
 use crate::{
     args::{Args, Opt, Usage},
-    cluster,
-    command::{drain, up},
-    controller,
-    daemon::{self, Daemon},
-    hostnames,
+    cluster, controller,
+    machine::{
+        daemon::{self, Daemon},
+        eviction, folder, service,
+        stop::{REASON, stop},
+    },
     out::{Out, complain},
-    service,
 };
+
+#[doc(hidden)]
+pub use crate::former::command::down::*;
 
 /// Of `gpun down`.
 pub const USAGE: Usage = Usage {
@@ -55,13 +57,8 @@ pub const USAGE: Usage = Usage {
     ],
 };
 
-/// Why nodes are drained while the cluster stops; `gpun up` lends nodes with this reason again.
-pub const REASON: &str = "gpun down";
-
 /// How long running jobs may take to end: KillWait and more.
 const JOBS_WAIT: Duration = Duration::from_secs(90);
-/// How long a daemon may take to end.
-const DAEMON_WAIT: Duration = Duration::from_secs(20);
 /// How long is waited for a controller that is there but does not answer.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
 /// Between two looks.
@@ -72,7 +69,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// # Errors
 /// Jobs or daemons do not end in time; the message says what to do.
 pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let dir = up::dir(args)?;
+    let dir = folder::dir(args)?;
     if !dir.exists() {
         bail!("there is no cluster in {}", dir.display());
     }
@@ -81,7 +78,7 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
         return Ok(0);
     }
     if for_service && service::machine_shuts_down() {
-        drain::for_shutdown(out);
+        eviction::for_shutdown(out);
     }
     let _lock = daemon::wait_for_lock(&dir)?;
     let controllers = Daemon::controllers(&dir);
@@ -101,38 +98,6 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
         out.line(&format!("gpunion in {} is down{back}", dir.display()));
     }
     Ok(0)
-}
-
-/// Ends the daemons of the cluster in `dir`, and tells how many there were.
-///
-/// # Errors
-/// One does not end in time.
-pub fn stop(dir: &Path) -> anyhow::Result<usize> {
-    let stopped = end_daemons(&node_daemons(dir))? + end_daemons(&Daemon::controllers(dir))?;
-    // Without root's rights there are none.
-    let _ = hostnames::set(dir, &[]);
-    Ok(stopped)
-}
-
-/// Ends those that run, all at once, and tells how many there were.
-fn end_daemons(daemons: &[Daemon]) -> anyhow::Result<usize> {
-    let asked: Vec<_> = daemons.iter().filter_map(|daemon| Some((daemon, daemon.ask_to_end()?))).collect();
-    for (daemon, pid) in &asked {
-        daemon.wait_end(*pid, DAEMON_WAIT)?;
-    }
-    Ok(asked.len())
-}
-
-/// Daemons of nodes, running or not, by their pid files.
-fn node_daemons(dir: &Path) -> Vec<Daemon> {
-    let Ok(files) = fs::read_dir(dir.join("run")) else { return Vec::new() };
-    let mut names: Vec<String> = files
-        .flatten()
-        .filter_map(|file| file.file_name().into_string().ok())
-        .filter_map(|name| Some(name.strip_prefix("gpund-")?.strip_suffix(".pid")?.to_owned()))
-        .collect();
-    names.sort();
-    names.iter().map(|name| Daemon::node(dir, name)).collect()
 }
 
 /// Drains the nodes, puts running jobs back, and waits until nothing is left on the nodes; tells how many jobs.

@@ -1,17 +1,13 @@
 //! `gpun --help`, which teaches, and versions.
 
+use super::{OWN, SLURM_NAMES};
 use crate::{
-    command::{OWN, SLURM_NAMES},
     out::{Out, complain},
+    slurm::SLURM_SPOKEN,
 };
 
-/// The Slurm whose options, output and messages are spoken.
-pub const SLURM_SPOKEN: &str = "24.11.5";
-
-/// The first line of Slurm's commands' `--version`; tools read its second word.
-pub fn slurm_version() -> String {
-    format!("slurm {SLURM_SPOKEN} (gpunion {})", env!("CARGO_PKG_VERSION"))
-}
+#[doc(hidden)]
+pub use crate::former::command::help::*;
 
 /// `gpun --version`.
 pub fn version(args: &[String]) -> u8 {

@@ -7,13 +7,17 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use gpun_compat::slurmconf::{self, Fate, Imported, Line};
+use gpun_compat::slurmconf::Fate;
 use serde_json::json;
 
 use crate::{
     args::{Args, Opt, Usage},
+    machine::slurmconf::import,
     out::{Out, complain},
 };
+
+#[doc(hidden)]
+pub use crate::former::command::import::*;
 
 /// Of `gpun import`.
 pub const USAGE: Usage = Usage {
@@ -70,32 +74,6 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
     Ok(0)
 }
 
-/// Reads a slurm.conf, what it includes, and its gres.conf.
-///
-/// # Errors
-/// A file can't be read; the message names file and line.
-pub fn import(conf: &Path, gres: Option<&Path>) -> anyhow::Result<Imported> {
-    let lines = lines(conf)?.with_context(|| format!("{} is not there", conf.display()))?;
-    let beside = conf.with_file_name("gres.conf");
-    let gres = match gres {
-        Some(named) => self::lines(named)?.with_context(|| format!("{} is not there", named.display()))?,
-        None => self::lines(&beside)?.unwrap_or_default(),
-    };
-    Ok(slurmconf::import(&lines, &gres))
-}
-
-/// The lines of a file; none: it is not there.
-fn lines(path: &Path) -> anyhow::Result<Option<Vec<Line>>> {
-    let text = match fs::read_to_string(path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
-    };
-    let folder = path.parent().unwrap_or(Path::new(""));
-    let mut load = |named: &str| fs::read_to_string(folder.join(named)).map_err(|error| error.to_string());
-    Ok(Some(slurmconf::read(&path.to_string_lossy(), &text, &mut load)?))
-}
-
 fn write_new(path: &Path, text: &str) -> anyhow::Result<()> {
     use std::io::Write as _;
     match fs::OpenOptions::new().create_new(true).write(true).open(path) {
@@ -121,7 +99,7 @@ mod tests {
         let toml = import(&dir.path().join("slurm.conf"), None).unwrap().to_toml("f");
         assert!(toml.contains("name = \"n[1-2]\"\ncpus = 2\ngres = [\"gpu:x:1:/dev/x0\"]\n"), "{toml}");
         // What comes out is understood by whoever starts the nodes.
-        assert_eq!(crate::nodefile::parse(&toml, "vm").unwrap().len(), 2);
+        assert_eq!(crate::machine::nodefile::parse(&toml, "vm").unwrap().len(), 2);
         let error = import(&dir.path().join("none.conf"), None).unwrap_err();
         assert!(error.to_string().ends_with("none.conf is not there"), "{error}");
         write("bad.conf", "A=1\nhello\n");

@@ -1,34 +1,35 @@
-//! `gpun join` and `gpun leave`: this machine becomes a node of a cluster whose controllers are elsewhere, and stops being one.
+//! `gpun join`: this machine becomes a node of a cluster whose controllers are elsewhere.
 
 use std::{
     fs,
-    io::{ErrorKind, Read, Write},
-    path::{Path, PathBuf},
+    io::{Read, Write},
+    path::Path,
     time::Duration,
 };
 
 use anyhow::{Context, bail, ensure};
 use gpun_proto::{
-    core::{command::Act, machine::is_name},
+    core::machine::is_name,
     folders::{BADGE_FILE, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE},
     pb,
     step::{Frames, frame},
     trust::{Key, reach},
 };
 
-use super::{
-    doctor, down, drain,
-    machines::{self, Invitation},
-    up,
-};
 use crate::{
     args::{Args, Opt, Usage},
-    cluster, controller,
-    daemon::{self, Daemon},
-    nodefile::{self, Wish},
+    cluster,
+    machine::{
+        checks, folder,
+        membership::{Invitation, JOINED_FILE, controllers},
+        nodefile::{self, Wish},
+        service, start,
+    },
     out::{Out, complain},
-    service,
 };
+
+#[doc(hidden)]
+pub use crate::former::command::join::*;
 
 /// Of `gpun join`.
 pub const USAGE: Usage = Usage {
@@ -60,17 +61,6 @@ pub const USAGE: Usage = Usage {
     ],
 };
 
-/// Of `gpun leave`.
-pub const LEAVE: Usage = Usage {
-    command: "gpun leave",
-    operands: "",
-    count: (0, 0),
-    about: "Takes this machine out of the cluster that it has joined, and everything away that the cluster had here.\n\
-            Jobs that run are saved first and go on elsewhere.",
-    options: &[Opt { name: "--force", value: None, help: "also where jobs can't be saved or no controller answers" }],
-    examples: &[("gpun leave", "the machine goes back to its lab")],
-};
-
 /// What an owner has to know of a machine that has joined.
 const OPENED: &str = "
 What this opens to the cluster:
@@ -85,32 +75,16 @@ const CONNECT_WAIT: Duration = Duration::from_secs(5);
 /// How long it may take to answer.
 const ANSWER_WAIT: Duration = Duration::from_secs(30);
 
-/// Where this machine has joined: below the cluster's folder.
-const JOINED_FILE: &str = "joined";
-
-/// The controllers of the cluster that this machine has joined; none: it has its own.
-///
-/// # Errors
-/// The file can't be read.
-pub fn controllers(dir: &Path) -> anyhow::Result<Option<Vec<String>>> {
-    let path = dir.join(JOINED_FILE);
-    match fs::read_to_string(&path) {
-        Ok(text) => Ok(Some(text.lines().map(str::to_owned).collect())),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
-    }
-}
-
 /// Joins a cluster, and starts the node.
 ///
 /// # Errors
 /// The invitation does not hold, or the node does not start.
 pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let wish = up::wish(args)?;
+    let wish = nodefile::wish(args)?;
     let invitation = Invitation::parse(&args.operands[0])
         .context("that is no invitation: copy the whole line that `gpun invite` printed")?;
-    let dir = up::dir(args)?;
-    let name = args.get("--name").map_or_else(up::host_name, str::to_owned);
+    let dir = folder::dir(args)?;
+    let name = args.get("--name").map_or_else(folder::host_name, str::to_owned);
     ensure!(is_name(&name), "{name} is no name for a node: it is made of letters, digits, '-', '_' and '.'");
     let config = dir.join(cluster::CONFIG_FILE);
     if controllers(&dir)?.is_none() {
@@ -125,18 +99,18 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
             toml::Value::from(joined.cluster_name.as_str()),
             Wish { nodes: None, ..wish }.nodes_toml(&name)
         );
-        up::write_whole(&config, &shape).with_context(|| format!("cannot write {}", config.display()))?;
+        folder::write_whole(&config, &shape).with_context(|| format!("cannot write {}", config.display()))?;
         // Last: with it the machine has joined.
-        up::write_whole(&dir.join(JOINED_FILE), &joined.addresses.join("\n"))?;
+        folder::write_whole(&dir.join(JOINED_FILE), &joined.addresses.join("\n"))?;
     } else {
         complain(&format!("gpun join: this machine has joined already, with {}; its node is started", dir.display()));
     }
-    let status = up::start(&dir, None, &name, args.has("--json"), out)?;
+    let status = start::start(&dir, None, &name, args.has("--json"), out)?;
     if !args.has("--json") {
         out.text(OPENED);
     }
     out.flush();
-    doctor::warn("gpun join", &dir, true);
+    checks::warn("gpun join", &dir, true);
     if service::exists(&dir) {
         service::enable().context("the node runs, but will not come back after a reboot")?;
     } else {
@@ -185,59 +159,4 @@ fn ask_one(invitation: &Invitation, address: &str, join: &pb::Join) -> anyhow::R
         ensure!(read > 0, "closed without an answer");
         frames.push(&buffer[..read]);
     }
-}
-
-/// Leaves the cluster.
-///
-/// # Errors
-/// Jobs can't be saved, or no controller answers.
-pub fn leave(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let dir = cluster::dir();
-    ensure!(
-        controllers(&dir)?.is_some(),
-        "this machine has not joined a cluster with {}: `gpun down` stops one of its own",
-        dir.display()
-    );
-    let force = args.has("--force");
-    let forgive = |what: &str, done: anyhow::Result<()>| match done {
-        Err(error) if force => {
-            complain(&format!("gpun leave: {what}: {error:#}"));
-            Ok(())
-        }
-        done => done.with_context(|| format!("{what} (`gpun leave --force` goes on without that)")),
-    };
-    let nodes = nodefile::read(&dir, &up::host_name())?;
-    if nodes.iter().any(|node| Daemon::node(&dir, &node.name).pid().is_some()) {
-        forgive("jobs can't be sent elsewhere", drain::send_all_away("the machine leaves the cluster", out))?;
-    }
-    for node in &nodes {
-        let dismiss = || {
-            let mut quick = controller::connect_to(&dir, controller::QUERY_PATIENCE)?;
-            machines::change(&mut quick, &Act::Dismiss { name: node.name.clone() })
-        };
-        forgive("the cluster can't be told", dismiss())?;
-    }
-    if service::exists(&dir) {
-        forgive("the service can't be disabled", service::disable())?;
-    }
-    {
-        let _lock = daemon::wait_for_lock(&dir)?;
-        down::stop(&dir)?;
-    }
-    for node in &nodes {
-        daemon::chore("clean", &dir, Some(&node.name))?;
-    }
-    remove(&dir)?;
-    out.line("This machine has left the cluster; nothing of it remains here.");
-    Ok(0)
-}
-
-/// Removes the folder, but nothing that is mounted into it.
-fn remove(dir: &Path) -> anyhow::Result<()> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let mounted = mounts.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
-    if let Some(inside) = mounted.into_iter().find(|path| path != dir && path.starts_with(dir)) {
-        bail!("{} is still mounted: end what uses it, then remove {}", inside.display(), dir.display());
-    }
-    fs::remove_dir_all(dir).with_context(|| format!("cannot remove {}", dir.display()))
 }

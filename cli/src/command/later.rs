@@ -1,8 +1,8 @@
 //! Slurm's commands that this version does not have yet: said in a line, never half done.
 
 use crate::{
-    command::help,
     out::{Out, complain},
+    slurm,
 };
 
 /// What stands in for each until then.
@@ -18,7 +18,7 @@ fn instead(name: &str) -> &'static str {
 pub fn run(name: &str, args: &[String]) -> u8 {
     if args.iter().any(|arg| arg == "-V" || arg == "--version") {
         let mut out = Out::default();
-        out.line(&help::slurm_version());
+        out.line(&slurm::slurm_version());
         return out.finish(0);
     }
     let instead = instead(name);

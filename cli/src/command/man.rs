@@ -1,18 +1,18 @@
 //! `gpun man`: the manual pages.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::{fs, path::PathBuf};
 
 use anyhow::Context;
 use serde_json::json;
 
 use crate::{
     args::{Args, Opt, Usage},
-    man,
+    man::{self, write},
     out::Out,
 };
+
+#[doc(hidden)]
+pub use crate::former::command::man::*;
 
 /// Of `gpun man`.
 pub const USAGE: Usage = Usage {
@@ -48,43 +48,4 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
         out.line(&format!("{} pages written to {}", files.len(), dir.display()));
     }
     Ok(0)
-}
-
-/// Writes those pages that are not there or differ; tells the names of all.
-///
-/// # Errors
-/// As [`run`].
-pub fn write(dir: &Path) -> anyhow::Result<Vec<String>> {
-    let mut files = Vec::new();
-    for (name, text) in man::pages() {
-        let file = dir.join(&name);
-        let is_there = fs::read(&file).is_ok_and(|there| there == text.as_bytes());
-        if !is_there {
-            let folder = file.parent().unwrap_or(dir);
-            fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
-            fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
-        }
-        files.push(name);
-    }
-    Ok(files)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::os::unix::fs::MetadataExt;
-
-    use super::*;
-
-    #[test]
-    fn pages_are_written_once_and_mended() {
-        let temp = tempfile::tempdir().unwrap();
-        let dir = temp.path().join("share/man");
-        let files = write(&dir).unwrap();
-        let page = dir.join("man1/sbatch.1");
-        let untouched = fs::metadata(dir.join("man1/squeue.1")).unwrap().mtime_nsec();
-        fs::write(&page, "old").unwrap();
-        assert_eq!(write(&dir).unwrap(), files);
-        assert!(fs::read_to_string(&page).unwrap().contains(".SH OPTIONS"));
-        assert_eq!(fs::metadata(dir.join("man1/squeue.1")).unwrap().mtime_nsec(), untouched);
-    }
 }

@@ -1,21 +1,24 @@
 //! The commands, each in its own file, and which of them is meant.
 
-mod backup;
 pub mod checkpoint;
+pub mod checkpoints;
 pub mod completion;
-pub mod control;
-mod controllers;
+pub mod controller;
 mod devices;
 pub mod doctor;
 pub mod down;
 pub mod drain;
 pub mod help;
 pub mod import;
+pub mod install_links;
+pub mod invite;
 pub mod join;
 pub mod later;
-pub mod links;
+pub mod leave;
 pub mod machines;
 pub mod man;
+pub mod restore;
+pub mod resume;
 pub mod sacct;
 pub mod sacctmgr;
 pub mod salloc;
@@ -43,6 +46,9 @@ use crate::{
     out::{Out, complain},
 };
 
+#[doc(hidden)]
+pub use crate::former::command::*;
+
 /// Slurm's command names, each of which may be a link to this program.
 pub const SLURM_NAMES: [&str; 16] = [
     "sbatch", "squeue", "sinfo", "scancel", "scontrol", "srun", "salloc", "sattach", "sbcast", "sacct", "sacctmgr",
@@ -58,18 +64,18 @@ pub const OWN: [&Usage; 21] = [
     &top::USAGE,
     &doctor::USAGE,
     &drain::USAGE,
-    &drain::RESUME,
+    &resume::RESUME,
     &checkpoint::USAGE,
-    &checkpoint::LIST,
-    &checkpoint::RESTORE,
+    &checkpoints::LIST,
+    &restore::RESTORE,
     &why::USAGE,
     &import::USAGE,
-    &control::USAGE,
-    &machines::INVITE,
+    &controller::USAGE,
+    &invite::INVITE,
     &join::USAGE,
-    &join::LEAVE,
+    &leave::LEAVE,
     &machines::USAGE,
-    &links::USAGE,
+    &install_links::USAGE,
     &completion::USAGE,
     &man::USAGE,
 ];
@@ -139,18 +145,18 @@ fn own(name: &str, args: &[String]) -> u8 {
         "top" => with(&top::USAGE, args, top::run),
         "doctor" => with(&doctor::USAGE, args, doctor::run),
         "drain" => with(&drain::USAGE, args, drain::run),
-        "resume" => with(&drain::RESUME, args, drain::resume),
+        "resume" => with(&resume::RESUME, args, resume::resume),
         "checkpoint" => with(&checkpoint::USAGE, args, checkpoint::run),
-        "checkpoints" => with(&checkpoint::LIST, args, checkpoint::list),
-        "restore" => with(&checkpoint::RESTORE, args, checkpoint::restore),
+        "checkpoints" => with(&checkpoints::LIST, args, checkpoints::list),
+        "restore" => with(&restore::RESTORE, args, restore::restore),
         "why" => with(&why::USAGE, args, why::run),
         "import" => with(&import::USAGE, args, import::run),
-        "controller" => with(&control::USAGE, args, control::run),
-        "invite" => with(&machines::INVITE, args, machines::invite),
+        "controller" => with(&controller::USAGE, args, controller::run),
+        "invite" => with(&invite::INVITE, args, invite::invite),
         "join" => with(&join::USAGE, args, join::run),
-        "leave" => with(&join::LEAVE, args, join::leave),
+        "leave" => with(&leave::LEAVE, args, leave::leave),
         "machines" => with(&machines::USAGE, args, machines::run),
-        "install-links" => with(&links::USAGE, args, links::run),
+        "install-links" => with(&install_links::USAGE, args, install_links::run),
         "man" => with(&man::USAGE, args, man::run),
         "completion" => with(&completion::USAGE, args, completion::run),
         "help" | "--help" | "-h" => help::run(args, 0),

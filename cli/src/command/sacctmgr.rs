@@ -26,10 +26,10 @@ use gpun_proto::{
 };
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-use super::help::slurm_version;
 use crate::{
     controller,
     out::{Out, complain},
+    slurm::slurm_version,
 };
 
 const fn flag(long: &'static str, short: Option<char>, help: &'static str) -> Flag {

@@ -28,7 +28,7 @@ use nix::{
 };
 
 use crate::{
-    allocation::{self, Allocation, Asked, Waited},
+    job::allocation::{self, Allocation, Asked, Waited},
     out::complain,
     people::People,
     slurm,

@@ -5,7 +5,7 @@ use std::{
     io::{self, Read, Write},
     path::{Path, PathBuf},
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use gpun_compat::{
@@ -16,53 +16,34 @@ use gpun_compat::{
         sbatch::{self, COMMAND, Line, Resolved},
         submission::Submission,
     },
-    text::{hostlist, jobid, moment},
+    text::{hostlist, jobid},
 };
 use gpun_proto::{
     core::{Refusal, bounds::check_submission, job::JobState, spec::JobSpec},
     decode, encode,
     pb::{self, submit_reply},
-    quick::{CallError, Quick},
 };
 use jiff::tz::TimeZone;
-use nix::sys::{
-    resource::{Resource, getrlimit},
-    stat::{Mode, umask},
-};
 use rand::TryRngCore;
 
-use super::up::host_name;
 use crate::{
-    allocation, cluster, controller,
-    environment::{self, Caller},
-    login::{self, Variables},
+    cluster, controller,
+    job::{
+        environment::{self, Caller},
+        login::{self, Variables},
+        request::{self, Failure, connect, describe, send, would_start},
+    },
+    machine::folder::host_name,
     out::{self, complain},
     people::{self, People, Person},
     slurm,
 };
 
-/// A controller that is being restarted or elects a leader is waited for this long; the same request id goes along each time.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Between two tries.
-const PAUSE: Duration = Duration::from_millis(50);
-/// Longest wait for the answer of one try.
-const ANSWER_WAIT: Duration = Duration::from_secs(30);
+#[doc(hidden)]
+pub use crate::former::command::sbatch::*;
+
 /// Between two looks of `--wait`: the first, and the longest.
 const WAIT_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
-
-/// Resource limits that are carried over, as Slurm does by default.
-const LIMITS: [Resource; 10] = [
-    Resource::RLIMIT_CPU,
-    Resource::RLIMIT_FSIZE,
-    Resource::RLIMIT_DATA,
-    Resource::RLIMIT_STACK,
-    Resource::RLIMIT_CORE,
-    Resource::RLIMIT_RSS,
-    Resource::RLIMIT_NPROC,
-    Resource::RLIMIT_NOFILE,
-    Resource::RLIMIT_MEMLOCK,
-    Resource::RLIMIT_AS,
-];
 
 /// Runs the command; gives the exit status.
 pub fn run(args: &[String]) -> u8 {
@@ -224,27 +205,6 @@ fn fill(spec: &mut JobSpec, script: &Script, line: &Line, args: &[String], dir: 
     describe(spec, COMMAND.program, args, dir, host);
 }
 
-/// What any request says of the process that makes it.
-pub fn describe(spec: &mut JobSpec, program: &str, args: &[String], dir: &Path, host: &str) {
-    spec.work_dir = dir.join(&spec.work_dir).to_string_lossy().trim_end_matches('/').to_owned();
-    if spec.work_dir.is_empty() {
-        spec.work_dir.push('/');
-    }
-    spec.submit_line =
-        Some(std::iter::once(program).chain(args.iter().map(String::as_str)).collect::<Vec<_>>().join(" "));
-    let mask = umask(Mode::empty());
-    umask(mask);
-    spec.umask = Some(mask.bits());
-    spec.submit_host = Some(host.to_owned());
-    spec.submit_sid = nix::unistd::getsid(None).ok().and_then(|sid| u32::try_from(sid.as_raw()).ok());
-    spec.rlimits = own_limits().collect();
-}
-
-/// This process's soft limits, which hold for what it has started on a node: each one's number and value.
-pub fn own_limits() -> impl Iterator<Item = (u32, u64)> {
-    LIMITS.iter().filter_map(|limit| Some((*limit as u32, getrlimit(*limit).ok()?.0)))
-}
-
 fn read_script(named: Option<&str>, dir: &Path) -> Result<Script, OptionError> {
     let Some(named) = named else {
         let mut bytes = Vec::new();
@@ -327,61 +287,6 @@ fn submit(job: &Ready) -> u8 {
     }
 }
 
-/// The line of `--test-only`.
-pub fn would_start(program: &str, estimate: &pb::StartEstimate) -> String {
-    let seconds = i64::try_from(estimate.start_ms / 1000).unwrap_or(i64::MAX);
-    let start = moment::show(seconds, seconds, &TimeZone::system(), &moment::Style::Standard);
-    let place = match hostlist::compress(&estimate.nodes) {
-        none if none.is_empty() => String::new(),
-        nodes => format!(" on nodes {nodes}"),
-    };
-    let pb::StartEstimate { job_id, cpus, partition, .. } = estimate;
-    format!("{program}: Job {job_id} to start at {start} using {cpus} processors{place} in partition {partition}")
-}
-
-fn connect(dir: &Path) -> Result<Quick, CallError> {
-    let quick = Quick::connect(&cluster::socket(dir))?;
-    quick.set_timeout(Some(ANSWER_WAIT))?;
-    Ok(quick)
-}
-
-/// Why a submission got no answer.
-pub enum Failure {
-    /// The call failed.
-    Call(CallError),
-    /// Lines for standard error.
-    Text(String),
-}
-
-/// Sends a job; while nobody answers, again and again with the same request id, so that it becomes one job.
-///
-/// # Errors
-/// [`Failure`].
-pub fn send(
-    program: &str,
-    clusters: Option<&str>,
-    request: &pb::SubmitRequest,
-    dir: &Path,
-) -> Result<(Quick, pb::SubmitReply), Failure> {
-    let started = Instant::now();
-    loop {
-        let tried = match connect(dir) {
-            Ok(mut quick) => {
-                slurm::check_clusters(&mut quick, program, clusters).map_err(Failure::Text)?;
-                quick.submit(request).map(|reply| (quick, reply))
-            }
-            Err(error) => Err(error),
-        };
-        match tried {
-            Ok(done) => return Ok(done),
-            Err(error) if error.is_unreachable() && started.elapsed() < PATIENCE && dir.exists() => {
-                thread::sleep(PAUSE)
-            }
-            Err(error) => return Err(Failure::Call(error)),
-        }
-    }
-}
-
 fn refused(job: &Ready, refusal: &Refusal) -> u8 {
     if *refusal == Refusal::UnknownPartition {
         complain(&format!("sbatch: error: invalid partition specified: {}", job.asked.spec.partitions.join(",")));
@@ -395,7 +300,7 @@ fn refused(job: &Ready, refusal: &Refusal) -> u8 {
         out::hint(what);
     }
     let specs: Vec<JobSpec> = std::iter::once(&job.asked.spec).chain(&job.components).cloned().collect();
-    if let Some(what) = allocation::lacking(&specs, refusal) {
+    if let Some(what) = request::lacking(&specs, refusal) {
         out::hint(&what);
     }
     1

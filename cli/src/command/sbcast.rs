@@ -8,8 +8,7 @@ use gpun_compat::step::sbcast::{self, COMMAND};
 use jiff::tz::TimeZone;
 use nix::errno::Errno;
 
-use super::srun;
-use crate::{out::complain, slurm};
+use crate::{out::complain, slurm, step::program};
 
 /// Slurm's exit status where the file can't be sent at all.
 const NOT_SENT: u8 = 255;
@@ -72,7 +71,7 @@ pub fn run(args: &[String]) -> u8 {
     let mode = format!("{:o}", about.mode() & 0o777);
     let time = if asked.preserve { about.mtime().to_string() } else { String::new() };
     let size = about.len().to_string();
-    srun::on_each_node(
+    program::on_each_node(
         "sbcast",
         job,
         asked.nodes.as_deref(),

@@ -20,8 +20,7 @@ use gpun_proto::{
 use jiff::tz::TimeZone;
 use nix::libc::SIGKILL;
 
-use super::why::shown_id;
-use crate::{controller, out::complain, slurm};
+use crate::{controller, job::named::shown_id, out::complain, slurm};
 
 /// What the quality of service of a job is called that asked for none.
 const DEFAULT_QOS: &str = "normal";

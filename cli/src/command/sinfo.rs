@@ -1,6 +1,6 @@
 //! `sinfo`: lists partitions and nodes.
 
-use std::{collections::BTreeSet, thread, time::Duration};
+use std::{thread, time::Duration};
 
 use gpun_compat::{
     format::json,
@@ -20,10 +20,13 @@ use jiff::tz::TimeZone;
 
 use crate::{
     controller,
-    display::Display,
+    display::{Display, planned},
     out::{Out, complain},
     slurm,
 };
+
+#[doc(hidden)]
+pub use crate::former::command::sinfo::*;
 
 /// Runs the command; gives the exit status.
 pub fn run(args: &[String]) -> u8 {
@@ -105,11 +108,6 @@ fn once(asked: &Options, zone: &TimeZone, out: &mut Out) -> u8 {
     }
     out.text(&report.stdout);
     u8::try_from(report.status).unwrap_or(1)
-}
-
-/// Names of the nodes that the last plan keeps for waiting jobs.
-pub fn planned(nodes: &[NodeView]) -> BTreeSet<String> {
-    nodes.iter().filter(|view| view.planned).map(|view| view.node.name.clone()).collect()
 }
 
 fn load(quick: &mut Quick, zone: &TimeZone) -> Result<(Vec<PartitionView>, Vec<NodeView>, Display), CallError> {

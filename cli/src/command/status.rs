@@ -12,11 +12,10 @@ use gpun_proto::{
 };
 use serde_json::{Value, json};
 
-use super::drain;
 use crate::{
     args::{Args, Usage},
     cluster, controller,
-    daemon::Daemon,
+    machine::{daemon::Daemon, eviction},
     out::Out,
 };
 
@@ -37,7 +36,7 @@ pub const USAGE: Usage = Usage {
 /// Nobody answers.
 pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
     // Whose machine this is wants to know who is here, also when the controller is out of reach.
-    let guests = if args.has("--json") { String::new() } else { drain::guests() };
+    let guests = if args.has("--json") { String::new() } else { eviction::guests() };
     let mut quick = controller::connect().inspect_err(|error| {
         out.text(&guests);
         out.flush();

@@ -1,8 +1,10 @@
 //! `gpun top`: how the cluster's GPUs are used, and by which jobs.
 
-use std::collections::BTreeMap;
-use std::io::{IsTerminal, stdin, stdout};
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeMap,
+    io::{IsTerminal, stdin, stdout},
+    time::{Duration, Instant},
+};
 
 use gpun_proto::{
     core::{JobId, job::JobState},
@@ -18,10 +20,10 @@ use ratatui::{
 };
 use serde_json::json;
 
-use super::devices::{self, Device, or_dash};
 use crate::{
     args::{Args, Usage},
     controller,
+    gpus::{self, Device, or_dash},
     out::Out,
 };
 
@@ -48,7 +50,7 @@ const BAR: usize = 10;
 pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
     if args.has("--json") {
         let (nodes, _) = controller::list_nodes(&mut controller::connect()?, Vec::new())?;
-        out.line(&json!({ "gpus": devices::all(&nodes).iter().map(Device::json).collect::<Vec<_>>() }).to_string());
+        out.line(&json!({ "gpus": gpus::all(&nodes).iter().map(Device::json).collect::<Vec<_>>() }).to_string());
         return Ok(0);
     }
     let first = lines()?;
@@ -69,7 +71,7 @@ fn lines() -> anyhow::Result<Vec<String>> {
     let jobs =
         controller::list_jobs(&mut quick, &pb::ListJobsRequest { states, ..pb::ListJobsRequest::default() })?.jobs;
     let jobs: BTreeMap<JobId, _> = jobs.iter().map(|view| (view.job.id, &view.job)).collect();
-    let devices = devices::all(&nodes);
+    let devices = gpus::all(&nodes);
     let rows = devices.iter().flat_map(|one| {
         let guests = one.now.jobs.iter().map(Some).chain(one.now.jobs.is_empty().then_some(None));
         guests.map(|guest| {
@@ -97,7 +99,7 @@ fn lines() -> anyhow::Result<Vec<String>> {
     });
     let head =
         ["NODE", "GPU", "TYPE", "STATE", "UTILISATION", "MEMORY", "C", "W", "JOB", "USER", "JOB%", "JOBMEM", "NAME"];
-    Ok(devices::table(head, rows))
+    Ok(gpus::table(head, rows))
 }
 
 fn show(terminal: &mut DefaultTerminal, mut shown: Vec<String>) -> std::io::Result<()> {

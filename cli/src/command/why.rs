@@ -3,11 +3,11 @@
 use std::fmt::Write as _;
 
 use anyhow::{Context, bail};
-use gpun_compat::text::{array, hostlist, jobid, moment, printable::printable, time};
+use gpun_compat::text::{hostlist, jobid, moment, printable::printable, time};
 use gpun_proto::{
     core::{
         JobId, TimeMs,
-        job::{ArrayRole, Job, JobState, Reason},
+        job::{Job, JobState, Reason},
         moves::Course,
         view::{Cause, WhyView},
     },
@@ -19,8 +19,12 @@ use serde_json::{Value, json};
 use crate::{
     args::{Args, Usage},
     controller,
+    job::named::shown_id,
     out::Out,
 };
+
+#[doc(hidden)]
+pub use crate::former::command::why::*;
 
 /// Of `gpun why`.
 pub const USAGE: Usage = Usage {
@@ -63,17 +67,6 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
         out.text(&sentences(answer, &zone));
     }
     Ok(0)
-}
-
-/// A job as users write it: `17`, `17_3`, `17_[4-9]`.
-pub fn shown_id(job: &Job) -> String {
-    match &job.array {
-        None => job.id.to_string(),
-        Some(ArrayRole::Task { array, task }) => format!("{array}_{task}"),
-        Some(ArrayRole::Waiting { tasks }) => {
-            format!("{}_[{}]", job.id, array::show_short(tasks, array::DEFAULT_SHOWN_LEN))
-        }
-    }
 }
 
 fn clock(at: TimeMs, zone: &TimeZone) -> String {

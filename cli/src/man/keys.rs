@@ -2,8 +2,10 @@
 //!
 //! Tests in `gpunctld` and `gpund` compare the keys of the pages with those that they read, so that none is without words.
 
-use super::Page;
-use super::commands::{examples, see_also};
+use super::{
+    Page,
+    commands::{examples, see_also},
+};
 
 /// One key: its name, its type, what it is if not given, and what it does.
 type Key = (&'static str, &'static str, &'static str, &'static str);
@@ -359,7 +361,7 @@ mod tests {
 
     #[test]
     fn the_keys_of_nodes_are_those_that_are_read() {
-        let error = crate::nodefile::parse("[[node]]\nname = \"n\"\nnosuch = 1\n", "vm").unwrap_err();
+        let error = crate::machine::nodefile::parse("[[node]]\nname = \"n\"\nnosuch = 1\n", "vm").unwrap_err();
         let said = format!("{error:#}").replace(" and ", ", ");
         let known: Vec<&str> = said.split("a node has ").nth(1).unwrap().split(", ").collect();
         assert_eq!(known, NODE.iter().map(|key| key.0).collect::<Vec<_>>());

@@ -11,7 +11,12 @@ mod roff;
 mod slurm_options;
 pub mod support;
 
+use std::{fs, path::Path};
+
+use anyhow::Context;
 use gpun_compat::option::{Flag, Support, Takes};
+
+use crate::man;
 use roff::Page;
 
 /// Every page: its file below the manual's folder, and its text.
@@ -89,6 +94,25 @@ fn sentence(help: &str) -> String {
     let mut signs = help.chars();
     let first = signs.next().map(|sign| sign.to_uppercase().collect::<String>()).unwrap_or_default();
     format!("{first}{}.", signs.as_str().trim_end_matches('.')).replace('`', "")
+}
+
+/// Writes those pages that are not there or differ; tells the names of all.
+///
+/// # Errors
+/// As [`run`].
+pub fn write(dir: &Path) -> anyhow::Result<Vec<String>> {
+    let mut files = Vec::new();
+    for (name, text) in man::pages() {
+        let file = dir.join(&name);
+        let is_there = fs::read(&file).is_ok_and(|there| there == text.as_bytes());
+        if !is_there {
+            let folder = file.parent().unwrap_or(dir);
+            fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
+            fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
+        }
+        files.push(name);
+    }
+    Ok(files)
 }
 
 #[cfg(test)]
@@ -174,5 +198,19 @@ mod tests {
         ] {
             assert_eq!(meaning(&flag(support, env)), text);
         }
+    }
+
+    #[test]
+    fn pages_are_written_once_and_mended() {
+        use std::os::unix::fs::MetadataExt;
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("share/man");
+        let files = write(&dir).unwrap();
+        let page = dir.join("man1/sbatch.1");
+        let untouched = fs::metadata(dir.join("man1/squeue.1")).unwrap().mtime_nsec();
+        fs::write(&page, "old").unwrap();
+        assert_eq!(write(&dir).unwrap(), files);
+        assert!(fs::read_to_string(&page).unwrap().contains(".SH OPTIONS"));
+        assert_eq!(fs::metadata(dir.join("man1/squeue.1")).unwrap().mtime_nsec(), untouched);
     }
 }

@@ -6,6 +6,7 @@ pub mod ends;
 pub mod follow;
 pub mod link;
 pub mod mpi;
+pub mod program;
 pub mod session;
 pub mod streams;
 pub mod terminal;

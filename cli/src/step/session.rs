@@ -29,7 +29,7 @@ use super::{
     streams::{Streams, Which},
     terminal,
 };
-use crate::{allocation::Allocation, out::complain, slurm};
+use crate::{job::allocation::Allocation, out::complain, slurm};
 
 /// Another Ctrl-C within this time counts as the next.
 const AGAIN: Duration = Duration::from_secs(1);

@@ -24,11 +24,10 @@ use gpun_compat::{
 use gpun_proto::{core::job::JobState, pb};
 use jiff::tz::TimeZone;
 
-use super::help::slurm_version;
 use crate::{
     controller,
     out::{Out, complain},
-    slurm,
+    slurm::{self, slurm_version},
 };
 
 /// Between two looks of `wait_job`.
@@ -154,7 +153,7 @@ fn ping(out: &mut Out) -> u8 {
             0
         }
         Err(error) => {
-            let host = crate::command::up::host_name();
+            let host = crate::machine::folder::host_name();
             out.text(&format!(
                 "Slurmctld(primary) at {host} is DOWN\n*****************************************\n\
                  ** RESTORE SLURMCTLD DAEMON TO SERVICE **\n*****************************************\n"

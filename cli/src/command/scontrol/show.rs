@@ -23,7 +23,12 @@ use gpun_proto::{
 use jiff::tz::TimeZone;
 
 use super::{hosts, wrong};
-use crate::{command::sinfo::planned, controller, display::Display, out::Out, slurm, steps};
+use crate::{
+    controller,
+    display::{Display, planned},
+    out::Out,
+    slurm, steps,
+};
 
 /// Shows records of a kind; gives the exit status.
 pub fn run(asked: &Options, entity: &str, names: &[String], out: &mut Out) -> u8 {

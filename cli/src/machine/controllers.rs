@@ -15,10 +15,12 @@ use gpun_proto::{
     quick::Quick,
 };
 
-use super::up::{PAUSE, Progress};
+use super::{
+    daemon::{self, Daemon, PAUSE},
+    progress::Progress,
+};
 use crate::{
     cluster, controller,
-    daemon::{self, Daemon},
     out::{Out, complain},
 };
 

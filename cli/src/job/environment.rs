@@ -8,7 +8,8 @@ use std::{ffi::OsString, os::unix::ffi::OsStringExt, path::Path};
 use gpun_compat::submit::submission::Submission;
 use gpun_proto::core::spec::JobSpec;
 
-use crate::{login::Variables, people::Person};
+use super::login::Variables;
+use crate::people::Person;
 
 /// A login's search path, where the caller's own is not taken along.
 const LOGIN_PATH: &str = "/usr/local/bin:/usr/bin:/bin:/usr/local/games:/usr/games";

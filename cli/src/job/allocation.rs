@@ -4,7 +4,7 @@
 //! calls again: the controller gives its clients a minute to come back.
 
 use std::{
-    io::{IsTerminal, Read, Write},
+    io::{Read, Write},
     os::{
         fd::{AsFd, BorrowedFd},
         unix::{ffi::OsStrExt, net::UnixStream},
@@ -22,7 +22,6 @@ use gpun_proto::{
         bounds::check_submission,
         command::{Act, JobRef},
         job::{ExitStatus, JobState, Reason},
-        partition::Partition,
         run::Part,
         spec::JobSpec,
         view::JobView,
@@ -37,13 +36,8 @@ use nix::{
 };
 use rand::TryRngCore;
 
-use crate::{
-    cluster,
-    command::{sbatch, up::host_name},
-    controller,
-    out::complain,
-    slurm,
-};
+use super::request::{self, lacking};
+use crate::{cluster, controller, machine::folder::host_name, out::complain, slurm};
 
 /// Waiting for less than this is not worth a word.
 const SHORT: Duration = Duration::from_millis(600);
@@ -107,7 +101,7 @@ pub struct Asked<'a> {
 /// Fills in what only this process knows of a request.
 pub fn describe(spec: &mut JobSpec, program: &str, args: &[String]) -> Result<(), String> {
     let dir = std::env::current_dir().map_err(|error| format!("getcwd failed: {error}: the present folder is gone"))?;
-    sbatch::describe(spec, program, args, &dir, &host_name());
+    request::describe(spec, program, args, &dir, &host_name());
     Ok(())
 }
 
@@ -121,29 +115,6 @@ fn share(specs: &mut [JobSpec]) {
         (spec.hold, spec.begin) = (first.hold, first.begin);
         spec.dependency.clone_from(&first.dependency);
     }
-}
-
-/// Which part of a refused request no node has: for people, so only on a terminal.
-pub fn lacking(specs: &[JobSpec], refusal: &Refusal) -> Option<String> {
-    use Refusal::{CpusPerNode, Feature, Gres, Layout, Memory, NodeConfigUnavailable};
-    let is_of_nodes = matches!(refusal, NodeConfigUnavailable | Memory | CpusPerNode | Layout | Feature | Gres);
-    if !is_of_nodes || !std::io::stderr().is_terminal() {
-        return None;
-    }
-    let mut quick = controller::connect_to(&cluster::dir(), Duration::ZERO).ok()?;
-    let (nodes, _) = controller::list_nodes(&mut quick, Vec::new()).ok()?;
-    let partitions = controller::list_partitions(&mut quick, Vec::new()).ok()?;
-    specs.iter().find_map(|spec| {
-        let is_meant = |one: &Partition| match spec.partitions.as_slice() {
-            [] => one.is_default,
-            named => named.contains(&one.name),
-        };
-        let meant: Vec<&Partition> =
-            partitions.iter().map(|view| &view.partition).filter(|one| is_meant(one)).collect();
-        let nodes = nodes.iter().map(|view| &view.node);
-        let nodes: Vec<_> = nodes.filter(|node| meant.iter().any(|partition| partition.has_node(&node.name))).collect();
-        gpun_compat::submit::lacking::lacking(spec, &nodes)
-    })
 }
 
 /// Asks for an allocation, of one component or of several; gives the job's number.
@@ -178,18 +149,18 @@ pub fn submit(asked: &Asked<'_>, mut specs: Vec<JobSpec>, test_only: bool) -> Re
         test_only,
         ..pb::SubmitRequest::default()
     };
-    let reply = match sbatch::send(program, *clusters, &request, &cluster::dir()) {
+    let reply = match request::send(program, *clusters, &request, &cluster::dir()) {
         Ok((_, reply)) => reply,
-        Err(sbatch::Failure::Call(error)) => {
+        Err(request::Failure::Call(error)) => {
             controller::hint(&error);
             return Err(failed(&controller::words(&error)));
         }
-        Err(sbatch::Failure::Text(text)) => return Err(text),
+        Err(request::Failure::Text(text)) => return Err(text),
     };
     match reply.result {
         Some(submit_reply::Result::JobId(id)) => Ok(Some(id).filter(|_| !test_only)),
         Some(submit_reply::Result::Estimate(estimate)) => {
-            complain(&sbatch::would_start(program, &estimate));
+            complain(&request::would_start(program, &estimate));
             Ok(None)
         }
         Some(submit_reply::Result::Refusal(refusal)) => match decode(&refusal) {

@@ -2,8 +2,11 @@
 
 use std::{
     fs::{self, File, OpenOptions},
-    io,
-    os::unix::{fs::OpenOptionsExt, process::CommandExt},
+    io::{self},
+    os::unix::{
+        fs::{DirBuilderExt, OpenOptionsExt},
+        process::CommandExt,
+    },
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     thread,
@@ -22,7 +25,7 @@ use crate::out::complain;
 /// The controller's pid file, which it writes itself.
 pub const CONTROLLER_PID: &str = "ctl.pid";
 /// Between two looks.
-const PAUSE: Duration = Duration::from_millis(20);
+pub(crate) const PAUSE: Duration = Duration::from_millis(20);
 /// How much of a log is shown when a daemon does not come up, in lines.
 const LOG_LINES: usize = 8;
 

@@ -8,10 +8,8 @@ use serde_json::json;
 
 use crate::{
     args::{Args, Usage},
-    cluster,
-    command::{backup, controllers},
-    controller,
-    daemon::Daemon,
+    cluster, controller,
+    machine::{backup, controllers, daemon::Daemon},
     out::Out,
 };
 

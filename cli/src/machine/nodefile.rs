@@ -1,12 +1,17 @@
 //! The nodes that `gpun up` starts on this machine: `[[node]]` in `gpunion.toml`.
 
-use std::{fs, io, os::unix::fs::FileTypeExt, path::Path};
+use std::{
+    fs,
+    io::{self},
+    os::unix::fs::FileTypeExt,
+    path::Path,
+};
 
 use anyhow::{Context, bail};
-use gpun_compat::text::{hostlist::Hostlist, memory};
+use gpun_compat::text::{gres, hostlist::Hostlist, memory};
 use toml::{Table, Value};
 
-use crate::cluster::CONFIG_FILE;
+use crate::{args::Args, cluster::CONFIG_FILE};
 
 /// The most nodes that one machine may pretend to be.
 const NODES_MAX: usize = 4096;
@@ -202,6 +207,41 @@ fn arguments(table: &Table) -> anyhow::Result<Vec<String>> {
         }
     }
     Ok(args)
+}
+
+/// What was said of the nodes.
+///
+/// # Errors
+/// It makes no sense; the message says what.
+pub fn wish(args: &Args) -> anyhow::Result<Wish> {
+    let number = |name: &str| -> anyhow::Result<Option<u32>> {
+        let Some(text) = args.get(name) else { return Ok(None) };
+        let number = text.parse().ok().filter(|n| *n > 0);
+        Ok(Some(number.with_context(|| format!("{name} {text} is no number above 0"))?))
+    };
+    let memory_mib = args.get("--mem").map(memory::parse_mib).transpose().context("--mem")?;
+    for text in args.all("--gres") {
+        let parts: Vec<&str> = text.splitn(4, ':').collect();
+        // The type may be empty, as its place is needed where files follow.
+        let front = parts.iter().take(3).copied().collect::<Vec<_>>().join(":").replacen("::", ":", 1);
+        let count = gres::parse(&front).ok().filter(|list| list.len() == 1).map_or(0, |list| list[0].count);
+        if count == 0 || parts.len() < 2 {
+            bail!("--gres {text} is not NAME:TYPE:COUNT[:FILES], such as gpu:a100:4:/dev/nvidia[0-3]");
+        }
+        // Its daemon would refuse these too, but then they stand in the configuration already.
+        if let Some(files) = parts.get(3) {
+            let found = devices(files).with_context(|| format!("--gres {text}"))?;
+            if found != count {
+                bail!("--gres {text} counts {count} but names {found} device files");
+            }
+        }
+    }
+    Ok(Wish { nodes: number("--nodes")?, cpus: number("--cpus")?, memory_mib, gres: args.all("--gres").to_vec() })
+}
+
+/// `gpu:a100:2` and `/dev/nvidia[0-1]`.
+pub(crate) fn split_files(gres: &str) -> Option<(&str, &str)> {
+    gres.match_indices(':').nth(2).map(|(at, _)| (&gres[..at], &gres[at + 1..]))
 }
 
 #[cfg(test)]

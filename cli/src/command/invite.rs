@@ -1,0 +1,90 @@
+//! `gpun invite`: lets another machine join.
+
+use std::net::SocketAddr;
+
+use anyhow::Context;
+use gpun_compat::text::time;
+use gpun_proto::{
+    core::{Digest, command::Act, machine::Role},
+    folders::CLUSTER_PUBLIC_FILE,
+    pb,
+    trust::PublicKey,
+};
+use rand::{TryRngCore, rngs::OsRng};
+
+use crate::{
+    args::{Args, Opt, Usage},
+    cluster, controller,
+    machine::membership::{Invitation, SECRET_BYTES, change},
+    out::{Out, complain},
+};
+
+/// Of `gpun invite`.
+pub const INVITE: Usage = Usage {
+    command: "gpun invite",
+    operands: "",
+    count: (0, 0),
+    about: "Prints a command that brings another machine into this cluster, once.\n\
+            Such a machine is lent: it runs jobs, and its owner takes it back at any moment with `gpun drain --now`. Root there can\n\
+            do nothing in the cluster but with the jobs that it runs. With --submit people work there as here: use it for machines\n\
+            whose root you trust as much as your own.",
+    options: &[
+        Opt { name: "--submit", value: None, help: "users of that machine may submit jobs and ask for all" },
+        Opt { name: "--for", value: Some("TIME"), help: "how long the invitation holds, such as 2d (1h)" },
+    ],
+    examples: &[("gpun invite", "for the machine of a lab"), ("gpun invite --submit --for 1d", "for a login node")],
+};
+
+/// How long an invitation holds, in seconds.
+pub(crate) const VALID_S: u64 = 3600;
+
+/// Makes an invitation.
+///
+/// # Errors
+/// The caller is not root, or no controller answers.
+pub fn invite(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
+    let valid = args.get("--for").map_or(Some(VALID_S), time::span).and_then(|span| u32::try_from(span).ok());
+    let valid_s = valid.filter(|span| *span > 0).context("--for: a time is a number with s, m, h or d, such as 2h")?;
+    let role = if args.has("--submit") { Role::Submit } else { Role::Provider };
+    let public = cluster::dir().join(CLUSTER_PUBLIC_FILE);
+    let cluster = PublicKey::read(&public)
+        .with_context(|| format!("cannot read {}: invite from a machine with a controller", public.display()))?;
+    let mut secret = [0; SECRET_BYTES];
+    OsRng.try_fill_bytes(&mut secret).context("the system gives no random numbers")?;
+    let mut quick = controller::connect()?;
+    let members = quick.show_members(&pb::ShowMembersRequest {})?.members;
+    let controllers: Vec<String> = members.into_iter().map(|one| one.address).collect();
+    let secret_digest = Digest(*blake3::hash(&secret).as_bytes());
+    change(&mut quick, &Act::Invite { secret: secret_digest, role, valid_s })?;
+    if controllers.iter().filter_map(|one| one.parse::<SocketAddr>().ok()).all(|one| one.ip().is_loopback()) {
+        complain(
+            "gpun invite: the controller listens for machines only on this one. For others, write its address in the network into \
+             gpunion.toml, such as\n\n  [controller]\n  link_address = \"10.0.0.5:6817\"\n\nthen `gpun down --keep-jobs` and `gpun up`, \
+             and invite again.",
+        );
+    }
+    let text = Invitation { controllers, cluster, secret }.to_text();
+    out.line(&format!("On the machine, as root, within {}:\n\n  gpun join {text}", span_text(valid_s)));
+    Ok(0)
+}
+
+pub(crate) fn span_text(seconds: u32) -> String {
+    let (count, unit) = match seconds {
+        s if s % 86_400 == 0 => (s / 86_400, "day"),
+        s if s % 3600 == 0 => (s / 3600, "hour"),
+        s if s % 60 == 0 => (s / 60, "minute"),
+        s => (s, "second"),
+    };
+    if count == 1 { format!("one {unit}") } else { format!("{count} {unit}s") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spans_are_said_shortly() {
+        let rows = [(3600, "one hour"), (172_800, "2 days"), (90, "90 seconds"), (120, "2 minutes")];
+        rows.iter().for_each(|(seconds, text)| assert_eq!(span_text(*seconds), *text));
+    }
+}

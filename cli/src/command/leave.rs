@@ -1,0 +1,87 @@
+//! `gpun leave`: this machine leaves the cluster that it has joined.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, bail, ensure};
+use gpun_proto::core::command::Act;
+
+use crate::{
+    args::{Args, Opt, Usage},
+    cluster, controller,
+    machine::{
+        daemon::{self, Daemon},
+        eviction, folder,
+        membership::{self, controllers},
+        nodefile, service, stop,
+    },
+    out::{Out, complain},
+};
+
+/// Of `gpun leave`.
+pub const LEAVE: Usage = Usage {
+    command: "gpun leave",
+    operands: "",
+    count: (0, 0),
+    about: "Takes this machine out of the cluster that it has joined, and everything away that the cluster had here.\n\
+            Jobs that run are saved first and go on elsewhere.",
+    options: &[Opt { name: "--force", value: None, help: "also where jobs can't be saved or no controller answers" }],
+    examples: &[("gpun leave", "the machine goes back to its lab")],
+};
+
+/// Leaves the cluster.
+///
+/// # Errors
+/// Jobs can't be saved, or no controller answers.
+pub fn leave(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
+    let dir = cluster::dir();
+    ensure!(
+        controllers(&dir)?.is_some(),
+        "this machine has not joined a cluster with {}: `gpun down` stops one of its own",
+        dir.display()
+    );
+    let force = args.has("--force");
+    let forgive = |what: &str, done: anyhow::Result<()>| match done {
+        Err(error) if force => {
+            complain(&format!("gpun leave: {what}: {error:#}"));
+            Ok(())
+        }
+        done => done.with_context(|| format!("{what} (`gpun leave --force` goes on without that)")),
+    };
+    let nodes = nodefile::read(&dir, &folder::host_name())?;
+    if nodes.iter().any(|node| Daemon::node(&dir, &node.name).pid().is_some()) {
+        forgive("jobs can't be sent elsewhere", eviction::send_all_away("the machine leaves the cluster", out))?;
+    }
+    for node in &nodes {
+        let dismiss = || {
+            let mut quick = controller::connect_to(&dir, controller::QUERY_PATIENCE)?;
+            membership::change(&mut quick, &Act::Dismiss { name: node.name.clone() })
+        };
+        forgive("the cluster can't be told", dismiss())?;
+    }
+    if service::exists(&dir) {
+        forgive("the service can't be disabled", service::disable())?;
+    }
+    {
+        let _lock = daemon::wait_for_lock(&dir)?;
+        stop::stop(&dir)?;
+    }
+    for node in &nodes {
+        daemon::chore("clean", &dir, Some(&node.name))?;
+    }
+    remove(&dir)?;
+    out.line("This machine has left the cluster; nothing of it remains here.");
+    Ok(0)
+}
+
+/// Removes the folder, but nothing that is mounted into it.
+fn remove(dir: &Path) -> anyhow::Result<()> {
+    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let mounted = mounts.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
+    if let Some(inside) = mounted.into_iter().find(|path| path != dir && path.starts_with(dir)) {
+        bail!("{} is still mounted: end what uses it, then remove {}", inside.display(), dir.display());
+    }
+    fs::remove_dir_all(dir).with_context(|| format!("cannot remove {}", dir.display()))
+}

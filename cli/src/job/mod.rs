@@ -1,0 +1,7 @@
+//! What the commands that make and change jobs share.
+
+pub mod allocation;
+pub mod environment;
+pub mod login;
+pub mod named;
+pub mod request;

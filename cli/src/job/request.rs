@@ -1,0 +1,144 @@
+//! A submission: what this process adds to it, how it is sent, and what the reply means.
+
+use std::{
+    io::{IsTerminal, Read},
+    path::Path,
+    thread,
+    time::{Duration, Instant},
+};
+
+use gpun_compat::text::{hostlist, moment};
+use gpun_proto::{
+    core::{Refusal, partition::Partition, spec::JobSpec},
+    pb,
+    quick::{CallError, Quick},
+};
+use jiff::tz::TimeZone;
+use nix::sys::{
+    resource::{Resource, getrlimit},
+    stat::{Mode, umask},
+};
+
+use crate::{cluster, controller, slurm};
+
+/// A controller that is being restarted or elects a leader is waited for this long; the same request id goes along each time.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(10);
+
+/// Between two tries.
+pub(crate) const PAUSE: Duration = Duration::from_millis(50);
+
+/// Longest wait for the answer of one try.
+pub(crate) const ANSWER_WAIT: Duration = Duration::from_secs(30);
+
+/// Resource limits that are carried over, as Slurm does by default.
+pub(crate) const LIMITS: [Resource; 10] = [
+    Resource::RLIMIT_CPU,
+    Resource::RLIMIT_FSIZE,
+    Resource::RLIMIT_DATA,
+    Resource::RLIMIT_STACK,
+    Resource::RLIMIT_CORE,
+    Resource::RLIMIT_RSS,
+    Resource::RLIMIT_NPROC,
+    Resource::RLIMIT_NOFILE,
+    Resource::RLIMIT_MEMLOCK,
+    Resource::RLIMIT_AS,
+];
+
+/// What any request says of the process that makes it.
+pub fn describe(spec: &mut JobSpec, program: &str, args: &[String], dir: &Path, host: &str) {
+    spec.work_dir = dir.join(&spec.work_dir).to_string_lossy().trim_end_matches('/').to_owned();
+    if spec.work_dir.is_empty() {
+        spec.work_dir.push('/');
+    }
+    spec.submit_line =
+        Some(std::iter::once(program).chain(args.iter().map(String::as_str)).collect::<Vec<_>>().join(" "));
+    let mask = umask(Mode::empty());
+    umask(mask);
+    spec.umask = Some(mask.bits());
+    spec.submit_host = Some(host.to_owned());
+    spec.submit_sid = nix::unistd::getsid(None).ok().and_then(|sid| u32::try_from(sid.as_raw()).ok());
+    spec.rlimits = own_limits().collect();
+}
+
+/// This process's soft limits, which hold for what it has started on a node: each one's number and value.
+pub fn own_limits() -> impl Iterator<Item = (u32, u64)> {
+    LIMITS.iter().filter_map(|limit| Some((*limit as u32, getrlimit(*limit).ok()?.0)))
+}
+
+/// The line of `--test-only`.
+pub fn would_start(program: &str, estimate: &pb::StartEstimate) -> String {
+    let seconds = i64::try_from(estimate.start_ms / 1000).unwrap_or(i64::MAX);
+    let start = moment::show(seconds, seconds, &TimeZone::system(), &moment::Style::Standard);
+    let place = match hostlist::compress(&estimate.nodes) {
+        none if none.is_empty() => String::new(),
+        nodes => format!(" on nodes {nodes}"),
+    };
+    let pb::StartEstimate { job_id, cpus, partition, .. } = estimate;
+    format!("{program}: Job {job_id} to start at {start} using {cpus} processors{place} in partition {partition}")
+}
+
+pub(crate) fn connect(dir: &Path) -> Result<Quick, CallError> {
+    let quick = Quick::connect(&cluster::socket(dir))?;
+    quick.set_timeout(Some(ANSWER_WAIT))?;
+    Ok(quick)
+}
+
+/// Why a submission got no answer.
+pub enum Failure {
+    /// The call failed.
+    Call(CallError),
+    /// Lines for standard error.
+    Text(String),
+}
+
+/// Sends a job; while nobody answers, again and again with the same request id, so that it becomes one job.
+///
+/// # Errors
+/// [`Failure`].
+pub fn send(
+    program: &str,
+    clusters: Option<&str>,
+    request: &pb::SubmitRequest,
+    dir: &Path,
+) -> Result<(Quick, pb::SubmitReply), Failure> {
+    let started = Instant::now();
+    loop {
+        let tried = match connect(dir) {
+            Ok(mut quick) => {
+                slurm::check_clusters(&mut quick, program, clusters).map_err(Failure::Text)?;
+                quick.submit(request).map(|reply| (quick, reply))
+            }
+            Err(error) => Err(error),
+        };
+        match tried {
+            Ok(done) => return Ok(done),
+            Err(error) if error.is_unreachable() && started.elapsed() < PATIENCE && dir.exists() => {
+                thread::sleep(PAUSE)
+            }
+            Err(error) => return Err(Failure::Call(error)),
+        }
+    }
+}
+
+/// Which part of a refused request no node has: for people, so only on a terminal.
+pub fn lacking(specs: &[JobSpec], refusal: &Refusal) -> Option<String> {
+    use Refusal::{CpusPerNode, Feature, Gres, Layout, Memory, NodeConfigUnavailable};
+    let is_of_nodes = matches!(refusal, NodeConfigUnavailable | Memory | CpusPerNode | Layout | Feature | Gres);
+    if !is_of_nodes || !std::io::stderr().is_terminal() {
+        return None;
+    }
+    let mut quick = controller::connect_to(&cluster::dir(), Duration::ZERO).ok()?;
+    let (nodes, _) = controller::list_nodes(&mut quick, Vec::new()).ok()?;
+    let partitions = controller::list_partitions(&mut quick, Vec::new()).ok()?;
+    specs.iter().find_map(|spec| {
+        let is_meant = |one: &Partition| match spec.partitions.as_slice() {
+            [] => one.is_default,
+            named => named.contains(&one.name),
+        };
+        let meant: Vec<&Partition> =
+            partitions.iter().map(|view| &view.partition).filter(|one| is_meant(one)).collect();
+        let nodes = nodes.iter().map(|view| &view.node);
+        let nodes: Vec<_> = nodes.filter(|node| meant.iter().any(|partition| partition.has_node(&node.name))).collect();
+        gpun_compat::submit::lacking::lacking(spec, &nodes)
+    })
+}

@@ -1,0 +1,42 @@
+//! Asks the node daemon's program whether this machine can save jobs.
+
+use std::path::Path;
+
+use anyhow::Context;
+use gpun_compat::text::printable::printable;
+use serde_json::Value;
+
+use super::{daemon, progress::Progress};
+use crate::out::complain;
+
+/// Tells the user of `command` if this machine cannot save jobs. The trial takes a second or two.
+pub fn warn(command: &str, dir: &Path, trial: bool) {
+    match examine(dir, trial) {
+        Ok(findings) => {
+            if let Some((finding, advice)) = findings.iter().find_map(|one| Some((one, advice(one)?))) {
+                complain(&format!(
+                    "{command}: this machine cannot save jobs, so a drain starts them again from their beginning.\n  {}\n  What to \
+                     do: {advice}. `gpun doctor` checks again.",
+                    found(finding)
+                ));
+            }
+        }
+        Err(error) => complain(&format!("{command}: cannot tell whether this machine can save jobs: {error:#}")),
+    }
+}
+
+pub(crate) fn examine(dir: &Path, trial: bool) -> anyhow::Result<Vec<Value>> {
+    let progress = Progress::begin();
+    progress.say("checking whether jobs can be saved");
+    let said = daemon::chore("doctor", dir, trial.then_some("--trial"))?;
+    serde_json::from_slice(&said).context("gpund is of another version than gpun")
+}
+
+pub(crate) fn found(finding: &Value) -> String {
+    let text = |key: &str| finding[key].as_str().unwrap_or_default();
+    printable(&format!("{}: {}", text("check"), text("found"))).into_owned()
+}
+
+pub(crate) fn advice(finding: &Value) -> Option<&str> {
+    finding["advice"].as_str()
+}

@@ -1,0 +1,249 @@
+//! Speaks for the owner with the node daemons of this machine, and follows the jobs that leave. It needs no controller.
+
+use std::{
+    fs,
+    io::{self, Read, Write},
+    os::unix::net::UnixStream,
+    path::Path,
+    thread,
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+
+use anyhow::{Context, bail};
+use gpun_compat::text::{array, memory, printable::printable, time};
+use gpun_proto::{
+    core::{
+        JobId,
+        job::JobState,
+        job_ref::JobRef,
+        moves::{Course, Move},
+    },
+    pb::{Guest, OwnerAnswer, OwnerAsk, OwnerDrain, OwnerLeave, OwnerLook, owner_ask::Ask},
+    step::{Frames, SOCKET_FOLDER, by_folder, frame},
+};
+
+use super::handover;
+use crate::{
+    cluster, controller,
+    out::{Out, complain},
+};
+
+/// How long saving a job may take.
+pub(crate) const GRACE_S: u64 = 60;
+
+/// Between two looks.
+pub(crate) const PAUSE: Duration = Duration::from_millis(50);
+
+/// How long the node daemon may take to answer.
+pub(crate) const ANSWER_WAIT: Duration = Duration::from_secs(10);
+
+/// A job that finds another node does so within this time.
+pub(crate) const PLACED_WITHIN: Duration = Duration::from_secs(5);
+
+/// How long the end of this command waits to see where the jobs go.
+pub(crate) const FOLLOW: Duration = Duration::from_secs(30);
+
+/// Saves the jobs of this machine and sends them elsewhere.
+///
+/// # Errors
+/// The node daemon cannot be reached, or what was saved of a job may lie only here, and no other node has taken it yet.
+pub fn send_all_away(reason: &str, out: &mut Out) -> anyhow::Result<()> {
+    let mut node = NodeSocket::find(None)?;
+    let now = node.ask(Ask::Drain(saving_all(reason)))?;
+    see_off(node, now, out)
+}
+
+/// Saves the jobs of all nodes on this machine before it shuts down. It is lent again when it is back, unless its owner has it.
+pub fn for_shutdown(out: &mut Out) {
+    let drain = |name: &String| {
+        let mut node = NodeSocket::open(name)?;
+        node.ask(Ask::Shutdown(saving_all("the machine shuts down"))).map(|now| (node, now))
+    };
+    // All at once: a job is not to move to another node of this machine.
+    let nodes: Vec<_> = names(&cluster::dir()).unwrap_or_default().iter().map(drain).collect();
+    for node in nodes {
+        if let Err(error) = node.and_then(|(node, now)| see_off(node, now, out)) {
+            complain(&format!("gpun down: {error:#}"));
+        }
+    }
+}
+
+fn saving_all(reason: &str) -> OwnerDrain {
+    OwnerDrain {
+        leave: OwnerLeave::Saved.into(),
+        within_s: GRACE_S,
+        reason: reason.to_owned(),
+        ..OwnerDrain::default()
+    }
+}
+
+/// Waits until the jobs of a node that is being drained are in the vault, and then until other nodes have them.
+fn see_off(mut node: NodeSocket, mut now: OwnerAnswer, out: &mut Out) -> anyhow::Result<()> {
+    let guests = now.guests.clone();
+    wait_while(&mut node, &mut now, |_| true)?;
+    follow(&guests, &mut node, out)?;
+    handover::wait(&now.node, out)
+}
+
+/// Waits for as long as there is such a guest.
+pub(crate) fn wait_while(
+    node: &mut NodeSocket,
+    now: &mut OwnerAnswer,
+    is_such: fn(&Guest) -> bool,
+) -> anyhow::Result<()> {
+    while now.guests.iter().any(is_such) {
+        thread::sleep(PAUSE);
+        *now = node.ask(Ask::Look(OwnerLook {}))?;
+        if now.taken_ms == 0 {
+            bail!("somebody lent {} again meanwhile", now.node);
+        }
+    }
+    Ok(())
+}
+
+/// Says where the jobs went, as far as a controller tells that soon.
+pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, out: &mut Out) -> anyhow::Result<()> {
+    let mut left: Vec<&Guest> = guests.iter().collect();
+    let started = Instant::now();
+    let Ok(mut quick) = controller::connect_to(&cluster::dir(), Duration::ZERO) else {
+        if !left.is_empty() {
+            out.line("No controller can be reached: it hears of the jobs when the network is back.");
+        }
+        return Ok(());
+    };
+    while !left.is_empty() && started.elapsed() < FOLLOW {
+        let asked: Vec<JobRef> =
+            left.iter().map(|guest| JobRef { job: JobId(guest.job_id), tasks: None, component: None }).collect();
+        let Ok(jobs) = controller::list_jobs(&mut quick, &controller::request_jobs(&asked)) else { break };
+        // They may come back as soon as it is lent again.
+        let is_lent = node.ask(Ask::Look(OwnerLook {}))?.taken_ms == 0;
+        left.retain(|guest| {
+            let Some(view) = jobs.jobs.iter().find(|view| view.job.id.0 == guest.job_id) else { return false };
+            let went_on = is_lent || view.job.attempt.0 > guest.attempt;
+            let moved = view.job.moved.as_deref().filter(|moved| moved.attempt.0 >= guest.attempt);
+            let set_back = moved.filter(|moved| moved.course != Course::Continues);
+            let cause = |moved: &Move| format!(": {}", moved.cause());
+            let what = match view.job.state {
+                // What was saved of it has arrived there.
+                JobState::Running if went_on && handover::has_started(&view.job) => {
+                    let nodes = view.nodes.join(",");
+                    match set_back {
+                        Some(moved) => format!("{}: {}", moved.outcome(&format!(" on {nodes}")), moved.cause()),
+                        None => format!("goes on on {nodes}"),
+                    }
+                }
+                JobState::Running | JobState::Suspended => return true,
+                // No plan has looked at it yet, or the next one will.
+                JobState::Pending if view.last_evaluated.is_none() || started.elapsed() < PLACED_WITHIN => return true,
+                JobState::Pending => {
+                    let then = set_back.map(|moved| format!(", and then {}: {}", moved.outcome(""), moved.cause()));
+                    format!("waits for another node{}", then.unwrap_or_default())
+                }
+                JobState::Preempted => format!("has ended for good{}", set_back.map_or_else(String::new, cause)),
+                _ => "has ended".to_owned(),
+            };
+            out.line(&printable(&format!("Job {} of {} {what}.", guest.job_id, guest.user)));
+            out.flush();
+            false
+        });
+        thread::sleep(PAUSE);
+    }
+    for guest in left {
+        out.line(&printable(&format!("Job {} of {} is still being moved.", guest.job_id, guest.user)));
+    }
+    Ok(())
+}
+
+/// Who is on this machine: a table for each of its nodes, empty where nobody may ask or nothing runs.
+pub fn guests() -> String {
+    let Ok(names) = names(&cluster::dir()) else { return String::new() };
+    let answers = names.iter().filter_map(|name| NodeSocket::open(name).ok()?.ask(Ask::Look(OwnerLook {})).ok());
+    answers.map(|answer| table(&answer)).collect()
+}
+
+fn table(answer: &OwnerAnswer) -> String {
+    let part = match answer.gpus.len() {
+        0 => String::new(),
+        1 => format!("GPU {} ", array::show(&answer.gpus.iter().copied().collect())),
+        _ => format!("GPUs {} ", array::show(&answer.gpus.iter().copied().collect())),
+    };
+    let state = match (answer.taken_ms, answer.reason.as_str()) {
+        (0, _) => "lent".to_owned(),
+        (_, "") => format!("{part}taken back by its owner"),
+        (_, reason) => format!("{part}taken back by its owner: {reason}"),
+    };
+    let mut lines = vec![format!("{} on this machine, {state}", answer.node)];
+    if answer.guests.is_empty() {
+        lines.push("  nobody is here".to_owned());
+    } else {
+        lines.push(format!(
+            "  {:<8} {:<12} {:>11} {:>5} {:>8}  {}",
+            "JOB", "USER", "HERE FOR", "CPUS", "MEMORY", "DEVICES"
+        ));
+    }
+    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
+    lines.extend(answer.guests.iter().map(|guest| {
+        let since = match (guest.gone, guest.since_ms) {
+            (true, _) => "gone".to_owned(),
+            (_, 0) => "starting".to_owned(),
+            (_, ms) => time::long(now_ms.saturating_sub(ms) / 1000),
+        };
+        let (memory, devices) = (memory::exact(guest.memory_mib), guest.devices.join(" "));
+        format!("  {:<8} {:<12} {since:>11} {:>5} {memory:>8}  {devices}", guest.job_id, guest.user, guest.cpus)
+    }));
+    lines.iter().map(|line| format!("{}\n", printable(line.trim_end()))).collect()
+}
+
+/// The nodes of the cluster that have their daemon on this machine.
+pub(crate) fn names(dir: &Path) -> io::Result<Vec<String>> {
+    let files = fs::read_dir(dir.join(SOCKET_FOLDER))?.flatten().filter_map(|file| file.file_name().into_string().ok());
+    let mut names: Vec<String> =
+        files.filter_map(|name| Some(name.strip_prefix("owner-")?.strip_suffix(".sock")?.to_owned())).collect();
+    names.sort();
+    Ok(names)
+}
+
+/// A connection to a node daemon on this machine.
+pub(crate) struct NodeSocket {
+    node: String,
+    stream: UnixStream,
+    frames: Frames,
+}
+
+impl NodeSocket {
+    /// That of the one node on this machine, or of the one that is named.
+    pub(crate) fn find(named: Option<&str>) -> anyhow::Result<Self> {
+        let dir = cluster::dir();
+        let names = names(&dir).unwrap_or_default();
+        match (named, names.as_slice()) {
+            (Some(name), _) => Self::open(name),
+            (None, [one]) => Self::open(one),
+            (None, []) => bail!("no node daemon of the cluster in {} runs on this machine", dir.display()),
+            (None, many) => bail!("this machine has several nodes: name one with --node ({})", many.join(", ")),
+        }
+    }
+
+    fn open(node: &str) -> anyhow::Result<Self> {
+        let path = cluster::dir().join(SOCKET_FOLDER).join(gpun_proto::step::owner_socket_name(node));
+        let stream = by_folder(&path, UnixStream::connect)
+            .with_context(|| format!("the daemon of node {node} does not answer at {}", path.display()))?;
+        stream.set_read_timeout(Some(ANSWER_WAIT))?;
+        Ok(Self { node: node.to_owned(), stream, frames: Frames::default() })
+    }
+
+    pub(crate) fn ask(&mut self, ask: Ask) -> anyhow::Result<OwnerAnswer> {
+        let silent = || format!("the daemon of node {} does not answer", self.node);
+        self.stream.write_all(&frame(&OwnerAsk { ask: Some(ask) })).with_context(silent)?;
+        let mut buffer = [0; 4096];
+        loop {
+            if let Some(answer) = self.frames.next_message::<OwnerAnswer>()? {
+                return if answer.refused.is_empty() { Ok(answer) } else { Err(anyhow::Error::msg(answer.refused)) };
+            }
+            let got = self.stream.read(&mut buffer).with_context(silent)?;
+            if got == 0 {
+                bail!("the daemon of node {} closed the connection", self.node);
+            }
+            self.frames.push(buffer.get(..got).unwrap_or_default());
+        }
+    }
+}

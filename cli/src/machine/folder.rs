@@ -1,0 +1,60 @@
+//! The cluster's folder on this machine, and the files that users and jobs find in it.
+
+use std::{
+    fs,
+    io::Write,
+    path::{Path, PathBuf},
+};
+
+use anyhow::Context;
+
+use super::{links, nodefile};
+use crate::{args::Args, cluster};
+
+/// The folder that is meant, as an absolute path; it need not exist.
+///
+/// # Errors
+/// The present folder is gone.
+pub fn dir(args: &Args) -> anyhow::Result<PathBuf> {
+    let dir = args.get("--dir").map_or_else(cluster::dir, PathBuf::from);
+    std::path::absolute(&dir).with_context(|| format!("cannot resolve {}", dir.display()))
+}
+
+/// This machine's name up to the first dot.
+pub fn host_name() -> String {
+    let name = nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+    name.split('.').next().filter(|name| !name.is_empty()).unwrap_or("localhost").to_owned()
+}
+
+/// Writes a file so that a power cut leaves the old one or the new one.
+///
+/// # Errors
+/// It can't be written.
+pub fn write_whole(path: &Path, text: &str) -> std::io::Result<()> {
+    let new = path.with_extension("new");
+    let mut file = fs::File::create(&new)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(&new, path)?;
+    let folder = path.parent().unwrap_or(Path::new("/"));
+    fs::File::open(folder)?.sync_all()
+}
+
+/// Writes what people and jobs look for in the cluster's folder: commands, their manual, and a `slurm.conf`.
+pub(crate) fn write_programs(dir: &Path, host: &str) -> anyhow::Result<()> {
+    write_slurm_conf(dir, host)?;
+    links::install_for_jobs(&dir.join("bin"))?;
+    crate::man::write(&dir.join("share/man")).map(drop)
+}
+
+/// A file for programs that look for Slurm's configuration: `SLURM_CONF` names it in jobs.
+fn write_slurm_conf(dir: &Path, host: &str) -> anyhow::Result<()> {
+    let path = dir.join("slurm.conf");
+    let name = nodefile::cluster_name(dir).unwrap_or_else(|| "gpunion".to_owned());
+    let text = format!(
+        "# Written by `gpun up` for programs that look for this file. gpunion reads {} instead.\n\
+         ClusterName={name}\nSlurmctldHost={host}\n",
+        cluster::CONFIG_FILE
+    );
+    write_whole(&path, &text).with_context(|| format!("cannot write {}", path.display()))
+}

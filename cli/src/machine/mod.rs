@@ -1,0 +1,18 @@
+//! This machine's part of a cluster: its folder, its daemons and its service.
+
+pub(crate) mod backup;
+pub mod checks;
+pub(crate) mod controllers;
+pub mod daemon;
+pub mod eviction;
+pub mod folder;
+pub(crate) mod handover;
+pub(crate) mod hostnames;
+pub mod links;
+pub mod membership;
+pub mod nodefile;
+pub mod progress;
+pub(crate) mod service;
+pub mod slurmconf;
+pub mod start;
+pub mod stop;
