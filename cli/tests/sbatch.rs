@@ -184,8 +184,13 @@ fn a_controller_that_comes_back_gets_the_same_request_once() {
     let command = fake.command(&["sbatch", "-H", "--wrap", "true"]).stdout(std::process::Stdio::piped()).spawn();
     let child = command.unwrap();
     let (mut stream, _) = first.accept().unwrap();
-    let mut lost = vec![0; 4096];
-    assert!(stream.read(&mut lost).unwrap() > 0);
+    let (mut lost, mut buffer) = (Vec::<u8>::new(), [0; 4096]);
+    // The script follows the request id.
+    while !lost.windows(9).any(|window| window == b"#!/bin/sh") {
+        let read = stream.read(&mut buffer).unwrap();
+        assert!(read > 0);
+        lost.extend(&buffer[..read]);
+    }
     drop((stream, first));
     thread::sleep(Duration::from_millis(100));
     fake.listen();
