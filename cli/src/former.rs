@@ -12,11 +12,8 @@ pub mod allocation {
 pub mod command {
     pub use crate::command::controller as control;
 
-    pub mod checkpoint {
-        pub use crate::command::{
-            checkpoints::{LIST, list},
-            restore::{RESTORE, restore},
-        };
+    pub fn flags(name: &str) -> Option<Vec<&'static gpun_compat::option::Flag>> {
+        crate::command::catalog().flags(name)
     }
 
     pub mod down {
@@ -24,52 +21,48 @@ pub mod command {
     }
 
     pub mod drain {
-        pub use crate::{
-            command::resume::{RESUME, resume},
-            machine::eviction::{guests, send_all_away},
-        };
+        pub use crate::machine::eviction::{guests, send_all_away};
     }
 
     pub mod help {
         pub use crate::slurm::{SLURM_SPOKEN, slurm_version};
     }
 
-    pub mod import {
-        pub use crate::machine::slurmconf::import;
-    }
+    pub mod import {}
 
     pub mod join {
-        pub use crate::{
-            command::leave::{LEAVE, leave},
-            machine::membership::controllers,
-        };
+        pub use crate::machine::membership::controllers;
     }
 
     pub mod links {
-        pub use crate::{
-            command::install_links::{USAGE, run},
-            machine::links::*,
-        };
+        use std::path::Path;
+
+        use crate::{command::SLURM_NAMES, machine::links};
+
+        pub fn install(dir: &Path) -> anyhow::Result<Vec<&'static str>> {
+            links::install(dir, &SLURM_NAMES)
+        }
+
+        pub fn install_for_jobs(dir: &Path) -> anyhow::Result<Vec<&'static str>> {
+            links::install_for_jobs(dir, &SLURM_NAMES)
+        }
     }
 
     pub mod machines {
-        pub use crate::{
-            command::invite::{INVITE, invite},
-            machine::membership::{Invitation, change},
-        };
+        pub use crate::machine::membership::{Invitation, change};
     }
 
     pub mod man {
-        pub use crate::man::write;
+        pub fn write(dir: &std::path::Path) -> anyhow::Result<Vec<String>> {
+            crate::man::write(dir, &crate::command::catalog())
+        }
     }
 
     pub mod sbatch {
         pub use crate::job::request::{Failure, describe, own_limits, send, would_start};
     }
 
-    pub mod sinfo {
-        pub use crate::display::planned;
-    }
+    pub mod sinfo {}
 
     pub mod srun {
         pub use crate::step::program::on_each_node;
@@ -78,14 +71,11 @@ pub mod command {
     pub mod up {
         pub use crate::machine::{
             daemon::PAUSE,
-            folder::{dir, host_name, write_whole},
-            nodefile::wish,
+            folder::{host_name, write_whole},
             progress::Progress,
             start::start,
         };
     }
 
-    pub mod why {
-        pub use crate::job::named::shown_id;
-    }
+    pub mod why {}
 }

@@ -3,7 +3,7 @@
 //! `sbatch` is called in loops, so its start counts. There is no thread, no log set-up and no user directory on the way of
 //! a command; the controller is asked through [`gpun_proto::quick`].
 
-pub mod args;
+mod catalog;
 pub mod cluster;
 pub mod command;
 pub mod controller;

@@ -99,6 +99,7 @@ fn what_was_typed_comes_back_printable() {
         &["sbatch", "--\x1b[31m", "--wrap", "true"],
         &["sacctmgr", "\x1b[31m"],
         &["gpun", "\x1b[31m"],
+        &["gpun", "up", "--\x1b[31m"],
     ] {
         let got = fake.run(line);
         assert_ne!(got.status, 0, "{line:?}");

@@ -94,7 +94,12 @@ fn what_queries_refuse() {
         ("gpun nosuch", ran(2, "", "gpun: there is no command `nosuch`\nCommands are listed by `gpun --help`.\n")),
         (
             "gpun up --nods 2",
-            ran(2, "", "gpun up: there is no option --nods\nOptions are listed by `gpun up --help`.\n"),
+            ran(
+                2,
+                "",
+                "error: unexpected argument '--nods' found\n\n  tip: a similar argument exists: '--nodes'\n\nUsage: gpun up --nodes <N>\n\n\
+             For more information, try '--help'.\n",
+            ),
         ),
         (
             "gpun controller grow",

@@ -12,7 +12,6 @@ use gpun_proto::admission::Pass;
 use gpun_proto::pb::{self, FromNode, FromStep, OwnerAnswer, StepHello, from_step, owner_ask};
 use gpun_proto::seal::Session;
 use gpun_proto::step::frame;
-use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 

@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::bail;
+use clap::Args;
 use gpun_compat::text::printable::printable;
 use gpun_proto::core::{
     command::Act,
@@ -13,24 +14,26 @@ use gpun_proto::core::{
 };
 
 use crate::{
-    args::{Args, Opt, Usage},
+    catalog::examples,
     job::named::{act, look, named},
     out::Out,
 };
 
-#[doc(hidden)]
-pub use crate::former::command::checkpoint::*;
-
-/// Of `gpun checkpoint`.
-pub const USAGE: Usage = Usage {
-    command: "gpun checkpoint",
-    operands: "JOB",
-    count: (1, 1),
-    about: "Saves a running job. It stands still for a moment and runs on; if its node is lost, it goes on from there.\n\
-            `#GPUN --checkpoint=every=30m` in the script does so by itself.",
-    options: &[Opt { name: "--wait", value: None, help: "wait until it is saved; if it cannot be, say why and fail" }],
-    examples: &[("gpun checkpoint --wait 7", "before the power is switched off")],
-};
+/// Save a running job.
+///
+/// The job pauses for a moment and then continues. If its node is lost, it continues from this checkpoint. `#GPUN
+/// --checkpoint=every=30m` in the script does the same at intervals.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun checkpoint --wait 7", "before the power is switched off"),
+]))]
+pub struct Options {
+    /// The job's number
+    job: String,
+    /// Wait until the job is saved; if it cannot be, say why and fail
+    #[arg(long)]
+    wait: bool,
+}
 
 /// How long `--wait` waits, and between two looks.
 const SAVE_WAIT: Duration = Duration::from_secs(900);
@@ -40,9 +43,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// The job does not run, or is somebody else's.
-pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let (job, jobs) = named(args)?;
-    let before = args.has("--wait").then(|| look(job, &jobs)).transpose()?;
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let (job, jobs) = named(&args.job)?;
+    let before = args.wait.then(|| look(job, &jobs)).transpose()?;
     act(job, &Act::Save(jobs.clone()))?;
     let Some(before) = before else {
         out.line(&format!("A checkpoint of job {job} is asked for. If it cannot be taken, `gpun why {job}` says why."));

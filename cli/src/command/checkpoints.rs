@@ -2,31 +2,34 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use clap::Args;
 use gpun_compat::text::{memory, time};
 use gpun_proto::core::MemoryMib;
 
 use crate::{
-    args::{Args, Usage},
+    catalog::examples,
     job::named::{look, named},
     out::Out,
 };
 
-/// Of `gpun checkpoints`.
-pub const LIST: Usage = Usage {
-    command: "gpun checkpoints",
-    operands: "JOB",
-    count: (1, 1),
-    about: "Shows the checkpoints of a job: the last two are kept, until it ends.",
-    options: &[],
-    examples: &[("gpun checkpoints 7", "from where job 7 could go on")],
-};
+/// List the checkpoints of a job.
+///
+/// The last two are kept until the job ends.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun checkpoints 7", "from where job 7 could continue"),
+]))]
+pub struct Options {
+    /// The job's number
+    job: String,
+}
 
 /// Shows a job's checkpoints.
 ///
 /// # Errors
 /// There is no such job.
-pub fn list(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let (job, jobs) = named(args)?;
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let (job, jobs) = named(&args.job)?;
     let found = look(job, &jobs)?;
     let all: Vec<_> = (0..).map_while(|back| found.checkpoint.as_ref()?.back(back)).collect();
     if all.is_empty() {

@@ -3,42 +3,49 @@
 use std::path::Path;
 
 use anyhow::bail;
+use clap::Args;
 use gpun_proto::pb;
 use serde_json::json;
 
 use crate::{
-    args::{Args, Usage},
+    catalog::examples,
     cluster, controller,
     machine::{backup, controllers, daemon::Daemon},
     out::Out,
 };
 
-/// Of `gpun controller`.
-pub const USAGE: Usage = Usage {
-    command: "gpun controller",
-    operands: "list | add | remove N | backup FILE | restore FILE",
-    count: (1, 2),
-    about: "Lists the controllers of the cluster: who leads, and how far each has come.\n\
-            LAG is how many log entries a member has yet to apply.\n\
-            `add` starts one more on this machine, `remove` lets one leave. The cluster works as long as the larger part of\n\
-            them runs, so three outlive the loss of one, and five that of two.\n\
-            `backup` writes all that the cluster knows into one file while it runs: jobs, history, accounts, configuration and key.\n\
-            `restore` puts it into a folder without a cluster; `gpun up` starts that.",
-    options: &[],
-    examples: &[
-        ("gpun controller list --json", "for scripts"),
-        ("gpun controller add && gpun controller add", "from one to three"),
-        ("gpun controller backup /backup/gpunion.tar", "each night"),
-    ],
-};
+/// List, add and remove controllers; back up and restore the cluster.
+///
+/// `list` shows which controller leads; LAG is the number of log entries that a member has yet to apply. `add` starts one
+/// more on this machine, and `remove N` removes one. The cluster works while a majority runs: three controllers survive
+/// the failure of one, five that of two.
+///
+/// `backup FILE` writes jobs, history, accounts, configuration and key into one file while the cluster runs. `restore
+/// FILE` puts them into a folder without a cluster, and `gpun up` starts it.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun controller list --json", "for scripts"),
+    ("gpun controller add && gpun controller add", "from one controller to three"),
+    ("gpun controller backup /backup/gpunion.tar", "each night"),
+]))]
+pub struct Options {
+    /// list, add, remove, backup or restore
+    action: String,
+    /// The controller's number for remove, the file for backup and restore
+    #[arg(value_name = "N_OR_FILE")]
+    operand: Option<String>,
+    /// Print JSON; fields are added, never changed
+    #[arg(long)]
+    json: bool,
+}
 
 /// Lists the members.
 ///
 /// # Errors
 /// Nobody answers, or there is no such action.
-pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let action = &args.operands[0];
-    match (action.as_str(), args.operands.get(1)) {
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let action = &args.action;
+    match (action.as_str(), &args.operand) {
         ("list", None) => {}
         ("add", None) => return controllers::add(out),
         ("remove", Some(number)) => return controllers::remove(number, out),
@@ -58,7 +65,7 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
     }
     let newest = members.iter().map(|member| member.last_log_index).max().unwrap_or(0);
     let lag = |member: &pb::Member| newest.saturating_sub(member.applied_index);
-    if args.has("--json") {
+    if args.json {
         let list: Vec<_> = members
             .iter()
             .map(|m| {

@@ -2,42 +2,49 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use clap::Args;
 use gpun_compat::text::{hostlist, printable::printable};
 use gpun_proto::core::gpu::Model;
 use serde_json::{Value, json};
 
 use crate::{
-    args::{Args, Usage},
+    catalog::examples,
     controller,
     gpus::{Device, all, or_dash, table},
     out::Out,
 };
 
-/// Of `gpun devices`.
-pub const USAGE: Usage = Usage {
-    command: "gpun devices",
-    operands: "[NODE...]",
-    count: (0, usize::MAX),
-    about: "Shows the GPUs that nodes have found, and which nodes can take each other's jobs.\n\
-            TYPE is what --gres=gpu:TYPE:COUNT asks for, and GPU the number in SLURM_JOB_GPUS and `gpun drain --gpu`. GPUs of a node\n\
-            with the same LINK are connected by NVLink or XGMI.",
-    options: &[],
-    examples: &[("gpun devices", "all of the cluster"), ("gpun devices --json lab1", "one node's, for scripts")],
-};
+/// Show the GPUs of the nodes, and which nodes can take each other's jobs.
+///
+/// TYPE is what --gres=gpu:TYPE:COUNT asks for, and GPU is the number in SLURM_JOB_GPUS and in `gpun drain --gpu`. GPUs
+/// of a node with the same LINK are connected by NVLink or XGMI.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun devices", "the whole cluster"),
+    ("gpun devices --json lab1", "one node, for scripts"),
+]))]
+pub struct Options {
+    /// Show only these nodes
+    #[arg(value_name = "NODE")]
+    nodes: Vec<String>,
+    /// Print JSON; fields are added, never changed
+    #[arg(long)]
+    json: bool,
+}
 
 /// Asks and prints.
 ///
 /// # Errors
 /// Nobody answers, or there is no such node.
-pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let (nodes, _) = controller::list_nodes(&mut controller::connect()?, args.operands.clone())?;
-    if let Some(name) = args.operands.iter().find(|name| nodes.iter().all(|view| view.node.name != **name)) {
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let (nodes, _) = controller::list_nodes(&mut controller::connect()?, args.nodes.clone())?;
+    if let Some(name) = args.nodes.iter().find(|name| nodes.iter().all(|view| view.node.name != **name)) {
         anyhow::bail!("there is no node {name}; `sinfo -N` lists them");
     }
     let devices = all(&nodes);
     let problems =
         nodes.iter().filter_map(|view| Some((view.node.name.as_str(), view.node.inventory.gpu_problem.as_deref()?)));
-    if args.has("--json") {
+    if args.json {
         let gpus: Vec<Value> = devices.iter().map(Device::json).collect();
         out.line(&json!({ "gpus": gpus, "problems": problems.collect::<BTreeMap<_, _>>() }).to_string());
         return Ok(0);

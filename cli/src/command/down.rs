@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, bail};
+use clap::Args;
 use gpun_proto::{
     core::{
         Outcome,
@@ -20,12 +21,13 @@ use gpun_proto::{
 use serde_json::json;
 
 use crate::{
-    args::{Args, Opt, Usage},
+    catalog::examples,
     cluster, controller,
     machine::{
         daemon::{self, Daemon},
-        eviction, folder, service,
-        stop::{REASON, stop},
+        eviction,
+        folder::Folder,
+        service, stop,
     },
     out::{Out, complain},
 };
@@ -33,29 +35,28 @@ use crate::{
 #[doc(hidden)]
 pub use crate::former::command::down::*;
 
-/// Of `gpun down`.
-pub const USAGE: Usage = Usage {
-    command: "gpun down",
-    operands: "",
-    count: (0, 0),
-    about: "Stops the cluster on this machine; nothing that was accepted is lost.\n\
-            Running jobs are put back into the queue first (those with --no-requeue are cancelled), so that they start\n\
-            again after the next `gpun up`. With --keep-jobs they run on without their daemons, and `gpun up` finds them\n\
-            again.",
-    options: &[
-        Opt { name: "--dir", value: Some("DIR"), help: "the cluster's folder (GPUN_DIR, else /var/lib/gpunion)" },
-        Opt { name: "--keep-jobs", value: None, help: "let running jobs go on" },
-        Opt {
-            name: "--service",
-            value: None,
-            help: "for systemd: as --keep-jobs, but at a shutdown the jobs are saved and sent elsewhere first",
-        },
-    ],
-    examples: &[
-        ("gpun down", "stop it"),
-        ("gpun down --keep-jobs && gpun up", "restart the daemons; jobs notice nothing"),
-    ],
-};
+/// Stop the cluster on this machine; no accepted job is lost.
+///
+/// Running jobs are requeued first and start again after the next `gpun up`; those with --no-requeue are cancelled. With
+/// --keep-jobs they keep running without their daemons, and `gpun up` finds them again.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun down", "stop the cluster"),
+    ("gpun down --keep-jobs && gpun up", "restart the daemons; jobs are not disturbed"),
+]))]
+pub struct Options {
+    #[command(flatten)]
+    dir: Folder,
+    /// Leave running jobs running
+    #[arg(long)]
+    keep_jobs: bool,
+    /// For systemd: like --keep-jobs, but at a shutdown the jobs are saved and moved first
+    #[arg(long)]
+    service: bool,
+    /// Print JSON; fields are added, never changed
+    #[arg(long)]
+    json: bool,
+}
 
 /// How long running jobs may take to end: KillWait and more.
 const JOBS_WAIT: Duration = Duration::from_secs(90);
@@ -68,12 +69,12 @@ const PAUSE: Duration = Duration::from_millis(50);
 ///
 /// # Errors
 /// Jobs or daemons do not end in time; the message says what to do.
-pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let dir = folder::dir(args)?;
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let dir = args.dir.path()?;
     if !dir.exists() {
         bail!("there is no cluster in {}", dir.display());
     }
-    let for_service = args.has("--service");
+    let for_service = args.service;
     if for_service && !service::is_being_stopped() {
         return Ok(0);
     }
@@ -84,11 +85,11 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
     let controllers = Daemon::controllers(&dir);
     let running = controllers.iter().any(|daemon| daemon.pid().is_some());
     let mut requeued = 0;
-    if running && !args.has("--keep-jobs") && !for_service {
+    if running && !args.keep_jobs && !for_service {
         requeued = clear(&dir).context("running jobs can't be put back; `gpun down --keep-jobs` stops without that")?;
     }
-    let stopped = stop(&dir)?;
-    if args.has("--json") {
+    let stopped = stop::stop(&dir)?;
+    if args.json {
         out.line(&json!({ "dir": dir, "stopped": stopped, "requeued": requeued }).to_string());
     } else if stopped == 0 {
         out.line(&format!("nothing was running in {}", dir.display()));
@@ -106,7 +107,7 @@ fn clear(dir: &Path) -> anyhow::Result<usize> {
     quick.set_timeout(Some(ANSWER_WAIT))?;
     let (nodes, _) = controller::list_nodes(&mut quick, Vec::new())?;
     for view in nodes.iter().filter(|view| view.node.drain.is_none()) {
-        let change = NodeChange::Drain { reason: REASON.to_owned() };
+        let change = NodeChange::Drain { reason: stop::REASON.to_owned() };
         let drained = controller::act(&mut quick, &Act::UpdateNode { name: view.node.name.clone(), change })?;
         if let Outcome::Refused(why) = drained {
             bail!("node {} can't be drained: {why}", view.node.name);

@@ -2,52 +2,56 @@
 //!
 //! It speaks with the node daemon on this machine alone: the controller may be out of reach.
 
-use std::{
-    io::{Read, Write},
-    time::Instant,
-};
+use std::time::Instant;
 
 use anyhow::{Context, bail};
+use clap::Args;
 use gpun_compat::text::{array, time};
 use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain, OwnerLeave, owner_ask::Ask};
 
 use crate::{
-    args::{Args, Opt, Usage},
-    machine::eviction::{GRACE_S, NodeSocket, follow, wait_while},
+    catalog::examples,
+    machine::eviction::{GRACE_S, WhichNode, follow, wait_while},
     out::Out,
 };
 
 #[doc(hidden)]
 pub use crate::former::command::drain::*;
 
-pub(crate) const NODE: Opt =
-    Opt { name: "--node", value: Some("NAME"), help: "which, where the cluster has several nodes on this machine" };
-
-/// Of `gpun drain`.
-pub const USAGE: Usage = Usage {
-    command: "gpun drain",
-    operands: "",
-    count: (0, 0),
-    about: "Takes this machine back from the cluster, also when no controller can be reached.\n\
-            No new jobs come. Those that run end in their own time; with --now they are saved and go on elsewhere, and the\n\
-            machine is free within seconds; with --kill they end at once, and start again elsewhere. `gpun resume` lends the\n\
-            machine again. For root, and the group that `owners` in gpund.toml names.",
-    options: &[
-        Opt { name: "--now", value: None, help: "save the jobs that run, and have them go on elsewhere" },
-        Opt { name: "--kill", value: None, help: "end them at once, whatever is lost" },
-        Opt { name: "--gpu", value: Some("LIST"), help: "only these GPUs, such as 0,2-3; jobs without them stay" },
-        Opt { name: "--grace", value: Some("TIME"), help: "with --now: how long saving may take, such as 30s (60s)" },
-        Opt { name: "--for", value: Some("TIME"), help: "lend the machine again by itself after that, such as 2h" },
-        Opt { name: "--reason", value: Some("TEXT"), help: "shown to those who wonder where the node is" },
-        NODE,
-    ],
-    examples: &[
-        ("gpun drain --now", "I need my machine"),
-        ("gpun drain --now --for 2h --reason lecture", "until after the lecture"),
-        ("gpun drain --now --gpu 0", "one GPU is enough for me"),
-        ("gpun drain", "let the guests finish"),
-    ],
-};
+/// Take this machine back from the cluster, even if no controller can be reached.
+///
+/// No new jobs start, and running jobs finish. With --now they are saved and continue elsewhere; with --kill they end at
+/// once and start again elsewhere. `gpun resume` lends the machine again. For root and the group that `owners` in
+/// gpund.toml names.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun drain --now", "take the machine back now"),
+    ("gpun drain --now --for 2h --reason lecture", "until after the lecture"),
+    ("gpun drain --now --gpu 0", "take back one GPU"),
+    ("gpun drain", "let the running jobs finish"),
+]))]
+pub struct Options {
+    /// Save the running jobs, so that they continue elsewhere
+    #[arg(long)]
+    now: bool,
+    /// End the running jobs at once; their unsaved work is lost
+    #[arg(long)]
+    kill: bool,
+    /// Take only these GPUs, such as 0,2-3; jobs that do not use them stay
+    #[arg(long, value_name = "LIST")]
+    gpu: Option<String>,
+    /// With --now: how long saving may take, such as 30s (default 60s)
+    #[arg(long, value_name = "TIME")]
+    grace: Option<String>,
+    /// Lend the machine again after this time, such as 2h
+    #[arg(long = "for", value_name = "TIME")]
+    span: Option<String>,
+    /// Shown by `sinfo -R`
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+    #[command(flatten)]
+    node: WhichNode,
+}
 
 /// GPUs that one machine may have.
 const GPUS_MAX: usize = 1024;
@@ -55,28 +59,28 @@ const GPUS_MAX: usize = 1024;
 ///
 /// # Errors
 /// The node daemon cannot be reached, or refuses.
-pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let leave = match (args.has("--now"), args.has("--kill")) {
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let leave = match (args.now, args.kill) {
         (true, true) => bail!("--now saves the jobs and --kill does not: choose one"),
         (true, false) => OwnerLeave::Saved,
         (false, true) => OwnerLeave::Killed,
         (false, false) => OwnerLeave::Stay,
     };
-    let span = |name, usual| {
-        args.get(name).map_or(Ok(usual), |text| {
+    let span = |name, text: &Option<String>, usual| {
+        text.as_deref().map_or(Ok(usual), |text| {
             time::span(text)
                 .with_context(|| format!("{name}={text}: a time is a number with s, m, h or d, such as 30s"))
         })
     };
     let drain = OwnerDrain {
         leave: leave.into(),
-        within_s: span("--grace", GRACE_S)?,
-        for_s: span("--for", 0)?,
-        reason: args.get("--reason").unwrap_or_default().to_owned(),
-        gpus: args.get("--gpu").map(gpus).transpose()?.unwrap_or_default(),
+        within_s: span("--grace", &args.grace, GRACE_S)?,
+        for_s: span("--for", &args.span, 0)?,
+        reason: args.reason.as_deref().unwrap_or_default().to_owned(),
+        gpus: args.gpu.as_deref().map(gpus).transpose()?.unwrap_or_default(),
     };
     let started = Instant::now();
-    let mut node = NodeSocket::find(args.get("--node"))?;
+    let mut node = args.node.connect()?;
     let mut now = node.ask(Ask::Drain(drain))?;
     let guests: Vec<Guest> = now.guests.iter().filter(|guest| guest.in_the_way).cloned().collect();
     let what = what(&now);

@@ -7,53 +7,53 @@ use std::{
 };
 
 use anyhow::{Context, bail};
+use clap::Args;
 use gpun_compat::slurmconf::Fate;
 use serde_json::json;
 
 use crate::{
-    args::{Args, Opt, Usage},
+    catalog::examples,
     machine::slurmconf::import,
     out::{Out, complain},
 };
 
-#[doc(hidden)]
-pub use crate::former::command::import::*;
-
-/// Of `gpun import`.
-pub const USAGE: Usage = Usage {
-    command: "gpun import",
-    operands: "SLURM.CONF",
-    count: (1, 1),
-    about: "Makes a gpunion.toml of a slurm.conf, of what it includes, and of the gres.conf beside it.\n\
-            Prints it, or writes it with -o. What could not be carried over is said on standard error, line by line, with what to\n\
-            do instead; nothing is left out in silence.",
-    options: &[
-        Opt { name: "-o", value: Some("FILE"), help: "write the result there; a file that is there is not replaced" },
-        Opt {
-            name: "--gres",
-            value: Some("FILE"),
-            help: "take generic resources from there, not from gres.conf beside it",
-        },
-    ],
-    examples: &[
-        ("gpun import /etc/slurm/slurm.conf", "look at what comes out"),
-        ("gpun import /etc/slurm/slurm.conf -o /etc/gpunion/gpunion.toml", "keep it"),
-        ("gpun up --dir /tmp/c --import slurm.conf", "try the cluster here, with virtual nodes of its sizes"),
-    ],
-};
+/// Make a gpunion.toml from a slurm.conf, the files that it includes, and the gres.conf beside it.
+///
+/// Prints the result, or writes it with -o. Each line that cannot be carried over is reported on standard error, with
+/// what to do instead.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun import /etc/slurm/slurm.conf", "look at the result"),
+    ("gpun import /etc/slurm/slurm.conf -o /etc/gpunion/gpunion.toml", "keep it"),
+    ("gpun up --dir /tmp/c --import slurm.conf", "try it here, with virtual nodes"),
+]))]
+pub struct Options {
+    /// Slurm's configuration
+    #[arg(value_name = "SLURM.CONF")]
+    conf: String,
+    /// Write the result to this file, which must not exist
+    #[arg(short, value_name = "FILE")]
+    output: Option<String>,
+    /// Read this file instead of the gres.conf beside SLURM.CONF
+    #[arg(long, value_name = "FILE")]
+    gres: Option<String>,
+    /// Print JSON; fields are added, never changed
+    #[arg(long)]
+    json: bool,
+}
 
 /// Prints or writes the result, and the report.
 ///
 /// # Errors
 /// A file can't be read or written; the message names file and line.
-pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let conf = PathBuf::from(&args.operands[0]);
-    let made = import(&conf, args.get("--gres").map(Path::new))?;
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let conf = PathBuf::from(&args.conf);
+    let made = import(&conf, args.gres.as_deref().map(Path::new))?;
     let toml = made.to_toml(&conf.to_string_lossy());
-    if let Some(file) = args.get("-o") {
+    if let Some(file) = args.output.as_deref() {
         write_new(Path::new(file), &toml)?;
     }
-    if args.has("--json") {
+    if args.json {
         let notes = made.notes.iter().map(|note| {
             let fate = match note.fate {
                 Fate::Carried => "carried",
@@ -67,7 +67,7 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
         out.line(&json!({ "toml": toml, "notes": notes }).to_string());
         return Ok(0);
     }
-    if args.get("-o").is_none() {
+    if args.output.as_deref().is_none() {
         out.text(&toml);
     }
     made.report().lines().for_each(complain);

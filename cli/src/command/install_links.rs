@@ -2,35 +2,36 @@
 
 use std::path::PathBuf;
 
+use clap::Args;
 use serde_json::json;
 
 use super::SLURM_NAMES;
-use crate::{
-    args::{Args, Usage},
-    machine::links::install,
-    out::Out,
-};
+use crate::{catalog::examples, machine::links::install, out::Out};
 
-/// Of `gpun install-links`.
-pub const USAGE: Usage = Usage {
-    command: "gpun install-links",
-    operands: "DIR",
-    count: (1, 1),
-    about: "Makes links with Slurm's command names (sbatch, squeue, ...) to this program in DIR.\n\
-            gpun is among them. Where other users cannot reach this program, it is copied to DIR first.\n\
-            A file in DIR that is no link to gpun is left alone, and said.",
-    options: &[],
-    examples: &[("gpun install-links /usr/local/bin", "every user has sbatch, squeue and the others on the PATH")],
-};
+/// Make links with Slurm's command names (sbatch, squeue and so on) to this program.
+///
+/// A link named gpun is among them. If other users cannot reach this program, it is copied to DIR first. A file in DIR
+/// that is not a link to gpun is left alone and reported.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun install-links /usr/local/bin", "put the commands on every user's PATH"),
+]))]
+pub struct Options {
+    /// The folder for the links
+    dir: String,
+    /// Print JSON; fields are added, never changed
+    #[arg(long)]
+    json: bool,
+}
 
 /// Makes the links.
 ///
 /// # Errors
 /// The folder can't be written, or a name is taken by something else.
-pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let dir = PathBuf::from(&args.operands[0]);
-    let made = install(&dir)?;
-    if args.has("--json") {
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let dir = PathBuf::from(&args.dir);
+    let made = install(&dir, &SLURM_NAMES)?;
+    if args.json {
         out.line(&json!({ "dir": dir, "made": made, "names": SLURM_NAMES }).to_string());
     } else {
         out.line(&format!("{} of {} links made in {}", made.len(), SLURM_NAMES.len() + 1, dir.display()));

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use anyhow::Context;
+use clap::Args;
 use gpun_compat::text::time;
 use gpun_proto::{
     core::{Digest, command::Act, machine::Role},
@@ -13,27 +14,30 @@ use gpun_proto::{
 use rand::{TryRngCore, rngs::OsRng};
 
 use crate::{
-    args::{Args, Opt, Usage},
+    catalog::examples,
     cluster, controller,
     machine::membership::{Invitation, SECRET_BYTES, change},
     out::{Out, complain},
 };
 
-/// Of `gpun invite`.
-pub const INVITE: Usage = Usage {
-    command: "gpun invite",
-    operands: "",
-    count: (0, 0),
-    about: "Prints a command that brings another machine into this cluster, once.\n\
-            Such a machine is lent: it runs jobs, and its owner takes it back at any moment with `gpun drain --now`. Root there can\n\
-            do nothing in the cluster but with the jobs that it runs. With --submit people work there as here: use it for machines\n\
-            whose root you trust as much as your own.",
-    options: &[
-        Opt { name: "--submit", value: None, help: "users of that machine may submit jobs and ask for all" },
-        Opt { name: "--for", value: Some("TIME"), help: "how long the invitation holds, such as 2d (1h)" },
-    ],
-    examples: &[("gpun invite", "for the machine of a lab"), ("gpun invite --submit --for 1d", "for a login node")],
-};
+/// Print a command with which one other machine joins this cluster.
+///
+/// That machine is lent: it runs jobs, and its owner can take it back at any moment with `gpun drain --now`. Root there
+/// can act only on the jobs that it runs. With --submit its users work there as they do here: use that only for machines
+/// whose root you trust as much as your own.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun invite", "for the machine of a lab"),
+    ("gpun invite --submit --for 1d", "for a login node"),
+]))]
+pub struct Options {
+    /// Let users of that machine submit jobs and query the cluster
+    #[arg(long)]
+    submit: bool,
+    /// How long the invitation is valid, such as 2d (default 1h)
+    #[arg(long = "for", value_name = "TIME")]
+    span: Option<String>,
+}
 
 /// How long an invitation holds, in seconds.
 pub(crate) const VALID_S: u64 = 3600;
@@ -42,10 +46,10 @@ pub(crate) const VALID_S: u64 = 3600;
 ///
 /// # Errors
 /// The caller is not root, or no controller answers.
-pub fn invite(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let valid = args.get("--for").map_or(Some(VALID_S), time::span).and_then(|span| u32::try_from(span).ok());
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let valid = args.span.as_deref().map_or(Some(VALID_S), time::span).and_then(|span| u32::try_from(span).ok());
     let valid_s = valid.filter(|span| *span > 0).context("--for: a time is a number with s, m, h or d, such as 2h")?;
-    let role = if args.has("--submit") { Role::Submit } else { Role::Provider };
+    let role = if args.submit { Role::Submit } else { Role::Provider };
     let public = cluster::dir().join(CLUSTER_PUBLIC_FILE);
     let cluster = PublicKey::read(&public)
         .with_context(|| format!("cannot read {}: invite from a machine with a controller", public.display()))?;

@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
+use clap::Args;
 use gpun_proto::{
     core::machine::is_name,
     folders::{BADGE_FILE, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE},
@@ -17,12 +18,13 @@ use gpun_proto::{
 };
 
 use crate::{
-    args::{Args, Opt, Usage},
+    catalog::examples,
     cluster,
     machine::{
-        checks, folder,
-        membership::{Invitation, JOINED_FILE, controllers},
-        nodefile::{self, Wish},
+        checks,
+        folder::{self, Folder},
+        membership::{self, Invitation, JOINED_FILE},
+        nodefile::{NodeSize, Wish},
         service, start,
     },
     out::{Out, complain},
@@ -31,35 +33,30 @@ use crate::{
 #[doc(hidden)]
 pub use crate::former::command::join::*;
 
-/// Of `gpun join`.
-pub const USAGE: Usage = Usage {
-    command: "gpun join",
-    operands: "INVITATION",
-    count: (1, 1),
-    about: "Makes this machine a node of a cluster; root of the cluster's controller gets the invitation by `gpun invite`.\n\
-            Jobs come as soon as it is there. `gpun drain --now` takes the machine back at any moment, `gpun leave` for good.\n\
-            Guests run under their own user numbers, and need their home folders here as on the machine where they submit. The\n\
-            service is enabled, so the node comes back after a reboot.",
-    options: &[
-        Opt { name: "--dir", value: Some("DIR"), help: "the cluster's folder here (GPUN_DIR, else /var/lib/gpunion)" },
-        Opt { name: "--name", value: Some("NAME"), help: "what the node is called (this machine's name)" },
-        Opt { name: "--cpus", value: Some("C"), help: "CPUs to lend, instead of all" },
-        Opt {
-            name: "--mem",
-            value: Some("MB"),
-            help: "memory to lend in MiB, or with a unit such as 64G, instead of all",
-        },
-        Opt {
-            name: "--gres",
-            value: Some("GRES"),
-            help: "NAME:TYPE:COUNT[:FILES], FILES being a device each; may be repeated",
-        },
-    ],
-    examples: &[
-        ("gpun join 10.0.0.5:6817/5c0f...", "all of this machine"),
-        ("gpun join 10.0.0.5:6817/5c0f... --cpus 16 --mem 64G --gres gpu:a100:2:/dev/nvidia[0-1]", "a part of it"),
-    ],
-};
+/// Make this machine a node of a cluster.
+///
+/// Jobs can start here at once. `gpun drain --now` takes the machine back at any moment, and `gpun leave` for good.
+/// Guests run under their own user numbers, and need their home folders here as on the machine where they submit. The
+/// service is enabled, so the node returns after a reboot.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun join 10.0.0.5:6817/5c0f...", "lend all of this machine"),
+    ("gpun join 10.0.0.5:6817/5c0f... --cpus 16 --mem 64G --gres gpu:a100:2:/dev/nvidia[0-1]", "lend a part of it"),
+]))]
+pub struct Options {
+    /// What `gpun invite` printed on the controller's machine
+    invitation: String,
+    #[command(flatten)]
+    dir: Folder,
+    /// The node's name (default: this machine's)
+    #[arg(long, value_name = "NAME")]
+    name: Option<String>,
+    #[command(flatten)]
+    size: NodeSize,
+    /// Print JSON; fields are added, never changed
+    #[arg(long)]
+    json: bool,
+}
 
 /// What an owner has to know of a machine that has joined.
 const OPENED: &str = "
@@ -79,15 +76,15 @@ const ANSWER_WAIT: Duration = Duration::from_secs(30);
 ///
 /// # Errors
 /// The invitation does not hold, or the node does not start.
-pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let wish = nodefile::wish(args)?;
-    let invitation = Invitation::parse(&args.operands[0])
-        .context("that is no invitation: copy the whole line that `gpun invite` printed")?;
-    let dir = folder::dir(args)?;
-    let name = args.get("--name").map_or_else(folder::host_name, str::to_owned);
-    ensure!(is_name(&name), "{name} is no name for a node: it is made of letters, digits, '-', '_' and '.'");
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let wish = args.size.wish(None)?;
+    let invitation = Invitation::parse(&args.invitation)
+        .context("that is not an invitation: copy the whole line that `gpun invite` printed")?;
+    let dir = args.dir.path()?;
+    let name = args.name.as_deref().map_or_else(folder::host_name, str::to_owned);
+    ensure!(is_name(&name), "{name} is not a valid name for a node: use letters, digits, '-', '_' and '.'");
     let config = dir.join(cluster::CONFIG_FILE);
-    if controllers(&dir)?.is_none() {
+    if membership::controllers(&dir)?.is_none() {
         ensure!(
             !dir.join(CLUSTER_KEY_FILE).exists() && !config.exists(),
             "{} has a cluster of its own: name another folder with --dir",
@@ -105,8 +102,9 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
     } else {
         complain(&format!("gpun join: this machine has joined already, with {}; its node is started", dir.display()));
     }
-    let status = start::start(&dir, None, &name, args.has("--json"), out)?;
-    if !args.has("--json") {
+    folder::write_programs(&dir, &name, &super::catalog())?;
+    let status = start::start(&dir, None, &name, args.json, out)?;
+    if !args.json {
         out.text(OPENED);
     }
     out.flush();

@@ -6,10 +6,11 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
+use clap::Args;
 use gpun_proto::core::command::Act;
 
 use crate::{
-    args::{Args, Opt, Usage},
+    catalog::examples,
     cluster, controller,
     machine::{
         daemon::{self, Daemon},
@@ -20,29 +21,31 @@ use crate::{
     out::{Out, complain},
 };
 
-/// Of `gpun leave`.
-pub const LEAVE: Usage = Usage {
-    command: "gpun leave",
-    operands: "",
-    count: (0, 0),
-    about: "Takes this machine out of the cluster that it has joined, and everything away that the cluster had here.\n\
-            Jobs that run are saved first and go on elsewhere.",
-    options: &[Opt { name: "--force", value: None, help: "also where jobs can't be saved or no controller answers" }],
-    examples: &[("gpun leave", "the machine goes back to its lab")],
-};
+/// Take this machine out of the cluster that it has joined.
+///
+/// Running jobs are saved first and continue elsewhere. Then all that the cluster had here is removed.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun leave", "return the machine to its lab"),
+]))]
+pub struct Options {
+    /// Leave even if jobs cannot be saved or no controller answers
+    #[arg(long)]
+    force: bool,
+}
 
 /// Leaves the cluster.
 ///
 /// # Errors
 /// Jobs can't be saved, or no controller answers.
-pub fn leave(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
     ensure!(
         controllers(&dir)?.is_some(),
         "this machine has not joined a cluster with {}: `gpun down` stops one of its own",
         dir.display()
     );
-    let force = args.has("--force");
+    let force = args.force;
     let forgive = |what: &str, done: anyhow::Result<()>| match done {
         Err(error) if force => {
             complain(&format!("gpun leave: {what}: {error:#}"));

@@ -1,39 +1,38 @@
 //! `gpun machines`: the machines of the cluster, and the removal of one.
 
 use anyhow::bail;
+use clap::Args;
 use gpun_compat::text::moment;
 use gpun_proto::{core::command::Act, pb};
 use jiff::tz::TimeZone;
 
-use crate::{
-    args::{Args, Usage},
-    controller,
-    machine::membership::change,
-    out::Out,
-};
+use crate::{catalog::examples, controller, machine::membership, out::Out};
 
 #[doc(hidden)]
 pub use crate::former::command::machines::*;
 
-/// Of `gpun machines`.
-pub const USAGE: Usage = Usage {
-    command: "gpun machines",
-    operands: "[remove NAME]",
-    count: (0, 2),
-    about: "Lists the machines that belong to the cluster.\n\
-            `remove` shuts one out at once, wherever it is: it gets no more jobs and is not listened to. Those that run there start\n\
-            elsewhere when the node has been silent for as long as any other. On the machine itself `gpun leave` is kinder.",
-    options: &[],
-    examples: &[("gpun machines remove lab-gpu3", "its root can't be trusted any more")],
-};
+/// List the machines of the cluster, or remove one.
+///
+/// `remove NAME` shuts a machine out at once: it gets no more jobs, and its messages are refused. Its jobs start
+/// elsewhere after the usual timeout for a silent node. On the machine itself use `gpun leave`, which saves them.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun machines remove lab-gpu3", "the machine is compromised"),
+]))]
+pub struct Options {
+    /// remove; without it the machines are listed
+    action: Option<String>,
+    /// The machine to remove
+    name: Option<String>,
+}
 
 /// Lists the machines, or removes one.
 ///
 /// # Errors
 /// No controller answers, or the caller may not.
-pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let mut quick = controller::connect()?;
-    match (args.operands.first().map(String::as_str), args.operands.get(1)) {
+    match (args.action.as_deref(), &args.name) {
         (None, _) => {
             let machines = quick.show_members(&pb::ShowMembersRequest {})?.machines;
             let widest = machines.iter().map(|one| one.name.len()).max().unwrap_or(0).max(4);
@@ -45,7 +44,7 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
             }
         }
         (Some("remove"), Some(name)) => {
-            change(&mut quick, &Act::Dismiss { name: name.clone() })?;
+            membership::change(&mut quick, &Act::Dismiss { name: name.clone() })?;
             out.line(&format!("{name} does not belong to the cluster any more"));
         }
         (Some("remove"), None) => bail!("`gpun machines remove` needs a name, as `gpun machines` has it"),

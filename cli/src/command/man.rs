@@ -3,46 +3,47 @@
 use std::{fs, path::PathBuf};
 
 use anyhow::Context;
+use clap::Args;
 use serde_json::json;
 
-use crate::{
-    args::{Args, Opt, Usage},
-    man::{self, write},
-    out::Out,
-};
+use crate::{catalog::examples, man, out::Out};
 
 #[doc(hidden)]
 pub use crate::former::command::man::*;
 
-/// Of `gpun man`.
-pub const USAGE: Usage = Usage {
-    command: "gpun man",
-    operands: "DIR",
-    count: (1, 1),
-    about: "Writes the manual pages of every command and file below DIR, as DIR/man1/sbatch.1 and so on.\n\
-            `gpun up` does it for DIR/share/man of the cluster's folder, which man(1) finds by itself where DIR/bin is on the\n\
-            PATH.",
-    options: &[Opt {
-        name: "--options-list",
-        value: Some("FILE"),
-        help: "renew the list of Slurm's options in this document too (for developers)",
-    }],
-    examples: &[("gpun man /usr/local/share/man", "every user has `man sbatch`")],
-};
+/// Write the manual pages, as DIR/man1/sbatch.1 and so on.
+///
+/// `gpun up` writes them to share/man in the cluster's folder, where man(1) finds them if the cluster's bin is on the
+/// PATH.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun man /usr/local/share/man", "give every user man sbatch"),
+]))]
+pub struct Options {
+    /// The folder for the pages
+    dir: String,
+    /// Also renew the list of Slurm's options in this document; for developers
+    #[arg(long, value_name = "FILE")]
+    options_list: Option<String>,
+    /// Print JSON; fields are added, never changed
+    #[arg(long)]
+    json: bool,
+}
 
 /// Writes the pages.
 ///
 /// # Errors
 /// A file can't be written.
-pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let dir = PathBuf::from(&args.operands[0]);
-    let files = write(&dir)?;
-    if let Some(document) = args.get("--options-list") {
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let dir = PathBuf::from(&args.dir);
+    let catalog = super::catalog();
+    let files = man::write(&dir, &catalog)?;
+    if let Some(document) = args.options_list.as_deref() {
         let text = fs::read_to_string(document).with_context(|| format!("cannot read {document}"))?;
-        let text = man::support::replace_in(&text).with_context(|| document.to_owned())?;
+        let text = man::support::replace_in(&text, &catalog).with_context(|| document.to_owned())?;
         fs::write(document, text).with_context(|| format!("cannot write {document}"))?;
     }
-    if args.has("--json") {
+    if args.json {
         out.line(&json!({ "dir": dir, "files": files }).to_string());
     } else {
         out.line(&format!("{} pages written to {}", files.len(), dir.display()));

@@ -1,7 +1,7 @@
 //! The commands, each in its own file, and which of them is meant.
 
 pub mod checkpoint;
-pub mod checkpoints;
+mod checkpoints;
 pub mod completion;
 pub mod controller;
 mod devices;
@@ -10,15 +10,15 @@ pub mod down;
 pub mod drain;
 pub mod help;
 pub mod import;
-pub mod install_links;
-pub mod invite;
+mod install_links;
+mod invite;
 pub mod join;
 pub mod later;
-pub mod leave;
+mod leave;
 pub mod machines;
 pub mod man;
-pub mod restore;
-pub mod resume;
+mod restore;
+mod resume;
 pub mod sacct;
 pub mod sacctmgr;
 pub mod salloc;
@@ -39,65 +39,114 @@ pub mod why;
 
 use std::{ffi::OsString, path::Path};
 
-use gpun_compat::{option::Flag, step, submit};
+use clap::{Arg, ArgAction, FromArgMatches, Subcommand, builder::Styles};
+use gpun_compat as compat;
 
 use crate::{
-    args::{Args, Usage},
+    catalog::{Catalog, SlurmCommand},
     out::{Out, complain},
 };
 
 #[doc(hidden)]
 pub use crate::former::command::*;
 
-/// Slurm's command names, each of which may be a link to this program.
-pub const SLURM_NAMES: [&str; 16] = [
-    "sbatch", "squeue", "sinfo", "scancel", "scontrol", "srun", "salloc", "sattach", "sbcast", "sacct", "sacctmgr",
-    "sprio", "sshare", "sstat", "sdiag", "sreport",
+/// Slurm's commands. Each name may be a link to this program.
+const SLURM: [SlurmCommand; 16] = [
+    SlurmCommand { name: "sbatch", flags: Some(|| compat::submit::sbatch::COMMAND.flags()), run: sbatch::run },
+    SlurmCommand { name: "squeue", flags: Some(|| compat::squeue::options::COMMAND.flags()), run: squeue::run },
+    SlurmCommand { name: "sinfo", flags: Some(|| compat::sinfo::options::COMMAND.flags()), run: sinfo::run },
+    SlurmCommand { name: "scancel", flags: Some(|| compat::scancel::COMMAND.flags()), run: scancel::run },
+    SlurmCommand { name: "scontrol", flags: Some(|| compat::scontrol::options::COMMAND.flags()), run: scontrol::run },
+    SlurmCommand { name: "srun", flags: Some(|| compat::step::srun::COMMAND.flags()), run: srun::run },
+    SlurmCommand { name: "salloc", flags: Some(|| compat::submit::salloc::COMMAND.flags()), run: salloc::run },
+    SlurmCommand { name: "sattach", flags: Some(|| compat::step::sattach::COMMAND.flags()), run: sattach::run },
+    SlurmCommand { name: "sbcast", flags: Some(|| compat::step::sbcast::COMMAND.flags()), run: sbcast::run },
+    SlurmCommand { name: "sacct", flags: Some(|| compat::sacct::options::COMMAND.flags()), run: sacct::run },
+    SlurmCommand { name: "sacctmgr", flags: Some(|| sacctmgr::FLAGS.iter().collect()), run: sacctmgr::run },
+    SlurmCommand { name: "sprio", flags: None, run: |args| later::run("sprio", args) },
+    SlurmCommand { name: "sshare", flags: None, run: |args| later::run("sshare", args) },
+    SlurmCommand { name: "sstat", flags: Some(|| compat::sstat::options::COMMAND.flags()), run: sstat::run },
+    SlurmCommand { name: "sdiag", flags: Some(|| compat::sdiag::options::COMMAND.flags()), run: sdiag::run },
+    SlurmCommand { name: "sreport", flags: None, run: |args| later::run("sreport", args) },
 ];
 
-/// gpun's own commands.
-pub const OWN: [&Usage; 21] = [
-    &up::USAGE,
-    &down::USAGE,
-    &status::USAGE,
-    &devices::USAGE,
-    &top::USAGE,
-    &doctor::USAGE,
-    &drain::USAGE,
-    &resume::RESUME,
-    &checkpoint::USAGE,
-    &checkpoints::LIST,
-    &restore::RESTORE,
-    &why::USAGE,
-    &import::USAGE,
-    &controller::USAGE,
-    &invite::INVITE,
-    &join::USAGE,
-    &leave::LEAVE,
-    &machines::USAGE,
-    &install_links::USAGE,
-    &completion::USAGE,
-    &man::USAGE,
-];
+/// The names of Slurm's commands.
+pub const SLURM_NAMES: [&str; SLURM.len()] = {
+    let (mut names, mut at) = ([""; SLURM.len()], 0);
+    while at < names.len() {
+        names[at] = SLURM[at].name;
+        at += 1;
+    }
+    names
+};
 
-/// The options of a Slurm command; `None` for one that this version does not have yet.
-pub fn flags(name: &str) -> Option<Vec<&'static Flag>> {
-    Some(match name {
-        "sacct" => gpun_compat::sacct::options::COMMAND.flags(),
-        "sacctmgr" => sacctmgr::FLAGS.iter().collect(),
-        "salloc" => submit::salloc::COMMAND.flags(),
-        "sattach" => step::sattach::COMMAND.flags(),
-        "sbatch" => submit::sbatch::COMMAND.flags(),
-        "sbcast" => step::sbcast::COMMAND.flags(),
-        "scancel" => gpun_compat::scancel::COMMAND.flags(),
-        "scontrol" => gpun_compat::scontrol::options::COMMAND.flags(),
-        "sdiag" => gpun_compat::sdiag::options::COMMAND.flags(),
-        "sinfo" => gpun_compat::sinfo::options::COMMAND.flags(),
-        "squeue" => gpun_compat::squeue::options::COMMAND.flags(),
-        "srun" => step::srun::COMMAND.flags(),
-        "sstat" => gpun_compat::sstat::options::COMMAND.flags(),
-        _ => return None,
-    })
+// Values are kept as text and checked by the command: clap's errors have exit status 2, and an invalid value has 1.
+#[derive(Subcommand)]
+enum Own {
+    Up(up::Options),
+    Down(down::Options),
+    Status(status::Options),
+    Devices(devices::Options),
+    Top(top::Options),
+    Doctor(doctor::Options),
+    Drain(drain::Options),
+    Resume(resume::Options),
+    Checkpoint(checkpoint::Options),
+    Checkpoints(checkpoints::Options),
+    Restore(restore::Options),
+    Why(why::Options),
+    Import(import::Options),
+    Controller(controller::Options),
+    Invite(invite::Options),
+    Join(join::Options),
+    Leave(leave::Options),
+    Machines(machines::Options),
+    InstallLinks(install_links::Options),
+    Completion(completion::Options),
+    Man(man::Options),
+}
+
+impl Own {
+    fn run(&self, out: &mut Out) -> anyhow::Result<u8> {
+        match self {
+            Self::Up(options) => up::run(options, out),
+            Self::Down(options) => down::run(options, out),
+            Self::Status(options) => status::run(options, out),
+            Self::Devices(options) => devices::run(options, out),
+            Self::Top(options) => top::run(options, out),
+            Self::Doctor(options) => doctor::run(options, out),
+            Self::Drain(options) => drain::run(options, out),
+            Self::Resume(options) => resume::run(options, out),
+            Self::Checkpoint(options) => checkpoint::run(options, out),
+            Self::Checkpoints(options) => checkpoints::run(options, out),
+            Self::Restore(options) => restore::run(options, out),
+            Self::Why(options) => why::run(options, out),
+            Self::Import(options) => import::run(options, out),
+            Self::Controller(options) => controller::run(options, out),
+            Self::Invite(options) => invite::run(options, out),
+            Self::Join(options) => join::run(options, out),
+            Self::Leave(options) => leave::run(options, out),
+            Self::Machines(options) => machines::run(options, out),
+            Self::InstallLinks(options) => install_links::run(options, out),
+            Self::Completion(options) => completion::run(options, out),
+            Self::Man(options) => man::run(options, out),
+        }
+    }
+}
+
+/// Describes all commands. That takes time, so Slurm's commands run without it.
+pub(crate) fn catalog() -> Catalog {
+    let gpun = Own::augment_subcommands(clap::Command::new("gpun")).mut_subcommands(|command| {
+        // A value may begin with a dash, and of an option that is repeated the last counts.
+        let command = command.args_override_self(true).mut_args(|arg| {
+            let is_option_with_value = !arg.is_positional() && arg.get_action().takes_values();
+            arg.allow_hyphen_values(is_option_with_value)
+        });
+        // Every command accepts `--json`, but only those that print JSON list it.
+        let has_json = command.get_arguments().any(|arg| arg.get_id() == "json");
+        command.args((!has_json).then(|| Arg::new("json").long("json").action(ArgAction::SetTrue).hide(true)))
+    });
+    Catalog { slurm: &SLURM, gpun: gpun.disable_help_subcommand(true).styles(Styles::plain()) }
 }
 
 /// Runs the command that the arguments mean, the program's name first; gives the exit status.
@@ -107,89 +156,111 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> u8 {
         args.into_iter().map(|arg| arg.into_string().unwrap_or_else(|arg| arg.to_string_lossy().into_owned()));
     let program = args.next().unwrap_or_default();
     let called = Path::new(&program).file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned());
-    if SLURM_NAMES.contains(&called.as_str()) {
-        return slurm(&called, &args.collect::<Vec<_>>());
+    let args: Vec<String> = args.collect();
+    let slurm = |name: &str| SLURM.iter().find(|command| command.name == name);
+    if let Some(command) = slurm(&called) {
+        return (command.run)(&args);
     }
-    let Some(name) = args.next() else {
-        return help::run(&[], 2);
-    };
-    let rest: Vec<String> = args.collect();
-    if SLURM_NAMES.contains(&name.as_str()) { slurm(&name, &rest) } else { own(&name, &rest) }
-}
-
-fn slurm(name: &str, args: &[String]) -> u8 {
-    match name {
-        "sacct" => sacct::run(args),
-        "salloc" => salloc::run(args),
-        "sattach" => sattach::run(args),
-        "sbatch" => sbatch::run(args),
-        "sbcast" => sbcast::run(args),
-        "squeue" => squeue::run(args),
-        "sdiag" => sdiag::run(args),
-        "sinfo" => sinfo::run(args),
-        "scancel" => scancel::run(args),
-        "sacctmgr" => sacctmgr::run(args),
-        "scontrol" => scontrol::run(args),
-        "srun" => srun::run(args),
-        "sstat" => sstat::run(args),
-        _ => later::run(name, args),
-    }
-}
-
-fn own(name: &str, args: &[String]) -> u8 {
-    match name {
-        "up" => with(&up::USAGE, args, up::run),
-        "down" => with(&down::USAGE, args, down::run),
-        "status" => with(&status::USAGE, args, status::run),
-        "devices" => with(&devices::USAGE, args, devices::run),
-        "top" => with(&top::USAGE, args, top::run),
-        "doctor" => with(&doctor::USAGE, args, doctor::run),
-        "drain" => with(&drain::USAGE, args, drain::run),
-        "resume" => with(&resume::RESUME, args, resume::resume),
-        "checkpoint" => with(&checkpoint::USAGE, args, checkpoint::run),
-        "checkpoints" => with(&checkpoints::LIST, args, checkpoints::list),
-        "restore" => with(&restore::RESTORE, args, restore::restore),
-        "why" => with(&why::USAGE, args, why::run),
-        "import" => with(&import::USAGE, args, import::run),
-        "controller" => with(&controller::USAGE, args, controller::run),
-        "invite" => with(&invite::INVITE, args, invite::invite),
-        "join" => with(&join::USAGE, args, join::run),
-        "leave" => with(&leave::LEAVE, args, leave::leave),
-        "machines" => with(&machines::USAGE, args, machines::run),
-        "install-links" => with(&install_links::USAGE, args, install_links::run),
-        "man" => with(&man::USAGE, args, man::run),
-        "completion" => with(&completion::USAGE, args, completion::run),
-        "help" | "--help" | "-h" => help::run(args, 0),
-        "version" | "--version" | "-V" => help::version(args),
+    let Some((name, rest)) = args.split_first() else { return help::run(&[], 2) };
+    match (name.as_str(), slurm(name)) {
+        (_, Some(command)) => (command.run)(rest),
+        ("help" | "--help" | "-h", _) => help::run(rest, 0),
+        ("version" | "--version" | "-V", _) => help::version(rest),
+        _ if Own::has_subcommand(name) => own(name, &args),
         _ => {
-            complain(&format!("gpun: there is no command `{name}`"));
-            complain("Commands are listed by `gpun --help`.");
+            complain(&format!("gpun: there is no command `{name}`\nCommands are listed by `gpun --help`."));
             2
         }
     }
 }
 
-/// Reads a command's arguments and runs it; what goes wrong is said with its causes.
-fn with(usage: &Usage, args: &[String], run: impl FnOnce(&Args, &mut Out) -> anyhow::Result<u8>) -> u8 {
-    let args = match usage.parse(args) {
-        Ok(args) => args,
-        Err(wrong) => {
-            complain(&format!("{}: {wrong}", usage.command));
-            complain(&format!("Options are listed by `{} --help`.", usage.command));
-            return 2;
-        }
-    };
+fn parse(args: &[String]) -> Result<Own, clap::Error> {
+    let line = std::iter::once("gpun").chain(args.iter().map(String::as_str));
+    Own::from_arg_matches(&catalog().gpun.try_get_matches_from(line)?)
+}
+
+fn own(name: &str, args: &[String]) -> u8 {
     let mut out = Out::default();
-    if args.has("--help") {
-        out.text(&usage.help());
-        return out.finish(0);
-    }
-    match run(&args, &mut out) {
-        Ok(status) => out.finish(status),
-        Err(error) => {
+    match parse(args).map(|command| command.run(&mut out)) {
+        Ok(Ok(status)) => out.finish(status),
+        Ok(Err(error)) => {
             out.flush();
-            complain(&format!("{}: {error:#}", usage.command));
+            complain(&format!("gpun {name}: {error:#}"));
             1
+        }
+        Err(error) if error.use_stderr() => {
+            // As it was typed: clap would drop control characters, and `complain` shows them.
+            complain(error.render().ansi().to_string().trim_end());
+            2
+        }
+        Err(help) => {
+            out.text(&help.to_string());
+            out.finish(0)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::error::ErrorKind::{
+        DisplayHelp, InvalidSubcommand, InvalidValue, MissingRequiredArgument, TooManyValues, UnknownArgument,
+    };
+
+    use super::*;
+    use crate::catalog::examples_of;
+
+    fn words(line: &str) -> Vec<String> {
+        line.split_whitespace().map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn every_spelling_is_read() {
+        catalog().gpun.debug_assert();
+        let rows: [(&str, &str, &[&str]); 10] = [
+            ("up --dir a --dir=b", "dir", &["b"]),
+            ("up --dir=", "dir", &[""]),
+            ("up --gres a:1 --gres=b:2 --json --json", "gres", &["a:1", "b:2"]),
+            ("up --nodes -1", "nodes", &["-1"]),
+            ("import -oa f", "output", &["a"]),
+            ("import f -o b -o a", "output", &["a"]),
+            ("import -- --gres", "conf", &["--gres"]),
+            ("drain --reason --now --json", "reason", &["--now"]),
+            ("controller backup -", "operand", &["-"]),
+            ("devices a --json b", "nodes", &["a", "b"]),
+        ];
+        for (line, id, right) in rows {
+            let matches = catalog().gpun.try_get_matches_from(words(&format!("gpun {line}"))).unwrap();
+            let values: Vec<&String> = matches.subcommand().unwrap().1.get_many(id).unwrap().collect();
+            assert_eq!(values, right, "{line}");
+        }
+    }
+
+    #[test]
+    fn bad_lines_are_refused() {
+        for (line, kind) in [
+            ("upp", InvalidSubcommand),
+            ("up --dri x", UnknownArgument),
+            ("up -\u{e9}", UnknownArgument),
+            ("up --dir", InvalidValue),
+            ("up --stay=1", TooManyValues),
+            ("why 1 2", UnknownArgument),
+            ("why", MissingRequiredArgument),
+            ("why -h", DisplayHelp),
+        ] {
+            assert_eq!(parse(&words(line)).err().map(|error| error.kind()), Some(kind), "{line}");
+        }
+    }
+
+    #[test]
+    fn every_command_has_examples_that_parse() {
+        for command in catalog().gpun.get_subcommands() {
+            let examples = examples_of(command);
+            assert!(!examples.is_empty(), "{command}");
+            for (line, _) in examples {
+                for call in line.split("gpun ").skip(1).filter_map(|rest| rest.split(['&', '>', ')']).next()) {
+                    assert!(parse(&words(call)).is_ok(), "{line}");
+                }
+            }
         }
     }
 }

@@ -1,31 +1,28 @@
 //! `gpun resume`: the owner lends this machine again.
 
+use clap::Args;
 use gpun_proto::pb::{OwnerResume, owner_ask::Ask};
 
-use super::drain::NODE;
-use crate::{
-    args::{Args, Usage},
-    machine::eviction::NodeSocket,
-    out::Out,
-};
+use crate::{catalog::examples, machine::eviction::WhichNode, out::Out};
 
-/// Of `gpun resume`.
-pub const RESUME: Usage = Usage {
-    command: "gpun resume",
-    operands: "",
-    count: (0, 0),
-    about: "Lends this machine to the cluster again, after `gpun drain`.\n\
-            Jobs that are only being saved stay where they are and go on.",
-    options: &[NODE],
-    examples: &[("gpun resume", "my machine may be used")],
-};
+/// Lend this machine to the cluster again after `gpun drain`.
+///
+/// Jobs that are still being saved stay and continue here.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun resume", "jobs may start here again"),
+]))]
+pub struct Options {
+    #[command(flatten)]
+    node: WhichNode,
+}
 
 /// Lends the machine again.
 ///
 /// # Errors
 /// The node daemon cannot be reached, or refuses.
-pub fn resume(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let now = NodeSocket::find(args.get("--node"))?.ask(Ask::Resume(OwnerResume {}))?;
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let now = args.node.connect()?.ask(Ask::Resume(OwnerResume {}))?;
     out.line(&format!("{} is lent again.", now.node));
     Ok(0)
 }

@@ -31,7 +31,7 @@ use crate::{
     job::{
         environment::{self, Caller},
         login::{self, Variables},
-        request::{self, Failure, connect, describe, send, would_start},
+        request::{self, connect},
     },
     machine::folder::host_name,
     out::{self, complain},
@@ -202,7 +202,7 @@ fn fill(spec: &mut JobSpec, script: &Script, line: &Line, args: &[String], dir: 
     }
     spec.command.clone_from(&script.command);
     spec.args.clone_from(&line.args);
-    describe(spec, COMMAND.program, args, dir, host);
+    request::describe(spec, COMMAND.program, args, dir, host);
 }
 
 fn read_script(named: Option<&str>, dir: &Path) -> Result<Script, OptionError> {
@@ -245,17 +245,19 @@ fn submit(job: &Ready) -> u8 {
         return refused(job, &refusal);
     }
     let dir = cluster::dir();
-    let (quick, reply) = match send(COMMAND.program, job.asked.clusters.as_deref(), &job.request, &dir) {
+    let (quick, reply) = match request::send(COMMAND.program, job.asked.clusters.as_deref(), &job.request, &dir) {
         Ok(done) => done,
-        Err(Failure::Call(error)) => return slurm::failed("sbatch: error: Batch job submission failed: ", &error),
-        Err(Failure::Text(text)) => {
+        Err(request::Failure::Call(error)) => {
+            return slurm::failed("sbatch: error: Batch job submission failed: ", &error);
+        }
+        Err(request::Failure::Text(text)) => {
             complain(&text);
             return 1;
         }
     };
     match reply.result {
         Some(submit_reply::Result::Estimate(estimate)) => {
-            complain(&would_start(COMMAND.program, &estimate));
+            complain(&request::would_start(COMMAND.program, &estimate));
             0
         }
         Some(submit_reply::Result::JobId(_)) if job.asked.test_only => {

@@ -25,9 +25,6 @@ use crate::{
     slurm,
 };
 
-#[doc(hidden)]
-pub use crate::former::command::sinfo::*;
-
 /// Runs the command; gives the exit status.
 pub fn run(args: &[String]) -> u8 {
     let zone = TimeZone::system();

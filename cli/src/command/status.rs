@@ -1,5 +1,6 @@
 //! `gpun status`: the cluster at a glance.
 
+use clap::Args;
 use gpun_compat::text::{gres, memory, printable::printable};
 use gpun_proto::{
     core::{
@@ -13,30 +14,32 @@ use gpun_proto::{
 use serde_json::{Value, json};
 
 use crate::{
-    args::{Args, Usage},
+    catalog::examples,
     cluster, controller,
     machine::{daemon::Daemon, eviction},
     out::Out,
 };
 
-/// Of `gpun status`.
-pub const USAGE: Usage = Usage {
-    command: "gpun status",
-    operands: "",
-    count: (0, 0),
-    about: "Shows the cluster at a glance: controller, nodes with what is taken, jobs that run and wait.\n\
-            On a machine that is lent, its owner also sees who is there.",
-    options: &[],
-    examples: &[("gpun status --json", "for scripts")],
-};
+/// Show the controller, the nodes with their use, and how many jobs run and wait.
+///
+/// On a lent machine its owner also sees whose jobs run there.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun status --json", "for scripts"),
+]))]
+pub struct Options {
+    /// Print JSON; fields are added, never changed
+    #[arg(long)]
+    json: bool,
+}
 
 /// Asks and prints.
 ///
 /// # Errors
 /// Nobody answers.
-pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     // Whose machine this is wants to know who is here, also when the controller is out of reach.
-    let guests = if args.has("--json") { String::new() } else { eviction::guests() };
+    let guests = if args.json { String::new() } else { eviction::guests() };
     let mut quick = controller::connect().inspect_err(|error| {
         out.text(&guests);
         out.flush();
@@ -62,7 +65,7 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
             _ => {}
         }
     }
-    if args.has("--json") {
+    if args.json {
         let list: Vec<Value> = nodes.iter().map(node_json).collect();
         let jobs = json!({ "running": running, "pending": pending, "held": held });
         let dir = cluster::dir();

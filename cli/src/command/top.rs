@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use clap::Args;
 use gpun_proto::{
     core::{JobId, job::JobState},
     pb,
@@ -21,22 +22,26 @@ use ratatui::{
 use serde_json::json;
 
 use crate::{
-    args::{Args, Usage},
+    catalog::examples,
     controller,
     gpus::{self, Device, or_dash},
     out::Out,
 };
 
-/// Of `gpun top`.
-pub const USAGE: Usage = Usage {
-    command: "gpun top",
-    operands: "",
-    count: (0, 0),
-    about: "Shows how the cluster's GPUs are used, and by which jobs, until q is pressed.\n\
-            Arrow and page keys scroll. Without a terminal it prints once. A figure that a GPU does not tell is a dash.",
-    options: &[],
-    examples: &[("gpun top", "who leaves a GPU idle"), ("gpun top --json", "the figures once, for scripts")],
-};
+/// Show how the cluster's GPUs are used, and by which jobs.
+///
+/// Arrow and page keys scroll, q quits. Without a terminal it prints once. A figure that a GPU does not report is shown
+/// as a dash.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun top", "find GPUs that jobs leave idle"),
+    ("gpun top --json", "print the figures once, for scripts"),
+]))]
+pub struct Options {
+    /// Print JSON; fields are added, never changed
+    #[arg(long)]
+    json: bool,
+}
 
 const REFRESH: Duration = Duration::from_secs(2);
 
@@ -47,8 +52,8 @@ const BAR: usize = 10;
 ///
 /// # Errors
 /// Nobody answers at the start, or the terminal is gone.
-pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    if args.has("--json") {
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    if args.json {
         let (nodes, _) = controller::list_nodes(&mut controller::connect()?, Vec::new())?;
         out.line(&json!({ "gpus": gpus::all(&nodes).iter().map(Device::json).collect::<Vec<_>>() }).to_string());
         return Ok(0);

@@ -1,19 +1,20 @@
 //! `gpun up`: an embedded cluster on this machine.
 
-use std::{fs, io::Write, os::unix::fs::DirBuilderExt, path::Path, thread, time::Duration};
+use std::{fs, os::unix::fs::DirBuilderExt, path::Path, thread, time::Duration};
 
 use anyhow::{Context, bail};
+use clap::Args;
 
 use crate::{
-    args::{Args, Opt, Usage},
+    catalog::examples,
     cluster,
     machine::{
         checks, controllers,
         daemon::{self, Daemon},
-        folder::{dir, host_name, write_programs, write_whole},
-        nodefile::{self, Wish, split_files, wish},
+        folder::{self, Folder, write_programs},
+        nodefile::{self, NodeSize, Wish, split_files},
         service, slurmconf,
-        start::{start, start_locked},
+        start::{self, start_locked},
     },
     out::{Out, complain},
 };
@@ -21,48 +22,39 @@ use crate::{
 #[doc(hidden)]
 pub use crate::former::command::up::*;
 
-/// Of `gpun up`.
-pub const USAGE: Usage = Usage {
-    command: "gpun up",
-    operands: "",
-    count: (0, 0),
-    about: "Starts a cluster on this machine: a controller and its nodes.\n\
-            Comes back when the cluster can take a job. What runs already is left alone, so it may be called again at any\n\
-            time: it starts what is missing and changes nothing else. The first call writes DIR/gpunion.toml; later calls\n\
-            follow that file.",
-    options: &[
-        Opt { name: "--dir", value: Some("DIR"), help: "the cluster's folder (GPUN_DIR, else /var/lib/gpunion)" },
-        Opt { name: "--nodes", value: Some("N"), help: "virtual nodes n1 to nN; without it this machine as it is" },
-        Opt { name: "--cpus", value: Some("C"), help: "CPUs of each node, instead of those found" },
-        Opt { name: "--mem", value: Some("MB"), help: "memory of each node in MiB, or with a unit such as 64G" },
-        Opt {
-            name: "--gres",
-            value: Some("GRES"),
-            help: "NAME:TYPE:COUNT[:FILES] of each node, FILES being a device each; may be repeated",
-        },
-        Opt {
-            name: "--controllers",
-            value: Some("N"),
-            help: "controllers: 1, or 3 or 5 of which the larger part has to run",
-        },
-        Opt { name: "--stay", value: None, help: "stay, and start again what ends by itself: for a service manager" },
-        Opt {
-            name: "--import",
-            value: Some("FILE"),
-            help: "take the cluster's shape from a slurm.conf, as `gpun import` does",
-        },
-    ],
-    examples: &[
-        ("gpun up", "this machine as a cluster of one node"),
-        ("gpun up --nodes 4 --cpus 64 --mem 64000 --gres gpu:a100:4", "four nodes to try things on"),
-        (
-            "gpun up --gres gpu:a100:4:/dev/nvidia[0-3]",
-            "this machine with its GPUs, which jobs get by `sbatch --gres=gpu:1`",
-        ),
-        ("gpun up --dir /tmp/c --nodes 2", "a second cluster; GPUN_DIR=/tmp/c names it"),
-        ("gpun up --dir /tmp/c --import slurm.conf", "a cluster of that shape, with virtual nodes"),
-    ],
-};
+/// Start a cluster on this machine: a controller and its nodes.
+///
+/// Returns when the cluster can take a job. Daemons that already run are left alone, so it can be called again at any
+/// time. The first call writes DIR/gpunion.toml; later calls follow that file.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun up", "this machine as a cluster of one node"),
+    ("gpun up --nodes 4 --cpus 64 --mem 64000 --gres gpu:a100:4", "four virtual nodes to try things on"),
+    ("gpun up --gres gpu:a100:4:/dev/nvidia[0-3]", "this machine with these GPUs"),
+    ("gpun up --dir /tmp/c --nodes 2", "a second cluster; GPUN_DIR=/tmp/c selects it"),
+    ("gpun up --dir /tmp/c --import slurm.conf", "virtual nodes like those of a Slurm cluster"),
+]))]
+pub struct Options {
+    #[command(flatten)]
+    dir: Folder,
+    /// Start virtual nodes n1 to nN instead of one node for this machine
+    #[arg(long, value_name = "N")]
+    nodes: Option<String>,
+    #[command(flatten)]
+    size: NodeSize,
+    /// Number of controllers: 1, 3 or 5. A majority of them has to run
+    #[arg(long, value_name = "N")]
+    controllers: Option<String>,
+    /// Keep running and restart daemons that die; for a service manager
+    #[arg(long)]
+    stay: bool,
+    /// Take nodes and partitions from a slurm.conf, as `gpun import` does
+    #[arg(long, value_name = "FILE")]
+    import: Option<String>,
+    /// Print JSON; fields are added, never changed
+    #[arg(long)]
+    json: bool,
+}
 
 /// Between two looks whether something died.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -70,12 +62,12 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// Something can't be started; the message says what to do.
-pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let controllers = args.get("--controllers").map(controllers::count).transpose()?;
-    let wish = wish(args)?;
-    let dir = dir(args)?;
-    let host = host_name();
-    if let Some(conf) = args.get("--import") {
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let controllers = args.controllers.as_deref().map(controllers::count).transpose()?;
+    let wish = args.size.wish(args.nodes.as_deref())?;
+    let dir = args.dir.path()?;
+    let host = folder::host_name();
+    if let Some(conf) = args.import.as_deref() {
         take_shape(Path::new(conf), &dir, &wish)?;
     }
     let is_new = prepare(&dir, &wish, &host)?;
@@ -88,8 +80,8 @@ pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
     if is_new && wish.nodes > Some(1) && wish.gres.iter().any(|gres| split_files(gres).is_some()) {
         complain("gpun up: all nodes have the same device files, so jobs on different nodes may share a device");
     }
-    let stays = args.has("--stay");
-    let status = start(&dir, controllers, &host, args.has("--json"), out)?;
+    let stays = args.stay;
+    let status = start::start(&dir, controllers, &host, args.json, out)?;
     out.flush();
     // Virtual nodes are for trying things out: they are not worth the trial's time.
     let is_real = nodefile::read(&dir, &host)?.iter().any(|node| node.name == host);
@@ -169,7 +161,7 @@ fn take_shape(conf: &Path, dir: &Path, wish: &Wish) -> anyhow::Result<()> {
         .recursive(true)
         .mode(0o755)
         .create(dir)
-        .and_then(|()| write_whole(&config, &made.to_toml(&conf.to_string_lossy())))
+        .and_then(|()| folder::write_whole(&config, &made.to_toml(&conf.to_string_lossy())))
         .with_context(|| format!("cannot write {}", config.display()))?;
     made.report().lines().for_each(complain);
     Ok(())
@@ -209,8 +201,8 @@ fn prepare(dir: &Path, wish: &Wish, host: &str) -> anyhow::Result<bool> {
     };
     let is_new = text.is_some();
     if let Some(text) = text {
-        write_whole(&config, &text).with_context(|| format!("cannot write {}", config.display()))?;
+        folder::write_whole(&config, &text).with_context(|| format!("cannot write {}", config.display()))?;
     }
-    write_programs(dir, host)?;
+    write_programs(dir, host, &super::catalog())?;
     Ok(is_new)
 }

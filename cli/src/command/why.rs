@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use anyhow::{Context, bail};
+use clap::Args;
 use gpun_compat::text::{hostlist, jobid, moment, printable::printable, time};
 use gpun_proto::{
     core::{
@@ -16,27 +17,22 @@ use gpun_proto::{
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
-use crate::{
-    args::{Args, Usage},
-    controller,
-    job::named::shown_id,
-    out::Out,
-};
+use crate::{catalog::examples, controller, job::named::shown_id, out::Out};
 
-#[doc(hidden)]
-pub use crate::former::command::why::*;
-
-/// Of `gpun why`.
-pub const USAGE: Usage = Usage {
-    command: "gpun why",
-    operands: "JOB",
-    count: (1, 1),
-    about: "Says why a job waits and when it will start, or how it ended.\n\
-            The answer comes from the code that decides, as of its last plan. JOB is a number, an array's task such as 17_3,\n\
-            or a whole array.",
-    options: &[],
-    examples: &[("gpun why 17", "what job 17 waits for")],
-};
+/// Say why a job waits and when it will start, or how it ended.
+///
+/// The answer comes from the scheduler's last plan.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun why 17", "what job 17 waits for"),
+]))]
+pub struct Options {
+    /// A number, a task of an array such as 17_3, or a whole array
+    job: String,
+    /// Print JSON; fields are added, never changed
+    #[arg(long)]
+    json: bool,
+}
 
 /// Beyond this an expected start only says that some job has no time limit, in seconds.
 const FAR_S: u64 = 300 * 86_400;
@@ -48,16 +44,17 @@ const NAMED_MAX: usize = 6;
 ///
 /// # Errors
 /// Nobody answers, or there is no such job.
-pub fn run(args: &Args, out: &mut Out) -> anyhow::Result<u8> {
-    let text = &args.operands[0];
-    let wanted =
-        jobid::parse(text).with_context(|| format!("`{text}` is no job: write 17, 17_3 or 17_[1-4]"))?.reference();
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let text = &args.job;
+    let wanted = jobid::parse(text)
+        .with_context(|| format!("`{text}` is not a job id: write 17, 17_3 or 17_[1-4]"))?
+        .reference();
     let reply = controller::connect()?.why(&pb::WhyRequest { job: encode(&wanted) })?;
     let answers: Vec<WhyView> = reply.answers.iter().map(|answer| decode(answer)).collect::<Result<_, _>>()?;
     if answers.is_empty() {
         bail!("no job {text} is known: it never was, or it ended more than a few minutes ago");
     }
-    if args.has("--json") {
+    if args.json {
         let list: Vec<Value> = answers.iter().map(as_json).collect();
         out.line(&json!({ "jobs": list }).to_string());
         return Ok(0);

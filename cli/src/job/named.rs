@@ -8,11 +8,10 @@ use gpun_proto::core::{
     job::{ArrayRole, Job},
 };
 
-use crate::{args::Args, controller};
+use crate::controller;
 
-pub(crate) fn named(args: &Args) -> anyhow::Result<(u32, JobRef)> {
-    let text = args.operands.first().map_or("", String::as_str);
-    let job: u32 = text.parse().with_context(|| format!("`{text}` is no number of a job"))?;
+pub(crate) fn named(text: &str) -> anyhow::Result<(u32, JobRef)> {
+    let job: u32 = text.parse().with_context(|| format!("`{text}` is not the number of a job"))?;
     Ok((job, JobRef { job: JobId(job), tasks: None, component: None }))
 }
 

@@ -1,7 +1,7 @@
 //! A submission: what this process adds to it, how it is sent, and what the reply means.
 
 use std::{
-    io::{IsTerminal, Read},
+    io::IsTerminal,
     path::Path,
     thread,
     time::{Duration, Instant},

@@ -2,11 +2,8 @@
 
 use std::{
     fs::{self, File, OpenOptions},
-    io::{self},
-    os::unix::{
-        fs::{DirBuilderExt, OpenOptionsExt},
-        process::CommandExt,
-    },
+    io,
+    os::unix::{fs::OpenOptionsExt, process::CommandExt},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     thread,
@@ -25,7 +22,7 @@ use crate::out::complain;
 /// The controller's pid file, which it writes itself.
 pub const CONTROLLER_PID: &str = "ctl.pid";
 /// Between two looks.
-pub(crate) const PAUSE: Duration = Duration::from_millis(20);
+pub const PAUSE: Duration = Duration::from_millis(20);
 /// How much of a log is shown when a daemon does not come up, in lines.
 const LOG_LINES: usize = 8;
 

@@ -129,7 +129,7 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, out: &mut Out) -> 
                     let nodes = view.nodes.join(",");
                     match set_back {
                         Some(moved) => format!("{}: {}", moved.outcome(&format!(" on {nodes}")), moved.cause()),
-                        None => format!("goes on on {nodes}"),
+                        None => format!("continues on {nodes}"),
                     }
                 }
                 JobState::Running | JobState::Suspended => return true,
@@ -203,6 +203,20 @@ pub(crate) fn names(dir: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
+/// The option `--node`.
+#[derive(clap::Args)]
+pub struct WhichNode {
+    /// Which node, if the cluster has several on this machine
+    #[arg(long, value_name = "NAME")]
+    node: Option<String>,
+}
+
+impl WhichNode {
+    pub(crate) fn connect(&self) -> anyhow::Result<NodeSocket> {
+        NodeSocket::find(self.node.as_deref())
+    }
+}
+
 /// A connection to a node daemon on this machine.
 pub(crate) struct NodeSocket {
     node: String,
@@ -212,7 +226,7 @@ pub(crate) struct NodeSocket {
 
 impl NodeSocket {
     /// That of the one node on this machine, or of the one that is named.
-    pub(crate) fn find(named: Option<&str>) -> anyhow::Result<Self> {
+    fn find(named: Option<&str>) -> anyhow::Result<Self> {
         let dir = cluster::dir();
         let names = names(&dir).unwrap_or_default();
         match (named, names.as_slice()) {

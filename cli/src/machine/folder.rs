@@ -9,15 +9,22 @@ use std::{
 use anyhow::Context;
 
 use super::{links, nodefile};
-use crate::{args::Args, cluster};
+use crate::{catalog::Catalog, cluster, man};
 
-/// The folder that is meant, as an absolute path; it need not exist.
-///
-/// # Errors
-/// The present folder is gone.
-pub fn dir(args: &Args) -> anyhow::Result<PathBuf> {
-    let dir = args.get("--dir").map_or_else(cluster::dir, PathBuf::from);
-    std::path::absolute(&dir).with_context(|| format!("cannot resolve {}", dir.display()))
+/// The option `--dir`.
+#[derive(clap::Args)]
+pub struct Folder {
+    /// The cluster's folder (default: GPUN_DIR, else /var/lib/gpunion)
+    #[arg(long)]
+    dir: Option<String>,
+}
+
+impl Folder {
+    /// The absolute path; the folder need not exist.
+    pub fn path(&self) -> anyhow::Result<PathBuf> {
+        let dir = self.dir.as_ref().map_or_else(cluster::dir, PathBuf::from);
+        std::path::absolute(&dir).with_context(|| format!("cannot resolve {}", dir.display()))
+    }
 }
 
 /// This machine's name up to the first dot.
@@ -41,10 +48,10 @@ pub fn write_whole(path: &Path, text: &str) -> std::io::Result<()> {
 }
 
 /// Writes what people and jobs look for in the cluster's folder: commands, their manual, and a `slurm.conf`.
-pub(crate) fn write_programs(dir: &Path, host: &str) -> anyhow::Result<()> {
+pub(crate) fn write_programs(dir: &Path, host: &str, catalog: &Catalog) -> anyhow::Result<()> {
     write_slurm_conf(dir, host)?;
-    links::install_for_jobs(&dir.join("bin"))?;
-    crate::man::write(&dir.join("share/man")).map(drop)
+    links::install_for_jobs(&dir.join("bin"), &catalog.slurm_names())?;
+    man::write(&dir.join("share/man"), catalog).map(drop)
 }
 
 /// A file for programs that look for Slurm's configuration: `SLURM_CONF` names it in jobs.

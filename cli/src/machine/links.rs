@@ -9,31 +9,23 @@ use std::{
 use anyhow::{Context, bail};
 use gpun_proto::folders::earlier_gpun;
 
-use crate::command::SLURM_NAMES;
-
 /// The daemons, which `gpun up` looks for beside the program that it is.
 const DAEMONS: [&str; 3] = ["gpunctld", "gpund", "gpund-shim"];
 
 /// Makes those of the links that are missing or point elsewhere at a gpun; tells which. `gpun` itself is among the names.
 /// A program that others cannot reach (built below a private home) is copied there first.
-///
-/// # Errors
-/// As [`run`].
-pub fn install(dir: &Path) -> anyhow::Result<Vec<&'static str>> {
+pub fn install(dir: &Path, names: &[&'static str]) -> anyhow::Result<Vec<&'static str>> {
     let program = std::env::current_exe().context("cannot find this program's own file")?;
     fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
-    install_from(&program, dir, others_reach(&program))
+    install_from(&program, dir, names, others_reach(&program))
 }
 
 /// As [`install`], for a cluster's own `bin`, which its jobs see too: a program that jobs cannot reach is copied as well.
-///
-/// # Errors
-/// As [`run`].
-pub fn install_for_jobs(dir: &Path) -> anyhow::Result<Vec<&'static str>> {
+pub fn install_for_jobs(dir: &Path, names: &[&'static str]) -> anyhow::Result<Vec<&'static str>> {
     let program = std::env::current_exe().context("cannot find this program's own file")?;
     fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
     keep_earlier(&program, dir)?;
-    install_from(&program, dir, others_reach(&program) && jobs_reach(&program))
+    install_from(&program, dir, names, others_reach(&program) && jobs_reach(&program))
 }
 
 /// Keeps the copy of another version that is about to be replaced.
@@ -46,7 +38,12 @@ fn keep_earlier(program: &Path, bin: &Path) -> anyhow::Result<()> {
     copy(&old, &kept)
 }
 
-fn install_from(program: &Path, dir: &Path, is_reachable: bool) -> anyhow::Result<Vec<&'static str>> {
+fn install_from(
+    program: &Path,
+    dir: &Path,
+    names: &[&'static str],
+    is_reachable: bool,
+) -> anyhow::Result<Vec<&'static str>> {
     let here = dir.join("gpun");
     let at_home = program == here;
     let mut made = Vec::new();
@@ -67,7 +64,7 @@ fn install_from(program: &Path, dir: &Path, is_reachable: bool) -> anyhow::Resul
             }
         }
     }
-    for name in SLURM_NAMES {
+    for name in names {
         link(name, target, dir, &mut made)?;
     }
     Ok(made)
@@ -115,6 +112,7 @@ mod tests {
     use std::path::PathBuf;
 
     use super::*;
+    use crate::command::SLURM_NAMES;
 
     /// A program and its daemons in a folder with this mode, and an empty folder for the links.
     fn built(mode: u32) -> (tempfile::TempDir, PathBuf, PathBuf) {
@@ -136,29 +134,29 @@ mod tests {
     fn a_reachable_program_is_linked() {
         let (_temp, program, bin) = built(0o755);
         assert!(others_reach(&program));
-        assert_eq!(install_from(&program, &bin, true).unwrap().len(), SLURM_NAMES.len() + 1);
+        assert_eq!(install_from(&program, &bin, &SLURM_NAMES, true).unwrap().len(), SLURM_NAMES.len() + 1);
         for name in ["gpun", "sbatch"] {
             assert_eq!(fs::read_link(bin.join(name)).unwrap(), program);
         }
         assert!(!bin.join("gpund").exists());
-        assert!(install_from(&program, &bin, true).unwrap().is_empty(), "all is there");
+        assert!(install_from(&program, &bin, &SLURM_NAMES, true).unwrap().is_empty(), "all is there");
     }
 
     #[test]
     fn a_hidden_program_is_copied_and_finds_its_daemons() {
         let (_temp, program, bin) = built(0o700);
         assert!(!others_reach(&program));
-        install_from(&program, &bin, false).unwrap();
+        install_from(&program, &bin, &SLURM_NAMES, false).unwrap();
         let copy = bin.join("gpun");
         assert!(fs::symlink_metadata(&copy).unwrap().is_file() && others_reach(&copy));
         assert_eq!(fs::read_link(bin.join("sbatch")).unwrap(), Path::new("gpun"));
         assert_eq!(fs::read_to_string(bin.join("gpund")).unwrap(), "gpund");
         // The copy itself may be the one that runs; a new build replaces it; and a place that all can reach ends the need.
-        assert!(install_from(&copy, &bin, true).unwrap().is_empty());
+        assert!(install_from(&copy, &bin, &SLURM_NAMES, true).unwrap().is_empty());
         fs::write(&program, "newer").unwrap();
-        assert!(install_from(&program, &bin, false).unwrap().is_empty());
+        assert!(install_from(&program, &bin, &SLURM_NAMES, false).unwrap().is_empty());
         assert_eq!(fs::read_to_string(&copy).unwrap(), "newer");
-        assert_eq!(install_from(&program, &bin, true).unwrap().len(), SLURM_NAMES.len() + 1);
+        assert_eq!(install_from(&program, &bin, &SLURM_NAMES, true).unwrap().len(), SLURM_NAMES.len() + 1);
         assert_eq!(fs::read_link(&copy).unwrap(), program);
     }
 
@@ -166,9 +164,13 @@ mod tests {
     fn what_is_not_ours_stays() {
         let (_temp, program, bin) = built(0o755);
         symlink("/usr/bin/true", bin.join("squeue")).unwrap();
-        assert!(install_from(&program, &bin, true).unwrap_err().to_string().contains("which is not gpun"));
+        assert!(
+            install_from(&program, &bin, &SLURM_NAMES, true).unwrap_err().to_string().contains("which is not gpun")
+        );
         fs::remove_file(bin.join("squeue")).unwrap();
         fs::write(bin.join("squeue"), "").unwrap();
-        assert!(install_from(&program, &bin, true).unwrap_err().to_string().contains("is no link to gpun"));
+        assert!(
+            install_from(&program, &bin, &SLURM_NAMES, true).unwrap_err().to_string().contains("is no link to gpun")
+        );
     }
 }

@@ -11,7 +11,7 @@ use anyhow::{Context, bail};
 use gpun_compat::text::{gres, hostlist::Hostlist, memory};
 use toml::{Table, Value};
 
-use crate::{args::Args, cluster::CONFIG_FILE};
+use crate::cluster::CONFIG_FILE;
 
 /// The most nodes that one machine may pretend to be.
 const NODES_MAX: usize = 4096;
@@ -209,34 +209,49 @@ fn arguments(table: &Table) -> anyhow::Result<Vec<String>> {
     Ok(args)
 }
 
-/// What was said of the nodes.
-///
-/// # Errors
-/// It makes no sense; the message says what.
-pub fn wish(args: &Args) -> anyhow::Result<Wish> {
-    let number = |name: &str| -> anyhow::Result<Option<u32>> {
-        let Some(text) = args.get(name) else { return Ok(None) };
-        let number = text.parse().ok().filter(|n| *n > 0);
-        Ok(Some(number.with_context(|| format!("{name} {text} is no number above 0"))?))
-    };
-    let memory_mib = args.get("--mem").map(memory::parse_mib).transpose().context("--mem")?;
-    for text in args.all("--gres") {
-        let parts: Vec<&str> = text.splitn(4, ':').collect();
-        // The type may be empty, as its place is needed where files follow.
-        let front = parts.iter().take(3).copied().collect::<Vec<_>>().join(":").replacen("::", ":", 1);
-        let count = gres::parse(&front).ok().filter(|list| list.len() == 1).map_or(0, |list| list[0].count);
-        if count == 0 || parts.len() < 2 {
-            bail!("--gres {text} is not NAME:TYPE:COUNT[:FILES], such as gpu:a100:4:/dev/nvidia[0-3]");
-        }
-        // Its daemon would refuse these too, but then they stand in the configuration already.
-        if let Some(files) = parts.get(3) {
-            let found = devices(files).with_context(|| format!("--gres {text}"))?;
-            if found != count {
-                bail!("--gres {text} counts {count} but names {found} device files");
+/// The options that state the size of a node.
+#[derive(clap::Args)]
+pub struct NodeSize {
+    /// CPUs of a node (default: all of this machine)
+    #[arg(long, value_name = "C")]
+    cpus: Option<String>,
+    /// Memory of a node in MiB, or with a unit such as 64G (default: all of this machine)
+    #[arg(long, value_name = "MB")]
+    mem: Option<String>,
+    /// A resource of a node as NAME:TYPE:COUNT[:FILES], with one device file each; may be repeated
+    #[arg(long)]
+    gres: Vec<String>,
+}
+
+impl NodeSize {
+    /// Checks the values, and that of `--nodes`.
+    pub fn wish(&self, nodes: Option<&str>) -> anyhow::Result<Wish> {
+        let positive = |name: &str, text: &str| {
+            text.parse().ok().filter(|n| *n > 0).with_context(|| format!("{name}: {text} is not a positive number"))
+        };
+        for text in &self.gres {
+            let parts: Vec<&str> = text.splitn(4, ':').collect();
+            // The type may be empty, as its place is needed where files follow.
+            let front = parts.iter().take(3).copied().collect::<Vec<_>>().join(":").replacen("::", ":", 1);
+            let count = gres::parse(&front).ok().filter(|list| list.len() == 1).map_or(0, |list| list[0].count);
+            if count == 0 || parts.len() < 2 {
+                bail!("--gres {text} is not NAME:TYPE:COUNT[:FILES], such as gpu:a100:4:/dev/nvidia[0-3]");
+            }
+            // Its daemon would refuse these too, but then they stand in the configuration already.
+            if let Some(files) = parts.get(3) {
+                let found = devices(files).with_context(|| format!("--gres {text}"))?;
+                if found != count {
+                    bail!("--gres {text} counts {count} but names {found} device files");
+                }
             }
         }
+        Ok(Wish {
+            nodes: nodes.map(|text| positive("--nodes", text)).transpose()?,
+            cpus: self.cpus.as_deref().map(|text| positive("--cpus", text)).transpose()?,
+            memory_mib: self.mem.as_deref().map(memory::parse_mib).transpose().context("--mem")?,
+            gres: self.gres.clone(),
+        })
     }
-    Ok(Wish { nodes: number("--nodes")?, cpus: number("--cpus")?, memory_mib, gres: args.all("--gres").to_vec() })
 }
 
 /// `gpu:a100:2` and `/dev/nvidia[0-1]`.

@@ -2,7 +2,6 @@
 
 use std::{
     fs,
-    io::Write,
     os::unix::fs::DirBuilderExt,
     path::Path,
     process::{Child, Command},
@@ -27,7 +26,6 @@ use serde_json::json;
 use super::{
     controllers,
     daemon::{self, Daemon, PAUSE},
-    folder::write_programs,
     hostnames, membership,
     nodefile::{self, Node},
     progress::Progress,
@@ -66,7 +64,6 @@ pub(crate) fn start_locked(
     let missing = missing(dir, &nodes);
     let (mut quick, started) = match elsewhere {
         Some(links) => {
-            write_programs(dir, host)?;
             let started = start_nodes(dir, &missing, &links, &progress)?;
             // The node's daemon lets its users through to them.
             (controller::connect_to(dir, NODES_WAIT)?, started)

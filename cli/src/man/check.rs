@@ -2,9 +2,10 @@
 //! write, without either.
 
 /// Requests that the pages use, and whether they take words behind them.
-const REQUESTS: &[&str] = &[".TH", ".nh", ".ad", ".SH", ".SS", ".PP", ".TP", ".IP", ".nf", ".fi", ".RS", ".RE"];
+const REQUESTS: &[&str] =
+    &[".TH", ".nh", ".ad", ".SH", ".SS", ".PP", ".TP", ".IP", ".nf", ".fi", ".RS", ".RE", ".br", ".sp"];
 /// Escapes that the pages use.
-const ESCAPES: &[&str] = &["\\-", "\\e", "\\&", "\\fB", "\\fR", "\\(aq", "\\(ga", "\\(ha", "\\(ti"];
+const ESCAPES: &[&str] = &["\\-", "\\e", "\\&", "\\fB", "\\fI", "\\fR", "\\(aq", "\\(ga", "\\(ha", "\\(ti"];
 /// Sections, in their order; a page has some of them, the first ones always.
 const SECTIONS: &[&str] = &[
     "NAME",
@@ -92,7 +93,7 @@ fn line_faults(line: &str) -> Vec<&'static str> {
     if line.contains('`') {
         out.push("a backquote without its other");
     }
-    if line.matches("\\fB").count() != line.matches("\\fR").count() {
+    if line.matches("\\fB").count() + line.matches("\\fI").count() != line.matches("\\fR").count() {
         out.push("bold to no end");
     }
     let mut rest = line;

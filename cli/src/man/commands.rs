@@ -3,7 +3,7 @@
 use gpun_compat::{format::words, sacct, scontrol, sinfo, squeue, sstat::report};
 
 use super::{Page, options, variables};
-use crate::command::flags;
+use crate::catalog::Catalog;
 
 /// What is said of a command besides its tables.
 pub struct Prose {
@@ -67,7 +67,7 @@ pub const COMMANDS: &[Prose] = &[
         status: &[
             ("0", "submitted; with `--wait` the job ended with 0"),
             ("1", "refused; with `--wait` also the job's own status, or that of its worst task"),
-            ("255", "an option is unknown or its value is none"),
+            ("255", "an option is unknown or has an invalid value"),
         ],
         examples: &[
             (
@@ -113,7 +113,7 @@ pub const COMMANDS: &[Prose] = &[
             ("0", "all tasks ended with 0"),
             ("N", "the highest exit code of a task; 128 and the signal's number for one that a signal ended"),
             ("1", "an option is wrong, or there was no job or step; `SLURM_EXIT_ERROR` names another status"),
-            ("255", "an option is unknown or its value is none"),
+            ("255", "an option is unknown or has an invalid value"),
         ],
         examples: &[
             ("srun --gres=gpu:1 --pty bash", "a shell on a GPU"),
@@ -141,7 +141,7 @@ pub const COMMANDS: &[Prose] = &[
         status: &[
             ("N", "the command's exit status; 0 if a signal ended it"),
             ("1", "there was no allocation; `SLURM_EXIT_ERROR` names another status"),
-            ("255", "an option is unknown or its value is none"),
+            ("255", "an option is unknown or has an invalid value"),
         ],
         examples: &[
             ("salloc -N2 --gres=gpu:1", "a shell here, with a GPU on each of two nodes for what srun starts"),
@@ -389,7 +389,7 @@ const IN_THE_JOB: &[(&str, &str)] = &[
 ];
 
 /// A command's page.
-pub fn page(prose: &Prose) -> Page {
+pub fn page(prose: &Prose, catalog: &Catalog) -> Page {
     let mut page = Page::new(prose.name, 1, prose.about);
     page.heading("SYNOPSIS");
     page.code(&prose.synopsis.join("\n"));
@@ -402,7 +402,7 @@ pub fn page(prose: &Prose) -> Page {
     if prose.name == "scontrol" {
         scontrol_commands(&mut page);
     }
-    let flags = flags(prose.name).unwrap_or_default();
+    let flags = catalog.flags(prose.name).unwrap_or_default();
     options(&mut page, &flags);
     fields(&mut page, prose.name);
     page.heading("ENVIRONMENT");
@@ -565,11 +565,12 @@ mod tests {
     use gpun_compat::option::{Support, getopt};
 
     use super::*;
+    use crate::command::catalog;
 
     #[test]
     fn every_command_with_a_table_has_prose_and_scontrols_words_are_known() {
         for name in crate::command::SLURM_NAMES {
-            assert_eq!(flags(name).is_some(), COMMANDS.iter().any(|prose| prose.name == name), "{name}");
+            assert_eq!(catalog().flags(name).is_some(), COMMANDS.iter().any(|prose| prose.name == name), "{name}");
         }
         for word in SCONTROL.iter().map(|(word, ..)| word).chain(AS_OPTIONS) {
             assert!(scontrol::options::KEYWORDS.iter().any(|(known, _)| known == word), "{word}");
@@ -592,7 +593,7 @@ mod tests {
     #[test]
     fn examples_are_lines_that_the_commands_take() {
         for prose in COMMANDS {
-            let flags = flags(prose.name).unwrap();
+            let flags = catalog().flags(prose.name).unwrap();
             for (line, _) in prose.examples {
                 let calls = line.split("&&").flat_map(|part| part.split("$("));
                 let calls: Vec<_> = calls.filter_map(|call| call.trim().strip_prefix(prose.name)).collect();
@@ -601,17 +602,6 @@ mod tests {
                     let parsed = getopt::parse(&flags, &words(call.trim().trim_end_matches(')')), false);
                     let refused = |found: &getopt::Found| matches!(flags[found.index].support, Support::Refused(_));
                     assert!(parsed.is_ok_and(|parsed| !parsed.options.iter().any(refused)), "{line}");
-                }
-            }
-        }
-        for usage in crate::command::OWN {
-            for (line, _) in usage.examples {
-                let calls = line.trim_start_matches("source <(").trim_end_matches(')').split("&&");
-                for call in calls.map(|call| call.split('>').next().unwrap().trim()) {
-                    let Some(args) = call.strip_prefix(usage.command) else { continue };
-                    let args = words(args.trim());
-                    let args: Vec<String> = args.into_iter().filter(|word| !word.is_empty()).collect();
-                    assert_eq!(usage.parse(&args).err(), None, "{line}");
                 }
             }
         }

@@ -16,13 +16,13 @@ use std::{fs, path::Path};
 use anyhow::Context;
 use gpun_compat::option::{Flag, Support, Takes};
 
-use crate::man;
+use crate::catalog::Catalog;
 use roff::Page;
 
 /// Every page: its file below the manual's folder, and its text.
-pub fn pages() -> Vec<(String, String)> {
-    let mut pages: Vec<Page> = commands::COMMANDS.iter().map(commands::page).collect();
-    pages.extend(own::pages());
+pub fn pages(catalog: &Catalog) -> Vec<(String, String)> {
+    let mut pages: Vec<Page> = commands::COMMANDS.iter().map(|prose| commands::page(prose, catalog)).collect();
+    pages.extend(own::pages(catalog));
     pages.extend(keys::pages());
     let mut files: Vec<_> = pages.into_iter().map(|page| (page.file(), page.finish())).collect();
     files.sort();
@@ -97,12 +97,9 @@ fn sentence(help: &str) -> String {
 }
 
 /// Writes those pages that are not there or differ; tells the names of all.
-///
-/// # Errors
-/// As [`run`].
-pub fn write(dir: &Path) -> anyhow::Result<Vec<String>> {
+pub fn write(dir: &Path, catalog: &Catalog) -> anyhow::Result<Vec<String>> {
     let mut files = Vec::new();
-    for (name, text) in man::pages() {
+    for (name, text) in pages(catalog) {
         let file = dir.join(&name);
         let is_there = fs::read(&file).is_ok_and(|there| there == text.as_bytes());
         if !is_there {
@@ -120,6 +117,7 @@ mod tests {
     use std::path::{Path, PathBuf};
 
     use super::*;
+    use crate::command::catalog;
 
     fn root() -> PathBuf {
         Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_path_buf()
@@ -127,7 +125,7 @@ mod tests {
 
     #[test]
     fn pages_have_no_fault() {
-        for (file, text) in pages() {
+        for (file, text) in pages(&catalog()) {
             assert_eq!(check::faults(&text), Vec::<String>::new(), "{file}");
         }
     }
@@ -135,7 +133,7 @@ mod tests {
     #[test]
     fn the_pages_in_the_repository_are_these() {
         let folder = root().join("man");
-        let right = pages();
+        let right = pages(&catalog());
         for (file, text) in &right {
             let there = std::fs::read_to_string(folder.join(file)).unwrap_or_default();
             assert!(there == *text, "man/{file} is not what the tables say: run `cargo xtask man`");
@@ -152,20 +150,20 @@ mod tests {
     fn the_list_in_the_documentation_is_this() {
         let file = root().join("docs/compatibility.md");
         let there = std::fs::read_to_string(&file).unwrap();
-        let right = support::replace_in(&there).unwrap();
+        let right = support::replace_in(&there, &catalog()).unwrap();
         assert!(there == right, "docs/compatibility.md is not what the tables say: run `cargo xtask man`");
     }
 
     #[test]
     fn every_command_has_a_page_and_what_a_page_names_is_there() {
-        let pages = pages();
+        let pages = pages(&catalog());
         let has =
             |name: &str, section: u8| pages.iter().any(|(file, _)| *file == format!("man{section}/{name}.{section}"));
-        for name in crate::command::SLURM_NAMES.iter().filter(|name| crate::command::flags(name).is_some()) {
+        for name in crate::command::SLURM_NAMES.iter().filter(|name| catalog().flags(name).is_some()) {
             assert!(has(name, 1), "{name}");
         }
-        for usage in crate::command::OWN {
-            assert!(has(&usage.command.replace(' ', "-"), 1), "{}", usage.command);
+        for command in catalog().gpun.get_subcommands() {
+            assert!(has(&format!("gpun-{command}"), 1), "{command}");
         }
         for (file, text) in &pages {
             let see = text.split(".SH SEE ALSO\n").nth(1).unwrap_or_else(|| panic!("{file} has no SEE ALSO"));
@@ -205,11 +203,11 @@ mod tests {
         use std::os::unix::fs::MetadataExt;
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("share/man");
-        let files = write(&dir).unwrap();
+        let files = write(&dir, &catalog()).unwrap();
         let page = dir.join("man1/sbatch.1");
         let untouched = fs::metadata(dir.join("man1/squeue.1")).unwrap().mtime_nsec();
         fs::write(&page, "old").unwrap();
-        assert_eq!(write(&dir).unwrap(), files);
+        assert_eq!(write(&dir, &catalog()).unwrap(), files);
         assert!(fs::read_to_string(&page).unwrap().contains(".SH OPTIONS"));
         assert_eq!(fs::metadata(dir.join("man1/squeue.1")).unwrap().mtime_nsec(), untouched);
     }

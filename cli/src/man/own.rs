@@ -1,9 +1,11 @@
 //! Pages of gpun's own commands and of the daemons.
 
+use clap::Command;
+use clap_mangen::Man;
+
+use super::Page;
 use super::commands::{examples, list, see_also};
-use super::{Page, sentence};
-use crate::args::{Opt, Usage};
-use crate::command::{OWN, SLURM_NAMES};
+use crate::catalog::{Catalog, examples_of};
 
 const DIR: (&str, &str) = (
     "GPUN_DIR",
@@ -11,37 +13,39 @@ const DIR: (&str, &str) = (
 );
 
 /// All of them.
-pub fn pages() -> Vec<Page> {
-    let mut pages: Vec<Page> = OWN.iter().map(|usage| of(usage)).collect();
-    pages.extend([gpun(), gpunctld(), gpund()]);
+pub fn pages(catalog: &Catalog) -> Vec<Page> {
+    let mut built = catalog.gpun.clone();
+    built.build();
+    let mut pages: Vec<Page> = built.get_subcommands().map(of).collect();
+    pages.extend([gpun(catalog), gpunctld(), gpund()]);
     pages
 }
 
-fn of(usage: &Usage) -> Page {
-    let name = usage.command.replace(' ', "-");
-    let (first, rest) = usage.about.split_once('\n').unwrap_or((usage.about, ""));
-    let about = first.split(". ").next().unwrap_or(first).trim_end_matches('.');
-    let mut signs = about.chars();
-    let about = signs.next().map(|sign| sign.to_lowercase().collect::<String>()).unwrap_or_default() + signs.as_str();
-    let mut page = Page::new(&name, 1, &about);
-    page.heading("SYNOPSIS");
-    page.code(format!("{} [OPTIONS] {}", usage.command, usage.operands).trim_end());
-    page.heading("DESCRIPTION");
-    page.text(&format!("{first} {rest}"));
-    page.heading("OPTIONS");
-    for Opt { name, value, help } in usage.all_options() {
-        let value = value.map_or_else(String::new, |value| format!(" {value}"));
-        page.item(&format!("`{name}`{value}"), &sentence(help));
+fn about(command: &Command) -> String {
+    command.get_about().map(ToString::to_string).unwrap_or_default()
+}
+
+fn of(command: &Command) -> Page {
+    let mut about = about(command).replace('`', "");
+    about.get_mut(..1).into_iter().for_each(str::make_ascii_lowercase);
+    let mut page = Page::new(&format!("gpun-{command}"), 1, &about);
+    let man = Man::new(command.clone());
+    for section in [Man::render_synopsis_section, Man::render_description_section, Man::render_options_section] {
+        let mut roff = Vec::new();
+        // Writing to memory does not fail.
+        let _ = section(&man, &mut roff);
+        page.roff(&String::from_utf8_lossy(&roff));
     }
     list(&mut page, "ENVIRONMENT", &[DIR]);
     let status = [("0", "done"), ("1", "it could not be done; standard error says why"), ("2", "an argument is wrong")];
     list(&mut page, "EXIT STATUS", &status);
-    examples(&mut page, usage.examples);
+    let rows = examples_of(command);
+    examples(&mut page, &rows.iter().map(|(line, what)| (line.as_str(), what.as_str())).collect::<Vec<_>>());
     see_also(&mut page, &["gpun(1)", "gpunion.toml(5)", "gpunctld(8)", "gpund(8)"]);
     page
 }
 
-fn gpun() -> Page {
+fn gpun(catalog: &Catalog) -> Page {
     let mut page = Page::new("gpun", 1, "share a campus's GPUs with Slurm's commands");
     page.heading("SYNOPSIS");
     page.code("gpun COMMAND [OPTIONS] [OPERANDS]\nNAME [OPTIONS] [OPERANDS]");
@@ -53,11 +57,13 @@ fn gpun() -> Page {
          daemon of each node.",
     );
     page.heading("COMMANDS");
-    for usage in OWN {
-        let first = usage.about.lines().next().unwrap_or_default();
-        page.item(&format!("`{}`", usage.command), first);
+    for command in catalog.gpun.get_subcommands() {
+        page.item(&format!("`gpun {command}`"), &format!("{}.", about(command)));
     }
-    page.item("Slurm's", &format!("{}. Those that this version does not have yet say so.", SLURM_NAMES.join(", ")));
+    page.item(
+        "Slurm's",
+        &format!("{}. Those that this version does not have yet say so.", catalog.slurm_names().join(", ")),
+    );
     page.heading("OPTIONS");
     page.item("`-h`, `--help`", "Shows the first steps and all commands.");
     page.item("`-V`, `--version`", "Shows the version, and the Slurm whose options, output and messages are spoken.");
@@ -84,7 +90,7 @@ fn gpun() -> Page {
             ("gpun down", "stop it; nothing that was accepted is lost"),
         ],
     );
-    let own = OWN.iter().map(|usage| format!("{}(1)", usage.command.replace(' ', "-")));
+    let own = catalog.gpun.get_subcommands().map(|command| format!("gpun-{command}(1)"));
     let others =
         ["sbatch(1)", "squeue(1)", "sinfo(1)", "gpunion.toml(5)", "gpunctld(8)", "gpund(8)"].map(str::to_owned);
     let all: Vec<String> = own.chain(others).collect();

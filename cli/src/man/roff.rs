@@ -91,6 +91,18 @@ impl Page {
         self.line(".fi");
     }
 
+    /// Adds a section that `clap_mangen` has written, with our own escapes and marks.
+    pub fn roff(&mut self, section: &str) {
+        // Each section begins by defining an apostrophe.
+        for line in section.lines().skip_while(|line| !line.starts_with(".SH")) {
+            let line = line.trim_end().replace("\\*(Aq", "\\(aq");
+            let parts = line.split('`').enumerate();
+            let line: String =
+                parts.map(|(at, part)| if at % 2 == 1 { format!("\\fB{part}\\fR") } else { part.to_owned() }).collect();
+            self.line(if line.is_empty() { ".sp" } else { &line });
+        }
+    }
+
     fn fill(&mut self, paragraph: &str) {
         let mut line = String::new();
         for word in paragraph.split_whitespace() {

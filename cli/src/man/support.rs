@@ -6,7 +6,7 @@ use anyhow::Context;
 use gpun_compat::option::{Flag, Support};
 
 use super::slurm_options as slurm;
-use crate::command::flags;
+use crate::catalog::Catalog;
 
 const BEGIN: &str = "<!-- options: made by `cargo xtask man` -->\n";
 const END: &str = "<!-- end of options -->\n";
@@ -18,17 +18,17 @@ const SUBMIT: [(&str, &[&str]); 3] = [("sbatch", slurm::SBATCH), ("srun", slurm:
 ///
 /// # Errors
 /// The marks are not there.
-pub fn replace_in(document: &str) -> anyhow::Result<String> {
+pub fn replace_in(document: &str, catalog: &Catalog) -> anyhow::Result<String> {
     let (before, rest) = document.split_once(BEGIN).with_context(|| format!("`{}` is missing", BEGIN.trim()))?;
     let (_, after) = rest.split_once(END).with_context(|| format!("`{}` is missing", END.trim()))?;
-    Ok(format!("{before}{BEGIN}{}{END}{after}", list()))
+    Ok(format!("{before}{BEGIN}{}{END}{after}", list(catalog)))
 }
 
-fn list() -> String {
+fn list(catalog: &Catalog) -> String {
     let mut out = String::new();
     for (command, names) in SUBMIT {
         let _ = write!(out, "\n### {command}\n\n");
-        match flags(command) {
+        match catalog.flags(command) {
             Some(flags) => out.push_str(&of_command(&flags, names)),
             None => {
                 let _ = write!(
@@ -70,12 +70,13 @@ fn dashed<'a>(names: impl Iterator<Item = &'a str>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::catalog;
 
     #[test]
     fn every_option_of_slurm_is_in_our_tables() {
         for (command, names) in SUBMIT {
             assert!(names.len() > 90 && names.is_sorted(), "{command}");
-            let Some(flags) = flags(command) else { continue };
+            let Some(flags) = catalog().flags(command) else { continue };
             let missing: Vec<_> = names.iter().filter(|name| !flags.iter().any(|flag| flag.long == **name)).collect();
             assert!(missing.is_empty(), "{command} would take these for unknown options: {missing:?}");
         }
@@ -84,10 +85,10 @@ mod tests {
     #[test]
     fn the_list_stands_between_its_marks() {
         let document = format!("a\n{BEGIN}what was there\n{END}b\n");
-        let made = replace_in(&document).unwrap();
+        let made = replace_in(&document, &catalog()).unwrap();
         assert!(made.starts_with(&format!("a\n{BEGIN}\n### sbatch\n")) && made.ends_with(&format!("\n{END}b\n")));
-        assert_eq!(replace_in(&made).unwrap(), made);
+        assert_eq!(replace_in(&made, &catalog()).unwrap(), made);
         assert!(!made.contains("what was there"));
-        assert!(replace_in("a\nb\n").is_err());
+        assert!(replace_in("a\nb\n", &catalog()).is_err());
     }
 }

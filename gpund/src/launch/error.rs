@@ -5,8 +5,6 @@ use std::path::Path;
 
 use gpun_node::phase::ExitKind;
 
-use crate::sys::Sys;
-
 /// Why a container could not be made.
 #[derive(Debug, thiserror::Error)]
 #[error("{reason}")]

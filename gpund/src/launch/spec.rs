@@ -4,16 +4,13 @@
 //! `%j` are expanded before.
 
 use std::collections::BTreeMap;
-use std::error::Error as _;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use gpun_core::node::signature;
-use object_store::ObjectStoreExt;
 use serde::{Deserialize, Serialize};
 
 use super::gpus::Given;
-use crate::sys::Sys;
 use crate::sys::identity::Identity;
 use crate::sys::text::RawText;
 

@@ -1,8 +1,5 @@
 //! The user as whom a job runs.
 
-use std::os::unix::fs::MetadataExt;
-use std::os::unix::process::CommandExt;
-
 use serde::{Deserialize, Serialize};
 
 use super::text::RawText;

@@ -7,7 +7,7 @@ use super::text::{Keep, mask, paths, test_items, without};
 use super::{Files, Finding};
 
 /// The crates that are held to it.
-const CRATES: &[&str] = &["gpund/src/"];
+const CRATES: &[&str] = &["gpund/src/", "cli/src/", "compat/src/"];
 
 /// What stands above all modules, and the paths of released versions, which lead everywhere.
 const EXEMPT: &[&str] = &["lib", "main", "bin", "former"];
