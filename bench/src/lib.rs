@@ -201,7 +201,7 @@ impl Load {
 
     /// Takes everything that waits out of the queue.
     pub fn cancel_waiting(&mut self) {
-        let who = Identity::default();
+        let who = Identity::ROOT;
         let waiting: Vec<JobId> = self.state.queue().map(|job| job.id).collect();
         let cancel =
             |job| Command::Act { who: who.clone(), act: Act::Cancel(JobRef { job, tasks: None, component: None }) };

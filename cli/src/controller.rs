@@ -11,7 +11,6 @@ use gpun_proto::{
     core::{
         command::{Act, JobRef},
         history::Record,
-        job::JobState,
         outcome::Outcome,
         view::{JobView, NodeView, PartitionView, ReservationView},
     },
@@ -21,6 +20,9 @@ use gpun_proto::{
 };
 
 use crate::cluster;
+
+#[doc(hidden)]
+pub use crate::former::controller::*;
 
 /// How long a query waits for a controller that is being restarted.
 pub const QUERY_PATIENCE: Duration = Duration::from_secs(3);
@@ -181,11 +183,6 @@ pub fn each_records(
 /// A request for these jobs in any state.
 pub fn request_jobs<'a>(jobs: impl IntoIterator<Item = &'a JobRef>) -> pb::ListJobsRequest {
     pb::ListJobsRequest { jobs: jobs.into_iter().map(encode).collect(), all_states: true, ..Default::default() }
-}
-
-/// The number of a state in requests.
-pub fn state_number(state: JobState) -> u32 {
-    encode(&state).first().copied().map_or(0, u32::from)
 }
 
 /// Asks for nodes; all if none is named.

@@ -79,3 +79,9 @@ pub mod command {
 
     pub mod why {}
 }
+
+pub mod controller {
+    pub fn state_number(state: gpun_proto::core::job::JobState) -> u32 {
+        state.number()
+    }
+}

@@ -18,7 +18,7 @@ pub fn of_running(quick: &mut Quick, named: &[Selector], users: &[String]) -> Re
     let request = pb::ListRecordsRequest {
         jobs: named.iter().map(|job| encode(&job.reference())).collect(),
         users: users.to_vec(),
-        states: vec![controller::state_number(JobState::Running)],
+        states: vec![JobState::Running.number()],
         // What ended before is not looked for.
         from_ms: now_ms,
         until_ms: now_ms + 1000,

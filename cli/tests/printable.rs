@@ -63,7 +63,7 @@ fn no_text_forges_a_line() {
         held.place(19, None);
         let change = NodeChange::Drain { reason: "broken".to_owned() };
         let act = Act::UpdateNode { name: "n2".to_owned(), change };
-        held.apply(Command::Act { who: Identity::default(), act });
+        held.apply(Command::Act { who: Identity::ROOT, act });
     }
     // Texts that are empty in one answer and not in the other would make a difference of their own.
     "x".clone_into(&mut fake.held.lock().unwrap().tail);

@@ -175,35 +175,7 @@ impl State {
     fn check_indexes(&self) -> Result<(), Broken> {
         let mut rebuilt = self.clone();
         rebuilt.index();
-        let pairs = [
-            ("blob uses", rebuilt.blob_uses == self.blob_uses),
-            ("bytes of users", rebuilt.bytes_of == self.bytes_of),
-            ("jobs that return", rebuilt.homebound == self.homebound),
-            ("letters to send", rebuilt.unsent == self.unsent),
-            ("letters to write", rebuilt.letters_due == self.letters_due),
-            ("checkpoints of users", rebuilt.saved_of == self.saved_of),
-            ("queue", rebuilt.queue == self.queue),
-            ("over", rebuilt.over == self.over),
-            ("array tasks", rebuilt.array_tasks == self.array_tasks),
-            ("array running", rebuilt.array_running == self.array_running),
-            ("array counts", rebuilt.array_counts == self.array_counts),
-            ("dependents", rebuilt.dependents == self.dependents),
-            ("delays", rebuilt.delays == self.delays),
-            ("waits for GPUs", rebuilt.gpu_waits == self.gpu_waits),
-            ("deadlines", rebuilt.deadlines == self.deadlines),
-            ("names", rebuilt.named == self.named),
-            ("singletons", rebuilt.singletons == self.singletons),
-            ("licences", rebuilt.licenses_taken == self.licenses_taken),
-            ("node names", rebuilt.node_names == self.node_names),
-            ("used", rebuilt.used == self.used),
-            ("request ends", rebuilt.request_ends == self.request_ends),
-        ];
-        for (index, same) in pairs {
-            if !same {
-                return Err(Broken::Index { index });
-            }
-        }
-        Ok(())
+        if rebuilt.derived == self.derived { Ok(()) } else { Err(Broken::Index { index: "set" }) }
     }
 
     /// All records as bytes, in order: two replicas are equal if these are.

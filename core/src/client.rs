@@ -56,6 +56,6 @@ impl Job {
 impl State {
     /// Allocations that live only as long as their clients, by number.
     pub fn held_by_clients(&self) -> impl Iterator<Item = &Shared<Job>> {
-        self.held_by_clients.iter().filter_map(|id| self.jobs.get(id))
+        self.derived.held_by_clients.iter().filter_map(|id| self.jobs.get(id))
     }
 }

@@ -21,20 +21,10 @@ use crate::{
 };
 
 /// The version that this build writes into entries. Readers take any version up to their own.
-///
-/// Since 2, request ids are remembered over a jump of the clock. Since 3, there are dependencies, licences, layouts, heterogeneous
-/// and suspended jobs, and a hold of a running job counts once it waits again. Since 4, a job's
-/// reservation has to be there. Since 5, accounts, associations and their limits hold. Since 6, there are steps. Since 9,
-/// a deadline ends the job that misses it, and a node that is well cannot be resumed. Since 10, a submission may ask only for
-/// what its submitter may ask for, a change makes no text longer than a submission may, a user has a limit of bytes, a step
-/// leaves the state when it ends, and each node of a job reports a part of its own. Since 11, there are allocations without a
-/// script, and a step may run on several nodes. Since 12, the nodes of all components of a heterogeneous job hold containers, and its
-/// steps are counted together. Since 13, a node refuses the jobs of a user whose number is another person's there. Since 14, a job
-/// keeps why it had to leave a node, and an allocation moves as a batch job does. Since 15, nodes describe their GPUs, jobs and
-/// checkpoints ask for certain ones, a GPU is given either whole or in shards, and a step's options for GPUs are not added up.
+/// [`crate::version`] says what changed with each.
 ///
 /// Whatever an older build could not decode, or would apply otherwise, needs a new version: that is how the older build knows to stop.
-pub const ENTRY_VERSION: u16 = 15;
+pub const ENTRY_VERSION: u16 = crate::version::GPUS;
 
 /// One entry of the replicated log: a batch of commands with the leader's time.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -59,7 +49,7 @@ impl Entry {
 }
 
 /// A caller, as the kernel or a signature told the controller; never from a request's body.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Identity {
     /// User id.
     #[n(0)]
@@ -67,6 +57,20 @@ pub struct Identity {
     /// Primary group id.
     #[n(1)]
     pub gid: u32,
+}
+
+impl Identity {
+    /// The superuser, who may do everything.
+    pub const ROOT: Self = Self { uid: 0, gid: 0 };
+    /// The user `nobody`, who has no privilege.
+    pub const NOBODY: Self = Self { uid: 65_534, gid: 65_534 };
+}
+
+/// [`Identity::NOBODY`], so that a forgotten field grants nothing.
+impl Default for Identity {
+    fn default() -> Self {
+        Self::NOBODY
+    }
 }
 
 /// Bytes kept by digest.

@@ -107,7 +107,7 @@ impl Step {
 impl State {
     /// What the jobs of a user take in memory and in the store, in bytes. Those that ended count until they leave the queue.
     pub fn bytes_of(&self, uid: u32) -> u64 {
-        self.bytes_of.get(&uid).copied().unwrap_or(0)
+        self.derived.bytes_of.get(&uid).copied().unwrap_or(0)
     }
 
     /// True if the bytes of a blob are kept, so that a submission need not bring them.
@@ -117,11 +117,11 @@ impl State {
 
     /// The same, quicker where this user has a job with it.
     pub(crate) fn has_blob_for(&self, uid: u32, digest: &Digest) -> bool {
-        self.blob_uses.contains_key(&(*digest, uid)) || self.has_blob(digest)
+        self.derived.blob_uses.contains_key(&(*digest, uid)) || self.has_blob(digest)
     }
 
     fn blob_bytes(&self, digest: &Digest) -> Option<u32> {
-        self.blob_uses.range((*digest, 0)..=(*digest, u32::MAX)).next().map(|(_, one)| one.bytes)
+        self.derived.blob_uses.range((*digest, 0)..=(*digest, u32::MAX)).next().map(|(_, one)| one.bytes)
     }
 
     /// What a new job takes. Blobs that its owner does not have yet go to `new`, each once, if users have a limit at all.
@@ -132,7 +132,7 @@ impl State {
             if let Some(size) = sent(digest).filter(|_| !is_limited) {
                 return size;
             }
-            if let Some(has) = self.blob_uses.get(&(digest, submit.owner.uid)) {
+            if let Some(has) = self.derived.blob_uses.get(&(digest, submit.owner.uid)) {
                 return has.bytes;
             }
             let size = sent(digest).or_else(|| self.blob_bytes(&digest)).unwrap_or(0);
@@ -167,7 +167,7 @@ impl State {
     pub(crate) fn use_blobs(&mut self, job: &Job) {
         let uid = job.owner.uid;
         for (digest, bytes) in job.blob_sizes() {
-            let one = self.blob_uses.entry((digest, uid)).or_insert(BlobUse { jobs: 0, bytes });
+            let one = self.derived.blob_uses.entry((digest, uid)).or_insert(BlobUse { jobs: 0, bytes });
             one.jobs += 1;
             if one.jobs == 1 {
                 self.add_bytes(uid, u64::from(bytes));
@@ -179,11 +179,11 @@ impl State {
     pub(crate) fn release_blobs(&mut self, job: &Job) {
         let uid = job.owner.uid;
         for digest in job.blobs() {
-            let Some(one) = self.blob_uses.get_mut(&(digest, uid)) else { continue };
+            let Some(one) = self.derived.blob_uses.get_mut(&(digest, uid)) else { continue };
             one.jobs -= 1;
             let BlobUse { jobs, bytes } = *one;
             if jobs == 0 {
-                self.blob_uses.remove(&(digest, uid));
+                self.derived.blob_uses.remove(&(digest, uid));
                 self.remove_bytes(uid, u64::from(bytes));
             }
         }
@@ -191,16 +191,16 @@ impl State {
 
     pub(crate) fn add_bytes(&mut self, uid: u32, bytes: u64) {
         if bytes > 0 {
-            *self.bytes_of.entry(uid).or_insert(0) += bytes;
+            *self.derived.bytes_of.entry(uid).or_insert(0) += bytes;
         }
     }
 
     pub(crate) fn remove_bytes(&mut self, uid: u32, bytes: u64) {
         let left = self.bytes_of(uid).saturating_sub(bytes);
         if left == 0 {
-            self.bytes_of.remove(&uid);
+            self.derived.bytes_of.remove(&uid);
         } else {
-            self.bytes_of.insert(uid, left);
+            self.derived.bytes_of.insert(uid, left);
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::{
 #[cbor(map)]
 pub struct Record {
     /// The job as it was at the end of the attempt, or as it is now.
-    #[n(0)]
+    #[cbor(n(0), with = "stored")]
     pub view: JobView,
     /// How the attempt ended.
     #[cbor(n(1), default)]
@@ -30,6 +30,63 @@ pub struct Record {
     /// How many places its steps use in [`Table::StepRecord`].
     #[cbor(n(3), default, skip_if = "is_zero")]
     pub step_places: u32,
+}
+
+/// The format of [`Record::view`] on disk. It has numbers of its own, so a field that is added for display does not change it.
+mod stored {
+    use minicbor::{Decode, Decoder, Encode, Encoder};
+
+    use crate::{
+        MemoryMib, Shared, TimeMs,
+        job::{Job, Reason},
+        view::JobView,
+    };
+
+    #[derive(Encode, Decode)]
+    #[cbor(map)]
+    struct JobRecord {
+        #[n(0)]
+        job: Shared<Job>,
+        #[cbor(n(1), default, skip_if = "Vec::is_empty")]
+        nodes: Vec<String>,
+        #[n(2)]
+        reason: Reason,
+        #[n(3)]
+        start_estimate: Option<TimeMs>,
+        #[cbor(n(4), default, skip_if = "Vec::is_empty")]
+        planned_nodes: Vec<String>,
+        #[cbor(n(5), default)]
+        partitions: Vec<String>,
+        #[n(6)]
+        last_evaluated: Option<TimeMs>,
+        #[cbor(n(7), default)]
+        memory_per_node: MemoryMib,
+    }
+
+    pub fn encode<C, W: minicbor::encode::Write>(
+        view: &JobView,
+        to: &mut Encoder<W>,
+        context: &mut C,
+    ) -> Result<(), minicbor::encode::Error<W::Error>> {
+        let JobView { job, nodes, reason, start_estimate, planned_nodes, partitions, last_evaluated, memory_per_node } =
+            view.clone();
+        JobRecord { job, nodes, reason, start_estimate, planned_nodes, partitions, last_evaluated, memory_per_node }
+            .encode(to, context)
+    }
+
+    pub fn decode<C>(from: &mut Decoder<'_>, context: &mut C) -> Result<JobView, minicbor::decode::Error> {
+        let JobRecord {
+            job,
+            nodes,
+            reason,
+            start_estimate,
+            planned_nodes,
+            partitions,
+            last_evaluated,
+            memory_per_node,
+        } = JobRecord::decode(from, context)?;
+        Ok(JobView { job, nodes, reason, start_estimate, planned_nodes, partitions, last_evaluated, memory_per_node })
+    }
 }
 
 fn is_zero(value: &u32) -> bool {
@@ -57,7 +114,7 @@ pub enum AttemptEnd {
     #[n(0)]
     #[default]
     WithJob,
-    /// The job was put back into the queue by a wish.
+    /// The job was put back into the queue on request.
     #[n(1)]
     Requeued,
     /// The job was put back into the queue as its node was lost.

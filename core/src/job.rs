@@ -6,6 +6,7 @@ use crate::{
     Attempt, Digest, IndexSet, JobId, MemoryMib, NodeId, Shared, TimeLimit, TimeMs,
     accounting::{Charge, Policy},
     checkpoint::Checkpoint,
+    command::Identity,
     dependency::Dependency,
     footprint::Footprint,
     mail::Post,
@@ -15,7 +16,7 @@ use crate::{
 };
 
 /// Who submitted a job, as the kernel told the controller; resolved to names once, at submission.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Owner {
     /// User id.
@@ -36,6 +37,14 @@ pub struct Owner {
     /// Home folder.
     #[cbor(n(5), default)]
     pub home: String,
+}
+
+/// [`Identity::NOBODY`], without names.
+impl Default for Owner {
+    fn default() -> Self {
+        let Identity { uid, gid } = Identity::NOBODY;
+        Self { uid, gid, groups: Vec::new(), user: String::new(), group: String::new(), home: String::new() }
+    }
 }
 
 /// The base state of a job. Whether it is still completing is told by [`Job::is_completing`].
@@ -81,6 +90,27 @@ pub enum JobState {
 }
 
 impl JobState {
+    /// All states, by their numbers.
+    pub const ALL: [Self; 12] = [
+        Self::Pending,
+        Self::Running,
+        Self::Suspended,
+        Self::Completed,
+        Self::Cancelled,
+        Self::Failed,
+        Self::Timeout,
+        Self::NodeFail,
+        Self::Preempted,
+        Self::BootFail,
+        Self::Deadline,
+        Self::OutOfMemory,
+    ];
+
+    /// Its number in requests and in stored records.
+    pub fn number(self) -> u32 {
+        self as u32
+    }
+
     /// True for the end of a job that did not do what it should.
     pub fn is_failure(self) -> bool {
         matches!(

@@ -62,6 +62,7 @@ pub mod state;
 pub mod stats;
 pub mod step;
 pub mod unit;
+pub mod version;
 pub mod view;
 
 pub use command::{Command, Entry};

@@ -86,6 +86,15 @@ pub trait MirrorSink {
     fn delete(&mut self, table: Table, key: &[u8]);
 }
 
+/// A sink that keeps nothing, for a state that is only tried out.
+#[derive(Debug, Clone, Copy)]
+pub struct Discard;
+
+impl MirrorSink for Discard {
+    fn put(&mut self, _: Table, _: &[u8], _: Vec<u8>) {}
+    fn delete(&mut self, _: Table, _: &[u8]) {}
+}
+
 /// Counters and the state's own time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]

@@ -17,7 +17,7 @@ impl Job {
 impl State {
     /// What a user's jobs have in the vault, in bytes. What checkpoints share counts for each.
     pub fn saved_of(&self, uid: u32) -> u64 {
-        self.saved_of.get(&uid).copied().unwrap_or(0)
+        self.derived.saved_of.get(&uid).copied().unwrap_or(0)
     }
 
     /// True if a user has as much in the vault as he may.
@@ -42,7 +42,7 @@ impl State {
     pub(crate) fn add_saved(&mut self, job: &Job) {
         let bytes = job.saved_bytes();
         if bytes > 0 {
-            let sum = self.saved_of.entry(job.owner.uid).or_insert(0);
+            let sum = self.derived.saved_of.entry(job.owner.uid).or_insert(0);
             *sum = sum.saturating_add(bytes);
         }
     }
@@ -50,8 +50,8 @@ impl State {
     pub(crate) fn remove_saved(&mut self, job: &Job) {
         let uid = job.owner.uid;
         match self.saved_of(uid).saturating_sub(job.saved_bytes()) {
-            0 => self.saved_of.remove(&uid),
-            left => self.saved_of.insert(uid, left),
+            0 => self.derived.saved_of.remove(&uid),
+            left => self.derived.saved_of.insert(uid, left),
         };
     }
 }

@@ -71,8 +71,13 @@ pub struct State {
     pub(crate) step_counts: OrdMap<JobId, StepCount>,
     /// How arrays do of which mail is sent.
     pub(crate) array_tallies: OrdMap<JobId, Tally>,
+    /// What follows from the records above.
+    pub(crate) derived: Derived,
+}
 
-    // Derived from the above; rebuilt by `load`, proved by `check`.
+/// Indexes and sums. They are not stored: [`State::index`] rebuilds them from the records, and `check` compares.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Derived {
     /// Blobs by digest and by the user who has them.
     pub(crate) blob_uses: OrdMap<(Digest, u32), BlobUse>,
     /// What the jobs of each user take in memory and in the store, in bytes.
@@ -172,12 +177,12 @@ impl State {
 
     /// Waiting jobs, held ones too, in the order of the queue.
     pub fn queue(&self) -> impl Iterator<Item = &Shared<Job>> {
-        self.queue.values()
+        self.derived.queue.values()
     }
 
     /// How many records wait.
     pub fn queue_len(&self) -> usize {
-        self.queue.len()
+        self.derived.queue.len()
     }
 
     /// A node.
@@ -187,7 +192,7 @@ impl State {
 
     /// A node by name.
     pub fn node_named(&self, name: &str) -> Option<&Shared<Node>> {
-        self.nodes.get(self.node_names.get(name)?)
+        self.nodes.get(self.derived.node_names.get(name)?)
     }
 
     /// Nodes by number.
@@ -232,7 +237,8 @@ impl State {
 
     /// Records of an array's tasks: number and record.
     pub fn array_tasks(&self, array: JobId) -> impl Iterator<Item = (u32, &Shared<Job>)> {
-        self.array_tasks
+        self.derived
+            .array_tasks
             .range((array, 0, JobId(0))..=(array, u32::MAX, JobId(u32::MAX)))
             .filter_map(|(_, task, id)| Some((*task, self.jobs.get(id)?)))
     }
@@ -248,7 +254,7 @@ impl State {
 
     /// The record of one task of an array, which may stand for others too.
     pub fn array_task(&self, array: JobId, task: u32) -> Option<&Shared<Job>> {
-        let own = self.array_tasks.range((array, task, JobId(0))..=(array, task, JobId(u32::MAX))).next();
+        let own = self.derived.array_tasks.range((array, task, JobId(0))..=(array, task, JobId(u32::MAX))).next();
         if let Some((_, _, id)) = own {
             return self.jobs.get(id);
         }
@@ -265,19 +271,19 @@ impl State {
 
     /// How many tasks of an array have not ended.
     pub fn array_counts(&self, array: JobId) -> ArrayCounts {
-        self.array_counts.get(&array).copied().unwrap_or_default()
+        self.derived.array_counts.get(&array).copied().unwrap_or_default()
     }
 
     /// The jobs that wait for a job or array.
     pub fn dependents_of(&self, job: JobId) -> impl Iterator<Item = JobId> {
-        self.dependents.range((job, JobId(0))..=(job, JobId(u32::MAX))).map(|(_, waiting)| *waiting)
+        self.derived.dependents.range((job, JobId(0))..=(job, JobId(u32::MAX))).map(|(_, waiting)| *waiting)
     }
 
     /// True if no earlier job of the same user and name is left, and none runs.
     pub(crate) fn name_is_free_for(&self, job: &Job) -> bool {
         let key = name_key(job);
-        let running = self.named.range((key, false, JobId(0))..=(key, false, JobId(u32::MAX)));
-        let earlier = self.named.range((key, true, JobId(0))..(key, true, job.id));
+        let running = self.derived.named.range((key, false, JobId(0))..=(key, false, JobId(u32::MAX)));
+        let earlier = self.derived.named.range((key, true, JobId(0))..(key, true, job.id));
         let same = |id: &JobId| {
             *id != job.id
                 && self.jobs.get(id).is_some_and(|other| other.spec.name == job.spec.name && !same_array(other, job))
@@ -288,12 +294,12 @@ impl State {
     /// Jobs that wait for the name of this one to be free, by number.
     pub(crate) fn singletons_named(&self, job: &Job) -> impl Iterator<Item = JobId> {
         let key = name_key(job);
-        self.singletons.range((key, JobId(0))..=(key, JobId(u32::MAX))).map(|(_, id)| *id)
+        self.derived.singletons.range((key, JobId(0))..=(key, JobId(u32::MAX))).map(|(_, id)| *id)
     }
 
     /// How many tasks of an array hold resources.
     pub fn array_running(&self, array: JobId) -> u32 {
-        self.array_running.get(&array).copied().unwrap_or(0)
+        self.derived.array_running.get(&array).copied().unwrap_or(0)
     }
 
     /// True if the array's own limit lets one more task start.
@@ -306,19 +312,19 @@ impl State {
 
     /// The earliest time at which [`crate::Command::Tick`] has something to do.
     pub fn next_due(&self) -> Option<TimeMs> {
-        let purge = self.over.get_min().map(|(ended, _)| ended.plus_s(self.settings.min_job_age_s));
-        let forget = self.request_ends.get_min().map(|(forget, _)| *forget);
-        let delay = self.delays.get_min().map(|(due, _)| *due);
+        let purge = self.derived.over.get_min().map(|(ended, _)| ended.plus_s(self.settings.min_job_age_s));
+        let forget = self.derived.request_ends.get_min().map(|(forget, _)| *forget);
+        let delay = self.derived.delays.get_min().map(|(due, _)| *due);
         let reserved = self.reservations.values().map(|one| one.end).min();
-        let deadline = self.deadlines.get_min().map(|(due, _)| TimeMs(due.0.saturating_add(1)));
-        let letter = self.letters_due.get_min().map(|(due, _)| *due);
-        let gpus = self.gpu_waits.get_min().map(|(due, _)| *due);
+        let deadline = self.derived.deadlines.get_min().map(|(due, _)| TimeMs(due.0.saturating_add(1)));
+        let letter = self.derived.letters_due.get_min().map(|(due, _)| *due);
+        let gpus = self.derived.gpu_waits.get_min().map(|(due, _)| *due);
         [purge, forget, delay, reserved, deadline, letter, gpus].into_iter().flatten().min()
     }
 
     /// Jobs with letters to send, by number.
     pub fn unsent(&self) -> impl Iterator<Item = &Shared<Job>> {
-        self.unsent.iter().filter_map(|id| self.jobs.get(id))
+        self.derived.unsent.iter().filter_map(|id| self.jobs.get(id))
     }
 
     /// The attempt of a job that this node has a container for, or is about to have.
@@ -443,28 +449,16 @@ impl State {
 
     /// Rebuilds what is derived from the records.
     pub fn index(&mut self) {
-        let bare = Self {
-            meta: self.meta,
-            settings: self.settings.clone(),
-            machines: self.machines.clone(),
-            partitions: std::mem::take(&mut self.partitions),
-            requests: std::mem::take(&mut self.requests),
-            reservations: std::mem::take(&mut self.reservations),
-            book: std::mem::take(&mut self.book),
-            steps: std::mem::take(&mut self.steps),
-            step_counts: std::mem::take(&mut self.step_counts),
-            array_tallies: std::mem::take(&mut self.array_tallies),
-            ..Self::default()
-        };
-        let loaded = std::mem::replace(self, bare);
+        self.derived = Derived::default();
+        let (nodes, jobs) = (std::mem::take(&mut self.nodes), std::mem::take(&mut self.jobs));
         self.book.index();
-        self.request_ends = self.requests.iter().map(|(id, record)| (record.forget, *id)).collect();
-        for mut node in loaded.nodes.into_iter().map(|(_, node)| node) {
+        self.derived.request_ends = self.requests.iter().map(|(id, record)| (record.forget, *id)).collect();
+        for mut node in nodes.into_iter().map(|(_, node)| node) {
             node.make_mut().taken = Default::default();
-            self.node_names.insert(node.name.clone(), node.id);
+            self.derived.node_names.insert(node.name.clone(), node.id);
             self.nodes.insert(node.id, node);
         }
-        for (id, job) in loaded.jobs {
+        for (id, job) in jobs {
             self.use_blobs(&job);
             self.index_job(&job);
             if job.holds_resources() {
@@ -484,116 +478,21 @@ impl State {
         self.charge(job);
         self.add_bytes(job.owner.uid, u64::from(job.footprint.record));
         self.add_saved(job);
-        if let Some(home) = job.home.filter(|_| !job.is_over()) {
-            self.homebound.insert((home, job.id));
-        }
-        if !job.post.letters.is_empty() {
-            self.unsent.insert(job.id);
-        }
-        if let Some((due, _)) = job.letter_due() {
-            self.letters_due.insert((due, job.id));
-        }
         if job.state == JobState::Pending {
-            self.queue.insert(queue_key(job), job.clone());
-            if let Some(dependency) = &job.dependency {
-                dependency.jobs().into_iter().for_each(|on| {
-                    self.dependents.insert((on, job.id));
-                });
-                if let Some(due) = dependency.next_due() {
-                    self.delays.insert((due, job.id));
-                }
-                if dependency.has_singleton() {
-                    self.singletons.insert((name_key(job), job.id));
-                }
-            }
+            self.derived.queue.insert(queue_key(job), job.clone());
         }
-        if let Some(due) = job.deadline_due() {
-            self.deadlines.insert((due, job.id));
-        }
-        if let Some(due) = job.gpu_wait_due() {
-            self.gpu_waits.insert((due, job.id));
-        }
-        if job.needs_client() {
-            self.held_by_clients.insert(job.id);
-        }
-        if !job.is_over() {
-            self.named.insert((name_key(job), !job.holds_resources(), job.id));
-            if let Some((array, counts)) = array_counts_of(job) {
-                let all = self.array_counts.entry(array).or_default();
-                all.open += counts.open;
-                all.pending += counts.pending;
-            }
-        }
-        if let (true, Some(ended)) = (job.is_over(), job.ended) {
-            self.over.insert((ended, job.id));
-        }
-        if let Some(ArrayRole::Task { array, task }) = job.array {
-            self.array_tasks.insert((array, task, job.id));
-            if job.holds_resources() {
-                *self.array_running.entry(array).or_insert(0) += 1;
-            }
-        }
+        self.derived.change(job, Way::In);
     }
 
-    /// Takes a job out of the indexes.
+    /// Takes a job out of the indexes. It has to be as it was when it was entered.
     pub(crate) fn unindex_job(&mut self, job: &Job) {
         self.discharge(job);
         self.remove_bytes(job.owner.uid, u64::from(job.footprint.record));
         self.remove_saved(job);
-        if let Some(home) = job.home {
-            self.homebound.remove(&(home, job.id));
-        }
-        self.unsent.remove(&job.id);
-        if let Some((due, _)) = job.letter_due() {
-            self.letters_due.remove(&(due, job.id));
-        }
         if job.state == JobState::Pending {
-            self.queue.remove(&queue_key(job));
-            if let Some(dependency) = &job.dependency {
-                dependency.jobs().into_iter().for_each(|on| {
-                    self.dependents.remove(&(on, job.id));
-                });
-                if let Some(due) = dependency.next_due() {
-                    self.delays.remove(&(due, job.id));
-                }
-                if dependency.has_singleton() {
-                    self.singletons.remove(&(name_key(job), job.id));
-                }
-            }
+            self.derived.queue.remove(&queue_key(job));
         }
-        if let Some(due) = job.deadline_due() {
-            self.deadlines.remove(&(due, job.id));
-        }
-        if let Some(due) = job.gpu_wait_due() {
-            self.gpu_waits.remove(&(due, job.id));
-        }
-        self.held_by_clients.remove(&job.id);
-        if !job.is_over() {
-            self.named.remove(&(name_key(job), !job.holds_resources(), job.id));
-            if let Some((array, counts)) = array_counts_of(job) {
-                let left = self.array_counts(array);
-                let left = ArrayCounts { open: left.open - counts.open, pending: left.pending - counts.pending };
-                if left.open == 0 {
-                    self.array_counts.remove(&array);
-                } else {
-                    self.array_counts.insert(array, left);
-                }
-            }
-        }
-        if let (true, Some(ended)) = (job.is_over(), job.ended) {
-            self.over.remove(&(ended, job.id));
-        }
-        if let Some(ArrayRole::Task { array, task }) = job.array {
-            self.array_tasks.remove(&(array, task, job.id));
-            if job.holds_resources() {
-                let running = self.array_running(array).saturating_sub(1);
-                if running == 0 {
-                    self.array_running.remove(&array);
-                } else {
-                    self.array_running.insert(array, running);
-                }
-            }
-        }
+        self.derived.change(job, Way::Out);
     }
 
     /// Gives a job what it has on nodes where its part is not over.
@@ -632,6 +531,69 @@ impl State {
         }
         taken.gres.retain(|have| !have.indexes.is_empty());
         taken.jobs.retain(|id| *id != job);
+    }
+}
+
+/// Whether a job enters the indexes or leaves them.
+#[derive(Clone, Copy)]
+enum Way {
+    In,
+    Out,
+}
+
+impl Way {
+    fn keys<K: Ord + Clone>(self, set: &mut OrdSet<K>, keys: impl IntoIterator<Item = K>) {
+        for key in keys {
+            match self {
+                Self::In => set.insert(key),
+                Self::Out => set.remove(&key),
+            };
+        }
+    }
+
+    fn count(self, count: u64, by: u64) -> u64 {
+        match self {
+            Self::In => count + by,
+            Self::Out => count.saturating_sub(by),
+        }
+    }
+}
+
+impl Derived {
+    /// Adds or removes a job's keys and counts; each is named here once for both ways.
+    fn change(&mut self, job: &Job, way: Way) {
+        let (id, is_over) = (job.id, job.is_over());
+        let timed = |due: Option<TimeMs>| due.map(|due| (due, id));
+        way.keys(&mut self.homebound, job.home.filter(|_| !is_over).map(|home| (home, id)));
+        way.keys(&mut self.unsent, (!job.post.letters.is_empty()).then_some(id));
+        way.keys(&mut self.letters_due, timed(job.letter_due().map(|(due, _)| due)));
+        way.keys(&mut self.deadlines, timed(job.deadline_due()));
+        way.keys(&mut self.gpu_waits, timed(job.gpu_wait_due()));
+        way.keys(&mut self.held_by_clients, job.needs_client().then_some(id));
+        way.keys(&mut self.over, timed(job.ended.filter(|_| is_over)));
+        way.keys(&mut self.named, (!is_over).then(|| (name_key(job), !job.holds_resources(), id)));
+        if let Some(dependency) = job.dependency.as_ref().filter(|_| job.state == JobState::Pending) {
+            way.keys(&mut self.dependents, dependency.jobs().into_iter().map(|on| (on, id)));
+            way.keys(&mut self.delays, timed(dependency.next_due()));
+            way.keys(&mut self.singletons, dependency.has_singleton().then(|| (name_key(job), id)));
+        }
+        if let Some((array, counts)) = array_counts_of(job).filter(|_| !is_over) {
+            let all = self.array_counts.entry(array).or_default();
+            (all.open, all.pending) = (way.count(all.open, counts.open), way.count(all.pending, counts.pending));
+            if all.open == 0 {
+                self.array_counts.remove(&array);
+            }
+        }
+        if let Some(ArrayRole::Task { array, task }) = job.array {
+            way.keys(&mut self.array_tasks, [(array, task, id)]);
+            if job.holds_resources() {
+                let running = self.array_running.entry(array).or_default();
+                *running = way.count(u64::from(*running), 1) as u32;
+                if *running == 0 {
+                    self.array_running.remove(&array);
+                }
+            }
+        }
     }
 }
 

@@ -197,3 +197,10 @@ fn scripts_are_read_by_those_who_may() {
         assert_eq!(gpun_core::authz::may_read_script(&world.state, &who, world.job(job)), may, "{}", who.uid);
     }
 }
+
+#[test]
+fn the_default_identity_has_no_privilege() {
+    use gpun_core::{State, authz::is_operator, command::Identity, job::Owner};
+    assert!(is_operator(&State::default(), &Identity::ROOT) && !is_operator(&State::default(), &Identity::default()));
+    assert_eq!((Owner::default().uid, Owner::default().gid), (Identity::NOBODY.uid, Identity::NOBODY.gid));
+}

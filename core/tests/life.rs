@@ -734,3 +734,12 @@ fn an_allocation_continues_but_never_goes_back() {
     world.end("n2", job, 2, EndedHow::Released, (0, 9));
     assert_eq!(world.job_state(job), JobState::Preempted);
 }
+
+#[test]
+fn a_states_number_is_the_one_that_is_stored() {
+    for number in 0..24 {
+        let stored = gpun_core::mirror::decode::<JobState>(&[number]).ok();
+        assert_eq!(stored, JobState::ALL.get(usize::from(number)).copied());
+        assert!(stored.is_none_or(|state| state.number() == u32::from(number)));
+    }
+}

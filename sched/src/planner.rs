@@ -140,7 +140,7 @@ impl<'a> Planner<'a> {
         Plan { tests: self.work.done(), ..self.plan }
     }
 
-    /// Who was sent away and returns has kept his room.
+    /// An evicted job that wants to return keeps its place on its home node.
     fn return_jobs(&mut self) {
         let state = self.state;
         for (home, job) in state.homebound() {

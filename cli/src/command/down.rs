@@ -138,7 +138,7 @@ fn is_running(view: &JobView) -> bool {
 
 /// Jobs that hold something on a node.
 fn holding(quick: &mut Quick) -> anyhow::Result<Vec<JobView>> {
-    let states = [JobState::Running, JobState::Suspended].map(controller::state_number).to_vec();
+    let states = [JobState::Running, JobState::Suspended].map(JobState::number).to_vec();
     let request = pb::ListJobsRequest { states, completing: true, ..Default::default() };
     Ok(controller::list_jobs(quick, &request)?.jobs)
 }

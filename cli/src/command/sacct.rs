@@ -227,21 +227,6 @@ fn users(asked: &Options) -> Vec<String> {
 
 /// Base states, and whether attempts that were put back are asked for.
 fn states(names: &[Name]) -> (Vec<u32>, bool) {
-    const BASE: [JobState; 12] = [
-        JobState::Pending,
-        JobState::Running,
-        JobState::Suspended,
-        JobState::Completed,
-        JobState::Cancelled,
-        JobState::Failed,
-        JobState::Timeout,
-        JobState::NodeFail,
-        JobState::Preempted,
-        JobState::BootFail,
-        JobState::Deadline,
-        JobState::OutOfMemory,
-    ];
-    let base = |name: &Name| BASE.into_iter().find(|state| job_state::base(*state) == *name);
-    let numbers = names.iter().filter_map(base).map(controller::state_number).collect();
+    let numbers = names.iter().filter_map(job_state::named).map(JobState::number).collect();
     (numbers, names.iter().any(|name| name.compact == "RQ"))
 }

@@ -109,7 +109,7 @@ fn targets(quick: &mut Quick, asked: &Options) -> Result<Vec<Target>, u8> {
         users: asked.user.iter().cloned().collect(),
         names: asked.names.clone(),
         accounts: asked.accounts.clone(),
-        states: asked.states.iter().filter_map(|name| base_state(*name)).map(controller::state_number).collect(),
+        states: asked.states.iter().filter_map(|name| base_state(*name)).map(JobState::number).collect(),
         nodes: asked.nodes.clone(),
         mine: asked.me,
         ..Default::default()

@@ -197,23 +197,8 @@ fn request(asked: &Options, users: &[String]) -> pb::ListJobsRequest {
 
 /// Base states, completing, and whether other names make it necessary to look at all.
 fn states(names: &[job_state::Name]) -> (Vec<u32>, bool, bool) {
-    const BASE: [JobState; 12] = [
-        JobState::Pending,
-        JobState::Running,
-        JobState::Suspended,
-        JobState::Completed,
-        JobState::Cancelled,
-        JobState::Failed,
-        JobState::Timeout,
-        JobState::NodeFail,
-        JobState::Preempted,
-        JobState::BootFail,
-        JobState::Deadline,
-        JobState::OutOfMemory,
-    ];
-    let base = |name: &job_state::Name| BASE.into_iter().find(|state| job_state::base(*state) == *name);
-    let numbers: Vec<u32> = names.iter().filter_map(base).map(controller::state_number).collect();
-    let others = names.iter().any(|name| base(name).is_none() && name.compact != "CG");
+    let numbers: Vec<u32> = names.iter().filter_map(job_state::named).map(JobState::number).collect();
+    let others = names.iter().any(|name| job_state::named(name).is_none() && name.compact != "CG");
     // A job that is put back and still cleaned up is both pending and completing.
     let completing = names.iter().any(|name| name.compact == "CG");
     (numbers, completing, others || completing)

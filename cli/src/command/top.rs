@@ -72,7 +72,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
 fn lines() -> anyhow::Result<Vec<String>> {
     let mut quick = controller::connect()?;
     let (nodes, _) = controller::list_nodes(&mut quick, Vec::new())?;
-    let states = [JobState::Running, JobState::Suspended].map(controller::state_number).to_vec();
+    let states = [JobState::Running, JobState::Suspended].map(JobState::number).to_vec();
     let jobs =
         controller::list_jobs(&mut quick, &pb::ListJobsRequest { states, ..pb::ListJobsRequest::default() })?.jobs;
     let jobs: BTreeMap<JobId, _> = jobs.iter().map(|view| (view.job.id, &view.job)).collect();

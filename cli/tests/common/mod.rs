@@ -18,7 +18,7 @@ use gpun_proto::{
         accounting::book::BookView,
         command::{Act, Blob, ENTRY_VERSION, Identity, JobRef, Placement, Submit},
         job::{ArrayRole, Job, NodeAlloc, Owner, Reason},
-        mirror::{MirrorSink, Table},
+        mirror::Discard,
         node::Inventory,
         partition::Partition,
         settings::Settings,
@@ -39,13 +39,6 @@ use tonic::{Request, Response, Status};
 /// 2026-12-01T04:00:00Z, the time in every test.
 pub const NOW: TimeMs = TimeMs(1_796_097_600_000);
 pub const UID: u32 = 7001;
-
-struct NoMirror;
-
-impl MirrorSink for NoMirror {
-    fn put(&mut self, _: Table, _: &[u8], _: Vec<u8>) {}
-    fn delete(&mut self, _: Table, _: &[u8]) {}
-}
 
 /// What the controller was sent and holds.
 #[derive(Default)]
@@ -90,7 +83,7 @@ impl Held {
 
     pub fn apply(&mut self, command: Command) -> Outcome {
         let entry = Entry { version: ENTRY_VERSION, stamp: NOW, commands: vec![command] };
-        self.state.apply(entry, &mut NoMirror).pop().unwrap()
+        self.state.apply(entry, &mut Discard).pop().unwrap()
     }
 
     fn submit(&mut self, request: &pb::SubmitRequest) -> Outcome {

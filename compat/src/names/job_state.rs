@@ -65,6 +65,11 @@ pub fn base(state: JobState) -> Name {
     }
 }
 
+/// The state that has this name; `None` for the name of a flag, such as `COMPLETING`.
+pub fn named(name: &Name) -> Option<JobState> {
+    JobState::ALL.into_iter().find(|state| base(*state) == *name)
+}
+
 /// The name of a job's state as it is shown: `COMPLETING` while its nodes clean up, `CONFIGURING` while they take long to start it.
 pub fn of(job: &Job) -> Name {
     match job {

@@ -177,7 +177,7 @@ impl State {
 
     /// What jobs have that are counted together.
     pub fn used(&self, holder: &Holder) -> Option<&Used> {
-        self.used.get(holder).map(|used| &**used)
+        self.derived.used.get(holder).map(|used| &**used)
     }
 
     /// Jobs of an association and all below it that have not ended.
@@ -204,7 +204,7 @@ impl State {
             tres: if runs { held(job) } else { BTreeMap::new() },
         };
         for holder in self.book.holders(charge, job.owner.uid) {
-            let mut used = self.used.get(&holder).cloned().unwrap_or_default();
+            let mut used = self.derived.used.get(&holder).cloned().unwrap_or_default();
             let all: &mut Used = used.make_mut();
             if more {
                 all.add(&own);
@@ -212,16 +212,16 @@ impl State {
                 all.sub(&own);
             }
             if *all == Used::default() {
-                self.used.remove(&holder);
+                self.derived.used.remove(&holder);
             } else {
-                self.used.insert(holder, used);
+                self.derived.used.insert(holder, used);
             }
         }
     }
 
     /// Counts all jobs anew: the tree that they count up has changed.
     pub(crate) fn recount(&mut self) {
-        self.used = Default::default();
+        self.derived.used = Default::default();
         let jobs: Vec<Shared<Job>> = self.jobs.values().filter(|job| job.charge.is_some()).cloned().collect();
         jobs.iter().for_each(|job| self.charge(job));
     }

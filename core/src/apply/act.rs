@@ -6,6 +6,7 @@ use crate::{
     authz::{decide, is_operator},
     command::{Act, Identity, JobRef},
     job::{ArrayRole, EndCause, EndOrder, ExitStatus, Hold, Job, JobState, Reason, SignalOrder, SignalScope},
+    version,
 };
 
 /// Signals kept for a run. More are refused: a node takes them within milliseconds, so this many waiting means it is gone.
@@ -52,7 +53,7 @@ impl Applying<'_> {
         decide(self.state, who, act, Some(job))?;
         may(act, job)?;
         self.may_change(who, act, job)?;
-        if self.version >= 10 && task.is_some() {
+        if self.version >= version::LIMITS_AND_PARTS && task.is_some() {
             // A record of its own takes as much as the array's.
             self.state.admit_bytes(who.uid, job.owner.uid, u64::from(job.footprint.record))?;
         }
@@ -88,7 +89,7 @@ impl Applying<'_> {
     /// What only the job's present values decide. Asked before a task is split off: a refused act changes nothing.
     fn may_change(&self, who: &Identity, act: &Act, job: &Job) -> Result<(), Refusal> {
         match act {
-            Act::Save(_) | Act::Restore { .. } if job.spec.client.is_some() && self.version >= 14 => {
+            Act::Save(_) | Act::Restore { .. } if job.spec.client.is_some() && self.version >= version::MOVES => {
                 Err(Refusal::Invalid {
                     what: "a checkpoint of an srun or salloc, which moves with a drain and never goes back,".to_owned(),
                 })
@@ -100,7 +101,7 @@ impl Applying<'_> {
             Act::UpdateJob { change, .. } => {
                 let changed = self.changed_job(job.id, change, self.hold_by(who))?;
                 let more = changed.spec.footprint().saturating_sub(job.spec.footprint());
-                if self.version < 10 || more == 0 {
+                if self.version < version::LIMITS_AND_PARTS || more == 0 {
                     return Ok(());
                 }
                 self.state.admit_bytes(who.uid, job.owner.uid, u64::from(more))
@@ -229,7 +230,7 @@ impl Applying<'_> {
     fn save(&mut self, who: &Identity, id: JobId) -> Result<(), Refusal> {
         self.state.admit_save(who, self.state.job(id).ok_or(Refusal::UnknownJob)?)?;
         // What is said from now on is about this one.
-        let forgets = self.version >= 14;
+        let forgets = self.version >= version::MOVES;
         self.change(id, |job| {
             job.saves = job.saves.saturating_add(1);
             job.unsaved.take_if(|_| forgets);

@@ -99,11 +99,11 @@ impl Applying<'_> {
             self.dirty.nodes.insert(id);
         }
         let requests: Vec<_> = self.state.requests.iter().map(|(id, record)| (*id, *record)).collect();
-        self.state.request_ends.clear();
+        self.state.derived.request_ends.clear();
         for (id, mut record) in requests {
             record.forget = back.at(record.forget);
             self.state.requests.insert(id, record);
-            self.state.request_ends.insert((record.forget, id));
+            self.state.derived.request_ends.insert((record.forget, id));
             self.dirty.requests.insert(id);
         }
         Outcome::Done { count: jobs.len() as u32 }

@@ -4,6 +4,7 @@ use super::Applying;
 use crate::{
     JobId,
     job::{EndCause, EndOrder, JobState, Reason},
+    version,
 };
 
 /// Most jobs that one tick ends; the rest goes with the next.
@@ -13,10 +14,10 @@ impl Applying<'_> {
     /// Ends jobs that can't meet their deadline any more, and those that run over it.
     pub(super) fn end_late(&mut self) -> usize {
         // Before, such a job waited for ever.
-        if self.version < 9 {
+        if self.version < version::DEADLINES {
             return 0;
         }
-        let late = self.state.deadlines.iter().take_while(|(due, _)| *due < self.now);
+        let late = self.state.derived.deadlines.iter().take_while(|(due, _)| *due < self.now);
         let late: Vec<JobId> = late.map(|(_, id)| *id).take(LATE_MAX).collect();
         for id in &late {
             // Components end together.

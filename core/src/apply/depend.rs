@@ -56,7 +56,7 @@ impl Applying<'_> {
     /// Has the nodes of a user's jobs told again what they shall do.
     fn tell_nodes_of(&mut self, uid: u32) {
         let of_user = ((uid, 0), false, JobId(0))..=((uid, u64::MAX), true, JobId(u32::MAX));
-        let runs = self.state.named.range(of_user).filter(|(_, waits, _)| !waits);
+        let runs = self.state.derived.named.range(of_user).filter(|(_, waits, _)| !waits);
         let jobs = runs.filter_map(|(_, _, id)| self.state.job(*id)?.run.clone());
         let nodes: Vec<NodeId> = jobs.flat_map(|run| run.allocs).map(|alloc| alloc.node).collect();
         for node in nodes {
@@ -69,7 +69,7 @@ impl Applying<'_> {
     /// Looks at conditions whose time has come.
     pub(super) fn wake_due(&mut self) -> usize {
         let due: Vec<JobId> =
-            self.state.delays.iter().take_while(|(at, _)| *at <= self.now).map(|(_, id)| *id).collect();
+            self.state.derived.delays.iter().take_while(|(at, _)| *at <= self.now).map(|(_, id)| *id).collect();
         due.iter().for_each(|id| self.reconsider(*id, None));
         due.len()
     }

@@ -12,7 +12,7 @@ use crate::{
 impl State {
     /// Jobs that want to return to a node, and that node.
     pub fn homebound(&self) -> impl Iterator<Item = (NodeId, &Shared<Job>)> {
-        self.homebound.iter().filter_map(|(node, id)| Some((*node, self.job(*id)?)))
+        self.derived.homebound.iter().filter_map(|(node, id)| Some((*node, self.job(*id)?)))
     }
 }
 
@@ -23,7 +23,7 @@ impl Applying<'_> {
         let (mut cpus, mut memory) = (u64::from(node.cpus_free()), node.memory_free());
         let mut gpus = node.gres_positions(GPU, None).len().saturating_sub(node.gres_busy(GPU).len());
         let mut going = Vec::new();
-        let all = self.state.homebound.range((home, JobId(0))..=(home, JobId(u32::MAX)));
+        let all = self.state.derived.homebound.range((home, JobId(0))..=(home, JobId(u32::MAX)));
         for job in all.filter_map(|(_, id)| self.state.job(*id)) {
             let allocs = job.run.as_ref().map_or(&[][..], |run| run.allocs.as_slice());
             let [alloc] = allocs else { continue };

@@ -9,6 +9,7 @@ use crate::{
     partition::Partition,
     run::{PartEvent, Run},
     settings::Settings,
+    version,
 };
 
 /// Most records that one tick purges of each kind, so that no entry takes long to apply; the rest goes with the next tick.
@@ -23,12 +24,12 @@ impl Applying<'_> {
             return Err(Refusal::Invalid { what: "a node's name or number of CPUs".to_owned() });
         }
         let now = self.now;
-        let id = match self.state.node_names.get(&name) {
+        let id = match self.state.derived.node_names.get(&name) {
             Some(id) => *id,
             None => {
                 let id = NodeId(self.state.meta.next_node.0 + 1);
                 self.state.meta.next_node = id;
-                self.state.node_names.insert(name.clone(), id);
+                self.state.derived.node_names.insert(name.clone(), id);
                 let node = Node {
                     id,
                     name,
@@ -77,7 +78,7 @@ impl Applying<'_> {
         let now = self.now;
         let node = self.state.nodes.get_mut(&id).ok_or(Refusal::UnknownNode)?.make_mut();
         node.silent |= mark.is_none();
-        // One that was set down and falls silent too keeps its mark.
+        // A node that an operator set down keeps that reason when it also stops answering.
         let mark = mark.or_else(|| node.down.take().filter(|_| node.liveness == Liveness::Down));
         node.liveness = Liveness::Down;
         node.since = now;
@@ -151,7 +152,7 @@ impl Applying<'_> {
                 run.leave(node);
             }
         });
-        if self.version >= 11 {
+        if self.version >= version::ALLOCATIONS {
             self.lose_steps_on(id, node);
         }
     }
@@ -220,28 +221,28 @@ impl Applying<'_> {
             return;
         }
         let requests: Vec<_> = self.state.requests.iter().map(|(id, record)| (*id, *record)).collect();
-        self.state.request_ends.clear();
+        self.state.derived.request_ends.clear();
         for (id, record) in requests {
             let forget = TimeMs(record.forget.0.saturating_add(jump_ms));
             self.state.requests.insert(id, RequestRecord { forget, ..record });
-            self.state.request_ends.insert((forget, id));
+            self.state.derived.request_ends.insert((forget, id));
             self.dirty.requests.insert(id);
         }
     }
 
     pub(super) fn tick(&mut self) -> Outcome {
         let age_s = self.state.settings.min_job_age_s;
-        let old = self.state.over.iter().take_while(|(ended, _)| ended.plus_s(age_s) <= self.now);
+        let old = self.state.derived.over.iter().take_while(|(ended, _)| ended.plus_s(age_s) <= self.now);
         let old: Vec<JobId> = old.map(|(_, id)| *id).take(PURGE_MAX).collect();
         for id in &old {
             self.remove(*id);
         }
         let due = self.wake_due() + self.end_reservations() + self.end_late() + self.end_gpu_waits() + self.remind();
-        let ends = self.state.request_ends.iter().take_while(|(forget, _)| *forget <= self.now);
+        let ends = self.state.derived.request_ends.iter().take_while(|(forget, _)| *forget <= self.now);
         let ends: Vec<_> = ends.copied().take(PURGE_MAX).collect();
         for (forget, request) in &ends {
             self.state.requests.remove(request);
-            self.state.request_ends.remove(&(*forget, *request));
+            self.state.derived.request_ends.remove(&(*forget, *request));
             self.dirty.requests.insert(*request);
         }
         Outcome::Done { count: (old.len() + ends.len() + due) as u32 }

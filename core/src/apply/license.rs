@@ -27,7 +27,7 @@ impl State {
 
     /// How many of a licence jobs have.
     pub fn license_used(&self, name: &str) -> u64 {
-        self.licenses_taken.get(name).copied().unwrap_or(0)
+        self.derived.licenses_taken.get(name).copied().unwrap_or(0)
     }
 
     /// True if what a job needs of licences is there now.
@@ -39,7 +39,7 @@ impl State {
 
     pub(crate) fn take_licenses(&mut self, job: &Job) {
         for (name, count) in job.spec.licenses_needed() {
-            *self.licenses_taken.entry(name.to_owned()).or_insert(0) += count;
+            *self.derived.licenses_taken.entry(name.to_owned()).or_insert(0) += count;
         }
     }
 
@@ -47,9 +47,9 @@ impl State {
         for (name, count) in job.spec.licenses_needed() {
             let left = self.license_used(name).saturating_sub(count);
             if left == 0 {
-                self.licenses_taken.remove(name);
+                self.derived.licenses_taken.remove(name);
             } else {
-                self.licenses_taken.insert(name.to_owned(), left);
+                self.derived.licenses_taken.insert(name.to_owned(), left);
             }
         }
     }

@@ -20,7 +20,7 @@ impl Applying<'_> {
             Act::Dismiss { name } => {
                 let gone = self.state.machines.make_mut().members.remove(name);
                 gone.ok_or_else(|| Refusal::UnknownRecord { what: format!("machine {name}") })?;
-                if let Some(id) = self.state.node_names.get(name).copied() {
+                if let Some(id) = self.state.derived.node_names.get(name).copied() {
                     self.on_node(id, |node| node.dismissed = true);
                 }
             }

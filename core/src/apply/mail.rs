@@ -47,7 +47,7 @@ impl Applying<'_> {
 
     /// Writes to those a part of whose time is over.
     pub(super) fn remind(&mut self) -> usize {
-        let due = self.state.letters_due.iter().take_while(|(at, _)| *at <= self.now);
+        let due = self.state.derived.letters_due.iter().take_while(|(at, _)| *at <= self.now);
         let due: Vec<JobId> = due.map(|(_, id)| *id).collect();
         let (now, sends) = (self.now, self.state.settings.mail);
         for id in &due {

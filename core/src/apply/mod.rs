@@ -36,6 +36,7 @@ use crate::{
     mail::Standing as Heard,
     mirror::{MirrorSink, SINGLE, Table, encode, request_key},
     moves::Left,
+    version,
 };
 
 impl State {
@@ -58,7 +59,7 @@ impl State {
             relieved: BTreeSet::new(),
             ended_attempt: None,
         };
-        if entry.version >= 2 {
+        if entry.version >= version::CLOCK_JUMPS {
             applying.remember_over_a_jump(before);
         }
         let outcomes = entry.commands.into_iter().map(|command| applying.command(command)).collect();
@@ -141,7 +142,7 @@ impl Applying<'_> {
         let ran = job.holds_resources().then(|| job.clone());
         let result = how(job.make_mut());
         // What a node reports says more.
-        if let Some(ran) = ran.as_deref().filter(|_| self.version >= 14 && self.ended_attempt.is_none()) {
+        if let Some(ran) = ran.as_deref().filter(|_| self.version >= version::MOVES && self.ended_attempt.is_none()) {
             note_order(job.make_mut(), ran, self.now);
         }
         if let Some(count) = self.state.step_counts.get(&id).filter(|_| job.run.is_none())
@@ -244,54 +245,37 @@ impl Applying<'_> {
             accounting::mirror_changes(&before, &state.book, mirror);
         }
         for place in dirty.steps {
-            let key = crate::step::key(place.0, place.1);
-            match state.steps.get(&place) {
-                Some(step) => mirror.put(Table::Step, &key, encode(step)),
-                None => mirror.delete(Table::Step, &key),
-            }
+            write(mirror, Table::Step, &crate::step::key(place.0, place.1), state.steps.get(&place));
         }
         for id in dirty.step_counts {
-            match state.step_counts.get(&id) {
-                Some(count) => mirror.put(Table::StepCount, &id.key(), encode(count)),
-                None => mirror.delete(Table::StepCount, &id.key()),
-            }
+            write(mirror, Table::StepCount, &id.key(), state.step_counts.get(&id));
         }
         for array in dirty.array_tallies {
-            match state.array_tallies.get(&array) {
-                Some(tally) => mirror.put(Table::ArrayTally, &array.key(), encode(tally)),
-                None => mirror.delete(Table::ArrayTally, &array.key()),
-            }
+            write(mirror, Table::ArrayTally, &array.key(), state.array_tallies.get(&array));
         }
         for id in dirty.jobs {
-            match state.jobs.get(&id) {
-                Some(job) => mirror.put(Table::Job, &id.key(), encode(job)),
-                None => mirror.delete(Table::Job, &id.key()),
-            }
+            write(mirror, Table::Job, &id.key(), state.jobs.get(&id));
         }
         for id in dirty.nodes {
-            match state.nodes.get(&id) {
-                Some(node) => mirror.put(Table::Node, &id.key(), encode(node)),
-                None => mirror.delete(Table::Node, &id.key()),
-            }
+            write(mirror, Table::Node, &id.key(), state.nodes.get(&id));
         }
         for name in dirty.partitions {
-            match state.partitions.get(&name) {
-                Some(partition) => mirror.put(Table::Partition, name.as_bytes(), encode(partition)),
-                None => mirror.delete(Table::Partition, name.as_bytes()),
-            }
+            write(mirror, Table::Partition, name.as_bytes(), state.partitions.get(&name));
         }
         for name in dirty.reservations {
-            match state.reservations.get(&name) {
-                Some(one) => mirror.put(Table::Reservation, name.as_bytes(), encode(one)),
-                None => mirror.delete(Table::Reservation, name.as_bytes()),
-            }
+            write(mirror, Table::Reservation, name.as_bytes(), state.reservations.get(&name));
         }
         for request in dirty.requests {
-            match state.requests.get(&request) {
-                Some(record) => mirror.put(Table::Request, &request_key(request), encode(record)),
-                None => mirror.delete(Table::Request, &request_key(request)),
-            }
+            write(mirror, Table::Request, &request_key(request), state.requests.get(&request));
         }
+    }
+}
+
+/// Mirrors a record, or its removal.
+fn write(mirror: &mut dyn MirrorSink, table: Table, key: &[u8], value: Option<&impl minicbor::Encode<()>>) {
+    match value {
+        Some(value) => mirror.put(table, key, encode(value)),
+        None => mirror.delete(table, key),
     }
 }
 

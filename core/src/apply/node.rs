@@ -6,6 +6,7 @@ use crate::{
     authz::decide,
     command::{Act, Identity, NodeChange, NodeSettings},
     node::{Liveness, Mark, Node, Stated},
+    version,
 };
 
 impl Applying<'_> {
@@ -17,7 +18,7 @@ impl Applying<'_> {
         change: &NodeChange,
     ) -> Result<u32, Refusal> {
         decide(self.state, who, act, None)?;
-        let id = *self.state.node_names.get(name).ok_or(Refusal::UnknownNode)?;
+        let id = *self.state.derived.node_names.get(name).ok_or(Refusal::UnknownNode)?;
         let now = self.now;
         let mark = |reason: &String| Mark { reason: reason.clone(), uid: who.uid, since: now };
         match change {
@@ -27,7 +28,10 @@ impl Applying<'_> {
                 node.drain = Some(mark(reason));
                 node.failing = true;
             }),
-            NodeChange::Resume if self.version >= 9 && self.state.nodes.get(&id).is_some_and(|node| is_well(node)) => {
+            NodeChange::Resume
+                if self.version >= version::DEADLINES
+                    && self.state.nodes.get(&id).is_some_and(|node| is_well(node)) =>
+            {
                 return Err(Refusal::NodeState);
             }
             NodeChange::Resume | NodeChange::Idle => self.on_node(id, |node| {

@@ -12,6 +12,7 @@ use crate::{
     partition::Partition,
     run::Run,
     spec::JobSpec,
+    version,
 };
 
 impl Applying<'_> {
@@ -44,7 +45,7 @@ impl Applying<'_> {
     fn place_one(&mut self, placement: Placement) -> Result<JobId, Refusal> {
         fits(self.state, &placement)?;
         let mixes = |alloc: &NodeAlloc| self.state.node(alloc.node).is_some_and(|node| node.mixes_shards(alloc));
-        if self.version >= 15 && placement.allocs.iter().any(mixes) {
+        if self.version >= version::GPUS && placement.allocs.iter().any(mixes) {
             return Err(Refusal::StalePlacement { why: "a GPU is shared out otherwise".to_owned() });
         }
         let id = match placement.task {

@@ -10,6 +10,7 @@ use crate::{
     node::Mark,
     quota,
     run::{Part, PartEnd, PartEvent, Run},
+    version,
 };
 
 impl Applying<'_> {
@@ -64,7 +65,7 @@ impl Applying<'_> {
 
     /// True if each node of a job has a part of its own. Before version 10 only the first heard of the job, and spoke for all.
     pub(super) fn has_parts(&self) -> bool {
-        self.version >= 10
+        self.version >= version::LIMITS_AND_PARTS
     }
 
     /// True if this node runs the job's script.
@@ -100,7 +101,7 @@ impl Applying<'_> {
             self.close_to(attempt.owner.uid, node);
         }
         let name = self.state.node(node).map(|node| node.name.clone()).unwrap_or_default();
-        let (is_lent, notes_moves) = (self.state.machines.is_lent(&name), self.version >= 14);
+        let (is_lent, notes_moves) = (self.state.machines.is_lent(&name), self.version >= version::MOVES);
         let allocs = attempt.run.iter().flat_map(|run| &run.allocs);
         for alloc in allocs.filter(|alloc| speaks_for_all || alloc.node == node) {
             self.touch_busy(alloc.node);

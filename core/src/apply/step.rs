@@ -11,6 +11,7 @@ use crate::{
     mirror::{Table, encode},
     run::{Run, span},
     step::{LIVE_MAX, NewStep, NoStep, Step, StepAlloc, StepCount, StepPartEnd},
+    version,
 };
 
 /// What the records of [`STEPS_KEPT`] steps may take together, in bytes. Those beyond it lose their texts: a job's records have to
@@ -45,7 +46,7 @@ impl Applying<'_> {
             NoStep::Gres => Refusal::Gres,
             NoStep::Memory => Refusal::StepMemory,
         })?;
-        if self.version >= 10 && self.state.steps_of(new.job).count() >= LIVE_MAX {
+        if self.version >= version::LIMITS_AND_PARTS && self.state.steps_of(new.job).count() >= LIVE_MAX {
             return Err(Refusal::StepBusy);
         }
         let number = self.step_number(&job, &new)?;
@@ -59,7 +60,7 @@ impl Applying<'_> {
             token: new.token,
             ends_job: new.spec.ends_job,
         };
-        if self.version >= 10 {
+        if self.version >= version::LIMITS_AND_PARTS {
             self.state.admit_bytes(who.uid, job.owner.uid, step.footprint())?;
         }
         count.next = number.saturating_add(1);
@@ -145,7 +146,7 @@ impl Applying<'_> {
         let (started, at) = span(step.record.started, at, self.now, ran_ms);
         step.record.started = started;
         step.end(at, state, end.exit, end.usage);
-        if self.version < 10 {
+        if self.version < version::LIMITS_AND_PARTS {
             // It stayed until its job ended.
             return self.put_step(id, step);
         }

@@ -18,7 +18,7 @@ impl Applying<'_> {
     /// Looks at the jobs whose wait is over.
     pub(super) fn end_gpu_waits(&mut self) -> usize {
         let now = self.now;
-        let due = self.state.gpu_waits.iter().take_while(|(due, _)| *due <= now);
+        let due = self.state.derived.gpu_waits.iter().take_while(|(due, _)| *due <= now);
         let due: Vec<JobId> = due.map(|(_, id)| *id).take(DUE_MAX).collect();
         for id in &due {
             let is_offered = self.state.job(*id).is_some_and(|job| self.state.offers_saved_gpus(job));

@@ -17,6 +17,7 @@ use crate::{
     node::Node,
     partition::Partition,
     spec::JobSpec,
+    version,
 };
 
 /// Priority of a job for which nothing says more. Far from both ends, so that `nice` has room.
@@ -33,14 +34,14 @@ struct Admitted {
 
 impl Applying<'_> {
     pub(super) fn submit(&mut self, mut submit: Submit) -> Result<JobId, Refusal> {
-        if self.version < 4 {
+        if self.version < version::RESERVATIONS {
             // It meant nothing then.
             submit.spec.reservation = None;
         }
         if let Some(job) = self.state.request(submit.request) {
             return Ok(job);
         }
-        if self.version >= 10 {
+        if self.version >= version::LIMITS_AND_PARTS {
             let submitter = submit.submitter.unwrap_or(submit.owner.uid);
             for spec in std::iter::once(&mut submit.spec).chain(&mut submit.components) {
                 decide_submission(self.state, submitter, spec)?;
@@ -58,19 +59,19 @@ impl Applying<'_> {
         }
         let further = self.admit_components(&first.spec, &mut submit)?;
         let mut components: Vec<Admitted> = std::iter::once(first).chain(further).collect();
-        if self.version >= 10 {
+        if self.version >= version::LIMITS_AND_PARTS {
             self.admit_footprints(&submit, &mut components)?;
         }
         let id = self.next_job_id()?;
         let size = components.len() as u32;
-        let holds = self.version >= 12;
+        let holds = self.version >= version::HET_CONTAINERS;
         let het = |offset| (size > 1).then_some(HetRole { leader: id, offset, size, holds });
         for blob in submit.blobs.iter().filter(|blob| !self.state.has_blob_for(owner, &blob.digest)) {
             self.mirror.put(Table::Blob, &blob.digest.0, blob.bytes.clone());
         }
         let forget = self.now.plus_s(self.state.settings.request_memory_s);
         self.state.requests.insert(submit.request, RequestRecord { job: id, forget });
-        self.state.request_ends.insert((forget, submit.request));
+        self.state.derived.request_ends.insert((forget, submit.request));
         self.dirty.requests.insert(submit.request);
 
         for (component, offset) in components.into_iter().zip(0..) {
@@ -141,10 +142,12 @@ impl Applying<'_> {
     /// Decides on the components behind the first. None of them may be an array.
     fn admit_components(&self, first: &JobSpec, submit: &mut Submit) -> Result<Vec<Admitted>, Refusal> {
         let array = first.array.is_some() || submit.components.iter().any(|spec| spec.array.is_some());
-        if first.client.is_some() && (array || (self.version < 12 && !submit.components.is_empty())) {
+        if first.client.is_some()
+            && (array || (self.version < version::HET_CONTAINERS && !submit.components.is_empty()))
+        {
             return Err(Refusal::Invalid { what: "an array of allocations without a script".into() });
         }
-        if self.version >= 12 {
+        if self.version >= version::HET_CONTAINERS {
             submit.components.iter_mut().for_each(|spec| spec.client = first.client);
         }
         if !submit.components.is_empty() && array {

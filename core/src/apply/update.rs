@@ -7,6 +7,7 @@ use crate::{
     command::JobChange,
     job::{Hold, Job, JobState},
     spec::MemoryRequest,
+    version,
 };
 
 impl Applying<'_> {
@@ -16,13 +17,13 @@ impl Applying<'_> {
         if job.state != JobState::Pending && needs_pending(change) {
             return Err(Refusal::NotPending);
         }
-        if self.version >= 9 && change.deadline.is_some_and(|deadline| deadline <= self.now) {
+        if self.version >= version::DEADLINES && change.deadline.is_some_and(|deadline| deadline <= self.now) {
             return Err(Refusal::Time);
         }
         let mut changed = job.clone();
         changed.make_mut().take_change(change, hold);
         // A job from before the limits can still be changed.
-        if self.version >= 10 && check_spec(&job.spec).is_ok() {
+        if self.version >= version::LIMITS_AND_PARTS && check_spec(&job.spec).is_ok() {
             check_spec(&changed.spec)?;
         }
         if let Some(end) = change.end_time {
@@ -59,7 +60,7 @@ impl Applying<'_> {
     pub(super) fn update_job(&mut self, id: JobId, change: &JobChange, hold: Hold) -> Result<(), Refusal> {
         let now = self.now;
         let mut changed = self.changed_job(id, change, hold)?;
-        if self.version >= 10 {
+        if self.version >= version::LIMITS_AND_PARTS {
             let record = changed.spec.footprint();
             changed.make_mut().footprint.record = record;
         }

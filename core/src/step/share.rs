@@ -8,6 +8,7 @@ use crate::{
     job::{GresAlloc, Job, NodeAlloc},
     layout::GPU,
     spec::{GresRequest, MemoryRequest},
+    version,
 };
 
 /// Why a step can't be made.
@@ -120,7 +121,7 @@ impl StepSpec {
         // They hold at once, as when srun has `--gpus` from its job and says `--gpus-per-task`: the one that needs most counts.
         // Entries before version 15 add them up.
         let all = all.into_iter().fold(Vec::<GresRequest>::new(), |mut all, option| {
-            let earlier = if version < 15 { 0 } else { all.len() };
+            let earlier = if version < version::GPUS { 0 } else { all.len() };
             for one in option {
                 match all[..earlier].iter_mut().find(|have| (&have.name, &have.kind) == (&one.name, &one.kind)) {
                     Some(have) => have.count = have.count.max(one.count),
@@ -180,7 +181,7 @@ impl Place<'_> {
 impl State {
     /// What a step would get of the job's nodes. Before version 11 a step has one node.
     pub(crate) fn share_out(&self, job: &Job, spec: &StepSpec, version: u16) -> Result<Vec<StepAlloc>, NoStep> {
-        let first_only = version < 11;
+        let first_only = version < version::ALLOCATIONS;
         let has = job.run.as_ref().map_or(0, |run| run.allocs.len());
         if first_only {
             match spec.nodes.unwrap_or(has as u32) {

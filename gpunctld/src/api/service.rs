@@ -90,7 +90,7 @@ impl Service {
         };
         // Its root may take a lent machine out of the cluster.
         if matches!(&act, Act::Dismiss { name } if caller.is_root_of(name)) {
-            return Ok(self.proposer.propose(Command::Act { who: Identity::default(), act }).await?);
+            return Ok(self.proposer.propose(Command::Act { who: Identity::ROOT, act }).await?);
         }
         if caller.is_on_lent_machine() {
             let state = self.view();

@@ -65,7 +65,7 @@ mod tests {
     #[test]
     fn what_ends_is_taken_and_what_begins_is_not() {
         let jobs = || JobRef { job: JobId(7), tasks: None, component: None };
-        let act = |act| Command::Act { who: Identity::default(), act };
+        let act = |act| Command::Act { who: Identity::ROOT, act };
         let node = |change| act(Act::UpdateNode { name: "n1".into(), change });
         let rows = [
             (act(Act::Cancel(jobs())), true),

@@ -10,7 +10,7 @@ use gpun_core::{
         Act, Blob, ENTRY_VERSION, Ended, EndedHow, Identity, JobEvent, JobReport, NodeChange, Placement, Submit,
     },
     job::{ExitStatus, Owner, Usage},
-    mirror::{MirrorSink, Table},
+    mirror::Discard,
     node::{GresInventory, Inventory},
     partition::Partition,
     settings::Settings,
@@ -20,13 +20,6 @@ use gpun_sched::{Plan, PlanLimits};
 
 pub const START: TimeMs = TimeMs(1_800_000_000_000);
 pub const ROOT: Identity = Identity { uid: 0, gid: 0 };
-
-pub struct NoMirror;
-
-impl MirrorSink for NoMirror {
-    fn put(&mut self, _: Table, _: &[u8], _: Vec<u8>) {}
-    fn delete(&mut self, _: Table, _: &[u8]) {}
-}
 
 /// A cluster whose time is set by hand.
 #[derive(Debug)]
@@ -57,7 +50,7 @@ impl Cluster {
 
     pub fn apply(&mut self, command: Command) -> Outcome {
         let entry = Entry { version: ENTRY_VERSION, stamp: self.now, commands: vec![command] };
-        let outcome = self.state.apply(entry, &mut NoMirror).remove(0);
+        let outcome = self.state.apply(entry, &mut Discard).remove(0);
         self.state.check().expect("state");
         outcome
     }

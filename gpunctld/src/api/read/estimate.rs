@@ -4,7 +4,7 @@ use gpun_core::{
     Command, Digest, Entry, JobId, Outcome, Refusal, RequestId, State, TimeMs,
     command::{Blob, ENTRY_VERSION, Submit},
     job::{Job, Owner},
-    mirror::{MirrorSink, Table},
+    mirror::Discard,
     spec::JobSpec,
 };
 use gpun_sched::PlanLimits;
@@ -42,14 +42,6 @@ pub struct Estimate {
     pub partition: String,
 }
 
-/// What the trial changes is kept nowhere.
-struct Nowhere;
-
-impl MirrorSink for Nowhere {
-    fn put(&mut self, _: Table, _: &[u8], _: Vec<u8>) {}
-    fn delete(&mut self, _: Table, _: &[u8]) {}
-}
-
 /// Tries a submission on a copy of the state. No estimate for a job that waits for something that no time is known of.
 ///
 /// # Errors
@@ -77,7 +69,7 @@ pub fn estimate(state: &State, mut asked: Asked, now: TimeMs) -> Result<Option<E
         }
         if plan.unfinished {
             let commands = plan.placements.into_iter().map(Command::Place).collect();
-            trial.apply(Entry { version: ENTRY_VERSION, stamp: at, commands }, &mut Nowhere);
+            trial.apply(Entry { version: ENTRY_VERSION, stamp: at, commands }, &mut Discard);
             continue;
         }
         let Some(record) = trial.job(job) else { return Ok(None) };
@@ -113,7 +105,7 @@ fn submit(trial: &mut State, asked: Asked, now: TimeMs) -> Result<JobId, Refusal
         submitter,
     };
     let commands = vec![Command::Submit(Box::new(submit))];
-    let outcomes = trial.apply(Entry { version: ENTRY_VERSION, stamp: now, commands }, &mut Nowhere);
+    let outcomes = trial.apply(Entry { version: ENTRY_VERSION, stamp: now, commands }, &mut Discard);
     match outcomes.into_iter().next() {
         Some(Outcome::Submitted { job }) => Ok(job),
         Some(Outcome::Refused(refusal)) => Err(refusal),
@@ -163,7 +155,7 @@ mod tests {
     }
 
     fn applied(state: &mut State, commands: Vec<Command>) {
-        let outcomes = state.apply(Entry { version: ENTRY_VERSION, stamp: NOW, commands }, &mut Nowhere);
+        let outcomes = state.apply(Entry { version: ENTRY_VERSION, stamp: NOW, commands }, &mut Discard);
         assert!(!outcomes.iter().any(|outcome| matches!(outcome, Outcome::Refused(_))), "{outcomes:?}");
     }
 

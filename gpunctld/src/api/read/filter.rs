@@ -2,23 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use gpun_core::{
-    State,
-    authz::is_operator,
-    command::{Identity, JobRef},
-    job::Job,
-};
-use gpun_proto::{decode, encode, pb};
+use gpun_core::{State, authz::is_operator, command::Identity, job::Job};
+use gpun_proto::pb;
 
+use super::selection::Selection;
 use crate::{api::Error, users::Users};
 
 /// A request for jobs, understood.
 pub struct Filter {
-    jobs: Vec<JobRef>,
-    uids: Option<BTreeSet<u32>>,
+    selection: Selection,
     partitions: Vec<String>,
-    names: Vec<String>,
-    accounts: Vec<String>,
     states: Vec<u32>,
     completing: bool,
     all_states: bool,
@@ -38,31 +31,14 @@ impl Filter {
     ) -> Result<(Self, Vec<String>), Error> {
         let hides = request.no_hidden && request.partitions.is_empty() && !is_operator(state, caller);
         let hidden = state.partitions().filter(|partition| hides && partition.hidden);
-        let jobs = request
-            .jobs
-            .iter()
-            .map(|job| decode::<JobRef>(job).map_err(Error::unreadable))
-            .collect::<Result<_, _>>()?;
-        let mut unknown = Vec::new();
-        let mut uids: BTreeSet<u32> = BTreeSet::new();
-        for name in &request.users {
-            match users.uid(name) {
-                Some(uid) => {
-                    uids.insert(uid);
-                }
-                None => unknown.push(name.clone()),
-            }
-        }
+        let mut selection = Selection::new(&request.jobs, &request.users, &request.names, &request.accounts, users)?;
         if request.mine {
-            uids.insert(caller.uid);
+            selection.uids.get_or_insert_default().insert(caller.uid);
         }
-        let by_user = request.mine || !request.users.is_empty();
+        let unknown = std::mem::take(&mut selection.unknown_users);
         let filter = Self {
-            jobs,
-            uids: by_user.then_some(uids),
+            selection,
             partitions: request.partitions.clone(),
-            names: request.names.clone(),
-            accounts: request.accounts.clone(),
             states: request.states.clone(),
             completing: request.completing,
             all_states: request.all_states,
@@ -76,16 +52,13 @@ impl Filter {
 
     /// The records that may match: only those named, where jobs are named.
     pub fn candidates<'a>(&self, state: &'a State) -> Box<dyn Iterator<Item = &'a gpun_core::Shared<Job>> + 'a> {
-        if self.jobs.is_empty() { Box::new(state.jobs()) } else { Box::new(state.jobs_meant(&self.jobs).into_iter()) }
+        self.selection.candidates(state)
     }
 
     /// True if the job is to be shown.
     pub fn matches(&self, job: &Job) -> bool {
-        let list = |list: &[String], value: &str| list.is_empty() || list.iter().any(|one| one == value);
         self.state_matches(job)
-            && self.uids.as_ref().is_none_or(|uids| uids.contains(&job.owner.uid))
-            && list(&self.names, &job.spec.name)
-            && list(&self.accounts, job.spec.account.as_deref().unwrap_or_default())
+            && self.selection.matches(job)
             && self.partition_matches(job)
             && self.node_matches(job)
             && !self.is_hidden(job)
@@ -98,7 +71,7 @@ impl Filter {
         if self.states.is_empty() && !self.completing {
             return !job.is_over();
         }
-        (self.completing && job.is_completing()) || self.states.contains(&state_index(job))
+        (self.completing && job.is_completing()) || self.states.contains(&job.state.number())
     }
 
     fn partition_matches(&self, job: &Job) -> bool {
@@ -127,11 +100,6 @@ impl Filter {
     }
 }
 
-/// The state's number in the schema: its CBOR index.
-fn state_index(job: &Job) -> u32 {
-    encode(&job.state).first().copied().map(u32::from).unwrap_or_default()
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)]
@@ -140,20 +108,13 @@ mod tests {
         Command, Digest, Entry, RequestId, TimeMs,
         command::{Blob, ENTRY_VERSION, Submit},
         job::Owner,
-        mirror::{MirrorSink, Table},
+        mirror::Discard,
         partition::Partition,
         settings::Settings,
         spec::JobSpec,
     };
 
     use super::*;
-
-    struct Nowhere;
-
-    impl MirrorSink for Nowhere {
-        fn put(&mut self, _: Table, _: &[u8], _: Vec<u8>) {}
-        fn delete(&mut self, _: Table, _: &[u8]) {}
-    }
 
     #[test]
     fn jobs_in_hidden_partitions_are_for_those_who_ask_and_for_operators() {
@@ -175,7 +136,7 @@ mod tests {
             })));
         }
         let mut state = State::default();
-        state.apply(Entry { version: ENTRY_VERSION, stamp: TimeMs(1), commands }, &mut Nowhere);
+        state.apply(Entry { version: ENTRY_VERSION, stamp: TimeMs(1), commands }, &mut Discard);
         let request = |no_hidden: bool, partitions: &[&str]| pb::ListJobsRequest {
             no_hidden,
             partitions: partitions.iter().map(|name| (*name).to_owned()).collect(),

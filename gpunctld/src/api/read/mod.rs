@@ -5,4 +5,5 @@ pub mod estimate;
 pub mod filter;
 pub mod listing;
 pub mod records;
+mod selection;
 pub mod views;

@@ -8,7 +8,6 @@ use std::{
 
 use gpun_core::{
     JobId, Shared, State, TimeLimit, TimeMs,
-    command::JobRef,
     history::{AttemptEnd, Record, RecordKey, STEPS_KEPT, StepId, StepRecord, step_key},
     job::{ArrayRole, Job, JobState},
     mirror::Table,
@@ -19,6 +18,7 @@ use gpun_sched::Plan;
 
 use super::{
     listing::{CHUNK_BYTES, Chunk},
+    selection::{Selection, is_listed},
     views::job_view,
 };
 use crate::{
@@ -204,8 +204,7 @@ fn order(job: &Job) -> Order {
 
 /// A request, understood.
 struct Filter {
-    jobs: Vec<JobRef>,
-    uids: BTreeSet<u32>,
+    selection: Selection,
     gids: BTreeSet<u32>,
     nodes: BTreeSet<String>,
     window: Option<Window>,
@@ -230,18 +229,9 @@ impl Filter {
         state: &State,
         unknown: &mut pb::ListRecordsReply,
     ) -> Result<Self, Error> {
-        let jobs = request
-            .jobs
-            .iter()
-            .map(|job| decode::<JobRef>(job).map_err(Error::unreadable))
-            .collect::<Result<_, _>>()?;
-        let (mut uids, mut gids) = (BTreeSet::new(), BTreeSet::new());
-        for name in &request.users {
-            match users.uid(name) {
-                Some(uid) => drop(uids.insert(uid)),
-                None => unknown.unknown_users.push(name.clone()),
-            }
-        }
+        let mut selection = Selection::new(&request.jobs, &request.users, &request.names, &request.accounts, users)?;
+        unknown.unknown_users = std::mem::take(&mut selection.unknown_users);
+        let mut gids = BTreeSet::new();
         for name in &request.groups {
             match users.group(name) {
                 Some(gid) => drop(gids.insert(gid)),
@@ -256,8 +246,7 @@ impl Filter {
             requeued: request.requeued,
         });
         Ok(Self {
-            jobs,
-            uids,
+            selection,
             gids,
             nodes: request.nodes.iter().cloned().collect(),
             window,
@@ -269,28 +258,26 @@ impl Filter {
 
     /// Jobs of the state that have not ended.
     fn living<'a>(&self, state: &'a State) -> Vec<&'a Shared<Job>> {
-        if self.jobs.is_empty() {
-            return state.jobs().filter(|job| !job.is_over()).collect();
-        }
-        state.jobs_meant(&self.jobs).into_iter().filter(|job| !job.is_over()).collect()
+        self.selection.candidates(state).filter(|job| !job.is_over()).collect()
     }
 
     /// The records on disk that may match: by number, by user or by time, whichever leads to the fewest.
     fn each_on_disk(&self, mirror: &dyn MirrorRead, each: &mut dyn FnMut(RecordKey, &[u8])) -> Result<(), Error> {
         let mut keys = BTreeSet::new();
-        for wanted in &self.jobs {
+        let Selection { jobs, uids, .. } = &self.selection;
+        for wanted in jobs {
             of_job(mirror, wanted.job, &mut keys)?;
         }
         let since = TimeMs(self.window.as_ref().map_or(0, |window| window.from_s.saturating_mul(1000)));
-        if self.jobs.is_empty() && !self.uids.is_empty() {
-            for uid in &self.uids {
+        if let Some(uids) = uids.as_ref().filter(|_| jobs.is_empty()) {
+            for uid in uids {
                 let (from, to) =
                     ([&uid.to_be_bytes()[..], &since.key()].concat(), [&uid.to_be_bytes()[..], &[0xff; 16]].concat());
                 scan(mirror, Table::RecordByUser, &from, &to, |key| {
                     keys.extend(key.get(4..).and_then(RecordKey::from_time_key));
                 })?;
             }
-        } else if self.jobs.is_empty() {
+        } else if jobs.is_empty() {
             scan(mirror, Table::RecordByTime, &since.key(), &[0xff; 16], |key| {
                 keys.extend(RecordKey::from_time_key(key));
             })?;
@@ -306,7 +293,6 @@ impl Filter {
     /// True if the record is asked for.
     fn matches(&self, record: &Record) -> bool {
         let job = &record.view.job;
-        let listed = |list: &[String], value: &str| list.is_empty() || list.iter().any(|one| one == value);
         let between = |value: u64, least: u32, most: u32| {
             (least == 0 && most == 0) || (value >= u64::from(least) && (most == 0 || value <= u64::from(most)))
         };
@@ -317,12 +303,11 @@ impl Filter {
             _ => u64::MAX,
         };
         let asked = &self.request;
-        (self.jobs.is_empty() || self.jobs.iter().any(|wanted| wanted.means(job)))
-            && (self.uids.is_empty() || self.uids.contains(&job.owner.uid))
+        let jobs = &self.selection.jobs;
+        (jobs.is_empty() || jobs.iter().any(|wanted| wanted.means(job)))
+            && self.selection.matches(job)
             && (self.gids.is_empty() || self.gids.contains(&job.owner.gid))
-            && listed(&asked.names, &job.spec.name)
-            && listed(&asked.accounts, job.spec.account.as_deref().unwrap_or_default())
-            && listed(&asked.qos, job.spec.qos.as_deref().unwrap_or("normal"))
+            && is_listed(&asked.qos, job.spec.qos.as_deref().unwrap_or("normal"))
             && self.partition_matches(record)
             && (self.nodes.is_empty() || record.view.nodes.iter().any(|node| self.nodes.contains(node)))
             && between(nodes, asked.nodes_min, asked.nodes_max)
@@ -396,28 +381,8 @@ impl Window {
             _ => ended_within && job.state == state && record.end == AttemptEnd::WithJob,
         };
         (self.requeued && ended_within && record.end == AttemptEnd::Requeued)
-            || ALL_STATES.into_iter().any(|state| self.states.contains(&number(state)) && was(state))
+            || JobState::ALL.into_iter().any(|state| self.states.contains(&state.number()) && was(state))
     }
-}
-
-const ALL_STATES: [JobState; 12] = [
-    JobState::Pending,
-    JobState::Running,
-    JobState::Suspended,
-    JobState::Completed,
-    JobState::Cancelled,
-    JobState::Failed,
-    JobState::Timeout,
-    JobState::NodeFail,
-    JobState::Preempted,
-    JobState::BootFail,
-    JobState::Deadline,
-    JobState::OutOfMemory,
-];
-
-/// A state's number in the schema: its CBOR index.
-fn number(state: JobState) -> u32 {
-    encode(&state).first().copied().map(u32::from).unwrap_or_default()
 }
 
 /// When the attempt ended.

@@ -1,0 +1,39 @@
+//! What changed with each version of log entries. An entry is applied by the rules of its own version, so stored logs replay.
+
+/// Request ids are remembered over a jump of the clock.
+pub const CLOCK_JUMPS: u16 = 2;
+
+/// There are dependencies, licences, layouts, heterogeneous and suspended jobs. A hold of a running job counts once it waits again.
+pub const DEPENDENCIES: u16 = 3;
+
+/// A job's reservation has to exist.
+pub const RESERVATIONS: u16 = 4;
+
+/// Accounts, associations and their limits hold.
+pub const ACCOUNTING: u16 = 5;
+
+/// There are steps.
+pub const STEPS: u16 = 6;
+
+/// A deadline ends the job that misses it, and a node that is well cannot be resumed.
+pub const DEADLINES: u16 = 9;
+
+/// A submission may ask only for what its submitter may ask for, a change makes no text longer than a submission may, and a user has
+/// a limit of bytes. A step leaves the state when it ends, and each node of a job reports a part of its own.
+pub const LIMITS_AND_PARTS: u16 = 10;
+
+/// There are allocations without a script, and a step may run on several nodes.
+pub const ALLOCATIONS: u16 = 11;
+
+/// The nodes of all components of a heterogeneous job hold containers, and its steps are counted together.
+pub const HET_CONTAINERS: u16 = 12;
+
+/// A node refuses the jobs of a user whose number is another person's there.
+pub const OTHER_USERS: u16 = 13;
+
+/// A job keeps why it had to leave a node, and an allocation moves as a batch job does.
+pub const MOVES: u16 = 14;
+
+/// Nodes describe their GPUs, and jobs and checkpoints ask for certain ones. A GPU is given either whole or in shards, and a step's
+/// options for GPUs are not added up.
+pub const GPUS: u16 = 15;
