@@ -6,6 +6,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ["controller", "node", "owner", "step"].map(|name| format!("proto/gpunion/v1/{name}.proto")),
         ["proto"],
     )?;
+    let services = files.file.iter().flat_map(|file| &file.service).filter(|service| service.name() == "Controller");
+    let calls: Vec<&str> = services.flat_map(|service| &service.method).map(|method| method.name()).collect();
+    std::fs::write(format!("{}/controller_calls.rs", std::env::var("OUT_DIR")?), format!("&{calls:?}"))?;
     // It is far larger than the other messages of a step.
     tonic_prost_build::configure().boxed(".gpunion.v1.ToStep.message.launch").compile_fds(files)?;
     Ok(())

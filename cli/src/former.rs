@@ -69,12 +69,8 @@ pub mod command {
     }
 
     pub mod up {
-        pub use crate::machine::{
-            daemon::PAUSE,
-            folder::{host_name, write_whole},
-            progress::Progress,
-            start::start,
-        };
+        pub use crate::machine::{daemon::PAUSE, folder::write_whole, progress::Progress, start::start};
+        pub use gpun_proto::host_name;
     }
 
     pub mod why {}

@@ -15,6 +15,7 @@ pub mod machine;
 mod man;
 mod out;
 pub mod people;
+mod random;
 pub mod slurm;
 mod step;
 mod steps;

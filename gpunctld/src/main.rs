@@ -18,7 +18,6 @@ use std::{path::PathBuf, process::ExitCode};
 use anyhow::Context;
 use clap::Parser;
 use gpun_proto::admission::raise_file_limit;
-use tracing_subscriber::EnvFilter;
 
 /// As the kernel counts it: less is more.
 const PRIORITY: i32 = -10;
@@ -49,13 +48,7 @@ const FILES_AT_LEAST: u64 = 1024;
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    let filter = EnvFilter::try_from_env("GPUN_LOG").unwrap_or_else(|_| EnvFilter::new("info,openraft=error"));
-    let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    if args.log_json {
-        logs.json().init()
-    } else {
-        logs.with_ansi(false).init()
-    }
+    gpun_proto::log::start(args.log_json);
     // On a machine that also runs jobs it waits for its turn behind none of them. The mail programs that it starts run as it does.
     if let Err(error) = rustix::process::setpriority_process(None, PRIORITY) {
         tracing::info!(%error, "no higher priority");

@@ -5,15 +5,16 @@ use std::{
     net::{IpAddr, SocketAddr},
     ops::RangeInclusive,
     os::unix::fs::{OpenOptionsExt, PermissionsExt},
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
 
 use anyhow::Context;
 use gpun_proto::{
-    CONTROLLER_SOCKET,
+    CONTROLLER_SOCKET, file,
     folders::{CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE, RESTORED_FILE, controller_dir, other_controllers, started_mark},
+    host_name,
     step::RELAY_SOCKET,
     trust::{Authority, Key, Role, Tls, Who},
 };
@@ -92,8 +93,8 @@ async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
     let leadership = Leadership { store: store.clone(), config, authority, member, about, services };
 
     // Before the socket: whoever finds it answering finds the address and the process too.
-    write_whole(&dir.join(LINK_FILE), &format!("{link_address}\n"))?;
-    write_whole(&dir.join(PID_FILE), &format!("{}\n", std::process::id()))?;
+    file::replace(&dir.join(LINK_FILE), format!("{link_address}\n").as_bytes(), 0o644)?;
+    file::replace_unsynced(&dir.join(PID_FILE), format!("{}\n", std::process::id()).as_bytes(), 0o644)?;
     let mut listening = JoinSet::new();
     listening.spawn(listeners.clone().network(link));
     listening.spawn(listeners.clone().calls(listen_local(&dir.join(CONTROLLER_SOCKET))?));
@@ -318,19 +319,6 @@ fn listen_local(path: &Path) -> anyhow::Result<UnixListener> {
     let listener = UnixListener::bind(path).with_context(|| format!("cannot listen on {}", path.display()))?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
     Ok(listener)
-}
-
-fn write_whole(path: &PathBuf, text: &str) -> anyhow::Result<()> {
-    let new = path.with_extension("new");
-    fs::write(&new, text)?;
-    fs::rename(&new, path)?;
-    Ok(())
-}
-
-fn host_name() -> String {
-    nix::unistd::gethostname()
-        .map(|name| name.to_string_lossy().into_owned())
-        .unwrap_or_else(|_| "localhost".to_owned())
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The node daemon's program: command line, log, lock, signals.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
-use std::io::{IsTerminal, Write};
+use std::io::Write;
 use std::net::TcpListener;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -35,7 +35,6 @@ use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch::{self, Receiver};
-use tracing_subscriber::EnvFilter;
 
 /// How often the image store is looked through.
 const COLLECT_EVERY: Duration = Duration::from_secs(3600);
@@ -108,7 +107,7 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
     let args = Args::parse();
-    log(args.log_json);
+    gpun_proto::log::start(args.log_json);
     // A job takes a socket, and each connection a file.
     let files = raise_file_limit().unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot raise the limit of open files");
@@ -120,16 +119,6 @@ fn main() -> ExitCode {
             tracing::error!("{error:#}");
             ExitCode::FAILURE
         }
-    }
-}
-
-fn log(json: bool) {
-    let filter = EnvFilter::try_from_env("GPUN_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
-    if json {
-        log.json().init();
-    } else {
-        log.with_ansi(std::io::stderr().is_terminal()).init();
     }
 }
 

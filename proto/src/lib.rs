@@ -4,16 +4,21 @@
 //! [`client`] dials controllers, [`quick`] does so for a command that asks once; [`trust`] tells machines from each other;
 //! [`step`] frames what srun and a step's node say, [`outbox`] keeps it for another connection, [`seal`] keeps it from others;
 //! [`admission`] limits who may hold how many connections, [`meter`] how much memory; [`folders`] says where controllers are found, [`errand`] what others want of them.
+//! [`mod@file`], [`log`] and [`gres`] are what the daemons and the commands have to do in the same way.
 
 pub mod admission;
 pub mod client;
 pub mod errand;
+pub mod file;
 pub mod folders;
 mod former;
+pub mod gres;
 pub mod known;
+pub mod log;
 pub mod meter;
 pub mod outbox;
 pub mod quick;
+pub mod relay;
 pub mod seal;
 pub mod step;
 pub mod trust;
@@ -28,6 +33,15 @@ pub mod pb {
 pub use former::*;
 pub use gpun_core as core;
 pub use gpun_core::mirror::{decode, encode};
+
+/// The names of the methods of the service `Controller`.
+pub const CONTROLLER_CALLS: &[&str] = include!(concat!(env!("OUT_DIR"), "/controller_calls.rs"));
+
+/// This machine's name up to the first dot.
+pub fn host_name() -> String {
+    let name = nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+    name.split('.').next().filter(|name| !name.is_empty()).unwrap_or("localhost").to_owned()
+}
 
 /// The version of the conversation between node and controller. A node of another version is told so, in words.
 pub const WIRE_VERSION: u32 = 3;

@@ -11,13 +11,13 @@ use gpun_proto::{
     pb,
     trust::PublicKey,
 };
-use rand::{TryRngCore, rngs::OsRng};
 
 use crate::{
     catalog::examples,
     cluster, controller,
-    machine::membership::{Invitation, SECRET_BYTES, change},
+    machine::membership::{Invitation, change},
     out::{Out, complain},
+    random,
 };
 
 /// Print a command with which one other machine joins this cluster.
@@ -53,8 +53,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let public = cluster::dir().join(CLUSTER_PUBLIC_FILE);
     let cluster = PublicKey::read(&public)
         .with_context(|| format!("cannot read {}: invite from a machine with a controller", public.display()))?;
-    let mut secret = [0; SECRET_BYTES];
-    OsRng.try_fill_bytes(&mut secret).context("the system gives no random numbers")?;
+    let secret = random::bytes()?;
     let mut quick = controller::connect()?;
     let members = quick.show_members(&pb::ShowMembersRequest {})?.members;
     let controllers: Vec<String> = members.into_iter().map(|one| one.address).collect();

@@ -81,7 +81,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let invitation = Invitation::parse(&args.invitation)
         .context("that is not an invitation: copy the whole line that `gpun invite` printed")?;
     let dir = args.dir.path()?;
-    let name = args.name.as_deref().map_or_else(folder::host_name, str::to_owned);
+    let name = args.name.as_deref().map_or_else(gpun_proto::host_name, str::to_owned);
     ensure!(is_name(&name), "{name} is not a valid name for a node: use letters, digits, '-', '_' and '.'");
     let config = dir.join(cluster::CONFIG_FILE);
     if membership::controllers(&dir)?.is_none() {

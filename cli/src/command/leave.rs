@@ -14,7 +14,7 @@ use crate::{
     cluster, controller,
     machine::{
         daemon::{self, Daemon},
-        eviction, folder,
+        eviction,
         membership::{self, controllers},
         nodefile, service, stop,
     },
@@ -53,7 +53,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         }
         done => done.with_context(|| format!("{what} (`gpun leave --force` goes on without that)")),
     };
-    let nodes = nodefile::read(&dir, &folder::host_name())?;
+    let nodes = nodefile::read(&dir, &gpun_proto::host_name())?;
     if nodes.iter().any(|node| Daemon::node(&dir, &node.name).pid().is_some()) {
         forgive("jobs can't be sent elsewhere", eviction::send_all_away("the machine leaves the cluster", out))?;
     }

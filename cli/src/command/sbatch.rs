@@ -20,23 +20,21 @@ use gpun_compat::{
 };
 use gpun_proto::{
     core::{Refusal, bounds::check_submission, job::JobState, spec::JobSpec},
-    decode, encode,
-    pb::{self, submit_reply},
+    encode, host_name,
+    pb::{self},
 };
 use jiff::tz::TimeZone;
-use rand::TryRngCore;
 
 use crate::{
     cluster, controller,
     job::{
         environment::{self, Caller},
         login::{self, Variables},
-        request::{self, connect},
+        request::{self, Reply, connect},
     },
-    machine::folder::host_name,
     out::{self, complain},
     people::{self, People, Person},
-    slurm,
+    random, slurm,
 };
 
 #[doc(hidden)]
@@ -129,10 +127,8 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
     for one in std::iter::once(&mut asked).chain(&mut components) {
         fill(&mut one.spec, &script, &line, args, &dir, &host);
     }
-    let mut request_id = vec![0; 16];
-    rand::rngs::OsRng
-        .try_fill_bytes(&mut request_id)
-        .map_err(|error| OptionError::new(COMMAND.program, &format!("the system gives no random bytes: {error}"), 1))?;
+    let request_id =
+        random::bytes::<16>().map_err(|error| OptionError::new(COMMAND.program, &error.to_string(), 1))?.into();
     let spec = encode(&asked.spec);
     let components: Vec<JobSpec> = components.into_iter().map(|one| one.spec).collect();
     let test_only = asked.test_only;
@@ -245,45 +241,27 @@ fn submit(job: &Ready) -> u8 {
         return refused(job, &refusal);
     }
     let dir = cluster::dir();
-    let (quick, reply) = match request::send(COMMAND.program, job.asked.clusters.as_deref(), &job.request, &dir) {
-        Ok(done) => done,
-        Err(request::Failure::Call(error)) => {
-            return slurm::failed("sbatch: error: Batch job submission failed: ", &error);
-        }
-        Err(request::Failure::Text(text)) => {
-            complain(&text);
-            return 1;
-        }
-    };
-    match reply.result {
-        Some(submit_reply::Result::Estimate(estimate)) => {
+    match request::submit(COMMAND.program, job.asked.clusters.as_deref(), &job.request, &dir) {
+        Ok(Reply::Estimate(estimate)) => {
             complain(&request::would_start(COMMAND.program, &estimate));
             0
         }
-        Some(submit_reply::Result::JobId(_)) if job.asked.test_only => {
+        Ok(Reply::Job(_)) if job.asked.test_only => {
             complain("sbatch: The job would be accepted; when it could start is not known");
             0
         }
-        Some(submit_reply::Result::JobId(id)) => {
+        Ok(Reply::Job(id)) => {
             let text = sbatch::submitted(id, &job.asked);
             let mut stdout = io::stdout().lock();
             if stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).is_err() {
                 return out::GONE;
             }
-            drop(quick);
             if job.asked.wait { wait(&dir, id) } else { 0 }
         }
-        Some(submit_reply::Result::Refusal(refusal)) => match decode(&refusal) {
-            Ok(refusal) => refused(job, &refusal),
-            Err(error) => {
-                complain(&format!(
-                    "sbatch: error: Batch job submission failed: the controller's answer can't be read: {error}"
-                ));
-                1
-            }
-        },
-        None => {
-            complain("sbatch: error: Batch job submission failed: the controller gave no answer");
+        Ok(Reply::Refused(refusal)) => refused(job, &refusal),
+        Err(request::Failure::Call(error)) => slurm::failed("sbatch: error: Batch job submission failed: ", &error),
+        Err(request::Failure::Text(text)) => {
+            complain(&text);
             1
         }
     }

@@ -66,7 +66,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let controllers = args.controllers.as_deref().map(controllers::count).transpose()?;
     let wish = args.size.wish(args.nodes.as_deref())?;
     let dir = args.dir.path()?;
-    let host = folder::host_name();
+    let host = gpun_proto::host_name();
     if let Some(conf) = args.import.as_deref() {
         take_shape(Path::new(conf), &dir, &wish)?;
     }

@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_compat::{names::error, option::OptionError};
+use gpun_compat::{names::error, option::OptionError, submit::components};
 use gpun_proto::{
     core::{
         Refusal,
@@ -26,18 +26,17 @@ use gpun_proto::{
         spec::JobSpec,
         view::JobView,
     },
-    decode, encode,
-    pb::{self, submit_reply},
+    decode, encode, host_name,
+    pb::{self},
     quick::CallError,
 };
 use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
     sys::signalfd::SignalFd,
 };
-use rand::TryRngCore;
 
-use super::request::{self, lacking};
-use crate::{cluster, controller, machine::folder::host_name, out::complain, slurm};
+use super::request::{self, Reply, lacking};
+use crate::{cluster, controller, out::complain, random, slurm};
 
 /// Waiting for less than this is not worth a word.
 const SHORT: Duration = Duration::from_millis(600);
@@ -105,18 +104,6 @@ pub fn describe(spec: &mut JobSpec, program: &str, args: &[String]) -> Result<()
     Ok(())
 }
 
-/// What is said of the first component holds for all, where they say nothing else.
-fn share(specs: &mut [JobSpec]) {
-    let Some((first, others)) = specs.split_first_mut() else { return };
-    for spec in others {
-        for (own, of_first) in [(&mut spec.account, &first.account), (&mut spec.qos, &first.qos)] {
-            *own = own.take().or_else(|| of_first.clone());
-        }
-        (spec.hold, spec.begin) = (first.hold, first.begin);
-        spec.dependency.clone_from(&first.dependency);
-    }
-}
-
 /// Asks for an allocation, of one component or of several; gives the job's number.
 ///
 /// # Errors
@@ -124,7 +111,7 @@ fn share(specs: &mut [JobSpec]) {
 pub fn submit(asked: &Asked<'_>, mut specs: Vec<JobSpec>, test_only: bool) -> Result<Option<u32>, String> {
     let Asked { program, refused, clusters, .. } = asked;
     let failed = |words: &str| format!("{program}: error: {refused}: {words}");
-    share(&mut specs);
+    components::share(specs.iter_mut().collect());
     let partitions: Vec<&str> = specs.iter().flat_map(|spec| &spec.partitions).map(String::as_str).collect();
     let refuse = |refusal: &Refusal| {
         let mut text = String::new();
@@ -136,10 +123,7 @@ pub fn submit(asked: &Asked<'_>, mut specs: Vec<JobSpec>, test_only: bool) -> Re
         text
     };
     check_submission(&specs, &[], &[]).map_err(|refusal| refuse(&refusal))?;
-    let mut request_id = vec![0; 16];
-    rand::rngs::OsRng
-        .try_fill_bytes(&mut request_id)
-        .map_err(|error| failed(&format!("the system gives no random bytes: {error}")))?;
+    let request_id = random::bytes::<16>().map_err(|error| failed(&error.to_string()))?.into();
     let mut encoded = specs.iter().map(encode);
     let spec = encoded.next().unwrap_or_default();
     let request = pb::SubmitRequest {
@@ -149,25 +133,18 @@ pub fn submit(asked: &Asked<'_>, mut specs: Vec<JobSpec>, test_only: bool) -> Re
         test_only,
         ..pb::SubmitRequest::default()
     };
-    let reply = match request::send(program, *clusters, &request, &cluster::dir()) {
-        Ok((_, reply)) => reply,
-        Err(request::Failure::Call(error)) => {
-            controller::hint(&error);
-            return Err(failed(&controller::words(&error)));
-        }
-        Err(request::Failure::Text(text)) => return Err(text),
-    };
-    match reply.result {
-        Some(submit_reply::Result::JobId(id)) => Ok(Some(id).filter(|_| !test_only)),
-        Some(submit_reply::Result::Estimate(estimate)) => {
+    match request::submit(program, *clusters, &request, &cluster::dir()) {
+        Ok(Reply::Job(id)) => Ok(Some(id).filter(|_| !test_only)),
+        Ok(Reply::Estimate(estimate)) => {
             complain(&request::would_start(program, &estimate));
             Ok(None)
         }
-        Some(submit_reply::Result::Refusal(refusal)) => match decode(&refusal) {
-            Ok(refusal) => Err(refuse(&refusal)),
-            Err(error) => Err(failed(&format!("the controller's answer can't be read: {error}"))),
-        },
-        None => Err(failed("the controller gave no answer")),
+        Ok(Reply::Refused(refusal)) => Err(refuse(&refusal)),
+        Err(request::Failure::Call(error)) => {
+            controller::hint(&error);
+            Err(failed(&controller::words(&error)))
+        }
+        Err(request::Failure::Text(text)) => Err(text),
     }
 }
 

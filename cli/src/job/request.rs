@@ -10,14 +10,12 @@ use std::{
 use gpun_compat::text::{hostlist, moment};
 use gpun_proto::{
     core::{Refusal, partition::Partition, spec::JobSpec},
-    pb,
+    decode,
+    pb::{self, submit_reply},
     quick::{CallError, Quick},
 };
 use jiff::tz::TimeZone;
-use nix::sys::{
-    resource::{Resource, getrlimit},
-    stat::{Mode, umask},
-};
+use nix::sys::resource::{Resource, getrlimit};
 
 use crate::{cluster, controller, slurm};
 
@@ -52,12 +50,17 @@ pub fn describe(spec: &mut JobSpec, program: &str, args: &[String], dir: &Path, 
     }
     spec.submit_line =
         Some(std::iter::once(program).chain(args.iter().map(String::as_str)).collect::<Vec<_>>().join(" "));
-    let mask = umask(Mode::empty());
-    umask(mask);
-    spec.umask = Some(mask.bits());
+    spec.umask = Some(umask());
     spec.submit_host = Some(host.to_owned());
     spec.submit_sid = nix::unistd::getsid(None).ok().and_then(|sid| u32::try_from(sid.as_raw()).ok());
     spec.rlimits = own_limits().collect();
+}
+
+/// This process's umask. The system call could only tell it by changing it, also for other threads.
+pub(crate) fn umask() -> u32 {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| u32::from_str_radix(line.strip_prefix("Umask:")?.trim(), 8).ok());
+    mask.unwrap_or(0o022)
 }
 
 /// This process's soft limits, which hold for what it has started on a node: each one's number and value.
@@ -141,4 +144,30 @@ pub fn lacking(specs: &[JobSpec], refusal: &Refusal) -> Option<String> {
         let nodes: Vec<_> = nodes.filter(|node| meant.iter().any(|partition| partition.has_node(&node.name))).collect();
         gpun_compat::submit::lacking::lacking(spec, &nodes)
     })
+}
+
+/// What came of a submission.
+pub(crate) enum Reply {
+    Job(u32),
+    /// The answer to `--test-only`.
+    Estimate(pb::StartEstimate),
+    Refused(Refusal),
+}
+
+/// Sends a job by [`send`], and reads the reply.
+pub(crate) fn submit(
+    program: &str,
+    clusters: Option<&str>,
+    request: &pb::SubmitRequest,
+    dir: &Path,
+) -> Result<Reply, Failure> {
+    let unreadable = |why: String| Failure::Call(CallError::Protocol(why));
+    match send(program, clusters, request, dir)?.1.result {
+        Some(submit_reply::Result::JobId(id)) => Ok(Reply::Job(id)),
+        Some(submit_reply::Result::Estimate(estimate)) => Ok(Reply::Estimate(estimate)),
+        Some(submit_reply::Result::Refusal(refusal)) => {
+            decode(&refusal).map(Reply::Refused).map_err(|error| unreadable(error.to_string()))
+        }
+        None => Err(unreadable("it is empty".to_owned())),
+    }
 }

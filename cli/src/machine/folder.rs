@@ -1,10 +1,6 @@
 //! The cluster's folder on this machine, and the files that users and jobs find in it.
 
-use std::{
-    fs,
-    io::Write,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
@@ -27,24 +23,12 @@ impl Folder {
     }
 }
 
-/// This machine's name up to the first dot.
-pub fn host_name() -> String {
-    let name = nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    name.split('.').next().filter(|name| !name.is_empty()).unwrap_or("localhost").to_owned()
-}
-
-/// Writes a file so that a power cut leaves the old one or the new one.
+/// Writes a file that everybody may read, so that a power cut leaves the old one or the new one.
 ///
 /// # Errors
 /// It can't be written.
 pub fn write_whole(path: &Path, text: &str) -> std::io::Result<()> {
-    let new = path.with_extension("new");
-    let mut file = fs::File::create(&new)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&new, path)?;
-    let folder = path.parent().unwrap_or(Path::new("/"));
-    fs::File::open(folder)?.sync_all()
+    gpun_proto::file::replace(path, text.as_bytes(), 0o644)
 }
 
 /// Writes what people and jobs look for in the cluster's folder: commands, their manual, and a `slurm.conf`.

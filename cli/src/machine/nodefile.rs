@@ -1,14 +1,10 @@
 //! The nodes that `gpun up` starts on this machine: `[[node]]` in `gpunion.toml`.
 
-use std::{
-    fs,
-    io::{self},
-    os::unix::fs::FileTypeExt,
-    path::Path,
-};
+use std::{fs, io, os::unix::fs::FileTypeExt, path::Path};
 
-use anyhow::{Context, bail};
-use gpun_compat::text::{gres, hostlist::Hostlist, memory};
+use anyhow::{Context, bail, ensure};
+use gpun_compat::text::{hostlist::Hostlist, memory};
+use gpun_proto::gres;
 use toml::{Table, Value};
 
 use crate::cluster::CONFIG_FILE;
@@ -127,14 +123,16 @@ pub fn read(dir: &Path, host: &str) -> anyhow::Result<Vec<Node>> {
 /// # Errors
 /// One is not a device on this machine.
 pub fn devices(files: &str) -> anyhow::Result<u64> {
-    let files = Hostlist::parse(files)?;
-    for file in files.iter() {
-        let kind = fs::metadata(&file).with_context(|| format!("cannot use {file}"))?.file_type();
-        if !kind.is_char_device() && !kind.is_block_device() {
-            bail!("{file} is not a device file");
-        }
+    let files = gres::file_list(files)?;
+    check_devices(&files).map(|()| files.len() as u64)
+}
+
+fn check_devices(files: &[String]) -> anyhow::Result<()> {
+    for file in files {
+        let kind = fs::metadata(file).with_context(|| format!("cannot use {file}"))?.file_type();
+        ensure!(kind.is_char_device() || kind.is_block_device(), "{file} is not a device file");
     }
-    Ok(files.len())
+    Ok(())
 }
 
 /// Reads the nodes of a configuration.
@@ -230,20 +228,10 @@ impl NodeSize {
             text.parse().ok().filter(|n| *n > 0).with_context(|| format!("{name}: {text} is not a positive number"))
         };
         for text in &self.gres {
-            let parts: Vec<&str> = text.splitn(4, ':').collect();
-            // The type may be empty, as its place is needed where files follow.
-            let front = parts.iter().take(3).copied().collect::<Vec<_>>().join(":").replacen("::", ":", 1);
-            let count = gres::parse(&front).ok().filter(|list| list.len() == 1).map_or(0, |list| list[0].count);
-            if count == 0 || parts.len() < 2 {
-                bail!("--gres {text} is not NAME:TYPE:COUNT[:FILES], such as gpu:a100:4:/dev/nvidia[0-3]");
-            }
             // Its daemon would refuse these too, but then they stand in the configuration already.
-            if let Some(files) = parts.get(3) {
-                let found = devices(files).with_context(|| format!("--gres {text}"))?;
-                if found != count {
-                    bail!("--gres {text} counts {count} but names {found} device files");
-                }
-            }
+            let stated = gres::parse(text).with_context(|| format!("--gres {text}"))?;
+            ensure!(stated.count > 0, "--gres {text}: the count is not a positive number");
+            check_devices(&stated.files).with_context(|| format!("--gres {text}"))?;
         }
         Ok(Wish {
             nodes: nodes.map(|text| positive("--nodes", text)).transpose()?,
@@ -311,8 +299,9 @@ mod tests {
             ("/dev/null", Ok(1)),
             ("/dev/null,/dev/zero", Ok(2)),
             ("/dev/null,/dev/none[0-1]", Err("cannot use /dev/none0")),
+            ("/dev/shm", Err("/dev/shm is not a device file")),
             ("/dev", Err("/dev is not a device file")),
-            ("/dev/nvidia[0", Err("Unclosed bracket")),
+            ("/dev/nvidia[0", Err("expected NAME:TYPE:COUNT[:FILES]")),
         ];
         for (files, right) in rows {
             match (devices(files), right) {

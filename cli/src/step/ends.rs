@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gpun_compat::text::hostlist;
+use gpun_compat::text::{hostlist, signal};
 
 /// How one task ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,34 +25,9 @@ impl End {
         match (self.signal, self.oom) {
             (_, true) => "Out Of Memory".to_owned(),
             (0, _) => format!("Exited with exit code {}", self.code),
-            (signal, _) => killed_by(signal),
+            (number, _) => signal::description(number.into()),
         }
     }
-}
-
-/// What strsignal(3) of the GNU C library says.
-fn killed_by(signal: u8) -> String {
-    let text = match signal {
-        1 => "Hangup",
-        2 => "Interrupt",
-        3 => "Quit",
-        4 => "Illegal instruction",
-        5 => "Trace/breakpoint trap",
-        6 => "Aborted",
-        7 => "Bus error",
-        8 => "Floating point exception",
-        9 => "Killed",
-        10 => "User defined signal 1",
-        11 => "Segmentation fault",
-        12 => "User defined signal 2",
-        13 => "Broken pipe",
-        14 => "Alarm clock",
-        15 => "Terminated",
-        24 => "CPU time limit exceeded",
-        25 => "File size limit exceeded",
-        other => return format!("Unknown signal {other}"),
-    };
-    text.to_owned()
 }
 
 /// The ends of a step's tasks, as they come in.

@@ -35,11 +35,7 @@ use gpun_proto::{
     step::BEING_SAVED,
 };
 use jiff::tz::TimeZone;
-use nix::sys::{
-    signalfd::SignalFd,
-    stat::{Mode as FileMode, umask},
-};
-use rand::TryRngCore;
+use nix::sys::signalfd::SignalFd;
 
 use super::{
     around, components, follow,
@@ -51,9 +47,12 @@ use super::{
 };
 use crate::{
     cluster, controller,
-    job::allocation::{self, Allocation, Asked, Waited},
+    job::{
+        allocation::{self, Allocation, Asked, Waited},
+        request,
+    },
     out::{Out, complain},
-    slurm,
+    random, slurm,
 };
 
 /// Between two tries for a step whose CPUs others have: the first, and the longest.
@@ -398,13 +397,11 @@ impl Program {
         let (mut steps, mut places, mut tasks) = (Vec::new(), Vec::new(), 0);
         let mut hellos = Vec::new();
         for (part, job) in &components {
-            let mut secret = [0; 48];
-            rand::rngs::OsRng
-                .try_fill_bytes(&mut secret)
-                .map_err(|error| format!("srun: error: the system gives no random bytes: {error}"))?;
-            let (id, token) = secret.split_at(16);
-            let first = steps.first().map(|made: &StepMade| made.step);
-            let Some(made) = part.make(*job, is_own, is_one, first, (id, token))? else { return Ok(None) };
+            let no_secret = |error| format!("srun: error: {error}");
+            let (id, token) = (random::bytes().map_err(no_secret)?, random::bytes().map_err(no_secret)?);
+            let beside = steps.first().map(|made: &StepMade| made.step);
+            let request = StepRequest { job: *job, is_own, is_one, beside, id, token };
+            let Some(made) = part.make(&request)? else { return Ok(None) };
             let counts: Vec<u32> = made.nodes.iter().map(|node| node.tasks).collect();
             let ranks = step::ranks(&counts, part.options.distribution).into_iter();
             let ranks = ranks.map(|ranks| ranks.into_iter().map(|rank| tasks + rank).collect::<Vec<u32>>());
@@ -493,17 +490,24 @@ fn places_of<'a>(
     })
 }
 
+/// Where a step is asked for, and what identifies the request.
+#[derive(Clone, Copy)]
+struct StepRequest {
+    job: u32,
+    /// The job was made for this step.
+    is_own: bool,
+    /// The program has no other component.
+    is_one: bool,
+    /// The step of another component with which it is one program.
+    beside: Option<u32>,
+    id: [u8; 16],
+    token: [u8; 32],
+}
+
 impl Wanted {
-    /// Asks for the step, again and again while others have what it needs. None: it was only to be tried. `beside`: the step of
-    /// another component with which it is one program.
-    fn make(
-        &self,
-        job: u32,
-        is_own: bool,
-        is_one: bool,
-        beside: Option<u32>,
-        (id, token): (&[u8], &[u8]),
-    ) -> Result<Option<StepMade>, String> {
+    /// Asks for the step, again and again while others have what it needs. `None` with `--test-only`.
+    fn make(&self, request: &StepRequest) -> Result<Option<StepMade>, String> {
+        let StepRequest { job, is_own, is_one, beside, id, token } = *request;
         let options = &self.options;
         let mut spec = StepSpec {
             name: self.name.clone(),
@@ -668,19 +672,18 @@ impl Wanted {
         let skipped = usize::from(copy.is_some());
         let own = std::env::vars_os().map(|(name, value)| (name.into_vec(), value.into_vec()));
         let own = options.job.export.apply(own);
-        let mask = umask(FileMode::empty());
-        umask(mask);
+        let mask = request::umask();
         let common = StepLaunch {
             argv: around::each_task(options, copy.into_iter().chain(self.argv.iter().skip(skipped).cloned()).collect()),
-            environment: variables::common(own, whole.made, options, mask.bits(), options.job_id.is_none()),
+            environment: variables::common(own, whole.made, options, mask, options.job_id.is_none()),
             work_dir: allocation::work_dir(&options.job.spec.work_dir).into_os_string().into_vec(),
-            umask: mask.bits(),
+            umask: mask,
             tasks: Vec::new(),
             terminal: options.pty.then(|| {
                 let (rows, columns) = terminal::window_size().unwrap_or((24, 80));
                 WindowSize { rows, columns }
             }),
-            rlimits: crate::job::request::own_limits()
+            rlimits: request::own_limits()
                 .filter(|_| !options.own_limits)
                 .map(|(resource, soft)| StepLimit { resource, soft })
                 .collect(),

@@ -1,24 +1,26 @@
 //! A connection to a node, from the knock at its door to the moment when it opens.
 
-use std::fs::File;
-use std::io::{self, Read, Write};
-use std::net::TcpStream;
-use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
-use std::path::Path;
-use std::time::Duration;
-
-use gpun_proto::core::Digest;
-use gpun_proto::folders::other_controllers;
-use gpun_proto::pb::{
-    FromStep, RelayTo, StepHello, StepNode, ToStep, from_step::Message as Heard, to_step::Message as Say,
+use std::{
+    fs::File,
+    io::{self, Read, Write},
+    net::TcpStream,
+    os::{fd::OwnedFd, unix::net::UnixStream},
+    path::Path,
+    time::Duration,
 };
-use gpun_proto::seal::{RANDOM_BYTES, Seal, Session, Side};
-use gpun_proto::step::{
-    Frames, PIECE_BYTES, RELAY_SOCKET, SOCKET_FOLDER, across, by_folder, frame, proof, socket_name, token_digest,
+
+use gpun_proto::{
+    core::Digest,
+    folders::other_controllers,
+    pb::{FromStep, RelayTo, StepHello, StepNode, ToStep, from_step::Message as Heard, to_step::Message as Say},
+    seal::{RANDOM_BYTES, Seal, Session, Side},
+    step::{
+        Frames, PIECE_BYTES, RELAY_SOCKET, SOCKET_FOLDER, across, by_folder, frame, proof, socket_name, token_digest,
+    },
 };
 use nix::sys::socket::{setsockopt, sockopt};
-use rand::{TryRngCore, rngs::OsRng};
+
+use crate::random;
 
 /// How long another machine may take to answer. After the first time the controller is asked for a way.
 const CONNECT_WAITS: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(2)];
@@ -91,8 +93,7 @@ impl Wire {
         let known = hello.token.as_slice().try_into().ok().filter(|_| hello.attach).map(Digest);
         let digest = known.unwrap_or_else(|| token_digest(&hello.token));
         let proof = proof(&digest, &challenge.nonce, &node.name, hello.job_id, hello.step).to_vec();
-        let mut random = vec![0; RANDOM_BYTES];
-        OsRng.try_fill_bytes(&mut random).map_err(|error| NoLink::Connect(io::Error::other(error)))?;
+        let random = random::bytes::<RANDOM_BYTES>().map_err(NoLink::Connect)?.into();
         // The token itself stays here: others may listen.
         let hello = StepHello { token: Vec::new(), proof, random, ..hello.clone() };
         wire.session = Some(Session::new(&digest, &challenge.nonce, &hello));

@@ -1,5 +1,6 @@
 //! From the options and directives of `sbatch` and `salloc` to a job and its environment.
 
+pub mod components;
 pub mod directive;
 pub mod environment;
 pub(crate) mod gpus;

@@ -1,6 +1,7 @@
 //! `sbatch`: every option of Slurm 24.11, and how they become a job.
 
 use super::{
+    components,
     directive::{Directives, ScriptError},
     gpus, layout,
     submission::{Submission, set},
@@ -314,21 +315,9 @@ pub fn resolve(
         warning.extend(said.map(|text| format!("{}: warning: {text}\n", COMMAND.program)));
         all.push(out);
     }
-    share(&mut all);
+    components::share(all.iter_mut().map(|one| &mut one.spec).collect());
     let submission = all.remove(0);
     Ok(Resolved { submission, components: all, warning })
-}
-
-/// What holds all components back holds each of them, wherever it was said.
-fn share(all: &mut [Submission]) {
-    let hold = all.iter().any(|one| one.spec.hold);
-    let begin = all.iter().filter_map(|one| one.spec.begin).max();
-    let dependency = all.iter().find_map(|one| one.spec.dependency.clone());
-    for one in all {
-        one.spec.hold = hold;
-        one.spec.begin = begin;
-        one.spec.dependency.clone_from(&dependency);
-    }
 }
 
 fn directive_options(args: &[String]) -> Result<Vec<getopt::Found>, OptionError> {

@@ -96,3 +96,6 @@ pub enum Event {
         node: NodeId,
     },
 }
+
+/// Where the answers of nodes to [`Event::Measure`] go.
+pub type Answers = mpsc::Sender<(NodeId, Vec<pb::StepUse>)>;

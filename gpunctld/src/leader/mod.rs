@@ -3,7 +3,7 @@
 pub mod event;
 pub mod launch;
 pub mod mail;
-pub mod measure;
+mod pending;
 pub mod retention;
 pub mod shell;
 pub mod stats;

@@ -16,6 +16,7 @@ use gpun_core::{
 };
 use gpun_proto::{
     decode, encode,
+    log::with_causes,
     pb::{self, to_node},
 };
 use gpun_raft_store::Store;
@@ -23,10 +24,10 @@ use gpun_sched::{Plan, PlanLimits};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    event::Event,
+    event::{Answers, Event},
     launch::launch,
     mail::{self, Mail},
-    measure::Questions,
+    pending::Pending,
     volatile::{Health, Volatile},
 };
 use crate::{
@@ -34,7 +35,7 @@ use crate::{
         app::App,
         propose::{Proposer, clock_now},
     },
-    network::relay::Relays,
+    network::relay::Ends,
 };
 
 /// Events that wait at most; senders wait beyond that.
@@ -61,8 +62,9 @@ pub struct Shell {
     /// Where nodes find the controllers, as they were told.
     controllers: Vec<String>,
     /// Questions that nodes have not answered yet.
-    questions: Questions,
-    relays: Relays,
+    questions: Pending<NodeId, Answers>,
+    /// Relays that nodes, by name, have not opened yet.
+    relays: Pending<String, oneshot::Sender<Ends>>,
     /// Takes letters to send; none: there is no way to.
     mailer: Option<mpsc::Sender<Mail>>,
     /// The plan that is being made.
@@ -100,8 +102,8 @@ impl Shell {
             wake: Some(started),
             ways: BTreeMap::new(),
             controllers: Vec::new(),
-            questions: Questions::default(),
-            relays: Relays::default(),
+            questions: Pending::new(Answers::is_closed),
+            relays: Pending::new(oneshot::Sender::is_closed),
             mailer,
             watched: Arc::default(),
             started,
@@ -176,11 +178,12 @@ impl Shell {
                 if let Some((_, to_node)) = self.ways.get(&node) {
                     let view = self.store.view();
                     let name = view.view.node(node).map(|node| node.name.as_str()).unwrap_or_default();
-                    let relay = to_node::Message::Relay(self.relays.ask(name, waits));
+                    let relay =
+                        to_node::Message::Relay(pb::OpenRelay { number: self.relays.ask(name.to_owned(), waits) });
                     let _ = to_node.try_send(pb::ToNode { message: Some(relay) });
                 }
             }
-            Event::Relayed { node, number, ends } => match self.relays.answered(&node, number) {
+            Event::Relayed { node, number, ends } => match self.relays.answer(&node, number) {
                 Some(waits) => drop(waits.send(ends)),
                 None => tracing::warn!("a relay was opened for which nobody asked"),
             },
@@ -196,7 +199,12 @@ impl Shell {
                 self.announce_controllers(addresses);
                 drop(told);
             }
-            Event::Measured { node, measured } => self.questions.answer(node, measured),
+            Event::Measured { node, measured } => {
+                if let Some(answers) = self.questions.answer(&node, measured.number) {
+                    // There is room for the answers of all nodes that were asked.
+                    let _ = answers.try_send((node, measured.steps));
+                }
+            }
             Event::Detached { stream, node } => self.detach(node, stream),
         }
     }
@@ -410,7 +418,7 @@ impl Shell {
                     launches.push(pb::Launch { hosts, resume_at, ..launch });
                 }
                 Err(error) => {
-                    tracing::error!(job = job.0, error = %chain(&error), "a job can't be sent to its node");
+                    tracing::error!(job = job.0, error = %with_causes(&error), "a job can't be sent to its node");
                 }
             }
         }
@@ -457,16 +465,4 @@ async fn place(proposer: &Proposer, commands: Vec<Command>) {
             _ => {}
         }
     }
-}
-
-/// An error with its causes.
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    text
 }

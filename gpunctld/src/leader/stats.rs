@@ -11,35 +11,11 @@ use gpun_core::{
     job::JobState,
     stats::{Calls, Cycles, JobCounts, StatsView},
 };
-use gpun_proto::meter::Watch;
+use gpun_proto::{CONTROLLER_CALLS, meter::Watch};
 use gpun_sched::Plan;
 
 use super::volatile::Volatile;
 use crate::log::propose::clock_now;
-
-/// The calls that there are. Anybody may ask for others.
-const CALLS: [&str; 20] = [
-    "Submit",
-    "Act",
-    "ListJobs",
-    "ListRecords",
-    "ListNodes",
-    "ListPartitions",
-    "ListReservations",
-    "ShowCluster",
-    "ShowAccounting",
-    "Why",
-    "ShowScript",
-    "CreateStep",
-    "FindStep",
-    "MeasureJobs",
-    "Hold",
-    "ShowMembers",
-    "ChangeMember",
-    "Admit",
-    "ShowStats",
-    "Backup",
-];
 
 /// Users that are counted by name. Others come under nobody's.
 const USERS_MAX: usize = 10_000;
@@ -85,7 +61,7 @@ impl Stats {
     /// A call was answered.
     fn count(&self, path: &str, uid: u32, took: Duration) {
         let name = path.rsplit('/').next().unwrap_or_default();
-        let name = CALLS.into_iter().find(|known| *known == name).unwrap_or("Unknown");
+        let name = CONTROLLER_CALLS.iter().copied().find(|known| *known == name).unwrap_or("Unknown");
         let mut inner = self.inner();
         inner.under_way = inner.under_way.saturating_sub(1);
         let has_place = inner.by_user.len() < USERS_MAX || inner.by_user.contains_key(&uid);

@@ -3,18 +3,19 @@
 //! The node has srun prove that the step is its own, as on a direct way. What goes through a relay is bounded, and a slow reader slows
 //! who writes.
 
-use std::{collections::BTreeMap, io, time::Duration};
+use std::{io, time::Duration};
 
 use gpun_core::{JobId, NodeId};
 use gpun_proto::{
     admission::Pass,
     known::User,
-    pb::{self, FromStep, RelayTo, Relayed, from_step},
-    step::{PIECE_BYTES, first_frame, frame},
+    pb::{FromStep, RelayTo, Relayed, from_step},
+    relay,
+    step::{first_frame, frame},
 };
 use gpun_raft_store::Store;
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::AsyncWriteExt,
     net::UnixStream,
     sync::{mpsc, oneshot},
     time::timeout,
@@ -40,29 +41,6 @@ pub struct Ends {
     pub from_node: Streaming<Relayed>,
     /// What it hears.
     pub to_node: mpsc::Sender<Result<Relayed, Status>>,
-}
-
-/// Relays that nodes were asked for and have not opened yet.
-#[derive(Default)]
-pub struct Relays {
-    last: u64,
-    open: BTreeMap<u64, (String, oneshot::Sender<Ends>)>,
-}
-
-impl Relays {
-    /// Notes that somebody waits for a node's call, and gives what to ask of the node.
-    pub fn ask(&mut self, node: &str, waits: oneshot::Sender<Ends>) -> pb::OpenRelay {
-        self.open.retain(|_, (_, waits)| !waits.is_closed());
-        self.last += 1;
-        self.open.insert(self.last, (node.to_owned(), waits));
-        pb::OpenRelay { number: self.last }
-    }
-
-    /// Who waits for this call of a node; none if another node was asked for it.
-    pub fn answered(&mut self, node: &str, number: u64) -> Option<oneshot::Sender<Ends>> {
-        let (asked, _) = self.open.get(&number)?;
-        (asked == node).then(|| self.open.remove(&number)).flatten().map(|(_, waits)| waits)
-    }
 }
 
 /// Where srun comes.
@@ -115,49 +93,13 @@ pub fn refusal(why: &str) -> Vec<u8> {
 /// Until srun has closed, or the node's call breaks.
 async fn pass_on(mut stream: UnixStream, ends: Ends) -> io::Result<()> {
     let Ends { mut from_node, to_node } = ends;
-    let (mut from_srun, mut to_srun) = stream.split();
-    let out = async move {
-        let mut buffer = vec![0; PIECE_BYTES];
-        loop {
-            // An srun that was killed is gone too.
-            let read = from_srun.read(&mut buffer).await.unwrap_or(0);
-            let piece = Relayed { bytes: buffer[..read].to_vec(), end: read == 0, ..Relayed::default() };
-            to_node.send(Ok(piece)).await.map_err(io::Error::other)?;
-            if read == 0 {
-                return Ok(());
-            }
-        }
-    };
-    let back = async move {
-        while let Some(piece) = from_node.message().await.map_err(io::Error::other)? {
-            // Who does not take it any more is found out by who reads.
-            let _ = to_srun.write_all(&piece.bytes).await;
-            if piece.end {
-                let _ = to_srun.shutdown().await;
-                return std::future::pending().await;
-            }
-        }
-        Err(io::Error::other("the node's call ended"))
+    let (from_srun, to_srun) = stream.split();
+    let back = async {
+        relay::receive(&mut from_node, to_srun).await?;
+        std::future::pending().await
     };
     tokio::select! {
-        left = out => left,
+        left = relay::send(from_srun, to_node, Ok) => left,
         broken = back => broken,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_who_was_asked_opens_a_relay_and_once() {
-        let mut relays = Relays::default();
-        let (waits, _opened) = oneshot::channel();
-        let asked = relays.ask("n1", waits);
-        for (node, number) in [("n2", asked.number), ("n1", 9)] {
-            assert!(relays.answered(node, number).is_none());
-        }
-        assert!(relays.answered("n1", asked.number).is_some());
-        assert!(relays.answered("n1", asked.number).is_none());
     }
 }

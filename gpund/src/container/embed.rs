@@ -1,8 +1,8 @@
 //! The static `gpun-init` that this build carries.
 
-use std::fs::{self, DirBuilder, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::fs::{self, DirBuilder};
+use std::io::{self};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
@@ -25,13 +25,7 @@ pub fn install_init(dir: &Path) -> io::Result<PathBuf> {
         return Ok(path);
     }
     DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
-    let new = dir.join(format!(".gpun-init.{}", std::process::id()));
-    let _ = fs::remove_file(&new);
-    let mut file = OpenOptions::new().create_new(true).write(true).mode(MODE).open(&new)?;
-    file.write_all(INIT)?;
-    file.sync_all()?;
-    drop(file);
-    fs::rename(&new, &path)?;
+    gpun_proto::file::replace(&path, INIT, MODE)?;
     Ok(path)
 }
 

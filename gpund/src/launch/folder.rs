@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use gpun_node::phase::{ExitRecord, Running};
+use gpun_proto::file;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -48,7 +49,7 @@ impl JobDir {
         DirBuilder::new().recursive(true).mode(0o755).create(dir.run())?;
         // Whatever gpund's umask is, the job must be able to look in.
         fs::set_permissions(dir.run(), fs::Permissions::from_mode(0o755))?;
-        replace(&dir.script(), script, 0o500, false)?;
+        file::replace_unsynced(&dir.script(), script, 0o500)?;
         write_json(&dir.launch(), spec, false)?;
         Ok(dir)
     }
@@ -250,27 +251,8 @@ const EXIT_ROOM: usize = 4096;
 
 /// Writes a value as JSON by way of a rename. `durable`: it is on disk when this returns.
 pub fn write_json<T: Serialize>(path: &Path, value: &T, durable: bool) -> io::Result<()> {
-    replace(path, &serde_json::to_vec(value)?, 0o600, durable)
-}
-
-fn replace(path: &Path, bytes: &[u8], mode: u32, durable: bool) -> io::Result<()> {
-    let mut new = path.as_os_str().to_owned();
-    new.push(".new");
-    let new = PathBuf::from(new);
-    match fs::remove_file(&new) {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-        _ => {}
-    }
-    let mut file = OpenOptions::new().create_new(true).write(true).mode(mode).open(&new)?;
-    file.write_all(bytes)?;
-    if durable {
-        file.sync_data()?;
-    }
-    fs::rename(&new, path)?;
-    if durable && let Some(parent) = path.parent() {
-        File::open(parent)?.sync_all()?;
-    }
-    Ok(())
+    let replace = if durable { file::replace } else { file::replace_unsynced };
+    replace(path, &serde_json::to_vec(value)?, 0o600)
 }
 
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<T> {

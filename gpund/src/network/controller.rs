@@ -10,6 +10,7 @@ use std::{fs, io};
 use gpun_core::JobId;
 use gpun_core::checkpoint::TakenBack;
 use gpun_core::node::Inventory;
+use gpun_proto::log::with_causes;
 use gpun_proto::pb::{self, FromNode, ToNode, from_node, to_node};
 use gpun_proto::trust::Tls;
 use gpun_proto::{WIRE_VERSION, client};
@@ -131,7 +132,7 @@ impl Link {
                 // Where no controller runs, none gives this node up; one that is started later waits for the whole time first.
                 nobody_ms = nobody_ms.min(if error.is_refusal() { before_ms } else { 0 });
                 good |= before.elapsed() >= GOOD;
-                tracing::warn!(address, error = %Words(&error), "no stream to the controller");
+                tracing::warn!(address, error = %with_causes(&error), "no stream to the controller");
             }
             if changed {
                 continue;
@@ -235,24 +236,7 @@ pub fn remembered(file: &Path) -> Vec<String> {
 }
 
 fn remember(file: &Path, addresses: &[String]) -> io::Result<()> {
-    let new = file.with_extension("new");
-    fs::write(&new, addresses.join("\n"))?;
-    fs::rename(&new, file)
-}
-
-/// An error with its causes on one line.
-struct Words<'a>(&'a LinkError);
-
-impl std::fmt::Display for Words<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}", self.0)?;
-        let mut cause = std::error::Error::source(self.0);
-        while let Some(error) = cause {
-            write!(f, ": {error}")?;
-            cause = error.source();
-        }
-        Ok(())
-    }
+    gpun_proto::file::replace(file, addresses.join("\n").as_bytes(), 0o644)
 }
 
 async fn in_time<T>(wait: impl Future<Output = T>) -> Result<T, LinkError> {

@@ -2,13 +2,14 @@
 //! the connection says.
 
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::time::Duration;
 
 use gpun_proto::client::connect_link;
 use gpun_proto::pb::{OpenRelay, Relayed};
-use gpun_proto::step::{PIECE_BYTES, RELAYED_MAX};
+use gpun_proto::relay;
+use gpun_proto::step::RELAYED_MAX;
 use gpun_proto::trust::Tls;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc::channel;
 use tokio::time::sleep;
@@ -19,12 +20,12 @@ type Problem = Box<dyn std::error::Error + Send + Sync>;
 /// As long as srun looks for a way after one has broken. The step shall not take that for srun's end.
 const HOLD: Duration = Duration::from_secs(60);
 
-/// Opens the relay that the controller asked for, and stays until both ends have closed. It leads to the door of this node's steps,
-/// where whoever comes has to prove that a step is theirs.
+/// Opens the relay that the controller asked for, and stays until both ends have closed. It leads to the socket of this node's steps,
+/// where the caller has to prove that a step is its own.
 pub async fn carry(controller: String, tls: Tls, asked: OpenRelay, steps_at: SocketAddr) {
     let mut step = match TcpStream::connect(steps_at).await {
         Ok(step) => step,
-        Err(error) => return tracing::warn!(%error, "the door of this node's steps can't be reached"),
+        Err(error) => return tracing::warn!(%error, "cannot connect to the socket of this node's steps"),
     };
     if let Err(error) = pass_on(&controller, &tls, asked, &mut step).await {
         tracing::debug!(%error, "a relay broke");
@@ -38,37 +39,16 @@ async fn pass_on(controller: &str, tls: &Tls, asked: OpenRelay, step: &mut TcpSt
     let (pieces, outbound) = channel(RELAYED_MAX);
     pieces.send(Relayed { number: asked.number, ..Relayed::default() }).await?;
     let mut inbound = client.relay(ReceiverStream::new(outbound)).await?.into_inner();
-    let (mut from_step, mut to_step) = step.split();
-    let out = async move {
-        let mut buffer = vec![0; PIECE_BYTES];
-        loop {
-            // A step that closes in the middle of a word has ended too.
-            let read = from_step.read(&mut buffer).await.unwrap_or(0);
-            pieces.send(Relayed { bytes: buffer[..read].to_vec(), end: read == 0, ..Relayed::default() }).await?;
-            if read == 0 {
-                return Ok::<_, Problem>(());
-            }
-        }
-    };
-    let back = async move {
-        while let Some(piece) = inbound.message().await? {
-            // Nobody reads any more where the step has ended.
-            let _ = to_step.write_all(&piece.bytes).await;
-            if piece.end {
-                let _ = to_step.shutdown().await;
-                return Ok(true);
-            }
-        }
-        Err::<bool, Problem>("the controller closed".into())
-    };
-    tokio::pin!(out, back);
+    let (from_step, to_step) = step.split();
+    let mut back = pin!(relay::receive(&mut inbound, to_step));
     tokio::select! {
         // srun has left, and waits for nothing more.
-        left = &mut back => left.map(|_| ()),
-        ended = &mut out => {
+        left = &mut back => left?,
+        ended = relay::send(from_step, pieces, |piece| piece) => {
             ended?;
-            // What was said last is under way until srun has closed too.
-            back.await.map(|_| ())
+            // The step's last output is under way until srun has closed too.
+            back.await?;
         }
     }
+    Ok(())
 }

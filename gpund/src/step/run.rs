@@ -165,7 +165,7 @@ async fn serve(dir: &JobDir, step: u32, grant: Grant, files: &StepFiles, socket:
     };
     let mut launch = match timeout(LAUNCH_WAIT, first_word).await {
         Ok(Turn::Heard(Heard::Launch(launch))) => *launch,
-        Ok(_) => bail!("srun went without a word"),
+        Ok(_) => bail!("srun sent no launch request"),
         Err(_) => bail!("srun did not say what to start"),
     };
     if let Err(error) = dir.check_takes_steps() {
@@ -179,10 +179,11 @@ async fn serve(dir: &JobDir, step: u32, grant: Grant, files: &StepFiles, socket:
             Err(error) => return refuse(&mut line, &spec, &error).await,
         }
     }
-    let result = match &own {
-        Some(Own { dir, spec, running, .. }) => start(dir, step, spec, running, grant, launch, line, &cgroups).await,
-        None => start(dir, step, &spec, &running, grant, launch, line, &cgroups).await,
+    let container = match &own {
+        Some(Own { dir, spec, running, .. }) => Container { dir, spec, running },
+        None => Container { dir, spec: &spec, running: &running },
     };
+    let result = start(container, step, grant, launch, line, &cgroups).await;
     if let Some(own) = own {
         own.close().await;
     }
@@ -197,18 +198,23 @@ async fn refuse(line: &mut Line, spec: &LaunchSpec, error: &io::Error) -> Result
     bail!(why);
 }
 
-/// Runs the tasks in a container, the job's or the step's own.
-#[expect(clippy::too_many_arguments, reason = "all that a step has, once")]
+/// A running container: the job's, or the step's own.
+struct Container<'a> {
+    dir: &'a JobDir,
+    spec: &'a LaunchSpec,
+    running: &'a Running,
+}
+
+/// Runs the tasks.
 async fn start(
-    dir: &JobDir,
+    container: Container<'_>,
     step: u32,
-    spec: &LaunchSpec,
-    running: &Running,
     grant: Grant,
     launch: StepLaunch,
     mut line: Line,
     cgroups: &Cgroups,
 ) -> Result<StepEnd> {
+    let Container { dir, spec, running } = container;
     let system = Linux;
     let init = Init::hold(running).context("the job has ended")?;
     let adopt = |pid: u32| cgroups.adopt(&system, &spec.cgroup(), pid);

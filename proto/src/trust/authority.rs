@@ -48,9 +48,7 @@ impl PublicKey {
     /// # Errors
     /// It can't be written.
     pub fn write(&self, path: &Path) -> io::Result<()> {
-        let aside = path.with_extension("new");
-        std::fs::write(&aside, format!("{self}\n"))?;
-        std::fs::rename(&aside, path)
+        crate::file::replace(path, format!("{self}\n").as_bytes(), 0o644)
     }
 
     pub(super) fn of(key: &KeyPair) -> io::Result<Self> {

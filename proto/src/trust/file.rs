@@ -1,10 +1,6 @@
 //! Keys and certificates in files that only root can read: a line each, as `name hexadecimal`.
 
-use std::fmt::Write as _;
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::{fmt::Write as _, fs, io, path::Path};
 
 /// Writes a file that is there whole or not at all.
 pub fn write<const N: usize>(path: &Path, about: &str, values: [(&str, &[u8]); N]) -> io::Result<()> {
@@ -12,13 +8,7 @@ pub fn write<const N: usize>(path: &Path, about: &str, values: [(&str, &[u8]); N
     for (name, value) in values {
         let _ = writeln!(text, "{name} {}", hex(value));
     }
-    let aside = path.with_extension("new");
-    let _ = fs::remove_file(&aside);
-    let mut file = OpenOptions::new().create_new(true).write(true).mode(0o600).open(&aside)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&aside, path)?;
-    fs::File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
+    crate::file::replace(path, text.as_bytes(), 0o600)
 }
 
 /// Reads the values of these names.

@@ -153,7 +153,7 @@ fn ping(out: &mut Out) -> u8 {
             0
         }
         Err(error) => {
-            let host = crate::machine::folder::host_name();
+            let host = gpun_proto::host_name();
             out.text(&format!(
                 "Slurmctld(primary) at {host} is DOWN\n*****************************************\n\
                  ** RESTORE SLURMCTLD DAEMON TO SERVICE **\n*****************************************\n"

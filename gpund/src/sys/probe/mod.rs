@@ -7,6 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use gpun_core::node::{GresInventory, Inventory};
 use gpun_core::{MemoryMib, TimeMs};
+use gpun_proto::gres::{self, BadGres};
 use nix::sched::{CpuSet, sched_getaffinity};
 use nix::sys::statvfs::statvfs;
 use nix::sys::utsname::uname;
@@ -285,67 +286,10 @@ pub fn disk_mib(path: &Path) -> u64 {
 /// # Errors
 /// It is none, or names another number of files than it counts.
 pub fn gres(text: &str) -> Result<GresInventory, StatedError> {
-    let wrong = || StatedError::Gres(text.to_owned());
-    let parts: Vec<&str> = text.splitn(4, ':').collect();
-    let (name, kind, count, files) = match *parts.as_slice() {
-        [name, count] => (name, None, count, None),
-        [name, kind, count] => (name, Some(kind), count, None),
-        [name, kind, count, files] => (name, Some(kind), count, Some(files)),
-        _ => return Err(wrong()),
-    };
-    let word = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-.".contains(&b));
-    if !word(name) || !kind.is_none_or(|kind| kind.is_empty() || word(kind)) {
-        return Err(wrong());
-    }
-    let count: u32 = count.parse().map_err(|_| wrong())?;
-    let files = files.map(|files| file_list(files).ok_or_else(wrong)).transpose()?.unwrap_or_default();
-    if !files.is_empty() && files.len() != count as usize {
-        return Err(StatedError::Files { text: text.to_owned(), count, files: files.len() });
-    }
-    let kind = kind.filter(|kind| !kind.is_empty()).map(str::to_owned);
-    Ok(GresInventory { name: name.to_owned(), kind, count, files })
-}
-
-/// Device files as gres.conf writes them: separated by commas, with numbers in one pair of brackets each.
-fn file_list(text: &str) -> Option<Vec<String>> {
-    let mut files = Vec::new();
-    let mut rest = text;
-    while !rest.is_empty() {
-        let mut in_brackets = false;
-        let end = rest.find(|c| {
-            in_brackets = c == '[' || in_brackets && c != ']';
-            c == ',' && !in_brackets
-        });
-        let (one, behind) = rest.split_at(end.unwrap_or(rest.len()));
-        let below = one.strip_prefix("/dev/")?;
-        if below.split('/').any(|part| matches!(part, "" | "." | "..")) {
-            return None;
-        }
-        files.extend(numbered(one)?);
-        rest = behind.strip_prefix(',').unwrap_or(behind);
-    }
-    Some(files)
-}
-
-/// The names that `/dev/nvidia[0,2-3]` stands for; zeros in front are kept.
-fn numbered(text: &str) -> Option<Vec<String>> {
-    const RANGE_MAX: u32 = 4096;
-    let Some((before, rest)) = text.split_once('[') else { return Some(vec![text.to_owned()]) };
-    let (numbers, behind) = rest.split_once(']')?;
-    if behind.contains('[') || !numbers.bytes().all(|b| b.is_ascii_digit() || b"-,".contains(&b)) {
-        return None;
-    }
-    let mut files = Vec::new();
-    for range in numbers.split(',') {
-        let (first, last) = range.split_once('-').unwrap_or((range, range));
-        let width = first.len();
-        let (first, last): (u32, u32) = (first.parse().ok()?, last.parse().ok()?);
-        if last < first || last - first >= RANGE_MAX {
-            return None;
-        }
-        files.extend((first..=last).map(|number| format!("{before}{number:0width$}{behind}")));
-    }
-    Some(files)
+    gres::parse(text).map_err(|error| match error {
+        BadGres::Shape | BadGres::NotDevice(_) => StatedError::Gres(text.to_owned()),
+        BadGres::Files { count, files } => StatedError::Files { text: text.to_owned(), count, files },
+    })
 }
 
 #[cfg(test)]
