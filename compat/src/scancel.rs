@@ -3,10 +3,11 @@
 use crate::{
     names::job_state,
     option::{
-        Bad, Command, Flag, Given, Row, Show,
-        Support::{self, Done, Harmless, Refused},
-        Takes::{self, Nothing, Value},
+        Bad, Command, Given, Row, Show,
+        Support::{Done, Harmless, Refused},
+        Takes::{Nothing, Value},
         list, man,
+        rows::{common, define_row},
     },
     text::{
         jobid::{self, Selector},
@@ -67,19 +68,7 @@ impl Options {
     }
 }
 
-type Set = fn(&mut Options, &Given<'_>) -> Result<(), Bad>;
-
-const fn row(
-    long: &'static str,
-    short: Option<char>,
-    takes: Takes,
-    env: &'static [&'static str],
-    support: Support,
-    set: Set,
-    help: &'static str,
-) -> Row<Options> {
-    Row { flag: Flag { long, short, takes, env, help, man: man::of(man::SCANCEL, long), support }, set }
-}
+define_row!(Options, man::SCANCEL);
 
 fn state(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
     let bad = |text: &str| {
@@ -119,7 +108,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("cron", Some('c'), Nothing, &["SCANCEL_CRON"], Harmless("there are no scrontab jobs"), |_, _| Ok(()), "end scrontab jobs too"),
     row("ctld", None, Nothing, &["SCANCEL_CTLD"], Harmless("requests always go to the controller"), |_, _| Ok(()), "send the request to the controller"),
     row("full", Some('f'), Nothing, &["SCANCEL_FULL"], Done, |o, _| { o.full = true; Ok(()) }, "signal the batch script and all steps"),
-    row("help", None, Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Help)); Ok(()) }, "show this help"),
+    common!(help, None, show),
     row("hurry", Some('H'), Nothing, &["SCANCEL_HURRY"], Harmless("there are no burst buffers to wait for"), |_, _| Ok(()), "do not stage out burst buffers"),
     row("interactive", Some('i'), Nothing, &["SCANCEL_INTERACTIVE"], Done, |o, _| { o.interactive = true; Ok(()) }, "ask before each job"),
     row("jobname", None, Value("name"), &[], Done, |o, g| { o.names = list(g.value); Ok(()) }, "the same as --name"),
@@ -133,10 +122,10 @@ pub static ROWS: &[Row<Options>] = &[
     row("sibling", None, Value("cluster"), &[], Refused("there is one cluster"), |_, _| Ok(()), "end a sibling job on that cluster"),
     row("signal", Some('s'), Value("signal"), &[], Done, signal_of, "send this signal instead of ending the job"),
     row("state", Some('t'), Value("name"), &["SCANCEL_STATE"], Done, state, "only PENDING, RUNNING or SUSPENDED jobs"),
-    row("usage", None, Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Usage)); Ok(()) }, "show the options in short"),
+    common!(usage, None, show),
     row("user", Some('u'), Value("name"), &["SCANCEL_USER"], Done, |o, g| { o.user = Some(g.value.to_owned()); Ok(()) }, "only jobs of this user"),
     row("verbose", Some('v'), Nothing, &["SCANCEL_VERBOSE"], Done, |o, _| { o.verbose += 1; Ok(()) }, "say more"),
-    row("version", Some('V'), Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Version)); Ok(()) }, "show the version"),
+    common!(version, show),
     row("wckey", None, Value("key"), &["SCANCEL_WCKEY"], Done, |o, g| { o.wckey = Some(g.value.to_owned()); Ok(()) }, "only jobs with this key"),
 ];
 

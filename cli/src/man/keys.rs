@@ -147,7 +147,7 @@ const PARTITION: &[Key] = &[
         "hidden",
         "true or false",
         "false",
-        "`sinfo` and `scontrol` do not show it unless `--all` is said; its jobs are shown.",
+        "`sinfo` and `scontrol` do not show it, nor `squeue` its jobs, unless `--all` is given.",
     ),
     (
         "checkpoint",

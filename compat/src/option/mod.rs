@@ -2,11 +2,12 @@
 //!
 //! One row a flag, in one table a command: name, letter, kind of value, environment variables, help, and whether it is
 //! done or refused with a message. Parser, help, usage, man page and completion all come from the same rows. A flag that is in
-//! no table is an error, and a flag that is refused says so: none is silently ignored.
+//! no table is an error, and so is one that is refused. Commands that submit name those without effect when asked with `-v`.
 
 pub mod getopt;
 pub mod help;
 pub mod man;
+pub(crate) mod rows;
 
 use jiff::tz::TimeZone;
 
@@ -31,7 +32,7 @@ pub enum Takes {
 pub enum Support {
     /// It does what Slurm's manual says.
     Done,
-    /// Accepted and without effect, because it asks for what is always so here. The text says why.
+    /// Accepted, and without effect on where or how a job runs. The text says why.
     Harmless(&'static str),
     /// Refused; the text says what to do instead.
     Refused(&'static str),
@@ -91,10 +92,10 @@ impl OptionError {
     }
 }
 
-/// What a row does with its value.
+/// Why an option's value was refused, and which of Slurm's formats reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Bad {
-    /// The value is no value of this option: `Invalid --NAME specification`.
+    /// The value is invalid: `Invalid --NAME specification`.
     Value,
     /// As [`Bad::Value`], with a line of its own before it that has no prefix.
     ValueAfter(String),
@@ -227,6 +228,17 @@ impl<T> Command<T> {
         Ok(())
     }
 
+    /// What `-v` prints: a line for each option without effect that was given or is in the environment.
+    pub fn without_effect(&self, given: &[getopt::Found], env: &dyn Fn(&str) -> Option<String>) -> String {
+        let line = |(index, Row { flag, .. }): (usize, &Row<T>)| {
+            let Support::Harmless(why) = flag.support else { return None };
+            let is_said =
+                given.iter().any(|found| found.index == index) || flag.env.iter().any(|name| env(name).is_some());
+            is_said.then(|| format!("{}: {} has no effect: {why}\n", self.program, flag.dashed()))
+        };
+        self.rows.iter().enumerate().filter_map(line).collect()
+    }
+
     fn apply_row(
         &self,
         row: &Row<T>,
@@ -236,13 +248,8 @@ impl<T> Command<T> {
         context: &Context<'_>,
     ) -> Result<(), OptionError> {
         let flag = &row.flag;
-        match flag.support {
-            Support::Refused(why) => {
-                let text = format!("{} is not supported: {why}", flag.dashed());
-                return Err(OptionError::new(self.program, &text, 1));
-            }
-            Support::Harmless(_) => return Ok(()),
-            Support::Done => {}
+        if let Support::Refused(why) = flag.support {
+            return Err(OptionError::new(self.program, &format!("{} is not supported: {why}", flag.dashed()), 1));
         }
         (row.set)(into, &Given { value, source, flag, context }).map_err(|bad| self.report(flag, bad))
     }

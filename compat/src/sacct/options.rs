@@ -4,10 +4,11 @@ use crate::{
     format::{columns::Ending, json::Syntax},
     names::job_state::{self, Name},
     option::{
-        Bad, Command, Flag, Given, Row, Show,
-        Support::{self, Done, Harmless, Refused},
-        Takes::{self, Nothing, Optional, Value},
+        Bad, Command, Given, Row, Show,
+        Support::{Done, Harmless, Refused},
+        Takes::{Nothing, Optional, Value},
         list, man,
+        rows::{common, define_row},
     },
     text::{
         jobid::{self, Selector},
@@ -114,19 +115,7 @@ pub const LONG: &str = "jobid,jobidraw,jobname,partition,maxvmsize,maxvmsizenode
     tresusageinmintask,tresusageintot,tresusageoutmax,tresusageoutmaxnode,tresusageoutmaxtask,tresusageoutave,\
     tresusageouttot";
 
-type Set = fn(&mut Options, &Given<'_>) -> Result<(), Bad>;
-
-const fn row(
-    long: &'static str,
-    short: Option<char>,
-    takes: Takes,
-    env: &'static [&'static str],
-    support: Support,
-    set: Set,
-    help: &'static str,
-) -> Row<Options> {
-    Row { flag: Flag { long, short, takes, env, help, man: man::of(man::SACCT, long), support }, set }
-}
+define_row!(Options, man::SACCT);
 
 /// Reads one job, array task, component or step, as `sacct` does: no ranges of tasks.
 fn job(text: &str) -> Result<Option<Selector>, Bad> {
@@ -243,12 +232,12 @@ pub static ROWS: &[Row<Options>] = &[
     row("format", Some('o'), Value("fields"), &["SACCT_FORMAT"], Done, |o, g| { o.format = Some(g.value.to_owned()); Ok(()) }, "fields, comma separated, each with %[-]width"),
     row("gid", Some('g'), Value("groups"), &[], Done, |o, g| { o.groups = list(g.value); Ok(()) }, "only jobs of these groups"),
     row("group", None, Value("groups"), &[], Done, |o, g| { o.groups = list(g.value); Ok(()) }, "as --gid"),
-    row("help", Some('h'), Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Help)); Ok(()) }, "show this help"),
+    common!(help, Some('h'), show),
     row("helpformat", Some('e'), Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::Fields)); Ok(()) }, "list the fields"),
     row("helpreason", None, Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::Reasons)); Ok(()) }, "list the reasons"),
     row("helpstate", None, Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::States)); Ok(()) }, "list the states"),
     row("jobs", Some('j'), Value("ids"), &[], Done, jobs, "only these jobs, tasks or steps, such as 17,18_3,19.batch"),
-    row("json", None, Optional("version"), &[], Done, |o, _| { o.json = Some(Syntax::Json); Ok(()) }, "print JSON"),
+    common!(json, json),
     row("local", None, Nothing, &["SACCT_LOCAL"], Harmless(ONE_CLUSTER), |_, _| Ok(()), "this cluster only"),
     row("long", Some('l'), Nothing, &[], Done, |o, _| { o.format = Some(LONG.to_owned()); Ok(()) }, "many fields"),
     row("name", None, Value("names"), &[], Done, |o, g| { o.names = list(g.value); Ok(()) }, "only jobs of these names"),
@@ -268,13 +257,13 @@ pub static ROWS: &[Row<Options>] = &[
     row("truncate", Some('T'), Nothing, &[], Done, |o, _| { o.truncate = true; Ok(()) }, "times outside the window become its bounds"),
     row("uid", Some('u'), Value("users"), &[], Done, |o, g| { o.users = list(g.value); Ok(()) }, "only jobs of these users"),
     row("units", None, Value("unit"), &[], Done, units, "sizes in this unit, one of KMGTP"),
-    row("usage", Some('U'), Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Usage)); Ok(()) }, "show the options in short"),
+    common!(usage, Some('U'), show),
     row("user", None, Value("users"), &[], Done, |o, g| { o.users = list(g.value); Ok(()) }, "as --uid"),
     row("verbose", Some('v'), Nothing, &[], Harmless("there is nothing more to say"), |_, _| Ok(()), "say more"),
-    row("version", Some('V'), Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Version)); Ok(()) }, "show the version"),
+    common!(version, show),
     row("wckeys", Some('W'), Value("names"), &[], Refused("jobs are not chosen by their keys yet; use --format=wckey"), |_, _| Ok(()), "only jobs with these keys"),
     row("whole-hetjob", None, Optional("yes|no"), &[], Done, whole_hetjob, "all components of a heterogeneous job; always so where its leader is named"),
-    row("yaml", None, Optional("version"), &[], Done, |o, _| { o.json = Some(Syntax::Yaml); Ok(()) }, "print YAML"),
+    common!(yaml, json),
 ];
 
 /// Reads a command line with its environment.

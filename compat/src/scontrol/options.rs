@@ -3,10 +3,11 @@
 use crate::{
     format::json::Syntax,
     option::{
-        Bad, Command, Flag, Given, Row, Show,
-        Support::{self, Done, Harmless, Refused},
-        Takes::{self, Nothing, Optional, Value},
+        Command, Row, Show,
+        Support::{Done, Harmless, Refused},
+        Takes::{Nothing, Value},
         man,
+        rows::{common, define_row},
     },
 };
 
@@ -33,19 +34,7 @@ pub struct Options {
     pub words: Vec<String>,
 }
 
-type Set = fn(&mut Options, &Given<'_>) -> Result<(), Bad>;
-
-const fn row(
-    long: &'static str,
-    short: Option<char>,
-    takes: Takes,
-    env: &'static [&'static str],
-    support: Support,
-    set: Set,
-    help: &'static str,
-) -> Row<Options> {
-    Row { flag: Flag { long, short, takes, env, help, man: man::of(man::SCONTROL, long), support }, set }
-}
+define_row!(Options, man::SCONTROL);
 
 const NO_FEDERATION: &str = "there is one cluster";
 
@@ -61,18 +50,18 @@ pub static ROWS: &[Row<Options>] = &[
     row("details", Some('d'), Nothing, &[], Done, |o, _| { o.details += 1; Ok(()) }, "more about each record"),
     row("federation", None, Nothing, &["SCONTROL_FEDERATION"], Harmless(NO_FEDERATION), |_, _| Ok(()), "all clusters of the federation"),
     row("future", Some('F'), Nothing, &["SCONTROL_FUTURE"], Harmless("there are no future nodes"), |_, _| Ok(()), "future nodes too"),
-    row("help", Some('h'), Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Help)); Ok(()) }, "show this help"),
+    common!(help, Some('h'), show),
     row("hide", None, Nothing, &[], Done, |o, _| { o.all = false; Ok(()) }, "no hidden partitions"),
-    row("json", None, Optional("version"), &[], Done, |o, _| { o.document = Some(Syntax::Json); Ok(()) }, "print JSON"),
+    common!(json, document),
     row("local", None, Nothing, &["SCONTROL_LOCAL"], Harmless(NO_FEDERATION), |_, _| Ok(()), "this cluster only"),
     row("oneliner", Some('o'), Nothing, &[], Done, |o, _| { o.one_line = true; Ok(()) }, "one line a record"),
     row("quiet", Some('Q'), Nothing, &[], Done, |o, _| { o.quiet = true; Ok(()) }, "no messages but errors"),
     row("sibling", None, Nothing, &["SCONTROL_SIBLING"], Harmless(NO_FEDERATION), |_, _| Ok(()), "jobs on other clusters too"),
     row("uid", Some('u'), Value("user"), &[], Refused("changes are made as the caller"), |_, _| Ok(()), "change as this user"),
-    row("usage", None, Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Usage)); Ok(()) }, "show the options in short"),
+    common!(usage, None, show),
     row("verbose", Some('v'), Nothing, &[], Done, |o, _| { o.verbose += 1; Ok(()) }, "say more"),
-    row("version", Some('V'), Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Version)); Ok(()) }, "show the version"),
-    row("yaml", None, Optional("version"), &[], Done, |o, _| { o.document = Some(Syntax::Yaml); Ok(()) }, "print YAML"),
+    common!(version, show),
+    common!(yaml, document),
 ];
 
 /// Reads a command line with its environment.

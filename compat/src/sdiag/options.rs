@@ -3,10 +3,11 @@
 use crate::{
     format::json::Syntax,
     option::{
-        Bad, Command, Flag, Given, OptionError, Row, Show,
-        Support::{self, Done, Harmless},
-        Takes::{self, Nothing, Optional, Value},
+        Command, OptionError, Row, Show,
+        Support::{Done, Harmless},
+        Takes::{Nothing, Value},
         man,
+        rows::{common, define_row},
     },
 };
 
@@ -39,18 +40,7 @@ pub struct Options {
     pub show: Option<Show>,
 }
 
-type Set = fn(&mut Options, &Given<'_>) -> Result<(), Bad>;
-
-const fn row(
-    long: &'static str,
-    short: Option<char>,
-    takes: Takes,
-    support: Support,
-    set: Set,
-    help: &'static str,
-) -> Row<Options> {
-    Row { flag: Flag { long, short, takes, env: &[], help, man: man::of(man::SDIAG, long), support }, set }
-}
+define_row!(Options, man::SDIAG);
 
 /// How `sdiag` reads its command line.
 pub const COMMAND: Command<Options> =
@@ -59,17 +49,17 @@ pub const COMMAND: Command<Options> =
 /// The options, sorted by name.
 #[rustfmt::skip]
 pub static ROWS: &[Row<Options>] = &[
-    row("all", Some('a'), Nothing, Harmless("all is shown"), |_, _| Ok(()), "all of it, as without this"),
-    row("cluster", Some('M'), Value("name"), Done, |o, g| { o.cluster = Some(g.value.to_owned()); Ok(()) }, "the cluster that is meant"),
-    row("help", None, Nothing, Done, |o, _| { o.show = o.show.or(Some(Show::Help)); Ok(()) }, "show this help"),
-    row("json", None, Optional("version"), Done, |o, _| { o.document = Some(Syntax::Json); Ok(()) }, "print JSON"),
-    row("reset", Some('r'), Nothing, Done, |o, _| { o.reset = true; Ok(()) }, "count anew from now on; for operators"),
-    row("sort-by-id", Some('i'), Nothing, Done, |o, _| { o.order = Order::Number; Ok(()) }, "calls by their numbers"),
-    row("sort-by-time", Some('t'), Nothing, Done, |o, _| { o.order = Order::Sum; Ok(()) }, "calls by what all of them took"),
-    row("sort-by-time2", Some('T'), Nothing, Done, |o, _| { o.order = Order::Mean; Ok(()) }, "calls by what each of them took"),
-    row("usage", None, Nothing, Done, |o, _| { o.show = o.show.or(Some(Show::Usage)); Ok(()) }, "show the options in short"),
-    row("version", Some('V'), Nothing, Done, |o, _| { o.show = o.show.or(Some(Show::Version)); Ok(()) }, "show the version"),
-    row("yaml", None, Optional("version"), Done, |o, _| { o.document = Some(Syntax::Yaml); Ok(()) }, "print YAML"),
+    row("all", Some('a'), Nothing, &[], Harmless("all is shown"), |_, _| Ok(()), "all of it, as without this"),
+    row("cluster", Some('M'), Value("name"), &[], Done, |o, g| { o.cluster = Some(g.value.to_owned()); Ok(()) }, "the cluster that is meant"),
+    common!(help, None, show),
+    common!(json, document),
+    row("reset", Some('r'), Nothing, &[], Done, |o, _| { o.reset = true; Ok(()) }, "count anew from now on; for operators"),
+    row("sort-by-id", Some('i'), Nothing, &[], Done, |o, _| { o.order = Order::Number; Ok(()) }, "calls by their numbers"),
+    row("sort-by-time", Some('t'), Nothing, &[], Done, |o, _| { o.order = Order::Sum; Ok(()) }, "calls by what all of them took"),
+    row("sort-by-time2", Some('T'), Nothing, &[], Done, |o, _| { o.order = Order::Mean; Ok(()) }, "calls by what each of them took"),
+    common!(usage, None, show),
+    common!(version, show),
+    common!(yaml, document),
 ];
 
 /// Reads a command line.

@@ -4,10 +4,11 @@ use crate::{
     format::json::Syntax,
     names::node_state,
     option::{
-        Bad, Command, Flag, Given, List, Row, Show,
-        Support::{self, Done, Harmless},
-        Takes::{self, Nothing, Optional, Value},
+        Bad, Command, Given, List, Row, Show,
+        Support::{Done, Harmless},
+        Takes::{Nothing, Value},
         list, man,
+        rows::{common, define_row},
     },
 };
 
@@ -62,19 +63,7 @@ pub struct Options {
     pub list: Option<List>,
 }
 
-type Set = fn(&mut Options, &Given<'_>) -> Result<(), Bad>;
-
-const fn row(
-    long: &'static str,
-    short: Option<char>,
-    takes: Takes,
-    env: &'static [&'static str],
-    support: Support,
-    set: Set,
-    help: &'static str,
-) -> Row<Options> {
-    Row { flag: Flag { long, short, takes, env, help, man: man::of(man::SINFO, long), support }, set }
-}
+define_row!(Options, man::SINFO);
 
 fn iterate(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
     let seconds = g.value.parse::<u32>().ok().filter(|n| *n > 0);
@@ -113,13 +102,13 @@ pub static ROWS: &[Row<Options>] = &[
     row("federation", None, Nothing, &["SINFO_FEDERATION"], Harmless(NO_FEDERATION), |_, _| Ok(()), "all clusters of the federation"),
     row("format", Some('o'), Value("format"), &["SINFO_FORMAT"], Done, |o, g| { (o.format, o.long_format) = (Some(g.value.to_owned()), None); Ok(()) }, "fields by letter, %[.][width]letter"),
     row("future", Some('F'), Nothing, &[], Harmless("there are no future nodes"), |_, _| Ok(()), "future nodes too"),
-    row("help", None, Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Help)); Ok(()) }, "show this help"),
+    common!(help, None, show),
     row("helpFormat", None, Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::Names)); Ok(()) }, "list the names for --Format"),
     row("helpformat", None, Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::Letters)); Ok(()) }, "list the letters for --format"),
     row("helpstate", None, Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::States)); Ok(()) }, "list the names for --states"),
     row("hide", None, Nothing, &[], Done, |o, _| { o.all = false; Ok(()) }, "no hidden partitions"),
     row("iterate", Some('i'), Value("seconds"), &[], Done, iterate, "show again every so many seconds"),
-    row("json", None, Optional("version"), &[], Done, |o, _| { o.document = Some(Syntax::Json); Ok(()) }, "print JSON"),
+    common!(json, document),
     row("list-reasons", Some('R'), Nothing, &[], Done, |o, _| { o.reasons = true; Ok(()) }, "why nodes are down or drained"),
     row("local", None, Nothing, &["SINFO_LOCAL"], Harmless(NO_FEDERATION), |_, _| Ok(()), "this cluster only"),
     row("long", Some('l'), Nothing, &[], Done, |o, _| { o.long = true; Ok(()) }, "more columns"),
@@ -132,10 +121,10 @@ pub static ROWS: &[Row<Options>] = &[
     row("sort", Some('S'), Value("letters"), &["SINFO_SORT"], Done, |o, g| { o.sort = Some(g.value.to_owned()); Ok(()) }, "sort by these letters of --format; - before one turns it round"),
     row("states", Some('t'), Value("names"), &[], Done, states, "only nodes in these states"),
     row("summarize", Some('s'), Nothing, &[], Done, |o, _| { o.summarize = true; Ok(()) }, "a line for each partition"),
-    row("usage", None, Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Usage)); Ok(()) }, "show the options in short"),
+    common!(usage, None, show),
     row("verbose", Some('v'), Nothing, &[], Done, |o, _| { o.verbose += 1; Ok(()) }, "say more"),
-    row("version", Some('V'), Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Version)); Ok(()) }, "show the version"),
-    row("yaml", None, Optional("version"), &[], Done, |o, _| { o.document = Some(Syntax::Yaml); Ok(()) }, "print YAML"),
+    common!(version, show),
+    common!(yaml, document),
 ];
 
 /// Reads a command line with its environment. Operands have no meaning and are dropped, as Slurm does.

@@ -4,10 +4,11 @@ use crate::{
     format::json::Syntax,
     names::job_state,
     option::{
-        Bad, Command, Flag, Given, List, Row, Show,
-        Support::{self, Done, Harmless},
-        Takes::{self, Nothing, Optional, Perhaps, Value},
+        Bad, Command, Given, List, Row, Show,
+        Support::{Done, Harmless},
+        Takes::{Nothing, Perhaps, Value},
         list, man,
+        rows::{common, define_row},
     },
     text::jobid::{self, Selector},
 };
@@ -75,19 +76,7 @@ pub struct Options {
     pub list: Option<List>,
 }
 
-type Set = fn(&mut Options, &Given<'_>) -> Result<(), Bad>;
-
-const fn row(
-    long: &'static str,
-    short: Option<char>,
-    takes: Takes,
-    env: &'static [&'static str],
-    support: Support,
-    set: Set,
-    help: &'static str,
-) -> Row<Options> {
-    Row { flag: Flag { long, short, takes, env, help, man: man::of(man::SQUEUE, long), support }, set }
-}
+define_row!(Options, man::SQUEUE);
 
 fn jobs(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
     if g.value.is_empty() {
@@ -142,14 +131,14 @@ pub static ROWS: &[Row<Options>] = &[
     row("expand-patterns", None, Nothing, &["SQUEUE_EXPAND_PATTERNS"], Harmless("file names are always shown expanded"), |_, _| Ok(()), "expand patterns in file names"),
     row("federation", None, Nothing, &["SQUEUE_FEDERATION"], Harmless(NO_FEDERATION), |_, _| Ok(()), "all clusters of the federation"),
     row("format", Some('o'), Value("format"), &["SQUEUE_FORMAT"], Done, |o, g| { (o.format, o.long_format) = (Some(g.value.to_owned()), None); Ok(()) }, "fields by letter, %[.][width]letter"),
-    row("help", None, Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Help)); Ok(()) }, "show this help"),
+    common!(help, None, show),
     row("helpFormat", None, Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::Names)); Ok(()) }, "list the names for --Format"),
     row("helpformat", None, Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::Letters)); Ok(()) }, "list the letters for --format"),
     row("helpstate", None, Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::States)); Ok(()) }, "list the names for --states"),
     row("hide", None, Nothing, &[], Done, |o, _| { o.all = false; Ok(()) }, "no jobs in hidden partitions"),
     row("iterate", Some('i'), Value("seconds"), &[], Done, iterate, "show again every so many seconds"),
     row("jobs", Some('j'), Perhaps("ids"), &[], Done, jobs, "only these jobs, such as 17,18_3"),
-    row("json", None, Optional("version"), &[], Done, |o, _| { o.document = Some(Syntax::Json); Ok(()) }, "print JSON"),
+    common!(json, document),
     row("licenses", Some('L'), Value("names"), &["SQUEUE_LICENSES"], Done, |o, g| { o.licenses = list(g.value); Ok(()) }, "only jobs with these licences"),
     row("local", None, Nothing, &["SQUEUE_LOCAL"], Harmless(NO_FEDERATION), |_, _| Ok(()), "this cluster only"),
     row("long", Some('l'), Nothing, &[], Done, |o, _| { o.long = true; Ok(()) }, "more columns"),
@@ -169,11 +158,11 @@ pub static ROWS: &[Row<Options>] = &[
     row("start", None, Nothing, &[], Done, |o, _| { o.start = true; Ok(()) }, "when waiting jobs are expected to start"),
     row("states", Some('t'), Value("names"), &["SQUEUE_STATES"], Done, states, "only jobs in these states, or all"),
     row("steps", Some('s'), Perhaps("ids"), &[], Done, steps, "steps that run; only these, or of these jobs"),
-    row("usage", None, Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Usage)); Ok(()) }, "show the options in short"),
+    common!(usage, None, show),
     row("user", Some('u'), Value("names"), &["SQUEUE_USERS"], Done, |o, g| { o.users = list(g.value); Ok(()) }, "only jobs of these users"),
     row("verbose", Some('v'), Nothing, &[], Done, |o, _| { o.verbose += 1; Ok(()) }, "say more"),
-    row("version", Some('V'), Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Version)); Ok(()) }, "show the version"),
-    row("yaml", None, Optional("version"), &[], Done, |o, _| { o.document = Some(Syntax::Yaml); Ok(()) }, "print YAML"),
+    common!(version, show),
+    common!(yaml, document),
 ];
 
 /// Reads a command line with its environment.

@@ -3,10 +3,11 @@
 use crate::{
     format::columns::Ending,
     option::{
-        Bad, Command, Flag, Given, OptionError, Row, Show,
-        Support::{self, Done, Harmless},
-        Takes::{self, Nothing, Value},
+        Bad, Command, OptionError, Row, Show,
+        Support::{Done, Harmless},
+        Takes::{Nothing, Value},
         man,
+        rows::{common, define_row},
     },
     text::jobid::{self, Selector},
 };
@@ -44,18 +45,7 @@ pub const USUAL: &str = "jobid,maxvmsize,maxvmsizenode,maxvmsizetask,avevmsize,m
 /// The fields of `--pidformat`.
 pub const PIDS: &str = "jobid,nodelist,pids";
 
-type Set = fn(&mut Options, &Given<'_>) -> Result<(), Bad>;
-
-const fn row(
-    long: &'static str,
-    short: Option<char>,
-    takes: Takes,
-    support: Support,
-    set: Set,
-    help: &'static str,
-) -> Row<Options> {
-    Row { flag: Flag { long, short, takes, env: &[], help, man: man::of(man::SSTAT, long), support }, set }
-}
+define_row!(Options, man::SSTAT);
 
 /// Reads a list of jobs and steps; an error names the part that is none.
 fn selectors(text: &str) -> Result<Vec<Selector>, String> {
@@ -70,19 +60,19 @@ pub const COMMAND: Command<Options> =
 /// The options, sorted by name.
 #[rustfmt::skip]
 pub static ROWS: &[Row<Options>] = &[
-    row("allsteps", Some('a'), Nothing, Done, |o, _| { o.all_steps = true; Ok(()) }, "all steps of a job, and its batch script"),
-    row("format", Some('o'), Value("fields"), Done, |o, g| { o.format = Some(g.value.to_owned()); Ok(()) }, "fields, comma separated, each with %[-]width"),
-    row("help", Some('h'), Nothing, Done, |o, _| { o.show = o.show.or(Some(Show::Help)); Ok(()) }, "show this help"),
-    row("helpformat", Some('e'), Nothing, Done, |o, _| { o.list = true; Ok(()) }, "list the fields"),
-    row("jobs", Some('j'), Value("ids"), Done, |o, g| { o.jobs.extend(selectors(g.value).map_err(Bad::Fatal)?); Ok(()) }, "these jobs or steps, such as 17,18.0,19.batch"),
-    row("noconvert", None, Nothing, Done, |o, _| { o.noconvert = true; Ok(()) }, "sizes in bytes"),
-    row("noheader", Some('n'), Nothing, Done, |o, _| { o.no_header = true; Ok(()) }, "no header lines"),
-    row("parsable", Some('p'), Nothing, Done, |o, _| { o.parsable = Some(Ending::Delimiter); Ok(()) }, "a delimiter behind each field"),
-    row("parsable2", Some('P'), Nothing, Done, |o, _| { o.parsable = Some(Ending::Nothing); Ok(()) }, "a delimiter between fields"),
-    row("pidformat", Some('i'), Nothing, Done, |o, _| { o.pids = true; Ok(()) }, "the processes of each step, node by node"),
-    row("usage", None, Nothing, Done, |o, _| { o.show = o.show.or(Some(Show::Usage)); Ok(()) }, "show the options in short"),
-    row("verbose", Some('v'), Nothing, Harmless("there is nothing more to say"), |_, _| Ok(()), "say more"),
-    row("version", Some('V'), Nothing, Done, |o, _| { o.show = o.show.or(Some(Show::Version)); Ok(()) }, "show the version"),
+    row("allsteps", Some('a'), Nothing, &[], Done, |o, _| { o.all_steps = true; Ok(()) }, "all steps of a job, and its batch script"),
+    row("format", Some('o'), Value("fields"), &[], Done, |o, g| { o.format = Some(g.value.to_owned()); Ok(()) }, "fields, comma separated, each with %[-]width"),
+    common!(help, Some('h'), show),
+    row("helpformat", Some('e'), Nothing, &[], Done, |o, _| { o.list = true; Ok(()) }, "list the fields"),
+    row("jobs", Some('j'), Value("ids"), &[], Done, |o, g| { o.jobs.extend(selectors(g.value).map_err(Bad::Fatal)?); Ok(()) }, "these jobs or steps, such as 17,18.0,19.batch"),
+    row("noconvert", None, Nothing, &[], Done, |o, _| { o.noconvert = true; Ok(()) }, "sizes in bytes"),
+    row("noheader", Some('n'), Nothing, &[], Done, |o, _| { o.no_header = true; Ok(()) }, "no header lines"),
+    row("parsable", Some('p'), Nothing, &[], Done, |o, _| { o.parsable = Some(Ending::Delimiter); Ok(()) }, "a delimiter behind each field"),
+    row("parsable2", Some('P'), Nothing, &[], Done, |o, _| { o.parsable = Some(Ending::Nothing); Ok(()) }, "a delimiter between fields"),
+    row("pidformat", Some('i'), Nothing, &[], Done, |o, _| { o.pids = true; Ok(()) }, "the processes of each step, node by node"),
+    common!(usage, None, show),
+    row("verbose", Some('v'), Nothing, &[], Harmless("there is nothing more to say"), |_, _| Ok(()), "say more"),
+    common!(version, show),
 ];
 
 /// Reads a command line.

@@ -1,10 +1,11 @@
 //! `sattach`: options.
 
 use crate::option::{
-    Bad, Command, Flag, Given, OptionError, Row, Show,
-    Support::{self, Done, Harmless},
-    Takes::{self, Nothing, Value},
+    Bad, Command, OptionError, Row, Show,
+    Support::{Done, Harmless},
+    Takes::{Nothing, Value},
     man,
+    rows::{common, define_row},
 };
 
 /// What was asked for.
@@ -28,18 +29,7 @@ pub struct Options {
     pub step: u32,
 }
 
-type Set = fn(&mut Options, &Given<'_>) -> Result<(), Bad>;
-
-const fn row(
-    long: &'static str,
-    short: Option<char>,
-    takes: Takes,
-    support: Support,
-    set: Set,
-    help: &'static str,
-) -> Row<Options> {
-    Row { flag: Flag { long, short, takes, env: &[], help, man: man::of(man::SATTACH, long), support }, set }
-}
+define_row!(Options, man::SATTACH);
 
 /// How `sattach` reads its command line.
 pub const COMMAND: Command<Options> =
@@ -56,17 +46,17 @@ fn task(value: &str) -> Result<Option<String>, Bad> {
 /// The options, sorted by name.
 #[rustfmt::skip]
 pub static ROWS: &[Row<Options>] = &[
-    row("error-filter", None, Value("task"), Done, |o, g| { o.error = task(g.value)?; Ok(()) }, "show only this task's standard error; or none"),
-    row("help", Some('h'), Nothing, Done, |o, _| { o.show = o.show.or(Some(Show::Help)); Ok(()) }, "show this help"),
-    row("input-filter", None, Value("task"), Harmless("keys go to the terminal of --pty"), |_, _| Ok(()), "the task that reads what is typed"),
-    row("label", Some('l'), Nothing, Done, |o, _| { o.label = true; Ok(()) }, "begin every line of output with the number of its task"),
-    row("layout", None, Nothing, Done, |o, _| { o.layout = true; Ok(()) }, "show which tasks are on which node, and end"),
-    row("output-filter", None, Value("task"), Done, |o, g| { o.output = task(g.value)?; Ok(()) }, "show only this task's standard output; or none"),
-    row("pty", None, Nothing, Done, |o, _| { o.pty = true; Ok(()) }, "take over the keys and the window of a step's terminal"),
-    row("quiet", Some('Q'), Nothing, Harmless("nothing but errors is said"), |_, _| Ok(()), "say less"),
-    row("usage", Some('u'), Nothing, Done, |o, _| { o.show = o.show.or(Some(Show::Usage)); Ok(()) }, "show the options in short"),
-    row("verbose", Some('v'), Nothing, Harmless("what goes wrong is always told"), |_, _| Ok(()), "say more"),
-    row("version", Some('V'), Nothing, Done, |o, _| { o.show = o.show.or(Some(Show::Version)); Ok(()) }, "show the version"),
+    row("error-filter", None, Value("task"), &[], Done, |o, g| { o.error = task(g.value)?; Ok(()) }, "show only this task's standard error; or none"),
+    common!(help, Some('h'), show),
+    row("input-filter", None, Value("task"), &[], Harmless("keys go to the terminal of --pty"), |_, _| Ok(()), "the task that reads what is typed"),
+    row("label", Some('l'), Nothing, &[], Done, |o, _| { o.label = true; Ok(()) }, "begin every line of output with the number of its task"),
+    row("layout", None, Nothing, &[], Done, |o, _| { o.layout = true; Ok(()) }, "show which tasks are on which node, and end"),
+    row("output-filter", None, Value("task"), &[], Done, |o, g| { o.output = task(g.value)?; Ok(()) }, "show only this task's standard output; or none"),
+    row("pty", None, Nothing, &[], Done, |o, _| { o.pty = true; Ok(()) }, "take over the keys and the window of a step's terminal"),
+    row("quiet", Some('Q'), Nothing, &[], Harmless("nothing but errors is said"), |_, _| Ok(()), "say less"),
+    common!(usage, Some('u'), show),
+    row("verbose", Some('v'), Nothing, &[], Harmless("what goes wrong is always told"), |_, _| Ok(()), "say more"),
+    common!(version, show),
 ];
 
 /// Reads a command line.

@@ -1,10 +1,11 @@
 //! `sbcast`: options.
 
 use crate::option::{
-    Bad, Command, Flag, Given, OptionError, Row, Show,
-    Support::{self, Done, Harmless, Refused},
-    Takes::{self, Nothing, Optional, Value},
+    Bad, Command, Given, OptionError, Row, Show,
+    Support::{Done, Harmless, Refused},
+    Takes::{Nothing, Optional, Value},
     man,
+    rows::{common, define_row},
 };
 
 /// What was asked for.
@@ -26,19 +27,7 @@ pub struct Options {
     pub dest: String,
 }
 
-type Set = fn(&mut Options, &Given<'_>) -> Result<(), Bad>;
-
-const fn row(
-    long: &'static str,
-    short: Option<char>,
-    takes: Takes,
-    env: &'static [&'static str],
-    support: Support,
-    set: Set,
-    help: &'static str,
-) -> Row<Options> {
-    Row { flag: Flag { long, short, takes, env, help, man: man::of(man::SBCAST, long), support }, set }
-}
+define_row!(Options, man::SBCAST);
 
 /// `JOB`, with a component or a step behind it: both are on nodes of the job.
 fn job(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
@@ -60,7 +49,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("exclude", None, Value("paths"), &[], Refused(OF_IMAGE), |_, _| Ok(()), "libraries that are not sent"),
     row("fanout", Some('F'), Value("number"), &["SBCAST_FANOUT"], Harmless("each node gets the file from here"), |_, _| Ok(()), "the same as --treewidth"),
     row("force", Some('f'), Nothing, &["SBCAST_FORCE"], Done, |o, _| { o.force = true; Ok(()) }, "replace a file that is there"),
-    row("help", None, Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Help)); Ok(()) }, "show this help"),
+    common!(help, None, show),
     row("jobid", Some('j'), Value("job"), &["SLURM_JOB_ID"], Done, job, "the job whose nodes get the file"),
     row("nodelist", None, Value("nodes"), &[], Done, |o, g| { o.nodes = Some(g.value.to_owned()); Ok(()) }, "only these nodes of the job"),
     row("preserve", Some('p'), Nothing, &["SBCAST_PRESERVE"], Done, |o, _| { o.preserve = true; Ok(()) }, "keep the file's times"),
@@ -68,9 +57,9 @@ pub static ROWS: &[Row<Options>] = &[
     row("size", Some('s'), Value("bytes"), &["SBCAST_SIZE"], Harmless("the file goes in small pieces"), |_, _| Ok(()), "size of the pieces"),
     row("timeout", Some('t'), Value("seconds"), &["SBCAST_TIMEOUT"], Harmless("a node that falls silent is given up after a minute"), |_, _| Ok(()), "how long a node may be silent"),
     row("treewidth", None, Value("number"), &[], Harmless("each node gets the file from here"), |_, _| Ok(()), "how many nodes a node hands the file on to"),
-    row("usage", None, Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Usage)); Ok(()) }, "show the options in short"),
+    common!(usage, None, show),
     row("verbose", Some('v'), Nothing, &[], Harmless("what goes wrong is always told"), |_, _| Ok(()), "say more"),
-    row("version", Some('V'), Nothing, &[], Done, |o, _| { o.show = o.show.or(Some(Show::Version)); Ok(()) }, "show the version"),
+    common!(version, show),
 ];
 
 /// Reads a command line with its environment.

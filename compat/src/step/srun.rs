@@ -5,10 +5,11 @@ use gpun_core::step::Distribution;
 use super::bind::CpuBind;
 use crate::{
     option::{
-        Bad, Command, Context, Flag, Given, OptionError, Row, Source,
-        Support::{self, Done, Harmless, Refused},
+        Bad, Command, Context, Given, OptionError, Row, Source,
+        Support::{Done, Harmless, Refused},
         Takes::{self, Nothing, Optional, Value},
         getopt, man,
+        rows::{common, define_row},
     },
     submit::{
         gpus, layout,
@@ -118,20 +119,7 @@ pub struct Options {
 
 type Set = Result<(), Bad>;
 
-const fn row(
-    long: &'static str,
-    short: Option<char>,
-    takes: Takes,
-    env: &'static [&'static str],
-    support: Support,
-    set: fn(&mut Options, &Given<'_>) -> Set,
-    help: &'static str,
-) -> Row<Options> {
-    Row {
-        flag: Flag { long, short, takes, env, help, man: man::of_either(man::STEP, man::SUBMISSION, long), support },
-        set,
-    }
-}
+define_row!(Options, man::STEP, man::SUBMISSION);
 
 const fn refused(
     long: &'static str,
@@ -463,8 +451,8 @@ pub static ROWS: &[Row<Options>] = &[
     row("gpus-per-socket", None, Value("[type:]n"), &[], Done, of_job!(gpus::gpus_per_socket), "GPUs for each socket"),
     row("gpus-per-task", None, Value("[type:]n"), &["SLURM_GPUS_PER_TASK"], Done, of_job!(gpus::gpus_per_task), "GPUs for each task"),
     row("gres", None, Value("list"), &["SLURM_GRES"], Done, of_job!(gpus::gres), "generic resources on each node, such as gpu:a100:2"),
-    row("gres-flags", None, Value("flags"), &[], Done, of_job!(layout::gres_flags), "how generic resources are bound"),
-    row("help", Some('h'), Nothing, &[], Done, of_job!(set::help), "show this help"),
+    row("gres-flags", None, Value("flags"), &[], Harmless("it does not change which CPUs or GPUs are given"), of_job!(layout::gres_flags), "how generic resources are bound"),
+    common!(help, Some('h'), job.show),
     row("het-group", None, Value("list"), &[], Done, components, "components of a heterogeneous job to run in"),
     row("hint", None, Value("type"), &["SLURM_HINT"], Harmless("tasks run on any CPU of their job"), nothing, "what the tasks need most: compute_bound, memory_bound, multithread, nomultithread"),
     row("hold", Some('H'), Nothing, &[], Done, of_job!(set::hold), "submit held; scontrol release lets it run"),
@@ -505,7 +493,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("output", Some('o'), Value("file"), &["SLURM_STDOUTMODE"], Done, of_job!(set::output), "file for standard output; or the number of the only task to be seen; or none"),
     row("overcommit", Some('O'), Nothing, &["SLURM_OVERCOMMIT"], Done, overcommit, "more tasks than CPUs are fine"),
     row("overlap", None, Nothing, &["SLURM_OVERLAP"], Done, on!(overlap), "share CPUs with other steps"),
-    row("oversubscribe", Some('s'), Nothing, &[], Done, of_job!(set::oversubscribe), "CPUs may be shared with jobs that say the same"),
+    row("oversubscribe", Some('s'), Nothing, &[], Harmless("a job always has its CPUs to itself"), of_job!(set::oversubscribe), "CPUs may be shared with jobs that say the same"),
     row("partition", Some('p'), Value("names"), &["SLURM_PARTITION"], Done, of_job!(set::partition), "partition to run in; the first of several that can"),
     row("prefer", None, Value("features"), &[], Done, of_job!(layout::prefer), "features that nodes should have; others are used where none is free"),
     row("preserve-env", Some('E'), Nothing, &["SLURM_PRESERVE_ENV"], Harmless("SLURM_NNODES and SLURM_NTASKS are always the step's"), nothing, "keep SLURM_NNODES and SLURM_NTASKS as they are"),
@@ -544,10 +532,10 @@ pub static ROWS: &[Row<Options>] = &[
     row("tres-per-task", None, Value("list"), &[], Done, of_job!(gpus::tres_per_task), "resources for each task"),
     row("uid", None, Value("user"), &[], Done, of_job!(set::uid), "user to run as, for root"),
     row("unbuffered", Some('u'), Nothing, &["SLURM_UNBUFFEREDIO"], Done, on!(unbuffered), "hand output on as it comes, not line by line"),
-    row("usage", None, Nothing, &[], Done, of_job!(set::usage), "show the options in short"),
+    common!(usage, None, job.show),
     row("use-min-nodes", None, Nothing, &["SLURM_USE_MIN_NODES"], Harmless("the nodes are those of the job"), nothing, "prefer fewer nodes"),
     row("verbose", Some('v'), Nothing, &["SLURM_DEBUG"], Done, of_job!(set::verbose), "say more; may be repeated"),
-    row("version", Some('V'), Nothing, &[], Done, of_job!(set::version), "show the version"),
+    common!(version, job.show),
     row("vram", None, Value("size"), &[], Done, of_job!(gpus::vram), "memory that each GPU has at least; the smallest such are taken"),
     row("wait", Some('W'), Value("seconds"), &["SLURM_WAIT"], Done, wait, "so long after the first task's end the others are ended; 0: never"),
     row("wckey", None, Value("key"), &["SLURM_WCKEY"], Done, of_job!(set::wckey), "workload characterization key"),
@@ -628,6 +616,9 @@ pub fn parse(
         }
         let said = options.job.finish().map_err(|bad| COMMAND.report(&COMMAND.rows[0].flag, bad))?;
         warning.extend(said.map(|text| format!("srun: warning: {text}\n")));
+    }
+    if options.job.verbose > 0 {
+        warning.push_str(&COMMAND.without_effect(&parsed.options, env));
     }
     Ok(Line { options, operands: parsed.operands, warning })
 }

@@ -6,10 +6,11 @@ use super::{
 };
 use crate::{
     option::{
-        Bad, Command, Context, Flag, Given, OptionError, Row, Source,
-        Support::{self, Done, Harmless, Refused},
+        Bad, Command, Context, Given, OptionError, Row, Source,
+        Support::{Done, Harmless, Refused},
         Takes::{self, Nothing, Optional, Value},
         getopt, man,
+        rows::{common, define_row},
     },
     text::signal,
 };
@@ -31,18 +32,7 @@ pub struct Options {
 
 type Set = Result<(), Bad>;
 
-const fn row(
-    long: &'static str,
-    short: Option<char>,
-    takes: Takes,
-    env: &'static [&'static str],
-    support: Support,
-    set: fn(&mut Options, &Given<'_>) -> Set,
-    help: &'static str,
-) -> Row<Options> {
-    let man = man::of_either(man::ALLOCATION, man::SUBMISSION, long);
-    Row { flag: Flag { long, short, takes, env, help, man, support }, set }
-}
+define_row!(Options, man::ALLOCATION, man::SUBMISSION);
 
 const fn refused(
     long: &'static str,
@@ -126,8 +116,8 @@ pub static ROWS: &[Row<Options>] = &[
     row("gpus-per-socket", None, Value("[type:]n"), &[], Done, of_job!(gpus::gpus_per_socket), "GPUs for each socket"),
     row("gpus-per-task", None, Value("[type:]n"), &["SALLOC_GPUS_PER_TASK"], Done, of_job!(gpus::gpus_per_task), "GPUs for each task"),
     row("gres", None, Value("list"), &["SALLOC_GRES"], Done, of_job!(gpus::gres), "generic resources on each node, such as gpu:a100:2"),
-    row("gres-flags", None, Value("flags"), &["SALLOC_GRES_FLAGS"], Done, of_job!(layout::gres_flags), "how generic resources are bound"),
-    row("help", Some('h'), Nothing, &[], Done, of_job!(set::help), "show this help"),
+    row("gres-flags", None, Value("flags"), &["SALLOC_GRES_FLAGS"], Harmless("it does not change which CPUs or GPUs are given"), of_job!(layout::gres_flags), "how generic resources are bound"),
+    common!(help, Some('h'), job.show),
     row("hint", None, Value("type"), &["SALLOC_HINT", "SLURM_HINT"], Done, of_job!(layout::hint), "what the job needs most: compute_bound, memory_bound, multithread, nomultithread"),
     row("hold", Some('H'), Nothing, &[], Done, of_job!(set::hold), "submit held; scontrol release lets it run"),
     row("immediate", Some('I'), Optional("seconds"), &["SALLOC_IMMEDIATE"], Done, immediate, "give up if the allocation cannot start within so many seconds (1 if not said)"),
@@ -157,7 +147,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("ntasks-per-socket", None, Value("n"), &[], Done, of_job!(layout::ntasks_per_socket), "most tasks on a socket"),
     refused("oom-kill-step", None, Optional("0|1"), &["SALLOC_OOM_KILL_STEP"], "end the whole step when one task is out of memory", LATER),
     row("overcommit", Some('O'), Nothing, &["SALLOC_OVERCOMMIT"], Done, of_job!(set::overcommit), "more tasks than CPUs are fine"),
-    row("oversubscribe", Some('s'), Nothing, &[], Done, of_job!(set::oversubscribe), "CPUs may be shared with jobs that say the same"),
+    row("oversubscribe", Some('s'), Nothing, &[], Harmless("a job always has its CPUs to itself"), of_job!(set::oversubscribe), "CPUs may be shared with jobs that say the same"),
     row("partition", Some('p'), Value("names"), &["SALLOC_PARTITION"], Done, of_job!(set::partition), "partition to run in; the first of several that can"),
     row("prefer", None, Value("features"), &[], Done, of_job!(layout::prefer), "features that nodes should have; others are used where none is free"),
     row("priority", None, Value("value"), &[], Done, of_job!(set::priority), "a fixed priority, for operators; or TOP"),
@@ -181,10 +171,10 @@ pub static ROWS: &[Row<Options>] = &[
     row("tmp", None, Value("size"), &[], Done, of_job!(set::tmp), "least temporary disk of a node"),
     row("tres-bind", None, Value("spec"), &["SALLOC_TRES_BIND"], Done, of_job!(layout::tres_bind), "how tasks are bound to resources"),
     row("tres-per-task", None, Value("list"), &["SALLOC_TRES_PER_TASK"], Done, of_job!(gpus::tres_per_task), "resources for each task"),
-    row("usage", None, Nothing, &[], Done, of_job!(set::usage), "show the options in short"),
+    common!(usage, None, job.show),
     row("use-min-nodes", None, Nothing, &["SALLOC_USE_MIN_NODES"], Harmless("the fewest nodes that fit are always preferred"), nothing, "prefer fewer nodes"),
     row("verbose", Some('v'), Nothing, &["SALLOC_DEBUG"], Done, of_job!(set::verbose), "say more; may be repeated"),
-    row("version", Some('V'), Nothing, &[], Done, of_job!(set::version), "show the version"),
+    common!(version, job.show),
     row("vram", None, Value("size"), &[], Done, of_job!(gpus::vram), "memory that each GPU has at least; the smallest such are taken"),
     row("wait-all-nodes", None, Value("0|1"), &["SALLOC_WAIT_ALL_NODES"], Harmless("a job always starts when all its nodes are ready"), of_job!(set::nothing), "start when all nodes are ready"),
     row("wckey", None, Value("key"), &["SALLOC_WCKEY"], Done, of_job!(set::wckey), "workload characterization key"),
@@ -216,7 +206,10 @@ pub fn parse(
     COMMAND.apply_env(&mut options, env, context)?;
     COMMAND.apply(&mut options, &parsed.options, Source::CommandLine, context)?;
     let warning = options.job.finish().map_err(|bad| COMMAND.report(&COMMAND.rows[0].flag, bad))?;
-    let warning = warning.map(|text| format!("{}: warning: {text}\n", COMMAND.program)).unwrap_or_default();
+    let mut warning = warning.map(|text| format!("{}: warning: {text}\n", COMMAND.program)).unwrap_or_default();
+    if options.job.verbose > 0 {
+        warning.push_str(&COMMAND.without_effect(&parsed.options, env));
+    }
     Ok(Line { options, operands: parsed.operands, warning })
 }
 
@@ -250,5 +243,18 @@ mod tests {
             (spec.partitions.join(","), spec.gres.len(), line.operands.join(" ")),
             ("gpu".into(), 1, "bash -l".into())
         );
+    }
+
+    #[test]
+    fn options_without_effect_are_named_with_verbose_and_still_kept() {
+        let context = Context { now_s: 0, zone: &TimeZone::UTC, is_root: false };
+        let env = |name: &str| (name == "SALLOC_GRES_FLAGS").then(|| "enforce-binding".to_owned());
+        let line = |args: &[&str]| {
+            parse(&args.iter().map(|arg| (*arg).to_owned()).collect::<Vec<_>>(), &env, &context).unwrap()
+        };
+        assert_eq!((line(&["-s"]).warning.as_str(), line(&["-s"]).options.job.spec.oversubscribe), ("", Some(true)));
+        let expected = "salloc: --gres-flags has no effect: it does not change which CPUs or GPUs are given\n\
+                        salloc: --oversubscribe has no effect: a job always has its CPUs to itself\n";
+        assert_eq!(line(&["-s", "-v", "-s"]).warning, expected);
     }
 }

@@ -7,25 +7,14 @@ use super::{
     submission::{Submission, set},
 };
 use crate::option::{
-    Command, Context, Flag, Given, OptionError, Row, Source,
-    Support::{self, Done, Harmless, Refused},
+    Command, Context, OptionError, Row, Source,
+    Support::{Done, Harmless, Refused},
     Takes::{self, Nothing, Optional, Value},
     getopt, man,
+    rows::{common, define_row},
 };
 
-type Set = fn(&mut Submission, &Given<'_>) -> Result<(), crate::option::Bad>;
-
-const fn row(
-    long: &'static str,
-    short: Option<char>,
-    takes: Takes,
-    env: &'static [&'static str],
-    support: Support,
-    set: Set,
-    help: &'static str,
-) -> Row<Submission> {
-    Row { flag: Flag { long, short, takes, env, help, man: man::of(man::SUBMISSION, long), support }, set }
-}
+define_row!(Submission, man::SUBMISSION);
 
 const fn refused(
     long: &'static str,
@@ -51,7 +40,7 @@ pub static ROWS: &[Row<Submission>] = &[
     row("account", Some('A'), Value("name"), &["SBATCH_ACCOUNT"], Done, set::account, "account to charge"),
     row("acctg-freq", None, Value("freq"), &["SBATCH_ACCTG_FREQ"], Harmless("usage is always measured by the kernel"), set::nothing, "how often usage is sampled"),
     row("array", Some('a'), Value("indexes"), &["SBATCH_ARRAY_INX"], Done, set::array, "make an array of these task numbers, such as 0-15:4%2"),
-    row("batch", None, Value("features"), &["SBATCH_BATCH"], Done, layout::batch, "features of the node that runs the script, among those of --constraint"),
+    row("batch", None, Value("features"), &["SBATCH_BATCH"], Harmless("the script always runs on the job's first node"), layout::batch, "features of the node that runs the script, among those of --constraint"),
     row("bb", None, Value("spec"), &[], Harmless("there are no burst buffers"), set::nothing, "burst buffer"),
     row("bbf", None, Value("file"), &[], Harmless("there are no burst buffers"), set::nothing, "burst buffer, from a file"),
     row("begin", Some('b'), Value("time"), &[], Done, set::begin, "do not start before this time (16:00, tomorrow, now+2hours, 2030-01-02T03:04)"),
@@ -96,8 +85,8 @@ pub static ROWS: &[Row<Submission>] = &[
     row("gpus-per-socket", None, Value("[type:]n"), &[], Done, gpus::gpus_per_socket, "GPUs for each socket"),
     row("gpus-per-task", None, Value("[type:]n"), &["SBATCH_GPUS_PER_TASK"], Done, gpus::gpus_per_task, "GPUs for each task"),
     row("gres", None, Value("list"), &["SBATCH_GRES"], Done, gpus::gres, "generic resources on each node, such as gpu:a100:2"),
-    row("gres-flags", None, Value("flags"), &["SBATCH_GRES_FLAGS"], Done, layout::gres_flags, "how generic resources are bound"),
-    row("help", Some('h'), Nothing, &[], Done, set::help, "show this help"),
+    row("gres-flags", None, Value("flags"), &["SBATCH_GRES_FLAGS"], Harmless("it does not change which CPUs or GPUs are given"), layout::gres_flags, "how generic resources are bound"),
+    common!(help, Some('h'), show),
     row("hint", None, Value("type"), &["SBATCH_HINT", "SLURM_HINT"], Done, layout::hint, "what the job needs most: compute_bound, memory_bound, multithread, nomultithread"),
     row("hold", Some('H'), Nothing, &[], Done, set::hold, "submit held; scontrol release lets it run"),
     row("ignore-pbs", None, Nothing, &["SBATCH_IGNORE_PBS"], Done, set::ignore_pbs, "take no heed of #PBS and #BSUB lines"),
@@ -129,7 +118,7 @@ pub static ROWS: &[Row<Submission>] = &[
     row("open-mode", None, Value("append|truncate"), &["SBATCH_OPEN_MODE"], Done, set::open_mode, "how output files that exist are opened"),
     row("output", Some('o'), Value("file"), &["SBATCH_OUTPUT"], Done, set::output, "file for standard output; slurm-%j.out if not given"),
     row("overcommit", Some('O'), Nothing, &["SBATCH_OVERCOMMIT"], Done, set::overcommit, "more tasks than CPUs are fine"),
-    row("oversubscribe", Some('s'), Nothing, &[], Done, set::oversubscribe, "CPUs may be shared with jobs that say the same"),
+    row("oversubscribe", Some('s'), Nothing, &[], Harmless("a job always has its CPUs to itself"), set::oversubscribe, "CPUs may be shared with jobs that say the same"),
     row("parsable", None, Nothing, &[], Done, set::parsable, "print only the job's id, and ;CLUSTER if one was named"),
     row("partition", Some('p'), Value("names"), &["SBATCH_PARTITION"], Done, set::partition, "partition to run in; the first of several that can"),
     row("prefer", None, Value("features"), &[], Done, layout::prefer, "features that nodes should have; others are used where none is free"),
@@ -159,10 +148,10 @@ pub static ROWS: &[Row<Submission>] = &[
     row("tres-bind", None, Value("spec"), &["SBATCH_TRES_BIND"], Done, layout::tres_bind, "how tasks are bound to resources"),
     row("tres-per-task", None, Value("list"), &["SBATCH_TRES_PER_TASK"], Done, gpus::tres_per_task, "resources for each task"),
     row("uid", None, Value("user"), &[], Done, set::uid, "user to run as, for root"),
-    row("usage", None, Nothing, &[], Done, set::usage, "show the options in short"),
+    common!(usage, None, show),
     row("use-min-nodes", None, Nothing, &["SBATCH_USE_MIN_NODES"], Harmless("the fewest nodes that fit are always preferred"), set::nothing, "prefer fewer nodes"),
     row("verbose", Some('v'), Nothing, &["SBATCH_DEBUG"], Done, set::verbose, "say more; may be repeated"),
-    row("version", Some('V'), Nothing, &[], Done, set::version, "show the version"),
+    common!(version, show),
     row("vram", None, Value("size"), &[], Done, gpus::vram, "memory that each GPU has at least; the smallest such are taken"),
     row("wait", Some('W'), Nothing, &["SBATCH_WAIT"], Done, set::wait, "return when the job has ended, with its exit code"),
     row("wait-all-nodes", None, Value("0|1"), &["SBATCH_WAIT_ALL_NODES"], Harmless("a job always starts when all its nodes are ready"), set::nothing, "start when all nodes are ready"),
@@ -314,6 +303,10 @@ pub fn resolve(
         warning.extend(out.ignored.drain(..).map(|text| format!("{}: error: {text}\n", COMMAND.program)));
         warning.extend(said.map(|text| format!("{}: warning: {text}\n", COMMAND.program)));
         all.push(out);
+    }
+    if all.iter().any(|one| one.verbose > 0) {
+        let given: Vec<_> = scripts.iter().chain(&line.components).flatten().chain(&foreign.options).cloned().collect();
+        warning.push_str(&COMMAND.without_effect(&given, env));
     }
     components::share(all.iter_mut().map(|one| &mut one.spec).collect());
     let submission = all.remove(0);

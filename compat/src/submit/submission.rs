@@ -627,19 +627,4 @@ pub(crate) mod set {
         }
         Ok(())
     }
-    pub fn help(o: &mut Submission, g: &Given<'_>) -> Set {
-        show(o, g, Show::Help)
-    }
-    pub fn usage(o: &mut Submission, g: &Given<'_>) -> Set {
-        show(o, g, Show::Usage)
-    }
-    pub fn version(o: &mut Submission, g: &Given<'_>) -> Set {
-        show(o, g, Show::Version)
-    }
-    fn show(o: &mut Submission, g: &Given<'_>, what: Show) -> Set {
-        if g.source == Source::CommandLine && o.show.is_none() {
-            o.show = Some(what);
-        }
-        Ok(())
-    }
 }

@@ -8,7 +8,7 @@ pub const SQUEUE: Texts = &[
     ("Format", "A width cuts and pads, 20 if not said; `.` writes to the right; the suffix is put behind. `--helpFormat` and FIELDS below \
         list the names. It takes the place of `--format`, whichever comes last."),
     ("account", "With commas between. Default: all."),
-    ("all", "They are shown without it as well."),
+    ("all", "Default: jobs in hidden partitions are left out, except for operators and where `--partition` names one."),
     ("array", "Default: tasks that wait share a line, with their numbers in brackets."),
     ("clusters", "Any other name but `all` is an error, as there is one cluster."),
     ("format", "Text between fields is printed as it is; a width cuts and pads, `.` writes to the right; `%all` means every field. \
@@ -16,7 +16,7 @@ pub const SQUEUE: Texts = &[
     ("helpFormat", "Nothing else is done."),
     ("helpformat", "Nothing else is done."),
     ("helpstate", "Nothing else is done."),
-    ("hide", "It only takes back `--all`: such jobs are shown all the same."),
+    ("hide", "This is the default; it takes back `--all`."),
     ("iterate", "Until it is interrupted. Default: once."),
     ("jobs", "Numbers, tasks (`17_3`, `17_[1-4]`) and steps with commas between. A single number that does not exist is an error; of several, \
         those that exist are shown. Ended jobs are shown for `min_job_age_s` of gpunion.toml(5)."),

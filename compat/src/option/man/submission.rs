@@ -9,7 +9,7 @@ pub const SUBMISSION: Texts = &[
     ("array", "Numbers and ranges with commas between, a step behind `:`, and behind `%` how many may run at the same time. Each task is a job \
         of its own with `SLURM_ARRAY_TASK_ID` in its environment; together they are addressed as JOB, one of them as JOB_TASK. However many \
         they are, waiting tasks are one record. Numbers are below `max_array_size` of gpunion.toml(5)."),
-    ("batch", "Names with commas or `&` between; each has to be among those of `--constraint`. The script runs on the job's first node."),
+    ("batch", "Names with commas or `&` between; each has to be among those of `--constraint`."),
     ("begin", "A time of day (past ones mean tomorrow), a date, both joined by `T`, or `now` plus a number of seconds or, with the word behind \
         it, of `minutes`, `hours`, `days` or `weeks`; also `midnight`, `noon`, `teatime`, `today`, `tomorrow`. Until then the job waits with \
         reason BeginTime. Default: at once."),
@@ -60,8 +60,7 @@ pub const SUBMISSION: Texts = &[
     ("gpus-per-socket", "Needs `--sockets-per-node`."),
     ("gpus-per-task", "Needs `--ntasks` or `--gpus`; from either the other follows."),
     ("gres", "NAME[:TYPE][:COUNT] with commas between; one where no count is said. `sinfo -o %G` shows what nodes have. Default: none."),
-    ("gres-flags", "`enforce-binding` and `disable-binding` are kept with the job and shown, the words on sharing are only checked; none of them changes \
-        which CPUs are given yet."),
+    ("gres-flags", "`enforce-binding` and `disable-binding` are kept with the job and shown, and the words on sharing are only checked."),
     ("hint", "`compute_bound` and `nomultithread`: one thread of each core. `memory_bound`: one core of each socket and one thread of it. \
         `multithread`: all threads, as without it."),
     ("hold", "It waits with priority 0 and reason JobHeldUser."),
@@ -96,7 +95,7 @@ pub const SUBMISSION: Texts = &[
     ("output", "A pattern: `%j` is the job's number, `%A` and `%a` an array's and the task's, `%x` the name, `%u` the user, `%N` the host, `%%` a \
         percent sign. Folders have to be there. `none` is /dev/null. Arrays write slurm-%A_%a.out if not given."),
     ("overcommit", "Room is needed for one CPU a node only. Default: each task has its CPUs."),
-    ("oversubscribe", "It is noted and shown; a job has its CPUs to itself all the same."),
+    ("oversubscribe", "It is kept with the job and shown."),
     ("parsable", "Default: a whole sentence."),
     ("partition", "Several with commas between: the job starts in the one where it can first. Default: the cluster's default partition."),
     ("prefer", "Names with commas or `&` between. The job does not wait for them. Default: none."),
@@ -118,7 +117,7 @@ pub const SUBMISSION: Texts = &[
     ("time", "Seconds count: `0:30` is half a minute. When it is over, processes get SIGTERM and `kill_wait_s` of gpunion.toml(5) later SIGKILL; \
         the state is TIMEOUT. 0 and `UNLIMITED` ask for no limit. More than the partition's `max_time` leaves the job waiting with reason \
         PartitionTimeLimit. Default: the partition's `default_time`, else its `max_time`."),
-    ("time-min", "It is kept with the job and shown; limits are not lowered for an earlier start yet. Default: none."),
+    ("time-min", "The limit is lowered, at most to this, if the job can then start before nodes are needed for others. Default: none."),
     ("tmp", "In MiB without a unit. Nodes with less are not used. Default: any."),
     ("tres-bind", "Such as `gres/gpu:per_task:1`; handed to the job's steps as `SLURM_TRES_BIND`."),
     ("tres-per-task", "`cpu=N` and `gres/NAME[:TYPE]=N` with commas between. Other resources are refused."),
