@@ -4,6 +4,9 @@ use minicbor::{Decode, Encode};
 
 use crate::{Digest, IndexSet, NodeId, TimeMs, gpu::Saved, step::Step};
 
+#[doc(hidden)]
+pub use crate::former::TakenBack;
+
 /// Restores of one checkpoint that may fail before the job starts from its beginning.
 pub const RESTORES_MAX: u32 = 2;
 
@@ -77,11 +80,11 @@ pub struct Wanted {
 /// The owner of a machine has it for himself.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
-pub struct TakenBack {
+pub struct EvictionNotice {
     /// Since when, by the node's clock.
     #[n(0)]
     pub since: TimeMs,
-    /// Until when; none: until he lends it again.
+    /// Until when; none: until it is lent again.
     #[n(1)]
     pub until: Option<TimeMs>,
     /// Who said so, on that machine.
@@ -90,7 +93,7 @@ pub struct TakenBack {
     /// Why.
     #[n(3)]
     pub reason: String,
-    /// Positions of the GPUs that he has; empty: the whole machine.
+    /// Positions of the GPUs that the owner has taken; empty: the whole machine.
     #[cbor(n(4), default, skip_if = "IndexSet::is_empty")]
     pub gpus: IndexSet,
 }

@@ -36,6 +36,7 @@ pub mod command;
 pub mod dependency;
 pub mod desired;
 pub mod footprint;
+mod former;
 pub mod gpu;
 pub mod history;
 pub mod id;

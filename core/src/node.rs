@@ -4,7 +4,7 @@ use minicbor::{Decode, Encode};
 
 use crate::{
     IndexSet, JobId, MemoryMib, NodeId, Shared, TimeMs,
-    checkpoint::TakenBack,
+    checkpoint::EvictionNotice,
     gpu::{Gpu, SHARD},
     index_set::Range,
     job::NodeAlloc,
@@ -89,7 +89,7 @@ pub struct Inventory {
     pub stated: bool,
     /// Its owner has it for himself.
     #[n(18)]
-    pub taken_back: Option<Box<TakenBack>>,
+    pub taken_back: Option<Box<EvictionNotice>>,
     /// What programs find its processor able to do, as the kernel names it, sorted.
     #[cbor(n(19), default, skip_if = "Vec::is_empty")]
     pub processor: Vec<String>,
@@ -275,7 +275,7 @@ impl Node {
 
     /// Why it takes no new jobs though it is up.
     pub fn drain_mark(&self) -> Option<Mark> {
-        let by_owner = |taken: &TakenBack| Mark {
+        let by_owner = |taken: &EvictionNotice| Mark {
             reason: if taken.reason.is_empty() { "taken back by its owner".to_owned() } else { taken.reason.clone() },
             uid: taken.uid,
             since: taken.since,
@@ -283,7 +283,7 @@ impl Node {
         self.drain.clone().or_else(|| self.taken_back_whole().map(by_owner))
     }
 
-    fn taken_back_whole(&self) -> Option<&TakenBack> {
+    fn taken_back_whole(&self) -> Option<&EvictionNotice> {
         self.inventory.taken_back.as_deref().filter(|taken| taken.gpus.is_empty())
     }
 

@@ -187,7 +187,7 @@ pub enum Refusal {
     CircularDependency,
     /// No such licence, or more than there are.
     #[n(27)]
-    #[error("a licence is not known, or fewer are there than asked for")]
+    #[error("a licence is not known, or fewer exist than were asked for")]
     License,
     /// No node has as many CPUs as each node shall have.
     #[n(28)]
@@ -231,7 +231,7 @@ pub enum Refusal {
     ReservationAccess,
     /// There is a reservation of this name.
     #[n(42)]
-    #[error("a reservation of this name is there")]
+    #[error("a reservation with this name already exists")]
     ReservationName,
     /// It ends before it starts, or has passed.
     #[n(43)]
@@ -303,7 +303,7 @@ pub enum Refusal {
     StepNodes,
     /// Steps on several nodes.
     #[n(73)]
-    #[error("steps on several nodes are not there yet")]
+    #[error("steps on several nodes are not supported")]
     StepOnSeveralNodes,
     /// A step needs more memory than its job has.
     #[n(74)]

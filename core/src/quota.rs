@@ -20,7 +20,7 @@ impl State {
         self.derived.saved_of.get(&uid).copied().unwrap_or(0)
     }
 
-    /// True if a user has as much in the vault as he may.
+    /// True if a user's checkpoints have reached their limit.
     pub fn is_vault_full(&self, uid: u32) -> bool {
         self.settings().user_saved_max.is_some_and(|most| self.saved_of(uid) >= most)
     }

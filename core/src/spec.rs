@@ -308,7 +308,7 @@ pub struct JobSpec {
     /// How its work is kept while it runs.
     #[n(96)]
     pub checkpoint: Option<Wanted>,
-    /// Sent away by a machine's owner, it returns when he lends that again.
+    /// After an eviction it returns when the machine is lent again.
     #[cbor(n(97), default, skip_if = "is_false")]
     pub prefer_home: bool,
     /// When to write to its user.

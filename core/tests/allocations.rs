@@ -4,10 +4,9 @@
 
 mod build;
 
-use build::*;
 use gpun_core::{
     Command, IndexSet, JobId, Outcome, Refusal, RequestId, TimeMs,
-    checkpoint::TakenBack,
+    checkpoint::EvictionNotice,
     client::Client,
     command::{Act, EndedHow, JobEvent, StepEnded},
     desired::desired,
@@ -16,6 +15,8 @@ use gpun_core::{
     spec::JobSpec,
     step::{NewStep, StepSpec},
 };
+
+use build::*;
 
 /// An allocation of two CPUs on each of two nodes.
 fn allocation(client: Client, spec: JobSpec) -> (World, JobId) {
@@ -196,7 +197,7 @@ fn an_allocation_whose_machine_is_taken_back_is_preempted() {
         let (mut world, job) = allocation(Client::Srun, JobSpec::default());
         step(&mut world, job, StepSpec { nodes: Some(1), ..StepSpec::default() }).unwrap();
         let taken =
-            TakenBack { since: TimeMs(1), until: None, uid: 1000, reason: String::new(), gpus: IndexSet::new() };
+            EvictionNotice { since: TimeMs(1), until: None, uid: 1000, reason: String::new(), gpus: IndexSet::new() };
         if is_taken {
             world.register("n1", Inventory { taken_back: Some(Box::new(taken)), ..cpus(4) });
         }

@@ -2,10 +2,9 @@
 
 mod build;
 
-use build::*;
 use gpun_core::{
     Attempt, Command, IndexSet, JobId, MemoryMib, Outcome, Refusal, TimeLimit, TimeMs,
-    checkpoint::{Checkpoint, TakenBack, Wanted},
+    checkpoint::{Checkpoint, EvictionNotice, Wanted},
     client::Client,
     command::{Act, Ended, EndedHow, JobChange, JobEvent, JobRef, NodeChange},
     desired::desired,
@@ -16,6 +15,8 @@ use gpun_core::{
     settings::Settings,
     spec::JobSpec,
 };
+
+use build::*;
 
 fn running(world: &mut World, spec: JobSpec) -> JobId {
     let job = world.submit(spec);
@@ -578,7 +579,8 @@ fn a_job_whose_machine_is_taken_back_waits_and_goes_on() {
 #[test]
 fn a_machine_that_its_owner_has_takes_no_jobs() {
     let mut world = World::new();
-    let taken = TakenBack { since: TimeMs(1), until: None, uid: 1000, reason: String::new(), gpus: IndexSet::new() };
+    let taken =
+        EvictionNotice { since: TimeMs(1), until: None, uid: 1000, reason: String::new(), gpus: IndexSet::new() };
     world.register("n1", Inventory { taken_back: Some(Box::new(taken)), ..cpus(4) });
     let node = world.state.node_named("n1").expect("node");
     assert_eq!((node.takes_jobs(), node.drain_mark().map(|mark| mark.uid)), (false, Some(1000)));
@@ -630,7 +632,7 @@ fn a_job_returns_to_the_machine_from_which_it_was_sent_away() {
     let mut world = World::new();
     let home = || JobSpec { prefer_home: true, ..tasks(3) };
     let first = running(&mut world, home());
-    let taken = TakenBack { since: TimeMs(1), until: None, uid: 0, reason: String::new(), gpus: IndexSet::new() };
+    let taken = EvictionNotice { since: TimeMs(1), until: None, uid: 0, reason: String::new(), gpus: IndexSet::new() };
     let mine = Inventory { taken_back: Some(Box::new(taken)), ..cpus(4) };
     world.register("n1", mine.clone());
     let release = |world: &mut World, node, job| {

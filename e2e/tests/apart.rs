@@ -132,7 +132,7 @@ fn a_job_moves_between_machines_that_share_no_vault() {
     for (node, next) in [("n1", "n2"), ("n2", "n1")] {
         cluster.wait_more_lines("count.out", 20);
         let ran = cluster.run(User::Root, "gpun", &["drain", "--now", "--node", node]);
-        assert!(ran.out.contains(&format!("goes on on {next}.")), "{ran:?}\n{}", cluster.logs());
+        assert!(ran.out.contains(&format!("continues on {next}.")), "{ran:?}\n{}", cluster.logs());
         cluster.run(User::Root, "gpun", &["resume", "--node", node]);
     }
     cluster.touch("stop");

@@ -120,7 +120,7 @@ fn a_job_goes_on_elsewhere_where_it_was_as_often_as_owners_want() {
         let said = gpun(&cluster, &["drain", "--now", "--node", &node, "--reason", "lecture"]);
         assert!(said.starts_with(&format!("{node} is yours: free of 1 job after ")), "{said}");
         let other = if node == "n1" { "n2" } else { "n1" };
-        assert!(said.contains(&format!("goes on on {other}.")), "{said}");
+        assert!(said.contains(&format!("continues on {other}.")), "{said}");
         assert_eq!(cluster.shown(job, "Restarts"), (turn + 1).to_string());
         let drained = cluster.run(User::Root, "sinfo", &["-h", "-n", &node, "-o", "%T %E"]);
         assert_eq!(drained.out.trim(), "drained lecture");
@@ -173,7 +173,7 @@ fn a_jobs_steps_go_on_with_it() {
         let node = place(&cluster, job);
         let said = gpun(&cluster, &["drain", "--now", "--node", &node]);
         let why = cluster.run(User::Root, "gpun", &["why", &job.to_string()]).out;
-        assert!(said.contains("goes on on "), "{said}\n{why}\n{}", cluster.logs());
+        assert!(said.contains("continues on "), "{said}\n{why}\n{}", cluster.logs());
         gpun(&cluster, &["resume", "--node", &node]);
     }
     cluster.wait_more_lines("steps.out", 20);

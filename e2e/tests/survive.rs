@@ -33,7 +33,7 @@ fn start(cluster: &Cluster, kind: &str, options: &[&str]) -> u32 {
 fn there_and_back(cluster: &Cluster, jobs: usize) {
     for (from, to) in [("n1", "n2"), ("n2", "n1")] {
         let said = gpun(cluster, &format!("drain --now --node {from}"));
-        assert_eq!(said.matches(&format!(" goes on on {to}.\n")).count(), jobs, "{said}{}", cluster.logs());
+        assert_eq!(said.matches(&format!(" continues on {to}.\n")).count(), jobs, "{said}{}", cluster.logs());
         gpun(cluster, &format!("resume --node {from}"));
     }
 }
@@ -166,7 +166,7 @@ fn a_job_gets_the_next_nodes_address_and_passes_over_one_that_has_its_port() {
     let other = other.args(["python3", "-u", "-m", "http.server", "29500"]).stdout(Stdio::null()).spawn();
     cluster.wait("the port is taken", || std::net::TcpStream::connect("10.77.2.2:29500").ok());
     let job = start(&cluster, "address", &[]);
-    assert_says(&gpun(&cluster, "drain --now --node n1"), &["goes on on n3."]);
+    assert_says(&gpun(&cluster, "drain --now --node n1"), &["continues on n3."]);
     finish(&cluster, job, "address", 1);
     let failed = ["n2|REQUEUED|it could not be restored on n2; 0 s", "it continues", "another program has port 29500"];
     assert_says(&history(&cluster, job)[1], &failed);

@@ -189,7 +189,7 @@ impl Config {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
             Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
         };
-        Self::parse(&text).with_context(|| format!("{} is not right", path.display()))
+        Self::parse(&text).with_context(|| format!("{} is invalid", path.display()))
     }
 
     /// Reads the text of a configuration.
@@ -218,7 +218,7 @@ impl Config {
         }
         let link_address = match &file.controller.link_address {
             Some(address) if address.get_ref().ip().is_unspecified() => bail!(
-                "{}: controller.link_address {} is no address that other machines can dial: write this machine's own in \
+                "{}: controller.link_address {} is not an address that other machines can dial: write this machine's own in \
                  their network, such as 10.0.0.5:6817",
                 lines.line(address),
                 address.get_ref()
@@ -253,7 +253,7 @@ fn settings(cluster: &Cluster, lines: Lines<'_>) -> anyhow::Result<Settings> {
     let operators = cluster.operators.iter().map(|name| {
         let user = nix::unistd::User::from_name(name.get_ref()).ok().flatten().map(|user| user.uid.as_raw());
         user.or_else(|| name.get_ref().parse().ok()).with_context(|| {
-            format!("{}: cluster.operators names `{}`, who is no user here", lines.line(name), name.get_ref())
+            format!("{}: cluster.operators names `{}`, who is not a user here", lines.line(name), name.get_ref())
         })
     });
     Ok(Settings {
@@ -418,7 +418,7 @@ mod tests {
             ("[[partition]]\nname=\"a\"\ndefault=true\n[[partition]]\nname=\"b\"\ndefault=true\n", "more than one"),
             (
                 "[controller]\nlink_address = \"0.0.0.0:6817\"\n",
-                "line 2: controller.link_address 0.0.0.0:6817 is no address",
+                "line 2: controller.link_address 0.0.0.0:6817 is not a valid address",
             ),
             ("[cluster]\nnode_down_s = 1\n", "line 2: cluster.node_down_s is 1"),
             ("[cluster]\nlicenses = \"a:b\"\n", "line 2: cluster.licenses"),

@@ -206,7 +206,7 @@ fn hint(error: &OpenError, start: &Start<'_>) -> String {
         }
         OpenError::DamagedLog { .. } => {
             ". If there is a backup, move the folder `state` away and use `gpun controller restore FILE`. Without one, start `gpunctld` \
-             once with `--cut-damaged-log`: it goes on with what stands before the damage, and what was accepted after it is lost"
+             once with `--cut-damaged-log`: it continues with what precedes the damage, and what was accepted after it is lost"
         }
         OpenError::Damaged { .. } | OpenError::Load(_) => {
             ". Move the folder `state` away, then use `gpun controller restore FILE` with a backup; without one, `gpun up` starts an \

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use gpun_core::checkpoint::TakenBack;
+use gpun_core::checkpoint::EvictionNotice;
 use gpun_core::command::JobEvent;
 use gpun_core::layout::GPU;
 use gpun_core::{JobId, TimeMs};
@@ -23,7 +23,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use crate::checkpoint::vault::Vault;
-use crate::event;
 use crate::gpu::monitor::Faults;
 use crate::launch::attempts::Disk;
 use crate::launch::folder::JobDir;
@@ -32,10 +31,9 @@ use crate::launcher::Site;
 use crate::shim::recover::{self, NodePlaces};
 use crate::step::keeper::{Keeper, World};
 use crate::sys::cgroup::Cgroups;
-use crate::sys::clock;
-use crate::sys::{Linux, probe, processor, tree};
+use crate::sys::{Linux, clock, probe, processor, tree};
 use crate::watch::Watch;
-use crate::{checkpoint, eviction, measure, notice};
+use crate::{checkpoint, event, eviction, measure, notice};
 
 pub use crate::event::Event;
 #[doc(hidden)]
@@ -54,7 +52,7 @@ pub struct Daemon {
     shim: PathBuf,
     disk: Disk,
     node: Node<Box<pb::Launch>>,
-    orders: BTreeMap<Key, UnboundedSender<shimlink::Act>>,
+    orders: BTreeMap<Key, UnboundedSender<shimlink::ShimCommand>>,
     link: Option<UnboundedSender<FromNode>>,
     last_sent: Option<Instant>,
     news: UnboundedSender<Event>,
@@ -62,10 +60,10 @@ pub struct Daemon {
     steps: Keeper,
     /// Held by who measures a job.
     measuring: Arc<Mutex<()>>,
-    /// What the machine's owner said, while he has it for himself.
+    /// The owner's order, while the machine is not lent.
     owner: Option<eviction::EvictionOrder>,
     /// What of it the controller is to hear.
-    taken_back: watch_channel::Sender<Option<TakenBack>>,
+    taken_back: watch_channel::Sender<Option<EvictionNotice>>,
 }
 
 impl Daemon {
@@ -118,7 +116,7 @@ impl Daemon {
         let keep = self.node.ledger.keys().into_iter().map(|key| format!("job_{key}")).collect();
         match recover::sweep(&Linux, &places, &keep) {
             Ok(taken) => taken.iter().for_each(|what| tracing::warn!(what, "removed leftovers of an unknown job")),
-            Err(error) => tracing::error!(%error, "what an earlier run left can't be taken away"),
+            Err(error) => tracing::error!(%error, "what an earlier run left cannot be removed"),
         }
     }
 
@@ -155,7 +153,7 @@ impl Daemon {
     }
 
     /// What the controller is to hear of the machine's owner.
-    pub fn taken_back(&self) -> watch_channel::Receiver<Option<TakenBack>> {
+    pub fn taken_back(&self) -> watch_channel::Receiver<Option<EvictionNotice>> {
         self.taken_back.subscribe()
     }
 
@@ -237,7 +235,7 @@ impl Daemon {
         let spec = self.disk.job_dir(key).read_launch().ok()?;
         let started = self.node.ledger.entry(key).and_then(|entry| entry.started);
         let groups = self.cgroups.folders(&spec.cgroup());
-        // The groups stay until the GPUs' driver has forgotten the job. The owner does not wait for that beyond his grace.
+        // The groups stay until the GPUs' driver has forgotten the job. The owner does not wait for that beyond the grace period.
         let is_late = self.owner.as_ref().is_some_and(|word| word.is_grace_over(probe::now()))
             && spec.gpus.is_some()
             && self.cgroups.processes(&Linux, &spec.cgroup()).is_empty();
@@ -323,7 +321,7 @@ impl Daemon {
         let (reports, wake) = self.steps.look(node.desired(), &world, &self.news);
         for (key, step) in self.steps.take_broken() {
             let to = shimlink::Target::Step(step);
-            self.carry_out(gpun_node::Act::Order(key, shimlink::Act::Signal { signal: libc::SIGKILL, to }));
+            self.carry_out(gpun_node::Act::Order(key, shimlink::ShimCommand::Signal { signal: libc::SIGKILL, to }));
         }
         if !reports.is_empty() {
             self.tell(gpun_node::Event::Reports(reports));
@@ -404,7 +402,9 @@ impl Daemon {
             }
             Act::Order(key, order) => {
                 let order = match order {
-                    shimlink::Act::Notice { text } => shimlink::Act::Notice { text: notice::line(&text) },
+                    shimlink::ShimCommand::Notice { text } => {
+                        shimlink::ShimCommand::Notice { text: notice::line(&text) }
+                    }
                     other => other,
                 };
                 // A supervisor that is gone needs no orders: its end is on the way.

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use gpun_core::TimeMs;
-use gpun_core::checkpoint::TakenBack;
-use gpun_node::agent::Leave;
+use gpun_core::checkpoint::EvictionNotice;
+use gpun_node::agent::Eviction;
 use gpun_proto::pb::{OwnerDrain, OwnerLeave};
 use serde::{Deserialize, Serialize};
 
@@ -15,35 +15,34 @@ use crate::launch::folder::write_json;
 /// Longest reason that is kept, in bytes.
 pub(crate) const REASON_MAX_BYTES: usize = 256;
 
-/// What the owner said last; kept as `owner.json` in the node's folder while he has the machine.
+/// The owner's latest order; kept as `owner.json` in the node's folder until the machine is lent again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvictionOrder {
     /// Since when, in Unix milliseconds.
     pub since_ms: u64,
-    /// Until when; none: until he lends it again.
+    /// Until when; none: until it is lent again.
     pub until_ms: Option<u64>,
     /// Who.
     pub uid: u32,
     /// Why.
     pub reason: String,
-    /// Positions of the GPUs that he has; empty: the whole machine.
+    /// Positions of the GPUs that are taken; empty: the whole machine.
     #[serde(default)]
     pub gpus: BTreeSet<u32>,
     /// What becomes of the jobs; none: they end in their own time.
-    pub leave: Option<Leave>,
+    pub leave: Option<Eviction>,
 }
 
 impl EvictionOrder {
-    /// From a question that was allowed, on a machine with so many GPUs of which he has `before`. Those he keeps: what he says last
-    /// counts for all.
+    /// From an authorised request, on a machine with `gpus` GPUs. Those of the order `before` stay taken, on the new terms.
     ///
     /// # Errors
-    /// What he asks for is not there, or his already.
+    /// A GPU does not exist, or the whole machine is taken already.
     pub fn new(drain: OwnerDrain, before: Option<&Self>, gpus: u32, uid: u32, now: TimeMs) -> Result<Self, String> {
         let leave = match drain.leave() {
             OwnerLeave::Stay => None,
-            OwnerLeave::Saved => Some(Leave::Saved { within_s: drain.within_s.clamp(1, 3600) }),
-            OwnerLeave::Killed => Some(Leave::Killed),
+            OwnerLeave::Saved => Some(Eviction::Saved { within_s: drain.within_s.clamp(1, 3600) }),
+            OwnerLeave::Killed => Some(Eviction::Killed),
         };
         let printable = drain.reason.chars().filter(|sign| !sign.is_control());
         let reason = printable.scan(0, |bytes, sign| {
@@ -80,14 +79,14 @@ impl EvictionOrder {
         Ok(word)
     }
 
-    /// True once the time is over that he allows for saving.
+    /// True once the time allowed for saving is over.
     pub(crate) fn is_grace_over(&self, now: TimeMs) -> bool {
-        matches!(self.leave, Some(Leave::Saved { within_s }) if now >= TimeMs(self.since_ms).plus_s(within_s))
+        matches!(self.leave, Some(Eviction::Saved { within_s }) if now >= TimeMs(self.since_ms).plus_s(within_s))
     }
 
     /// As the controller hears it.
-    pub fn taken_back(&self) -> TakenBack {
-        TakenBack {
+    pub fn taken_back(&self) -> EvictionNotice {
+        EvictionNotice {
             since: TimeMs(self.since_ms),
             until: self.until_ms.map(TimeMs),
             uid: self.uid,
@@ -101,7 +100,7 @@ pub(crate) fn file(node_dir: &Path) -> PathBuf {
     node_dir.join("owner.json")
 }
 
-/// What he said before this daemon was started.
+/// Reads the order that is on disk.
 ///
 /// # Errors
 /// The file is there and cannot be read.
@@ -113,7 +112,7 @@ pub fn read(node_dir: &Path) -> io::Result<Option<EvictionOrder>> {
     }
 }
 
-/// Keeps what he says. It is on disk when this returns.
+/// Stores an order, or removes it. It is on disk when this returns.
 ///
 /// # Errors
 /// The folder cannot be written.
@@ -140,14 +139,14 @@ mod tests {
         let long = "é".repeat(200);
         let rows = [
             (drain(OwnerLeave::Stay, 0, 0, "deadline\x1b[2J"), None, None, "deadline[2J"),
-            (drain(OwnerLeave::Saved, 0, 60, ""), Some(Leave::Saved { within_s: 1 }), Some(61_000), ""),
+            (drain(OwnerLeave::Saved, 0, 60, ""), Some(Eviction::Saved { within_s: 1 }), Some(61_000), ""),
             (
                 drain(OwnerLeave::Saved, u64::MAX, u64::MAX, ""),
-                Some(Leave::Saved { within_s: 3600 }),
+                Some(Eviction::Saved { within_s: 3600 }),
                 Some(u64::MAX),
                 "",
             ),
-            (drain(OwnerLeave::Killed, 5, 0, &long), Some(Leave::Killed), None, &long[..256]),
+            (drain(OwnerLeave::Killed, 5, 0, &long), Some(Eviction::Killed), None, &long[..256]),
         ];
         let dir = tempfile::tempdir().unwrap();
         for (said, leave, until_ms, reason) in rows {

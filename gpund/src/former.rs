@@ -7,7 +7,11 @@ pub use crate::{
     shim::recover,
     sys::{cgroup, probe, text as raw},
 };
-pub use gpun_node::{self as node, agent, phase, reports};
+pub use gpun_node::{self as node, phase, reports};
+
+pub mod agent {
+    pub use gpun_node::agent::{AgentAction as Act, Eviction as Leave, Instructions as Wish, Sent as Done, *};
+}
 
 pub mod container {
     pub use crate::launch::error::{PrepareError as LaunchError, on_node};
@@ -72,7 +76,7 @@ pub mod ledger {
         ledger::checkpoint(saved, started_ms, &found())
     }
 
-    pub fn ended(exit: &phase::ExitRecord, sent: &agent::Done) -> Ended {
+    pub fn ended(exit: &phase::ExitRecord, sent: &agent::Sent) -> Ended {
         ledger::ended(exit, sent, &found())
     }
 }
@@ -91,7 +95,7 @@ pub mod owner {
 
 pub mod shimlink {
     pub use crate::launch::shim_client::{SOCKET, ShimClient, socket_path};
-    pub use gpun_node::shimlink::*;
+    pub use gpun_node::shimlink::{ShimCommand as Act, *};
 }
 
 pub mod spec {

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
-use gpun_core::checkpoint::TakenBack;
+use gpun_core::checkpoint::EvictionNotice;
 use gpun_core::node::Inventory;
 use gpun_proto::admission::{Gate, Limits, raise_file_limit};
 use gpun_proto::folders::{BADGE_FILE, CLUSTER_KEY_FILE};
@@ -125,7 +125,7 @@ fn main() -> ExitCode {
 fn shim() -> Result<PathBuf> {
     let shim = std::env::current_exe()?.with_file_name("gpund-shim");
     if !shim.is_file() {
-        bail!("{} is not there; it is installed beside gpund", shim.display());
+        bail!("{} does not exist; it is installed beside gpund", shim.display());
     }
     Ok(shim)
 }
@@ -140,7 +140,7 @@ fn lift_hard_limits() {
 
 fn run(args: &Args, files: u64) -> Result<()> {
     let dir = fs::canonicalize(&args.dir)
-        .with_context(|| format!("the cluster's folder {} is not there; `gpun up` makes it", args.dir.display()))?;
+        .with_context(|| format!("the cluster's folder {} does not exist; `gpun up` makes it", args.dir.display()))?;
     let node_dir = dir.join("nodes").join(&args.node);
     DirBuilder::new().recursive(true).mode(0o755).create(&node_dir).with_context(|| at(&node_dir))?;
     // Also one that an earlier version made: unpacked images lie below it, with other users' files and programs that would
@@ -183,7 +183,7 @@ fn run(args: &Args, files: u64) -> Result<()> {
     let vault = &site.means.vault;
     let desk = match Desk::open(vault) {
         Ok(desk) => desk,
-        // A wrong word would be found only when an owner wants his machine back.
+        // Otherwise a mistake would be found only at the first eviction.
         Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => {
             return Err(error).context("gpund.toml is wrong");
         }
@@ -244,7 +244,7 @@ fn run(args: &Args, files: u64) -> Result<()> {
     // Nothing waits for blocking work that is still under way: what it had to do is found again at the next start.
     runtime.shutdown_background();
     let _ = fs::remove_file(node_dir.join("gpund.pid"));
-    tracing::info!("stopped; jobs go on");
+    tracing::info!("stopped; jobs keep running");
     Ok(())
 }
 
@@ -252,7 +252,7 @@ fn run(args: &Args, files: u64) -> Result<()> {
 struct Doors<'a> {
     /// A socket of this machine.
     local: &'a Path,
-    /// The same for the machine's owner, and the group that may speak for him.
+    /// The same for the machine's owner, and the group that may act as the owner.
     owner: &'a Path,
     /// See `owner`.
     owners: Option<String>,
@@ -268,7 +268,7 @@ async fn sweep(vault: Place) {
     match tokio::task::spawn_blocking(move || Vault::open(&vault)?.sweep(SystemTime::now())).await {
         Ok(Ok(0)) => {}
         Ok(Ok(chunks)) => tracing::info!(chunks, "parts of old checkpoints are gone"),
-        Ok(Err(error)) => tracing::warn!(%error, "old checkpoints can't be taken away"),
+        Ok(Err(error)) => tracing::warn!(%error, "old checkpoints cannot be removed"),
         Err(error) => tracing::warn!(%error, "old checkpoints can't be looked for"),
     }
 }
@@ -278,7 +278,7 @@ async fn collect_images(store: PathBuf, keep: Duration) {
     match collected.await {
         Ok(Ok(taken)) if taken.layers.is_empty() => {}
         Ok(Ok(taken)) => tracing::info!(layers = ?taken.layers, "image layers that nobody used for long are gone"),
-        Ok(Err(error)) => tracing::warn!(%error, "old image layers can't be taken away"),
+        Ok(Err(error)) => tracing::warn!(%error, "old image layers cannot be removed"),
         Err(error) => tracing::warn!(%error, "old image layers can't be looked for"),
     }
 }
@@ -287,7 +287,7 @@ async fn serve(
     site: Site,
     shim: &Path,
     launches_max: usize,
-    link: impl FnOnce(UnboundedSender<Event>, Receiver<Option<TakenBack>>) -> Link,
+    link: impl FnOnce(UnboundedSender<Event>, Receiver<Option<EvictionNotice>>) -> Link,
     doors: Doors<'_>,
     gate: Gate,
 ) -> Result<()> {

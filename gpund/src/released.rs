@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use gpun_init::{Order, Task};
 use gpun_node::ledger::Record;
-use gpun_node::shimlink::{Act, Target};
+use gpun_node::shimlink::{ShimCommand, Target};
 use serde_json::json;
 
 use crate::launch::folder::JobDir;
@@ -57,15 +57,15 @@ fn process_1_of_04f654c_gets_the_tasks_and_orders_that_it_knows() {
 #[test]
 fn the_supervisor_of_04f654c_gets_the_requests_that_it_knows() {
     let rows = [
-        (Act::Signal { signal: 15, to: Target::All }, json!({"signal": {"signal": 15, "to": "all"}})),
-        (Act::Signal { signal: 9, to: Target::Step(3) }, json!({"signal": {"signal": 9, "to": {"step": 3}}})),
-        (Act::Notice { text: "x".into() }, json!({"notice": {"text": "x"}})),
-        (Act::Fail { reason: "x".into() }, json!({"fail": {"reason": "x"}})),
-        (Act::Freeze { on: true }, json!({"freeze": {"on": true}})),
-        (Act::Release { within_s: 60 }, json!({"release": {"within_s": 60}})),
-        (Act::Kill, json!("kill")),
-        (Act::Save, json!("save")),
-        (Act::Stay, json!("stay")),
+        (ShimCommand::Signal { signal: 15, to: Target::All }, json!({"signal": {"signal": 15, "to": "all"}})),
+        (ShimCommand::Signal { signal: 9, to: Target::Step(3) }, json!({"signal": {"signal": 9, "to": {"step": 3}}})),
+        (ShimCommand::Notice { text: "x".into() }, json!({"notice": {"text": "x"}})),
+        (ShimCommand::Fail { reason: "x".into() }, json!({"fail": {"reason": "x"}})),
+        (ShimCommand::Freeze { on: true }, json!({"freeze": {"on": true}})),
+        (ShimCommand::Release { within_s: 60 }, json!({"release": {"within_s": 60}})),
+        (ShimCommand::Kill, json!("kill")),
+        (ShimCommand::Save, json!("save")),
+        (ShimCommand::Stay, json!("stay")),
     ];
     rows.into_iter().for_each(|(act, right)| assert_eq!(json!(act), right));
 }

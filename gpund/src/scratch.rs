@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use gpun_node::shimlink::{Act, Event};
+use gpun_node::shimlink::{Event, ShimCommand};
 
 use crate::launch::folder::JobDir;
 use crate::launch::shim_client::ShimClient;
@@ -206,7 +206,7 @@ fn look(jobs: &Path, percent: u32, meter: &mut Meter) -> io::Result<()> {
 fn order_end(dir: &JobDir, reason: String) -> io::Result<()> {
     let mut shim = ShimClient::connect(dir.path())?;
     shim.set_timeout(ANSWER_MAX)?;
-    let order = shim.send(Act::Fail { reason })?;
+    let order = shim.send(ShimCommand::Fail { reason })?;
     while let Some(event) = shim.next_event()? {
         if let Event::Done { seq, error, .. } = event
             && seq == order

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use gpun_node::agent::Key;
 use gpun_node::phase::{ExitRecord, Phase};
-use gpun_node::shimlink::{Act, Event as Line, Request};
+use gpun_node::shimlink::{Event as Line, Request, ShimCommand};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
@@ -45,7 +45,7 @@ pub struct Watch {
 
 impl Watch {
     /// Runs until the supervisor is gone.
-    pub async fn run(self, mut orders: UnboundedReceiver<Act>) {
+    pub async fn run(self, mut orders: UnboundedReceiver<ShimCommand>) {
         let child = match &self.start {
             None => None,
             Some(shim) => match start(self.dir.clone(), shim.clone()).await {
@@ -60,7 +60,7 @@ impl Watch {
             match self.listen(&mut orders).await {
                 Ok(true) => break,
                 Ok(false) => {}
-                Err(error) => tracing::debug!(job = %self.key, %error, "no word from the supervisor"),
+                Err(error) => tracing::debug!(job = %self.key, %error, "the supervisor does not answer"),
             }
             if self.settle().await {
                 break;
@@ -81,7 +81,7 @@ impl Watch {
     }
 
     /// Talks with the supervisor until it closes. True: the end was told.
-    async fn listen(&self, orders: &mut UnboundedReceiver<Act>) -> io::Result<bool> {
+    async fn listen(&self, orders: &mut UnboundedReceiver<ShimCommand>) -> io::Result<bool> {
         let dir = File::open(self.dir.path())?;
         let mut stream = UnixStream::connect(socket_path(&dir)).await?;
         drop(dir);

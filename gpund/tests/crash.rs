@@ -7,7 +7,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use gpun_node::phase::{ExitKind, Phase};
-use gpun_node::shimlink::Act;
+use gpun_node::shimlink::ShimCommand;
 use gpund::shim::recover::{self, CleanError};
 use gpund::sys::Linux;
 
@@ -109,7 +109,7 @@ fn the_runtime_killed_at_any_moment_is_a_failed_launch() {
             match job.client.next_event().unwrap() {
                 Some(gpun_node::shimlink::Event::Phase(Phase::Ended(exit))) => break exit,
                 Some(gpun_node::shimlink::Event::Phase(Phase::Running(_))) => {
-                    job.client.send(Act::Kill).unwrap();
+                    job.client.send(ShimCommand::Kill).unwrap();
                 }
                 Some(_) => {}
                 None => panic!("no end"),
@@ -144,7 +144,7 @@ fn a_live_supervisor_is_left_alone_and_many_may_listen() {
     second.set_timeout(HANG).unwrap();
     assert_eq!(second.next_event().unwrap(), Some(gpun_node::shimlink::Event::Phase(Phase::Running(running))));
     until("it runs", || out(&spec).contains("ready"));
-    let seq = second.send(Act::Usage).unwrap();
+    let seq = second.send(ShimCommand::Usage).unwrap();
     let Some(gpun_node::shimlink::Event::Done { seq: answered, error: None, usage: Some(usage) }) =
         second.next_event().unwrap()
     else {
@@ -152,9 +152,9 @@ fn a_live_supervisor_is_left_alone_and_many_may_listen() {
     };
     assert_eq!(answered, seq);
     assert!(usage.max_rss_kib > 0);
-    second.send(Act::Signal { signal: 99, to: gpun_node::shimlink::Target::All }).unwrap();
+    second.send(ShimCommand::Signal { signal: 99, to: gpun_node::shimlink::Target::All }).unwrap();
     assert!(matches!(second.next_event().unwrap(), Some(gpun_node::shimlink::Event::Done { error: Some(_), .. })));
-    second.send(Act::Kill).unwrap();
+    second.send(ShimCommand::Kill).unwrap();
     assert_eq!(job.wait().signal, 9);
     node.assert_clean(&spec);
 }
@@ -166,7 +166,7 @@ fn killed_while_it_is_made() {
         let spec = node.spec();
         let mut job = node.launch(&spec, "#!/bin/sh\nexec sleep 1000\n");
         wait_for(moment(round));
-        job.client.send(Act::Kill).unwrap();
+        job.client.send(ShimCommand::Kill).unwrap();
         let exit = job.wait();
         node.assert_clean(&spec);
         assert_eq!((exit.kind, exit.code, exit.signal), (ExitKind::Exited, 0, 9), "{exit:?}");
@@ -188,7 +188,7 @@ fn a_sweep_takes_what_has_no_folder_and_keeps_the_rest() {
     let taken = recover::sweep(&Linux, &node.places, &keep).unwrap();
     assert_eq!(taken, [format!("cgroup {}", lost.cgroup()), format!("container {}", lost.container_id())]);
     assert_eq!(recover::sweep(&Linux, &node.places, &keep).unwrap(), Vec::<String>::new());
-    stays.client.send(Act::Kill).unwrap();
+    stays.client.send(ShimCommand::Kill).unwrap();
     assert_eq!(stays.wait().signal, 9);
 }
 

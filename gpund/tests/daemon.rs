@@ -287,7 +287,7 @@ fn nobody_without_the_clusters_key_gives_a_node_orders() {
     let job = cluster.job(1, "#!/bin/sh\ntouch stolen\n");
     cluster.controller.change(|wanted| drop(wanted.insert(job.job.job, job)));
     cluster.controller.up();
-    until("the node has heard it", || cluster.log_text().matches("is no controller of this cluster").count() >= 2);
+    until("the node has heard it", || cluster.log_text().matches("is not a controller of this cluster").count() >= 2);
     assert!(!cluster.job_dir(1, 1).exists() && !cluster.work().join("stolen").exists());
 }
 

@@ -573,7 +573,7 @@ fn soak_an_image_that_is_being_unpacked_is_given_up() {
         unpacked.is_some()
     });
     let asked = std::time::Instant::now();
-    job.client.send(gpun_node::shimlink::Act::Kill).unwrap();
+    job.client.send(gpun_node::shimlink::ShimCommand::Kill).unwrap();
     let exit = job.wait();
     println!("soak: giving up an image that is being unpacked, ms = {}", asked.elapsed().as_millis());
     assert!(unpacked.unwrap().metadata().unwrap().len() < 32 << 30, "it was unpacked to its end");

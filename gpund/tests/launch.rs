@@ -212,7 +212,7 @@ fn term_ignored_then_kill() {
     until("the script has started", || out(&spec).contains("ready"));
     job.signal(15, Target::Script);
     until("TERM came", || out(&spec).contains("got TERM"));
-    job.client.send(gpun_node::shimlink::Act::Kill).unwrap();
+    job.client.send(gpun_node::shimlink::ShimCommand::Kill).unwrap();
     let exit = job.wait();
     node.assert_clean(&spec);
     assert_eq!((exit.kind, exit.code, exit.signal), (ExitKind::Exited, 0, 9));
@@ -242,7 +242,7 @@ fn signals_go_to_the_script_its_group_or_all() {
         };
         until("the signal came", || heard().len() >= expected.len());
         assert_eq!(heard(), expected, "{to:?}");
-        job.client.send(gpun_node::shimlink::Act::Kill).unwrap();
+        job.client.send(gpun_node::shimlink::ShimCommand::Kill).unwrap();
         assert_eq!(job.wait().signal, 9);
         node.assert_clean(&spec);
     }
@@ -259,7 +259,9 @@ fn what_the_script_leaves_is_killed_and_a_notice_reaches_its_output() {
     );
     job.until_running();
     until("started", || out(&spec).contains("ready"));
-    job.client.send(gpun_node::shimlink::Act::Notice { text: "slurmstepd: error: *** JOB ***\n".into() }).unwrap();
+    job.client
+        .send(gpun_node::shimlink::ShimCommand::Notice { text: "slurmstepd: error: *** JOB ***\n".into() })
+        .unwrap();
     until("the notice", || out(&spec).contains("*** JOB ***"));
     job.signal(10, Target::Script);
     let exit = job.wait();
@@ -284,7 +286,7 @@ fn a_fork_bomb_is_held_and_killed() {
     };
     until("it is at its limit", || procs() > 50);
     assert!(procs() <= 100);
-    job.client.send(gpun_node::shimlink::Act::Kill).unwrap();
+    job.client.send(gpun_node::shimlink::ShimCommand::Kill).unwrap();
     let exit = job.wait();
     node.assert_clean(&spec);
     assert_eq!((exit.kind, exit.signal), (ExitKind::Exited, 9));
@@ -329,7 +331,7 @@ fn cpu_and_memory_limits_are_the_cgroups() {
     // Scripts find their job's id in it.
     assert!(out(&spec).contains(&format!("/job_{}\n", spec.job_id)), "{}", out(&spec));
     assert!(out(&spec).contains("\n1\nready"), "bound to one CPU: {}", out(&spec));
-    job.client.send(gpun_node::shimlink::Act::Kill).unwrap();
+    job.client.send(gpun_node::shimlink::ShimCommand::Kill).unwrap();
     assert_eq!(job.wait().signal, 9);
     node.assert_clean(&spec);
 }
@@ -418,9 +420,9 @@ fn no_request_is_taken_for_a_fault_of_the_node() {
     }
     let long_folder = long("/data");
     let refused: [(&str, &dyn Fn(&mut gpund::launch::spec::LaunchSpec), &str); 7] = [
-        ("target in the system", &|s| s.mounts.push(bind("/opt", "/usr/none")), "it is not there"),
+        ("target in the system", &|s| s.mounts.push(bind("/opt", "/usr/none")), "it does not exist"),
         ("folder on a file", &|s| s.mounts.push(bind("/opt", "/etc/passwd")), "not a directory"),
-        ("target below a file", &|s| s.mounts.push(bind("/opt", "/etc/passwd/x")), "it is not there"),
+        ("target below a file", &|s| s.mounts.push(bind("/opt", "/etc/passwd/x")), "it does not exist"),
         (
             "target below another that is a file",
             &|s| s.mounts.extend([bind("/etc/passwd", "/x/file"), bind("/opt", "/x/file/below")]),

@@ -8,7 +8,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use gpun_node::phase::Leaving;
-use gpun_node::shimlink::{Act, Target};
+use gpun_node::shimlink::{ShimCommand, Target};
 use gpund::config::Machine;
 use gpund::launch::folder::JobDir;
 use gpund::launch::spec::{LaunchSpec, Limits, Means};
@@ -41,7 +41,7 @@ fn with_cgroup_v2_a_job_moves_into_the_next_nodes_group() {
         let mut job = from.launch(&spec, WAITS);
         job.until_running();
         until("it has begun", || !out(&spec).is_empty());
-        job.client.send(Act::Release { within_s: 120 }).unwrap();
+        job.client.send(ShimCommand::Release { within_s: 120 }).unwrap();
         let Some(Leaving::Saved { manifest, .. }) = job.wait().leaving else { panic!("{uid} is not saved") };
 
         let (cgroup_parent, runc_root) = (to.places.cgroup_parent.clone(), to.places.runc_root.clone());

@@ -13,7 +13,7 @@ use gpun_core::job::{ExitStatus, Usage};
 use gpun_core::{Digest, MemoryMib, TimeMs};
 use serde::{Deserialize, Serialize};
 
-use crate::agent::{Act, Cause, Done, Held, Key, Stage, View, Warning, Wish};
+use crate::agent::{AgentAction, Cause, Held, Instructions, Key, Sent, Stage, View, Warning};
 use crate::phase::{ExitKind, ExitRecord, Leaving};
 
 /// Attempts that were forgotten and are still remembered in memory as past.
@@ -56,13 +56,13 @@ impl Notices {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// What the last desired document said.
-    pub wish: Wish,
+    pub wish: Instructions,
     /// Signal before the limit.
     pub warning: Option<Warning>,
     /// Texts for the job's standard error.
     pub notices: Notices,
     /// What was done.
-    pub done: Done,
+    pub done: Sent,
 }
 
 /// A launch that came, with what the node itself needs to know of it.
@@ -167,7 +167,7 @@ impl<L> Ledger<L> {
         if self.view.is_past(key) || self.view.held.contains_key(&key) {
             return false;
         }
-        self.view.held.insert(key, Held::ready(Wish::default(), warning));
+        self.view.held.insert(key, Held::ready(Instructions::default(), warning));
         self.entries.insert(key, Entry::new(Some(launch), notices));
         true
     }
@@ -184,7 +184,7 @@ impl<L> Ledger<L> {
         let mut changed = Vec::new();
         for job in &desired.jobs {
             let key = Key { job: job.job, attempt: job.attempt };
-            let wish = Wish::of(job, desired);
+            let wish = Instructions::of(job, desired);
             match self.view.held.get_mut(&key) {
                 Some(held) => {
                     self.view.missing.remove(&key);
@@ -202,13 +202,13 @@ impl<L> Ledger<L> {
     }
 
     /// Records that an act is about to be carried out. True: the attempt's record changed.
-    pub fn record(&mut self, act: &Act, now_ms: u64) -> bool {
+    pub fn record(&mut self, act: &AgentAction, now_ms: u64) -> bool {
         let key = act.key();
         let Some(held) = self.view.held.get_mut(&key) else { return false };
         let before = held.done;
-        held.done(act, now_ms);
+        held.record(act, now_ms);
         let changed = held.done != before;
-        if matches!(act, Act::Launch(_) | Act::Kill { .. }) {
+        if matches!(act, AgentAction::Launch(_) | AgentAction::Kill { .. }) {
             self.view.mark_past(key);
         }
         changed
@@ -277,7 +277,7 @@ impl<L> Ledger<L> {
         reason: String,
         now: TimeMs,
     ) -> ExitRecord {
-        let held = self.view.held.entry(key).or_insert_with(|| Held::ready(Wish::default(), None));
+        let held = self.view.held.entry(key).or_insert_with(|| Held::ready(Instructions::default(), None));
         held.done.cause = held.done.cause.or(cause);
         self.view.missing.remove(&key);
         self.view.mark_past(key);
@@ -409,7 +409,7 @@ fn ran_ms(exit: &ExitRecord) -> Option<u64> {
 }
 
 /// How an attempt ended, as the controller is told.
-pub fn ended(exit: &ExitRecord, done: &Done, processor: &[String]) -> Ended {
+pub fn ended(exit: &ExitRecord, done: &Sent, processor: &[String]) -> Ended {
     let cause = done.cause;
     // A script that came to its end before it heard of anything has ended.
     let was_told = done.term_ms.is_some() || (done.unsaved && done.warned_ms >= done.released_ms);
@@ -485,7 +485,7 @@ mod tests {
                 drain: None,
                 leaving: None,
             };
-            assert_eq!(ended(&exit, &Done { cause, ..Done::default() }, &[]).how, how, "{kind:?} {oom} {cause:?}");
+            assert_eq!(ended(&exit, &Sent { cause, ..Sent::default() }, &[]).how, how, "{kind:?} {oom} {cause:?}");
         }
     }
 }

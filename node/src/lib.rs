@@ -5,6 +5,7 @@
 //! node is asked for its next acts.
 
 pub mod agent;
+mod former;
 pub mod ledger;
 pub mod phase;
 pub mod reports;
@@ -22,7 +23,7 @@ use crate::agent::{Cause, Key, Stage};
 use crate::ledger::{Arrived, Ledger, Record, Saved};
 use crate::phase::{ExitKind, ExitRecord};
 use crate::reports::{Outbox, Said};
-use crate::shimlink::{Act as Order, Target};
+use crate::shimlink::{ShimCommand, Target};
 
 /// The numbers of the signals that end a job, and of the one that lets it go on first.
 const SIGKILL: i32 = 9;
@@ -93,7 +94,7 @@ pub enum Act<L> {
     /// Keep the end of an attempt that has no supervisor.
     SaveEnd(Key, ExitRecord, Record),
     /// Order an attempt's supervisor to do something.
-    Order(Key, Order),
+    Order(Key, ShimCommand),
     /// Remove an attempt's folder, and first keep that no document older than this is obeyed.
     Forget(Key, TimeMs),
 }
@@ -273,10 +274,10 @@ impl<L> Node<L> {
         self.creating.values().filter(|(_, told)| !told).map(|(since, _)| due_ms(since)).min()
     }
 
-    fn decide(&mut self, act: &agent::Act, now: Now) -> Vec<Act<L>> {
+    fn decide(&mut self, act: &crate::agent::AgentAction, now: Now) -> Vec<Act<L>> {
         let key = act.key();
         let before = self.ledger.view.held.get(&key).map(|held| held.stage);
-        if let agent::Act::Forget(_) = act {
+        if let crate::agent::AgentAction::Forget(_) = act {
             let as_of = self.desired.as_ref().map_or(TimeMs(0), |desired| desired.as_of);
             // It stays in the ledger until its folder is gone.
             return match before {
@@ -288,11 +289,11 @@ impl<L> Node<L> {
             };
         }
         let changed = self.ledger.record(act, now.boot_ms);
-        if let agent::Act::Launch(_) = act {
+        if let crate::agent::AgentAction::Launch(_) = act {
             let (launch, record) = (self.ledger.take_launch(key), self.ledger.saved(key));
             return launch.zip(record).map(|(launch, record)| Act::Launch(key, launch, record)).into_iter().collect();
         }
-        if let agent::Act::Kill { cause, .. } = act
+        if let crate::agent::AgentAction::Kill { cause, .. } = act
             && matches!(before, None | Some(Stage::Ready))
         {
             let (kind, reason) = match cause {
@@ -308,29 +309,30 @@ impl<L> Node<L> {
         saved.into_iter().chain(self.orders(act).into_iter().map(|order| Act::Order(key, order))).collect()
     }
 
-    fn orders(&self, act: &agent::Act) -> Vec<Order> {
+    fn orders(&self, act: &crate::agent::AgentAction) -> Vec<ShimCommand> {
         match *act {
-            agent::Act::Kill { .. } => vec![Order::Kill],
-            agent::Act::Term { key, cause } => {
+            crate::agent::AgentAction::Kill { .. } => vec![ShimCommand::Kill],
+            crate::agent::AgentAction::Term { key, cause } => {
                 let text = self.ledger.entry(key).and_then(|entry| entry.notices.of(cause));
-                let notice = text.map(|text| Order::Notice { text: text.to_owned() });
-                let signals = [SIGCONT, SIGTERM].map(|signal| Order::Signal { signal, to: Target::All });
+                let notice = text.map(|text| ShimCommand::Notice { text: text.to_owned() });
+                let signals = [SIGCONT, SIGTERM].map(|signal| ShimCommand::Signal { signal, to: Target::All });
                 notice.into_iter().chain(signals).collect()
             }
-            agent::Act::Freeze { on, .. } => vec![Order::Freeze { on }],
-            agent::Act::Release { within_s, .. } => vec![Order::Release { within_s }],
-            agent::Act::Stay(_) => vec![Order::Stay],
-            agent::Act::Save(_) => vec![Order::Save],
-            agent::Act::Signal { signal, step: Some(step), .. } => {
-                vec![Order::Signal { signal, to: Target::Step(step) }]
+            crate::agent::AgentAction::Freeze { on, .. } => vec![ShimCommand::Freeze { on }],
+            crate::agent::AgentAction::Release { within_s, .. } => vec![ShimCommand::Release { within_s }],
+            crate::agent::AgentAction::Stay(_) => vec![ShimCommand::Stay],
+            crate::agent::AgentAction::Save(_) => vec![ShimCommand::Save],
+            crate::agent::AgentAction::Signal { signal, step: Some(step), .. } => {
+                vec![ShimCommand::Signal { signal, to: Target::Step(step) }]
             }
-            agent::Act::Signal { signal, scope, .. } | agent::Act::Warn { signal, scope, .. } => vec![match scope {
-                SignalScope::All if signal == SIGKILL => Order::Kill,
-                SignalScope::All => Order::Signal { signal, to: Target::All },
-                SignalScope::Batch => Order::Signal { signal, to: Target::Script },
-                SignalScope::Steps => Order::Signal { signal, to: Target::Steps },
+            crate::agent::AgentAction::Signal { signal, scope, .. }
+            | crate::agent::AgentAction::Warn { signal, scope, .. } => vec![match scope {
+                SignalScope::All if signal == SIGKILL => ShimCommand::Kill,
+                SignalScope::All => ShimCommand::Signal { signal, to: Target::All },
+                SignalScope::Batch => ShimCommand::Signal { signal, to: Target::Script },
+                SignalScope::Steps => ShimCommand::Signal { signal, to: Target::Steps },
             }],
-            agent::Act::Launch(_) | agent::Act::Forget(_) => Vec::new(),
+            crate::agent::AgentAction::Launch(_) | crate::agent::AgentAction::Forget(_) => Vec::new(),
         }
     }
 

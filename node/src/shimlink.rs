@@ -14,14 +14,14 @@ pub struct Request {
     /// Chosen by the caller, comes back in [`Event::Done`].
     pub seq: u64,
     /// What to do.
-    pub act: Act,
+    pub act: ShimCommand,
 }
 
 /// What the shim is asked to do.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Act {
-    /// Send a signal. SIGKILL to [`Target::All`] is [`Act::Kill`].
+pub enum ShimCommand {
+    /// Send a signal. SIGKILL to [`Target::All`] is [`ShimCommand::Kill`].
     Signal {
         /// The signal's number.
         signal: i32,
@@ -36,12 +36,12 @@ pub enum Act {
     },
     /// SIGKILL to everything in the job's cgroup, and to what it forks meanwhile. Also ends a launch in the making.
     Kill,
-    /// As [`Act::Kill`], for something that the job did itself: it counts as its failure.
+    /// As [`ShimCommand::Kill`], for something that the job did itself: it counts as its failure.
     Fail {
         /// What it did, for its user.
         reason: String,
     },
-    /// As [`Act::Kill`], because one of its GPUs has failed: it goes back into the queue.
+    /// As [`ShimCommand::Kill`], because one of its GPUs has failed: it goes back into the queue.
     Evict {
         /// Which and how, for its user.
         reason: String,
@@ -99,7 +99,7 @@ pub enum Event {
         seq: u64,
         /// Why it was not; none: it was.
         error: Option<String>,
-        /// The answer to [`Act::Usage`].
+        /// The answer to [`ShimCommand::Usage`].
         usage: Option<Usage>,
     },
 }

@@ -129,7 +129,7 @@ pub fn frame(message: &impl Message) -> Vec<u8> {
 
 /// A frame that can't be read: who sends such is no partner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the other side sends what is no frame; is it of the same version?")]
+#[error("cannot decode a message from the other side: do both run the same version?")]
 pub struct BadFrame;
 
 /// Bytes as they arrive, taken apart into frames.

@@ -2,15 +2,16 @@
 
 mod build;
 
-use build::*;
 use gpun_core::{
     Command, IndexSet, MemoryMib,
-    checkpoint::TakenBack,
+    checkpoint::EvictionNotice,
     command::NodeChange,
     node::Inventory,
     partition::Partition,
     spec::{JobSpec, MemoryRequest},
 };
+
+use build::*;
 
 fn weighted(weight: u32, inventory: Inventory) -> Inventory {
     Inventory { weight, ..inventory }
@@ -177,7 +178,7 @@ fn nodes_out_of_service_get_nothing() {
 #[test]
 fn gpus_that_their_owner_has_are_given_to_nobody() {
     let node = |mine: &[u32]| {
-        let taken = TakenBack {
+        let taken = EvictionNotice {
             since: START,
             until: None,
             uid: 0,

@@ -6,7 +6,7 @@ use gpun_core::{
     desired::Desired,
     step::NewStep,
 };
-use gpun_node::agent::{Key, Leave};
+use gpun_node::agent::{Eviction, Key};
 
 /// Virtual time, in milliseconds since the start of a run.
 pub type Ms = u64;
@@ -86,7 +86,7 @@ pub enum Fault {
     /// A node's daemon is killed and comes back after so long; its jobs go on.
     KillDaemon(usize, Ms),
     /// A machine's owner takes it back for so long.
-    Owner(usize, Option<Leave>, Ms),
+    Owner(usize, Option<Eviction>, Ms),
     /// The controller is killed and comes back after so long.
     KillController(Ms),
     /// The leader's wall clock jumps to this many milliseconds off the truth.

@@ -6,17 +6,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::{
     IndexSet, NodeId, TimeMs,
-    checkpoint::TakenBack,
+    checkpoint::EvictionNotice,
     command::{JobEvent, JobReport, StepEnded},
     job::{ExitStatus, Usage},
     node::Inventory,
 };
 use gpun_node::{
     Act, Event, Node, Now,
-    agent::{Key, Leave},
+    agent::{Eviction, Key},
     ledger::{Arrived, Notices, Record, Saved},
     phase::{ExitKind, ExitRecord, Leaving},
-    shimlink::{Act as Order, Target},
+    shimlink::{ShimCommand, Target},
     told::{StepKey, Told},
 };
 
@@ -131,7 +131,7 @@ pub struct SimNode {
     silent: BTreeSet<Key>,
     answered: Ms,
     /// What its owner said last, and when; on disk.
-    owner: Option<(Option<Leave>, Ms)>,
+    owner: Option<(Option<Eviction>, Ms)>,
     /// Since when its daemon runs.
     daemon_since: Ms,
     /// When it last asked to be taken in.
@@ -280,16 +280,21 @@ impl SimNode {
     }
 
     /// What its owner said last, and since when the daemon could obey.
-    pub fn taken_back(&self) -> Option<(Option<Leave>, Ms)> {
+    pub fn taken_back(&self) -> Option<(Option<Eviction>, Ms)> {
         self.owner.map(|(leave, since)| (leave, since.max(self.daemon_since)))
     }
 
     /// Its owner takes it back, or lends it again.
-    pub fn hear_owner(&mut self, word: Option<Option<Leave>>, now: Ms) {
+    pub fn hear_owner(&mut self, word: Option<Option<Eviction>>, now: Ms) {
         self.owner = word.map(|leave| (leave, now));
         self.node.ledger.view.leave = word.flatten().filter(|_| self.broken != Some(Break::IgnoresOwner));
-        let taken =
-            |_| TakenBack { since: TimeMs(now), until: None, uid: 0, reason: String::new(), gpus: IndexSet::new() };
+        let taken = |_| EvictionNotice {
+            since: TimeMs(now),
+            until: None,
+            uid: 0,
+            reason: String::new(),
+            gpus: IndexSet::new(),
+        };
         self.inventory.taken_back = word.map(taken).map(Box::new);
         self.unlink();
         self.next_dial = now;
@@ -461,7 +466,7 @@ impl SimNode {
             Act::SaveEnd(key, exit, record) => {
                 self.folders.insert(key, Folder { record, started: None, exit: Some(exit), launch: None });
             }
-            Act::Order(key, Order::Kill) => {
+            Act::Order(key, ShimCommand::Kill) => {
                 let wanted = self.node.desired().is_none_or(|desired| {
                     desired.jobs.iter().any(|job| job.job == key.job && job.attempt == key.attempt)
                 });
@@ -469,18 +474,18 @@ impl SimNode {
                     self.end_process(key, now + KILL, (0, 9));
                 }
             }
-            Act::Order(key, Order::Signal { signal: 15, to: Target::All }) => {
+            Act::Order(key, ShimCommand::Signal { signal: 15, to: Target::All }) => {
                 if let Some(after) = self.processes.get(&key).and_then(|process| process.script.after_term) {
                     self.end_process(key, now + after, (0, 15));
                 }
             }
-            Act::Order(_, Order::Freeze { .. }) if self.broken == Some(Break::GoesOnAlone) => {}
-            Act::Order(key, Order::Freeze { on }) => {
+            Act::Order(_, ShimCommand::Freeze { .. }) if self.broken == Some(Break::GoesOnAlone) => {}
+            Act::Order(key, ShimCommand::Freeze { on }) => {
                 if let Some(process) = self.processes.get_mut(&key) {
                     process.freeze(on, now);
                 }
             }
-            Act::Order(key, Order::Release { within_s }) if within_s > 0 => {
+            Act::Order(key, ShimCommand::Release { within_s }) if within_s > 0 => {
                 let seed = self.seed;
                 if let Some(process) = self.processes.get_mut(&key).filter(|process| process.leaving.is_none()) {
                     let (fate, long) = leave::fate(seed, key, now);
@@ -490,14 +495,14 @@ impl SimNode {
                     process.leaving = Some((fate, if fate == Fate::Stuck { Ms::MAX } else { now + long }));
                 }
             }
-            Act::Order(key, Order::Stay) => {
+            Act::Order(key, ShimCommand::Stay) => {
                 if let Some(process) = self.processes.get_mut(&key)
                     && process.leaving.take().is_some()
                 {
                     process.freeze(false, now);
                 }
             }
-            Act::Order(key, Order::Save) => self.keep(key, now),
+            Act::Order(key, ShimCommand::Save) => self.keep(key, now),
             // No load of the simulation waits for other signals.
             Act::Order(..) => {}
             Act::Forget(key, as_of) => {

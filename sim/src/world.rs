@@ -12,7 +12,7 @@ use gpun_core::{
     spec::JobSpec,
     step::StepSpec,
 };
-use gpun_node::agent::Leave;
+use gpun_node::agent::Eviction;
 use gpun_sched::PlanLimits;
 
 use crate::{
@@ -170,8 +170,12 @@ impl World {
         match self.dice.range(0, 16) {
             10..=16 => {
                 let within_s = self.dice.range(1, 40);
-                let leaves =
-                    [None, Some(Leave::Killed), Some(Leave::Saved { within_s }), Some(Leave::Saved { within_s })];
+                let leaves = [
+                    None,
+                    Some(Eviction::Killed),
+                    Some(Eviction::Saved { within_s }),
+                    Some(Eviction::Saved { within_s }),
+                ];
                 Fault::Owner(at, self.dice.choose(&leaves).flatten(), long)
             }
             0..=2 => Fault::Unplug(at, long),
@@ -716,7 +720,7 @@ impl World {
 
     /// The owner takes a machine back or lends it again; false: its daemon does not answer him. The controller hears of it on a new
     /// stream.
-    fn owner_speaks(&mut self, at: usize, word: Option<Option<Leave>>) -> bool {
+    fn owner_speaks(&mut self, at: usize, word: Option<Option<Eviction>>) -> bool {
         let now = self.now;
         let Some(node) = self.nodes.get_mut(at).filter(|node| node.daemon) else { return false };
         self.cut.extend(node.session.into_iter().chain(node.dialled));

@@ -89,7 +89,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
             "{what} {} no more jobs.{}",
             if now.gpus.len() > 1 { "take" } else { "takes" },
             match guests.len() {
-                0 => " Nobody is there.".to_owned(),
+                0 => " No job runs there.".to_owned(),
                 1 => " One still runs there; with --now it is sent elsewhere.".to_owned(),
                 many => format!(" {many} still run there; with --now they are sent elsewhere."),
             }

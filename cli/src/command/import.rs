@@ -79,7 +79,7 @@ fn write_new(path: &Path, text: &str) -> anyhow::Result<()> {
     match fs::OpenOptions::new().create_new(true).write(true).open(path) {
         Ok(mut file) => file.write_all(text.as_bytes()).with_context(|| format!("cannot write {}", path.display())),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-            bail!("{} is there already: move it away first", path.display())
+            bail!("{} exists already: move it away first", path.display())
         }
         Err(error) => Err(error).with_context(|| format!("cannot write {}", path.display())),
     }
@@ -101,12 +101,12 @@ mod tests {
         // What comes out is understood by whoever starts the nodes.
         assert_eq!(crate::machine::nodefile::parse(&toml, "vm").unwrap().len(), 2);
         let error = import(&dir.path().join("none.conf"), None).unwrap_err();
-        assert!(error.to_string().ends_with("none.conf is not there"), "{error}");
+        assert!(error.to_string().ends_with("none.conf does not exist"), "{error}");
         write("bad.conf", "A=1\nhello\n");
         let error = import(&dir.path().join("bad.conf"), None).unwrap_err();
         assert!(error.to_string().ends_with("bad.conf:2: `hello` is not KEY=VALUE"), "{error}");
         let there = dir.path().join("gpunion.toml");
         write_new(&there, "x").unwrap();
-        assert!(write_new(&there, "y").unwrap_err().to_string().contains("is there already"));
+        assert!(write_new(&there, "y").unwrap_err().to_string().contains("exists already"));
     }
 }

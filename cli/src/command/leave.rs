@@ -51,7 +51,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
             complain(&format!("gpun leave: {what}: {error:#}"));
             Ok(())
         }
-        done => done.with_context(|| format!("{what} (`gpun leave --force` goes on without that)")),
+        done => done.with_context(|| format!("{what} (`gpun leave --force` continues without that)")),
     };
     let nodes = nodefile::read(&dir, &gpun_proto::host_name())?;
     if nodes.iter().any(|node| Daemon::node(&dir, &node.name).pid().is_some()) {

@@ -73,7 +73,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let is_new = prepare(&dir, &wish, &host)?;
     if !is_new && wish.says_something() {
         complain(&format!(
-            "gpun up: {} is there, so its nodes stay as they are (to change them, edit it and `gpun down` and `up`)",
+            "gpun up: {} exists, so its nodes stay as they are (to change them, edit it and `gpun down` and `up`)",
             dir.join(cluster::CONFIG_FILE).display()
         ));
     }
@@ -142,7 +142,7 @@ fn take_shape(conf: &Path, dir: &Path, wish: &Wish) -> anyhow::Result<()> {
     let config = dir.join(cluster::CONFIG_FILE);
     if config.exists() {
         complain(&format!(
-            "gpun up: {} is there, so {} is not read (to take it anew, `gpun down` and move the folder away)",
+            "gpun up: {} exists, so {} is not read (to import it again, `gpun down` and move the folder away)",
             config.display(),
             conf.display()
         ));
@@ -193,7 +193,7 @@ fn prepare(dir: &Path, wish: &Wish, host: &str) -> anyhow::Result<bool> {
         // A configuration that somebody wrote without nodes: the ones that are wished for are added.
         Some(text)
             if wish.says_something()
-                && !nodefile::names_nodes(text).with_context(|| format!("{} is not right", config.display()))? =>
+                && !nodefile::names_nodes(text).with_context(|| format!("{} is invalid", config.display()))? =>
         {
             Some(format!("{}\n\n{}", text.trim_end(), wish.nodes_toml(host)))
         }

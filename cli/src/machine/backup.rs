@@ -94,7 +94,7 @@ pub fn restore(from: &Path, out: &mut Out) -> anyhow::Result<u8> {
     let aside = dir.join("restoring");
     let _ = fs::remove_dir_all(&aside);
     fs::DirBuilder::new().mode(0o700).create(&aside)?;
-    let unpacked = unpack(from, &aside).with_context(|| format!("{} is no whole backup", from.display()));
+    let unpacked = unpack(from, &aside).with_context(|| format!("{} is not a complete backup", from.display()));
     if let Err(error) = unpacked {
         let _ = fs::remove_dir_all(&aside);
         return Err(error);

@@ -40,7 +40,7 @@ const LINK_FILE: &str = "link.addr";
 pub fn count(text: &str) -> anyhow::Result<u64> {
     let count = text.parse().ok().filter(|count| (1..=CONTROLLERS_MAX).contains(count));
     count.with_context(|| {
-        format!("--controllers {text} is no number from 1 to {CONTROLLERS_MAX}: 3 outlive the loss of one")
+        format!("--controllers {text} is not a number from 1 to {CONTROLLERS_MAX}; 3 tolerate the failure of one")
     })
 }
 
@@ -101,7 +101,7 @@ pub fn add(out: &mut Out) -> anyhow::Result<u8> {
     let number = add_one(&dir, &mut controller::connect()?)?;
     out.line(&format!("controller {number} runs; there are {} now", numbers(&dir).len()));
     if numbers(&dir).len().is_multiple_of(2) {
-        out.line("An even number outlives no more losses than one less: add another.");
+        out.line("An even number of controllers tolerates no more failures than one fewer. Add another.");
     }
     Ok(0)
 }
@@ -113,7 +113,7 @@ pub fn add(out: &mut Out) -> anyhow::Result<u8> {
 pub fn remove(number: &str, out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
     let _lock = daemon::lock(&dir)?;
-    let number: u64 = number.parse().ok().with_context(|| format!("{number} is no controller's number"))?;
+    let number: u64 = number.parse().ok().with_context(|| format!("{number} is not the number of a controller"))?;
     if number == 1 {
         bail!("controller 1 keeps the cluster's own folder and can't be removed; the others can");
     }

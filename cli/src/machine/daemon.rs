@@ -34,7 +34,10 @@ pub fn program(name: &str) -> anyhow::Result<PathBuf> {
     let own = std::env::current_exe().context("cannot find this program's own file")?;
     let path = own.with_file_name(name);
     if !path.is_file() {
-        bail!("{} is not there: {name} has to stand beside gpun (build it with `cargo xtask build`)", path.display());
+        bail!(
+            "{} does not exist: {name} has to be installed beside gpun (build it with `cargo xtask build`)",
+            path.display()
+        );
     }
     Ok(path)
 }
@@ -52,7 +55,7 @@ pub fn chore(name: &str, dir: &Path, argument: Option<&str>) -> anyhow::Result<V
 /// The same for one that tells the user of its progress, and of why it fails.
 pub(crate) fn long_chore(name: &str, dir: &Path, argument: Option<&str>) -> anyhow::Result<Vec<u8>> {
     let ran = run_chore(name, dir, argument, Stdio::inherit())?;
-    ensure!(ran.status.success(), "it did not come to its end");
+    ensure!(ran.status.success(), "it did not finish");
     Ok(ran.stdout)
 }
 

@@ -80,7 +80,7 @@ fn link(name: &'static str, program: &Path, dir: &Path, made: &mut Vec<&'static 
         }
         Ok(_) => fs::remove_file(&link).with_context(|| format!("cannot replace {}", link.display()))?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(_) => bail!("{} is there and is no link to gpun: move it away first", link.display()),
+        Err(_) => bail!("{} exists and is not a link to gpun: move it away first", link.display()),
     }
     symlink(program, &link).with_context(|| format!("cannot make {}", link.display()))?;
     made.push(name);

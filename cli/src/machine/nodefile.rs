@@ -107,7 +107,7 @@ pub fn read(dir: &Path, host: &str) -> anyhow::Result<Vec<Node>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
     };
-    let mut nodes = parse(&text, host).with_context(|| format!("{} is not right", path.display()))?;
+    let mut nodes = parse(&text, host).with_context(|| format!("{} is invalid", path.display()))?;
     // The machine's GPUs are those of the node that has its name, or else of the first.
     let own = nodes.iter().position(|node| node.name == host).unwrap_or(0);
     nodes

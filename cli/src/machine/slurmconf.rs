@@ -10,11 +10,11 @@ use gpun_compat::slurmconf::{self, Imported, Line};
 /// # Errors
 /// A file can't be read; the message names file and line.
 pub fn import(conf: &Path, gres: Option<&Path>) -> anyhow::Result<Imported> {
-    let lines = lines(conf)?.with_context(|| format!("{} is not there", conf.display()))?;
+    let lines = lines(conf)?.with_context(|| format!("{} does not exist", conf.display()))?;
     let beside = conf.with_file_name("gres.conf");
     let gres = match gres {
         Some(named) => {
-            crate::machine::slurmconf::lines(named)?.with_context(|| format!("{} is not there", named.display()))?
+            crate::machine::slurmconf::lines(named)?.with_context(|| format!("{} does not exist", named.display()))?
         }
         None => crate::machine::slurmconf::lines(&beside)?.unwrap_or_default(),
     };

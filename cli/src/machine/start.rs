@@ -96,7 +96,7 @@ pub(crate) fn start_locked(
         }
         out.line(&format!("  export PATH={}:$PATH", dir.join("bin").display()));
         out.text(if is_guest {
-            "  gpun status        # who is here\n  gpun drain --now   # the machine is yours again; the guests go on elsewhere\n  \
+            "  gpun status        # who is here\n  gpun drain --now   # the machine is yours again; the jobs continue elsewhere\n  \
              gpun leave         # for good\n"
         } else {
             "  sbatch --wrap 'echo hello from $(hostname)'\n  squeue\n"
@@ -118,7 +118,7 @@ fn give_certificates(dir: &Path, nodes: &[&Node], quick: &mut Quick) -> anyhow::
         let key = Key::new().context("the system gives no random numbers")?;
         let (name, role) = (node.name.clone(), Role::Submit.name().to_owned());
         let given = quick.admit(&pb::AdmitRequest { name, role, key: key.public()?.0.to_vec() });
-        let given = given.with_context(|| format!("the controller does not take in node {}", node.name))?;
+        let given = given.with_context(|| format!("the controller does not admit node {}", node.name))?;
         let cluster = given.cluster.try_into().map(PublicKey).ok().context("the controller gives no key")?;
         let badge = key.certified(cluster, given.certificate);
         badge.write(&folder.join(BADGE_FILE)).with_context(|| format!("cannot write in {}", folder.display()))?;

@@ -278,7 +278,7 @@ impl Link {
                 _ if !*told && since.elapsed() > TELL_AFTER => {
                     *told = true;
                     complain(&format!(
-                        "srun: {}: the connection broke; the tasks go on while it is made anew",
+                        "srun: {}: the connection broke; the tasks keep running while srun reconnects",
                         self.node
                     ));
                 }

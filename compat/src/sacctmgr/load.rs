@@ -190,7 +190,7 @@ pub fn load(world: &World, text: &str) -> Result<Proposal, Stop> {
             }
             "account" | "project" => loader.account(&parent, &line),
             "user" => loader.user(&parent, &line),
-            other => Err(format!("misformatted line: `{other}` is no Cluster, Parent, Account or User")),
+            other => Err(format!("misformatted line: `{other}` is not Cluster, Parent, Account or User")),
         }
         .map_err(failed)?;
     }

@@ -107,7 +107,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("helpformat", None, Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::Letters)); Ok(()) }, "list the letters for --format"),
     row("helpstate", None, Nothing, &[], Done, |o, _| { o.list = o.list.or(Some(List::States)); Ok(()) }, "list the names for --states"),
     row("hide", None, Nothing, &[], Done, |o, _| { o.all = false; Ok(()) }, "no hidden partitions"),
-    row("iterate", Some('i'), Value("seconds"), &[], Done, iterate, "show again every so many seconds"),
+    row("iterate", Some('i'), Value("seconds"), &[], Done, iterate, "show again at this interval in seconds"),
     common!(json, document),
     row("list-reasons", Some('R'), Nothing, &[], Done, |o, _| { o.reasons = true; Ok(()) }, "why nodes are down or drained"),
     row("local", None, Nothing, &["SINFO_LOCAL"], Harmless(NO_FEDERATION), |_, _| Ok(()), "this cluster only"),

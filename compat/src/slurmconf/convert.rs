@@ -125,7 +125,7 @@ fn enforced(value: &str) -> Result<(String, Option<String>), String> {
             "limits" => kept.push("limits"),
             "qos" => kept.push("qos"),
             "nojobs" | "nosteps" | "safe" | "wckeys" => left.push(word),
-            _ => return Err(format!("`{word}` is none of associations, limits, qos, all, none")),
+            _ => return Err(format!("`{word}` is not one of associations, limits, qos, all, none")),
         }
     }
     kept.sort_unstable();

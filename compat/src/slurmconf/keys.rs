@@ -193,7 +193,7 @@ pub const KEYS: &[(&str, Becomes)] = &[
     ("SchedulerParameters", NotNeeded(PLANNER)),
     ("SchedulerTimeSlice", NotNeeded(PLANNER)),
     ("SchedulerType", NotNeeded(PLANNER)),
-    ("ScronParameters", NotCarried("scron is not there")),
+    ("ScronParameters", NotCarried("scron is not supported")),
     ("SelectType", NotNeeded("cores, memory and generic resources are always given, as with cons_tres")),
     ("SelectTypeParameters", NotNeeded("cores, memory and generic resources are always given, as with cons_tres")),
     ("SlurmctldAddr", NotNeeded(OWN_DAEMONS)),

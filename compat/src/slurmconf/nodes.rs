@@ -52,8 +52,8 @@ const NOT_NEEDED: &[(&str, &str)] = &[
     ("NodeAddr", "a node dials the controller, not the other way"),
     ("BcastAddr", "a node dials the controller, not the other way"),
     ("Port", "a node dials the controller, not the other way"),
-    ("State", "a node is there when its daemon is; `scontrol update` drains it"),
-    ("Reason", "a node is there when its daemon is; `scontrol update` drains it"),
+    ("State", "a node is up while its daemon runs; `scontrol update` drains it"),
+    ("Reason", "a node is up while its daemon runs; `scontrol update` drains it"),
 ];
 
 /// Keys of a node that are there in Slurm and not here, and what to do.

@@ -7,7 +7,7 @@
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
     /// Not a list of tasks.
-    #[error("line {0}: `{1}` is no list of tasks")]
+    #[error("line {0}: `{1}` is not a list of tasks")]
     Tasks(usize, String),
     /// No program.
     #[error("line {0}: there is no program behind the tasks")]
@@ -155,10 +155,10 @@ mod tests {
             ("0 a\n0 b\n", 1, "line 2: task 0 has a program already"),
             ("0 a\n", 2, "no program is given for task 1"),
             ("0\n", 1, "line 1: there is no program behind the tasks"),
-            ("1-0 a\n", 1, "line 1: `1-0` is no list of tasks"),
-            ("x a\n", 1, "line 1: `x` is no list of tasks"),
+            ("1-0 a\n", 1, "line 1: `1-0` is not a list of tasks"),
+            ("x a\n", 1, "line 1: `x` is not a list of tasks"),
             ("0 'a\n", 1, "line 1: a quote is not closed"),
-            ("0-4294967295 a\n", 1, "line 1: `0-4294967295` is no list of tasks"),
+            ("0-4294967295 a\n", 1, "line 1: `0-4294967295` is not a list of tasks"),
         ];
         for (text, count, right) in rows {
             assert_eq!(shown(text, count), Err(right.to_owned()), "{text:?}");

@@ -53,7 +53,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("layout", None, Nothing, &[], Done, |o, _| { o.layout = true; Ok(()) }, "show which tasks are on which node, and end"),
     row("output-filter", None, Value("task"), &[], Done, |o, g| { o.output = task(g.value)?; Ok(()) }, "show only this task's standard output; or none"),
     row("pty", None, Nothing, &[], Done, |o, _| { o.pty = true; Ok(()) }, "take over the keys and the window of a step's terminal"),
-    row("quiet", Some('Q'), Nothing, &[], Harmless("nothing but errors is said"), |_, _| Ok(()), "say less"),
+    row("quiet", Some('Q'), Nothing, &[], Harmless("only errors are printed"), |_, _| Ok(()), "say less"),
     common!(usage, Some('u'), show),
     row("verbose", Some('v'), Nothing, &[], Harmless("what goes wrong is always told"), |_, _| Ok(()), "say more"),
     common!(version, show),

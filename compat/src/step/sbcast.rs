@@ -48,7 +48,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("compress", Some('C'), Optional("library"), &["SBCAST_COMPRESS"], Harmless("the copies are the same without it"), |_, _| Ok(()), "compress the file on its way"),
     row("exclude", None, Value("paths"), &[], Refused(OF_IMAGE), |_, _| Ok(()), "libraries that are not sent"),
     row("fanout", Some('F'), Value("number"), &["SBCAST_FANOUT"], Harmless("each node gets the file from here"), |_, _| Ok(()), "the same as --treewidth"),
-    row("force", Some('f'), Nothing, &["SBCAST_FORCE"], Done, |o, _| { o.force = true; Ok(()) }, "replace a file that is there"),
+    row("force", Some('f'), Nothing, &["SBCAST_FORCE"], Done, |o, _| { o.force = true; Ok(()) }, "replace an existing file"),
     common!(help, None, show),
     row("jobid", Some('j'), Value("job"), &["SLURM_JOB_ID"], Done, job, "the job whose nodes get the file"),
     row("nodelist", None, Value("nodes"), &[], Done, |o, g| { o.nodes = Some(g.value.to_owned()); Ok(()) }, "only these nodes of the job"),

@@ -6,7 +6,7 @@ use super::time;
 
 /// It can't be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is none of auto, signal, and every=TIME such as every=30m")]
+#[error("`{0}` is not auto, signal or every=TIME such as every=30m")]
 pub struct BadCheckpoint(pub String);
 
 /// Reads it: words with commas between.

@@ -5,7 +5,7 @@ pub const MAX_MIB: u64 = 1 << 40;
 
 /// The text is no memory size.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is no memory size: write a number with K, M, G or T behind it (M is meant without)")]
+#[error("`{0}` is not a memory size: write a number with K, M, G or T behind it (M is meant without)")]
 pub struct MemoryError(pub String);
 
 /// Reads a size into mebibytes. The unit is one of K, M, G, T in any case, a `B` may follow it, none means mebibytes;

@@ -21,7 +21,7 @@ pub enum Limit {
 /// The text is no length of time in Slurm's grammar.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "`{0}` is no time limit: write minutes, minutes:seconds, hours:minutes:seconds, days-hours[:minutes[:seconds]] or UNLIMITED"
+    "`{0}` is not a time limit: write minutes, minutes:seconds, hours:minutes:seconds, days-hours[:minutes[:seconds]] or UNLIMITED"
 )]
 pub struct LimitError(pub String);
 

@@ -389,7 +389,7 @@ impl Book {
                 }),
             ),
             (
-                "a default account is no association of its user",
+                "a default account is not an association of its user",
                 self.users.values().all(|user| {
                     let has = |account: &String| self.associations_of(&user.name).any(|one| one.account == *account);
                     user.default_account.as_ref().is_none_or(has)

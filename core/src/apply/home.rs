@@ -1,4 +1,4 @@
-//! Jobs that return to the machine from which its owner sent them away, once he lends it again.
+//! Evicted jobs that return to their machine once it is lent again.
 
 use super::Applying;
 use crate::{

@@ -28,7 +28,7 @@ impl Service {
     pub async fn admit(&self, caller: &Caller, request: pb::AdmitRequest) -> Result<pb::AdmitReply, Error> {
         let pb::AdmitRequest { name, role, key: public } = request;
         let role = Role::named(&role).filter(|role| *role != Role::Controller);
-        let role = role.ok_or_else(|| Error::Invalid("a machine is there to `submit`, or a `provider`".to_owned()))?;
+        let role = role.ok_or_else(|| Error::Invalid("a machine's role is `submit` or `provider`".to_owned()))?;
         let public = key(&public).map_err(Error::Invalid)?;
         let act = Act::Admit { name: name.clone(), role, key: Digest(public.0) };
         match self.proposer.propose(Command::Act { who: caller.identity().clone(), act }).await? {

@@ -77,10 +77,11 @@ impl Mailer {
     pub fn new(file: &MailFile) -> anyhow::Result<Option<Self>> {
         let way = match (&file.program, &file.smtp) {
             (Some(program), None) if program.is_file() => Way::Program(program.clone()),
-            (Some(program), None) => anyhow::bail!("mail.program: {} is not there", program.display()),
+            (Some(program), None) => anyhow::bail!("mail.program: {} does not exist", program.display()),
             (None, Some(url)) => {
                 // Its first word may hold a password.
-                let server = AsyncSmtpTransport::<Tokio1Executor>::from_url(url).context("mail.smtp is no address")?;
+                let server =
+                    AsyncSmtpTransport::<Tokio1Executor>::from_url(url).context("mail.smtp is not a valid address")?;
                 Way::Smtp(server.timeout(Some(PATIENCE)).build())
             }
             (Some(_), Some(_)) => anyhow::bail!("[mail] names a program and an smtp server: leave one out"),
@@ -95,7 +96,7 @@ impl Mailer {
             Some(from) => from.clone(),
             None => format!("gpunion@{}", domain.clone().filter(|name| !name.is_empty()).unwrap_or_else(host)),
         };
-        let from = from.parse().with_context(|| format!("mail.from: `{from}` is no address"))?;
+        let from = from.parse().with_context(|| format!("mail.from: `{from}` is not a valid address"))?;
         Ok(Some(Self { way, from, domain }))
     }
 
@@ -131,7 +132,7 @@ impl Mailer {
         }
         let mut message = Message::builder().from(self.from.clone()).subject(&mail.subject);
         for address in self.addresses(mail) {
-            message = message.to(address.parse().with_context(|| format!("`{address}` is no address"))?);
+            message = message.to(address.parse().with_context(|| format!("`{address}` is not a valid address"))?);
         }
         let message = message.body(mail.body.clone())?;
         match &self.way {

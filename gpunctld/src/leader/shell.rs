@@ -264,7 +264,7 @@ impl Shell {
                 let job = JobId(self.watched.job.load(Ordering::Relaxed));
                 tracing::error!(
                     job = job.0,
-                    "a plan does not end; planning goes on without this job, please report it"
+                    "a plan does not end; planning continues without this job, please report it"
                 );
                 self.lead(gpun_control::Event::PlanFailed { number, job });
             }

@@ -54,7 +54,7 @@ impl Caller {
         let here = state.node_named(machine).map(|node| node.id);
         let was_here = here.is_some() && job.checkpoint.as_ref().is_some_and(|saved| saved.node == here);
         let runs_here = here.zip(job.run.as_ref()).is_some_and(|(node, run)| run.holds(node));
-        // Its owner may ask where his guests went.
+        // Its owner may ask where the evicted jobs went.
         (was_here || runs_here) && (self.0.who.uid == 0 || self.0.who.uid == job.owner.uid)
     }
 
@@ -69,7 +69,7 @@ impl Caller {
     }
 }
 
-/// A lent machine's word counts for the jobs that run there: its owner can do with them what he likes in any case.
+/// A lent machine is trusted for the jobs that run there: its root controls them in any case.
 pub fn may_speak_of(state: &State, user: &User, job: &Job) -> bool {
     let Some(machine) = &user.lent else { return true };
     let run = state.node_named(machine).zip(job.run.as_ref());

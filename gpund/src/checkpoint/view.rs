@@ -67,7 +67,7 @@ impl View {
     pub fn reopen(&self, found: &File, how: &OpenOptions) -> io::Result<File> {
         self.as_user(|| match found.metadata()?.is_file() {
             true => how.open(again(found)),
-            false => Err(io::Error::other("it is no plain file")),
+            false => Err(io::Error::other("it is not a regular file")),
         })
     }
 

@@ -84,7 +84,7 @@ impl Inside<'_> {
             Ok(false) => {
                 refuse("the folder is read-only in the container, and a user can change it; choose another target")
             }
-            Err(_) => refuse("it is not there, and the folder is read-only in the container; choose another target"),
+            Err(_) => refuse("it does not exist, and the folder is read-only in the container; choose another target"),
         }
     }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use gpun_node::phase::Leaving;
-use gpun_node::shimlink::Act;
+use gpun_node::shimlink::ShimCommand;
 use serde::Serialize;
 
 use super::Finding;
@@ -158,7 +158,7 @@ impl Trial<'_> {
         let job = self.start(gpu, "compute", None)?;
         let uuid = private(&job.dir, program::UUID).unwrap_or_default();
         ensure!(uuid == to_hex(&raw_uuid(&gpu.uuid)?), "the job was given {} and sees another GPU", gpu.uuid);
-        job.end_by(Act::Kill)?;
+        job.end_by(ShimCommand::Kill)?;
         Ok("a job sees its GPU and no other, and computes right".to_owned())
     }
 
@@ -168,7 +168,7 @@ impl Trial<'_> {
         let saved = job.checkpoint();
         self.note_calls(&job.dir);
         saved.and_then(|()| steps_on(&job.dir))?;
-        job.end_by(Act::Kill)?;
+        job.end_by(ShimCommand::Kill)?;
         let calls = self.calls.borrow();
         let ms = calls
             .iter()
@@ -197,7 +197,7 @@ impl Trial<'_> {
         let mut job = self.start(gpus[0], what, None)?;
         for gpu in &gpus[1..] {
             let dir = job.dir.clone();
-            let exit = job.end_by(Act::Release { within_s: PATIENCE.as_secs() / 2 });
+            let exit = job.end_by(ShimCommand::Release { within_s: PATIENCE.as_secs() / 2 });
             self.note_calls(&dir);
             let exit = exit?;
             let Some(Leaving::Saved { manifest, bytes, .. }) = exit.leaving else {
@@ -206,11 +206,11 @@ impl Trial<'_> {
             ensure!(exit.drain.is_none(), "the GPU was not freed: {}", exit.drain.unwrap_or_default());
             ensure!(bytes >> 20 >= mib_of(gpu), "its checkpoint is smaller than its GPU memory");
             // So that nothing can be right only because it was still there.
-            self.start(gpu, "compute", None)?.end_by(Act::Kill)?;
+            self.start(gpu, "compute", None)?.end_by(ShimCommand::Kill)?;
             job = self.start(gpu, what, Some(manifest))?;
         }
         self.note_calls(&job.dir);
-        job.end_by(Act::Kill).map(drop)
+        job.end_by(ShimCommand::Kill).map(drop)
     }
 
     /// A job that has checked its memory since it was started or restored.

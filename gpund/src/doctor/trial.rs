@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use gpun_core::node::Inventory;
 use gpun_node::phase::{ExitRecord, Leaving, Phase};
-use gpun_node::shimlink::{Act, Event, Target};
+use gpun_node::shimlink::{Event, ShimCommand, Target};
 use gpun_proto::pb;
 
 use crate::config::Machine;
@@ -94,17 +94,17 @@ fn move_job(machine: &Machine, dir: &Path, shim: &Path) -> Result<()> {
     let mut job = Job::start(dir, &from?, shim, SCRIPT)?;
     job.until_running().context("a user's job does not start")?;
     wait(&job.dir, "a user's job starts, and its script does not run", || job.dir.path().join("tmp/ready").exists())?;
-    let exit = job.end_by(Act::Release { within_s: PATIENCE.as_secs() / 2 })?;
+    let exit = job.end_by(ShimCommand::Release { within_s: PATIENCE.as_secs() / 2 })?;
     let Some(Leaving::Saved { manifest, .. }) = exit.leaving else {
         bail!("the job was not saved: {}", exit.reason.unwrap_or_default())
     };
 
     let spec = LaunchSpec { resume: Some(manifest), ..to? };
     let mut job = Job::start(dir, &spec, shim, SCRIPT)?;
-    let init = job.until_running().context("the job was saved, and cannot go on here")?;
+    let init = job.until_running().context("the job was saved, and cannot continue here")?;
     let limit = Cgroups::detect(&Linux)?.memory_limit_of(&Linux, &spec.cgroup(), init);
     ensure!(limit == Some(MEMORY_MIB << 20), "the job was restored without its memory limit");
-    let exit = job.end_by(Act::Signal { signal: libc::SIGUSR1, to: Target::Script })?;
+    let exit = job.end_by(ShimCommand::Signal { signal: libc::SIGUSR1, to: Target::Script })?;
     ensure!(
         exit.code == 42,
         "the job was restored, and ended with {}:{} instead of continuing",
@@ -173,12 +173,12 @@ impl Job {
 
     /// Takes a checkpoint, after which it runs on.
     pub fn checkpoint(&mut self) -> Result<()> {
-        self.client.send(Act::Save)?;
+        self.client.send(ShimCommand::Save)?;
         while self.next_phase()?.is_some() {}
         Ok(())
     }
 
-    pub fn end_by(mut self, act: Act) -> Result<ExitRecord> {
+    pub fn end_by(mut self, act: ShimCommand) -> Result<ExitRecord> {
         self.client.send(act)?;
         loop {
             if let Some(Phase::Ended(exit)) = self.next_phase()? {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use gpun_core::gpu::Reading;
 use gpun_core::{JobId, MemoryMib};
-use gpun_node::shimlink::Act;
+use gpun_node::shimlink::ShimCommand;
 use serde::{Deserialize, Serialize};
 
 use super::account::{self, Used};
@@ -205,7 +205,7 @@ impl Monitor {
             // The job may end at any moment.
             let _ = write_json(&used_file(&dir), &so_far, false);
             let acts = match faults.against(given) {
-                Some(reason) => vec![Act::Evict { reason }],
+                Some(reason) => vec![ShimCommand::Evict { reason }],
                 None if is_idle => on_idle(spec, self.idle),
                 None => continue,
             };
@@ -246,18 +246,18 @@ fn reap(mut child: Child) {
     let _ = std::thread::Builder::new().spawn(move || child.wait());
 }
 
-fn on_idle(spec: &LaunchSpec, idle: Idle) -> Vec<Act> {
+fn on_idle(spec: &LaunchSpec, idle: Idle) -> Vec<ShimCommand> {
     let time =
         if idle.after_s < 120 { format!("{} s", idle.after_s) } else { format!("{} minutes", idle.after_s / 60) };
     let reason = format!("it has not used its GPUs for {time}");
     let then = if idle.ends { "it is ended" } else { "others may be waiting for them" };
     let text =
         notice::line(&format!("{}: *** JOB {} AT {{time}}: {reason}; {then} ***", spec.signature(), spec.job_id));
-    [Act::Notice { text }].into_iter().chain(idle.ends.then_some(Act::Fail { reason })).collect()
+    [ShimCommand::Notice { text }].into_iter().chain(idle.ends.then_some(ShimCommand::Fail { reason })).collect()
 }
 
 /// Waits for each answer: a supervisor does not read from one who has left.
-fn order(dir: &JobDir, acts: Vec<Act>) -> io::Result<()> {
+fn order(dir: &JobDir, acts: Vec<ShimCommand>) -> io::Result<()> {
     let mut client = ShimClient::connect(dir.path())?;
     client.set_timeout(Duration::from_secs(1))?;
     for act in acts {

@@ -95,7 +95,7 @@ impl Proofs {
             Some(Outcome::Failed(why) | Outcome::Unusable(why)) => {
                 Err(format!("`gpun doctor --gpu` has failed on its node: {why}"))
             }
-            Some(Outcome::Begun) => Err("`gpun doctor --gpu` has not come to its end on its node".to_owned()),
+            Some(Outcome::Begun) => Err("`gpun doctor --gpu` has not finished on its node".to_owned()),
             None => Err("`gpun doctor --gpu` has not passed on its node".to_owned()),
         }
     }

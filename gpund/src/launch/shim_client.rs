@@ -5,7 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
 
-use gpun_node::shimlink::{Act, Event, Request};
+use gpun_node::shimlink::{Event, Request, ShimCommand};
 
 /// Path to connect to, short enough for a socket address whatever the folder's length: keep `dir` open meanwhile.
 pub fn socket_path(dir: &std::fs::File) -> std::path::PathBuf {
@@ -36,7 +36,7 @@ impl ShimClient {
     }
 
     /// Sends a request and gives its number.
-    pub fn send(&mut self, act: Act) -> io::Result<u64> {
+    pub fn send(&mut self, act: ShimCommand) -> io::Result<u64> {
         self.seq += 1;
         let mut line = serde_json::to_vec(&Request { seq: self.seq, act })?;
         line.push(b'\n');

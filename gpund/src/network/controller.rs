@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use gpun_core::JobId;
-use gpun_core::checkpoint::TakenBack;
+use gpun_core::checkpoint::EvictionNotice;
 use gpun_core::node::Inventory;
 use gpun_proto::log::with_causes;
 use gpun_proto::pb::{self, FromNode, ToNode, from_node, to_node};
@@ -102,7 +102,7 @@ pub struct Link {
     /// What this node has.
     pub inventory: Inventory,
     /// Whether the machine's owner has it for himself. The controller hears of a change by a new stream.
-    pub taken_back: watch::Receiver<Option<TakenBack>>,
+    pub taken_back: watch::Receiver<Option<EvictionNotice>>,
     /// Its GPUs. A change of what is said of them takes a new stream too.
     pub gpus: Arc<Gpus>,
     /// Where its steps are reached over the network.

@@ -1,6 +1,6 @@
 //! The machine's owner: takes it back, and lends it again.
 //!
-//! What he said is on disk before anything is done about it, and needs no controller. Who he is the kernel says: root, or a member of
+//! The kernel says who calls. The owner is root, or a member of
 //! the group that `gpund.toml` names.
 
 use std::io;
@@ -32,7 +32,7 @@ pub async fn serve(listener: UnixListener, gate: Gate, owners: Option<String>, n
         let (owners, news) = (owners.clone(), news.clone());
         tokio::spawn(async move {
             if let Err(error) = talk(stream, owners.as_deref(), &news).await {
-                tracing::debug!(%error, "somebody spoke to the owner's socket in words that are none");
+                tracing::debug!(%error, "cannot read a request on the owner's socket");
             }
             drop(pass);
         });

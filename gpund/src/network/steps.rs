@@ -103,8 +103,8 @@ async fn hand_on(asked: impl Future<Output = io::Result<Option<StepRequest>>>, n
     match timeout(HELLO_WAIT, asked).await {
         Ok(Ok(Some(asked))) => drop(news.send(Event::Step(asked))),
         Ok(Ok(None)) => {}
-        Ok(Err(error)) => tracing::debug!(%error, "somebody asked for a step in words that are none"),
-        Err(_) => tracing::debug!("somebody connected for a step and said nothing"),
+        Ok(Err(error)) => tracing::debug!(%error, "cannot read a step request"),
+        Err(_) => tracing::debug!("a connection for a step sent no request"),
     }
 }
 
@@ -121,7 +121,7 @@ fn places_of(machine: IpAddr) -> u32 {
 async fn local(mut stream: UnixStream, pass: Pass) -> io::Result<Option<StepRequest>> {
     match first_frame::<ToStep>(&mut stream, HELLO_MAX_BYTES).await?.message {
         Some(to_step::Message::Hello(hello)) => asked(hello, stream, pass, None).map(Some),
-        _ => Err(io::Error::other("its first frame is no hello")),
+        _ => Err(io::Error::other("its first frame is not a hello")),
     }
 }
 
@@ -141,7 +141,7 @@ async fn challenge(stream: TcpStream, pass: Pass, desk: Option<Desk>) -> io::Res
             });
             Ok(None)
         }
-        _ => Err(io::Error::other("its first frame is no hello")),
+        _ => Err(io::Error::other("its first frame is not a hello")),
     }
 }
 

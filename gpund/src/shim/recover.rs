@@ -91,7 +91,7 @@ pub fn clean_orphan(sys: &dyn Sys, job_dir: &Path) -> Result<ExitRecord, CleanEr
 /// The end of an attempt of which only the folder's name is left.
 fn record_of_nothing(sys: &dyn Sys, job_dir: &Path) -> io::Result<ExitRecord> {
     let name = job_dir.file_name().and_then(|name| name.to_str()).and_then(Key::parse);
-    let key = name.ok_or_else(|| io::Error::other("it is no job's folder, and its launch.json is damaged"))?;
+    let key = name.ok_or_else(|| io::Error::other("it is not a job's folder, and its launch.json is damaged"))?;
     let reason = "the machine lost power, and the job's files with it".to_owned();
     Ok(ExitRecord::unstarted(key, ExitKind::NodeFailed, reason, sys.now_ms()))
 }

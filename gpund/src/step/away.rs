@@ -169,7 +169,7 @@ fn stand(files: &StepFiles, step: u32) -> io::Result<Option<StdStream>> {
         match answer.trim_end() {
             "stands" => return Ok(Some(reader.into_inner())),
             "" | AGAIN if begun.elapsed() < SETTLE_WAIT => thread::sleep(ASK_AGAIN),
-            "" => return Err(io::Error::other(format!("step {step} does not stand still"))),
+            "" => return Err(io::Error::other(format!("step {step} does not pause"))),
             why => return Err(io::Error::other(format!("step {step}: {why}"))),
         }
     }
@@ -220,7 +220,7 @@ pub fn start_again(dir: &JobDir, images: &Path) -> io::Result<()> {
             BufReader::new(stdout).read_line(&mut said)?;
         }
         if said.trim_end() != READY {
-            return Err(io::Error::other(format!("step {step} can't go on here: {}", said.trim_end())));
+            return Err(io::Error::other(format!("step {step} cannot continue here: {}", said.trim_end())));
         }
     }
     Ok(())

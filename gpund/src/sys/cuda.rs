@@ -237,7 +237,9 @@ impl Work<'_> {
 /// The 16 bytes of NVML's `GPU-01234567-89ab-...`.
 pub(crate) fn raw_uuid(text: &str) -> io::Result<[u8; 16]> {
     let digits = text.trim_start_matches("GPU-").trim_start_matches("MIG-").replace('-', "");
-    u128::from_str_radix(&digits, 16).map(u128::to_be_bytes).map_err(|_| io::Error::other(format!("{text} is no UUID")))
+    u128::from_str_radix(&digits, 16)
+        .map(u128::to_be_bytes)
+        .map_err(|_| io::Error::other(format!("{text} is not a UUID")))
 }
 
 /// The folder of the libcuda that this process has loaded, behind all links.

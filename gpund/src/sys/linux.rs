@@ -46,7 +46,11 @@ impl Sys for Linux {
         let open = || OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path);
         let file = if who.uid == 0 { open() } else { raw::as_user(who.uid, who.gid, &who.groups, open) }?;
         let kind = file.metadata()?.file_type();
-        if kind.is_file() || kind.is_dir() { Ok(file) } else { Err(io::Error::other("it is no file and no folder")) }
+        if kind.is_file() || kind.is_dir() {
+            Ok(file)
+        } else {
+            Err(io::Error::other("it is neither a file nor a folder"))
+        }
     }
 
     fn unnamed_file(&self, dir: &Path) -> io::Result<File> {

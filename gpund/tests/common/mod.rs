@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use gpun_node::phase::{ExitRecord, Phase, Running};
-use gpun_node::shimlink::{Act, Event, Target};
+use gpun_node::shimlink::{Event, ShimCommand, Target};
 use gpund::container::embed::install_init;
 use gpund::launch::folder::JobDir;
 use gpund::launch::shim_client::ShimClient;
@@ -180,7 +180,7 @@ impl Job {
     }
 
     pub fn signal(&mut self, signal: i32, to: Target) {
-        self.client.send(Act::Signal { signal, to }).unwrap();
+        self.client.send(ShimCommand::Signal { signal, to }).unwrap();
     }
 
     pub fn wait(mut self) -> ExitRecord {

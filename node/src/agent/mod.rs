@@ -1,6 +1,6 @@
-//! What to do on this node: what it shall have minus what it has.
+//! Compares what this node should run with what it runs, and decides what to do.
 //!
-//! [`step`] is pure: the daemon carries its acts out, records them with [`Held::done`], and asks again until there is
+//! [`step`] is pure: the daemon carries its acts out, records them with [`Held::record`], and asks again until there is
 //! nothing to do. It is level-triggered, so it never matters which message or restart came between. Time is the
 //! machine's boot clock in milliseconds: setting the machine's date ends no job.
 
@@ -104,9 +104,10 @@ impl From<EndCause> for Cause {
     }
 }
 
-/// What the last desired document said of an attempt; kept on disk, so that limits hold with no controller in reach.
+/// The controller's latest instructions for an attempt. Kept on disk, so that time limits are enforced while the controller is
+/// unreachable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wish {
+pub struct Instructions {
     /// Limit of the run time in seconds; none: unlimited.
     pub limit_s: Option<u64>,
     /// Why it shall end.
@@ -139,7 +140,7 @@ pub struct Wish {
 /// GPUs of a job that are looked at: no machine has more.
 const GPUS_MAX: usize = 1024;
 
-impl Wish {
+impl Instructions {
     /// What the document says of that job.
     pub fn of(job: &DesiredJob, desired: &Desired) -> Self {
         Self {
@@ -157,7 +158,7 @@ impl Wish {
     }
 }
 
-impl Default for Wish {
+impl Default for Instructions {
     fn default() -> Self {
         Self {
             limit_s: TimeLimit::Infinite.seconds(),
@@ -174,16 +175,16 @@ impl Default for Wish {
     }
 }
 
-/// What the machine's owner wants of the jobs here.
+/// How jobs are removed when the machine's owner takes it back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Leave {
-    /// They go, and their work is saved first; that may take this long.
+pub enum Eviction {
+    /// They are saved first, which may take this long.
     Saved {
         /// In seconds.
         within_s: u64,
     },
-    /// They go at once.
+    /// They are killed at once.
     Killed,
 }
 
@@ -198,9 +199,9 @@ pub struct Warning {
     pub batch_only: bool,
 }
 
-/// What the agent has done to an attempt; kept on disk before it is done, so that a restart repeats no signal.
+/// The signals and commands that the agent has sent to an attempt. Kept on disk before they are sent, so that a restart repeats no signal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Done {
+pub struct Sent {
     /// When SIGTERM was sent.
     pub term_ms: Option<u64>,
     /// When SIGKILL was last sent.
@@ -229,7 +230,7 @@ pub struct Done {
     /// When a checkpoint was last begun.
     #[serde(default)]
     pub saved_ms: Option<u64>,
-    /// See [`Wish::saves`].
+    /// See [`Instructions::saves`].
     #[serde(default)]
     pub saves: u32,
     /// It could not be saved to return.
@@ -243,48 +244,48 @@ pub struct Held {
     /// How far it is.
     pub stage: Stage,
     /// What was last asked for.
-    pub wish: Wish,
+    pub wish: Instructions,
     /// The warning that was asked for.
     pub warning: Option<Warning>,
     /// What was done.
-    pub done: Done,
+    pub done: Sent,
 }
 
 impl Held {
     /// An attempt whose launch has just come.
-    pub fn ready(wish: Wish, warning: Option<Warning>) -> Self {
-        Self { stage: Stage::Ready, wish, warning, done: Done::default() }
+    pub fn ready(wish: Instructions, warning: Option<Warning>) -> Self {
+        Self { stage: Stage::Ready, wish, warning, done: Sent::default() }
     }
 
     /// Records that an act on this attempt is about to be carried out.
-    pub fn done(&mut self, act: &Act, now_ms: u64) {
+    pub fn record(&mut self, act: &AgentAction, now_ms: u64) {
         match *act {
-            Act::Launch(_) => self.stage = Stage::Creating,
-            Act::Signal { number, .. } => self.done.signals = self.done.signals.max(number),
-            Act::Warn { .. } => self.done.warned_ms = Some(now_ms),
-            Act::Freeze { on, .. } => {
+            AgentAction::Launch(_) => self.stage = Stage::Creating,
+            AgentAction::Signal { number, .. } => self.done.signals = self.done.signals.max(number),
+            AgentAction::Warn { .. } => self.done.warned_ms = Some(now_ms),
+            AgentAction::Freeze { on, .. } => {
                 self.done.frozen = on;
                 let since_ms = self.done.cut_off_ms.take();
                 self.done.was_cut_off_ms += since_ms.map_or(0, |since_ms| now_ms.saturating_sub(since_ms));
                 self.done.cut_off_ms = (on && !self.wish.suspended).then_some(now_ms);
             }
-            Act::Release { within_s, .. } => {
+            AgentAction::Release { within_s, .. } => {
                 (self.done.released_ms, self.done.unsaved) = (Some(now_ms), within_s == 0);
             }
             // Its supervisor lets it go on, whatever it did before.
-            Act::Stay(_) => {
+            AgentAction::Stay(_) => {
                 (self.done.released_ms, self.done.stays, self.done.frozen) = (None, self.wish.returns, false);
             }
-            Act::Save(_) => (self.done.saved_ms, self.done.saves) = (Some(now_ms), self.wish.saves),
-            Act::Term { cause, .. } => {
+            AgentAction::Save(_) => (self.done.saved_ms, self.done.saves) = (Some(now_ms), self.wish.saves),
+            AgentAction::Term { cause, .. } => {
                 self.done.term_ms = Some(now_ms);
                 self.done.cause.get_or_insert(cause);
             }
-            Act::Kill { cause, .. } => {
+            AgentAction::Kill { cause, .. } => {
                 self.done.kill_ms = Some(now_ms);
                 self.done.cause.get_or_insert(cause);
             }
-            Act::Forget(_) => {}
+            AgentAction::Forget(_) => {}
         }
     }
 
@@ -305,7 +306,7 @@ pub struct View {
     /// How many launches may be in the making at once.
     pub launches_max: usize,
     /// The machine's owner wants the jobs to go.
-    pub leave: Option<Leave>,
+    pub leave: Option<Eviction>,
     /// Only those with one of these GPUs; empty: all.
     pub leave_gpus: BTreeSet<u32>,
     /// When the last thing was said that a controller answered.
@@ -325,7 +326,7 @@ impl View {
     }
 
     /// What the machine's owner wants of an attempt.
-    fn leave_of(&self, wish: &Wish) -> Option<Leave> {
+    fn leave_of(&self, wish: &Instructions) -> Option<Eviction> {
         self.leave.filter(|_| self.leave_gpus.is_empty() || !self.leave_gpus.is_disjoint(&wish.gpus))
     }
 
@@ -338,7 +339,7 @@ impl View {
 
 /// One thing to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Act {
+pub enum AgentAction {
     /// Start the supervisor.
     Launch(Key),
     /// Send an ordered signal.
@@ -399,7 +400,7 @@ pub enum Act {
     Forget(Key),
 }
 
-impl Act {
+impl AgentAction {
     /// The attempt that it is about.
     pub fn key(&self) -> Key {
         match *self {
@@ -418,7 +419,7 @@ impl Act {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Step {
     /// To do, in this order.
-    pub acts: Vec<Act>,
+    pub acts: Vec<AgentAction>,
     /// When to ask again, by the boot clock, if nothing happens before.
     pub wake_ms: Option<u64>,
 }
@@ -474,7 +475,7 @@ pub fn step(desired: Option<&Desired>, view: &View, now_ms: u64) -> Step {
             (Some(_), None) => Want::Nothing,
         };
         let wish = match (want, desired) {
-            (Want::This(job), Some(desired)) => Wish::of(job, desired),
+            (Want::This(job), Some(desired)) => Instructions::of(job, desired),
             _ => held.wish.clone(),
         };
         // From then on the controller may start the job elsewhere, and of two runs only one may live.
@@ -484,7 +485,7 @@ pub fn step(desired: Option<&Desired>, view: &View, now_ms: u64) -> Step {
         let leaves = view.leave_of(&wish).filter(|_| !matches!(want, Want::Nothing));
         let left = leaves.is_some_and(|leave| leaving(&mut step, key, held, leave, (&wish, cut_off), now_ms));
         if !left && !returning(&mut step, key, held, &wish, now_ms) {
-            one(&mut step, key, held, want, (&wish, cut_off), now_ms);
+            advance(&mut step, key, held, want, (&wish, cut_off), now_ms);
         }
     }
     for (&key, job) in wanted.iter().filter(|(key, _)| !view.held.contains_key(key) && !view.is_past(**key)) {
@@ -498,25 +499,32 @@ pub fn step(desired: Option<&Desired>, view: &View, now_ms: u64) -> Step {
 const RELEASE_PATIENCE_S: u64 = 5;
 
 /// Lets an attempt go because the machine's owner wants it back. False: it has ended, or nothing is known of it yet.
-fn leaving(step: &mut Step, key: Key, held: &Held, leave: Leave, (wish, cut_off): (&Wish, bool), now_ms: u64) -> bool {
+fn leaving(
+    step: &mut Step,
+    key: Key,
+    held: &Held,
+    leave: Eviction,
+    (wish, cut_off): (&Instructions, bool),
+    now_ms: u64,
+) -> bool {
     let cause = wish.end.or(held.done.cause).unwrap_or(Cause::Released);
     match (held.stage, leave, held.done.released_ms) {
         (Stage::Ended { .. } | Stage::Found, ..) => return false,
-        (Stage::Ready, ..) => step.acts.push(Act::Kill { key, cause }),
+        (Stage::Ready, ..) => step.acts.push(AgentAction::Kill { key, cause }),
         // Another node may have it by now: nobody would take what is saved here.
         (Stage::Running { .. }, ..) if cut_off => kill(step, key, held, cause, now_ms),
-        (Stage::Running { .. }, Leave::Saved { within_s }, None)
+        (Stage::Running { .. }, Eviction::Saved { within_s }, None)
             if wish.end.is_none() && held.done.kill_ms.is_none() =>
         {
             let within_s = if wish.by_itself { 0 } else { within_s };
-            step.acts.push(Act::Release { key, within_s });
+            step.acts.push(AgentAction::Release { key, within_s });
         }
-        (Stage::Running { .. }, Leave::Saved { within_s }, Some(since_ms))
+        (Stage::Running { .. }, Eviction::Saved { within_s }, Some(since_ms))
             if wish.end.is_none() && held.done.unsaved =>
         {
             farewell(step, key, held, wish, (since_ms, within_s), now_ms);
         }
-        (Stage::Running { .. }, Leave::Saved { within_s }, Some(since_ms)) if wish.end.is_none() => {
+        (Stage::Running { .. }, Eviction::Saved { within_s }, Some(since_ms)) if wish.end.is_none() => {
             if step.due(after(since_ms, within_s.saturating_add(RELEASE_PATIENCE_S)), now_ms) {
                 kill(step, key, held, cause, now_ms);
             }
@@ -531,17 +539,17 @@ fn leaving(step: &mut Step, key: Key, held: &Held, leave: Leave, (wish, cut_off)
 const RETURN_S: u64 = 120;
 
 /// Saves an attempt and ends it, so that it can return to where it came from. It is tried once, and nothing is lost if it fails.
-fn returning(step: &mut Step, key: Key, held: &Held, wish: &Wish, now_ms: u64) -> bool {
+fn returning(step: &mut Step, key: Key, held: &Held, wish: &Instructions, now_ms: u64) -> bool {
     let is_asked = wish.returns && !held.done.stays && !wish.by_itself && !wish.suspended && wish.end.is_none();
     let is_ending = held.done.kill_ms.is_some() || held.done.term_ms.is_some();
     if !is_asked || is_ending || !matches!(held.stage, Stage::Running { .. }) {
         return false;
     }
     match held.done.released_ms {
-        None => step.acts.push(Act::Release { key, within_s: RETURN_S }),
+        None => step.acts.push(AgentAction::Release { key, within_s: RETURN_S }),
         Some(since_ms) => {
             if held.done.unsaved || step.due(after(since_ms, RETURN_S + RELEASE_PATIENCE_S), now_ms) {
-                step.acts.push(Act::Stay(key));
+                step.acts.push(AgentAction::Stay(key));
             }
         }
     }
@@ -550,7 +558,14 @@ fn returning(step: &mut Step, key: Key, held: &Held, wish: &Wish, now_ms: u64) -
 
 /// Ends a job that cannot be saved, so that it can save itself: its own warning first, as before its time limit, then SIGTERM. It will
 /// start again elsewhere. All of that within what the owner allows.
-fn farewell(step: &mut Step, key: Key, held: &Held, wish: &Wish, (since_ms, within_s): (u64, u64), now_ms: u64) {
+fn farewell(
+    step: &mut Step,
+    key: Key,
+    held: &Held,
+    wish: &Instructions,
+    (since_ms, within_s): (u64, u64),
+    now_ms: u64,
+) {
     let end_ms = after(since_ms, within_s);
     if held.done.kill_ms.is_some() {
         return kill(step, key, held, Cause::Released, now_ms);
@@ -564,21 +579,28 @@ fn farewell(step: &mut Step, key: Key, held: &Held, wish: &Wish, (since_ms, with
     if let Some(warning) = held.warning {
         if held.done.warned_ms.is_none_or(|warned_ms| warned_ms < since_ms) {
             let scope = if warning.batch_only { SignalScope::Batch } else { SignalScope::Steps };
-            return step.acts.push(Act::Warn { key, signal: warning.signal, scope });
+            return step.acts.push(AgentAction::Warn { key, signal: warning.signal, scope });
         }
         let last_words_ms = wish.kill_wait_s.min(within_s / 2).saturating_mul(1000);
         if !step.due(end_ms.saturating_sub(last_words_ms), now_ms) {
             return;
         }
     }
-    step.acts.push(Act::Term { key, cause: Cause::Released });
+    step.acts.push(AgentAction::Term { key, cause: Cause::Released });
 }
 
-fn one(step: &mut Step, key: Key, held: &Held, want: Want<'_>, (wish, cut_off): (&Wish, bool), now_ms: u64) {
+fn advance(
+    step: &mut Step,
+    key: Key,
+    held: &Held,
+    want: Want<'_>,
+    (wish, cut_off): (&Instructions, bool),
+    now_ms: u64,
+) {
     match held.stage {
         Stage::Ready => match (want, wish.end) {
-            (Want::Nothing, _) => step.acts.push(Act::Forget(key)),
-            (_, Some(cause)) => step.acts.push(Act::Kill { key, cause }),
+            (Want::Nothing, _) => step.acts.push(AgentAction::Forget(key)),
+            (_, Some(cause)) => step.acts.push(AgentAction::Kill { key, cause }),
             _ => {}
         },
         Stage::Creating => match (want, wish.end) {
@@ -597,7 +619,7 @@ fn one(step: &mut Step, key: Key, held: &Held, want: Want<'_>, (wish, cut_off): 
         },
         Stage::Ended { settled } => {
             if settled && matches!(want, Want::Nothing) {
-                step.acts.push(Act::Forget(key));
+                step.acts.push(AgentAction::Forget(key));
             }
         }
     }
@@ -606,7 +628,7 @@ fn one(step: &mut Step, key: Key, held: &Held, want: Want<'_>, (wish, cut_off): 
 fn signals(step: &mut Step, key: Key, held: &Held, job: &DesiredJob) {
     let mut orders: Vec<_> = job.signals.iter().filter(|order| order.number > held.done.signals).collect();
     orders.sort_by_key(|order| order.number);
-    step.acts.extend(orders.into_iter().map(|order| Act::Signal {
+    step.acts.extend(orders.into_iter().map(|order| AgentAction::Signal {
         key,
         number: order.number,
         signal: order.signal,
@@ -615,18 +637,18 @@ fn signals(step: &mut Step, key: Key, held: &Held, job: &DesiredJob) {
     }));
 }
 
-fn running(step: &mut Step, key: Key, held: &Held, (wish, cut_off): (&Wish, bool), since_ms: u64, now_ms: u64) {
+fn running(step: &mut Step, key: Key, held: &Held, (wish, cut_off): (&Instructions, bool), since_ms: u64, now_ms: u64) {
     if held.done.released_ms.is_some() {
         // What is being saved stands still, as it has to while nobody answers.
         if !cut_off || held.done.unsaved {
-            step.acts.push(Act::Stay(key));
+            step.acts.push(AgentAction::Stay(key));
         }
         return;
     }
     // What is to end has to go on first: a stopped process can't end itself.
     let frozen = (wish.suspended && wish.end.is_none()) || cut_off;
     if held.done.frozen != frozen && held.done.kill_ms.is_none() {
-        step.acts.push(Act::Freeze { key, on: frozen });
+        step.acts.push(AgentAction::Freeze { key, on: frozen });
     }
     if cut_off {
         return;
@@ -642,41 +664,41 @@ fn running(step: &mut Step, key: Key, held: &Held, (wish, cut_off): (&Wish, bool
         return kill(step, key, held, held.done.cause.unwrap_or(Cause::Unwanted), now_ms);
     }
     if let Some(cause) = wish.end {
-        return step.acts.push(Act::Term { key, cause });
+        return step.acts.push(AgentAction::Term { key, cause });
     }
     let last_ms = held.done.saved_ms.unwrap_or(since_ms).max(since_ms);
     let is_due = wish.save_every_s > 0 && step.due(after(last_ms, wish.save_every_s), now_ms);
     if !frozen && !wish.by_itself && (is_due || wish.saves > held.done.saves) {
-        step.acts.push(Act::Save(key));
+        step.acts.push(AgentAction::Save(key));
     }
     let Some(limit_s) = wish.limit_s else { return };
     let end_ms = after(since_ms, limit_s).saturating_add(held.done.was_cut_off_ms);
     if step.due(end_ms, now_ms) {
-        return step.acts.push(Act::Term { key, cause: Cause::TimeLimit });
+        return step.acts.push(AgentAction::Term { key, cause: Cause::TimeLimit });
     }
     let Some(warning) = held.warning else { return };
     // A limit that was raised after the warning is warned of again.
     let due_ms = end_ms.saturating_sub(u64::from(warning.before_s) * 1000).max(since_ms);
     if held.done.warned_ms.is_none_or(|warned_ms| warned_ms < due_ms) && step.due(due_ms, now_ms) {
         let scope = if warning.batch_only { SignalScope::Batch } else { SignalScope::Steps };
-        step.acts.push(Act::Warn { key, signal: warning.signal, scope });
+        step.acts.push(AgentAction::Warn { key, signal: warning.signal, scope });
     }
 }
 
 fn kill(step: &mut Step, key: Key, held: &Held, cause: Cause, now_ms: u64) {
     let due_ms = held.done.kill_ms.map_or(now_ms, |sent_ms| sent_ms.saturating_add(KILL_AGAIN_MS));
     if step.due(due_ms, now_ms) {
-        step.acts.push(Act::Kill { key, cause });
+        step.acts.push(AgentAction::Kill { key, cause });
     }
 }
 
 fn missing(step: &mut Step, key: Key, job: &DesiredJob, view: &View, now_ms: u64) {
     if let Some(order) = job.end {
-        return step.acts.push(Act::Kill { key, cause: order.cause.into() });
+        return step.acts.push(AgentAction::Kill { key, cause: order.cause.into() });
     }
     let Some(since_ms) = view.missing.get(&key) else { return };
     if step.due(since_ms.saturating_add(MISSING_MS), now_ms) {
-        step.acts.push(Act::Kill { key, cause: Cause::Missing });
+        step.acts.push(AgentAction::Kill { key, cause: Cause::Missing });
     }
 }
 
@@ -696,7 +718,7 @@ fn launches(step: &mut Step, wanted: &BTreeMap<Key, &DesiredJob>, view: &View) {
             && view.launch_free(**key)
     });
     let free = view.launches_max.saturating_sub(making);
-    step.acts.extend(ready.take(free).map(|(key, _)| Act::Launch(*key)));
+    step.acts.extend(ready.take(free).map(|(key, _)| AgentAction::Launch(*key)));
 }
 
 fn after(start_ms: u64, seconds: u64) -> u64 {

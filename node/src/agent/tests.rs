@@ -40,7 +40,7 @@ fn limited(seconds: u64, job: DesiredJob) -> DesiredJob {
 }
 
 fn at(stage: Stage) -> Held {
-    Held { stage, wish: Wish::default(), warning: None, done: Done::default() }
+    Held { stage, wish: Instructions::default(), warning: None, done: Sent::default() }
 }
 
 fn view(held: impl IntoIterator<Item = (Key, Held)>) -> View {
@@ -51,26 +51,26 @@ fn view(held: impl IntoIterator<Item = (Key, Held)>) -> View {
 const NOW_MS: u64 = 100_000;
 const RUNNING: Stage = Stage::Running { since_ms: 10_000 };
 
-fn check(what: &str, desired: Option<Vec<DesiredJob>>, view: &View, acts: &[Act], wake_ms: Option<u64>) {
+fn check(what: &str, desired: Option<Vec<DesiredJob>>, view: &View, acts: &[AgentAction], wake_ms: Option<u64>) {
     let step = step(desired.map(document).as_ref(), view, NOW_MS);
     assert_eq!((step.acts.as_slice(), step.wake_ms), (acts, wake_ms), "{what}");
 }
 
-fn check_one(what: &str, desired: Option<Vec<DesiredJob>>, held: Held, acts: &[Act], wake_ms: Option<u64>) {
+fn check_one(what: &str, desired: Option<Vec<DesiredJob>>, held: Held, acts: &[AgentAction], wake_ms: Option<u64>) {
     check(what, desired, &view([(KEY, held)]), acts, wake_ms);
 }
 
 #[test]
 fn what_is_wanted_is_started_and_what_is_not_is_killed_and_forgotten() {
-    let kill = |cause| Act::Kill { key: KEY, cause };
+    let kill = |cause| AgentAction::Kill { key: KEY, cause };
     let (ready, creating, running) = (at(Stage::Ready), at(Stage::Creating), at(RUNNING));
     let found = at(Stage::Found);
     let (ended, settled) = (at(Stage::Ended { settled: false }), at(Stage::Ended { settled: true }));
-    type Row<'a> = (&'a str, Option<Vec<DesiredJob>>, &'a Held, &'a [Act]);
+    type Row<'a> = (&'a str, Option<Vec<DesiredJob>>, &'a Held, &'a [AgentAction]);
     let rows: &[Row<'_>] = &[
         ("ready, no word", None, &ready, &[]),
-        ("ready, wanted", Some(vec![job(KEY)]), &ready, &[Act::Launch(KEY)]),
-        ("ready, not wanted", Some(vec![]), &ready, &[Act::Forget(KEY)]),
+        ("ready, wanted", Some(vec![job(KEY)]), &ready, &[AgentAction::Launch(KEY)]),
+        ("ready, not wanted", Some(vec![]), &ready, &[AgentAction::Forget(KEY)]),
         ("ready, to end", Some(vec![cancel(job(KEY))]), &ready, &[kill(Cause::Cancelled)]),
         ("creating, no word", None, &creating, &[]),
         ("creating, wanted", Some(vec![job(KEY)]), &creating, &[]),
@@ -81,19 +81,24 @@ fn what_is_wanted_is_started_and_what_is_not_is_killed_and_forgotten() {
         ("running, no word", None, &running, &[]),
         ("running, wanted", Some(vec![job(KEY)]), &running, &[]),
         ("running, not wanted", Some(vec![]), &running, &[kill(Cause::Unwanted)]),
-        ("running, to end", Some(vec![cancel(job(KEY))]), &running, &[Act::Term { key: KEY, cause: Cause::Cancelled }]),
+        (
+            "running, to end",
+            Some(vec![cancel(job(KEY))]),
+            &running,
+            &[AgentAction::Term { key: KEY, cause: Cause::Cancelled }],
+        ),
         (
             "running, to requeue",
             Some(vec![requeue(job(KEY))]),
             &running,
-            &[Act::Term { key: KEY, cause: Cause::Requeued }],
+            &[AgentAction::Term { key: KEY, cause: Cause::Requeued }],
         ),
         ("ended, no word", None, &ended, &[]),
         ("ended, wanted", Some(vec![job(KEY)]), &ended, &[]),
         ("ended, not wanted, not told", Some(vec![]), &ended, &[]),
         ("ended, told, no word", None, &settled, &[]),
         ("ended, told, still wanted", Some(vec![cancel(job(KEY))]), &settled, &[]),
-        ("ended, told, not wanted", Some(vec![]), &settled, &[Act::Forget(KEY)]),
+        ("ended, told, not wanted", Some(vec![]), &settled, &[AgentAction::Forget(KEY)]),
     ];
     for (what, desired, held, acts) in rows {
         check_one(what, desired.clone(), (*held).clone(), acts, None);
@@ -107,14 +112,14 @@ fn another_attempt_of_the_job_is_another_thing() {
         "the old one goes first",
         Some(vec![job(new)]),
         &view([(old, at(RUNNING)), (new, at(Stage::Ready))]),
-        &[Act::Kill { key: old, cause: Cause::Unwanted }],
+        &[AgentAction::Kill { key: old, cause: Cause::Unwanted }],
         None,
     );
     check(
         "then the new one starts, though the old one is still to be told",
         Some(vec![job(new)]),
         &view([(old, at(Stage::Ended { settled: false })), (new, at(Stage::Ready))]),
-        &[Act::Launch(new)],
+        &[AgentAction::Launch(new)],
         None,
     );
     let mut past = view([(old, at(Stage::Ready))]);
@@ -128,24 +133,30 @@ fn another_attempt_of_the_job_is_another_thing() {
 fn nothing_starts_on_the_devices_of_what_is_still_ending() {
     let (old, new) = (Key::new(7, 1), Key::new(8, 1));
     let wanted = || Some(vec![job(new)]);
-    let kill = Act::Kill { key: old, cause: Cause::Unwanted };
+    let kill = AgentAction::Kill { key: old, cause: Cause::Unwanted };
     // how far the one is that is not wanted → what is done
-    let rows: [(&str, Held, &[Act], Option<u64>); 5] = [
+    let rows: [(&str, Held, &[AgentAction], Option<u64>); 5] = [
         ("it runs", at(RUNNING), &[kill], None),
         ("it is being made", at(Stage::Creating), &[kill], None),
         ("it is being killed", killed(at(RUNNING)), &[], Some(NOW_MS + KILL_AGAIN_MS)),
         ("how far it is has to be told", at(Stage::Found), &[], None),
-        ("it is gone", at(Stage::Ended { settled: false }), &[Act::Launch(new)], None),
+        ("it is gone", at(Stage::Ended { settled: false }), &[AgentAction::Launch(new)], None),
     ];
     for (what, held, acts, wake_ms) in rows {
         check(what, wanted(), &view([(old, held), (new, at(Stage::Ready))]), acts, wake_ms);
     }
     let both = Some(vec![job(old), job(new)]);
-    check("it is wanted", both, &view([(old, at(RUNNING)), (new, at(Stage::Ready))]), &[Act::Launch(new)], None);
+    check(
+        "it is wanted",
+        both,
+        &view([(old, at(RUNNING)), (new, at(Stage::Ready))]),
+        &[AgentAction::Launch(new)],
+        None,
+    );
 }
 
 fn killed(held: Held) -> Held {
-    Held { done: Done { kill_ms: Some(NOW_MS), ..Done::default() }, ..held }
+    Held { done: Sent { kill_ms: Some(NOW_MS), ..Sent::default() }, ..held }
 }
 
 #[test]
@@ -153,21 +164,22 @@ fn launches_in_the_making_are_bounded() {
     let keys: Vec<Key> = (1..=4).map(|n| Key::new(n, 1)).collect();
     let all = || Some(keys.iter().map(|key| job(*key)).collect::<Vec<_>>());
     let mut held = view(keys.iter().map(|key| (*key, at(Stage::Ready))));
-    check("two at once", all(), &held, &[Act::Launch(keys[0]), Act::Launch(keys[1])], None);
+    check("two at once", all(), &held, &[AgentAction::Launch(keys[0]), AgentAction::Launch(keys[1])], None);
     held.held.insert(keys[0], at(RUNNING));
     held.held.insert(keys[1], at(Stage::Creating));
-    check("one more when one runs", all(), &held, &[Act::Launch(keys[2])], None);
+    check("one more when one runs", all(), &held, &[AgentAction::Launch(keys[2])], None);
     held.held.insert(keys[2], at(Stage::Creating));
     check("none more", all(), &held, &[], None);
 }
 
 #[test]
 fn limits_hold_with_or_without_a_controller() {
-    let term = |cause| Act::Term { key: KEY, cause };
-    let kill = |cause| Act::Kill { key: KEY, cause };
-    let wished = |limit_s| Held { wish: Wish { limit_s: Some(limit_s), ..Wish::default() }, ..at(RUNNING) };
+    let term = |cause| AgentAction::Term { key: KEY, cause };
+    let kill = |cause| AgentAction::Kill { key: KEY, cause };
+    let wished =
+        |limit_s| Held { wish: Instructions { limit_s: Some(limit_s), ..Instructions::default() }, ..at(RUNNING) };
     let sent = |term_s: u64, cause| Held {
-        done: Done { term_ms: Some(term_s * 1000), cause: Some(cause), ..Done::default() },
+        done: Sent { term_ms: Some(term_s * 1000), cause: Some(cause), ..Sent::default() },
         ..at(RUNNING)
     };
     let limited_row = |seconds| Some(vec![limited(seconds, job(KEY))]);
@@ -189,11 +201,11 @@ fn limits_hold_with_or_without_a_controller() {
     check_one("cancelled long ago", Some(vec![cancel(job(KEY))]), sent(80, Cause::Cancelled), &[], Some(110_000));
     check_one("raised too late", limited_row(500), sent(70, Cause::TimeLimit), &[kill(Cause::TimeLimit)], None);
     let killed = |kill_s: u64| Held {
-        done: Done {
+        done: Sent {
             term_ms: Some(1000),
             kill_ms: Some(kill_s * 1000),
             cause: Some(Cause::TimeLimit),
-            ..Done::default()
+            ..Sent::default()
         },
         ..at(RUNNING)
     };
@@ -210,10 +222,10 @@ fn the_warning_comes_once_and_exactly_before_the_limit() {
     let warning = |before_s, batch_only| Some(Warning { signal: 10, before_s, batch_only });
     let held = |before_s, warned_s: Option<u64>| Held {
         warning: warning(before_s, true),
-        done: Done { warned_ms: warned_s.map(|s| s * 1000), ..Done::default() },
+        done: Sent { warned_ms: warned_s.map(|s| s * 1000), ..Sent::default() },
         ..at(RUNNING)
     };
-    let warn = |scope| Act::Warn { key: KEY, signal: 10, scope };
+    let warn = |scope| AgentAction::Warn { key: KEY, signal: 10, scope };
     let row = |limit_s| Some(vec![limited(limit_s, job(KEY))]);
     check_one("not yet", row(101), held(10, None), &[], Some(101_000));
     check_one("now", row(100), held(10, None), &[warn(SignalScope::Batch)], Some(110_000));
@@ -230,12 +242,12 @@ fn the_warning_comes_once_and_exactly_before_the_limit() {
 #[test]
 fn each_signal_is_sent_once_and_in_order() {
     let order = |number, scope| SignalOrder { number, signal: 10 + number as i32, scope, step: None };
-    let act = |number, scope| Act::Signal { key: KEY, number, signal: 10 + number as i32, scope, step: None };
+    let act = |number, scope| AgentAction::Signal { key: KEY, number, signal: 10 + number as i32, scope, step: None };
     let asked = || {
         let signals = vec![order(3, SignalScope::All), order(1, SignalScope::Batch), order(2, SignalScope::Steps)];
         Some(vec![DesiredJob { signals, ..job(KEY) }])
     };
-    let had = |signals| Held { done: Done { signals, ..Done::default() }, ..at(RUNNING) };
+    let had = |signals| Held { done: Sent { signals, ..Sent::default() }, ..at(RUNNING) };
     let all = [act(1, SignalScope::Batch), act(2, SignalScope::Steps), act(3, SignalScope::All)];
     check_one("all", asked(), had(0), &all, None);
     check_one("the rest", asked(), had(2), &all[2..], None);
@@ -246,8 +258,8 @@ fn each_signal_is_sent_once_and_in_order() {
 #[test]
 fn a_suspended_attempt_is_stopped_once_and_goes_on_before_it_ends() {
     let stopped = || Some(vec![DesiredJob { suspended: true, ..job(KEY) }]);
-    let frozen = || Held { done: Done { frozen: true, ..Done::default() }, ..at(RUNNING) };
-    let freeze = |on| Act::Freeze { key: KEY, on };
+    let frozen = || Held { done: Sent { frozen: true, ..Sent::default() }, ..at(RUNNING) };
+    let freeze = |on| AgentAction::Freeze { key: KEY, on };
     check_one("stopped", stopped(), at(RUNNING), &[freeze(true)], None);
     check_one("once", stopped(), frozen(), &[], None);
     check_one("not before it runs", stopped(), at(Stage::Creating), &[], None);
@@ -257,10 +269,10 @@ fn a_suspended_attempt_is_stopped_once_and_goes_on_before_it_ends() {
         "goes on to end",
         ending,
         frozen(),
-        &[freeze(false), Act::Term { key: KEY, cause: Cause::Cancelled }],
+        &[freeze(false), AgentAction::Term { key: KEY, cause: Cause::Cancelled }],
         None,
     );
-    let wished = Held { wish: Wish { suspended: true, ..Wish::default() }, ..frozen() };
+    let wished = Held { wish: Instructions { suspended: true, ..Instructions::default() }, ..frozen() };
     check_one("no controller in reach: it stays so", None, wished, &[], None);
 }
 
@@ -272,13 +284,13 @@ fn an_attempt_whose_launch_never_comes_is_given_up() {
         "to end: at once",
         Some(vec![cancel(job(KEY))]),
         &empty,
-        &[Act::Kill { key: KEY, cause: Cause::Cancelled }],
+        &[AgentAction::Kill { key: KEY, cause: Cause::Cancelled }],
         None,
     );
     empty.missing.insert(KEY, NOW_MS - MISSING_MS + 1);
     check("not yet", Some(vec![job(KEY)]), &empty, &[], Some(NOW_MS + 1));
     empty.missing.insert(KEY, NOW_MS - MISSING_MS);
-    check("long enough", Some(vec![job(KEY)]), &empty, &[Act::Kill { key: KEY, cause: Cause::Missing }], None);
+    check("long enough", Some(vec![job(KEY)]), &empty, &[AgentAction::Kill { key: KEY, cause: Cause::Missing }], None);
 }
 
 #[test]
@@ -384,7 +396,7 @@ impl Model {
         let desired = document(jobs.into_values().collect());
         for wished in &desired.jobs {
             let key = Key::of(wished);
-            let wish = Wish::of(wished, &desired);
+            let wish = Instructions::of(wished, &desired);
             if !self.view.is_past(key) {
                 self.view.held.entry(key).or_insert_with(|| Held::ready(wish.clone(), None));
             }
@@ -413,10 +425,10 @@ impl Model {
         panic!("no end of acts");
     }
 
-    fn carry_out(&mut self, act: &Act) {
+    fn carry_out(&mut self, act: &AgentAction) {
         let key = act.key();
         match act {
-            Act::Launch(_) => {
+            AgentAction::Launch(_) => {
                 let newest = self.launched.iter().filter(|have| have.job == key.job).map(|have| have.attempt).max();
                 assert!(newest.is_none_or(|newest| newest < key.attempt), "{key} after attempt {newest:?}");
                 assert!(
@@ -425,7 +437,7 @@ impl Model {
                 );
                 self.launched.push(key);
             }
-            Act::Term { .. } => {
+            AgentAction::Term { .. } => {
                 let terms = self.terms.entry(key).or_default();
                 *terms += 1;
                 assert_eq!(*terms, 1, "a second TERM for {key}");
@@ -433,16 +445,16 @@ impl Model {
             _ => {}
         }
         if let Some(held) = self.view.held.get_mut(&key) {
-            held.done(act, self.now_ms);
+            held.record(act, self.now_ms);
         }
         match act {
-            Act::Launch(_) => self.view.mark_past(key),
-            Act::Kill { .. } => {
+            AgentAction::Launch(_) => self.view.mark_past(key),
+            AgentAction::Kill { .. } => {
                 self.view.mark_past(key);
                 let held = self.view.held.entry(key).or_insert_with(|| at(Stage::Ready));
                 held.stage = Stage::Ended { settled: false };
             }
-            Act::Forget(_) => drop(self.view.held.remove(&key)),
+            AgentAction::Forget(_) => drop(self.view.held.remove(&key)),
             _ => {}
         }
     }
@@ -474,8 +486,8 @@ proptest! {
 
 #[test]
 fn when_the_owner_wants_his_machine_each_job_leaves_as_it_can() {
-    let (saved, killed) = (Some(Leave::Saved { within_s: 60 }), Some(Leave::Killed));
-    let done = |change: fn(&mut Done)| {
+    let (saved, killed) = (Some(Eviction::Saved { within_s: 60 }), Some(Eviction::Killed));
+    let done = |change: fn(&mut Sent)| {
         let mut held = at(RUNNING);
         // It was told 10 s ago.
         held.done.released_ms = Some(90_000);
@@ -483,11 +495,11 @@ fn when_the_owner_wants_his_machine_each_job_leaves_as_it_can() {
         held
     };
     let warned = |held: Held| Held { warning: Some(Warning { signal: 10, before_s: 60, batch_only: true }), ..held };
-    let release = Act::Release { key: KEY, within_s: 60 };
-    let term = Act::Term { key: KEY, cause: Cause::Released };
-    let kill = |cause| Act::Kill { key: KEY, cause };
-    let warn = Act::Warn { key: KEY, signal: 10, scope: SignalScope::Batch };
-    type Row<'a> = (&'a str, Option<Leave>, Held, &'a [Act], Option<u64>);
+    let release = AgentAction::Release { key: KEY, within_s: 60 };
+    let term = AgentAction::Term { key: KEY, cause: Cause::Released };
+    let kill = |cause| AgentAction::Kill { key: KEY, cause };
+    let warn = AgentAction::Warn { key: KEY, signal: 10, scope: SignalScope::Batch };
+    type Row<'a> = (&'a str, Option<Eviction>, Held, &'a [AgentAction], Option<u64>);
     let rows: [Row<'_>; 15] = [
         ("lent", None, at(RUNNING), &[], None),
         ("never started", saved, at(Stage::Ready), &[kill(Cause::Released)], None),
@@ -501,7 +513,7 @@ fn when_the_owner_wants_his_machine_each_job_leaves_as_it_can() {
             &[kill(Cause::Released)],
             None,
         ),
-        ("lent again meanwhile", None, done(|_| ()), &[Act::Stay(KEY)], None),
+        ("lent again meanwhile", None, done(|_| ()), &[AgentAction::Stay(KEY)], None),
         ("cannot be saved", saved, done(|done| done.unsaved = true), &[term], None),
         ("cannot be saved, and wants to hear", saved, warned(done(|done| done.unsaved = true)), &[warn], None),
         (
@@ -527,7 +539,7 @@ fn when_the_owner_wants_his_machine_each_job_leaves_as_it_can() {
         let view = View { leave, ..view([(KEY, held)]) };
         check(what, Some(vec![job(KEY)]), &view, acts, wake_ms);
     }
-    let with_gpu = |gpu| Held { wish: Wish { gpus: [gpu].into(), ..Wish::default() }, ..at(RUNNING) };
+    let with_gpu = |gpu| Held { wish: Instructions { gpus: [gpu].into(), ..Instructions::default() }, ..at(RUNNING) };
     let with_gpu_job = |gpu| DesiredJob { gpus: [gpu].into_iter().collect(), ..job(KEY) };
     for (gpu, acts) in [(1, &[kill(Cause::Released)][..]), (2, &[])] {
         let view = View { leave: killed, leave_gpus: [0, 1].into(), ..view([(KEY, with_gpu(gpu))]) };
@@ -539,20 +551,20 @@ fn when_the_owner_wants_his_machine_each_job_leaves_as_it_can() {
 
 #[test]
 fn jobs_stand_still_while_nobody_answers_and_lose_no_time_by_it() {
-    let with = |answered_ms, change: fn(&mut Done)| {
+    let with = |answered_ms, change: fn(&mut Sent)| {
         let mut held = at(RUNNING);
         held.wish.limit_s = Some(200);
         change(&mut held.done);
         View { answered_ms, ..view([(KEY, held)]) }
     };
-    let freeze = |on| Act::Freeze { key: KEY, on };
+    let freeze = |on| AgentAction::Freeze { key: KEY, on };
     // Given up after 60 s, so stopped after 56.
     let document = |jobs| Desired { node_down_s: 60, ..document(jobs) };
-    let frozen: fn(&mut Done) = |done| (done.frozen, done.cut_off_ms) = (true, Some(96_000));
-    let leaving = |view| View { leave: Some(Leave::Saved { within_s: 60 }), ..view };
-    let saving: fn(&mut Done) = |done| done.released_ms = Some(96_000);
-    let in_vain: fn(&mut Done) = |done| (done.released_ms, done.unsaved) = (Some(96_000), true);
-    let rows: [(&str, View, &[Act], Option<u64>); 8] = [
+    let frozen: fn(&mut Sent) = |done| (done.frozen, done.cut_off_ms) = (true, Some(96_000));
+    let leaving = |view| View { leave: Some(Eviction::Saved { within_s: 60 }), ..view };
+    let saving: fn(&mut Sent) = |done| done.released_ms = Some(96_000);
+    let in_vain: fn(&mut Sent) = |done| (done.released_ms, done.unsaved) = (Some(96_000), true);
+    let rows: [(&str, View, &[AgentAction], Option<u64>); 8] = [
         ("in contact", with(90_000, |_| ()), &[], Some(146_000)),
         ("for too long", with(40_000, |_| ()), &[freeze(true)], None),
         ("still", with(40_000, frozen), &[], None),
@@ -561,11 +573,11 @@ fn jobs_stand_still_while_nobody_answers_and_lose_no_time_by_it() {
         (
             "the owner wants his machine",
             leaving(with(40_000, frozen)),
-            &[Act::Kill { key: KEY, cause: Cause::Released }],
+            &[AgentAction::Kill { key: KEY, cause: Cause::Released }],
             None,
         ),
         ("the owner has changed his mind", with(40_000, saving), &[], None),
-        ("that, and it could not be saved", with(40_000, in_vain), &[Act::Stay(KEY)], None),
+        ("that, and it could not be saved", with(40_000, in_vain), &[AgentAction::Stay(KEY)], None),
     ];
     for (what, view, acts, wake_ms) in rows {
         let limited = limited(200, job(KEY));
@@ -573,10 +585,10 @@ fn jobs_stand_still_while_nobody_answers_and_lose_no_time_by_it() {
         assert_eq!((step.acts.as_slice(), step.wake_ms), (acts, wake_ms), "{what}");
     }
     let mut held = with(99_000, frozen).held[&KEY].clone();
-    held.done(&freeze(false), NOW_MS);
+    held.record(&freeze(false), NOW_MS);
     assert_eq!((held.done.cut_off_ms, held.done.was_cut_off_ms), (None, 4_000));
     let mut held = with(40_000, in_vain).held[&KEY].clone();
-    held.done(&Act::Stay(KEY), NOW_MS);
+    held.record(&AgentAction::Stay(KEY), NOW_MS);
     let view = View { held: [(KEY, held)].into(), ..with(40_000, |_| ()) };
     assert_eq!(step(Some(&document(vec![job(KEY)])), &view, NOW_MS).acts, [freeze(true)], "it stands still again");
 }
@@ -584,24 +596,24 @@ fn jobs_stand_still_while_nobody_answers_and_lose_no_time_by_it() {
 #[test]
 fn a_job_is_saved_to_return_or_stays() {
     let wanted = || DesiredJob { returns: true, ..job(KEY) };
-    let done = |change: fn(&mut Done)| {
+    let done = |change: fn(&mut Sent)| {
         let mut held = at(RUNNING);
         held.wish.returns = true;
         held.done.released_ms = Some(90_000);
         change(&mut held.done);
         held
     };
-    let release = Act::Release { key: KEY, within_s: 120 };
-    let rows: [(&str, Held, &[Act], Option<u64>); 4] = [
+    let release = AgentAction::Release { key: KEY, within_s: 120 };
+    let rows: [(&str, Held, &[AgentAction], Option<u64>); 4] = [
         ("asked", at(RUNNING), &[release], None),
         ("is being saved", done(|_| ()), &[], Some(215_000)),
-        ("can't be saved", done(|done| done.unsaved = true), &[Act::Stay(KEY)], None),
+        ("can't be saved", done(|done| done.unsaved = true), &[AgentAction::Stay(KEY)], None),
         ("was tried", done(|done| (done.released_ms, done.stays) = (None, true)), &[], None),
     ];
     for (what, held, acts, wake_ms) in rows {
         check(what, Some(vec![wanted()]), &view([(KEY, held)]), acts, wake_ms);
     }
     let mut held = done(|done| done.unsaved = true);
-    held.done(&Act::Stay(KEY), NOW_MS);
+    held.record(&AgentAction::Stay(KEY), NOW_MS);
     assert!(held.done.stays && held.done.released_ms.is_none());
 }

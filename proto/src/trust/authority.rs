@@ -39,7 +39,8 @@ impl PublicKey {
     /// # Errors
     /// It can't be read, or holds something else.
     pub fn read(path: &Path) -> io::Result<Self> {
-        let wrong = || io::Error::new(io::ErrorKind::InvalidData, format!("{} is no cluster's key", path.display()));
+        let wrong =
+            || io::Error::new(io::ErrorKind::InvalidData, format!("{} is not the key of a cluster", path.display()));
         Self::parse(std::fs::read_to_string(path)?.trim()).ok_or_else(wrong)
     }
 
@@ -52,7 +53,7 @@ impl PublicKey {
     }
 
     pub(super) fn of(key: &KeyPair) -> io::Result<Self> {
-        key.public_key_raw().try_into().map(Self).map_err(|_| io::Error::other("it is no key for a machine"))
+        key.public_key_raw().try_into().map(Self).map_err(|_| io::Error::other("it is not a valid key for a machine"))
     }
 
     /// What checks certificates that the holder of this key gave.
@@ -121,7 +122,7 @@ impl Authority {
     /// Its name can't stand in one.
     pub fn certify(&self, who: &Who) -> io::Result<CertificateDer<'static>> {
         let mut params = params();
-        let name = |text: String| text.try_into().map_err(|_| io::Error::other("it is no name for a machine"));
+        let name = |text: String| text.try_into().map_err(|_| io::Error::other("it is not a valid name for a machine"));
         params.subject_alt_names = vec![SanType::URI(name(uri(who.role, &who.name))?)];
         if who.role == Role::Controller {
             params.subject_alt_names.push(SanType::DnsName(name(CONTROLLER.to_owned())?));

@@ -122,15 +122,17 @@ impl Tls {
     /// # Errors
     /// They don't belong to the cluster, or want something that is not known here.
     pub async fn welcome(&self, stream: TcpStream) -> io::Result<(Far, Peer)> {
-        let server =
-            self.server.as_ref().ok_or_else(|| io::Error::other("a machine without a badge lets nobody in"))?;
+        let server = self
+            .server
+            .as_ref()
+            .ok_or_else(|| io::Error::other("a machine without a certificate accepts no connection"))?;
         let stream = in_time(server.accept(patient(stream)?)).await?;
         let (_, session) = stream.get_ref();
         let purpose = Purpose::ALL.into_iter().find(|purpose| session.alpn_protocol() == Some(purpose.word()));
         let purpose = purpose.ok_or_else(|| io::Error::other("it does not say what it wants"))?;
         let who = session.peer_certificates().and_then(|chain| chain.first()).and_then(read);
         if who.is_none() && purpose != Purpose::Join {
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "it has no badge of this cluster"));
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "it has no certificate of this cluster"));
         }
         Ok((TlsStream::Server(stream), Peer { purpose, who }))
     }
@@ -149,7 +151,7 @@ fn read(certificate: &CertificateDer<'_>) -> Option<Who> {
 fn in_words(error: io::Error) -> io::Error {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
     if matches!(cause, Some(rustls::Error::InvalidCertificate(_))) {
-        let why = "whoever listens there is no controller of this cluster; nothing that it says is obeyed";
+        let why = "the server is not a controller of this cluster, so it is ignored";
         return io::Error::new(io::ErrorKind::PermissionDenied, why);
     }
     error

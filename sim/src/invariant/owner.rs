@@ -1,6 +1,6 @@
 //! An owner has his machine back in the time that he gave, whatever else breaks, and no job reads another's checkpoint.
 
-use gpun_node::agent::Leave;
+use gpun_node::agent::Eviction;
 
 use super::Broken;
 use crate::{message::Ms, node::SimNode, world::World};
@@ -17,8 +17,8 @@ pub fn has_his_machine(world: &World) -> Result<(), Broken> {
         let Some((leave, since)) = node.taken_back() else { return false };
         let within = match leave {
             None => return false,
-            Some(Leave::Killed) => 0,
-            Some(Leave::Saved { within_s }) => within_s * 1000,
+            Some(Eviction::Killed) => 0,
+            Some(Eviction::Saved { within_s }) => within_s * 1000,
         };
         node.daemon && world.now > since + within + MORE && !node.processes.is_empty()
     };

@@ -193,7 +193,7 @@ impl Site {
             let (course, told) = match (&got, has_restarted) {
                 (None, _) => ("fails", "has ended"),
                 (_, true) => ("starts again", "starts again"),
-                (_, false) => ("continues", "goes on"),
+                (_, false) => ("continues", "continues on"),
             };
             let is_told = said.contains(told) || said.contains("waits for another node");
             let (result, truth) = (if is_same { "the same" } else { "differs" }, if is_told { "yes" } else { "no" });

@@ -33,7 +33,7 @@ const VERBS: &[Verb] = &[
     verb(
         "reconfigure",
         "slurm_reconfigure error: Invalid user id",
-        "slurm_reconfigure error: gpunion.toml is read when the controller starts: restart gpunctld, jobs go on meanwhile",
+        "slurm_reconfigure error: gpunion.toml is read when the controller starts: restart gpunctld, jobs keep running meanwhile",
     ),
     verb(
         "schedloglevel",

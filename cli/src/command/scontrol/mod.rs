@@ -132,7 +132,7 @@ fn one(asked: &Options, words: &[String], out: &mut Out) -> u8 {
                 out.line(text);
                 0
             }
-            Ok(None) => wrong(&format!("{number} is no error number in use")),
+            Ok(None) => wrong(&format!("{number} is not a known error number")),
             Err(_) => wrong("numeric arguments required for keyword:errnumstr"),
         },
         ("completing", []) => show::completing(out),

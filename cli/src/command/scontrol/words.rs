@@ -13,7 +13,7 @@ const OFFERED: &[(&str, &str)] = &[
     ("requeue JOBS", "put running or ended jobs back into the queue"),
     ("requeuehold JOBS", "the same, and hold them there"),
     ("suspend JOBS", "stop running jobs; what they have stays theirs, and the time does not count"),
-    ("resume JOBS", "let suspended jobs go on"),
+    ("resume JOBS", "resume suspended jobs"),
     ("top JOBS", "put jobs before the others of the same user, account and partition"),
     ("update jobid=JOB ...", "change a job: TimeLimit, Partition, Name, Gres, Nice, NumNodes and others"),
     (

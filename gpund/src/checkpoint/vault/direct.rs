@@ -107,7 +107,7 @@ async fn talk(at: SocketAddr, asked: StepObject, longest: u64) -> io::Result<Vec
     let mut stream = TcpStream::connect(at).await?;
     let length = stream.read_u32_le().await? as usize;
     if length > CHALLENGE_MAX {
-        return Err(io::Error::other("it is no node of this version"));
+        return Err(io::Error::other("it is not a node of this version"));
     }
     // Nothing has to be proved.
     stream.read_exact(&mut vec![0; length]).await?;

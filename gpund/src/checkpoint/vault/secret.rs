@@ -21,7 +21,7 @@ impl Secret {
     /// # Errors
     /// They are none.
     pub fn parse(text: &str) -> io::Result<Self> {
-        let wrong = |_| io::Error::other(format!("`{text}` is no name of a chunk"));
+        let wrong = |_| io::Error::other(format!("`{text}` is not the name of a chunk"));
         Hash::from_hex(text).map(Self).map_err(wrong)
     }
 

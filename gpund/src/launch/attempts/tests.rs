@@ -4,7 +4,7 @@ use gpun_core::command::{Ended, EndedHow, JobEvent, JobReport};
 use gpun_core::desired::{Desired, DesiredJob};
 use gpun_core::job::{ExitStatus, Usage};
 use gpun_core::{Attempt, JobId, TimeLimit};
-use gpun_node::agent::{Act, Cause, Done, Stage, Warning, Wish};
+use gpun_node::agent::{AgentAction, Cause, Instructions, Sent, Stage, Warning};
 use gpun_node::ledger::{Arrived, Ledger, Notices};
 use gpun_node::phase::ExitKind;
 
@@ -73,7 +73,7 @@ impl Kept {
         self.disk.write_record(key(attempt), &self.ledger.saved(key(attempt)).unwrap()).unwrap();
     }
 
-    fn record(&mut self, act: &Act, now_ms: u64) {
+    fn record(&mut self, act: &AgentAction, now_ms: u64) {
         if self.ledger.record(act, now_ms) {
             self.save(act.key().attempt.0);
         }
@@ -100,7 +100,7 @@ impl Kept {
         assert!(self.ledger.accept(launch(attempt)));
         fs::create_dir_all(self.disk.job_dir(key(attempt)).path()).unwrap();
         self.disk.job_dir(key(attempt)).reserve_exit().unwrap();
-        self.ledger.record(&Act::Launch(key(attempt)), 50);
+        self.ledger.record(&AgentAction::Launch(key(attempt)), 50);
         self.save(attempt);
     }
 }
@@ -116,12 +116,18 @@ fn what_was_asked_and_done_survives_a_restart() {
     kept.start(1);
     assert!(!kept.ledger.accept(launch(1)), "its launch comes again");
     assert!(kept.desire(&document(9, &[(1, Some(60))]), 100));
-    kept.record(&Act::Term { key: key(1), cause: Cause::TimeLimit }, 300);
+    kept.record(&AgentAction::Term { key: key(1), cause: Cause::TimeLimit }, 300);
     kept.record(
-        &Act::Signal { key: key(1), number: 4, signal: 10, scope: gpun_core::job::SignalScope::All, step: None },
+        &AgentAction::Signal {
+            key: key(1),
+            number: 4,
+            signal: 10,
+            scope: gpun_core::job::SignalScope::All,
+            step: None,
+        },
         310,
     );
-    kept.record(&Act::Kill { key: key(1), cause: Cause::Cancelled }, 400);
+    kept.record(&AgentAction::Kill { key: key(1), cause: Cause::Cancelled }, 400);
 
     let (mut again, found) = Kept::open(dir.path());
     assert_eq!(found, [(key(1), STARTED)]);
@@ -129,10 +135,17 @@ fn what_was_asked_and_done_survives_a_restart() {
     assert_eq!(held.stage, Stage::Found);
     assert_eq!(
         held.wish,
-        Wish { limit_s: Some(60), end: None, kill_wait_s: 5, suspended: false, node_down_s: 0, ..Wish::default() }
+        Instructions {
+            limit_s: Some(60),
+            end: None,
+            kill_wait_s: 5,
+            suspended: false,
+            node_down_s: 0,
+            ..Instructions::default()
+        }
     );
     assert_eq!(held.warning, Some(Warning { signal: 10, before_s: 60, batch_only: true }));
-    let done = Done {
+    let done = Sent {
         term_ms: Some(300),
         kill_ms: Some(400),
         cause: Some(Cause::TimeLimit),
@@ -284,6 +297,6 @@ fn other_things_in_the_folder_are_left_alone_and_torn_files_do_not_stop_the_node
     fs::create_dir(&other).unwrap();
     let (again, found) = Kept::open(dir.path());
     assert_eq!(found, [(key(1), STARTED)]);
-    assert_eq!(again.ledger.view.held[&key(1)].wish, Wish::default());
+    assert_eq!(again.ledger.view.held[&key(1)].wish, Instructions::default());
     assert!(other.exists());
 }

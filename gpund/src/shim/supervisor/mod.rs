@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use gpun_init::{End, Order};
 use gpun_node::phase::{ExitKind, ExitRecord, Leaving, Phase, Running, Usage};
-use gpun_node::shimlink::{Act, Event, Target};
+use gpun_node::shimlink::{Event, ShimCommand, Target};
 
 use super::hooks;
 use crate::checkpoint::{self, gpu};
@@ -285,7 +285,7 @@ impl<'a> Supervisor<'a> {
             return self.start_mover(0);
         }
         if let Err(error) = checkpoint::go_on(self.sys, &self.dir, &self.spec, &self.cgroups) {
-            eprintln!("cannot let go on what was to be saved: {error}");
+            eprintln!("cannot resume the job after the dump: {error}");
         }
     }
 
@@ -477,32 +477,32 @@ impl<'a> Supervisor<'a> {
     }
 
     /// Carries out a request.
-    pub fn act(&mut self, act: Act) -> Result<Option<Usage>, String> {
+    pub fn act(&mut self, act: ShimCommand) -> Result<Option<Usage>, String> {
         match act {
-            Act::Usage => Ok(Some(self.cgroups.usage(self.sys, &self.spec.cgroup()))),
-            Act::Kill => self.kill().map(|()| None),
-            Act::Save => self.checkpoint().map(|()| None),
-            Act::Release { within_s } => self.leave(within_s).map(|()| None),
-            Act::Stay => {
+            ShimCommand::Usage => Ok(Some(self.cgroups.usage(self.sys, &self.spec.cgroup()))),
+            ShimCommand::Kill => self.kill().map(|()| None),
+            ShimCommand::Save => self.checkpoint().map(|()| None),
+            ShimCommand::Release { within_s } => self.leave(within_s).map(|()| None),
+            ShimCommand::Stay => {
                 self.stays = true;
                 Ok(None)
             }
-            Act::Fail { .. } if matches!(self.phase, Phase::Ended(_)) || self.killed => {
+            ShimCommand::Fail { .. } if matches!(self.phase, Phase::Ended(_)) || self.killed => {
                 Err("it was ended before".into())
             }
-            Act::Fail { reason } => {
+            ShimCommand::Fail { reason } => {
                 self.fault = Some(reason);
                 self.kill().map(|()| None)
             }
-            Act::Evict { reason } => self.evict(Leaving::GpuFailed, reason).map(|()| None),
+            ShimCommand::Evict { reason } => self.evict(Leaving::GpuFailed, reason).map(|()| None),
             // It would run without its GPU memory.
-            Act::Freeze { on: false } if gpu::is_off(&self.dir) => Ok(None),
-            Act::Freeze { on } => {
+            ShimCommand::Freeze { on: false } if gpu::is_off(&self.dir) => Ok(None),
+            ShimCommand::Freeze { on } => {
                 let frozen = self.cgroups.freeze(self.sys, &self.spec.cgroup(), on);
                 frozen.map(|()| None).map_err(|e| format!("it can't be stopped or resumed: {e}"))
             }
-            Act::Signal { signal, to: Target::All } if signal == libc::SIGKILL => self.kill().map(|()| None),
-            Act::Signal { signal, to } => {
+            ShimCommand::Signal { signal, to: Target::All } if signal == libc::SIGKILL => self.kill().map(|()| None),
+            ShimCommand::Signal { signal, to } => {
                 let number = u8::try_from(signal).ok().filter(|n| (1..=64).contains(n));
                 let number = number.ok_or_else(|| format!("there is no signal {signal}"))?;
                 if signal == libc::SIGTERM && self.unsaved.is_some() {
@@ -516,7 +516,7 @@ impl<'a> Supervisor<'a> {
                     Target::All => Order::All(number),
                 })
             }
-            Act::Notice { text } => {
+            ShimCommand::Notice { text } => {
                 self.sys.create(&self.dir.notice(), text.as_bytes(), 0o644, None).map_err(|e| e.to_string())?;
                 self.order(Order::Notice)
             }
@@ -583,7 +583,7 @@ impl<'a> Supervisor<'a> {
         }
         self.leave_gpus(&mut record);
         if let Err(e) = release(self.sys, &self.spec, &self.cgroups) {
-            let left = format!("not all could be taken away: {e}");
+            let left = format!("clean-up is incomplete: {e}");
             record.reason = Some(record.reason.map_or(left.clone(), |r| format!("{r}; {left}")));
         }
         record.reason = record.reason.take().or(self.unsaved.take().filter(|_| self.left_ms.is_none()));
