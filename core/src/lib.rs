@@ -62,6 +62,8 @@ pub mod spec;
 pub mod state;
 pub mod stats;
 pub mod step;
+#[doc(hidden)]
+pub mod testing;
 pub mod unit;
 pub mod version;
 pub mod view;

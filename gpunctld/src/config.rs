@@ -418,7 +418,7 @@ mod tests {
             ("[[partition]]\nname=\"a\"\ndefault=true\n[[partition]]\nname=\"b\"\ndefault=true\n", "more than one"),
             (
                 "[controller]\nlink_address = \"0.0.0.0:6817\"\n",
-                "line 2: controller.link_address 0.0.0.0:6817 is not a valid address",
+                "line 2: controller.link_address 0.0.0.0:6817 is not an address",
             ),
             ("[cluster]\nnode_down_s = 1\n", "line 2: cluster.node_down_s is 1"),
             ("[cluster]\nlicenses = \"a:b\"\n", "line 2: cluster.licenses"),

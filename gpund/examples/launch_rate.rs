@@ -14,7 +14,7 @@ use gpun_node::phase::{ExitKind, Phase};
 use gpun_node::shimlink::Event;
 use gpund::launch::folder::JobDir;
 use gpund::launch::shim_client::ShimClient;
-use gpund::launch::spec::{LaunchSpec, Limits, OpenMode, Root, Stdio as Streams};
+use gpund::launch::spec::{LaunchSpec, Limits, Root};
 use gpund::sys::Linux;
 use gpund::sys::identity::Identity;
 use nix::sys::resource::{UsageWho, getrusage};
@@ -184,8 +184,6 @@ impl Bench {
         let home = self.root.join("home");
         LaunchSpec {
             job_id,
-            attempt: 1,
-            node_name: "n1".into(),
             identity: Identity {
                 uid: 7001,
                 gid: 7001,
@@ -193,17 +191,6 @@ impl Bench {
                 user_name: "alice".into(),
                 home: "/".into(),
             },
-            work_dir: "/".into(),
-            args: vec![],
-            env: vec!["PATH=/usr/bin:/bin".into()],
-            stdio: Streams {
-                stdin: "/dev/null".into(),
-                stdout: "/dev/null".into(),
-                stderr: "/dev/null".into(),
-                open_mode: OpenMode::Truncate,
-            },
-            umask: 0o022,
-            rlimits: vec![],
             limits: Limits {
                 cpu: Some(gpund::launch::spec::CpuLimit { count: 1, quota: false, list: None }),
                 memory_mib: Some(200),
@@ -211,23 +198,11 @@ impl Bench {
                 ..Limits::default()
             },
             root: Root::Host { writable: vec![home] },
-            mounts: vec![],
             cgroup_parent: self.cgroup.clone(),
-            runc: "/usr/sbin/runc".into(),
             runc_root: self.root.join("runc"),
             share: self.root.join("share"),
             init: self.init.clone(),
-            hold: false,
-            kill_wait_s: 0,
-            part: None,
-            hooks: Default::default(),
-            hosts: Vec::new(),
-            means: Default::default(),
-            resume: None,
-            resume_before: None,
-            resume_at: None,
-            moves: Default::default(),
-            gpus: None,
+            ..gpund::launch::testing::spec()
         }
     }
 

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that can't go on fails")]
 
 mod cluster;
+mod wait;
 
 use std::fs;
 use std::time::{Duration, Instant};

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "helpers of tests")]
 
 mod common;
+mod wait;
 
 use std::fs::{self, File};
 use std::io::Write;

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
 
 mod common;
+mod wait;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -472,18 +472,11 @@ mod tests {
         ];
         for (kind, oom, cause, how) in rows {
             let exit = ExitRecord {
-                job_id: 7,
-                attempt: 1,
-                kind,
                 code: 3,
-                signal: 0,
                 oom,
                 reason: None,
                 started_ms: 1_000,
-                ended_ms: 2_000,
-                usage: crate::phase::Usage::default(),
-                drain: None,
-                leaving: None,
+                ..ExitRecord::unstarted(Key::new(7, 1), kind, String::new(), 2_000)
             };
             assert_eq!(ended(&exit, &Sent { cause, ..Sent::default() }, &[]).how, how, "{kind:?} {oom} {cause:?}");
         }

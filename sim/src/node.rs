@@ -633,17 +633,10 @@ impl SimNode {
 
 fn exit_record(key: Key, kind: ExitKind, (code, signal): (u8, u8), started: Option<TimeMs>, at: TimeMs) -> ExitRecord {
     ExitRecord {
-        job_id: key.job.0,
-        attempt: key.attempt.0,
-        kind,
         code,
         signal,
-        oom: false,
         reason: None,
         started_ms: started.map_or(0, |at| at.0),
-        ended_ms: at.0,
-        usage: Default::default(),
-        drain: None,
-        leaving: None,
+        ..ExitRecord::unstarted(key, kind, String::new(), at.0)
     }
 }

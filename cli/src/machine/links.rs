@@ -170,7 +170,7 @@ mod tests {
         fs::remove_file(bin.join("squeue")).unwrap();
         fs::write(bin.join("squeue"), "").unwrap();
         assert!(
-            install_from(&program, &bin, &SLURM_NAMES, true).unwrap_err().to_string().contains("is no link to gpun")
+            install_from(&program, &bin, &SLURM_NAMES, true).unwrap_err().to_string().contains("is not a link to gpun")
         );
     }
 }

@@ -236,7 +236,7 @@ mod tests {
     fn what_is_wrong_is_found_at_the_start() {
         let read = |text: &str| Mailer::new(&toml::from_str(text).unwrap());
         for (text, words) in [
-            ("program = '/no/such'", "/no/such is not there"),
+            ("program = '/no/such'", "/no/such does not exist"),
             ("smtp = 'mail.example.edu'", "mail.smtp"),
             ("program = '/bin/sh'\nsmtp = 'smtp://x'", "leave one out"),
             ("program = '/bin/sh'\nfrom = 'nobody'", "mail.from"),

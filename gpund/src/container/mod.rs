@@ -409,23 +409,14 @@ pub(crate) mod tests {
     use gpun_node::phase::ExitKind;
 
     use super::*;
-    use crate::launch::spec::{Limits, Mount, OpenMode};
-    use crate::sys::identity::Identity;
+    use crate::launch::spec::{Mount, OpenMode};
+
     use crate::sys::record::Record;
 
     /// A launch for tests.
     pub fn spec() -> LaunchSpec {
         LaunchSpec {
-            job_id: 7,
             attempt: 2,
-            node_name: "n1".into(),
-            identity: Identity {
-                uid: 7001,
-                gid: 7001,
-                groups: vec![7001, 7100],
-                user_name: "alice".into(),
-                home: "/home/alice".into(),
-            },
             work_dir: "/data/p".into(),
             args: vec!["x".into()],
             env: vec!["A=1".into()],
@@ -437,25 +428,8 @@ pub(crate) mod tests {
             },
             umask: 0o027,
             rlimits: vec![crate::launch::spec::Rlimit { name: "NOFILE".into(), soft: 9 }],
-            limits: Limits::default(),
             root: Root::Host { writable: vec!["/home".into(), "/scratch".into()] },
-            mounts: vec![],
-            cgroup_parent: "/n1".into(),
-            runc: "/usr/sbin/runc".into(),
-            runc_root: "/node/runc".into(),
-            share: "/node/share".into(),
-            init: "/node/gpun-init".into(),
-            hold: false,
-            kill_wait_s: 0,
-            part: None,
-            hooks: Default::default(),
-            hosts: Vec::new(),
-            means: Default::default(),
-            resume: None,
-            resume_before: None,
-            resume_at: None,
-            moves: Default::default(),
-            gpus: None,
+            ..crate::launch::testing::spec()
         }
     }
 

@@ -181,7 +181,7 @@ mod tests {
             ("/trap/../x", "/home/x", below(0, "x")),
             ("/mnt/link/y", "/home/bob/y", below(0, "bob/y")),
             ("/mnt/new", "/mnt/new", below(3, "new")),
-            ("/usr/missing", "/usr/missing", Err("it is not there")),
+            ("/usr/missing", "/usr/missing", Err("it does not exist")),
             ("/usr/share/theirs", "/usr/share/theirs", Err("a user can change it")),
             ("/loop", "/loop", Err("Too many levels")),
             ("/device/3", "/dev/pts/3", Err("of its own")),

@@ -7,3 +7,5 @@ pub mod gpus;
 pub mod shim_client;
 pub mod shim_mode;
 pub mod spec;
+#[doc(hidden)]
+pub mod testing;

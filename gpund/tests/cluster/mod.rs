@@ -30,9 +30,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
+pub use crate::wait::{HANG, until};
+
 pub const UID: u32 = 61001;
-/// Only ends a hang.
-const HANG: Duration = Duration::from_secs(120);
 const KILL_WAIT_S: u64 = 1;
 
 /// A job as the controller sees it.
@@ -488,14 +488,5 @@ impl Drop for Cluster {
         let places = NodePlaces { cgroup_parent: self.site().cgroup_parent(), runc_root: self.site().runc_root() };
         let _ = recover::sweep(&Linux, &places, &BTreeSet::new());
         let _ = recover::remove_node_cgroup(&Linux, &places.cgroup_parent);
-    }
-}
-
-/// Waits for a state, not for a time.
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + HANG;
-    while !holds() {
-        assert!(Instant::now() < end, "still not: {what}");
-        std::thread::sleep(Duration::from_millis(2));
     }
 }

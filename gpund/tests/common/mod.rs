@@ -7,23 +7,22 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
 
 use gpun_node::phase::{ExitRecord, Phase, Running};
 use gpun_node::shimlink::{Event, ShimCommand, Target};
 use gpund::container::embed::install_init;
 use gpund::launch::folder::JobDir;
 use gpund::launch::shim_client::ShimClient;
-use gpund::launch::spec::{LaunchSpec, Limits, OpenMode, Root, Stdio};
+use gpund::launch::spec::{LaunchSpec, Limits, OpenMode, Stdio};
 use gpund::shim::recover::{self, NodePlaces};
 use gpund::sys::Linux;
 use gpund::sys::cgroup::Cgroups;
 use gpund::sys::identity::Identity;
 
+pub use crate::wait::{HANG, until};
+
 pub const SHIM: &str = env!("CARGO_BIN_EXE_gpund-shim");
 pub const UID: u32 = 61001;
-/// Only ends a hang.
-pub const HANG: Duration = Duration::from_secs(120);
 
 static NEXT: AtomicU32 = AtomicU32::new(1);
 
@@ -61,8 +60,6 @@ impl Node {
         let work = self.user_dir(&format!("work{job_id}"));
         LaunchSpec {
             job_id,
-            attempt: 1,
-            node_name: "n1".into(),
             identity: Identity {
                 uid: UID,
                 gid: UID,
@@ -71,7 +68,6 @@ impl Node {
                 home: self.user_dir("home").as_path().into(),
             },
             work_dir: work.as_path().into(),
-            args: vec![],
             env: vec!["PATH=/usr/bin:/bin".into(), "SLURM_JOB_ID=1".into()],
             stdio: Stdio {
                 stdin: "/dev/null".into(),
@@ -79,27 +75,12 @@ impl Node {
                 stderr: work.join("out").as_path().into(),
                 open_mode: OpenMode::Truncate,
             },
-            umask: 0o022,
-            rlimits: vec![],
             limits: Limits { pids_max: Some(200), ..Limits::default() },
-            root: Root::Host { writable: vec![] },
-            mounts: vec![],
             cgroup_parent: self.places.cgroup_parent.clone(),
-            runc: "/usr/sbin/runc".into(),
             runc_root: self.places.runc_root.clone(),
             share: self.root.path().join("share"),
             init: self.init.clone(),
-            hold: false,
-            kill_wait_s: 0,
-            part: None,
-            hooks: Default::default(),
-            hosts: Vec::new(),
-            means: Default::default(),
-            resume: None,
-            resume_before: None,
-            resume_at: None,
-            moves: Default::default(),
-            gpus: None,
+            ..gpund::launch::testing::spec()
         }
     }
 
@@ -200,13 +181,4 @@ impl Job {
 
 pub fn out(spec: &LaunchSpec) -> String {
     fs::read_to_string(spec.stdio.stdout.as_path()).unwrap_or_default()
-}
-
-/// Waits for a state, not for a time.
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let end = Instant::now() + HANG;
-    while !holds() {
-        assert!(Instant::now() < end, "still not: {what}");
-        std::thread::sleep(Duration::from_millis(2));
-    }
 }

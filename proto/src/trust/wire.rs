@@ -269,7 +269,7 @@ mod tests {
         let foreign = foreign.tls().unwrap();
         meet(foreign.clone(), controller.clone(), Purpose::Peer).await.unwrap_err();
         let refused = meet(node.clone(), foreign, Purpose::Node).await.unwrap_err();
-        assert!(refused.contains("no controller of this cluster"), "{refused}");
+        assert!(refused.contains("not a controller of this cluster"), "{refused}");
         // A node gives no orders.
         meet(node.clone(), node, Purpose::Node).await.unwrap_err();
     }

@@ -39,18 +39,11 @@ fn document(as_of: u64, attempts: &[(u32, Option<u64>)]) -> Desired {
 
 fn exit(attempt: u32) -> ExitRecord {
     ExitRecord {
-        job_id: 7,
-        attempt,
-        kind: ExitKind::Exited,
         code: 3,
-        signal: 0,
-        oom: false,
         reason: None,
         started_ms: 1_000,
-        ended_ms: 2_000,
         usage: gpun_node::phase::Usage { max_rss_kib: 10, user_us: 20_999, sys_us: 999, gpu: None },
-        drain: None,
-        leaving: None,
+        ..ExitRecord::unstarted(key(attempt), ExitKind::Exited, String::new(), 2_000)
     }
 }
 
