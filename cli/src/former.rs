@@ -28,7 +28,9 @@ pub mod command {
         pub use crate::slurm::{SLURM_SPOKEN, slurm_version};
     }
 
-    pub mod import {}
+    pub mod import {
+        pub use crate::machine::slurmconf::import;
+    }
 
     pub mod join {
         pub use crate::machine::membership::controllers;
@@ -62,7 +64,9 @@ pub mod command {
         pub use crate::job::request::{Failure, describe, own_limits, send, would_start};
     }
 
-    pub mod sinfo {}
+    pub mod sinfo {
+        pub use crate::display::planned;
+    }
 
     pub mod srun {
         pub use crate::step::program::on_each_node;
@@ -73,7 +77,9 @@ pub mod command {
         pub use gpun_proto::host_name;
     }
 
-    pub mod why {}
+    pub mod why {
+        pub use crate::job::named::shown_id;
+    }
 }
 
 pub mod controller {

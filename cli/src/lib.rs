@@ -1,4 +1,5 @@
-//! One binary, `gpun`, with Slurm's command names as links: one file for each command below [`command`].
+//! One binary, `gpun`, with Slurm's command names as links: one file for each command below [`command`]. What they share
+//! is in [`job`], `step` and [`machine`].
 //!
 //! `sbatch` is called in loops, so its start counts. There is no thread, no log set-up and no user directory on the way of
 //! a command; the controller is asked through [`gpun_proto::quick`].

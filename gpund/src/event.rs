@@ -15,7 +15,6 @@ use gpun_proto::step::frame;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
-/// Everything that can happen to the daemon.
 #[derive(Debug)]
 pub enum Event {
     /// The stream to the controller.

@@ -13,9 +13,12 @@ use serde_json::json;
 
 use crate::{
     catalog::examples,
-    machine::slurmconf::import,
+    machine::slurmconf,
     out::{Out, complain},
 };
+
+#[doc(hidden)]
+pub use crate::former::command::import::*;
 
 /// Make a gpunion.toml from a slurm.conf, the files that it includes, and the gres.conf beside it.
 ///
@@ -48,7 +51,7 @@ pub struct Options {
 /// A file can't be read or written; the message names file and line.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let conf = PathBuf::from(&args.conf);
-    let made = import(&conf, args.gres.as_deref().map(Path::new))?;
+    let made = slurmconf::import(&conf, args.gres.as_deref().map(Path::new))?;
     let toml = made.to_toml(&conf.to_string_lossy());
     if let Some(file) = args.output.as_deref() {
         write_new(Path::new(file), &toml)?;
@@ -96,14 +99,14 @@ mod tests {
         write("slurm.conf", "ClusterName=c\nInclude nodes.conf\nPartitionName=p Nodes=ALL\n");
         write("nodes.conf", "NodeName=n[1-2] CPUs=2 Gres=gpu:x:1\n");
         write("gres.conf", "Name=gpu Type=x File=/dev/x0\n");
-        let toml = import(&dir.path().join("slurm.conf"), None).unwrap().to_toml("f");
+        let toml = slurmconf::import(&dir.path().join("slurm.conf"), None).unwrap().to_toml("f");
         assert!(toml.contains("name = \"n[1-2]\"\ncpus = 2\ngres = [\"gpu:x:1:/dev/x0\"]\n"), "{toml}");
         // What comes out is understood by whoever starts the nodes.
         assert_eq!(crate::machine::nodefile::parse(&toml, "vm").unwrap().len(), 2);
-        let error = import(&dir.path().join("none.conf"), None).unwrap_err();
+        let error = slurmconf::import(&dir.path().join("none.conf"), None).unwrap_err();
         assert!(error.to_string().ends_with("none.conf does not exist"), "{error}");
         write("bad.conf", "A=1\nhello\n");
-        let error = import(&dir.path().join("bad.conf"), None).unwrap_err();
+        let error = slurmconf::import(&dir.path().join("bad.conf"), None).unwrap_err();
         assert!(error.to_string().ends_with("bad.conf:2: `hello` is not KEY=VALUE"), "{error}");
         let there = dir.path().join("gpunion.toml");
         write_new(&there, "x").unwrap();

@@ -20,10 +20,13 @@ use jiff::tz::TimeZone;
 
 use crate::{
     controller,
-    display::{Display, planned},
+    display::{self, Display},
     out::{Out, complain},
     slurm,
 };
+
+#[doc(hidden)]
+pub use crate::former::command::sinfo::*;
 
 /// Runs the command; gives the exit status.
 pub fn run(args: &[String]) -> u8 {
@@ -84,7 +87,7 @@ fn once(asked: &Options, zone: &TimeZone, out: &mut Out) -> u8 {
             Err(error) => slurm::failed("slurm_load_reservations: ", &error),
         };
     }
-    let planned = planned(&nodes);
+    let planned = display::planned(&nodes);
     let cluster = Cluster { partitions: &partitions, nodes: &nodes, planned: &planned };
     if let Some(syntax) = asked.document {
         let text = display.with(asked.noconvert, |shown| {

@@ -17,7 +17,10 @@ use gpun_proto::{
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
-use crate::{catalog::examples, controller, job::named::shown_id, out::Out};
+use crate::{catalog::examples, controller, job::named, out::Out};
+
+#[doc(hidden)]
+pub use crate::former::command::why::*;
 
 /// Say why a job waits and when it will start, or how it ended.
 ///
@@ -74,7 +77,7 @@ fn clock(at: TimeMs, zone: &TimeZone) -> String {
 pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
     let view = &answer.job;
     let job = &view.job;
-    let head = format!("Job {} ({}) of {}", shown_id(job), job.spec.name, job.owner.user);
+    let head = format!("Job {} ({}) of {}", named::shown_id(job), job.spec.name, job.owner.user);
     let mut out = printable(&head).into_owned();
     let run = job.run.as_ref();
     let started = run.map(|run| clock(run.launched.unwrap_or(run.placed), zone)).unwrap_or_default();
@@ -259,7 +262,7 @@ fn as_json(answer: &WhyView) -> Value {
         })
         .collect();
     json!({
-        "job_id": job.id.0, "id": shown_id(job), "name": job.spec.name, "user": job.owner.user,
+        "job_id": job.id.0, "id": named::shown_id(job), "name": job.spec.name, "user": job.owner.user,
         "state": format!("{:?}", job.state).to_uppercase(), "ahead": answer.ahead, "causes": causes,
         "start_estimate_ms": answer.job.start_estimate.map(|at| at.0),
         "planned_nodes": answer.job.planned_nodes, "nodes": answer.job.nodes,

@@ -42,7 +42,7 @@ pub(crate) const NODES_WAIT: Duration = Duration::from_secs(60);
 /// Starts the daemons of the cluster in `dir` that do not run, and says how to use it.
 ///
 /// # Errors
-/// As [`run`].
+/// A daemon cannot be started; the message says what to do.
 pub fn start(dir: &Path, controllers: Option<u64>, host: &str, json: bool, out: &mut Out) -> anyhow::Result<u8> {
     start_locked(dir, daemon::wait_for_lock(dir)?, controllers, host, json, out)
 }

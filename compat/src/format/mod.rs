@@ -1,4 +1,4 @@
-//! The output engine: columns for `squeue` and `sinfo`, blocks for `scontrol show`.
+//! What the output of all commands shares: columns, templates, sorting, blocks and JSON.
 //!
 //! A field is one row of a table: letter, long name, header, and a function from the record to its text. The same row serves
 //! `-o`, `-O`, sorting and `--helpformat`.

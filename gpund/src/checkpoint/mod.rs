@@ -1,4 +1,4 @@
-//! A job leaves this machine, or comes in: its processes are dumped by CRIU, and with its private files go to the vault.
+//! Saves and restores a job. CRIU dumps its processes, and the dump goes into the vault with the job's private files.
 //!
 //! Each of these is a short process of its own, a child of the job's supervisor: the container's mounts exist only in that
 //! one's mount namespace. The dump is of a frozen job, and leaves it frozen: what follows is its end, or nothing has happened.

@@ -1,15 +1,14 @@
-//! Steps on this node: who asks for one is let in by its token, and a process of its own, `gpund-shim step`, runs it.
+//! Steps on this node: srun proves with a token that a step is its own, and a process of its own, `gpund-shim step`, runs it.
 //!
 //! | module | noun |
 //! | --- | --- |
-//! | [`door`] | the socket on which srun asks |
 //! | [`keeper`] | which steps may be started, run, or have ended |
 //! | [`run`] | the process that runs one step: its tasks, their streams, srun at the other end |
 //! | [`grant`] | what a step may use of the node |
 //! | [`line`] | the conversation with srun, which outlives its connections |
 //! | [`returns`] | how a new connection of a step that runs reaches its process |
 //! | [`away`] | steps stand still while their job is saved, and go on elsewhere |
-//! | [`own`] | a container of a step's own |
+//! | [`own_container`] | a container of a step's own |
 //! | [`pmi`] | what the tasks of an MPI program ask the node |
 //! | [`talk`] | what goes between the tasks and srun |
 //! | [`task`] | one task: its pipes or its terminal |
@@ -18,7 +17,6 @@
 //! | `lineage` | which processes a task has started |
 //! | [`status`] | what process 1 and the tasks say of them |
 //! | [`watchers`] | who looks on at a step |
-//! | [`told`] | which ends the controller was told |
 //! | [`record`] | how a step ended, as a file |
 
 pub mod away;

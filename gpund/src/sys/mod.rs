@@ -1,5 +1,5 @@
-//! Every act of the container side on the system, as one trait: the real one is [`Linux`], tests use a double that
-//! records the order of acts and lets any of them fail.
+//! The machine: system calls, control groups, clocks and devices. What a container needs is one trait, [`Sys`]. [`Linux`] is the real
+//! one; tests use a double that records the calls and lets any of them fail.
 
 pub mod budget;
 pub mod cgroup;
