@@ -168,7 +168,7 @@ fn the_doctor_tries_the_machines_runc_and_criu() {
         "it saves and restores"
     );
 
-    for (word, said) in [("--leave-running", "cannot be saved"), ("restore", "cannot go on here")] {
+    for (word, said) in [("--leave-running", "cannot be saved"), ("restore", "cannot continue here")] {
         configure(&cluster, &format!("runc = {:?}\n", refusing(word)));
         let ill = doctor();
         assert!(
