@@ -39,6 +39,19 @@ pub fn append(spec: &LaunchSpec, text: &str) -> io::Result<()> {
     })
 }
 
+/// Calls [`append`] in a thread of its own, since the user's file may be on a server that hangs.
+pub(crate) fn append_apart(spec: &LaunchSpec, text: String) {
+    let spec = spec.clone();
+    let started = std::thread::Builder::new().name("gpun-notice".into()).spawn(move || {
+        if let Err(error) = append(&spec, &text) {
+            tracing::info!(job = spec.container_id(), %error, "the job's standard error can't be appended to");
+        }
+    });
+    if let Err(error) = started {
+        tracing::warn!(%error, "a job's user is not told why it ended");
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use jiff::civil::date;

@@ -226,16 +226,7 @@ fn end(dir: &JobDir, spec: &LaunchSpec, reason: String) {
     tracing::warn!(job = spec.container_id(), reason, "ending a job for what it wrote to the node's disk");
     let (job, node) = (spec.job_id, &spec.node_name);
     let text = format!("{}: error: *** JOB {job} ON {node} ENDED AT {{time}}: {reason} ***", spec.signature());
-    let spec = spec.clone();
-    // Apart: the user's file may be on a server that hangs.
-    let said = std::thread::Builder::new().name("gpun-notice".into()).spawn(move || {
-        if let Err(error) = notice::append(&spec, &text) {
-            tracing::info!(job = spec.container_id(), %error, "the job's standard error can't be appended to");
-        }
-    });
-    if let Err(error) = said {
-        tracing::warn!(%error, "a job's user is not told why it ended");
-    }
+    notice::append_apart(spec, text);
 }
 
 /// Starts [`watch`] in a thread of its own.

@@ -253,7 +253,12 @@ fn on_idle(spec: &LaunchSpec, idle: Idle) -> Vec<ShimCommand> {
     let then = if idle.ends { "it is ended" } else { "others may be waiting for them" };
     let text =
         notice::line(&format!("{}: *** JOB {} AT {{time}}: {reason}; {then} ***", spec.signature(), spec.job_id));
-    [ShimCommand::Notice { text }].into_iter().chain(idle.ends.then_some(ShimCommand::Fail { reason })).collect()
+    if !idle.ends {
+        return vec![ShimCommand::Notice { text }];
+    }
+    // From outside: process 1 may be killed before it has written a notice.
+    notice::append_apart(spec, text);
+    vec![ShimCommand::Fail { reason }]
 }
 
 /// Waits for each answer: a supervisor does not read from one who has left.
