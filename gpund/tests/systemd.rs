@@ -24,7 +24,8 @@ const ONLY_V2: &str = r#"set -e
     if [ "$v2" ]; then mount --bind "$v2" /mnt; else mount -t cgroup2 none /mnt; fi
     umount -R -l /sys/fs/cgroup
     mount --bind /mnt /sys/fs/cgroup
-    umount /mnt"#;
+    umount /mnt
+    findmnt -n -l -t cgroup -o TARGET | xargs -r umount -l"#;
 
 /// Says its number when it gets SIGUSR1, and ends.
 const WAITS: &str = "#!/bin/sh\nnumber=$$$PPID\ntrap 'echo $number; exit 0' USR1 TERM\necho $number\n\

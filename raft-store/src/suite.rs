@@ -1,7 +1,7 @@
 //! openraft's own test suite for storage, run against this one.
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, mpsc};
 
 use arc_swap::ArcSwap;
 use openraft::StorageError;
@@ -45,6 +45,7 @@ impl Apply for Count {
 
 struct Builder {
     cache_bytes: usize,
+    opened: mpsc::Sender<Arc<Db>>,
 }
 
 impl StoreBuilder<C, LogStore, Machine, tempfile::TempDir> for Builder {
@@ -52,6 +53,7 @@ impl StoreBuilder<C, LogStore, Machine, tempfile::TempDir> for Builder {
         let dir = tempfile::tempdir().unwrap();
         let config = Config { min_free_mib: 0, ..Config::new(dir.path(), 1) };
         let db = Arc::new(Db::open(&config).unwrap());
+        self.opened.send(db.clone()).unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let published = Arc::new(ArcSwap::from_pointee(Published { applied_index: 0, view: 0 }));
         let app = Publisher { app: Count::default(), published, applied: watch::Sender::new(0) };
@@ -61,13 +63,24 @@ impl StoreBuilder<C, LogStore, Machine, tempfile::TempDir> for Builder {
     }
 }
 
+async fn run_suite(cache_bytes: usize) {
+    let (opened, databases) = mpsc::channel();
+    Suite::test_all(Builder { cache_bytes, opened }).await.unwrap();
+    // RocksDB aborts if a writer's thread closes its database while the process exits. So all are closed here.
+    for db in databases {
+        while Arc::strong_count(&db) > 1 {
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn openraft_suite() {
-    Suite::test_all(Builder { cache_bytes: 32 << 20 }).await.unwrap();
+    run_suite(32 << 20).await;
 }
 
 /// The same with every read from the disk.
 #[tokio::test(flavor = "multi_thread")]
 async fn openraft_suite_without_cache() {
-    Suite::test_all(Builder { cache_bytes: 0 }).await.unwrap();
+    run_suite(0).await;
 }
