@@ -34,7 +34,7 @@ use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::LaunchSpec;
 use crate::step::away::{self, Standing};
 use crate::sys::cgroup::Cgroups;
-use crate::sys::process::hold_init;
+use crate::sys::process::{hold_init, is_in_vfork};
 use crate::sys::{self, Held, Linux, Sys};
 use vault::Vault;
 
@@ -55,6 +55,9 @@ const TRIES: u32 = 3;
 
 /// Between two tries the job runs for so long.
 const TRY_AGAIN: Duration = Duration::from_millis(100);
+
+/// For how long one try looks for a moment at which no process is in `vfork`.
+const VFORK_WAIT: Duration = Duration::from_secs(3);
 
 /// How long process 1 may take to obey.
 const OPEN_WAIT: Duration = Duration::from_millis(200);
@@ -124,13 +127,30 @@ pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing>
 pub(crate) fn freeze(cgroups: &Cgroups, group: &str) -> io::Result<()> {
     let stopped = cgroups.processes(&Linux, group).into_iter().filter(|pid| gpu::is_stopped(*pid));
     let stopped: Vec<(i32, Held)> = stopped.filter_map(|pid| Some((pid, Held::open(pid).ok()?))).collect();
-    // What its steps say next has to be final. CRIU waits longer for a process that is stuck.
-    cgroups.freeze_and_wait(&Linux, group)?;
-    let members = cgroups.processes(&Linux, group);
+    let members = freeze_outside_vfork(cgroups, group)?;
     for (_, process) in stopped.iter().filter(|(pid, _)| members.contains(pid)) {
         let _ = process.signal(libc::SIGCONT).and_then(|()| process.signal(libc::SIGSTOP));
     }
     Ok(())
+}
+
+/// Freezes a group, and returns its processes. CRIU hangs on a parent that waits in `vfork` for a frozen child, and shells start every
+/// command that way. So the group is thawed for a moment until no process shares its parent's memory.
+fn freeze_outside_vfork(cgroups: &Cgroups, group: &str) -> io::Result<Vec<i32>> {
+    let begun = Instant::now();
+    loop {
+        // What its steps say next has to be final. CRIU waits longer for a process that is stuck.
+        cgroups.freeze_and_wait(&Linux, group)?;
+        let members = cgroups.processes(&Linux, group);
+        if !members.iter().copied().any(is_in_vfork) {
+            return Ok(members);
+        }
+        if begun.elapsed() > VFORK_WAIT {
+            return Err(io::Error::other("one of its processes stays between vfork and exec"));
+        }
+        cgroups.freeze(&Linux, group, false)?;
+        std::thread::sleep(Duration::from_millis(1));
+    }
 }
 
 /// Lets a job go on that was to be saved, and its steps. Its programs have to be on their GPUs.

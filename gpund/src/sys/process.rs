@@ -1,4 +1,4 @@
-//! Finds a process again by its number and start time.
+//! Finds a process again by its number and start time, and tells whether it is in `vfork`.
 
 use std::io::{self};
 
@@ -9,6 +9,14 @@ use super::Held;
 /// Field 22 of `/proc/PID/stat`. The second field, a name in parentheses, may hold anything.
 pub(crate) fn start_ticks(stat: &str) -> Option<u64> {
     stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
+}
+
+/// True for a process that still uses its parent's memory.
+pub(crate) fn is_in_vfork(pid: i32) -> bool {
+    let stat = std::fs::read(format!("/proc/{pid}/stat")).unwrap_or_default();
+    let stat = String::from_utf8_lossy(&stat);
+    let parent = stat.rsplit_once(')').and_then(|(_, rest)| rest.split_whitespace().nth(1)?.parse().ok());
+    parent.is_some_and(|parent| super::raw::share_memory(pid, parent))
 }
 
 /// Process 1 of a container, if it still is that process.

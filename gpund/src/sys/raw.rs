@@ -126,6 +126,13 @@ pub fn set_socket_option(socket: BorrowedFd<'_>, level: i32, name: i32, value: &
         .map(drop)
 }
 
+/// True if two processes have the same address space.
+pub(crate) fn share_memory(one: i32, other: i32) -> bool {
+    const KCMP_VM: libc::c_int = 1;
+    // SAFETY: all arguments are integers.
+    unsafe { libc::syscall(libc::SYS_kcmp, one, other, KCMP_VM, 0, 0) == 0 }
+}
+
 /// The bytes in a socket's queue: `FIONREAD` for those received, `TIOCOUTQ` for those sent and not acknowledged.
 pub fn queued(socket: BorrowedFd<'_>, which: libc::Ioctl) -> io::Result<usize> {
     let mut bytes: libc::c_int = 0;
