@@ -45,9 +45,7 @@ impl Network {
 
     /// Starts the daemon of a node anew, on the machine of this number.
     pub fn machine(&self, cluster: &Cluster, node: &str, number: u8) -> Machine {
-        let link = fs::read_to_string(cluster.dir().join("link.addr")).expect("the controller's address");
-        let link = link.trim();
-        let port = link.rsplit(':').next().expect("a port");
+        let (link, port) = link(cluster);
         let handed_on = format!("-p tcp -d {CONTROLLER} --dport {port} -j DNAT --to-destination {link}");
         let rule = |way: &str| {
             Command::new("iptables").args(format!("-t nat {way} PREROUTING {handed_on}").split(' ')).output()
@@ -56,31 +54,7 @@ impl Network {
             run("iptables", &format!("-t nat -A PREROUTING {handed_on}"));
         }
         let machine = self.plug(number);
-        let pid_file = format!("run/gpund-{node}.pid");
-        let line = fs::read(format!("/proc/{}/cmdline", cluster.pid(&pid_file))).expect("its command line");
-        let line = String::from_utf8(line).expect("text").replace(link, &format!("{CONTROLLER}:{port}"));
-        cluster.kill(&pid_file);
-        let log_file = cluster.dir().join(format!("log/gpund-{node}.log"));
-        let log = fs::OpenOptions::new().append(true).open(&log_file).expect("its log");
-        let mut daemon = machine.command();
-        // It has the folders that it was started with, and a vault of its own.
-        let own = cluster.dir().join(format!("vault-{node}"));
-        fs::create_dir_all(&own).expect("a folder for its vault");
-        fs::create_dir_all(cluster.dir().join("vault")).expect("a folder for the others' vault");
-        daemon.args(["unshare", "--mount", "sh", "-c", "mount --bind \"$0\" \"$1\" && shift && exec \"$@\""]);
-        daemon.arg(own).arg(cluster.dir().join("vault"));
-        daemon.args(line.trim_end_matches('\0').split('\0')).current_dir("/").process_group(0);
-        let daemon = daemon.stdin(Stdio::null()).stdout(log.try_clone().expect("a copy")).stderr(log);
-        let mut daemon = daemon.spawn().expect("nsenter starts");
-        fs::write(cluster.dir().join(&pid_file), format!("{}\n", daemon.id())).expect("the pid file");
-        // `gpun down` ends it.
-        std::thread::spawn(move || daemon.wait());
-        let attached = format!("attached address=\"{CONTROLLER}:");
-        cluster.wait(&format!("{node} is back"), || {
-            fs::read_to_string(&log_file).ok().filter(|log| log.contains(&attached))
-        });
-        // On another machine nobody would find its socket. Not earlier: a daemon that is still setting it up would fail.
-        fs::remove_file(cluster.dir().join(format!("run/step-{node}.sock"))).expect("the daemon's socket");
+        machine.take_daemon(cluster, node);
         machine
     }
 
@@ -119,6 +93,37 @@ impl Machine {
         assert!(ran.status.success(), "{line}: {}", String::from_utf8_lossy(&ran.stderr));
     }
 
+    /// Kills a node's daemon, wherever it runs, and starts it on this machine.
+    pub fn take_daemon(&self, cluster: &Cluster, node: &str) {
+        let (link, port) = link(cluster);
+        let pid_file = format!("run/gpund-{node}.pid");
+        let line = fs::read(format!("/proc/{}/cmdline", cluster.pid(&pid_file))).expect("its command line");
+        let line = String::from_utf8(line).expect("text").replace(&link, &format!("{CONTROLLER}:{port}"));
+        cluster.kill(&pid_file);
+        let log_file = cluster.dir().join(format!("log/gpund-{node}.log"));
+        let log = fs::OpenOptions::new().append(true).open(&log_file).expect("its log");
+        let before = fs::read_to_string(&log_file).expect("its log").len();
+        let mut daemon = self.command();
+        // It has the folders that it was started with, and a vault of its own.
+        let own = cluster.dir().join(format!("vault-{node}"));
+        fs::create_dir_all(&own).expect("a folder for its vault");
+        fs::create_dir_all(cluster.dir().join("vault")).expect("a folder for the others' vault");
+        daemon.args(["unshare", "--mount", "sh", "-c", "mount --bind \"$0\" \"$1\" && shift && exec \"$@\""]);
+        daemon.arg(own).arg(cluster.dir().join("vault"));
+        daemon.args(line.trim_end_matches('\0').split('\0')).current_dir("/").process_group(0);
+        let daemon = daemon.stdin(Stdio::null()).stdout(log.try_clone().expect("a copy")).stderr(log);
+        let mut daemon = daemon.spawn().expect("nsenter starts");
+        fs::write(cluster.dir().join(&pid_file), format!("{}\n", daemon.id())).expect("the pid file");
+        // `gpun down` ends it.
+        std::thread::spawn(move || daemon.wait());
+        let attached = format!("attached address=\"{CONTROLLER}:");
+        cluster.wait(&format!("{node} is back"), || {
+            fs::read_to_string(&log_file).ok().filter(|log| log[before..].contains(&attached))
+        });
+        // On another machine nobody would find its socket. Not earlier: a daemon that is still setting it up would fail.
+        fs::remove_file(cluster.dir().join(format!("run/step-{node}.sock"))).expect("the daemon's socket");
+    }
+
     /// Pulls its cable out.
     pub fn cut(&self) {
         run("ip", &format!("link set {} down", self.cable));
@@ -128,6 +133,12 @@ impl Machine {
     pub fn mend(&self) {
         run("ip", &format!("link set {} up", self.cable));
     }
+}
+
+/// The controller's own address, and its port.
+fn link(cluster: &Cluster) -> (String, String) {
+    let link = fs::read_to_string(cluster.dir().join("link.addr")).expect("the controller's address");
+    (link.trim().to_owned(), link.trim().rsplit(':').next().expect("a port").to_owned())
 }
 
 impl Drop for Machine {

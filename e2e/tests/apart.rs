@@ -33,13 +33,15 @@ fn a_node_behind_a_firewall_is_reached_through_the_controller() {
     assert_eq!(out(&cluster, "srun -w n2 -n1 cat < data | cmp data -"), "");
     assert_eq!(out(&cluster, "srun -w n2 -n1 sh -c 'exit 3'; echo $?"), "3\n");
 
-    // The way is made anew when the controller is back.
+    // The way is made anew when the controller is back, and when the node's daemon is.
     let count = format!("exec srun -w n2 -n1 sh -c '{COUNT}'");
     let counted = fs::File::create(cluster.work().join("counted")).unwrap();
     let mut srun = cluster.shell(ALICE, &count).stdout(counted).stderr(Stdio::null()).spawn().unwrap();
     cluster.wait("it counts", || (cluster.read("counted").lines().count() > 10).then_some(()));
     cluster.kill("ctl.pid");
     cluster.start();
+    cluster.wait_more_lines("counted", 50);
+    second.take_daemon(&cluster, "n2");
     cluster.wait_more_lines("counted", 50);
     cluster.touch("stop");
     let ended = cluster.wait("it ends", || srun.try_wait().unwrap());
@@ -54,8 +56,15 @@ fn a_node_behind_a_firewall_is_reached_through_the_controller() {
     cluster.wait("the step runs", || cluster.read_if("there"));
     srun.kill().unwrap();
     srun.wait().unwrap();
-    cluster
-        .wait("the step ends", || cluster.run(ALICE, "squeue", &["-h", "-s", "-o", "%i"]).out.is_empty().then_some(()));
+    let steps = || cluster.run(ALICE, "squeue", &["-h", "-s", "-o", "%i"]).out;
+    cluster.wait("the step ends", || {
+        (steps()
+            == format!(
+                "{job}.batch
+"
+            ))
+        .then_some(())
+    });
     cluster.run(ALICE, "scancel", &[&job.to_string()]);
     cluster.wait_clean();
 }

@@ -10,6 +10,7 @@ use gpun_proto::pb::{OpenRelay, Relayed};
 use gpun_proto::relay;
 use gpun_proto::step::RELAYED_MAX;
 use gpun_proto::trust::Tls;
+use nix::sys::socket::{setsockopt, sockopt::Linger};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc::channel;
 use tokio::time::sleep;
@@ -31,10 +32,13 @@ pub async fn carry(controller: String, tls: Tls, asked: OpenRelay, steps_at: Soc
         tracing::debug!(%error, "a relay broke");
         sleep(HOLD).await;
     }
+    let _ = setsockopt(&step, Linger, &libc::linger { l_onoff: 0, l_linger: 0 });
 }
 
 async fn pass_on(controller: &str, tls: &Tls, asked: OpenRelay, step: &mut TcpStream) -> Result<(), Problem> {
     step.set_nodelay(true)?;
+    // If this daemon dies, the step has to see a broken connection, after which srun may return, and not srun's end.
+    setsockopt(step, Linger, &libc::linger { l_onoff: 1, l_linger: 0 })?;
     let mut client = connect_link(controller, tls).await?;
     let (pieces, outbound) = channel(RELAYED_MAX);
     pieces.send(Relayed { number: asked.number, ..Relayed::default() }).await?;
