@@ -1,6 +1,6 @@
 //! Steps that run, asked of the controller.
 
-use gpun_compat::text::jobid::Selector;
+use gpun_compat::{scontrol::step, text::jobid::Selector};
 use gpun_proto::{
     core::{history::Record, job::JobState},
     encode, pb,
@@ -9,7 +9,7 @@ use gpun_proto::{
 
 use crate::{controller, slurm};
 
-/// Jobs that run now, with their steps; of these jobs, if any are named.
+/// Jobs that run now, with their steps and batch scripts; of these jobs, if any are named.
 ///
 /// # Errors
 /// [`CallError`].
@@ -26,5 +26,6 @@ pub fn of_running(quick: &mut Quick, named: &[Selector], users: &[String]) -> Re
     };
     let mut all = Vec::new();
     controller::each_records(quick, &request, |chunk| all.extend(chunk.records))?;
+    all.iter_mut().for_each(step::add_batch);
     Ok(all)
 }

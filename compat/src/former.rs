@@ -72,3 +72,12 @@ pub mod option {
         pub use crate::{option::Show, submit::submission::*};
     }
 }
+
+pub fn step_table(
+    steps: &[crate::scontrol::step::Running<'_>],
+    header: bool,
+    shown: &crate::format::Shown<'_>,
+) -> String {
+    let options = crate::squeue::options::Options { no_header: !header, ..Default::default() };
+    crate::squeue::steps::report(steps.to_vec(), &options, shown).stdout
+}

@@ -88,6 +88,7 @@ fn view(job: Job, nodes: &[&str], reason: Reason) -> JobView {
         partitions: vec!["debug".to_owned()],
         last_evaluated: Some(at(0)),
         memory_per_node: MemoryMib(200),
+        default_memory: Default::default(),
     }
 }
 

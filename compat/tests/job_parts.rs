@@ -78,6 +78,7 @@ fn view(job: Job) -> JobView {
         partitions: vec!["debug".to_owned()],
         last_evaluated: None,
         memory_per_node: MemoryMib(200),
+        default_memory: Default::default(),
     }
 }
 

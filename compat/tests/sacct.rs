@@ -52,6 +52,7 @@ fn waiting(id: u32, change: impl FnOnce(&mut Job, &mut JobSpec)) -> Record {
         partitions: vec!["debug".into()],
         last_evaluated: None,
         memory_per_node: MemoryMib(200),
+        default_memory: Default::default(),
     };
     Record { view, end: AttemptEnd::WithJob, steps: Vec::new(), step_places: 0 }
 }
@@ -112,6 +113,7 @@ fn with_step() -> Record {
         gres: Vec::new(),
         usage: Usage { max_rss_kib: 100, user_ms: 2, system_ms: 1, gpu: None },
         submit_line: Some("srun -J s1 false".into()),
+        limit_s: None,
         cancelled_by: None,
     });
     record

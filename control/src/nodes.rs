@@ -99,7 +99,10 @@ impl Nodes {
 
     /// Gives up who was silent for too long, and takes back who speaks again.
     pub fn look_after(&self, state: &State, now_ms: u64) -> Vec<Act> {
-        let silent_ms = state.settings().node_down_s.saturating_mul(1000);
+        let silent_ms = match state.settings().node_down_s {
+            0 => u64::MAX,
+            seconds => seconds.saturating_mul(1000),
+        };
         let quiet_ms = |node: NodeId| {
             // A new leader gives every node a full period first.
             let since_ms = self.heard_ms.get(&node).copied().unwrap_or(0).max(self.started_ms);
@@ -115,5 +118,27 @@ impl Nodes {
             Command::RegisterNode { name, inventory: Box::new(inventory) }
         });
         lost.chain(back).map(|command| Act::Propose(Box::new(command))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gpun_core::{Entry, TimeMs, command::ENTRY_VERSION, mirror::Discard, settings::Settings};
+
+    use super::*;
+
+    #[test]
+    fn silence_never_loses_a_node_where_the_limit_is_zero() {
+        for (node_down_s, now_ms, lost) in [(10, 9_999, 0), (10, 10_000, 1), (0, u64::MAX / 2, 0)] {
+            let settings = Box::new(Settings { node_down_s, ..Settings::default() });
+            let inventory = Box::new(gpun_core::node::Inventory { cpus: 1, ..Default::default() });
+            let commands = vec![
+                Command::Configure { settings, partitions: Vec::new() },
+                Command::RegisterNode { name: "n1".to_owned(), inventory },
+            ];
+            let mut state = State::default();
+            state.apply(Entry { version: ENTRY_VERSION, stamp: TimeMs(1), commands }, &mut Discard);
+            assert_eq!(Nodes::new(0).look_after(&state, now_ms).len(), lost, "{node_down_s} s, after {now_ms} ms");
+        }
     }
 }

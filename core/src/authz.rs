@@ -32,6 +32,7 @@ pub fn decide(state: &State, who: &Identity, act: &Act, job: Option<&Job>) -> Re
         | Act::Hold { .. }
         | Act::Release(_)
         | Act::Requeue { .. }
+        | Act::RequeueWith { .. }
         | Act::Save(_)
         | Act::Restore { .. }
         | Act::Finish { .. }

@@ -39,6 +39,7 @@ mod stored {
     use crate::{
         MemoryMib, Shared, TimeMs,
         job::{Job, Reason},
+        spec::MemoryRequest,
         view::JobView,
     };
 
@@ -61,6 +62,8 @@ mod stored {
         last_evaluated: Option<TimeMs>,
         #[cbor(n(7), default)]
         memory_per_node: MemoryMib,
+        #[cbor(n(8), default)]
+        default_memory: MemoryRequest,
     }
 
     pub fn encode<C, W: minicbor::encode::Write>(
@@ -68,10 +71,29 @@ mod stored {
         to: &mut Encoder<W>,
         context: &mut C,
     ) -> Result<(), minicbor::encode::Error<W::Error>> {
-        let JobView { job, nodes, reason, start_estimate, planned_nodes, partitions, last_evaluated, memory_per_node } =
-            view.clone();
-        JobRecord { job, nodes, reason, start_estimate, planned_nodes, partitions, last_evaluated, memory_per_node }
-            .encode(to, context)
+        let JobView {
+            job,
+            nodes,
+            reason,
+            start_estimate,
+            planned_nodes,
+            partitions,
+            last_evaluated,
+            memory_per_node,
+            default_memory,
+        } = view.clone();
+        JobRecord {
+            job,
+            nodes,
+            reason,
+            start_estimate,
+            planned_nodes,
+            partitions,
+            last_evaluated,
+            memory_per_node,
+            default_memory,
+        }
+        .encode(to, context)
     }
 
     pub fn decode<C>(from: &mut Decoder<'_>, context: &mut C) -> Result<JobView, minicbor::decode::Error> {
@@ -84,8 +106,19 @@ mod stored {
             partitions,
             last_evaluated,
             memory_per_node,
+            default_memory,
         } = JobRecord::decode(from, context)?;
-        Ok(JobView { job, nodes, reason, start_estimate, planned_nodes, partitions, last_evaluated, memory_per_node })
+        Ok(JobView {
+            job,
+            nodes,
+            reason,
+            start_estimate,
+            planned_nodes,
+            partitions,
+            last_evaluated,
+            memory_per_node,
+            default_memory,
+        })
     }
 }
 
@@ -168,6 +201,9 @@ pub struct StepRecord {
     /// Who cancelled it.
     #[n(13)]
     pub cancelled_by: Option<u32>,
+    /// Its own time limit, in seconds.
+    #[n(14)]
+    pub limit_s: Option<u64>,
 }
 
 /// Which step.
@@ -182,6 +218,9 @@ pub enum StepId {
     /// By number, from 0.
     #[n(2)]
     Number(#[n(0)] u32),
+    /// The batch script, in listings of running steps. No stored record has it.
+    #[n(3)]
+    Batch,
 }
 
 /// Where a record is: a job's records stand together, the oldest first.
@@ -356,6 +395,7 @@ fn view(state: &State, job: &Job) -> JobView {
         },
         last_evaluated: None,
         memory_per_node: state.memory_per_node(job),
+        default_memory: state.default_memory(job),
         job: shown(&crate::Shared::new(job.clone())),
     }
 }

@@ -504,6 +504,9 @@ pub struct Job {
     /// The driver has lost a program of it in an attempt to save it, so that is not tried again.
     #[cbor(n(51), default, skip_if = "std::ops::Not::not")]
     pub gpu_unsavable: bool,
+    /// It was requeued and held for a reason that its user's tools look for. A release clears this.
+    #[cbor(n(52), default, skip_if = "std::ops::Not::not")]
+    pub special_exit: bool,
 }
 
 /// When and for how long a run was stopped.

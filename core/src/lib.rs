@@ -29,6 +29,7 @@ pub mod accounting;
 pub mod apply;
 pub mod authz;
 pub mod bounds;
+mod change;
 pub mod check;
 pub mod checkpoint;
 pub mod client;

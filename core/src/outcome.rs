@@ -337,6 +337,10 @@ pub enum Refusal {
     #[n(96)]
     #[error("a partition without nodes can run nothing: set its state to DOWN instead")]
     NoNodesLeft,
+    /// A running job asked for more nodes.
+    #[n(104)]
+    #[error("a running job can give up nodes, but cannot get more")]
+    Grow,
     /// Only operators may ask for a negative nice value.
     #[n(100)]
     #[error("only operators may ask for a negative nice value")]

@@ -2,7 +2,13 @@
 
 use minicbor::{Decode, Encode};
 
-use crate::{MemoryMib, TimeLimit, checkpoint::Wanted, settings::Settings, spec::MemoryRequest};
+use crate::{
+    MemoryMib, TimeLimit,
+    checkpoint::Wanted,
+    need::Memory,
+    settings::{GpuDefaults, Settings},
+    spec::MemoryRequest,
+};
 
 /// Whether jobs may be submitted and started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
@@ -30,7 +36,7 @@ pub struct Partition {
     /// Its name.
     #[n(0)]
     pub name: String,
-    /// Names of its nodes; every node if empty.
+    /// Names of its nodes; every node if empty, unless `no_nodes`.
     #[cbor(n(1), default)]
     pub nodes: Vec<String>,
     /// Used where a job names none.
@@ -96,6 +102,12 @@ pub struct Partition {
     /// What holds for jobs that say nothing of checkpoints.
     #[n(96)]
     pub checkpoint: Option<Wanted>,
+    /// These go before the cluster's.
+    #[cbor(n(97), default, skip_if = "GpuDefaults::is_none")]
+    pub for_gpus: GpuDefaults,
+    /// It has no node.
+    #[cbor(n(98), default, skip_if = "is_false")]
+    pub no_nodes: bool,
 }
 
 /// An amount of memory, of each node or for each CPU.
@@ -145,12 +157,19 @@ impl Partition {
             max_mem: None,
             exclusive: false,
             checkpoint: None,
+            for_gpus: GpuDefaults::default(),
+            no_nodes: false,
         }
+    }
+
+    /// The names of its nodes; `None` if it has every node.
+    pub fn named_nodes(&self) -> Option<&[String]> {
+        (self.no_nodes || !self.nodes.is_empty()).then_some(&self.nodes)
     }
 
     /// True if the node of this name belongs to it.
     pub fn has_node(&self, name: &str) -> bool {
-        self.nodes.is_empty() || self.nodes.iter().any(|node| node == name)
+        self.named_nodes().is_none_or(|nodes| nodes.iter().any(|node| node == name))
     }
 
     /// True if jobs of the account may start.
@@ -187,11 +206,17 @@ impl Partition {
 
     /// Memory of a job that names none: the partition's default, else the cluster's, else all that a node has.
     pub fn default_memory(&self, settings: &Settings) -> MemoryRequest {
-        match (self.def_mem_per_node, self.def_mem_per_cpu.or(settings.def_mem_per_cpu)) {
-            (Some(memory), _) => MemoryRequest::PerNode(memory),
-            (None, Some(memory)) => MemoryRequest::PerCpu(memory),
-            (None, None) => MemoryRequest::PerNode(MemoryMib(0)),
-        }
+        let of = |per_node: Option<MemoryMib>, per_cpu: Option<MemoryMib>| {
+            per_node.map(MemoryRequest::PerNode).or(per_cpu.map(MemoryRequest::PerCpu))
+        };
+        of(self.def_mem_per_node, self.def_mem_per_cpu)
+            .or(of(settings.def_mem_per_node, settings.def_mem_per_cpu))
+            .unwrap_or(MemoryRequest::PerNode(MemoryMib(0)))
+    }
+
+    /// What a job that asks for this takes of each node's memory.
+    pub fn memory_taken(&self, asked: MemoryRequest, settings: &Settings) -> Memory {
+        if settings.memory_uncounted { Memory::PerNode(0) } else { Memory::new(asked, self.default_memory(settings)) }
     }
 
     /// True if jobs may be submitted.

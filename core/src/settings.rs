@@ -2,7 +2,7 @@
 
 use minicbor::{Decode, Encode};
 
-use crate::{Digest, MemoryMib};
+use crate::{Digest, IndexSet, MemoryMib};
 
 /// Settings. Fields are only ever added, each with a new number.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -29,7 +29,7 @@ pub struct Settings {
     /// Between SIGTERM and SIGKILL, in seconds.
     #[n(6)]
     pub kill_wait_s: u64,
-    /// A node without contact for this long is down, in seconds.
+    /// A node without contact for this long is down, in seconds; 0: never.
     #[n(7)]
     pub node_down_s: u64,
     /// Memory for each CPU of a job that names none; the whole node's if not given.
@@ -66,6 +66,46 @@ pub struct Settings {
     /// There is a way to send mail: letters are written.
     #[cbor(n(44), default)]
     pub mail: bool,
+    /// Memory on each node of a job that names none; goes before `def_mem_per_cpu`.
+    #[n(45)]
+    pub def_mem_per_node: Option<MemoryMib>,
+    /// For partitions that have none of their own.
+    #[cbor(n(46), default, skip_if = "GpuDefaults::is_none")]
+    pub for_gpus: GpuDefaults,
+    /// Jobs are placed without regard to the memory of other jobs.
+    #[cbor(n(47), default, skip_if = "std::ops::Not::not")]
+    pub memory_uncounted: bool,
+    /// A batch script that ends with one of these codes is requeued.
+    #[cbor(n(48), default, skip_if = "IndexSet::is_empty")]
+    pub requeue_exit: IndexSet,
+    /// One that ends with one of these is requeued and held.
+    #[cbor(n(49), default, skip_if = "IndexSet::is_empty")]
+    pub requeue_exit_hold: IndexSet,
+    /// Only jobs that ask for it may be requeued.
+    #[cbor(n(50), default, skip_if = "std::ops::Not::not")]
+    pub no_requeue: bool,
+    /// Output files are appended to, unless a job asks otherwise.
+    #[cbor(n(51), default, skip_if = "std::ops::Not::not")]
+    pub append_output: bool,
+}
+
+/// What a job gets for each of its GPUs unless it asks for something else.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
+#[cbor(map)]
+pub struct GpuDefaults {
+    /// CPUs.
+    #[n(0)]
+    pub cpus: Option<u32>,
+    /// Memory.
+    #[n(1)]
+    pub memory: Option<MemoryMib>,
+}
+
+impl GpuDefaults {
+    /// True if there are none.
+    pub fn is_none(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// What of accounting is enforced.
@@ -123,6 +163,13 @@ impl Default for Settings {
             user_bytes_max: None,
             user_saved_max: None,
             mail: false,
+            def_mem_per_node: None,
+            for_gpus: GpuDefaults::default(),
+            memory_uncounted: false,
+            requeue_exit: IndexSet::new(),
+            requeue_exit_hold: IndexSet::new(),
+            no_requeue: false,
+            append_output: false,
         }
     }
 }

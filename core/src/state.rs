@@ -10,6 +10,7 @@ use crate::{
     accounting::{Account, Association, Book, Holder, Qos, Used, User},
     footprint::BlobUse,
     job::{ArrayRole, GresAlloc, Job, JobState, NodeAlloc},
+    layout::GPU,
     machine::Machines,
     mail::Tally,
     mirror::{Meta, RequestRecord, Table, decode},
@@ -19,6 +20,7 @@ use crate::{
     reservation::Reservation,
     run::Run,
     settings::Settings,
+    spec::MemoryRequest,
     stats::JobCounts,
     step::{self, Step, StepCount},
 };
@@ -223,10 +225,9 @@ impl State {
 
     /// Nodes of a partition by number.
     pub fn nodes_of<'a>(&'a self, partition: &'a Partition) -> Box<dyn Iterator<Item = &'a Shared<Node>> + 'a> {
-        if partition.nodes.is_empty() {
-            Box::new(self.nodes.values())
-        } else {
-            Box::new(partition.nodes.iter().filter_map(|name| self.node_named(name)))
+        match partition.named_nodes() {
+            None => Box::new(self.nodes.values()),
+            Some(names) => Box::new(names.iter().filter_map(|name| self.node_named(name))),
         }
     }
 
@@ -342,8 +343,24 @@ impl State {
 
     /// Memory that a job gets on a node where it has so many CPUs and GPUs.
     pub fn memory_on(&self, job: &Job, partition: &Partition, node: &Node, cpus: u32, gpus: u32) -> crate::MemoryMib {
-        let memory = Memory::new(job.spec.memory, partition.default_memory(&self.settings));
-        memory.on(&node.inventory, cpus, gpus)
+        partition.memory_taken(job.spec.memory, &self.settings).on(&node.inventory, cpus, gpus)
+    }
+
+    /// The memory that a job may use on one of its nodes. Where memory is not counted, it has taken none.
+    pub fn memory_limit(&self, job: &Job, node: &Node, alloc: &NodeAlloc) -> crate::MemoryMib {
+        if alloc.memory.0 > 0 {
+            return alloc.memory;
+        }
+        let gpus = alloc.gres.iter().filter(|gres| gres.name == GPU).map(|gres| gres.indexes.len() as u32).sum();
+        let asked = Memory::new(job.spec.memory, self.default_memory(job));
+        asked.on(&node.inventory, alloc.cpus.len() as u32, gpus).min(node.inventory.memory)
+    }
+
+    /// The default of the partition in which a job runs, or of the first in which it waits.
+    pub fn default_memory(&self, job: &Job) -> MemoryRequest {
+        let runs_in = job.run.as_ref().and_then(|run| self.partition(&run.partition));
+        let partition = runs_in.or_else(|| self.partitions_of(job).next());
+        partition.map_or(MemoryRequest::Default, |partition| partition.default_memory(&self.settings))
     }
 
     /// Memory that a job has, or would get, on its first node.

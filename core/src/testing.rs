@@ -47,5 +47,6 @@ pub fn job() -> Job {
         suspension: None,
         gpu_unsavable: false,
         gpu_wait: None,
+        special_exit: false,
     }
 }

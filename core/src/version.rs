@@ -37,3 +37,7 @@ pub const MOVES: u16 = 14;
 /// Nodes describe their GPUs, and jobs and checkpoints ask for certain ones. A GPU is given either whole or in shards, and a step's
 /// options for GPUs are not added up.
 pub const GPUS: u16 = 15;
+
+/// A step holds the generic resources that it inherits, gets the nodes that it names, and counts as cancelled when a signal ends it.
+/// A running job can give up nodes. There are defaults for GPU jobs, exit codes that requeue, and partitions without nodes.
+pub const SLURM_SITES: u16 = 16;

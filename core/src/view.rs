@@ -39,6 +39,9 @@ pub struct JobView {
     /// Memory of each node that the job will get or has, with defaults filled in.
     #[cbor(n(7), default)]
     pub memory_per_node: MemoryMib,
+    /// What counts if the job asks for no memory.
+    #[cbor(n(8), default)]
+    pub default_memory: crate::spec::MemoryRequest,
 }
 
 /// A node as shown.

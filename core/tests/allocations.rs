@@ -55,6 +55,7 @@ fn end_step(world: &mut World, node: &str, job: JobId, number: u32, exit: ExitSt
         usage: Usage::default(),
         cancelled: false,
         oom: false,
+        timed_out: false,
         ran_ms: None,
     };
     assert_eq!(world.report(node, job, 1, JobEvent::StepEnded(ended)), Outcome::Done { count: 1 });
@@ -81,7 +82,9 @@ fn steps_are_laid_over_the_nodes_of_the_job() {
         (StepSpec { nodes: Some(1), ..tasks(3) }, Err(Refusal::StepCpus)),
         (StepSpec { nodes: Some(3), ..StepSpec::default() }, Err(Refusal::StepNodes)),
         (StepSpec { ntasks_per_node: Some(2), ..StepSpec::default() }, Ok("n1:2/2 n2:2/2")),
-        (StepSpec { ntasks_per_node: Some(1), ..tasks(3) }, Err(Refusal::StepCpus)),
+        // As in Slurm, the number of tasks goes before the number for each node.
+        (StepSpec { ntasks_per_node: Some(1), ..tasks(3) }, Ok("n1:2/2 n2:1/2")),
+        (StepSpec { ntasks_per_node: Some(3), ..StepSpec::default() }, Err(Refusal::StepCpus)),
         (StepSpec { node_list: names(&["n2"]), ..StepSpec::default() }, Ok("n2:1/2")),
         (StepSpec { node_list: names(&["n9"]), ..StepSpec::default() }, Err(Refusal::NodeConfigUnavailable)),
         (StepSpec { exclude: names(&["n1"]), ..tasks(2) }, Ok("n2:2/2")),
@@ -208,6 +211,7 @@ fn an_allocation_whose_machine_is_taken_back_is_preempted() {
             usage: Usage::default(),
             cancelled: true,
             oom: false,
+            timed_out: false,
             ran_ms: None,
         };
         world.report("n1", job, 1, JobEvent::StepEnded(ended));

@@ -34,13 +34,13 @@ use gpun_core::{
     node::{GresInventory, Inventory},
     partition::{MemoryLimit, Partition, PartitionState},
     reservation::{Flag, Reservation, ReservationChange},
-    settings::{Enforce, License, Settings},
+    settings::{Enforce, GpuDefaults, License, Settings},
     spec::{ArrayRequest, GresRequest, JobSpec, LicenseRequest, MemoryRequest, OpenMode, WarnSignal},
     step::{NewStep, StepSpec},
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 18] = [
+const FILES: [&str; 19] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -59,6 +59,7 @@ const FILES: [&str; 18] = [
     "entries_v16",
     "entries_v17",
     "entries_v18",
+    "entries_v19",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -197,6 +198,8 @@ fn entries() -> Vec<Entry> {
         memory: MemoryRequest::PerNode(MemoryMib(1)),
         ends_job: Some(false),
         beside: None,
+        nodes_max: Some(2),
+        limit_s: Some(60),
     };
     let create_step = |job, id: u8, spec| Command::CreateStep {
         who: ROOT,
@@ -214,6 +217,7 @@ fn entries() -> Vec<Entry> {
         },
         cancelled: true,
         oom: true,
+        timed_out: true,
         ran_ms: Some(8),
     };
     let change = JobChange {
@@ -301,6 +305,8 @@ fn entries() -> Vec<Entry> {
         other => other,
     };
     let batch = Partition {
+        for_gpus: GpuDefaults { cpus: Some(1), memory: None },
+        no_nodes: false,
         name: "batch".into(),
         nodes: list(&["n1", "n2"]),
         is_default: true,
@@ -329,6 +335,7 @@ fn entries() -> Vec<Entry> {
         is_default: false,
         allow_accounts: list(&["lab"]),
         root_only: true,
+        no_nodes: true,
         ..Partition::all_nodes("other")
     };
     let settings = Settings {
@@ -351,13 +358,25 @@ fn entries() -> Vec<Entry> {
         user_bytes_max: None,
         user_saved_max: Some(1 << 40),
         mail: true,
+        ..Settings::default()
     };
     let licensed = Settings {
         licenses: vec![License { name: "matlab".into(), total: 4 }],
         enforce: Enforce { associations: true, limits: true, qos: true },
         ..settings.clone()
     };
-    let keep = Settings { history_days: Some(30), user_bytes_max: Some(1 << 30), ..licensed.clone() };
+    let keep = Settings {
+        def_mem_per_node: Some(MemoryMib(20)),
+        for_gpus: GpuDefaults { cpus: None, memory: Some(MemoryMib(5)) },
+        memory_uncounted: true,
+        requeue_exit: [99].into_iter().collect(),
+        requeue_exit_hold: [7, 8].into_iter().collect(),
+        no_requeue: true,
+        append_output: true,
+        history_days: Some(30),
+        user_bytes_max: Some(1 << 30),
+        ..licensed.clone()
+    };
     let configure_keep = Command::Configure { settings: Box::new(keep), partitions: Vec::new() };
     let forget = Forget {
         record: RecordKey { job: JobId(1), ended: TimeMs(20_000), restarts: 1 },
@@ -481,7 +500,13 @@ fn entries() -> Vec<Entry> {
                 component: None,
             }))],
         ),
-        entry(36, vec![act(Act::Requeue { jobs: jobs(1), hold: true })]),
+        entry(
+            36,
+            vec![
+                act(Act::RequeueWith { jobs: jobs(1), hold: true, incomplete: true, special_exit: true }),
+                act(Act::Requeue { jobs: jobs(1), hold: true }),
+            ],
+        ),
         entry(40, vec![report(1, 1, ended(EndedHow::Ordered, 0, 15)), report(5, 1, ended(EndedHow::OtherUser, 0, 0))]),
         entry(41, vec![place(4, None, 0, alloc(0, 1, 10))]),
         entry(

@@ -209,7 +209,16 @@ fn steps_are_counted_over_all_components() {
     assert_eq!(step(&mut world, OTHER, None), Ok(0));
     let end = |world: &mut World, node, job, step| {
         let (exit, usage) = (ExitStatus::default(), Usage::default());
-        let ended = StepEnded { step, at: world.state.now(), exit, usage, cancelled: false, oom: false, ran_ms: None };
+        let ended = StepEnded {
+            step,
+            at: world.state.now(),
+            exit,
+            usage,
+            cancelled: false,
+            oom: false,
+            timed_out: false,
+            ran_ms: None,
+        };
         world.report(node, job, 1, JobEvent::StepEnded(ended));
     };
     end(&mut world, "n2", OTHER, 0);

@@ -213,6 +213,7 @@ fn act() -> impl Strategy<Value = ActKind> {
         2 => Just(ActKind::Suspend),
         2 => Just(ActKind::Resume),
         2 => change().prop_map(ActKind::Update),
+        1 => (1..3_u32).prop_map(|nodes| ActKind::Update(JobChange { nodes_min: Some(nodes), ..JobChange::default() })),
     ]
 }
 
@@ -478,6 +479,7 @@ fn random_report(
             usage: Usage::default(),
             cancelled,
             oom: false,
+            timed_out: false,
             ran_ms: pick.is_multiple_of(2).then(|| u64::from(pick) * 1000),
         }),
         EventKind::Ended(how, code, signal) => JobEvent::Ended(gpun_core::command::Ended {

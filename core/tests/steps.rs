@@ -41,6 +41,7 @@ fn step_end(step: u32, at: TimeMs) -> JobEvent {
         usage: Usage::default(),
         cancelled: false,
         oom: false,
+        timed_out: false,
         ran_ms: None,
     })
 }

@@ -275,3 +275,15 @@ fn a_partition_that_closes_takes_no_more() {
     world.act(&ROOT, Act::UpdatePartition { name: "batch".into(), change: Box::new(change) }).expect("closed");
     assert_eq!(world.try_submit(&ALICE, tasks(1)), Err(Refusal::PartitionInactive));
 }
+
+#[test]
+fn the_sites_defaults_fill_in_what_a_job_leaves_open() {
+    use gpun_core::{settings::Settings, spec::OpenMode};
+    let mut world = World::new();
+    world.configure(Settings { no_requeue: true, append_output: true, ..settings() }, Vec::new());
+    let said = JobSpec { requeue: Some(true), open_mode: Some(OpenMode::Truncate), ..tasks(1) };
+    for (spec, right) in [(tasks(1), (false, Some(OpenMode::Append))), (said, (true, Some(OpenMode::Truncate)))] {
+        let job = world.submit(spec);
+        assert_eq!((world.job(job).may_requeue(), world.job(job).spec.open_mode), right);
+    }
+}

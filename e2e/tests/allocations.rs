@@ -244,9 +244,11 @@ fn steps_are_seen_and_ended_one_by_one() {
         "sacct",
         &["-n", "-P", "-j", &job.to_string(), "-o", "jobid,state,exitcode,derivedexitcode"],
     );
-    for line in
-        [format!("{job}|COMPLETED|0:0|0:15"), format!("{one}|CANCELLED by 61001|0:9|"), format!("{two}|FAILED|0:15|")]
-    {
+    for line in [
+        format!("{job}|COMPLETED|0:0|0:15"),
+        format!("{one}|CANCELLED by 61001|0:9|"),
+        format!("{two}|CANCELLED|0:15|"),
+    ] {
         assert!(records.out.lines().any(|have| have == line), "{line} in {}", records.out);
     }
     cluster.wait_clean();

@@ -235,3 +235,51 @@ fn a_guest_is_never_somebody_else() {
     assert_eq!([job, bound].map(|job| cluster.wait_over(job)), ["COMPLETED"; 2]);
     assert_eq!(cluster.read("ran"), "n1 alice 0\nlab alice 0\n");
 }
+
+/// The steps of `docs/from-slurm.md`.
+#[test]
+fn a_cluster_is_made_of_slurms_three_files() {
+    let network = Network::new();
+    let files = tempfile::tempdir().unwrap();
+    let write = |name: &str, text: &str| {
+        fs::write(files.path().join(name), text).unwrap();
+        files.path().join(name).to_string_lossy().into_owned()
+    };
+    let conf = write(
+        "slurm.conf",
+        "ClusterName=old\nAccountingStorageEnforce=safe\nNodeName=lab CPUs=2 RealMemory=2000 Gres=fpga:1 Feature=ib\n\
+         NodeName=other CPUs=4\nPartitionName=all Nodes=lab,other Default=YES\n",
+    );
+    write("gres.conf", "Name=fpga File=/dev/zero\n");
+    let imported = Command::new(program("gpun")).args(["import", &conf, "--nodes", "none"]).output().unwrap();
+    let toml =
+        String::from_utf8(imported.stdout).unwrap() + &format!("[controller]\nlink_address = \"{CONTROLLER}:6817\"\n");
+    let cluster = Cluster::up(&[], &toml);
+    let qos = write("qos.txt", "Name|MaxWall\nshort|00:05:00\n");
+    let dump =
+        write("accounts.cfg", "Cluster - 'old'\nParent - 'root'\nUser - 'root':DefaultAccount='root':QOS='short'\n");
+    for file in [qos, dump] {
+        let loaded = cluster.run(User::Root, "sacctmgr", &["-i", "load", &file]);
+        assert_eq!(loaded.code, 0, "{loaded:?}");
+    }
+    let lab = Lab { machine: network.plug(1), dir: cluster.work().with_file_name("lab") };
+    let token = invitation(&cluster, &[]);
+    let join = |name: &str| {
+        lab.shell(
+            0,
+            &format!(
+                "{} join {token} --dir {} --name {name} --import {conf}",
+                program("gpun").display(),
+                lab.dir.display()
+            ),
+        )
+    };
+    let (joined, said) = join("typo");
+    assert!(!joined && said.contains("slurm.conf has no node typo"), "{said}");
+    let (joined, said) = join("lab");
+    assert!(joined, "{said}");
+    assert_eq!(cluster.run(ALICE, "sinfo", &["-h", "-o", "%N %c %m %G %f"]).out, "lab 2 2000 fpga:1 ib\n");
+    let job = cluster.sbatch(User::Root, &["--qos=short", "-t1", "--gres=fpga:1", "-o", "/dev/null", "--wrap", "true"]);
+    assert_eq!(cluster.wait_over(job), "COMPLETED");
+    assert_eq!(cluster.run(ALICE, "sbatch", &["--wrap", "true"]).code, 1, "she has no association");
+}

@@ -54,6 +54,17 @@ fn assert_whole(cluster: &Cluster, job: u32, name: &str) {
     assert_counted(&cluster.read(name));
 }
 
+/// A shell starts each command with `vfork`, and a busy one is often frozen before the command's `exec`.
+#[test]
+fn a_shell_that_starts_commands_without_a_pause_is_saved() {
+    let cluster = cluster();
+    let job = cluster.sbatch(ALICE, &["--wrap", "echo > begun; while :; do /bin/true; done"]);
+    cluster.wait("it runs", || cluster.read_if("begun"));
+    for _ in 0..10 {
+        gpun(&cluster, &["checkpoint", "--wait", &job.to_string()]);
+    }
+}
+
 /// The memory limit of a control group on n2, and how many processes are in it.
 fn group_on_n2(cluster: &Cluster, group: &str) -> Option<(u64, usize)> {
     let end = format!("_n2/{group}");

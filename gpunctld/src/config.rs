@@ -1,13 +1,13 @@
 //! `gpunion.toml`: read once at the start; what the cluster's state needs of it is proposed to the log.
 
-use std::{net::SocketAddr, path::Path, time::Duration};
+use std::{net::SocketAddr, num::NonZeroU32, path::Path, time::Duration};
 
 use anyhow::{Context, bail};
 use gpun_core::{
-    Digest, MemoryMib, TimeLimit,
+    Digest, IndexSet, MemoryMib, TimeLimit,
     checkpoint::Wanted,
-    partition::{Partition, PartitionState},
-    settings::{Enforce, License, Settings},
+    partition::{MemoryLimit, Partition, PartitionState},
+    settings::{Enforce, GpuDefaults, License, Settings},
 };
 use serde::Deserialize;
 use toml::Spanned;
@@ -47,6 +47,14 @@ struct Cluster {
     kill_wait_s: Option<u64>,
     node_down_s: Option<Spanned<u64>>,
     def_mem_per_cpu: Option<Spanned<Word>>,
+    def_mem_per_node: Option<Spanned<Word>>,
+    def_mem_per_gpu: Option<Spanned<Word>>,
+    def_cpus_per_gpu: Option<NonZeroU32>,
+    count_memory: Option<bool>,
+    requeue: Option<bool>,
+    requeue_exit: Option<Spanned<Word>>,
+    requeue_exit_hold: Option<Spanned<Word>>,
+    append_output: bool,
     operators: Vec<Spanned<String>>,
     /// Such as `matlab:10,ansys:2`.
     licenses: Option<Spanned<String>>,
@@ -93,7 +101,7 @@ impl Accounting {
 struct PartitionFile {
     name: String,
     /// A host list; every node if not given.
-    nodes: Option<Spanned<String>>,
+    nodes: Option<Spanned<Hosts>>,
     #[serde(default)]
     default: bool,
     max_time: Option<Spanned<Word>>,
@@ -111,8 +119,28 @@ struct PartitionFile {
     priority_job_factor: Option<u32>,
     priority_tier: Option<u32>,
     def_mem_per_cpu: Option<Spanned<Word>>,
+    def_mem_per_node: Option<Spanned<Word>>,
+    def_mem_per_gpu: Option<Spanned<Word>>,
+    def_cpus_per_gpu: Option<NonZeroU32>,
+    max_mem_per_node: Option<Spanned<Word>>,
+    #[serde(default)]
+    allow_groups: Vec<String>,
+    #[serde(default)]
+    allow_qos: Vec<String>,
+    #[serde(default)]
+    deny_qos: Vec<String>,
+    #[serde(default)]
+    exclusive: bool,
     #[serde(default)]
     hidden: bool,
+}
+
+/// A host list, or several in an array, which may be empty.
+#[derive(Debug, Deserialize)]
+#[serde(untagged, expecting = "a host list such as \"n[1-4]\", or an array of them")]
+enum Hosts {
+    One(String),
+    Many(Vec<String>),
 }
 
 /// A size or a time: a text, or a number of MiB or minutes.
@@ -216,6 +244,13 @@ impl Config {
         if partitions.iter().filter(|partition| partition.is_default).count() > 1 {
             bail!("more than one [[partition]] says `default = true`: leave it in one of them");
         }
+        // A group that has come to exist changes the configuration too.
+        let mut digest = blake3::Hasher::new();
+        digest.update(text.as_bytes());
+        for (_, gid) in partitions.iter().flat_map(|partition| &partition.allow_groups) {
+            digest.update(&gid.to_be_bytes());
+        }
+        settings.config_digest = Some(Digest(*digest.finalize().as_bytes()));
         let link_address = match &file.controller.link_address {
             Some(address) if address.get_ref().ip().is_unspecified() => bail!(
                 "{}: controller.link_address {} is not an address that other machines can dial: write this machine's own in \
@@ -242,8 +277,8 @@ impl Config {
 fn settings(cluster: &Cluster, lines: Lines<'_>) -> anyhow::Result<Settings> {
     let plain = Settings::default();
     let node_down_s = match &cluster.node_down_s {
-        Some(seconds) if *seconds.get_ref() < NODE_DOWN_MIN_S => bail!(
-            "{}: cluster.node_down_s is {}: a node shows itself every 5 seconds, so take at least {NODE_DOWN_MIN_S}",
+        Some(seconds) if (1..NODE_DOWN_MIN_S).contains(seconds.get_ref()) => bail!(
+            "{}: cluster.node_down_s is {}: a node shows itself every 5 seconds, so take at least {NODE_DOWN_MIN_S}, or 0 for never",
             lines.line(seconds),
             seconds.get_ref()
         ),
@@ -270,9 +305,20 @@ fn settings(cluster: &Cluster, lines: Lines<'_>) -> anyhow::Result<Settings> {
         kill_wait_s: cluster.kill_wait_s.unwrap_or(plain.kill_wait_s),
         node_down_s,
         def_mem_per_cpu: lines.read(&cluster.def_mem_per_cpu, "cluster.def_mem_per_cpu", memory)?,
+        def_mem_per_node: lines.read(&cluster.def_mem_per_node, "cluster.def_mem_per_node", memory)?,
+        for_gpus: GpuDefaults {
+            cpus: cluster.def_cpus_per_gpu.map(NonZeroU32::get),
+            memory: lines.read(&cluster.def_mem_per_gpu, "cluster.def_mem_per_gpu", memory)?,
+        },
+        memory_uncounted: cluster.count_memory == Some(false),
+        no_requeue: cluster.requeue == Some(false),
+        requeue_exit: lines.read(&cluster.requeue_exit, "cluster.requeue_exit", exit_codes)?.unwrap_or_default(),
+        requeue_exit_hold: lines
+            .read(&cluster.requeue_exit_hold, "cluster.requeue_exit_hold", exit_codes)?
+            .unwrap_or_default(),
+        append_output: cluster.append_output,
         operators: operators.collect::<anyhow::Result<_>>()?,
         licenses: lines.read(&cluster.licenses, "cluster.licenses", licenses)?.unwrap_or_default(),
-        config_digest: Some(Digest(*blake3::hash(lines.0.as_bytes()).as_bytes())),
         ..plain
     })
 }
@@ -310,9 +356,18 @@ impl Lines<'_> {
 
     fn partition(self, file: &PartitionFile) -> anyhow::Result<Partition> {
         let of = |what: &str| format!("{what} of partition `{}`", file.name);
+        let nodes = file.nodes.as_ref().map(|nodes| {
+            let list = match nodes.get_ref() {
+                Hosts::One(list) => list.clone(),
+                Hosts::Many(lists) => lists.join(","),
+            };
+            hosts(&list).with_context(|| format!("{}: {}", self.line(nodes), of("nodes")))
+        });
+        let max_mem = self.read(&file.max_mem_per_node, &of("max_mem_per_node"), memory)?;
         Ok(Partition {
             name: file.name.clone(),
-            nodes: self.read(&file.nodes, &of("nodes"), hosts)?.unwrap_or_default(),
+            nodes: nodes.transpose()?.unwrap_or_default(),
+            no_nodes: matches!(file.nodes.as_ref().map(Spanned::get_ref), Some(Hosts::Many(lists)) if lists.is_empty()),
             is_default: file.default,
             max_time: self.read(&file.max_time, &of("max_time"), time_limit)?.unwrap_or(TimeLimit::Infinite),
             default_time: self.read(&file.default_time, &of("default_time"), default_time)?,
@@ -330,11 +385,34 @@ impl Lines<'_> {
             priority_job_factor: file.priority_job_factor,
             priority_tier: file.priority_tier,
             def_mem_per_cpu: self.read(&file.def_mem_per_cpu, &of("def_mem_per_cpu"), memory)?,
+            def_mem_per_node: self.read(&file.def_mem_per_node, &of("def_mem_per_node"), memory)?,
+            for_gpus: GpuDefaults {
+                cpus: file.def_cpus_per_gpu.map(NonZeroU32::get),
+                memory: self.read(&file.def_mem_per_gpu, &of("def_mem_per_gpu"), memory)?,
+            },
+            max_mem: max_mem.filter(|most| most.0 > 0).map(MemoryLimit::PerNode),
+            allow_groups: file.allow_groups.iter().map(|name| (name.clone(), group(name, &file.name))).collect(),
+            allow_qos: file.allow_qos.clone(),
+            deny_qos: file.deny_qos.clone(),
+            exclusive: file.exclusive,
             hidden: file.hidden,
             checkpoint: self.read(&file.checkpoint, &of("checkpoint"), checkpoint)?,
             ..Partition::all_nodes(&file.name)
         })
     }
+}
+
+/// As in Slurm, a group that is not known is kept, and nobody is in it.
+fn group(name: &str, partition: &str) -> u32 {
+    let group = nix::unistd::Group::from_name(name).ok().flatten().map(|group| group.gid.as_raw());
+    group.or_else(|| name.parse().ok()).unwrap_or_else(|| {
+        tracing::warn!(group = name, partition, "allow_groups names a group that this machine does not know");
+        u32::MAX
+    })
+}
+
+fn exit_codes(text: &str) -> anyhow::Result<IndexSet> {
+    gpun_compat::text::count::exit_codes(text).context("write exit codes from 0 to 255, such as \"1-9,18\"")
 }
 
 fn time_limit(text: &str) -> anyhow::Result<TimeLimit> {
@@ -460,5 +538,29 @@ mod tests {
         assert!(partitions[0].is_default && !partitions[1].is_default);
         assert_eq!(partitions[0].nodes, ["n1", "n2", "n3"]);
         assert_eq!(partitions[0].max_time, TimeLimit::Seconds(3600));
+    }
+
+    #[test]
+    fn all_that_an_import_writes_is_read() {
+        let conf = "DefMemPerNode=4000 DefMemPerGPU=9 DefCpuPerGPU=2 SelectTypeParameters=CR_CPU JobRequeue=0 JobFileAppend=1\n\
+            RequeueExit=1-2,99 RequeueExitHold=7 SlurmdTimeout=0 MaxMemPerNode=500 MailDomain=uni.example\n\
+            PartitionName=p Default=YES AllowGroups=root,no-such-group AllowQos=a DenyQos=b OverSubscribe=EXCLUSIVE DefMemPerGPU=3\n\
+            PartitionName=q Default=YES Nodes=n[1-2] DefMemPerNode=5 DefCpuPerGPU=4";
+        let lines = gpun_compat::slurmconf::read("f", conf, &mut |_| Err(String::new())).unwrap();
+        let config = Config::parse(&gpun_compat::slurmconf::import(&lines, &[]).to_toml("f")).unwrap();
+        let (settings, [p, q]) = (&config.settings, config.partitions.as_slice()) else { panic!("two partitions") };
+        assert!(settings.memory_uncounted && settings.no_requeue && settings.append_output);
+        assert_eq!((settings.node_down_s, settings.def_mem_per_node), (0, Some(MemoryMib(4000))));
+        assert_eq!(settings.for_gpus, GpuDefaults { cpus: Some(2), memory: Some(MemoryMib(9)) });
+        assert_eq!(
+            settings.requeue_exit.iter().chain(settings.requeue_exit_hold.iter()).collect::<Vec<_>>(),
+            [1, 2, 99, 7]
+        );
+        assert_eq!(p.allow_groups, [("root".to_owned(), 0), ("no-such-group".to_owned(), u32::MAX)]);
+        assert!(p.no_nodes && p.exclusive && p.takes_qos(Some("a")) && p.for_gpus.memory == Some(MemoryMib(3)));
+        assert!(
+            q.is_default && q.has_node("n2") && q.for_gpus.cpus == Some(4) && q.def_mem_per_node == Some(MemoryMib(5))
+        );
+        assert_eq!(q.max_mem, Some(MemoryLimit::PerNode(MemoryMib(500))));
     }
 }

@@ -244,6 +244,23 @@ impl Machine {
         toml::from_str(text)
     }
 
+    /// What the file names and this machine does not have, each as a sentence.
+    pub fn missing(&self) -> Vec<String> {
+        let is_group = |name: &&String| nix::unistd::Group::from_name(name).is_ok_and(|group| group.is_some());
+        let owners = self.owners.iter().filter(|name| !is_group(name));
+        let mut missing: Vec<String> = owners
+            .map(|name| format!("owners: there is no group {name}, so only root can take the machine back"))
+            .collect();
+        let programs = [("runc", &self.runc), ("criu", &self.criu), ("prolog", &self.prolog), ("epilog", &self.epilog)];
+        let programs = programs.into_iter().filter_map(|(key, path)| Some((key, path.as_ref()?)));
+        // The default names what many machines have, and few have all of it.
+        let usual = Self::default().writable;
+        let folders = self.writable.iter().filter(|folder| !usual.contains(folder)).map(|folder| ("writable", folder));
+        let paths = programs.chain(folders).filter(|(_, path)| !path.exists());
+        missing.extend(paths.map(|(key, path)| format!("{key}: {} does not exist", path.display())));
+        missing
+    }
+
     /// The OCI runtime's path.
     ///
     /// # Errors

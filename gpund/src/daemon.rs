@@ -338,6 +338,8 @@ impl Daemon {
             }
             event::ShimEvent::Phase(Phase::Ended(exit)) => {
                 tracing::info!(job = %key, kind = ?exit.kind, code = exit.code, signal = exit.signal, reason = exit.reason, "ended");
+                // The controller takes no step's end after its job's.
+                self.look_at_steps();
                 gpun_node::Event::Ended(key, exit)
             }
             event::ShimEvent::Saved(saved) => {

@@ -155,6 +155,7 @@ fn run(args: &Args, files: u64) -> Result<()> {
         )
     })?;
     let machine = Machine::read(&dir.join("gpund.toml"))?;
+    machine.missing().iter().for_each(|what| tracing::warn!("gpund.toml: {what}"));
     let mut stated = args.stated()?;
     if machine.private_tmp {
         // The jobs' `/tmp` lies there. The machine's own may be in memory.

@@ -63,7 +63,7 @@ pub(crate) struct Planner<'a> {
     pub(crate) table: Table<'a>,
     pub(crate) views: Vec<View>,
     /// Node lists of the views.
-    view_keys: Vec<&'a [String]>,
+    view_keys: Vec<Option<&'a [String]>>,
     pub(crate) parts: Vec<Part<'a>>,
     part_names: BTreeMap<&'a str, usize>,
     default_part: Option<usize>,
@@ -606,14 +606,9 @@ impl<'a> Planner<'a> {
         if let Some(view) = self.parts[part].view {
             return view;
         }
-        let key = self.parts[part].partition.nodes.as_slice();
+        let key = self.parts[part].partition.named_nodes();
         let view = self.view_keys.iter().position(|have| *have == key).unwrap_or_else(|| {
-            let slots = if key.is_empty() {
-                (0..self.table.slots.len() as u32).collect()
-            } else {
-                self.table.slots_named(self.state, key)
-            };
-            let view = self.fresh_view(slots);
+            let view = self.fresh_view(self.table.slots_of(self.state, key));
             self.views.push(view);
             self.view_keys.push(key);
             self.views.len() - 1

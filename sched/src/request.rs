@@ -64,7 +64,7 @@ impl<'a> Request<'a> {
         let nodes_max = spec.nodes_max.unwrap_or(u32::MAX).min(most);
         let follows = spec.ntasks.is_none();
         let (node_list, choice) = spec.named_nodes();
-        let memory = Memory::new(spec.memory, partition.default_memory(state.settings()));
+        let memory = partition.memory_taken(spec.memory, state.settings());
         Self {
             nodes_min,
             nodes_wanted: if follows {

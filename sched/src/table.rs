@@ -117,6 +117,11 @@ impl<'a> Table<'a> {
         self.later.as_ref().filter(|_| later).unwrap_or(&self.free)
     }
 
+    /// The slots of a partition's nodes; all, where it names none.
+    pub fn slots_of(&self, state: &State, names: Option<&[String]>) -> Vec<u32> {
+        names.map_or_else(|| (0..self.slots.len() as u32).collect(), |names| self.slots_named(state, names))
+    }
+
     /// The slots of these names that exist, ascending.
     pub fn slots_named(&self, state: &State, names: &[String]) -> Vec<u32> {
         let found = names.iter().filter_map(|name| self.slot_of(state.node_named(name)?.id));

@@ -107,11 +107,7 @@ impl Why {
 
     fn look_at_nodes(&mut self, state: &State, plan: &Plan, job: &Job, partition: &Partition) {
         let table = Table::new(state);
-        let slots = if partition.nodes.is_empty() {
-            (0..table.slots.len() as u32).collect()
-        } else {
-            table.slots_named(state, &partition.nodes)
-        };
+        let slots = table.slots_of(state, partition.named_nodes());
         let view = View::new(&table, slots);
         let reserved = Reserved::new(state, &table);
         let (closed, within) = reserved.of(state, job, plan.made_at).unwrap_or((0, None));

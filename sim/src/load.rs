@@ -163,6 +163,8 @@ pub fn wish(newest: u32, nodes: usize, dice: &mut Dice) -> (Identity, Act) {
                 time_limit: dice.choose(&[None, Some(TimeLimit::Seconds(20))]).flatten(),
                 nice: dice.percent(30).then_some(3),
                 ntasks: dice.percent(30).then_some(1),
+                // A running job gives up its other nodes.
+                nodes_min: dice.percent(40).then_some(1),
                 ..JobChange::default()
             };
             Act::UpdateJob { jobs, change: Box::new(change) }

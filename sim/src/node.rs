@@ -435,6 +435,7 @@ impl SimNode {
                 usage: Usage::default(),
                 cancelled: false,
                 oom: false,
+                timed_out: false,
                 ran_ms: None,
             })
         });

@@ -54,8 +54,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let begun = Instant::now();
     loop {
         let now = look(job, &jobs)?;
-        let manifest = |job: &Job| job.checkpoint.as_ref().map(|saved| saved.manifest);
-        if manifest(&now).is_some() && manifest(&now) != manifest(&before) {
+        // By its time: listings hide a checkpoint's manifest.
+        let taken = |job: &Job| job.checkpoint.as_ref().map(|saved| saved.at);
+        if taken(&now).is_some() && taken(&now) != taken(&before) {
             out.line(&format!("Job {job} is saved."));
             return Ok(0);
         }

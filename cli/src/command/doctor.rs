@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::{
     catalog::examples,
     machine::{
-        checks::{advice, examine, found},
+        checks::{advice, examine, found, is_of_names},
         daemon,
         folder::Folder,
     },
@@ -56,6 +56,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let mut report = if of_gpus { try_gpus(&dir, args)? } else { json!({ "checks": examine(&dir, true)? }) };
     let findings = report["checks"].as_array().cloned().unwrap_or_default();
     let is_well = findings.iter().all(|finding| advice(finding).is_none());
+    let can_save = findings.iter().all(|finding| advice(finding).is_none() || is_of_names(finding));
     if args.json {
         report["ok"] = is_well.into();
         out.line(&report.to_string());
@@ -66,7 +67,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         out.line(&format!("{verdict:7}{}", found(finding)));
         advice(finding).into_iter().for_each(|advice| out.line(&format!("{:7}What to do: {advice}.", "")));
     }
-    out.line(match (of_gpus, is_well) {
+    out.line(match (of_gpus, can_save) {
         (false, true) => "This machine can save jobs.",
         (false, false) => "This machine cannot save jobs.",
         (true, true) => "This machine can save programs on its GPUs.",

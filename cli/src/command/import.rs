@@ -27,7 +27,7 @@ pub use crate::former::command::import::*;
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun import /etc/slurm/slurm.conf", "look at the result"),
-    ("gpun import /etc/slurm/slurm.conf -o /etc/gpunion/gpunion.toml", "keep it"),
+    ("gpun import /etc/slurm/slurm.conf --nodes none -o /var/lib/gpunion/gpunion.toml", "for the controller's machine"),
     ("gpun up --dir /tmp/c --import slurm.conf", "try it here, with virtual nodes"),
 ]))]
 pub struct Options {
@@ -40,6 +40,9 @@ pub struct Options {
     /// Read this file instead of the gres.conf beside SLURM.CONF
     #[arg(long, value_name = "FILE")]
     gres: Option<String>,
+    /// Write only these nodes, which `gpun up` then starts on this machine; or `none`. The others come by `gpun join`
+    #[arg(long, value_name = "LIST")]
+    nodes: Option<String>,
     /// Print JSON; fields are added, never changed
     #[arg(long)]
     json: bool,
@@ -51,7 +54,11 @@ pub struct Options {
 /// A file can't be read or written; the message names file and line.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let conf = PathBuf::from(&args.conf);
-    let made = slurmconf::import(&conf, args.gres.as_deref().map(Path::new))?;
+    let mut made = slurmconf::import(&conf, args.gres.as_deref().map(Path::new))?;
+    let report = made.report();
+    if let Some(list) = args.nodes.as_deref() {
+        slurmconf::keep_nodes(&mut made, if list == "none" { "" } else { list })?;
+    }
     let toml = made.to_toml(&conf.to_string_lossy());
     if let Some(file) = args.output.as_deref() {
         write_new(Path::new(file), &toml)?;
@@ -73,12 +80,15 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if args.output.as_deref().is_none() {
         out.text(&toml);
     }
-    made.report().lines().for_each(complain);
+    report.lines().for_each(complain);
     Ok(0)
 }
 
 fn write_new(path: &Path, text: &str) -> anyhow::Result<()> {
     use std::io::Write as _;
+    if let Some(folder) = path.parent() {
+        fs::create_dir_all(folder).with_context(|| format!("cannot make {}", folder.display()))?;
+    }
     match fs::OpenOptions::new().create_new(true).write(true).open(path) {
         Ok(mut file) => file.write_all(text.as_bytes()).with_context(|| format!("cannot write {}", path.display())),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {

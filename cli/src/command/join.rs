@@ -24,8 +24,9 @@ use crate::{
         checks,
         folder::{self, Folder},
         membership::{self, Invitation, JOINED_FILE},
+        nodefile::{self, split_files},
         nodefile::{NodeSize, Wish},
-        service, start,
+        service, slurmconf, start,
     },
     out::{Out, complain},
 };
@@ -42,6 +43,7 @@ pub use crate::former::command::join::*;
 #[command(after_help = examples(&[
     ("gpun join 10.0.0.5:6817/5c0f...", "lend all of this machine"),
     ("gpun join 10.0.0.5:6817/5c0f... --cpus 16 --mem 64G --gres gpu:a100:2:/dev/nvidia[0-1]", "lend a part of it"),
+    ("gpun join 10.0.0.5:6817/5c0f... --import /etc/slurm/slurm.conf", "be the node that it was in Slurm"),
 ]))]
 pub struct Options {
     /// What `gpun invite` printed on the controller's machine
@@ -53,6 +55,9 @@ pub struct Options {
     name: Option<String>,
     #[command(flatten)]
     size: NodeSize,
+    /// Take this node's sizes, GPUs, features and weight from a slurm.conf and the gres.conf beside it
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["cpus", "mem", "gres"])]
+    import: Option<String>,
     /// Print JSON; fields are added, never changed
     #[arg(long)]
     json: bool,
@@ -72,6 +77,19 @@ const CONNECT_WAIT: Duration = Duration::from_secs(5);
 /// How long it may take to answer.
 const ANSWER_WAIT: Duration = Duration::from_secs(30);
 
+/// This node's table, from Slurm's files. It is checked before the invitation is used up.
+fn imported(conf: &Path, name: &str) -> anyhow::Result<String> {
+    let mut made = slurmconf::import(conf, None)?;
+    slurmconf::keep_nodes(&mut made, name)?;
+    for gres in made.nodes.iter().flat_map(|(_, node)| &node.gres) {
+        split_files(gres)
+            .map(|(_, files)| nodefile::devices(files))
+            .transpose()
+            .context("gres.conf does not fit this machine")?;
+    }
+    Ok(made.nodes_toml())
+}
+
 /// Joins a cluster, and starts the node.
 ///
 /// # Errors
@@ -90,11 +108,15 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
             "{} has a cluster of its own: name another folder with --dir",
             dir.display()
         );
+        let node = match args.import.as_deref() {
+            Some(conf) => imported(Path::new(conf), &name)?,
+            None => Wish { nodes: None, ..wish }.nodes_toml(&name),
+        };
         let joined = ask(&invitation, &name, &dir)?;
         let shape = format!(
             "# A machine that has joined a cluster, written by `gpun join`. `gpun up` starts its node.\n\n[cluster]\nname = {}\n\n{}",
             toml::Value::from(joined.cluster_name.as_str()),
-            Wish { nodes: None, ..wish }.nodes_toml(&name)
+            node.trim_start()
         );
         folder::write_whole(&config, &shape).with_context(|| format!("cannot write {}", config.display()))?;
         // Last: with it the machine has joined.

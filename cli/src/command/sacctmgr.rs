@@ -18,7 +18,7 @@ use gpun_compat::{
         table::Style,
         words::{Verb, verb},
     },
-    text::printable::printable_lines,
+    text::{printable::printable_lines, saved},
 };
 use gpun_proto::{
     core::{Outcome, Refusal, accounting::Book, command::Act},
@@ -150,8 +150,8 @@ fn command(parsed: &Parsed, options: &Options) -> u8 {
         Verb::Modify => modify::modify(&world, &words),
         Verb::Delete => delete::delete(&world, &words),
         Verb::Load => match file_of(&words) {
-            Some(path) => match fs::read_to_string(&path) {
-                Ok(text) => load::load(&world, &text),
+            Some(path) => match fs::read(&path) {
+                Ok(bytes) => load::load(&world, &saved::decode(&bytes)),
                 Err(error) => Err(Stop::err(format!("sacctmgr: error: Unable to read {path}: {}\n", reason(&error)))),
             },
             None => Err(Stop::err(" Need file to load\n")),

@@ -17,6 +17,7 @@ use nix::sys::signalfd::SignalFd;
 
 use crate::{
     cluster, controller,
+    job::named,
     out::{Out, complain},
     slurm,
     step::{
@@ -50,8 +51,9 @@ pub fn run(args: &[String]) -> u8 {
 
 fn attach(asked: &Options) -> Result<u8, String> {
     let failed = |words: &str| format!("Could not get job step info: {words}");
+    let job = asked.job_part.as_ref().map_or(Ok(asked.job), named::number).map_err(|words| failed(&words))?;
     let mut quick = controller::connect().map_err(|error| failed(&controller::words(&error)))?;
-    let request = pb::FindStepRequest { job_id: asked.job, step: asked.step };
+    let request = pb::FindStepRequest { job_id: job, step: asked.step };
     let reply = quick.find_step(&request).map_err(|error| failed(&controller::words(&error)))?;
     let made = match reply.found.and_then(|found| found.result) {
         Some(create_step_reply::Result::Made(made)) => made,
@@ -68,8 +70,7 @@ fn attach(asked: &Options) -> Result<u8, String> {
     if asked.layout {
         return Ok(show_layout(&places, tasks));
     }
-    let hello =
-        StepHello { job_id: asked.job, step: asked.step, token: reply.key, attach: true, ..StepHello::default() };
+    let hello = StepHello { job_id: job, step: asked.step, token: reply.key, attach: true, ..StepHello::default() };
     let dir = cluster::dir();
     let mut links = Vec::new();
     for (node, (_, tasks)) in made.nodes.iter().zip(&places) {
@@ -80,7 +81,7 @@ fn attach(asked: &Options) -> Result<u8, String> {
         })?;
         links.push(link);
     }
-    let names = Names { job: asked.job, array: None, step: asked.step, name: "", user: "", nodes: &places };
+    let names = Names { job, array: None, step: asked.step, name: "", user: "", nodes: &places };
     let (output, error) = (Mode::parse(asked.output.as_deref()), Mode::parse(asked.error.as_deref()));
     let modes = [(Which::Output, &output), (Which::Error, &error)];
     let streams =
@@ -94,7 +95,7 @@ fn attach(asked: &Options) -> Result<u8, String> {
     let signals = if has_terminal { session::watched() } else { session::watched_only(&[]) };
     let signals: SignalFd = signals.map_err(|error| format!("signals can't be watched: {error}"))?;
     let rules = Rules {
-        step: format!("StepId={}.{}", asked.job, asked.step),
+        step: format!("StepId={}.{}", job, asked.step),
         tasks,
         hand_on_interrupts: true,
         pty: has_terminal,

@@ -8,7 +8,7 @@ use gpun_compat::step::sbcast::{self, COMMAND};
 use jiff::tz::TimeZone;
 use nix::errno::Errno;
 
-use crate::{out::complain, slurm, step::program};
+use crate::{job::named, out::complain, slurm, step::program};
 
 /// Slurm's exit status where the file can't be sent at all.
 const NOT_SENT: u8 = 255;
@@ -47,6 +47,13 @@ pub fn run(args: &[String]) -> u8 {
             "sbcast: error: Need a job id to run this command.  Run from within a Slurm job or use the --jobid option.",
         );
         return 1;
+    };
+    let job = match asked.job_part.as_ref().map_or(Ok(job), named::number) {
+        Ok(job) => job,
+        Err(words) => {
+            complain(&format!("sbcast: error: Slurm JobId={job} lookup error: {words}"));
+            return 1;
+        }
     };
     let opened = File::open(&asked.source).and_then(|file| Ok((file.metadata()?, file)));
     let (about, file) = match opened {

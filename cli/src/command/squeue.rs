@@ -3,7 +3,7 @@
 use std::{thread, time::Duration};
 
 use gpun_compat::{
-    format::json,
+    format::{Report, json},
     names::job_state::{self, Filter},
     option::Show,
     scontrol::step,
@@ -52,7 +52,7 @@ pub fn run(args: &[String]) -> u8 {
         return slurm::show(show, &COMMAND, "[OPTIONS...]", "");
     }
     if let Some(what) = asked.list {
-        out.text(&list(what));
+        out.text(&asked.steps.as_ref().and_then(|_| squeue::steps::list(what)).unwrap_or_else(|| list(what)));
         return out.finish(0);
     }
     let users = std::mem::take(&mut asked.users);
@@ -103,13 +103,31 @@ fn running_steps(
     zone: &TimeZone,
     out: &mut Out,
 ) -> Result<(), CallError> {
-    let mut records = steps::of_running(quick, named, users)?;
+    let of_jobs = asked.jobs.as_deref().filter(|_| named.is_empty()).unwrap_or(named);
+    let mut records = steps::of_running(quick, of_jobs, users)?;
     let own = nix::unistd::Uid::effective().as_raw();
-    records.retain(|record| !asked.me || record.view.job.owner.uid == own);
-    let now_ms = u64::try_from(slurm::now_s()).unwrap_or(0).saturating_mul(1000);
+    records.retain(|record| if record.view.job.owner.uid == own { !asked.not_me } else { !asked.me });
+    let cluster = controller::show_cluster(quick)?;
+    let display = Display::new(&cluster, u64::try_from(slurm::now_s()).unwrap_or(0).saturating_mul(1000), zone);
     let found = step::running(&records, named);
-    out.text(&Display::plain(now_ms, zone).with(false, |shown| step::table(&found, !asked.no_header, shown)));
+    display.with(false, |shown| match asked.document {
+        Some(syntax) => {
+            let (values, meta) =
+                (squeue::steps::values(found, asked, shown), slurm::meta(COMMAND.program, shown.cluster));
+            out.text(&json::document("steps", values, shown.now(), &meta, syntax));
+        }
+        None => _ = print(&squeue::steps::report(found, asked, shown), out),
+    });
     Ok(())
+}
+
+/// Gives the exit status.
+fn print(report: &Report, out: &mut Out) -> u8 {
+    if !report.stderr.is_empty() {
+        complain(report.stderr.trim_end_matches('\n'));
+    }
+    out.text(&report.stdout);
+    u8::try_from(report.status).unwrap_or(1)
 }
 
 /// Asks for what may be shown, and shows it. The controller leaves out what makes the answer long; the rest is chosen from
@@ -161,12 +179,7 @@ fn show(quick: &mut Quick, asked: &Options, users: &[String], zone: &TimeZone, o
     if asked.clusters.is_some() {
         out.line(&format!("CLUSTER: {}", display.cluster()));
     }
-    let report = display.with(asked.noconvert, |shown| listing.finish(shown));
-    if !report.stderr.is_empty() {
-        complain(report.stderr.trim_end_matches('\n'));
-    }
-    out.text(&report.stdout);
-    Ok(u8::try_from(report.status).unwrap_or(1))
+    Ok(print(&display.with(asked.noconvert, |shown| listing.finish(shown)), out))
 }
 
 fn request(asked: &Options, users: &[String]) -> pb::ListJobsRequest {

@@ -157,6 +157,10 @@ fn take_shape(conf: &Path, dir: &Path, wish: &Wish) -> anyhow::Result<()> {
             *gres = front.to_owned();
         }
     }
+    made.cluster.retain(|(key, value)| {
+        let lacks = *key == "program" && !Path::new(value.trim_matches('"')).is_file();
+        lacks.then(|| complain(&format!("gpun up: MailProg is left out: {value} does not exist here"))).is_none()
+    });
     fs::DirBuilder::new()
         .recursive(true)
         .mode(0o755)

@@ -1,18 +1,35 @@
-//! A job that a command names by its number.
+//! A single job that a command names: `17`, a task of an array such as `17_3`, or a component such as `17+1`.
 
-use anyhow::{Context, bail};
-use gpun_compat::text::array;
+use anyhow::{Context, anyhow, bail};
+use gpun_compat::{
+    names::error::{self, Doing},
+    text::{array, jobid},
+};
 use gpun_proto::core::{
-    JobId, Outcome, Shared,
+    Outcome, Refusal, Shared,
     command::{Act, JobRef},
     job::{ArrayRole, Job},
 };
 
 use crate::controller;
 
+/// The job's own number, and the reference for acts.
 pub(crate) fn named(text: &str) -> anyhow::Result<(u32, JobRef)> {
-    let job: u32 = text.parse().with_context(|| format!("`{text}` is not the number of a job"))?;
-    Ok((job, JobRef { job: JobId(job), tasks: None, component: None }))
+    let named = jobid::parse_one(text).filter(|named| named.step.is_none());
+    let named = named.with_context(|| format!("`{text}` is not the id of a job, such as 17 or 17_3"))?;
+    let job = named.part().as_ref().map_or(Ok(named.job), number).map_err(|words| anyhow!("job {text}: {words}"))?;
+    Ok((job, named.reference()))
+}
+
+/// Asks for the number of the record that a reference means.
+///
+/// # Errors
+/// Why there is none, in Slurm's words.
+pub(crate) fn number(part: &JobRef) -> Result<u32, String> {
+    let asked = controller::request_jobs([part]);
+    let found = controller::connect().and_then(|mut quick| controller::list_jobs(&mut quick, &asked));
+    let found = found.map_err(|error| controller::words(&error))?;
+    found.jobs.first().map(|view| view.job.id.0).ok_or_else(|| error::of(&Refusal::UnknownJob, Doing::Other))
 }
 
 pub(crate) fn act(job: u32, act: &Act) -> anyhow::Result<()> {

@@ -9,10 +9,12 @@ use serde_json::Value;
 use super::{daemon, progress::Progress};
 use crate::out::complain;
 
-/// Tells the user of `command` if this machine cannot save jobs. The trial takes a second or two.
+/// Tells the user of `command` if this machine cannot save jobs, or lacks what `gpund.toml` names. The trial takes a second or two.
 pub fn warn(command: &str, dir: &Path, trial: bool) {
     match examine(dir, trial) {
         Ok(findings) => {
+            let (names, findings): (Vec<_>, Vec<_>) = findings.into_iter().partition(is_of_names);
+            names.iter().for_each(|name| complain(&format!("{command}: {}", found(name))));
             if let Some((finding, advice)) = findings.iter().find_map(|one| Some((one, advice(one)?))) {
                 complain(&format!(
                     "{command}: this machine cannot save jobs, so a drain starts them again from their beginning.\n  {}\n  What to \
@@ -39,4 +41,9 @@ pub(crate) fn found(finding: &Value) -> String {
 
 pub(crate) fn advice(finding: &Value) -> Option<&str> {
     finding["advice"].as_str()
+}
+
+/// True for something that `gpund.toml` names and the machine lacks. It does not keep jobs from being saved.
+pub(crate) fn is_of_names(finding: &Value) -> bool {
+    finding["check"] == "gpund.toml"
 }

@@ -1,9 +1,12 @@
 //! Reads a slurm.conf, the files that it includes, and its gres.conf.
 
-use std::{fs, io::ErrorKind, path::Path};
+use std::{collections::BTreeSet, fs, io::ErrorKind, path::Path};
 
-use anyhow::Context;
-use gpun_compat::slurmconf::{self, Imported, Line};
+use anyhow::{Context, bail};
+use gpun_compat::{
+    slurmconf::{self, Imported, Line},
+    text::{hostlist, saved},
+};
 
 /// Reads a slurm.conf, what it includes, and its gres.conf.
 ///
@@ -21,14 +24,29 @@ pub fn import(conf: &Path, gres: Option<&Path>) -> anyhow::Result<Imported> {
     Ok(slurmconf::import(&lines, &gres))
 }
 
+/// Keeps only the nodes of this host list.
+///
+/// # Errors
+/// One of them is not there.
+pub(crate) fn keep_nodes(made: &mut Imported, list: &str) -> anyhow::Result<()> {
+    let mut wanted: BTreeSet<String> = hostlist::expand(list)?.into_iter().collect();
+    made.nodes.retain(|(name, _)| wanted.remove(name));
+    if !wanted.is_empty() {
+        bail!("slurm.conf has no node {}: use the name that follows NodeName there", hostlist::compress(wanted));
+    }
+    Ok(())
+}
+
 /// The lines of a file; none: it is not there.
 pub(crate) fn lines(path: &Path) -> anyhow::Result<Option<Vec<Line>>> {
-    let text = match fs::read_to_string(path) {
-        Ok(text) => text,
+    let text = match fs::read(path) {
+        Ok(bytes) => saved::decode(&bytes),
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
     };
     let folder = path.parent().unwrap_or(Path::new(""));
-    let mut load = |named: &str| fs::read_to_string(folder.join(named)).map_err(|error| error.to_string());
+    let mut load = |named: &str| {
+        fs::read(folder.join(named)).map(|bytes| saved::decode(&bytes)).map_err(|error| error.to_string())
+    };
     Ok(Some(slurmconf::read(&path.to_string_lossy(), &text, &mut load)?))
 }

@@ -44,13 +44,57 @@ const CLUSTER: &[Key] = &[
         "node_down_s",
         "seconds",
         "300",
-        "A node that is silent for so long is down, and its jobs are lost or put back into the queue. At least 10.",
+        "A node that is silent for so long is down, and its jobs are lost or put back into the queue. At least 10; 0: never.",
     ),
     (
         "def_mem_per_cpu",
         "size",
         "all of the node's memory",
         "Memory for each CPU of a job that asks for none, such as \"4G\"; in MiB without a unit.",
+    ),
+    (
+        "def_mem_per_node",
+        "size",
+        "none",
+        "Memory on each node of a job that asks for none. It goes before def_mem_per_cpu.",
+    ),
+    (
+        "def_mem_per_gpu",
+        "size",
+        "none",
+        "Memory for each GPU of a job that has GPUs and asks for no memory. It goes before the other two.",
+    ),
+    (
+        "def_cpus_per_gpu",
+        "number",
+        "none",
+        "CPUs for each GPU of a job that has neither --cpus-per-task nor --cpus-per-gpu.",
+    ),
+    (
+        "count_memory",
+        "true or false",
+        "true",
+        "With false, jobs are placed by CPUs and GPUs alone, and together may ask for more memory than their node has. Each is still \
+         limited to what it asks for or gets by default.",
+    ),
+    ("requeue", "true or false", "true", "With false, only jobs with --requeue may start again from their beginning."),
+    (
+        "requeue_exit",
+        "exit codes",
+        "none",
+        "A batch script that ends with one of these, such as \"1-9,18\", is requeued and may start again after two minutes.",
+    ),
+    (
+        "requeue_exit_hold",
+        "exit codes",
+        "none",
+        "The same, but the job is held in the state SPECIAL_EXIT until it is released.",
+    ),
+    (
+        "append_output",
+        "true or false",
+        "false",
+        "A batch job's output files are appended to, unless it has --open-mode=truncate.",
     ),
     (
         "operators",
@@ -115,7 +159,7 @@ const MAIL: &[Key] = &[
 
 const PARTITION: &[Key] = &[
     ("name", "text", "has to be given", "Its name."),
-    ("nodes", "host list", "every node", "Its nodes, such as \"n[1-8],gpu1\"."),
+    ("nodes", "host list", "every node", "Its nodes, such as \"n[1-8],gpu1\". [] means no node."),
     (
         "default",
         "true or false",
@@ -140,9 +184,22 @@ const PARTITION: &[Key] = &[
         "none",
         "No jobs of these accounts. Not looked at where allow_accounts is given.",
     ),
-    ("priority_job_factor", "number", "1", "Weighs in the priority of its jobs."),
+    ("priority_job_factor", "number", "1", "Shown by `sinfo` and `scontrol`. It does not change the order of jobs."),
     ("priority_tier", "number", "1", "Jobs of a partition with a higher tier are looked at before all others."),
     ("def_mem_per_cpu", "size", "that of [cluster]", "Memory for each CPU of a job that asks for none."),
+    ("def_mem_per_node", "size", "that of [cluster]", "Memory on each node of a job that asks for none."),
+    ("def_mem_per_gpu", "size", "that of [cluster]", "Memory for each GPU of a job that asks for no memory."),
+    ("def_cpus_per_gpu", "number", "that of [cluster]", "CPUs for each GPU of a job that asks for no CPUs."),
+    (
+        "max_mem_per_node",
+        "size",
+        "no limit",
+        "A job that asks for more on a node waits, with the reason MaxMemPerLimit.",
+    ),
+    ("allow_groups", "list of groups", "all", "Only members of these groups may submit."),
+    ("allow_qos", "list of qualities of service", "all", "Only jobs with one of these start."),
+    ("deny_qos", "list of qualities of service", "none", "Jobs with one of these do not start."),
+    ("exclusive", "true or false", "false", "Every job gets whole nodes."),
     (
         "hidden",
         "true or false",

@@ -49,7 +49,7 @@ use crate::{
     cluster, controller,
     job::{
         allocation::{self, Allocation, Asked, Waited},
-        request,
+        named, request,
     },
     out::{Out, complain},
     random, slurm,
@@ -90,7 +90,7 @@ pub fn on_each_node(command: &str, job: u32, nodes: Option<&str>, argv: &[&str])
         Ok(signals) => signals,
         Err(error) => return fail(&format!("{command}: error: signals can't be watched: {error}"), 1),
     };
-    match program.start(job, None, None) {
+    match program.start(job, None, None, &signals) {
         Ok(Some(Started { rules, links, launches, streams, input })) => {
             let rules = Rules { tells_ends: false, ..rules };
             Session::new(links, rules, None).run(launches, &signals, streams, input)
@@ -142,7 +142,9 @@ pub fn prepare(args: &[String], variable: &dyn Fn(&str) -> Option<String>) -> Re
 
 /// What the environment says for one component of a heterogeneous job.
 fn of_component(variable: &dyn Fn(&str) -> Option<String>, component: u32, name: &str) -> Option<String> {
-    variable(&format!("{name}_HET_GROUP_{component}")).filter(|_| name != "SLURM_JOB_ID").or_else(|| variable(name))
+    let own = variable(&format!("{name}_HET_GROUP_{component}")).filter(|_| name != "SLURM_JOB_ID");
+    // The plain variable is the first component's.
+    own.or_else(|| variable(name).filter(|_| component == 0 || name != "SLURM_CPUS_PER_TASK"))
 }
 
 /// Reads one component's part of the line. Instead of it there may be the exit status: something was printed.
@@ -165,6 +167,11 @@ fn prepare_part(
         let mut out = Out::default();
         out.line("MPI plugin types are...\n\tnone\n\tpmix\n\tpmi2");
         return Ok(Err(out.finish(0)));
+    }
+    if let Some(part) = &options.job_part {
+        let unknown = |words| format!("Unable to create step for job {}: {words}", part.job);
+        let found = named::number(part).map_err(|words| OptionError::new(COMMAND.program, &unknown(words), 1))?;
+        options.job_id = Some(found);
     }
     let Some(program) = line.operands.first() else {
         return Err(OptionError { text: "srun: fatal: No command given to execute.\n".to_owned(), status: 1 });
@@ -298,8 +305,10 @@ impl Program {
             Ok(copy) => {
                 let mut waiting = follow::Waiting::new(job, &signals, options.job.quiet);
                 loop {
-                    match self.start(job, allocation.as_ref(), copy.clone()) {
-                        Err(_) if waiting.is_worth_another_try() => {}
+                    match self.start(job, allocation.as_ref(), copy.clone(), &signals) {
+                        Err(_)
+                            if session::sleep_unless_ended(&signals, Duration::ZERO).is_none()
+                                && waiting.is_worth_another_try() => {}
                         started => break started,
                     }
                 }
@@ -388,6 +397,7 @@ impl Program {
         job: u32,
         allocation: Option<&Allocation>,
         copy: Option<String>,
+        signals: &SignalFd,
     ) -> Result<Option<Started>, Failed> {
         let is_own = allocation.is_some();
         let size = slurm::variable("SLURM_HET_SIZE").filter(|_| !is_own).and_then(|text| text.parse().ok());
@@ -401,7 +411,7 @@ impl Program {
             let (id, token) = (random::bytes().map_err(no_secret)?, random::bytes().map_err(no_secret)?);
             let beside = steps.first().map(|made: &StepMade| made.step);
             let request = StepRequest { job: *job, is_own, is_one, beside, id, token };
-            let Some(made) = part.make(&request)? else { return Ok(None) };
+            let Some(made) = part.make(&request, signals)? else { return Ok(None) };
             let counts: Vec<u32> = made.nodes.iter().map(|node| node.tasks).collect();
             let ranks = step::ranks(&counts, part.options.distribution).into_iter();
             let ranks = ranks.map(|ranks| ranks.into_iter().map(|rank| tasks + rank).collect::<Vec<u32>>());
@@ -506,7 +516,7 @@ struct StepRequest {
 
 impl Wanted {
     /// Asks for the step, again and again while others have what it needs. `None` with `--test-only`.
-    fn make(&self, request: &StepRequest) -> Result<Option<StepMade>, String> {
+    fn make(&self, request: &StepRequest, signals: &SignalFd) -> Result<Option<StepMade>, String> {
         let StepRequest { job, is_own, is_one, beside, id, token } = *request;
         let options = &self.options;
         let mut spec = StepSpec {
@@ -523,7 +533,8 @@ impl Wanted {
         // A job that was made for the step is the step's as a whole.
         if !is_own {
             (spec.exact, spec.overlap, spec.nodes) = (options.exact, options.overlap, options.nodes);
-            spec.relative = options.relative;
+            (spec.relative, spec.nodes_max) = (options.relative, options.nodes_max);
+            spec.limit_s = options.job.spec.time_limit.and_then(TimeLimit::seconds);
             spec.node_list.clone_from(&options.job.spec.node_list);
             let asked = &options.job.spec;
             spec.exclude.clone_from(&asked.exclude);
@@ -587,7 +598,10 @@ impl Wanted {
             }
             // No connection is held meanwhile: a script may start hundreds of steps that wait for each other.
             drop(quick);
-            thread::sleep(pause);
+            if let Some(signal) = session::sleep_unless_ended(signals, pause) {
+                let words = error::of(&Refusal::AlreadyDone, error::Doing::Other);
+                return Err(format!("srun: Cancelled pending job step with signal {signal}\n{}", failed(&words)));
+            }
             pause = (pause * 3 / 2).min(PAUSE.1);
             quick = controller::connect().map_err(|error| failed(&controller::words(&error)))?;
         }

@@ -40,6 +40,10 @@ const GATHER: Duration = Duration::from_millis(300);
 /// How long the end of a step may take to be recorded while srun waits for it.
 const CLOSE_WAIT: Duration = Duration::from_secs(2);
 
+/// When a job is cancelled, each node tells its tasks itself. When it reaches its limit or its script ends, only the first node does.
+/// srun waits this long before it tells the others, so that no task is told twice.
+const ORDER_WAIT: Duration = Duration::from_millis(400);
+
 /// How soon a node that is away is looked for again.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
@@ -188,7 +192,7 @@ impl Session {
             drop(fds);
             if is_ready(Some(0)) {
                 while let Ok(Some(info)) = signals.read_signal() {
-                    self.on_signal(live, info.ssi_signo as i32);
+                    self.on_signal(live, info.ssi_signo as i32, info.ssi_pid);
                 }
             }
             if is_ready(news_at) {
@@ -346,7 +350,10 @@ impl Session {
             self.say_aborted();
             self.say_cancelled(" DUE TO TIME LIMIT");
             self.signal(nix::libc::SIGCONT);
-            self.signal(nix::libc::SIGTERM);
+            self.say_all(&Say::Signal(StepSignal { signal: nix::libc::SIGTERM, timed_out: true, job_ends: false }));
+        }
+        if live.job_ends.take_if(|due| now >= *due).is_some() {
+            self.say_all(&Say::Signal(StepSignal { signal: nix::libc::SIGTERM, timed_out: false, job_ends: true }));
         }
         if live.terminated.is_some_and(|since| now >= since + self.rules.kill_wait) {
             live.terminated = Some(now);
@@ -380,10 +387,10 @@ impl Session {
     }
 
     fn signal(&mut self, signal: i32) {
-        self.say_all(&Say::Signal(StepSignal { signal }));
+        self.say_all(&Say::Signal(StepSignal { signal, ..StepSignal::default() }));
     }
 
-    fn on_signal(&mut self, live: &mut Live, number: i32) {
+    fn on_signal(&mut self, live: &mut Live, number: i32, sender: u32) {
         match Signal::try_from(number) {
             Ok(Signal::SIGWINCH) => {
                 if let Some((rows, columns)) = terminal::window_size().filter(|_| self.rules.pty) {
@@ -394,6 +401,12 @@ impl Session {
             Ok(Signal::SIGINT) if self.rules.quit_on_interrupt => self.force(live),
             Ok(Signal::SIGINT) if self.links.iter().any(Link::is_following) => self.interrupted(live),
             Ok(Signal::SIGINT) if !self.rules.hand_on_interrupts => self.interrupted(live),
+            // From process 1 of the container: the job ends, and the tasks have their time to save their work.
+            Ok(Signal::SIGTERM) if sender == 1 => {
+                self.say_forced(live);
+                live.job_ends = Some(Instant::now() + ORDER_WAIT);
+                live.terminated.get_or_insert_with(Instant::now);
+            }
             Ok(Signal::SIGTERM | Signal::SIGHUP) => self.force(live),
             Ok(_) => self.signal(number),
             Err(_) => {}
@@ -401,11 +414,15 @@ impl Session {
     }
 
     fn force(&mut self, live: &mut Live) {
+        self.say_forced(live);
+        self.signal(nix::libc::SIGKILL);
+    }
+
+    fn say_forced(&self, live: &mut Live) {
         live.forced = true;
         complain("srun: forcing job termination");
         self.say_aborted();
         self.say_cancelled("");
-        self.signal(nix::libc::SIGKILL);
     }
 
     /// Once tells; twice within a second hands it on, and kills what takes no heed of it.
@@ -507,6 +524,8 @@ struct Live {
     untold_since: Option<Instant>,
     first_end: Option<Instant>,
     terminated: Option<Instant>,
+    /// When the tasks on other nodes are told that the job ends.
+    job_ends: Option<Instant>,
     interrupted: Option<Instant>,
     /// srun itself ended the step at once.
     forced: bool,
@@ -536,6 +555,7 @@ impl Live {
             untold_since: None,
             first_end: None,
             terminated: None,
+            job_ends: None,
             interrupted: None,
             forced: false,
             has_read: false,
@@ -558,8 +578,19 @@ impl Live {
         let waited = waited.map(|(wait, first)| first + wait);
         let killed = self.terminated.map(|since| since + rules.kill_wait);
         let late = rules.limit.filter(|_| self.terminated.is_none()).map(|limit| self.begun + limit);
-        [told, waited, killed, late].into_iter().flatten().filter(|due| *due >= now).min()
+        [told, waited, killed, late, self.job_ends].into_iter().flatten().filter(|due| *due >= now).min()
     }
+}
+
+/// Sleeps, unless a signal arrives that asks this process to end. That signal is returned, and stays pending.
+pub fn sleep_unless_ended(signals: &SignalFd, pause: Duration) -> Option<i32> {
+    let pause = PollTimeout::try_from(pause).unwrap_or(PollTimeout::MAX);
+    let _ = poll(&mut [PollFd::new(signals.as_fd(), PollFlags::POLLIN)], pause);
+    let mut arrived = std::iter::from_fn(|| Signal::try_from(signals.read_signal().ok()??.ssi_signo as i32).ok());
+    let ends = |signal: &Signal| matches!(signal, Signal::SIGINT | Signal::SIGTERM | Signal::SIGHUP | Signal::SIGQUIT);
+    let signal = arrived.find(ends)?;
+    let _ = nix::sys::signal::raise(signal);
+    Some(signal as i32)
 }
 
 /// Signals that are taken from here on, instead of ending the process.

@@ -186,10 +186,16 @@ impl Streams {
     }
 }
 
+/// Missing folders are made, as Slurm does.
 fn create(path: &str, append: bool) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.create(true).write(true).append(append).truncate(!append);
-    options.open(Path::new(path))
+    options.open(path).or_else(|error| match Path::new(path).parent() {
+        Some(folder) if error.kind() == io::ErrorKind::NotFound => {
+            std::fs::create_dir_all(folder).and_then(|()| options.open(path))
+        }
+        _ => Err(error),
+    })
 }
 
 #[cfg(test)]

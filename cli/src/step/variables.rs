@@ -24,6 +24,9 @@ type Variable = (Vec<u8>, Vec<u8>);
 pub fn common(own: Vec<Variable>, made: &StepMade, options: &Options, umask: u32, is_own: bool) -> Vec<Vec<u8>> {
     let has = |name: &[u8]| own.iter().any(|(have, _)| have == name);
     let kept: Vec<&[u8]> = KEPT.iter().map(|name| name.as_bytes()).filter(|name| has(name)).collect();
+    let is_preserved =
+        |(name, _): &&Variable| options.preserve_env && PRESERVED.iter().any(|one| one.as_bytes() == name);
+    let preserved: Vec<Variable> = own.iter().filter(is_preserved).cloned().collect();
     let asks_memory = !matches!(options.job.spec.memory, MemoryRequest::Default);
     let mut all = own;
     let mut put = |name: &[u8], value: &[u8]| {
@@ -99,6 +102,7 @@ pub fn common(own: Vec<Variable>, made: &StepMade, options: &Options, umask: u32
     for (name, value) in more.iter().filter_map(|(name, value)| Some((name, value.as_ref()?))) {
         put(name.as_bytes(), value.as_bytes());
     }
+    preserved.iter().for_each(|(name, value)| put(name, value));
     for (name, value) in options.cpu_bind.variables() {
         put(name.as_bytes(), value.as_bytes());
     }
@@ -114,6 +118,9 @@ pub fn common(own: Vec<Variable>, made: &StepMade, options: &Options, umask: u32
 
 /// Of the job's variables, those that stay as srun has them, if it does.
 const KEPT: [&str; 7] = ["HOME", "LOGNAME", "USER", "TMPDIR", "SLURM_SUBMIT_DIR", "SLURM_SUBMIT_HOST", "HOSTNAME"];
+
+/// What `--preserve-env` keeps.
+const PRESERVED: [&str; 4] = ["SLURM_NNODES", "SLURM_NPROCS", "SLURM_NTASKS", "SLURM_TASKS_PER_NODE"];
 
 /// Variables that say which GPUs there are, beside [`masks::ALL`].
 const GPUS: [&str; 2] = ["SLURM_GPUS_ON_NODE", "SLURM_STEP_GPUS"];

@@ -146,6 +146,7 @@ impl Held {
             partitions,
             last_evaluated: Some(NOW),
             memory_per_node: MemoryMib(200),
+            default_memory: Default::default(),
         }
     }
 

@@ -1,7 +1,7 @@
 //! A job as a line or block shows it: what the record says, with Slurm's rules for what it does not say.
 
 use gpun_core::{
-    TimeLimit, TimeMs,
+    MemoryMib, TimeLimit, TimeMs,
     job::{ArrayRole, Hold, JobState},
     spec::{GresRequest, MemoryRequest},
     view::JobView,
@@ -148,12 +148,23 @@ impl<'a> JobRow<'a> {
 
     /// `("CPU" or "Node", mebibytes)`: the memory asked for and what it is counted by.
     pub fn min_memory(&self, shown: &Shown<'_>) -> (&'static str, u64) {
-        match (self.job().spec.memory, shown.def_mem_per_cpu_mib) {
-            (MemoryRequest::PerNode(m), _) => ("Node", m.0),
-            (MemoryRequest::PerCpu(m), _) => ("CPU", m.0),
-            (MemoryRequest::PerGpu(m), _) => ("TRES", m.0),
-            (MemoryRequest::Default, Some(m)) => ("CPU", m),
-            (MemoryRequest::Default, None) => ("Node", 0),
+        match self.memory(shown) {
+            MemoryRequest::PerNode(m) => ("Node", m.0),
+            MemoryRequest::PerCpu(m) => ("CPU", m.0),
+            MemoryRequest::PerGpu(m) => ("TRES", m.0),
+            MemoryRequest::Default => ("Node", 0),
+        }
+    }
+
+    /// The memory that it asks for, or else gets by default.
+    pub(crate) fn memory(&self, shown: &Shown<'_>) -> MemoryRequest {
+        match (self.job().spec.memory, self.view.default_memory) {
+            // Records of earlier versions do not have the default.
+            (MemoryRequest::Default, MemoryRequest::Default) => {
+                shown.def_mem_per_cpu_mib.map_or(MemoryRequest::Default, |mib| MemoryRequest::PerCpu(MemoryMib(mib)))
+            }
+            (MemoryRequest::Default, MemoryRequest::PerNode(MemoryMib(0))) => MemoryRequest::Default,
+            (MemoryRequest::Default, memory) | (memory, _) => memory,
         }
     }
 

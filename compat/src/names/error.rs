@@ -126,6 +126,7 @@ pub fn of(refusal: &Refusal, doing: Doing) -> String {
             return "Slurm temporarily unable to accept job, sleeping and retrying".to_owned();
         }
         Refusal::Gres => 2072,
+        Refusal::Grow => 2036,
         Refusal::RequeueDisabled => 2037,
         Refusal::Dependency => 2038,
         Refusal::NotHetLeader => 2107,

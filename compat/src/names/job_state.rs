@@ -46,6 +46,7 @@ pub const ALL: &[Name] = &[
 const COMPLETING: Name = name("COMPLETING", "CG");
 const CONFIGURING: Name = name("CONFIGURING", "CF");
 const REQUEUE_HOLD: Name = name("REQUEUE_HOLD", "RH");
+const SPECIAL_EXIT: Name = name("SPECIAL_EXIT", "SE");
 
 /// The name of a base state.
 pub fn base(state: JobState) -> Name {
@@ -75,6 +76,7 @@ pub fn of(job: &Job) -> Name {
     match job {
         job if job.is_completing() || job.is_requeuing() => COMPLETING,
         job if job.is_configuring() => CONFIGURING,
+        job if job.special_exit && job.state == JobState::Pending => SPECIAL_EXIT,
         job => base(job.state),
     }
 }

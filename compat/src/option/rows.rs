@@ -29,6 +29,15 @@ macro_rules! common {
     (version, $($field:ident).+) => { common!(@show Version, "version", Some('V'), "show the version", $($field).+) };
     (json, $field:ident) => { common!(@print Json, "json", "print JSON", $field) };
     (yaml, $field:ident) => { common!(@print Yaml, "yaml", "print YAML", $field) };
+    (entrypoint) => { common!(@entrypoint "container-entrypoint", "run the image's entrypoint") };
+    (entrypoint_log) => { common!(@entrypoint "container-entrypoint-log", "show the output of the image's entrypoint") };
+    (no_entrypoint) => { common!(@usual "no-container-entrypoint", "an image's entrypoint is never run", "do not run the image's entrypoint") };
+    (@entrypoint $long:expr, $help:expr) => {
+        refused($long, None, $crate::option::Takes::Nothing, &[], $help, "an image's entrypoint is never run; put it before your command")
+    };
+    (@usual $long:expr, $why:expr, $help:expr) => {
+        row($long, None, $crate::option::Takes::Nothing, &[], $crate::option::Support::Harmless($why), |_, _| Ok(()), $help)
+    };
     (@show $what:ident, $long:expr, $short:expr, $help:expr, $($field:ident).+) => {
         row($long, $short, $crate::option::Takes::Nothing, &[], $crate::option::Support::Done, |options, given| {
             // The first counts, and none in a script.

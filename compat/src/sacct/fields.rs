@@ -45,10 +45,11 @@ fn cpu_time(ms: u64) -> String {
     }
 }
 
-/// A size in kibibytes with its unit.
-fn size(kib: u64, line: &Line<'_>) -> String {
+/// A size in kibibytes with its unit; with `--noconvert`, in bytes.
+fn size(kib: u64, line: &Line<'_>, shown: &Shown<'_>) -> String {
     match line.unit {
         Some(unit) => in_unit(kib, unit),
+        None if shown.noconvert => kib.saturating_mul(1024).to_string(),
         None => format!("{kib}K"),
     }
 }
@@ -108,7 +109,7 @@ fn sampled(line: &Line<'_>, shown: &Shown<'_>, value: impl FnOnce(gpun_core::job
 }
 
 fn max_rss(line: &Line<'_>, shown: &Shown<'_>) -> String {
-    sampled(line, shown, |usage| size(usage.max_rss_kib, line))
+    sampled(line, shown, |usage| size(usage.max_rss_kib, line, shown))
 }
 
 fn cpu_of_task(line: &Line<'_>, shown: &Shown<'_>) -> String {
@@ -133,7 +134,7 @@ fn usage_in(line: &Line<'_>, shown: &Shown<'_>) -> String {
     });
     let Some(usage) = line.sampled(shown) else { return gpus.unwrap_or_default() };
     let gpus = gpus.map(|gpus| gpus + ",").unwrap_or_default();
-    format!("cpu={cpu},energy=0,{gpus}mem={},pages=0", size(usage.max_rss_kib, line))
+    format!("cpu={cpu},energy=0,{gpus}mem={},pages=0", size(usage.max_rss_kib, line, shown))
 }
 
 fn usage_in_total(line: &Line<'_>, shown: &Shown<'_>) -> String {

@@ -110,11 +110,10 @@ fn job_value(line: &Line<'_>, steps: &[Value], shown: &Shown<'_>) -> Value {
         Some(ArrayRole::Waiting { tasks }) => (None, array::show(tasks)),
         None => (None, String::new()),
     };
-    let (per_cpu, per_node) = match (spec.memory, shown.def_mem_per_cpu_mib) {
-        (MemoryRequest::PerCpu(memory), _) => (Some(memory.0), None),
-        (MemoryRequest::PerNode(memory), _) => (None, Some(memory.0)),
-        (MemoryRequest::Default, memory) => (memory, None),
-        (MemoryRequest::PerGpu(_), _) => (None, None),
+    let (per_cpu, per_node) = match line.row.memory(shown) {
+        MemoryRequest::PerCpu(memory) => (Some(memory.0), None),
+        MemoryRequest::PerNode(memory) => (None, Some(memory.0)),
+        MemoryRequest::Default | MemoryRequest::PerGpu(_) => (None, None),
     };
     let nodes = match line.nodes() {
         [] => "None assigned".to_owned(),

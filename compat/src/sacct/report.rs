@@ -265,6 +265,7 @@ fn seconds(at_s: i64) -> TimeMs {
 
 pub(crate) fn step_name(id: StepId) -> String {
     match id {
+        StepId::Batch => "batch".to_owned(),
         StepId::Extern => "extern".to_owned(),
         StepId::Interactive => "interactive".to_owned(),
         StepId::Number(number) => number.to_string(),

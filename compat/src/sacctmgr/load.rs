@@ -1,42 +1,36 @@
-//! `load`: reads what `dump` wrote.
+//! `load`: reads what `dump` wrote, ours or Slurm's, and the table of `sacctmgr -P show qos`.
 
-use gpun_core::accounting::{Change, ROOT, RuleChange, change::Place};
+use std::collections::BTreeMap;
+
+use gpun_core::accounting::{Change, Fairshare, QosChange, ROOT, Rule, RuleChange, change::Place, limit::LimitEdit};
 
 use super::{
     Proposal, Stop, World,
+    flat::{self, Line},
     settings::{self, Taken},
     show::admin_level,
     words::Word,
 };
 
-/// A line of the file: what it is, its name, and its settings.
-struct Line {
-    kind: String,
-    name: String,
-    words: Vec<Word>,
-}
+/// What Slurm's files may say and is not kept.
+const NOT_KEPT: &[&str] = &["classification", "comment", "flags", "limitfactor", "maxtresrunmins", "wckeys"];
 
-/// Cuts a line at colons that stand in no quotes.
-fn cut(text: &str) -> Vec<String> {
-    let (mut parts, mut part, mut quote) = (Vec::new(), String::new(), None);
-    for c in text.chars() {
-        match (c, quote) {
-            ('\'' | '"', None) => quote = Some(c),
-            (c, Some(open)) if c == open => quote = None,
-            (':', None) => parts.push(std::mem::take(&mut part)),
-            (c, _) => part.push(c),
-        }
-    }
-    parts.push(part);
-    parts
-}
+/// Limits that are kept and shown, and hold no job back.
+const NOT_ENFORCED: &[Rule] = &[
+    Rule::GrpJobsAccrue,
+    Rule::GrpTresMin,
+    Rule::GrpTresRunMin,
+    Rule::GrpWallMin,
+    Rule::MaxJobsAccrue,
+    Rule::MaxJobsAccruePerAccount,
+    Rule::MaxJobsAccruePerUser,
+    Rule::MaxTresRunMinPerAccount,
+    Rule::MaxTresRunMinPerUser,
+    Rule::MinPriority,
+];
 
-fn line(text: &str) -> Option<Line> {
-    let (kind, rest) = text.split_once('-')?;
-    let mut parts = cut(rest.trim()).into_iter();
-    let name = parts.next()?.trim().to_lowercase();
-    Some(Line { kind: kind.trim().to_lowercase(), name, words: parts.map(|part| Word::read(part.trim())).collect() })
-}
+const LEFT_OUT: &str = "Not kept";
+const WITHOUT_EFFECT: &str = "Kept, but without effect on jobs";
 
 struct Loader<'a> {
     world: &'a World,
@@ -46,6 +40,11 @@ struct Loader<'a> {
     accounts: String,
     users: String,
     associations: String,
+    qos: String,
+    /// The line that is being read.
+    number: usize,
+    /// Settings with their lines, by what is to be said of them.
+    notes: BTreeMap<&'static str, String>,
 }
 
 impl Loader<'_> {
@@ -62,12 +61,76 @@ impl Loader<'_> {
         self.change(Change::ChangeAssociation { place, change: Box::new(rules) })
     }
 
-    fn rule(&self, word: &Word, rules: &mut RuleChange) -> Result<(), String> {
-        match settings::rule(&self.after, word, rules) {
-            Taken::Yes => Ok(()),
-            Taken::No => Err(format!("Unknown option: {}", word.text)),
-            Taken::Bad(text) => Err(text.trim().to_owned()),
+    fn note(&mut self, head: &'static str, word: &Word) {
+        self.notes.entry(head).or_default().push_str(&format!("  line {}: {}\n", self.number, word.text));
+    }
+
+    /// What follows from how a word was taken. `is_idle`: it was taken, and changes nothing for jobs.
+    fn taken(&mut self, word: &Word, taken: Taken, is_idle: bool) -> Result<(), String> {
+        match taken {
+            Taken::Yes if is_idle => self.note(WITHOUT_EFFECT, word),
+            Taken::Yes => {}
+            Taken::No if NOT_KEPT.contains(&word.key.as_str()) => self.note(LEFT_OUT, word),
+            Taken::No => return Err(format!("Unknown option: {}", word.text)),
+            Taken::Bad(text) => return Err(text.trim().to_owned()),
         }
+        Ok(())
+    }
+
+    fn rule(&mut self, word: &Word, rules: &mut RuleChange) -> Result<(), String> {
+        let before = rules.limits.len();
+        let taken = settings::rule(&self.after, word, rules);
+        let has_shares = word.is("fairshare", 1) && rules.fairshare != Some(Fairshare::Shares(1));
+        self.taken(word, taken, has_shares || word.is("priority", 3) || is_not_enforced(&rules.limits, before))
+    }
+
+    /// Makes the qualities of service that the file defines, and refuses it if it uses others that do not exist.
+    fn add_qos(&mut self, lines: &[Line]) -> Result<(), Stop> {
+        for line in lines.iter().filter(|line| line.kind == "qos") {
+            if self.after.qos_named(&line.name).is_none() {
+                self.qos.push_str(&format!("  {}\n", line.name));
+                self.change(Change::AddQos { name: line.name.clone() })
+                    .map_err(|why| flat::failed(line.number, &why))?;
+            }
+        }
+        let mut missing: BTreeMap<String, usize> = BTreeMap::new();
+        for line in lines {
+            let lists = line
+                .words
+                .iter()
+                .filter(|word| word.is("qoslevel", 1) || word.is("defaultqos", 8) || word.key == "preempt");
+            for name in lists.flat_map(Word::names).filter(|name| name != "-1") {
+                let name = name.trim_start_matches(['+', '-']);
+                if self.after.qos_named(name).is_none() {
+                    missing.entry(name.to_owned()).or_insert(line.number);
+                }
+            }
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let named: Vec<String> = missing.iter().map(|(name, line)| format!("{name} (line {line})")).collect();
+        Err(Stop::err(format!(
+            "sacctmgr: error: the file uses qualities of service that it does not define: {}\nBring them over first: run \
+             `sacctmgr -P show qos > qos.txt` on the Slurm cluster and `sacctmgr load qos.txt` here, or use `sacctmgr add qos NAME`.\n",
+            crate::text::printable::printable(&named.join(", "))
+        )))
+    }
+
+    fn qos(&mut self, line: &Line) -> Result<(), String> {
+        let mut change = QosChange::default();
+        for word in &line.words {
+            let before = change.limits.len();
+            let taken = settings::qos(&self.after, word, &mut change);
+            let is_usual = matches!(word.value.as_str(), "0" | "00:00:00" | "1.000000" | "cluster" | "DenyOnLimit");
+            let weighs =
+                ["flags", "gracetime", "preempt", "priority", "usage"].iter().any(|key| word.key.starts_with(key));
+            self.taken(word, taken, (weighs && !is_usual) || is_not_enforced(&change.limits, before))?;
+        }
+        if change == QosChange::default() {
+            return Ok(());
+        }
+        self.change(Change::ChangeQos { name: line.name.clone(), change: Box::new(change) })
     }
 
     fn cluster(&mut self, line: &Line) -> Result<(), String> {
@@ -76,9 +139,6 @@ impl Loader<'_> {
                 "this is the accounting of cluster {}, the file is of {}",
                 self.world.cluster, line.name
             ));
-        }
-        if !self.after.is_founded() {
-            self.change(Change::Found)?;
         }
         let mut rules = RuleChange::default();
         line.words.iter().try_for_each(|word| self.rule(word, &mut rules))?;
@@ -107,17 +167,15 @@ impl Loader<'_> {
     }
 
     fn user(&mut self, parent: &str, line: &Line) -> Result<(), String> {
-        let (mut admin, mut default, mut wckey, mut coordinates, mut partition) = (None, None, None, Vec::new(), None);
+        let (mut admin, mut wckey, mut partition) = (None, None, None);
         let mut rules = RuleChange::default();
         for word in &line.words {
             if word.is("adminlevel", 2) {
                 admin = Some(admin_level(&word.value).ok_or_else(|| format!("Bad admin level: {}", word.value))?);
-            } else if word.is("defaultaccount", 8) {
-                default = word.names().into_iter().next();
+            } else if word.is("defaultaccount", 8) || word.is("coordinator", 2) {
+                // See `accounts_of_user`.
             } else if word.is("defaultwckey", 8) {
                 wckey = word.names().into_iter().next();
-            } else if word.is("coordinator", 2) {
-                coordinates = word.names();
             } else if word.is("partition", 4) {
                 partition = Some(word.value.clone());
             } else {
@@ -135,28 +193,47 @@ impl Loader<'_> {
             self.change(Change::AddAssociation { place: place.clone() })?;
         }
         self.rules(place, rules)?;
-        // The default account may come further down: it is said again with each of the user's lines.
-        let has = |account: &String| self.after.associations_of(&name).any(|one| one.account == *account);
-        let default_account = default.filter(has);
-        let user = self.after.user(&name).cloned();
-        let same = user.as_ref().is_some_and(|user| {
-            default_account.as_ref().is_none_or(|one| user.default_account.as_ref() == Some(one))
-                && admin.is_none_or(|level| level == user.admin)
+        let same = self.after.user(&name).is_some_and(|user| {
+            admin.is_none_or(|level| level == user.admin)
                 && wckey.as_ref().is_none_or(|key| user.default_wckey.as_ref() == Some(key))
         });
-        if !same {
-            let (name, default_wckey) = (name.clone(), wckey);
-            self.change(Change::ChangeUser { name, uid: None, default_account, admin, default_wckey })?;
+        if same {
+            return Ok(());
         }
-        for account in coordinates {
-            let known = self.after.account(&account).is_some();
-            let is = user.as_ref().is_some_and(|user| user.coordinates.contains(&account));
-            if known && !is {
-                self.change(Change::AddCoordinator { account, user: name.clone() })?;
+        self.change(Change::ChangeUser { name, uid: None, default_account: None, admin, default_wckey: wckey })
+    }
+
+    /// A user's default account and those that the user coordinates. They may stand further down, so this comes last.
+    fn accounts_of_user(&mut self, line: &Line) -> Result<(), String> {
+        let name = &line.name;
+        for word in line.words.iter().filter(|word| word.is("defaultaccount", 8) || word.is("coordinator", 2)) {
+            for account in word.names() {
+                let Some(user) = self.after.user(name) else { continue };
+                let is_default = word.is("defaultaccount", 8);
+                let is_member = || self.after.associations_of(name).any(|one| one.account == account);
+                if self.after.account(&account).is_none() || (is_default && !is_member()) {
+                    self.note(LEFT_OUT, word);
+                } else if is_default && user.default_account.as_ref() != Some(&account) {
+                    let (name, default_account) = (name.clone(), Some(account));
+                    self.change(Change::ChangeUser {
+                        name,
+                        uid: None,
+                        default_account,
+                        admin: None,
+                        default_wckey: None,
+                    })?;
+                } else if !is_default && !user.coordinates.contains(&account) {
+                    self.change(Change::AddCoordinator { account, user: name.clone() })?;
+                }
             }
         }
         Ok(())
     }
+}
+
+/// True if one of the limits behind the first so many is set and holds no job back.
+fn is_not_enforced(limits: &[LimitEdit], before: usize) -> bool {
+    limits.iter().skip(before).any(|edit| edit.value.is_some() && NOT_ENFORCED.contains(&edit.limit.rule))
 }
 
 /// What loading a file would do.
@@ -171,16 +248,20 @@ pub fn load(world: &World, text: &str) -> Result<Proposal, Stop> {
         accounts: String::new(),
         users: String::new(),
         associations: String::new(),
+        qos: String::new(),
+        number: 0,
+        notes: BTreeMap::new(),
     };
+    let lines = flat::read(text)?;
+    if let Some(first) = lines.first().filter(|_| !loader.after.is_founded()) {
+        loader.change(Change::Found).map_err(|why| flat::failed(first.number, &why))?;
+    }
+    loader.add_qos(&lines)?;
     let mut parent = ROOT.to_owned();
-    for (at, text) in text.lines().enumerate() {
-        if text.trim().is_empty() || text.trim_start().starts_with('#') {
-            continue;
-        }
-        let failed = |why: String| Stop::err(format!("sacctmgr: error: line {}: {why}\n", at + 1));
-        let line = line(text).ok_or_else(|| failed(format!("misformatted line: {text}")))?;
+    for line in &lines {
+        loader.number = line.number;
         match line.kind.as_str() {
-            "cluster" => loader.cluster(&line),
+            "cluster" => loader.cluster(line),
             "parent" if loader.after.account(&line.name).is_none() => {
                 Err(format!("the parent {} has not been made before", line.name))
             }
@@ -188,22 +269,31 @@ pub fn load(world: &World, text: &str) -> Result<Proposal, Stop> {
                 parent.clone_from(&line.name);
                 Ok(())
             }
-            "account" | "project" => loader.account(&parent, &line),
-            "user" => loader.user(&parent, &line),
-            other => Err(format!("misformatted line: `{other}` is not Cluster, Parent, Account or User")),
+            "account" | "project" => loader.account(&parent, line),
+            "user" => loader.user(&parent, line),
+            "qos" => loader.qos(line),
+            other => Err(format!("misformatted line: `{other}` is not Cluster, Parent, Account, User or QOS")),
         }
-        .map_err(failed)?;
+        .map_err(|why| flat::failed(line.number, &why))?;
     }
+    for line in lines.iter().filter(|line| line.kind == "user") {
+        loader.number = line.number;
+        loader.accounts_of_user(line).map_err(|why| flat::failed(line.number, &why))?;
+    }
+    let notes: String = loader.notes.iter().map(|(head, lines)| format!(" {head}\n{lines}")).collect();
     if loader.changes.is_empty() {
-        return Err(Stop { out: " Nothing new added.\n".to_owned(), err: String::new(), status: 0 });
+        return Err(Stop { out: notes + " Nothing new added.\n", err: String::new(), status: 0 });
     }
     let mut text = String::new();
-    for (head, lines) in
-        [("Accounts", &loader.accounts), ("Users", &loader.users), ("Associations", &loader.associations)]
-    {
+    for (head, lines) in [
+        ("QOS", &loader.qos),
+        ("Accounts", &loader.accounts),
+        ("Users", &loader.users),
+        ("Associations", &loader.associations),
+    ] {
         if !lines.is_empty() {
             text.push_str(&format!(" {head}\n{lines}"));
         }
     }
-    Ok(Proposal { text, changes: loader.changes, trouble: " Problem with requests: " })
+    Ok(Proposal { text: text + &notes, changes: loader.changes, trouble: " Problem with requests: " })
 }

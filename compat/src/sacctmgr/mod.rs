@@ -9,12 +9,13 @@
 //! | [`table`] | columns, widths, `format=` |
 //! | [`show`], [`columns`] | `show` and `list` |
 //! | [`add`], [`modify`], [`delete`] | what their names say |
-//! | [`dump`], [`load`] | all records as a file |
+//! | [`dump`], [`load`], `flat` | all records as a file |
 
 pub mod add;
 pub mod columns;
 pub mod delete;
 pub mod dump;
+mod flat;
 pub mod limit;
 pub mod load;
 pub mod modify;

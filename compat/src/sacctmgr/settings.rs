@@ -84,7 +84,8 @@ pub fn rule(book: &Book, word: &Word, into: &mut RuleChange) -> Taken {
         let clears = matches!(word.value.as_str(), "-1" | "");
         if word.is("fairshare", 1) || word.is("shares", 2) {
             new.fairshare = Some(match word.value.to_lowercase().as_str() {
-                "parent" => Fairshare::Parent,
+                // Slurm's dump writes the number.
+                "parent" | "2147483647" => Fairshare::Parent,
                 "-1" => Fairshare::Shares(1),
                 _ => Fairshare::Shares(number()?),
             });

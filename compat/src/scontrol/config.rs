@@ -1,23 +1,26 @@
 //! `scontrol show config`: the settings that scripts ask for, under Slurm's names.
 
-use gpun_core::view::ClusterView;
+use gpun_core::{IndexSet, view::ClusterView};
 
-use crate::format::Shown;
+use crate::{format::Shown, text::array};
 
 /// The whole listing.
 pub fn show(view: &ClusterView, shown: &Shown<'_>) -> String {
     let s = &view.settings;
     let seconds = |n: u64| format!("{n} sec");
-    let memory = s
-        .def_mem_per_cpu
-        .map_or_else(|| ("DefMemPerNode", "UNLIMITED".to_owned()), |m| ("DefMemPerCPU", m.0.to_string()));
+    let memory = match (s.def_mem_per_node, s.def_mem_per_cpu) {
+        (None, Some(m)) => ("DefMemPerCPU", m.0.to_string()),
+        (per_node, _) => ("DefMemPerNode", per_node.map_or_else(|| "UNLIMITED".to_owned(), |m| m.0.to_string())),
+    };
+    let codes = |codes: &IndexSet| if codes.is_empty() { "(null)".to_owned() } else { array::show(codes) };
     let mut rows: Vec<(&str, String)> = vec![
         ("BOOT_TIME", shown.time(view.started)),
         ("ClusterName", s.cluster_name.clone()),
         memory,
         ("FirstJobId", s.first_job_id.to_string()),
-        ("JobFileAppend", "0".to_owned()),
-        ("JobRequeue", "1".to_owned()),
+        ("JobDefaults", super::partition::job_defaults(s.for_gpus)),
+        ("JobFileAppend", u8::from(s.append_output).to_string()),
+        ("JobRequeue", u8::from(!s.no_requeue).to_string()),
         ("KillWait", seconds(s.kill_wait_s)),
         ("MaxArraySize", s.max_array_size.to_string()),
         ("MaxJobCount", s.max_job_count.to_string()),
@@ -26,8 +29,11 @@ pub fn show(view: &ClusterView, shown: &Shown<'_>) -> String {
         ("NEXT_JOB_ID", view.next_job.to_string()),
         ("PreemptMode", "OFF".to_owned()),
         ("ProctrackType", "proctrack/cgroup".to_owned()),
+        ("RequeueExit", codes(&s.requeue_exit)),
+        ("RequeueExitHold", codes(&s.requeue_exit_hold)),
         ("SchedulerType", "sched/backfill".to_owned()),
         ("SelectType", "select/cons_tres".to_owned()),
+        ("SelectTypeParameters", if s.memory_uncounted { "CR_CPU" } else { "CR_CPU_MEMORY" }.to_owned()),
         ("SlurmctldHost[0]", view.host.clone()),
         ("SlurmdTimeout", seconds(s.node_down_s)),
         ("SLURM_VERSION", view.version.clone()),

@@ -70,11 +70,17 @@ pub fn show(view: &PartitionView, nodes: &[NodeView], detail: Detail) -> String 
         ),
         "OverTimeLimit=NONE PreemptMode=OFF".to_owned(),
         format!("State={state} TotalCPUs={} TotalNodes={} SelectTypeParameters=NONE", view.cpus, view.nodes.len()),
-        "JobDefaults=(null)".to_owned(),
+        format!("JobDefaults={}", job_defaults(p.for_gpus)),
         memory,
         format!("TRES={}", totals(view, nodes).show()),
     ];
     if detail.one_line { block(&lines, " ", "\n") } else { block(&lines, "\n   ", "\n\n") }
+}
+
+pub(super) fn job_defaults(defaults: gpun_core::settings::GpuDefaults) -> String {
+    let cpus = defaults.cpus.map(|cpus| format!("DefCpuPerGPU={cpus}"));
+    let memory = defaults.memory.map(|memory| format!("DefMemPerGPU={}", memory.0));
+    cpus.into_iter().chain(memory).reduce(|a, b| format!("{a},{b}")).unwrap_or_else(|| "(null)".to_owned())
 }
 
 pub(super) fn totals(view: &PartitionView, nodes: &[NodeView]) -> Tres {

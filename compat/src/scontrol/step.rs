@@ -1,29 +1,66 @@
-//! Steps that run, as `squeue --steps` and `scontrol show step` show them.
+//! Which steps run, and how `scontrol show step` shows them.
 
-use std::fmt::Write as _;
-
-use gpun_core::history::{Record, StepRecord};
+use gpun_core::{
+    TimeLimit,
+    history::{Record, StepId, StepRecord},
+    job::{ExitStatus, JobState, Usage},
+};
 
 use crate::{
     format::Shown,
     sacct::report::step_name,
-    text::{hostlist, jobid::Selector, printable::printable, time, tres::Tres},
+    text::{hostlist, jobid::Selector, printable::printable, time::Limit, tres::Tres},
 };
 
-/// The steps of these records that have not ended and are meant; all if none is named. Each with its record and its id.
-pub fn running<'a>(records: &'a [Record], named: &[Selector]) -> Vec<(&'a Record, &'a StepRecord, String)> {
+#[doc(hidden)]
+pub use crate::former::step_table as table;
+
+/// A step that runs, with its job's record and its id.
+pub type Running<'a> = (&'a Record, &'a StepRecord, String);
+
+/// Puts a running job's batch script before its other steps.
+pub fn add_batch(record: &mut Record) {
+    let job = &record.view.job;
+    let run =
+        job.run.as_ref().filter(|run| job.has_batch_script() && job.holds_resources() && run.script_end().is_none());
+    let Some((run, alloc)) = run.and_then(|run| Some((run, run.allocs.first()?))) else { return };
+    let batch = StepRecord {
+        id: StepId::Batch,
+        name: "batch".to_owned(),
+        state: JobState::Running,
+        exit: ExitStatus::default(),
+        started: run.launched.unwrap_or(run.placed),
+        ended: None,
+        nodes: record.view.nodes.iter().take(1).cloned().collect(),
+        cpus: alloc.cpus.len(),
+        tasks: 1,
+        memory: alloc.memory,
+        gres: alloc.gres.iter().map(|gres| (gres.name.clone(), gres.indexes.len())).collect(),
+        usage: Usage::default(),
+        submit_line: None,
+        cancelled_by: None,
+        limit_s: None,
+    };
+    record.steps.insert(0, batch);
+}
+
+/// A step's own time limit.
+pub(crate) fn limit(step: &StepRecord) -> Limit {
+    Limit::from(step.limit_s.map_or(TimeLimit::Infinite, TimeLimit::Seconds))
+}
+
+/// The steps of these records that have not ended and are meant; all if none is named.
+pub fn running<'a>(records: &'a [Record], named: &[Selector]) -> Vec<Running<'a>> {
     let steps = records.iter().flat_map(|record| record.steps.iter().map(move |step| (record, step)));
     let live = steps.filter(|(_, step)| step.ended.is_none());
     live.filter_map(|(record, step)| {
         let job = &record.view.job;
         let name = step_name(step.id);
-        let is_meant = |one: &Selector| {
-            let same = one.job == job.id.0 || Some(one.job) == job.array_id().map(|array| array.0);
-            let task = one.tasks.as_ref().is_none_or(|tasks| job.array_task().is_some_and(|task| tasks.contains(task)));
-            same && task && one.step.as_ref().is_none_or(|step| *step == name)
-        };
-        let id = match (job.array_id(), job.array_task()) {
-            (Some(array), Some(task)) => format!("{array}_{task}.{name}"),
+        let is_meant =
+            |one: &Selector| one.reference().means(job) && one.step.as_ref().is_none_or(|step| *step == name);
+        let id = match (job.array_id().zip(job.array_task()), job.het) {
+            (Some((array, task)), _) => format!("{array}_{task}.{name}"),
+            (_, Some(het)) => format!("{}+{}.{name}", het.leader, het.offset),
             _ => format!("{}.{name}", job.id),
         };
         (named.is_empty() || named.iter().any(is_meant)).then_some((record, step, id))
@@ -31,37 +68,20 @@ pub fn running<'a>(records: &'a [Record], named: &[Selector]) -> Vec<(&'a Record
     .collect()
 }
 
-/// The table of `squeue --steps`.
-pub fn table(steps: &[(&Record, &StepRecord, String)], header: bool, shown: &Shown<'_>) -> String {
-    let mut out = String::new();
-    let mut line = |fields: [&str; 6]| {
-        let [id, name, partition, user, used, nodes] = fields;
-        let cut = |text: &str, width: usize| text.chars().take(width).collect::<String>();
-        let (id, name, partition, user) = (cut(id, 15), cut(name, 8), cut(partition, 9), cut(user, 8));
-        let _ = writeln!(out, "{id:>15} {name:>8} {partition:>9} {user:>8} {used:>9} {nodes}");
-    };
-    if header {
-        line(["STEPID", "NAME", "PARTITION", "USER", "TIME", "NODELIST"]);
-    }
-    for (record, step, id) in steps {
-        let job = &record.view.job;
-        let partition = job.run.as_ref().map_or("", |run| run.partition.as_str());
-        let used = time::short(shown.now().0.saturating_sub(step.started.0) / 1000);
-        let nodes = hostlist::compress(step.nodes.iter().map(String::as_str));
-        line([id, &printable(&step.name), partition, &job.owner.user, &used, &nodes]);
-    }
-    out
-}
-
 /// The block of `scontrol show step`.
-pub fn block((record, step, id): &(&Record, &StepRecord, String), one_line: bool, shown: &Shown<'_>) -> String {
+pub fn block((record, step, id): &Running<'_>, one_line: bool, shown: &Shown<'_>) -> String {
     let job = &record.view.job;
     let partition = job.run.as_ref().map_or("", |run| run.partition.as_str());
     let mut tres =
         Tres { cpus: step.cpus, memory_mib: step.memory.0, nodes: step.nodes.len() as u64, ..Tres::default() };
     step.gres.iter().for_each(|(name, count)| tres.add_gres(name, *count));
     let lines = [
-        format!("StepId={id} UserId={} StartTime={} TimeLimit=UNLIMITED", job.owner.uid, shown.time(step.started)),
+        format!(
+            "StepId={id} UserId={} StartTime={} TimeLimit={}",
+            job.owner.uid,
+            shown.time(step.started),
+            limit(step).long()
+        ),
         format!(
             "State=RUNNING Partition={partition} NodeList={}",
             hostlist::compress(step.nodes.iter().map(String::as_str))

@@ -1,29 +1,29 @@
 //! slurm.conf and gres.conf as a `gpunion.toml`.
 
-use std::fmt::Write as _;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write as _,
+};
 
 use super::{
-    Fate, Note,
-    keys::{Becomes, becomes},
+    Fate, Note, cluster,
     lines::Line,
-    nodes::{self, Node, note},
+    nodes::{self, Node},
     partitions::{self, Partition, Value},
+    setting::REPLACED,
 };
-use crate::text::hostlist;
-
-/// Nodes show themselves every 5 seconds: a shorter silence says nothing.
-const NODE_DOWN_MIN_S: u64 = 10;
+use crate::text::{hostlist, printable::printable};
 
 /// A cluster's shape, as read.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Imported {
-    /// Keys of `[cluster]`, with their values as TOML writes them.
+    /// Keys of `[cluster]`, `[accounting]` and `[mail]`, with their values as TOML writes them.
     pub cluster: Vec<(&'static str, String)>,
     /// Partitions in order.
     pub partitions: Vec<Partition>,
     /// Nodes in order.
     pub nodes: Vec<(String, Node)>,
-    /// Memory for each CPU of a job that asks for none, in MiB, where slurm.conf does not say it.
+    /// Where a job that asks for no memory takes all of its node's: the default for each CPU that would end this, in MiB.
     pub memory_each: Option<u64>,
     /// What became of each setting.
     pub notes: Vec<Note>,
@@ -31,150 +31,66 @@ pub struct Imported {
 
 /// Makes a cluster of what slurm.conf and gres.conf say.
 pub fn import(conf: &[Line], gres: &[Line]) -> Imported {
-    let mut made = Imported::default();
-    for line in conf {
-        globals(line, &mut made);
+    let mut notes = Vec::new();
+    let nodes = nodes::nodes(conf, gres, &mut notes);
+    let sets = partitions::node_sets(conf, &nodes, &mut notes);
+    let mut partitions = partitions::partitions(conf, &|name| sets.get(name).cloned(), &mut notes);
+    let keys = cluster::keys(conf, &nodes, &mut notes);
+    if partitions.is_empty() {
+        let (file, line) = conf.last().map_or(("slurm.conf", 1), |line| (&line.file, line.number));
+        let (setting, text) =
+            ("PartitionName".to_owned(), "there is none: one partition of all nodes is made".to_owned());
+        notes.push(Note { file: file.to_owned(), line, setting, fate: Fate::Wrong, text });
+        partitions.push(("main".to_owned(), Vec::new()));
     }
-    let nodes = nodes::nodes(conf, gres, &mut made.notes);
-    let sets = |name: &str| node_set(conf, &nodes, name);
-    made.partitions = partitions::partitions(conf, &sets, &mut made.notes);
-    made.nodes = nodes;
-    default_memory(conf, &mut made);
-    if made.partitions.is_empty() {
-        let line = conf.last().cloned().unwrap_or(Line { file: "slurm.conf".to_owned(), number: 1, pairs: Vec::new() });
-        made.notes.push(note(
-            &line,
-            "PartitionName".to_owned(),
-            Fate::Wrong,
-            "there is none: one partition of all nodes is made",
-        ));
+    let (of_partitions, keys): (Vec<_>, Vec<_>) =
+        keys.into_iter().partition(|(key, _)| cluster::table(key) == "partition");
+    for (key, value) in of_partitions {
+        let lacking = partitions.iter_mut().filter(|(_, own)| own.iter().all(|(has, _)| *has != key));
+        if lacking.map(|(_, own)| own.push((key, value.clone()))).count() == 0 {
+            let unused = notes.iter_mut().filter(|note| note.text == cluster::place(key));
+            unused.for_each(|note| (note.fate, note.text) = (Fate::NotNeeded, REPLACED.to_owned()));
+        }
     }
-    made
+    // A default is noted for each line that uses it.
+    let mut seen = BTreeSet::new();
+    notes.retain(|note| seen.insert(note.clone()));
+    notes.sort_by_cached_key(|note| {
+        (gres.first().is_some_and(|line| line.file == note.file), note.file.clone(), note.line)
+    });
+    let memory_each = memory_each(&keys, &partitions, &nodes);
+    let cluster = keys.iter().map(|(key, value)| (*key, shown(value))).collect();
+    Imported { cluster, partitions, nodes, memory_each, notes }
 }
 
-/// Says how much memory a job gets that asks for none, where slurm.conf does not: a whole node's would keep all others away.
-fn default_memory(conf: &[Line], made: &mut Imported) {
-    let is_said = conf.iter().flat_map(|line| &line.pairs).any(|(key, _)| key.to_lowercase().starts_with("defmemper"));
+/// See [`Imported::memory_each`].
+fn memory_each(keys: &[(&str, Value)], partitions: &[Partition], nodes: &[(String, Node)]) -> Option<u64> {
+    let settles = |keys: &[(&str, Value)]| {
+        keys.iter()
+            .any(|(key, _)| matches!(*key, "def_mem_per_cpu" | "def_mem_per_node" | "count_memory" | "exclusive"))
+    };
     let each = |(_, node): &(String, Node)| Some(node.memory_mib? / u64::from(node.cpus?.max(1)));
-    let Some(least) = made.nodes.iter().filter_map(each).min().filter(|mib| *mib > 0 && !is_said) else { return };
-    made.memory_each = Some(least);
-}
-
-/// Settings that stand for themselves.
-fn globals(line: &Line, made: &mut Imported) {
-    for kind in ["NodeName", "PartitionName", "NodeSet"] {
-        if line.is(kind) {
-            return;
-        }
-    }
-    for other in ["DownNodes", "FrontendName", "SlurmctldHost"] {
-        if line.is(other) && other != "SlurmctldHost" {
-            let setting = format!("{other}={}", line.get(other).unwrap_or_default());
-            made.notes.push(note(line, setting, Fate::NotCarried, "use `scontrol update nodename=... state=down`"));
-            return;
-        }
-    }
-    for (key, value) in &line.pairs {
-        let setting = format!("{key}={value}");
-        let (fate, text) = match becomes(key) {
-            Some(Becomes::Key(ours)) => match cluster_value(ours, value) {
-                Ok((value, text)) => {
-                    made.cluster.retain(|(have, _)| *have != ours);
-                    made.cluster.push((ours, value));
-                    let table = if ours == ENFORCE { "accounting" } else { "cluster" };
-                    (Fate::Carried, text.unwrap_or_else(|| format!("{table}.{ours}")))
-                }
-                Err(why) => (Fate::Wrong, why),
-            },
-            Some(Becomes::NotNeeded(why)) => (Fate::NotNeeded, why.to_owned()),
-            Some(Becomes::NotCarried(why)) => (Fate::NotCarried, why.to_owned()),
-            None => (Fate::Wrong, "there is no such parameter".to_owned()),
-        };
-        made.notes.push(note(line, setting, fate, text));
-    }
-}
-
-/// The value of a key of `[cluster]` in TOML, and a word where it is not the same.
-fn cluster_value(key: &str, value: &str) -> Result<(String, Option<String>), String> {
-    let number = || value.parse::<u64>().map_err(|_| "it has to be a number".to_owned());
-    Ok(match key {
-        "name" | "licenses" => (text(value), None),
-        ENFORCE => enforced(value)?,
-        "def_mem_per_cpu" => (text(&format!("{}M", number()?)), None),
-        "node_down_s" => {
-            let seconds = number()?;
-            let least = seconds.max(NODE_DOWN_MIN_S);
-            let raised = (least > seconds).then(|| format!("cluster.node_down_s, raised to {least}"));
-            (least.to_string(), raised)
-        }
-        _ => (number()?.to_string(), None),
-    })
-}
-
-/// The one key that is of `[accounting]`.
-const ENFORCE: &str = "enforce";
-
-/// What of accounting holds, and a word for what is left out.
-fn enforced(value: &str) -> Result<(String, Option<String>), String> {
-    let (mut kept, mut left) = (Vec::new(), Vec::new());
-    for word in value.split(',').map(str::trim).filter(|word| !word.is_empty()) {
-        match word.to_lowercase().as_str() {
-            "none" | "0" => kept.clear(),
-            "all" | "1" => kept.extend(["associations", "limits", "qos"]),
-            "associations" => kept.push("associations"),
-            "limits" => kept.push("limits"),
-            "qos" => kept.push("qos"),
-            "nojobs" | "nosteps" | "safe" | "wckeys" => left.push(word),
-            _ => return Err(format!("`{word}` is not one of associations, limits, qos, all, none")),
-        }
-    }
-    kept.sort_unstable();
-    kept.dedup();
-    let list: Vec<String> = kept.into_iter().map(text).collect();
-    let word = (!left.is_empty()).then(|| format!("accounting.{ENFORCE}, without {}", left.join(", ")));
-    Ok((format!("[{}]", list.join(", ")), word))
-}
-
-/// The nodes of a `NodeSet` line: by name, or by feature.
-fn node_set(conf: &[Line], nodes: &[(String, Node)], name: &str) -> Option<String> {
-    let sets = conf.iter().filter(|line| line.is("NodeSet") && line.get("NodeSet") == Some(name));
-    let mut found: Vec<String> = Vec::new();
-    let mut known = false;
-    for line in sets {
-        known = true;
-        if let Some(list) = line.get("Nodes") {
-            found.extend(hostlist::expand(list).unwrap_or_default());
-        }
-        if let Some(feature) = line.get("Feature") {
-            let with = nodes.iter().filter(|(_, node)| node.features.iter().any(|have| have == feature));
-            found.extend(with.map(|(host, _)| host.clone()));
-        }
-    }
-    let mut once: Vec<&str> = Vec::new();
-    for host in &found {
-        if !once.contains(&host.as_str()) {
-            once.push(host);
-        }
-    }
-    known.then(|| hostlist::compress(once))
+    let is_settled = settles(keys) || partitions.iter().all(|(_, keys)| settles(keys));
+    nodes.iter().filter_map(each).min().filter(|mib| *mib > 0 && !is_settled)
 }
 
 impl Imported {
     /// As `gpunion.toml`; `from` names the file that it was made from.
     pub fn to_toml(&self, from: &str) -> String {
-        let mut out = format!("# Made from {from} by `gpun import`.\n\n[cluster]\n");
-        for (key, value) in self.cluster.iter().filter(|(key, _)| *key != ENFORCE) {
-            line(&mut out, key, value);
+        let mut out = format!("# Made from {} by `gpun import`.\n", printable(from));
+        if self.nodes.is_empty() {
+            out.push_str("\n# No node runs on this machine.\nnode = []\n");
         }
-        if let Some(mib) = self.memory_each {
-            let _ = writeln!(
-                out,
-                "# slurm.conf says nothing, so there each job takes all memory of its node.\ndef_mem_per_cpu = \"{mib}M\""
-            );
-        }
-        for (key, value) in self.cluster.iter().filter(|(key, _)| *key == ENFORCE) {
-            out.push_str("\n[accounting]\n");
-            line(&mut out, key, value);
+        for table in ["cluster", "accounting", "mail"] {
+            let keys: Vec<_> = self.cluster.iter().filter(|(key, _)| cluster::table(key) == table).collect();
+            if table == "cluster" || !keys.is_empty() {
+                let _ = writeln!(out, "\n[{table}]");
+            }
+            keys.into_iter().for_each(|(key, value)| line(&mut out, key, value));
+            if let Some(mib) = self.memory_each.filter(|_| table == "cluster") {
+                out.push_str("# As in Slurm, a job that asks for no memory takes all of its node's. This would let jobs share nodes:\n");
+                let _ = writeln!(out, "# def_mem_per_cpu = \"{mib}M\"");
+            }
         }
         for (name, keys) in &self.partitions {
             out.push_str("\n[[partition]]\n");
@@ -183,6 +99,12 @@ impl Imported {
                 line(&mut out, key, &shown(value));
             }
         }
+        out + &self.nodes_toml()
+    }
+
+    /// Its `[[node]]` tables alone.
+    pub fn nodes_toml(&self) -> String {
+        let mut out = String::new();
         for (hosts, node) in grouped(&self.nodes) {
             out.push_str("\n[[node]]\n");
             line(&mut out, "name", &text(&hosts));
@@ -206,7 +128,7 @@ impl Imported {
             }
             let _ = writeln!(out, "{head}:");
             for (text, settings) in by_text(&notes) {
-                let _ = writeln!(out, "  {text}:");
+                let _ = writeln!(out, "  {}:", printable(text));
                 for setting in settings {
                     let _ = writeln!(out, "    {setting}");
                 }
@@ -215,7 +137,7 @@ impl Imported {
         if let Some(mib) = self.memory_each {
             let _ = writeln!(
                 out,
-                "a job without --mem gets {mib}M for each CPU, where Slurm gives it all memory of its node: see def_mem_per_cpu"
+                "as in Slurm, a job without --mem takes all memory of its node; def_mem_per_cpu = \"{mib}M\" would let jobs share nodes"
             );
         }
         let count = |fate: Fate| self.notes.iter().filter(|note| note.fate == fate).count();
@@ -233,20 +155,18 @@ impl Imported {
     }
 }
 
-/// Settings of which the same is to be said, each once with the first place where it stands.
+/// Settings of which the same is to be said, each with its place.
 fn by_text<'a>(notes: &[&'a Note]) -> Vec<(&'a str, Vec<String>)> {
-    let mut texts: Vec<(&str, Vec<&Note>)> = Vec::new();
+    let (mut texts, mut places) = (Vec::<(&str, Vec<String>)>::new(), BTreeMap::new());
     for note in notes {
-        let at = texts.iter().position(|(text, _)| *text == note.text).unwrap_or_else(|| {
+        let at = *places.entry(&note.text).or_insert_with(|| {
             texts.push((&note.text, Vec::new()));
             texts.len() - 1
         });
-        if !texts[at].1.iter().any(|have| have.setting == note.setting) {
-            texts[at].1.push(note);
-        }
+        let shown = printable(&format!("{}:{}: {}", note.file, note.line, note.setting)).into_owned();
+        texts.get_mut(at).into_iter().for_each(|(_, settings)| settings.push(shown.clone()));
     }
-    let shown = |note: &&Note| format!("{}:{}: {}", note.file, note.line, note.setting);
-    texts.into_iter().map(|(text, notes)| (text, notes.iter().map(shown).collect())).collect()
+    texts
 }
 
 /// Neighbours that have the same, as one host list.
@@ -340,23 +260,8 @@ NodeSet=fast Feature=gpu
 PartitionName=DEFAULT State=UP MaxTime=1:00:00
 PartitionName=debug Nodes=n[1-4] Default=YES DefaultTime=10:00 PriorityJobFactor=10
 PartitionName=held Nodes=ALL MaxTime=UNLIMITED State=DOWN
-PartitionName=priv Nodes=fast AllowAccounts=chem,physics MaxNodes=1 OverSubscribe=NO
+PartitionName=priv Nodes=fast AllowAccounts=chem,physics MaxNodes=1 OverSubscribe=YES
 ";
-
-    #[test]
-    fn what_of_accounting_holds() {
-        let rows = [
-            ("associations,limits,qos", Some("[\"associations\", \"limits\", \"qos\"]"), None),
-            ("Limits, SAFE", Some("[\"limits\"]"), Some("accounting.enforce, without SAFE")),
-            ("all", Some("[\"associations\", \"limits\", \"qos\"]"), None),
-            ("none", Some("[]"), None),
-            ("users", None, None),
-        ];
-        for (value, right, word) in rows {
-            let made = enforced(value).ok();
-            assert_eq!(made, right.map(|list| (list.to_owned(), word.map(str::to_owned))), "{value}");
-        }
-    }
 
     #[test]
     fn files_of_a_resource_without_a_type() {
@@ -384,9 +289,9 @@ licenses = "matlab:4,ansys:2"
 
 [[partition]]
 name = "debug"
-max_time = "1:00:00"
 nodes = "n[1-4]"
 default = true
+max_time = "1:00:00"
 default_time = "10:00"
 priority_job_factor = 10
 
@@ -397,10 +302,10 @@ state = "down"
 
 [[partition]]
 name = "priv"
-max_time = "1:00:00"
 nodes = "n[1-4]"
-allow_accounts = ["chem", "physics"]
+max_time = "1:00:00"
 max_nodes = 1
+allow_accounts = ["chem", "physics"]
 
 [[node]]
 name = "n[1-2]"
@@ -434,7 +339,7 @@ cores = 4
 threads = 1
 mem = 16000
 tmp_disk = 10000
-gres = ["gpu:v100:2:/dev/v0,/dev/v1"]
+gres = ["gpu:v100:2:/dev/v[0-1]"]
 features = ["v100", "gpu"]
 weight = 15
 
@@ -452,10 +357,10 @@ weight = 10
         assert_eq!(made.to_toml("slurm.conf"), right);
         let report = made.report();
         for needle in [
-            "not carried over:\n  priorities come from arrival, --priority and --nice until fair-share comes with a later version:\n    slurm.conf:11: PriorityWeightAge=1000\n",
+            "  jobs start in the order of their arrival, changed by priority_tier, --priority and --nice:\n    slurm.conf:11: PriorityWeightAge=1000\n",
             "  gpunctld and gpund have their own places for files, logs and ports:\n    slurm.conf:3: SlurmUser=root\n",
-            "  CPUs are not shared between jobs:\n    slurm.conf:21: OverSubscribe=NO\n",
-            "5 nodes, 3 partitions and 8 settings carried over; 2 settings not carried over,",
+            "  CPUs are not shared between jobs:\n    slurm.conf:21: OverSubscribe=YES\n",
+            "5 nodes, 3 partitions and 8 settings carried over; 4 settings not carried over,",
             "0 not understood",
         ] {
             assert!(report.contains(needle), "{needle}\n{report}");

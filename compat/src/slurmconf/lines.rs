@@ -88,11 +88,15 @@ struct Reader<'a> {
 impl Reader<'_> {
     fn read(&mut self, file: &str, text: &str, depth: usize) -> Result<(), ReadError> {
         for (number, line) in joined(text) {
-            let line = uncommented(&line);
             let trimmed = line.trim();
             let (word, rest) = trimmed.split_once(char::is_whitespace).unwrap_or((trimmed, ""));
             if word.eq_ignore_ascii_case("include") && !rest.trim_start().starts_with('=') {
-                let path = rest.trim();
+                let cluster =
+                    || self.lines.iter().rev().find_map(|line| line.get("ClusterName")).map(str::to_lowercase);
+                let path = match rest.trim() {
+                    path if path.contains("%c") => &path.replace("%c", &cluster().unwrap_or_default()),
+                    path => path,
+                };
                 let text = self.included(path, depth).map_err(|why| {
                     let (file, path) = (file.to_owned(), path.to_owned());
                     ReadError::Include { file, line: number, path, why }
@@ -120,12 +124,13 @@ impl Reader<'_> {
     }
 }
 
-/// Lines with their continuations, each with the number of its first.
+/// Lines without their comments and with their continuations, each with the number of its first.
 fn joined(text: &str) -> Vec<(usize, String)> {
     let mut out: Vec<(usize, String)> = Vec::new();
     let mut open = false;
     for (number, line) in (1..).zip(text.lines()) {
-        let line = line.trim_end_matches('\r');
+        let line = uncommented(line.trim_start_matches('\u{feff}'));
+        let line = line.trim_end();
         let (body, goes_on) = match line.strip_suffix('\\') {
             Some(body) => (body, true),
             None => (line, false),
@@ -221,6 +226,12 @@ mod tests {
             (
                 "SchedulerParameters=bf_interval=5,bf_continue",
                 Ok("slurm.conf:1 SchedulerParameters=<bf_interval=5,bf_continue>"),
+            ),
+            ("# a comment \\\nNodeName=a", Ok("slurm.conf:2 NodeName=<a>")),
+            ("A=1,\\  \n2 \\ # why\n B=3", Ok("slurm.conf:1 A=<1,2> B=<3>")),
+            (
+                "ClusterName=Nodes\nInclude %c.conf",
+                Ok("slurm.conf:1 ClusterName=<Nodes>\nnodes.conf:1 NodeName=<n1> CPUs=<2>"),
             ),
             ("A=1\nhello", Err("slurm.conf:2: `hello` is not KEY=VALUE")),
             ("=1", Err("slurm.conf:1: `=1` is not KEY=VALUE")),

@@ -4,17 +4,25 @@
 //! | --- | --- |
 //! | [`lines`] | the text: comments, continuations, quotes, included files |
 //! | [`keys`] | every parameter of slurm.conf(5) and what becomes of it |
-//! | [`nodes`] | `NodeName` lines and `gres.conf` |
-//! | [`partitions`] | `PartitionName` lines |
+//! | `setting` | one `Key=Value` with its line, and lines with their defaults |
+//! | `cluster` | the parameters that stand for themselves |
+//! | [`nodes`] | `NodeName` lines |
+//! | `gres` | `Gres` of those lines, and `gres.conf` |
+//! | [`partitions`] | `PartitionName` and `NodeSet` lines |
 //! | [`convert`] | all together, as a `gpunion.toml` and a report |
+//!
+//! Every setting gets at least one [`Note`]. One that is carried over in part gets a second that says what differs.
 //!
 //! Source: slurm.conf(5) and gres.conf(5) of Slurm 24.11.
 
+mod cluster;
 pub mod convert;
+mod gres;
 pub mod keys;
 pub mod lines;
 pub mod nodes;
 pub mod partitions;
+mod setting;
 
 pub use convert::{Imported, import};
 pub use lines::{Line, ReadError, read};
@@ -33,7 +41,7 @@ pub enum Fate {
 }
 
 /// What the report says of one setting.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Note {
     /// The file, as it was named.
     pub file: String,

@@ -1,72 +1,92 @@
-//! `PartitionName` lines, as `[[partition]]`s.
+//! `PartitionName` and `NodeSet` lines, as `[[partition]]`s.
 
-use super::{Fate, Note, lines::Line, nodes::note};
+use std::collections::{BTreeMap, BTreeSet};
 
-/// Keys that are carried: Slurm's, ours, and how the value is written.
-const CARRIED: &[(&str, &str, Form)] = &[
-    ("Nodes", "nodes", Form::Nodes),
-    ("Default", "default", Form::Flag),
-    ("MaxTime", "max_time", Form::Text),
-    ("DefaultTime", "default_time", Form::Text),
-    ("State", "state", Form::State),
-    ("MinNodes", "min_nodes", Form::Count),
-    ("MaxNodes", "max_nodes", Form::Count),
-    ("RootOnly", "root_only", Form::Flag),
-    ("AllowAccounts", "allow_accounts", Form::List),
-    ("DenyAccounts", "deny_accounts", Form::List),
-    ("PriorityJobFactor", "priority_job_factor", Form::Count),
-    ("PriorityTier", "priority_tier", Form::Count),
-    ("DefMemPerCPU", "def_mem_per_cpu", Form::Memory),
-    ("Hidden", "hidden", Form::Flag),
+use super::{
+    Fate, Note,
+    keys::{ANYWAY, NO_POWER_SAVING, NO_PREEMPTION, NO_TOPOLOGY, PER_CPU_LIMIT},
+    lines::Line,
+    nodes::{NODES_MAX, Node},
+    setting::{self, REPLACED, Setting, records, row},
+};
+use crate::text::{hostlist, time::Limit};
+
+/// Keys that are carried: Slurm's, ours, and how the value is written. In the order in which they are written.
+const CARRIED: &[(&str, (&str, Form))] = &[
+    ("Nodes", ("nodes", Form::Nodes)),
+    ("Default", ("default", Form::Flag)),
+    ("MaxTime", ("max_time", Form::Time)),
+    ("DefaultTime", ("default_time", Form::Time)),
+    ("State", ("state", Form::State)),
+    ("MinNodes", ("min_nodes", Form::Amount)),
+    ("MaxNodes", ("max_nodes", Form::Amount)),
+    ("RootOnly", ("root_only", Form::Flag)),
+    ("AllowAccounts", ("allow_accounts", Form::Names)),
+    ("DenyAccounts", ("deny_accounts", Form::Names)),
+    ("AllowGroups", ("allow_groups", Form::Groups)),
+    ("AllowQos", ("allow_qos", Form::Names)),
+    ("DenyQos", ("deny_qos", Form::Names)),
+    ("Priority", (PRIORITY, Form::Count)),
+    ("PriorityJobFactor", ("priority_job_factor", Form::Count)),
+    ("PriorityTier", ("priority_tier", Form::Count)),
+    ("DefMemPerCPU", ("def_mem_per_cpu", Form::Memory)),
+    ("DefMemPerNode", ("def_mem_per_node", Form::Memory)),
+    ("DefMemPerGPU", ("def_mem_per_gpu", Form::Memory)),
+    ("DefCpuPerGPU", ("def_cpus_per_gpu", Form::Amount)),
+    ("MaxMemPerNode", ("max_mem_per_node", Form::Memory)),
+    ("OverSubscribe", ("exclusive", Form::Sharing)),
+    ("Shared", ("exclusive", Form::Sharing)),
+    ("Hidden", ("hidden", Form::Flag)),
 ];
+
+/// It stands for both `priority_job_factor` and `priority_tier`, and goes before them.
+const PRIORITY: &str = "priority";
+
+/// The two defaults of memory exclude each other, so a line's own replaces a default of either kind.
+const DEFAULT_MEMORY: &str = "def_mem";
 
 /// Keys that are not carried, and what to do.
 const NOT_CARRIED: &[(&str, &str)] = &[
     ("AllocNodes", "jobs may be submitted from everywhere"),
-    ("AllowGroups", "use allow_accounts"),
-    ("AllowQos", "partitions that are open to some qualities of service come with a later version"),
     ("Alternate", "name several partitions with --partition"),
     ("CpuBind", "jobs are bound to the CPUs that they were given"),
-    ("DefCpuPerGPU", "ask with --cpus-per-gpu"),
-    ("DefMemPerGPU", "ask with --mem-per-gpu"),
-    ("DefMemPerNode", "set def_mem_per_cpu instead"),
-    ("DenyQos", "qualities of service come with a later version"),
     ("DisableRootJobs", "root may submit"),
-    ("ExclusiveTopo", "topology comes with a later version"),
-    ("ExclusiveUser", "ask with --exclusive"),
-    ("GraceTime", "preemption comes with a later version"),
-    ("JobDefaults", "ask with --cpus-per-gpu and --mem-per-gpu"),
+    ("ExclusiveTopo", NO_TOPOLOGY),
+    ("ExclusiveUser", "jobs of different users share nodes; `exclusive = true` gives each job whole nodes"),
+    ("GraceTime", NO_PREEMPTION),
+    ("JobDefaults", "set def_cpus_per_gpu and def_mem_per_gpu"),
     ("LLN", "nodes are taken by weight, fullest first"),
-    ("MaxCPUsPerNode", "there is no such limit"),
-    ("MaxCPUsPerSocket", "there is no such limit"),
-    ("MaxMemPerCPU", "there is no limit below a node's memory"),
-    ("MaxMemPerNode", "there is no limit below a node's memory"),
-    ("OverSubscribe", "CPUs are not shared between jobs"),
-    ("OverTimeLimit", "a limit is a limit"),
-    ("PowerDownOnIdle", "nodes are not switched on and off"),
-    ("PreemptMode", "preemption comes with a later version"),
-    ("Priority", "use priority_tier and priority_job_factor"),
-    ("QOS", "qualities of service come with a later version"),
-    ("ReqResv", "reservations come with a later version"),
-    ("ResumeTimeout", "nodes are not switched on and off"),
-    ("SelectTypeParameters", "cores, memory and generic resources are always given"),
-    ("Shared", "CPUs are not shared between jobs"),
-    ("SuspendTime", "nodes are not switched on and off"),
-    ("SuspendTimeout", "nodes are not switched on and off"),
-    ("Topology", "topology comes with a later version"),
-    ("TRESBillingWeights", "billing weights come with a later version"),
+    ("MaxCPUsPerNode", "its jobs may use all CPUs of a node"),
+    ("MaxCPUsPerSocket", "its jobs may use all CPUs of a node"),
+    ("MaxMemPerCPU", PER_CPU_LIMIT),
+    ("OverTimeLimit", "a job is ended at its time limit"),
+    ("PowerDownOnIdle", NO_POWER_SAVING),
+    ("PreemptMode", NO_PREEMPTION),
+    ("QOS", "a partition has no quality of service of its own, so that one's limits do not hold here"),
+    ("ReqResv", "jobs need no reservation"),
+    ("ResumeTimeout", NO_POWER_SAVING),
+    ("SelectTypeParameters", "count_memory of [cluster] holds for all partitions, and jobs get single CPUs"),
+    ("SuspendTime", NO_POWER_SAVING),
+    ("SuspendTimeout", NO_POWER_SAVING),
+    ("Topology", NO_TOPOLOGY),
+    ("TRESBillingWeights", "a job is billed for its CPUs alone"),
 ];
 
 /// How a value is written in ours.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Form {
-    Text,
+    Time,
     Flag,
     Count,
-    List,
+    /// A number, where 0 and UNLIMITED mean none.
+    Amount,
+    /// Of accounts or qualities of service, which are kept in lower case.
+    Names,
+    Groups,
     Nodes,
     State,
     Memory,
+    Sharing,
 }
 
 /// The value of a key in TOML.
@@ -85,78 +105,148 @@ pub enum Value {
 /// A partition: its name, and keys with their values.
 pub type Partition = (String, Vec<(&'static str, Value)>);
 
+/// Names of nodes in all partitions and sets together.
+const NAMES_MAX: u64 = 64 * NODES_MAX;
+
 /// Reads the partitions in the order of the file; `sets` gives the nodes of a `NodeSet`.
 pub fn partitions(lines: &[Line], sets: &dyn Fn(&str) -> Option<String>, notes: &mut Vec<Note>) -> Vec<Partition> {
-    let mut defaults: Vec<(String, String)> = Vec::new();
-    let mut out: Vec<Partition> = Vec::new();
-    for line in lines.iter().filter(|line| line.is("PartitionName")) {
-        let name = line.get("PartitionName").unwrap_or_default();
-        for (key, value) in line.pairs.iter().skip(1) {
-            if carried(key).is_none() {
-                let why = NOT_CARRIED.iter().find(|(have, _)| have.eq_ignore_ascii_case(key));
-                let (fate, text) =
-                    why.map_or((Fate::Wrong, "a partition has no such parameter"), |(_, why)| (Fate::NotCarried, *why));
-                notes.push(note(line, format!("{key}={value}"), fate, text));
-            }
+    let records = records(lines, "PartitionName", what_it_sets, notes);
+    let is_default = |setting: &Setting<'_>| setting.flag() == Ok(true);
+    let default = records.iter().rposition(|record| record.settings.get("default").is_some_and(is_default));
+    if let (None, Some(first)) = (default, records.first()) {
+        let text = "no partition is the default, so jobs that name none go to this one, where Slurm refuses them";
+        notes.push(first.name.note(Fate::NotCarried, text));
+    }
+    let (mut out, mut names, mut left) = (Vec::new(), BTreeSet::new(), NAMES_MAX);
+    for (at, record) in records.iter().enumerate() {
+        let mut keys = Vec::new();
+        if !record.settings.contains_key("nodes") {
+            keys.push(("nodes", Value::List(Vec::new())));
         }
-        if name.eq_ignore_ascii_case("DEFAULT") {
-            defaults.extend(line.pairs.iter().skip(1).cloned());
-            continue;
-        }
-        let mut keys: Vec<(&'static str, Value)> = Vec::new();
-        for (key, value) in defaults.iter().chain(line.pairs.iter().skip(1)) {
-            let Some((ours, form)) = carried(key) else { continue };
-            keys.retain(|(have, _)| *have != ours);
-            match value_of(form, value, sets) {
-                Ok(Some(value)) => keys.push((ours, value)),
-                Ok(None) => {}
-                Err(why) => notes.push(note(line, format!("{key}={value}"), Fate::Wrong, why)),
-            }
-        }
-        for name in name.split(',') {
-            match out.iter_mut().find(|(have, _)| have == name) {
-                // As in Slurm: a second line for it adds to the first.
-                Some((_, have)) => {
-                    have.retain(|(key, _)| !keys.iter().any(|(new, _)| new == key));
-                    have.extend(keys.clone());
+        let in_order = |(key, _): &(&str, _)| record.settings.values().find(|setting| setting.is(key));
+        for (setting, (_, (ours, form))) in CARRIED.iter().filter_map(|row| Some((in_order(row)?, row))) {
+            let is_replaced = match *ours {
+                "default" => is_default(setting) && default != Some(at),
+                "priority_job_factor" | "priority_tier" => record.settings.contains_key(PRIORITY),
+                _ => false,
+            };
+            if is_replaced {
+                notes.push(setting.note(Fate::NotNeeded, REPLACED));
+            } else if *form == Form::Sharing && !setting.says(&["EXCLUSIVE"]) {
+                notes.push(setting.left_out("CPUs are not shared between jobs"));
+            } else {
+                match value_of(*form, setting, sets, &mut left).transpose() {
+                    None => notes.push(setting.note(Fate::NotNeeded, ANYWAY)),
+                    Some(value) => {
+                        let all =
+                            if *ours == PRIORITY { vec!["priority_job_factor", "priority_tier"] } else { vec![*ours] };
+                        let value = setting.carry(&format!("partition.{}", all.join(" and ")), value, notes);
+                        if all.contains(&"priority_job_factor") && value.is_some() {
+                            notes.push(setting.note(
+                                Fate::NotCarried,
+                                "the job factor is kept and shown, but only the tier orders jobs",
+                            ));
+                        }
+                        // Nodes that cannot be read must not become all nodes.
+                        let value = value.or((*form == Form::Nodes).then(|| Value::List(Vec::new())));
+                        keys.extend(all.into_iter().filter_map(|key| Some((key, value.clone()?))));
+                    }
                 }
-                None => out.push((name.to_owned(), keys.clone())),
             }
         }
+        let new = if names.insert(record.name.value) {
+            Ok(())
+        } else {
+            Err("it is named twice; the first counts".to_owned())
+        };
+        out.extend(record.name.carry("partition.name", new, notes).map(|()| (record.name.value.to_owned(), keys)));
     }
     out
 }
 
-fn carried(key: &str) -> Option<(&'static str, Form)> {
-    CARRIED.iter().find(|(have, _, _)| have.eq_ignore_ascii_case(key)).map(|(_, ours, form)| (*ours, *form))
+fn what_it_sets(setting: &Setting<'_>) -> Result<&'static str, Note> {
+    match (row(CARRIED, setting), row(NOT_CARRIED, setting)) {
+        (Some(("def_mem_per_cpu" | "def_mem_per_node", _)), _) => Ok(DEFAULT_MEMORY),
+        (Some((ours, _)), _) => Ok(ours),
+        (_, Some(advice)) => Err(setting.left_out(advice)),
+        _ => Err(setting.note(Fate::Wrong, "a partition has no such parameter")),
+    }
 }
 
-/// None: it says what is so anyhow.
-fn value_of(form: Form, value: &str, sets: &dyn Fn(&str) -> Option<String>) -> Result<Option<Value>, String> {
-    let is = |word: &str| value.eq_ignore_ascii_case(word);
+/// `None`: it says what is so anyhow.
+fn value_of(
+    form: Form,
+    setting: &Setting<'_>,
+    sets: &dyn Fn(&str) -> Option<String>,
+    left: &mut u64,
+) -> Result<Option<Value>, String> {
+    let list = |item: fn(&str) -> String| Some(Value::List(setting.list().map(item).collect()));
     Ok(match form {
-        Form::Text if is("NONE") => None,
-        Form::Text => Some(Value::Text(value.to_owned())),
-        Form::Flag => match () {
-            () if is("YES") || is("TRUE") => Some(Value::Flag(true)),
-            () if is("NO") || is("FALSE") => None,
-            () => return Err("it has to be YES or NO".to_owned()),
+        Form::Time if setting.says(&["NONE"]) => None,
+        Form::Time => match Limit::parse(setting.value).map_err(|error| error.to_string())?.seconds() {
+            Some(0) => return Err("a limit of zero lets no job run".to_owned()),
+            _ => Some(Value::Text(setting.value.to_uppercase())),
         },
-        Form::Count if is("UNLIMITED") || is("INFINITE") => None,
-        Form::Count => Some(Value::Count(value.parse().map_err(|_| "it has to be a number".to_owned())?)),
-        Form::List if is("ALL") => None,
-        Form::List => Some(Value::List(value.split(',').map(str::to_owned).collect())),
-        Form::Nodes if is("ALL") => None,
-        Form::Nodes => Some(Value::Text(sets(value).unwrap_or_else(|| value.to_owned()))),
-        Form::State => match ["up", "down", "drain", "inactive"].into_iter().find(|state| is(state)) {
+        Form::Flag => setting.flag()?.then_some(Value::Flag(true)),
+        Form::Sharing => Some(Value::Flag(true)),
+        Form::Count => Some(Value::Count(setting.number()?)),
+        Form::Amount => setting.amount()?.map(Value::Count),
+        Form::Memory => setting.amount()?.map(|mib| Value::Text(format!("{mib}M"))),
+        Form::Names | Form::Groups | Form::Nodes if setting.says(&["ALL"]) => None,
+        Form::Names => list(str::to_lowercase),
+        Form::Groups => list(str::to_owned),
+        Form::Nodes => {
+            let (mut hosts, mut seen) = (Vec::new(), BTreeSet::new());
+            for name in setting.hosts(left)? {
+                match sets(&name) {
+                    Some(value) => hosts.extend(Setting { value: &value, ..*setting }.hosts(left)?),
+                    None => hosts.push(name),
+                }
+            }
+            hosts.retain(|host| seen.insert(host.clone()));
+            Some(if hosts.is_empty() { Value::List(hosts) } else { Value::Text(hostlist::compress(hosts)) })
+        }
+        Form::State => match ["up", "down", "drain", "inactive"].into_iter().find(|state| setting.says(&[state])) {
             Some("up") => None,
             Some(state) => Some(Value::Text(state.to_owned())),
             None => return Err("it has to be UP, DOWN, DRAIN or INACTIVE".to_owned()),
         },
-        Form::Memory if is("UNLIMITED") => None,
-        Form::Memory => {
-            let mib: u64 = value.parse().map_err(|_| "it has to be a number of megabytes".to_owned())?;
-            (mib > 0).then(|| Value::Text(format!("{mib}M")))
-        }
     })
+}
+
+/// The nodes of each `NodeSet`, as a host list: those that it names, and those with its feature.
+pub(super) fn node_sets<'a>(
+    lines: &'a [Line],
+    nodes: &[(String, Node)],
+    notes: &mut Vec<Note>,
+) -> BTreeMap<&'a str, String> {
+    let mut by_feature: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (host, node) in nodes {
+        node.features.iter().for_each(|feature| by_feature.entry(feature).or_default().push(host));
+    }
+    let (mut sets, mut left) = (BTreeMap::<&str, Vec<String>>::new(), NAMES_MAX);
+    for line in lines.iter().filter(|line| line.is("NodeSet")) {
+        let set = sets.entry(line.get("NodeSet").unwrap_or_default()).or_default();
+        for setting in setting::of(line) {
+            let named =
+                |hosts: &[&str], left: &mut u64| Setting { value: &hostlist::compress(hosts), ..setting }.hosts(left);
+            let hosts = match () {
+                () if setting.is("NodeSet") => Ok(Vec::new()),
+                () if setting.is("Nodes") && setting.says(&["ALL"]) => {
+                    named(&nodes.iter().map(|(host, _)| host.as_str()).collect::<Vec<_>>(), &mut left)
+                }
+                () if setting.is("Nodes") => setting.hosts(&mut left),
+                () if setting.is("Feature") => {
+                    named(by_feature.get(setting.value).map_or(&[], Vec::as_slice), &mut left)
+                }
+                () => Err("a set of nodes has no such parameter".to_owned()),
+            };
+            set.extend(setting.carry("partition.nodes", hosts, notes).into_iter().flatten());
+        }
+        let name = setting::of(line).take(1);
+        notes.extend(
+            name.map(|name| name.note(Fate::NotNeeded, "partitions list its nodes; commands do not know its name")),
+        );
+    }
+    sets.into_iter().map(|(name, hosts)| (name, hostlist::compress(hosts))).collect()
 }

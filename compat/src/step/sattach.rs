@@ -1,5 +1,7 @@
 //! `sattach`: options.
 
+use gpun_core::job_ref::JobRef;
+
 use crate::option::{
     Bad, Command, OptionError, Row, Show,
     Support::{Done, Harmless},
@@ -7,6 +9,7 @@ use crate::option::{
     man,
     rows::{common, define_row},
 };
+use crate::text::jobid;
 
 /// What was asked for.
 #[derive(Debug, Clone, Default)]
@@ -25,6 +28,8 @@ pub struct Options {
     pub show: Option<Show>,
     /// The job.
     pub job: u32,
+    /// The task of an array or the component that is meant by `job`.
+    pub job_part: Option<JobRef>,
     /// The step.
     pub step: u32,
 }
@@ -73,9 +78,9 @@ pub fn parse(args: &[String], context: &crate::option::Context<'_>) -> Result<Op
     }
     let refuse = |what: &str| Err(OptionError { text: format!("sattach: error: {what}\n{USAGE}"), status: 1 });
     let [step] = parsed.operands.as_slice() else { return refuse("too many parameters") };
-    let numbers = step.split_once('.').and_then(|(job, step)| Some((job.parse().ok()?, step.parse().ok()?)));
-    let Some((job, step)) = numbers else { return refuse("Failed to parse stepid from command line options") };
-    (out.job, out.step) = (job, step);
+    let numbers = jobid::parse_one(step).and_then(|named| Some((named.step.as_ref()?.parse().ok()?, named)));
+    let Some((step, named)) = numbers else { return refuse("Failed to parse stepid from command line options") };
+    (out.job, out.job_part, out.step) = (named.job, named.part(), step);
     Ok(out)
 }
 

@@ -1,5 +1,7 @@
 //! `sbcast`: options.
 
+use gpun_core::job_ref::JobRef;
+
 use crate::option::{
     Bad, Command, Given, OptionError, Row, Show,
     Support::{Done, Harmless, Refused},
@@ -7,6 +9,7 @@ use crate::option::{
     man,
     rows::{common, define_row},
 };
+use crate::text::jobid;
 
 /// What was asked for.
 #[derive(Debug, Clone, Default)]
@@ -15,6 +18,8 @@ pub struct Options {
     pub force: bool,
     /// The job.
     pub job: Option<u32>,
+    /// The task of an array or the component that is meant by `job`.
+    pub job_part: Option<JobRef>,
     /// Only these nodes of the job.
     pub nodes: Option<String>,
     /// The copies have the times of the file.
@@ -31,8 +36,9 @@ define_row!(Options, man::SBCAST);
 
 /// `JOB`, with a component or a step behind it: both are on nodes of the job.
 fn job(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
-    let number = g.value.split(['+', '.']).next().unwrap_or_default();
-    o.job = Some(number.parse().map_err(|_| Bad::Plain(format!("Invalid job id specified: {}", g.value)))?);
+    let named =
+        jobid::parse_one(g.value).ok_or_else(|| Bad::Plain(format!("Invalid job id specified: {}", g.value)))?;
+    (o.job, o.job_part) = (Some(named.job), named.part());
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! `srun`: every option of Slurm 24.11, and how they become a step of a job.
 
-use gpun_core::step::Distribution;
+use gpun_core::{job_ref::JobRef, step::Distribution};
 
 use super::bind::CpuBind;
 use crate::{
@@ -15,6 +15,7 @@ use crate::{
         gpus, layout,
         submission::{Submission, set},
     },
+    text::jobid,
 };
 
 /// How the tasks of an MPI program find each other.
@@ -50,6 +51,10 @@ pub struct Options {
     pub name: Option<String>,
     /// The job to run in.
     pub job_id: Option<u32>,
+    /// The task of an array or the component that is meant by `job_id`. Only the controller knows its number.
+    pub job_part: Option<JobRef>,
+    /// The variables that count nodes and tasks stay as srun has them.
+    pub preserve_env: bool,
     /// Only the CPUs that the tasks need.
     pub exact: bool,
     /// CPUs are shared with other steps.
@@ -74,10 +79,12 @@ pub struct Options {
     pub disable_status: bool,
     /// Number of tasks, where it was given.
     pub ntasks: Option<u32>,
-    /// CPUs of each task, where they were given on the command line or by `SRUN_CPUS_PER_TASK`.
+    /// CPUs of each task, where they were given here or to the job.
     pub cpus_per_task: Option<u32>,
     /// Number of nodes, where it was given.
     pub nodes: Option<u32>,
+    /// The upper end of a range of nodes.
+    pub nodes_max: Option<u32>,
     /// So many of the job's nodes are passed over.
     pub relative: Option<u32>,
     /// How ranks are laid over the nodes.
@@ -115,6 +122,8 @@ pub struct Options {
     exclusive: bool,
     /// The number of tasks was said here, not taken from the job.
     ntasks_said: bool,
+    /// The tasks are the daemons of an MPI launcher.
+    external_launcher: bool,
 }
 
 type Set = Result<(), Bad>;
@@ -155,36 +164,31 @@ macro_rules! on {
 
 const LATER: &str = "it comes in a later release; leave it out";
 const NEVER: &str = "there is nothing like it here; leave it out";
-const OF_JOB: &str = "srun runs inside a job here: say it to sbatch or salloc";
 
-/// Options that make an allocation and mean nothing for a step of one, with what is said then.
-const NOT_FOR_STEPS: &[(&str, &str)] = &[
-    ("begin", OF_JOB),
-    ("cores-per-socket", OF_JOB),
-    ("deadline", OF_JOB),
-    ("dependency", OF_JOB),
-    ("extra-node-info", OF_JOB),
-    ("gid", OF_JOB),
-    ("gpus-per-socket", "count the GPUs of a step with --gpus-per-node or --gpus-per-task"),
-    ("hold", OF_JOB),
-    ("licenses", OF_JOB),
-    ("mincpus", OF_JOB),
-    ("nodefile", "write the names after --nodelist"),
-    ("ntasks-per-core", LATER),
-    ("ntasks-per-socket", LATER),
-    ("prefer", OF_JOB),
-    ("priority", OF_JOB),
-    ("signal", OF_JOB),
-    ("sockets-per-node", OF_JOB),
-    ("threads-per-core", OF_JOB),
-    ("time-min", OF_JOB),
-    ("tmp", OF_JOB),
-    ("uid", OF_JOB),
+/// Options that a step of an existing job refuses.
+const NOT_FOR_STEPS: [&str; 2] = ["gid", "uid"];
+
+/// Options that shape an allocation. A step of an existing job runs without them, as in Slurm.
+const OF_ALLOCATION: &[&str] = &[
+    "begin",
+    "cores-per-socket",
+    "deadline",
+    "dependency",
+    "extra-node-info",
+    "gpus-per-socket",
+    "hold",
+    "licenses",
+    "mincpus",
+    "ntasks-per-core",
+    "ntasks-per-socket",
+    "prefer",
+    "priority",
+    "signal",
+    "sockets-per-node",
+    "threads-per-core",
+    "time-min",
+    "tmp",
 ];
-
-fn number(g: &Given<'_>) -> Result<u32, Bad> {
-    g.value.parse().ok().filter(|n| *n > 0).ok_or(Bad::Value)
-}
 
 fn seconds(g: &Given<'_>) -> Result<u64, Bad> {
     g.value.parse().map_err(|_| Bad::Value)
@@ -196,7 +200,8 @@ fn name(o: &mut Options, g: &Given<'_>) -> Set {
 }
 
 fn job_id(o: &mut Options, g: &Given<'_>) -> Set {
-    o.job_id = Some(number(g)?);
+    let named = jobid::parse_one(g.value).ok_or(Bad::Value)?;
+    (o.job_id, o.job_part) = (Some(named.job), named.part());
     Ok(())
 }
 
@@ -308,7 +313,7 @@ fn cpus_per_task(o: &mut Options, g: &Given<'_>) -> Set {
 
 fn nodes(o: &mut Options, g: &Given<'_>) -> Set {
     set::nodes(&mut o.job, g)?;
-    o.nodes = o.job.spec.nodes_min;
+    (o.nodes, o.nodes_max) = (o.job.spec.nodes_min, o.job.spec.nodes_max);
     Ok(())
 }
 
@@ -411,6 +416,8 @@ pub static ROWS: &[Row<Options>] = &[
     row("compress", None, Optional("library"), &["SLURM_COMPRESS"], Harmless("it is copied as it is"), nothing, "compress what is copied"),
     row("constraint", Some('C'), Value("features"), &["SLURM_CONSTRAINT"], Done, of_job!(set::constraint), "features that every node must have, joined by & and |"),
     refused("container", None, Value("path"), &["SLURM_CONTAINER"], "OCI bundle to run in", "say --container-image to sbatch: a job has one container"),
+    common!(entrypoint),
+    common!(entrypoint_log),
     row("container-env", None, Value("names"), &[], Done, container_env, "variables of the image that are replaced by the caller's, comma separated"),
     refused("container-id", None, Value("id"), &["SLURM_CONTAINER_ID"], "id of the container", NEVER),
     row("container-image", None, Value("image"), &["SLURM_CONTAINER_IMAGE"], Done, of_job!(set::container_image), "image to run in: an OCI layout or a tarball"),
@@ -428,7 +435,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("cpu-bind", None, Value("type"), &["SLURM_CPU_BIND"], Done, cpu_bind, "how tasks are bound to CPUs: none, threads, cores, sockets, map_cpu:LIST or mask_cpu:LIST, behind verbose, if wanted"),
     row("cpu-freq", None, Value("spec"), &["SLURM_CPU_FREQ_REQ"], Harmless("frequencies are left alone"), nothing, "CPU frequency"),
     row("cpus-per-gpu", None, Value("n"), &["SLURM_CPUS_PER_GPU"], Done, of_job!(gpus::cpus_per_gpu), "CPUs for each GPU"),
-    row("cpus-per-task", Some('c'), Value("n"), &["SRUN_CPUS_PER_TASK"], Done, cpus_per_task, "CPUs for each task; implies --exact"),
+    row("cpus-per-task", Some('c'), Value("n"), &["SRUN_CPUS_PER_TASK", "SLURM_CPUS_PER_TASK"], Done, cpus_per_task, "CPUs for each task; implies --exact"),
     row("deadline", None, Value("time"), &[], Done, of_job!(set::deadline), "give the job up if it cannot end by this time"),
     row("delay-boot", None, Value("minutes"), &["SLURM_DELAY_BOOT"], Harmless("nodes are not booted for a job"), nothing, "how long to wait for nodes with the features"),
     row("dependency", Some('d'), Value("list"), &["SLURM_DEPENDENCY"], Done, of_job!(set::dependency), "wait for other jobs: after, afterany, afterok, afternotok or aftercorr:ID[_TASK][:ID...], singleton; joined by , for all or ? for any"),
@@ -440,7 +447,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("exclude", Some('x'), Value("nodes"), &[], Done, of_job!(set::exclude), "nodes that are not to be used"),
     row("exclusive", None, Optional("user|mcs|topo"), &["SLURM_EXCLUSIVE"], Done, exclusive, "for a step the same as --exact"),
     row("export", None, Value("names"), &["SLURM_EXPORT_ENV"], Done, of_job!(set::export), "variables for the tasks: ALL, NONE, or names and NAME=VALUE, comma separated"),
-    refused("external-launcher", None, Nothing, &[], "start the daemons of an MPI launcher", LATER),
+    row("external-launcher", None, Nothing, &[], Done, on!(external_launcher), "start the daemons of an MPI launcher such as mpirun"),
     row("extra", None, Value("text"), &[], Done, of_job!(layout::extra), "free text for scheduling plugins"),
     row("extra-node-info", Some('B'), Value("s[:c[:t]]"), &[], Done, of_job!(layout::extra_node_info), "least sockets, cores and threads of a node"),
     row("gid", None, Value("group"), &[], Done, of_job!(set::gid), "group to run as, for root"),
@@ -458,7 +465,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("hold", Some('H'), Nothing, &[], Done, of_job!(set::hold), "submit held; scontrol release lets it run"),
     row("immediate", Some('I'), Optional("seconds"), &["SLURM_IMMEDIATE"], Done, immediate, "give up if the step cannot start within this many seconds (default 1)"),
     row("input", Some('i'), Value("file|task|none"), &["SLURM_STDINMODE"], Done, of_job!(set::input), "file for standard input; or the number of the task that reads ours; or none"),
-    row("interactive", None, Nothing, &[], Harmless("salloc is the step already"), nothing, "run the step that stands for an allocation's shell"),
+    row("interactive", None, Nothing, &[], Done, on!(overlap), "a step for an allocation's shell, which takes nothing from other steps"),
     row("job-name", Some('J'), Value("name"), &[], Done, name, "name of the step; the program's if not given"),
     row("jobid", None, Value("id"), &["SLURM_JOB_ID", "SLURM_JOBID"], Done, job_id, "the job to run in"),
     row("kill-on-bad-exit", Some('K'), Optional("0|1"), &["SLURM_KILL_BAD_EXIT"], Done, kill_on_bad_exit, "end the step when a task ends with an error"),
@@ -478,6 +485,8 @@ pub static ROWS: &[Row<Options>] = &[
     row("network", None, Value("spec"), &["SLURM_NETWORK"], Harmless("all of the network may be used"), nothing, "network to use"),
     row("nice", None, Optional("value"), &[], Done, of_job!(set::nice), "lower the priority by this (default 100)"),
     refused("no-allocate", Some('Z'), Nothing, &["SLURM_NO_ALLOCATE"], "run without a job", NEVER),
+    common!(no_entrypoint),
+    row("no-container-mount-home", None, Nothing, &[], Done, |o, _| { o.container.mount_home = false; Ok(()) }, "do not mount the user's home in the container, as without it"),
     row("no-container-remap-root", None, Nothing, &[], Done, |o, _| { o.container.remap_root = false; Ok(()) }, "be yourself in the container, as without it"),
     row("no-kill", Some('k'), Optional("off"), &[], Done, of_job!(layout::no_kill), "keep running if a node other than the first is lost"),
     row("nodefile", Some('F'), Value("file"), &[], Done, of_job!(set::nodefile), "nodes to use, from a file"),
@@ -496,7 +505,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("oversubscribe", Some('s'), Nothing, &[], Harmless("a job always has its CPUs to itself"), of_job!(set::oversubscribe), "CPUs may be shared with jobs that say the same"),
     row("partition", Some('p'), Value("names"), &["SLURM_PARTITION"], Done, of_job!(set::partition), "partition to run in; the first of several that can"),
     row("prefer", None, Value("features"), &[], Done, of_job!(layout::prefer), "features that nodes should have; others are used where none is free"),
-    row("preserve-env", Some('E'), Nothing, &["SLURM_PRESERVE_ENV"], Harmless("SLURM_NNODES and SLURM_NTASKS are always the step's"), nothing, "keep SLURM_NNODES and SLURM_NTASKS as they are"),
+    row("preserve-env", Some('E'), Nothing, &["SLURM_PRESERVE_ENV"], Done, on!(preserve_env), "keep SLURM_NNODES and SLURM_NTASKS as they are"),
     row("priority", None, Value("value"), &[], Done, of_job!(set::priority), "a fixed priority, for operators; or TOP"),
     row("profile", None, Value("type"), &["SLURM_PROFILE"], Harmless("no profile is recorded"), nothing, "record a profile"),
     row("prolog", None, Value("program"), &["SLURM_PROLOG"], Done, prolog, "program to run here before the step"),
@@ -566,6 +575,58 @@ pub fn het_group(args: &[String]) -> Result<Option<Vec<u32>>, OptionError> {
     Ok(options.components)
 }
 
+/// Settles what the command line and the job's variables together ask of a step. `given` are the options of the command line.
+/// Returns the warnings.
+fn fit_into_job(options: &mut Options, given: &[&str]) -> String {
+    let said = |names: &[&str]| given.iter().any(|long| names.contains(long));
+    let mut warning = String::new();
+    options.exact |= options.exclusive;
+    options.gres_said = said(&["gres", "gpus", "gpus-per-node", "gpus-per-task", "tres-per-task"]);
+    options.memory_said = said(&["mem", "mem-per-cpu", "mem-per-gpu"]);
+    if !said(&["time"]) {
+        // The job's own limit may stand in the environment.
+        options.job.spec.time_limit = None;
+    }
+    if options.pty && !options.ntasks_said {
+        // The tasks that the job was made for have no use for a terminal.
+        (options.ntasks, options.nodes, options.nodes_max) = (Some(1), Some(1), None);
+    } else if said(&["nodes"]) && !options.ntasks_said && options.job.spec.ntasks_per_node.is_some() {
+        // The job's number of tasks is for all its nodes.
+        options.ntasks = None;
+    }
+    if let (Some(tasks), Some(nodes)) = (options.ntasks, options.nodes)
+        && tasks < nodes
+    {
+        (options.nodes, options.nodes_max) = (Some(tasks), None);
+        warning = format!("srun: warning: can't run {tasks} processes on {nodes} nodes, setting nnodes to {tasks}\n");
+    }
+    let nodes = options.nodes.max(options.nodes_max);
+    if options.external_launcher {
+        // One daemon on each node, which may use all that the job has there.
+        options.ntasks = options.ntasks.filter(|tasks| nodes.is_none_or(|nodes| *tasks <= nodes));
+        (options.job.spec.ntasks_per_node, options.job.spec.tres_bind) = (Some(1), None);
+        options.job.spec.gres_per_task.clear();
+        (options.overlap, options.exact, options.cpus_per_task) = (true, false, None);
+        (options.gres_said, options.memory_said, options.mpi) = (false, false, None);
+        options.cpu_bind = CpuBind { kind: "none".to_owned(), ..CpuBind::default() };
+    }
+    if let (Some(tasks), Some(each), Some(nodes)) = (options.ntasks, options.job.spec.ntasks_per_node, nodes)
+        && tasks > each.saturating_mul(nodes)
+    {
+        options.job.spec.ntasks_per_node = None;
+        warning.push_str(&format!(
+            "srun: warning: can't honor --ntasks-per-node set to {each} which doesn't match the requested tasks {tasks} with the \
+             maximum number of requested nodes {nodes}. Ignoring --ntasks-per-node.\n"
+        ));
+    }
+    // Slurm warns of these two. The others are common in scripts that pass all their options to srun.
+    let is_told = |long: &str| options.job.verbose > 0 || matches!(long, "begin" | "gpus-per-socket");
+    for long in given.iter().filter(|long| OF_ALLOCATION.contains(long) && is_told(long)) {
+        warning.push_str(&format!("srun: warning: --{long} is ignored because nodes are already allocated\n"));
+    }
+    warning
+}
+
 /// Puts environment and command line together.
 ///
 /// # Errors
@@ -582,33 +643,13 @@ pub fn parse(
     COMMAND.apply(&mut options, &parsed.options, Source::CommandLine, context)?;
     let mut warning = String::new();
     if options.job_id.is_some() {
-        let given = parsed.options.iter().filter_map(|found| ROWS.get(found.index)).map(|row| row.flag.long);
-        let refused = given.filter_map(|long| NOT_FOR_STEPS.iter().find(|(name, _)| *name == long)).next();
-        if let Some((long, why)) = refused {
-            return Err(OptionError::new(COMMAND.program, &format!("--{long} is not supported: {why}"), 1));
+        let given: Vec<&str> =
+            parsed.options.iter().filter_map(|found| Some(ROWS.get(found.index)?.flag.long)).collect();
+        if let Some(long) = NOT_FOR_STEPS.iter().find(|long| given.contains(long)) {
+            let text = format!("--{long} is not supported: srun runs inside a job here: say it to sbatch or salloc");
+            return Err(OptionError::new(COMMAND.program, &text, 1));
         }
-        options.exact |= options.exclusive;
-        let said = |names: &[&str]| {
-            let mut given = parsed.options.iter().filter_map(|found| ROWS.get(found.index));
-            given.any(|row| names.contains(&row.flag.long))
-        };
-        options.gres_said = said(&["gres", "gpus", "gpus-per-node", "gpus-per-task", "tres-per-task"]);
-        options.memory_said = said(&["mem", "mem-per-cpu", "mem-per-gpu"]);
-        if !said(&["time"]) {
-            // The job's own limit may stand in the environment.
-            options.job.spec.time_limit = None;
-        }
-        if options.pty && !options.ntasks_said {
-            // The tasks that the job was made for have no use for a terminal.
-            (options.ntasks, options.nodes) = (Some(1), Some(1));
-        }
-        if let (Some(tasks), Some(nodes)) = (options.ntasks, options.nodes)
-            && tasks < nodes
-        {
-            options.nodes = Some(tasks);
-            warning =
-                format!("srun: warning: can't run {tasks} processes on {nodes} nodes, setting nnodes to {tasks}\n");
-        }
+        warning = fit_into_job(&mut options, &given);
     } else {
         options.job.spec.exclusive |= options.exclusive;
         if let Some(name) = env("SLURM_JOB_NAME").filter(|_| options.name.is_none()) {

@@ -3,6 +3,7 @@
 //! Source: `sbatch`(1), "OUTPUT ENVIRONMENT VARIABLES"; forms as Slurm 24.11 writes them.
 
 use gpun_core::{
+    MemoryMib,
     gpu::{Gpu, SHARD},
     job::{Job, NodeAlloc},
     layout::GPU,
@@ -210,12 +211,15 @@ fn slurm_variables(facts: &Facts<'_>) -> Vec<(&'static str, String)> {
     some("SLURM_CPUS_PER_TASK", spec.cpus_per_task.map(|cpus| cpus.to_string()));
     some("SLURM_TRES_BIND", spec.tres_bind.clone());
     some("SLURM_RESTART_COUNT", (job.restarts > 0).then(|| job.restarts.to_string()));
-    let default = facts.partition.and_then(|partition| partition.def_mem_per_cpu).or(settings.def_mem_per_cpu);
-    match spec.memory {
+    let default = facts.partition.map(|partition| partition.default_memory(settings));
+    let default = default.or(settings.def_mem_per_cpu.map(MemoryRequest::PerCpu));
+    // All of a node is not told, unless it was asked for.
+    let default = default.filter(|default| *default != MemoryRequest::PerNode(MemoryMib(0)));
+    match default.filter(|_| spec.memory == MemoryRequest::Default).unwrap_or(spec.memory) {
         MemoryRequest::PerNode(memory) => some("SLURM_MEM_PER_NODE", Some(memory.0.to_string())),
         MemoryRequest::PerCpu(memory) => some("SLURM_MEM_PER_CPU", Some(memory.0.to_string())),
         MemoryRequest::PerGpu(memory) => some("SLURM_MEM_PER_GPU", Some(memory.0.to_string())),
-        MemoryRequest::Default => some("SLURM_MEM_PER_CPU", default.map(|memory| memory.0.to_string())),
+        MemoryRequest::Default => {}
     }
     out.extend(array_variables(job));
     out.extend(gpu_variables(places));

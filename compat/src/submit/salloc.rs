@@ -57,6 +57,7 @@ macro_rules! of_job {
 }
 
 const LATER: &str = "it comes in a later release; leave it out";
+const OF_STEP: &str = "give it to srun, together with --container-image";
 const NEVER: &str = "there is nothing like it here; leave it out";
 
 fn immediate(o: &mut Options, g: &Given<'_>) -> Set {
@@ -91,10 +92,19 @@ pub static ROWS: &[Row<Options>] = &[
     row("comment", None, Value("text"), &[], Done, of_job!(set::comment), "free text, shown by squeue and scontrol"),
     row("constraint", Some('C'), Value("features"), &["SALLOC_CONSTRAINT"], Done, of_job!(set::constraint), "features that every node must have, joined by & and |"),
     refused("container", None, Value("path"), &["SALLOC_CONTAINER"], "OCI bundle to run in", "use --container-image with an OCI layout or a tarball"),
+    common!(entrypoint),
+    common!(entrypoint_log),
+    refused("container-env", None, Value("names"), &[], "variables to take from the caller instead of the image", OF_STEP),
     refused("container-id", None, Value("id"), &["SALLOC_CONTAINER_ID"], "id of the container", "the name is made of the job's id; leave it out"),
     row("container-image", None, Value("image"), &["SALLOC_CONTAINER_IMAGE"], Done, of_job!(set::container_image), "image to run in: an OCI layout or a tarball"),
+    refused("container-mount-home", None, Nothing, &[], "mount the user's home in the container", "name it in --container-mounts"),
     row("container-mounts", None, Value("list"), &["SALLOC_CONTAINER_MOUNTS"], Done, of_job!(set::container_mounts), "what to mount in the container, SOURCE:TARGET[:ro], comma separated"),
+    refused("container-name", None, Value("name"), &[], "name of a container to keep", OF_STEP),
+    refused("container-readonly", None, Nothing, &[], "files of the container can't be changed", OF_STEP),
+    refused("container-remap-root", None, Nothing, &[], "be root inside the container", OF_STEP),
+    refused("container-save", None, Value("path"), &[], "save the container as an image", LATER),
     row("container-workdir", None, Value("directory"), &["SALLOC_CONTAINER_WORKDIR"], Done, of_job!(set::container_workdir), "folder inside the container to start in"),
+    common!(@usual "container-writable", "containers are writable", "let the job change the image's files"),
     row("contiguous", None, Nothing, &[], Done, of_job!(set::contiguous), "neighbouring nodes only"),
     row("core-spec", Some('S'), Value("cores"), &["SALLOC_CORE_SPEC"], Done, of_job!(layout::core_spec), "cores kept for the system: ignored with a message, as AllowSpecResourcesUsage is not offered"),
     row("cores-per-socket", None, Value("n"), &[], Done, of_job!(layout::cores_per_socket), "least cores of a socket"),
@@ -135,6 +145,9 @@ pub static ROWS: &[Row<Options>] = &[
     row("network", None, Value("spec"), &["SALLOC_NETWORK"], Harmless("all of the network may be used"), of_job!(set::nothing), "network to use"),
     row("nice", None, Optional("value"), &[], Done, of_job!(set::nice), "lower the priority by this (default 100)"),
     row("no-bell", None, Nothing, &["SALLOC_NO_BELL"], Done, |o, _| { o.bell = Some(false); Ok(()) }, "never ring the terminal's bell"),
+    common!(no_entrypoint),
+    common!(@usual "no-container-mount-home", "the home is mounted only by --container-mounts", "do not mount the user's home in the container"),
+    common!(@usual "no-container-remap-root", "a job runs as its user", "be yourself in the container"),
     row("no-kill", Some('k'), Optional("off"), &["SALLOC_NO_KILL"], Done, of_job!(layout::no_kill), "keep running if a node other than the first is lost"),
     row("no-shell", None, Nothing, &[], Done, |o, _| { o.no_shell = true; Ok(()) }, "leave when the allocation is granted; it lasts until it is cancelled"),
     row("nodefile", Some('F'), Value("file"), &[], Done, of_job!(set::nodefile), "nodes to use, from a file"),

@@ -28,6 +28,7 @@ const fn refused(
 }
 
 const LATER: &str = "it comes in a later release; leave it out";
+const OF_STEP: &str = "give it to srun, together with --container-image";
 const NEVER: &str = "there is nothing like it here; leave it out";
 
 /// How `sbatch` reads its command line.
@@ -51,14 +52,19 @@ pub static ROWS: &[Row<Submission>] = &[
     row("comment", None, Value("text"), &[], Done, set::comment, "free text, shown by squeue and scontrol"),
     row("constraint", Some('C'), Value("features"), &["SBATCH_CONSTRAINT"], Done, set::constraint, "features that every node must have, joined by & and |"),
     refused("container", None, Value("path"), &["SBATCH_CONTAINER"], "OCI bundle to run in", "use --container-image with an OCI layout or a tarball"),
-    refused("container-env", None, Value("names"), &[], "variables to take from the caller instead of the image", LATER),
+    common!(entrypoint),
+    common!(entrypoint_log),
+    refused("container-env", None, Value("names"), &[], "variables to take from the caller instead of the image", OF_STEP),
     refused("container-id", None, Value("id"), &["SBATCH_CONTAINER_ID"], "id of the container", "the name is made of the job's id; leave it out"),
     row("container-image", None, Value("image"), &["SBATCH_CONTAINER_IMAGE"], Done, set::container_image, "image to run in: an OCI layout or a tarball"),
+    refused("container-mount-home", None, Nothing, &[], "mount the user's home in the container", "name it in --container-mounts"),
     row("container-mounts", None, Value("list"), &["SBATCH_CONTAINER_MOUNTS"], Done, set::container_mounts, "what to mount in the container, SOURCE:TARGET[:ro], comma separated"),
-    refused("container-name", None, Value("name"), &[], "name of a container to keep", LATER),
-    refused("container-remap-root", None, Nothing, &[], "be root inside the container", LATER),
+    refused("container-name", None, Value("name"), &[], "name of a container to keep", OF_STEP),
+    refused("container-readonly", None, Nothing, &[], "files of the container can't be changed", OF_STEP),
+    refused("container-remap-root", None, Nothing, &[], "be root inside the container", OF_STEP),
+    refused("container-save", None, Value("path"), &[], "save the container as an image", LATER),
     row("container-workdir", None, Value("directory"), &["SBATCH_CONTAINER_WORKDIR"], Done, set::container_workdir, "folder inside the container to start in"),
-    refused("container-writable", None, Nothing, &[], "let the job change the image's files", LATER),
+    common!(@usual "container-writable", "containers are writable", "let the job change the image's files"),
     row("contiguous", None, Nothing, &[], Done, set::contiguous, "neighbouring nodes only"),
     row("core-spec", Some('S'), Value("cores"), &["SBATCH_CORE_SPEC"], Done, layout::core_spec, "cores kept for the system: ignored with a message, as AllowSpecResourcesUsage is not offered"),
     row("cores-per-socket", None, Value("n"), &[], Done, layout::cores_per_socket, "least cores of a socket"),
@@ -104,6 +110,9 @@ pub static ROWS: &[Row<Submission>] = &[
     row("mincpus", None, Value("n"), &[], Done, layout::mincpus, "least CPUs of a node"),
     row("network", None, Value("spec"), &["SBATCH_NETWORK"], Harmless("all of the network may be used"), set::nothing, "network to use"),
     row("nice", None, Optional("value"), &[], Done, set::nice, "lower the priority by this (default 100)"),
+    common!(no_entrypoint),
+    common!(@usual "no-container-mount-home", "the home is mounted only by --container-mounts", "do not mount the user's home in the container"),
+    common!(@usual "no-container-remap-root", "a job runs as its user", "be yourself in the container"),
     row("no-kill", Some('k'), Optional("off"), &["SBATCH_NO_KILL"], Done, layout::no_kill, "keep running if a node other than the first is lost"),
     row("no-requeue", None, Nothing, &["SBATCH_NO_REQUEUE"], Done, set::no_requeue, "never put the job back into the queue"),
     row("nodefile", Some('F'), Value("file"), &[], Done, set::nodefile, "nodes to use, from a file"),
@@ -403,7 +412,8 @@ mod tests {
                 "",
                 255,
                 format!(
-                    "sbatch: option '--no' is ambiguous; possibilities: '--no-kill' '--no-requeue' '--nodefile' '--nodelist' '--nodes'\n{try_help}"
+                    "sbatch: option '--no' is ambiguous; possibilities: '--no-container-entrypoint' '--no-container-mount-home' '--no-container-remap-root' \
+'--no-kill' '--no-requeue' '--nodefile' '--nodelist' '--nodes'\n{try_help}"
                 ),
             ),
             ("sbatch f", "#SBATCH --bogus=1\n", 255, format!("sbatch: unrecognized option '--bogus=1'\n{try_help}")),

@@ -126,6 +126,17 @@ pub fn uncondensed(text: &str) -> Vec<u32> {
     text.split(',').map_while(group).flat_map(|(count, times)| std::iter::repeat_n(count, times)).take(MOST).collect()
 }
 
+/// Reads exit codes such as `1-9,18`.
+pub fn exit_codes(text: &str) -> Option<gpun_core::IndexSet> {
+    let mut codes = gpun_core::IndexSet::new();
+    for part in text.split(',') {
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        let (first, last): (u8, u8) = (first.trim().parse().ok()?, last.trim().parse().ok()?);
+        (first <= last).then(|| (first..=last).for_each(|code| codes.insert(code.into())))?;
+    }
+    Some(codes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -22,11 +22,21 @@ impl Selector {
     pub fn reference(&self) -> JobRef {
         JobRef { job: JobId(self.job), tasks: self.tasks.clone(), component: self.component }
     }
+
+    /// The same, if it means a task of an array or a component, whose own number only the controller knows.
+    pub fn part(&self) -> Option<JobRef> {
+        (self.tasks.is_some() || self.component.is_some_and(|offset| offset > 0)).then(|| self.reference())
+    }
 }
 
 /// Reads one id; `None` where it is none, 0, or larger than any.
 pub fn parse(text: &str) -> Option<Selector> {
     parse_numeric(text).flatten()
+}
+
+/// Reads the id of a single job, where several tasks of an array make no sense.
+pub fn parse_one(text: &str) -> Option<Selector> {
+    parse(text).filter(|one| one.tasks.as_ref().is_none_or(|tasks| tasks.len() == 1))
 }
 
 /// Reads one id; the inner `None` is a number that no job can have.

@@ -15,6 +15,7 @@ pub mod moment;
 pub mod mount;
 pub mod pattern;
 pub mod printable;
+pub mod saved;
 pub mod signal;
 pub mod time;
 pub mod tres;

@@ -152,7 +152,10 @@ pub(super) fn asked(state: &State, spec: &JobSpec) -> BTreeMap<Tres, u64> {
         MemoryRequest::PerNode(MemoryMib(mib)) => mib.saturating_mul(nodes),
         MemoryRequest::PerCpu(MemoryMib(mib)) => mib.saturating_mul(cpus),
         MemoryRequest::PerGpu(MemoryMib(mib)) => mib.saturating_mul(gpus),
-        MemoryRequest::Default => state.settings.def_mem_per_cpu.map_or(0, |memory| memory.0.saturating_mul(cpus)),
+        MemoryRequest::Default => match (state.settings.def_mem_per_node, state.settings.def_mem_per_cpu) {
+            (Some(memory), _) => memory.0.saturating_mul(nodes),
+            (None, memory) => memory.map_or(0, |memory| memory.0.saturating_mul(cpus)),
+        },
     };
     add(Tres::Cpu, cpus);
     add(Tres::Billing, cpus);

@@ -51,6 +51,10 @@ impl Applying<'_> {
     fn act_on(&mut self, who: &Identity, act: &Act, id: JobId, task: Option<u32>) -> Result<(), Refusal> {
         let job = self.state.job(id).ok_or(Refusal::UnknownJob)?;
         decide(self.state, who, act, Some(job))?;
+        let runs = job.holds_resources() && job.end_order.is_none();
+        if matches!(act, Act::RequeueWith { incomplete: true, .. }) && !runs {
+            return Ok(());
+        }
         may(act, job)?;
         self.may_change(who, act, job)?;
         if self.version >= version::LIMITS_AND_PARTS && task.is_some() {
@@ -67,7 +71,8 @@ impl Applying<'_> {
             Act::SignalStep { step, signal, .. } => self.signal_step(who, id, *step, *signal),
             Act::Hold { as_user, .. } => self.hold(who, id, *as_user),
             Act::Release(_) => self.release(id),
-            Act::Requeue { hold, .. } => self.requeue_job(id, *hold),
+            Act::Requeue { hold, .. } => self.requeue_job(id, *hold, false),
+            Act::RequeueWith { hold, special_exit, .. } => self.requeue_job(id, *hold, *special_exit),
             Act::Suspend(_) => self.suspend(id),
             Act::Save(_) => self.save(who, id),
             Act::Restore { back, .. } => self.restore(id, *back),
@@ -252,11 +257,12 @@ impl Applying<'_> {
         .ok_or(Refusal::UnknownJob)
     }
 
-    fn requeue_job(&mut self, id: JobId, hold: bool) -> Result<(), Refusal> {
+    pub(super) fn requeue_job(&mut self, id: JobId, hold: bool, special_exit: bool) -> Result<(), Refusal> {
         let now = self.now;
         self.change(id, |job| {
             // As in Slurm, who asks for that wants it to start from its beginning.
             (job.checkpoint, job.moved) = (None, None);
+            job.special_exit = hold && special_exit;
             if job.holds_resources() {
                 job.end_order = Some(EndOrder { cause: EndCause::Requeue { hold }, since: now });
             } else {
@@ -270,16 +276,17 @@ impl Applying<'_> {
 /// Whether a job's state allows an act.
 fn may(act: &Act, job: &Job) -> Result<(), Refusal> {
     let pending = job.state == JobState::Pending;
+    let requeues = matches!(act, Act::Requeue { .. } | Act::RequeueWith { .. });
     match act {
         Act::Cancel(_) if job.state.is_final() => Err(Refusal::AlreadyDone),
         Act::Signal { .. } | Act::SignalStep { .. } if pending => Err(Refusal::JobPending),
         Act::Signal { .. } | Act::SignalStep { .. } if job.state.is_final() => Err(Refusal::AlreadyDone),
         Act::Hold { .. } | Act::Release(_) if job.state.is_final() => Err(Refusal::AlreadyDone),
-        Act::Requeue { .. } if !job.runs_script() => Err(Refusal::NotHetLeader),
-        Act::Requeue { .. } if pending => Err(Refusal::JobPending),
-        Act::Requeue { .. } if !job.may_requeue() => Err(Refusal::RequeueDisabled),
+        _ if requeues && !job.runs_script() => Err(Refusal::NotHetLeader),
+        _ if requeues && pending => Err(Refusal::JobPending),
+        _ if requeues && !job.may_requeue() => Err(Refusal::RequeueDisabled),
         Act::Restore { .. } if job.state.is_final() || job.end_order.is_some() => Err(Refusal::AlreadyDone),
-        Act::Requeue { .. } if job.is_completing() => Err(Refusal::AlreadyDone),
+        _ if requeues && job.is_completing() => Err(Refusal::AlreadyDone),
         Act::Suspend(_) | Act::Resume(_) | Act::Save(_) if pending => Err(Refusal::JobPending),
         Act::Suspend(_) | Act::Resume(_) | Act::Save(_) if job.state.is_final() || job.end_order.is_some() => {
             Err(Refusal::AlreadyDone)

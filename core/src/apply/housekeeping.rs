@@ -153,7 +153,7 @@ impl Applying<'_> {
             }
         });
         if self.version >= version::ALLOCATIONS {
-            self.lose_steps_on(id, node);
+            self.lose_steps_on(id, node, crate::step::StepPartEnd::LOST);
         }
     }
 

@@ -19,6 +19,7 @@ mod partition;
 mod place;
 mod report;
 mod reserve;
+mod shrink;
 mod step;
 mod stranded;
 mod submit;

@@ -20,6 +20,7 @@ impl Applying<'_> {
         let mut partition = self.state.partition(name).ok_or(Refusal::UnknownPartition)?.clone();
         let changed = partition.make_mut();
         changed.nodes = nodes(self.state, changed, how)?;
+        changed.no_nodes &= changed.nodes.is_empty() && how.nodes.is_none();
         changed.state = how.state.unwrap_or(changed.state);
         changed.max_time = how.max_time.unwrap_or(changed.max_time);
         changed.default_time = how.default_time.or(changed.default_time);
@@ -70,7 +71,7 @@ fn nodes(state: &State, partition: &Partition, how: &PartitionChange) -> Result<
     if how.nodes_add.is_empty() && how.nodes_remove.is_empty() {
         return Ok(nodes);
     }
-    if nodes.is_empty() {
+    if nodes.is_empty() && !partition.no_nodes {
         // It has all of them: there is nothing to add, and what is left after some are taken away has to be named.
         if how.nodes_remove.is_empty() {
             return Ok(nodes);

@@ -13,6 +13,9 @@ use crate::{
     version,
 };
 
+/// A job that its exit code requeues waits as long as in Slurm. Otherwise one that always ends so would restart without a pause.
+const REQUEUE_DELAY_S: u64 = 120;
+
 impl Applying<'_> {
     pub(super) fn report(&mut self, node: NodeId, reports: Vec<JobReport>) -> Result<Outcome, Refusal> {
         let mut count = 0;
@@ -38,6 +41,7 @@ impl Applying<'_> {
                             node.drain.get_or_insert(Mark { reason, uid: 0, since });
                         });
                     }
+                    self.requeue_by_exit(report.job, node, &ended);
                     self.ended(report.job, node, ended);
                 }
                 JobEvent::Saved(mut saved) => {
@@ -89,6 +93,19 @@ impl Applying<'_> {
         if let Some(job) = self.state.jobs.get_mut(&id) {
             how(job.make_mut());
             self.dirty.jobs.insert(id);
+        }
+    }
+
+    /// Orders a job back into the queue if its script has ended with one of the codes that the site has set aside for that.
+    fn requeue_by_exit(&mut self, id: JobId, node: NodeId, ended: &Ended) {
+        let (settings, code) = (self.state.settings(), u32::from(ended.exit.code));
+        let (again, hold) = (settings.requeue_exit.contains(code), settings.requeue_exit_hold.contains(code));
+        let by_itself = ended.how == EndedHow::Exited && ended.exit.signal == 0 && self.has_script(id, node);
+        let may = self.state.job(id).is_some_and(|job| job.end_order.is_none() && job.may_requeue());
+        if (again || hold) && by_itself && may {
+            let begin = self.now.plus_s(REQUEUE_DELAY_S);
+            self.change(id, |job| job.spec.make_mut().begin = Some(begin));
+            let _ = self.requeue_job(id, !again, true);
         }
     }
 

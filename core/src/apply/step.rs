@@ -7,10 +7,10 @@ use crate::{
     client::Client,
     command::{Identity, StepEnded},
     history::{STEPS_KEPT, StepRecord, step_key},
-    job::{ExitStatus, Job, JobState, SignalScope, Usage},
+    job::{ExitStatus, Job, JobState, SignalScope},
     mirror::{Table, encode},
     run::{Run, span},
-    step::{LIVE_MAX, NewStep, NoStep, Step, StepAlloc, StepCount, StepPartEnd},
+    step::{LIVE_MAX, NewStep, NoStep, Step, StepAlloc, StepCount, StepPartEnd, take_like},
     version,
 };
 
@@ -108,14 +108,15 @@ impl Applying<'_> {
 
     /// What a node says of a step's end there.
     pub(super) fn step_ended(&mut self, id: JobId, node: NodeId, ended: &StepEnded) {
-        let end = StepPartEnd { exit: ended.exit, usage: ended.usage, cancelled: ended.cancelled, oom: ended.oom };
+        let StepEnded { exit, usage, cancelled, oom, timed_out, .. } = *ended;
+        let end = StepPartEnd { exit, usage, cancelled, oom, timed_out };
         self.end_step_part(id, ended.step, node, end, (ended.at, ended.ran_ms));
     }
 
     /// The steps of a job end on a node that was given up, while the job goes on.
-    pub(super) fn lose_steps_on(&mut self, id: JobId, node: NodeId) {
+    pub(super) fn lose_steps_on(&mut self, id: JobId, node: NodeId, end: StepPartEnd) {
         let steps: Vec<u32> = self.state.steps_of(id).filter(|step| step.is_live()).map(|step| step.number).collect();
-        steps.into_iter().for_each(|step| self.end_step_part(id, step, node, StepPartEnd::LOST, (self.now, None)));
+        steps.into_iter().for_each(|step| self.end_step_part(id, step, node, end, (self.now, None)));
     }
 
     /// No task of a step is left on a node. With the last node the step ends, and an allocation that was made for it.
@@ -145,7 +146,13 @@ impl Applying<'_> {
         };
         let (started, at) = span(step.record.started, at, self.now, ran_ms);
         step.record.started = started;
-        step.end(at, state, end.exit, end.usage);
+        // A job that was made for the step fails where a signal ends it; the step itself counts as cancelled.
+        let own_state = match state {
+            _ if end.timed_out => JobState::Timeout,
+            JobState::Failed if end.exit.signal > 0 && self.version >= version::SLURM_SITES => JobState::Cancelled,
+            state => state,
+        };
+        step.end(at, own_state, end.exit, end.usage);
         if self.version < version::LIMITS_AND_PARTS {
             // It stayed until its job ended.
             return self.put_step(id, step);
@@ -194,12 +201,15 @@ impl Applying<'_> {
         };
         let nodes: Vec<String> = self.state.node(held.node).map(|node| node.name.clone()).into_iter().collect();
         let (mut free, mut next) = (held.cpus.clone(), job.moved.as_ref().map_or(0, |moved| moved.next_step));
+        let mut free_gres = held.gres.clone();
         for step in &saved.kept {
             let mut step = step.clone();
             for part in &mut step.allocs {
                 let (count, mut shared) = (part.cpus.len(), held.cpus.clone());
                 let cpus = if step.overlap { shared.take_first(count) } else { free.take_first(count) };
-                *part = StepAlloc { node: held.node, cpus, end: None, gres: None, ..part.clone() };
+                let had = part.gres.as_ref().filter(|_| self.version >= version::SLURM_SITES && !step.overlap);
+                let gres = had.and_then(|had| take_like(&mut free_gres, had));
+                *part = StepAlloc { node: held.node, cpus, end: None, gres, ..part.clone() };
             }
             step.record = StepRecord { started: self.now, nodes: nodes.clone(), ..step.record };
             next = next.max(step.number.saturating_add(1));
@@ -214,13 +224,22 @@ impl Applying<'_> {
 
     /// The attempt ends, and so do its steps. Returns how many places their records use.
     pub(super) fn end_steps(&mut self, job: &Job, state: JobState) -> u32 {
-        let state = if state == JobState::Completed { JobState::Cancelled } else { state };
+        let is_new = self.version >= version::SLURM_SITES;
+        let state = match state {
+            JobState::Completed => JobState::Cancelled,
+            JobState::Failed | JobState::Timeout | JobState::Deadline if is_new => JobState::Cancelled,
+            state => state,
+        };
         let left: Vec<Shared<Step>> =
             self.state.steps.range((job.id, 0)..=(job.id, u32::MAX)).map(|(_, step)| step.clone()).collect();
         for mut step in left {
             if step.is_live() {
-                let exit = step.record.exit;
-                step.make_mut().end(self.now, state, exit, Usage::default());
+                let mut end = if is_new { step.end_so_far() } else { StepPartEnd::default() };
+                // Tasks whose end was not reported went with their container, unless they are in a checkpoint.
+                if is_new && end.exit.signal == 0 && job.checkpoint.is_none() && state == JobState::Cancelled {
+                    end.exit = StepPartEnd::KILLED.exit;
+                }
+                step.make_mut().end(self.now, state, end.exit, end.usage);
             }
             self.retire_step(job, &step);
         }

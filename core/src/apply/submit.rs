@@ -16,7 +16,7 @@ use crate::{
     need::{Memory, Need},
     node::Node,
     partition::Partition,
-    spec::JobSpec,
+    spec::{JobSpec, MemoryRequest, OpenMode},
     version,
 };
 
@@ -133,6 +133,7 @@ impl Applying<'_> {
             moved: None,
             gpu_unsavable: false,
             gpu_wait: None,
+            special_exit: false,
         };
         job.refresh_queueing(self.now);
         self.state.use_blobs(&job);
@@ -162,6 +163,7 @@ impl Applying<'_> {
 
     /// Decides on one component, and takes its request over.
     fn admit_component(&self, owner: &Owner, spec: &mut JobSpec) -> Result<Admitted, Refusal> {
+        fill_in_defaults(self.state, spec);
         let time_limit = self.state.would_accept(owner, spec)?;
         let asked = spec.dependency.as_ref();
         let dependency = asked.map(|asked| admit_dependency(self.state, None, asked)).transpose()?.flatten();
@@ -198,12 +200,28 @@ impl Job {
             Hold::User => (0, Reason::HeldUser),
             Hold::Admin => (0, Reason::HeldAdmin),
         };
+        self.special_exit &= self.hold != Hold::None;
         self.eligible = match self.hold {
             Hold::None if self.dependency.is_none() => {
                 Some(self.spec.begin.filter(|begin| *begin > now).unwrap_or(now))
             }
             _ => None,
         };
+    }
+}
+
+/// Writes the site's defaults into a request that leaves them open. Of several partitions, the first counts.
+fn fill_in_defaults(state: &State, spec: &mut JobSpec) {
+    let settings = state.settings();
+    spec.requeue = spec.requeue.or(settings.no_requeue.then_some(false));
+    spec.open_mode = spec.open_mode.or(settings.append_output.then_some(OpenMode::Append));
+    let partition = spec.partitions.first().map_or_else(|| state.default_partition(), |name| state.partition(name));
+    let Some(own) = partition.map(|partition| partition.for_gpus).filter(|_| spec.gpus_of_job() > 0) else { return };
+    if spec.cpus_per_task.is_none() {
+        spec.cpus_per_gpu = spec.cpus_per_gpu.or(own.cpus).or(settings.for_gpus.cpus);
+    }
+    if let (MemoryRequest::Default, Some(memory)) = (spec.memory, own.memory.or(settings.for_gpus.memory)) {
+        spec.memory = MemoryRequest::PerGpu(memory);
     }
 }
 
@@ -270,13 +288,16 @@ fn admit_to(state: &State, owner: &Owner, spec: &JobSpec, partition: &Partition)
     Err(refusal.unwrap_or(Refusal::NodeConfigUnavailable))
 }
 
-/// Refuses what no set of the partition's nodes could run, were they all free. A partition without nodes refuses nothing: its
-/// nodes may still come.
+/// Refuses what no set of the partition's nodes could run, were they all free. A partition whose nodes have not
+/// registered yet refuses nothing.
 fn fits_ever(state: &State, spec: &JobSpec, partition: &Partition) -> Result<(), Refusal> {
     // A list may be as long as the nodes are many, and is asked for each of them.
     let excluded = spec.exclude.iter().map(String::as_str).collect();
     if fits_on_the_first(state, spec, &excluded, partition) {
         return Ok(());
+    }
+    if partition.no_nodes {
+        return Err(Refusal::NodeConfigUnavailable);
     }
     let total = state.nodes_of(partition).count() as u32;
     if total == 0 {

@@ -1,12 +1,18 @@
 //! Changing a job's request (`scontrol update job`).
 
-use super::{Applying, depend::admit_dependency, submit::admit};
+use super::{
+    Applying,
+    depend::admit_dependency,
+    shrink::{given_up, shrink},
+    submit::admit,
+};
 use crate::{
     JobId, Refusal, Shared, TimeLimit,
     bounds::check_spec,
     command::JobChange,
     job::{Hold, Job, JobState},
     spec::MemoryRequest,
+    step::StepPartEnd,
     version,
 };
 
@@ -14,7 +20,8 @@ impl Applying<'_> {
     /// What a job would be after a change, or why it can't be. A priority of 0 holds it as `hold` says.
     pub(super) fn changed_job(&self, id: JobId, change: &JobChange, hold: Hold) -> Result<Shared<Job>, Refusal> {
         let job = self.state.job(id).ok_or(Refusal::UnknownJob)?;
-        if job.state != JobState::Pending && needs_pending(change) {
+        let shrinks = job.state != JobState::Pending && self.version >= version::SLURM_SITES && resizes(change);
+        if job.state != JobState::Pending && (needs_pending(change) || (resizes(change) && !shrinks)) {
             return Err(Refusal::NotPending);
         }
         if self.version >= version::DEADLINES && change.deadline.is_some_and(|deadline| deadline <= self.now) {
@@ -22,6 +29,9 @@ impl Applying<'_> {
         }
         let mut changed = job.clone();
         changed.make_mut().take_change(change, hold);
+        if shrinks {
+            shrink(self.state, changed.make_mut(), change)?;
+        }
         // A job from before the limits can still be changed.
         if self.version >= version::LIMITS_AND_PARTS && check_spec(&job.spec).is_ok() {
             check_spec(&changed.spec)?;
@@ -41,7 +51,7 @@ impl Applying<'_> {
             }
         }
         // A job that was once taken is looked at again only for what concerns its place: its nodes may be away for now.
-        let again = needs_pending(change) || change.time_limit.is_some() || change.account.is_some();
+        let again = needs_pending(change) || resizes(change) || change.time_limit.is_some() || change.account.is_some();
         if job.state == JobState::Pending && again {
             let limit = admit(self.state, &changed.owner, &changed.spec)?;
             if change.time_limit.is_some() || (change.partitions.is_some() && changed.spec.time_limit.is_none()) {
@@ -64,6 +74,7 @@ impl Applying<'_> {
             let record = changed.spec.footprint();
             changed.make_mut().footprint.record = record;
         }
+        let given_up = self.state.job(id).filter(|_| resizes(change)).map(|job| given_up(job, &changed));
         self.change(id, |job| {
             job.clone_from(&changed);
             if job.state == JobState::Pending {
@@ -71,6 +82,7 @@ impl Applying<'_> {
             }
         })
         .ok_or(Refusal::UnknownJob)?;
+        given_up.into_iter().flatten().for_each(|node| self.lose_steps_on(id, node, StepPartEnd::KILLED));
         if change.dependency.is_some() {
             self.consider_new(id);
         }
@@ -78,14 +90,16 @@ impl Applying<'_> {
     }
 }
 
-/// True for changes of what a running job already has.
+/// True for changes of a job's nodes.
+fn resizes(change: &JobChange) -> bool {
+    change.node_list.is_some() || change.nodes_min.is_some() || change.nodes_max.is_some()
+}
+
+/// True for other changes of what a running job already has.
 fn needs_pending(change: &JobChange) -> bool {
     change.partitions.is_some()
-        || change.node_list.is_some()
         || change.exclude.is_some()
         || change.begin.is_some()
-        || change.nodes_min.is_some()
-        || change.nodes_max.is_some()
         || change.ntasks.is_some()
         || change.cpus_per_task.is_some()
         || change.memory_per_node.is_some()

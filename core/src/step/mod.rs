@@ -14,6 +14,7 @@ use crate::{
     spec::{GresRequest, MemoryRequest},
 };
 
+pub(crate) use share::take_like;
 pub use share::{Distribution, NoStep, ranks};
 
 /// What is asked for.
@@ -56,7 +57,7 @@ pub struct StepSpec {
     /// Most tasks on a node; without `ntasks`, as many on each.
     #[n(11)]
     pub ntasks_per_node: Option<u32>,
-    /// Generic resources on each node. A step that names none has all of its job's, as others may.
+    /// Generic resources on each node. A step that names none inherits its job's.
     #[cbor(n(12), default, skip_if = "Vec::is_empty")]
     pub gres: Vec<GresRequest>,
     /// Generic resources on all nodes together.
@@ -77,6 +78,12 @@ pub struct StepSpec {
     /// It is one program with this step of another component of its heterogeneous job, and gets the same number.
     #[n(18)]
     pub beside: Option<u32>,
+    /// It takes more than `nodes`, up to this number, if the job has them.
+    #[n(19)]
+    pub nodes_max: Option<u32>,
+    /// Its own time limit, in seconds. Its srun enforces it.
+    #[n(20)]
+    pub limit_s: Option<u64>,
 }
 
 /// A wish for a step.
@@ -137,6 +144,9 @@ pub struct StepPartEnd {
     /// The kernel killed a task for want of memory.
     #[cbor(n(3), default)]
     pub oom: bool,
+    /// The step reached its own time limit.
+    #[cbor(n(4), default, skip_if = "std::ops::Not::not")]
+    pub timed_out: bool,
 }
 
 impl StepPartEnd {
@@ -146,7 +156,11 @@ impl StepPartEnd {
         usage: Usage { max_rss_kib: 0, user_ms: 0, system_ms: 0, gpu: None },
         cancelled: false,
         oom: false,
+        timed_out: false,
     };
+
+    /// On a node that the job has given up.
+    pub(crate) const KILLED: Self = Self { exit: ExitStatus { code: 0, signal: 9 }, cancelled: true, ..Self::LOST };
 
     /// The two as one.
     fn and(self, other: Self) -> Self {
@@ -162,6 +176,7 @@ impl StepPartEnd {
             },
             cancelled: self.cancelled || other.cancelled,
             oom: self.oom || other.oom,
+            timed_out: self.timed_out || other.timed_out,
         }
     }
 }
@@ -216,8 +231,12 @@ impl Step {
 
     /// How it ended over all nodes; none while tasks are left on one.
     pub(crate) fn end_of_all(&self) -> Option<StepPartEnd> {
-        let ends = self.allocs.iter().map(|alloc| alloc.end).collect::<Option<Vec<_>>>()?;
-        Some(ends.into_iter().fold(StepPartEnd::default(), StepPartEnd::and))
+        self.allocs.iter().all(|alloc| alloc.end.is_some()).then(|| self.end_so_far())
+    }
+
+    /// How it ended on the nodes that have reported.
+    pub(crate) fn end_so_far(&self) -> StepPartEnd {
+        self.allocs.iter().filter_map(|alloc| alloc.end).fold(StepPartEnd::default(), StepPartEnd::and)
     }
 
     /// Ends it.
@@ -283,6 +302,7 @@ impl State {
             usage: Usage::default(),
             submit_line: spec.submit_line.clone(),
             cancelled_by: None,
+            limit_s: spec.limit_s,
         }
     }
 }

@@ -106,6 +106,36 @@ fn take(have: &[GresAlloc], wanted: &[GresRequest]) -> Option<Vec<GresAlloc>> {
     Some(taken)
 }
 
+/// Asks for as much as these lots have.
+fn all_of<'a>(lots: impl IntoIterator<Item = &'a GresAlloc>) -> Vec<GresRequest> {
+    let whole = |lot: &GresAlloc| {
+        let count = u32::try_from(lot.indexes.len()).unwrap_or(u32::MAX);
+        GresRequest { name: lot.name.clone(), kind: lot.kind.clone(), count, bare: false }
+    };
+    lots.into_iter().map(whole).collect()
+}
+
+/// Takes as much out of `free` as a step had on another node, of any type. `None`: there is too little.
+pub(crate) fn take_like(free: &mut [GresAlloc], had: &[GresAlloc]) -> Option<Vec<GresAlloc>> {
+    let wanted: Vec<GresRequest> = all_of(had).into_iter().map(|one| GresRequest { kind: None, ..one }).collect();
+    take(free, &wanted).inspect(|taken| remove(free, taken))
+}
+
+fn remove(free: &mut [GresAlloc], taken: &[GresAlloc]) {
+    for one in taken {
+        free.iter_mut().filter(|lot| lot.name == one.name).for_each(|lot| lot.indexes.remove_all(&one.indexes));
+    }
+}
+
+/// What a step that names no generic resources holds on a node: its tasks' share of those that the job has for each task, and all
+/// of the others.
+fn inherited(job: &Job, alloc: &NodeAlloc, tasks: u32) -> Vec<GresRequest> {
+    let per_task = &job.spec.gres_per_task;
+    let mut wanted = all_of(alloc.gres.iter().filter(|lot| per_task.iter().all(|one| one.name != lot.name)));
+    wanted.extend(per_task.iter().map(|one| GresRequest { count: one.count.saturating_mul(tasks), ..one.clone() }));
+    if take(&alloc.gres, &wanted).is_some() { wanted } else { all_of(&alloc.gres) }
+}
+
 impl StepSpec {
     /// What it wants for itself of the `at`th of its nodes, where it has so many tasks. `None`: what the job has.
     fn gres_on(&self, at: u32, nodes: u32, tasks: u32, version: u16) -> Option<Vec<GresRequest>> {
@@ -153,7 +183,10 @@ struct Place<'a> {
     alloc: &'a NodeAlloc,
     free: IndexSet,
     gres: Vec<GresAlloc>,
-    memory: u64,
+    /// `None` where memory is not counted.
+    memory: Option<u64>,
+    /// The step names this node.
+    is_named: bool,
 }
 
 /// What a step gets on a node besides its CPUs; `None` where it has the job's.
@@ -170,9 +203,9 @@ impl Place<'_> {
             },
         };
         let memory = spec.memory_on(cpus, gpus(gres.as_ref().unwrap_or(&self.alloc.gres)));
-        match memory {
-            Some(mib) if mib > self.alloc.memory.0 => Err(NoStep::Memory),
-            Some(mib) if mib > self.memory => Err(NoStep::Busy),
+        match memory.zip(self.memory) {
+            Some((mib, _)) if mib > self.alloc.memory.0 => Err(NoStep::Memory),
+            Some((mib, free)) if mib > free => Err(NoStep::Busy),
             _ => Ok((gres, memory.map(MemoryMib))),
         }
     }
@@ -198,29 +231,38 @@ impl State {
         if spec.nodes.is_some_and(|wanted| wanted > all) || all == 0 {
             return Err(NoStep::TooManyNodes);
         }
-        let nodes = spec.nodes.unwrap_or(all).min(spec.ntasks.unwrap_or(u32::MAX)).max(1);
+        let is_new = version >= version::SLURM_SITES;
+        let nodes = spec.nodes.max(spec.nodes_max).unwrap_or(all).min(all).min(spec.ntasks.unwrap_or(u32::MAX)).max(1);
         let by_default = nodes.saturating_mul(spec.ntasks_per_node.unwrap_or(1));
         let tasks = spec.ntasks.unwrap_or(by_default).max(1);
         let each = u64::from(spec.cpus_per_task.unwrap_or(1).max(1));
-        let most = spec.ntasks_per_node.filter(|most| *most > 0).unwrap_or(u32::MAX);
-        let room = |cpus: u64| {
+        let room_up_to = |most: u32, cpus: u64| {
             let room = if spec.overcommit { u32::MAX } else { u32::try_from(cpus / each).unwrap_or(u32::MAX) };
             room.min(most)
         };
         // What would do if nothing else ran.
-        let mut whole: Vec<u32> = places.iter().map(|place| room(place.alloc.cpus.len())).collect();
-        whole.sort_unstable_by(|a, b| b.cmp(a));
-        whole.truncate(nodes as usize);
-        if spread(&whole, tasks).is_none() {
-            return Err(NoStep::TooManyCpus);
-        }
+        let fits = |most: &u32| {
+            let mut whole: Vec<u32> = places.iter().map(|place| room_up_to(*most, place.alloc.cpus.len())).collect();
+            whole.sort_unstable_by(|a, b| b.cmp(a));
+            whole.truncate(nodes as usize);
+            spread(&whole, tasks).is_some()
+        };
+        // A number of tasks goes before a number for each node.
+        let caps = [spec.ntasks_per_node.filter(|most| *most > 0).unwrap_or(u32::MAX)].into_iter();
+        let mut caps = caps.chain((is_new && spec.ntasks.is_some()).then_some(u32::MAX));
+        let most = caps.find(fits).ok_or(NoStep::TooManyCpus)?;
+        let room = |cpus: u64| room_up_to(most, cpus);
+        let gres_on = |at: u32, place: &Place<'_>, tasks: u32| {
+            let inherits = is_new && !spec.overlap && !place.alloc.gres.is_empty();
+            spec.gres_on(at, nodes, tasks, version).or_else(|| inherits.then(|| inherited(job, place.alloc, tasks)))
+        };
         if nodes < all {
-            // The first nodes with room for a full share, then whatever is left in the job's order.
+            // The nodes that it names, then the first with room for a full share, then whatever is left in the job's order.
             let share = tasks.div_ceil(nodes);
-            let wanted = spec.gres_on(0, nodes, share, version);
             places.sort_by_key(|place| {
                 let too_few = place.free.is_empty() || room(place.free.len()) < share;
-                too_few || place.give(wanted.as_deref(), spec, u64::from(share) * each).is_err()
+                let given = || place.give(gres_on(0, place, share).as_deref(), spec, u64::from(share) * each);
+                (is_new && !place.is_named, too_few || given().is_err())
             });
             places.truncate(nodes as usize);
             places.sort_by_key(|place| {
@@ -236,7 +278,7 @@ impl State {
         let share = |(at, (mut place, tasks)): (u32, (Place<'_>, u32))| {
             let wanted = (u64::from(tasks) * each).clamp(1, place.alloc.cpus.len().max(1));
             let cpus = if spec.exact { place.free.take_first(wanted) } else { std::mem::take(&mut place.free) };
-            let (gres, memory) = place.give(spec.gres_on(at, nodes, tasks, version).as_deref(), spec, cpus.len())?;
+            let (gres, memory) = place.give(gres_on(at, &place, tasks).as_deref(), spec, cpus.len())?;
             Ok(StepAlloc { node: place.alloc.node, cpus, tasks, end: None, gres, memory })
         };
         (0..).zip(places.into_iter().zip(counts).filter(|(_, tasks)| *tasks > 0)).map(share).collect()
@@ -256,18 +298,21 @@ impl State {
             !spec.exclude.iter().any(|one| one == name) && (!only || spec.node_list.iter().any(|one| one == name))
         };
         let mut places: Vec<Place<'a>> = Vec::new();
-        for (alloc, _) in named.into_iter().skip(skip).filter(|(_, name)| may(name)) {
-            let mut place = Place { alloc, free: alloc.cpus.clone(), gres: alloc.gres.clone(), memory: alloc.memory.0 };
+        for (alloc, name) in named.into_iter().skip(skip).filter(|(_, name)| may(name)) {
+            let mut place = Place {
+                alloc,
+                free: alloc.cpus.clone(),
+                gres: alloc.gres.clone(),
+                memory: (alloc.memory.0 > 0 || !self.settings().memory_uncounted).then_some(alloc.memory.0),
+                is_named: spec.node_list.iter().any(|one| one == name),
+            };
             if !spec.overlap {
                 let others = self.steps_of(job.id).filter(|step| step.is_live() && !step.overlap);
                 let here = others.flat_map(|step| &step.allocs).filter(|other| other.node == alloc.node);
                 here.filter(|other| other.end.is_none()).for_each(|other| {
                     place.free.remove_all(&other.cpus);
-                    place.memory = place.memory.saturating_sub(other.memory.map_or(0, |memory| memory.0));
-                    for taken in other.gres.iter().flatten() {
-                        let lots = place.gres.iter_mut().filter(|lot| lot.name == taken.name);
-                        lots.for_each(|lot| lot.indexes.remove_all(&taken.indexes));
-                    }
+                    place.memory = place.memory.map(|free| free.saturating_sub(other.memory.unwrap_or_default().0));
+                    remove(&mut place.gres, other.gres.as_deref().unwrap_or_default());
                 });
             }
             places.push(place);

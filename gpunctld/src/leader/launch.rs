@@ -87,7 +87,7 @@ pub fn launch(
         work_dir: spec.work_dir.clone().into_bytes(),
         umask: spec.umask.unwrap_or(0o022),
         rlimits: spec.rlimits.iter().map(|(resource, soft)| pb::Rlimit { resource: *resource, soft: *soft }).collect(),
-        limits: Some(limits(node, alloc, spec)),
+        limits: Some(limits(node, alloc, spec, state.memory_limit(job, node, alloc))),
         image: spec.container_image.clone().map(|path| pb::Image { path, work_dir: spec.container_workdir.clone() }),
         mounts,
         nodes: nodes_of(state, job),
@@ -190,11 +190,11 @@ fn facts<'a>(
     Facts { job, run, places, partition, settings: state.settings(), components, cluster_dir }
 }
 
-fn limits(node: &Node, alloc: &NodeAlloc, spec: &JobSpec) -> pb::Limits {
+fn limits(node: &Node, alloc: &NodeAlloc, spec: &JobSpec, memory: gpun_core::MemoryMib) -> pb::Limits {
     pb::Limits {
         cpus: alloc.cpus.len() as u32,
         cpu_list: array::show(&alloc.cpus),
-        memory_mib: alloc.memory.0,
+        memory_mib: memory.0,
         gres: gres_shares(&node.inventory, &alloc.gres),
         tmp_mib: spec.tmp_disk.unwrap_or_default().0,
     }

@@ -17,6 +17,7 @@ pub fn frees_resources(command: &Command) -> bool {
             | Act::Signal { .. }
             | Act::Hold { .. }
             | Act::Requeue { .. }
+            | Act::RequeueWith { .. }
             | Act::Suspend(_)
             // Nodes of `gpun up` are taken in anew at each start.
             | Act::Admit { .. }

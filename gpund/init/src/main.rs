@@ -202,42 +202,44 @@ fn supervise(script: Option<i32>, stderr: RawFd, steps: &mut Steps) -> i32 {
     }
 }
 
-/// Tasks of steps that still run after the script are told to end, and have time to save their work.
+/// Steps that outlast the script are told to end, and have time to save their work. What their tasks write, here or on other nodes,
+/// reaches the job's output through srun, so each srun is waited for too.
 fn let_steps_end(steps: &mut Steps, within: Duration, stderr: RawFd) {
-    if !steps.run() {
+    if collect(None, steps).nothing_left {
         return;
     }
-    [libc::SIGCONT, libc::SIGTERM].iter().for_each(|signal| steps.signal(None, *signal as u8));
-    let begun = Instant::now();
-    // What the last of them wrote is on its way through srun.
-    let mut until = within;
-    while let Some(left) = until.checked_sub(begun.elapsed()).filter(|left| !left.is_zero()) {
-        if steps.run() {
-            let arrived = raw::next_signal_within(Some(left));
-            let order = arrived.filter(|arrived| arrived.from_outside && arrived.number == raw::order_signal());
-            if let Some(order) = order.and_then(|order| order.value).and_then(Order::decode) {
-                obey(order, None, stderr, steps);
-            }
-            collect(None, steps);
-            until = if steps.run() { within } else { begun.elapsed() + LAST_WORDS };
-        } else if is_srun_there() {
-            raw::next_signal_within(Some(left.min(LOOK_EVERY)));
-            collect(None, steps);
-        } else {
-            return;
+    steps.signal(None, Order::TERMINATE);
+    if !steps.is_ending() {
+        // From process 1, SIGTERM tells srun that its job ends.
+        sruns().for_each(|srun| _ = raw::kill(srun, libc::SIGCONT as u8) && raw::kill(srun, libc::SIGTERM as u8));
+    }
+    let (begun, longest) = (Instant::now(), within + LAST_WORDS);
+    while (steps.run() || sruns().next().is_some()) && begun.elapsed() < longest {
+        if begun.elapsed() >= within {
+            steps.signal(None, libc::SIGKILL as u8);
         }
+        let arrived = raw::next_signal_within(Some(LOOK_EVERY));
+        let order = arrived.filter(|arrived| arrived.from_outside && arrived.number == raw::order_signal());
+        if let Some(order) = order.and_then(|order| order.value).and_then(Order::decode) {
+            obey(order, None, stderr, steps);
+        }
+        collect(None, steps);
     }
 }
 
-/// How long srun may take to write what the last task said.
+/// How long srun may take to write the output of tasks that had to be killed.
 const LAST_WORDS: Duration = Duration::from_secs(2);
 
 /// Between two looks for it.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
-fn is_srun_there() -> bool {
-    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes.filter_map(|process| std::fs::read(process.path().join("comm")).ok()).any(|name| name == b"srun\n")
+/// The job's processes of srun that have not ended.
+fn sruns() -> impl Iterator<Item = i32> {
+    std::fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|process| {
+        let stat = std::fs::read_to_string(process.path().join("stat")).ok()?;
+        let (pid, state) = stat.split_once(" (srun) ")?;
+        pid.parse().ok().filter(|pid| *pid > 1 && !state.starts_with('Z'))
+    })
 }
 
 /// What a look at the children gave.
@@ -273,6 +275,9 @@ fn obey(order: Order, script: Option<i32>, stderr: RawFd, steps: &mut Steps) {
         Order::Step(step, signal) => steps.signal(Some(step), signal),
         Order::All(signal) => {
             let _ = raw::kill(-1, signal);
+            if signal == libc::SIGTERM as u8 {
+                steps.note_ending();
+            }
         }
         Order::Notice => write_notice(stderr),
     }

@@ -18,7 +18,7 @@ pub enum Order {
     Open(bool),
     /// Signal the tasks of all steps.
     Steps(u8),
-    /// Signal the tasks of one step, by its number modulo [`STEPS`].
+    /// Signal the tasks of one step, by its number modulo [`STEPS`]. See also [`Order::TERMINATE`].
     Step(u32, u8),
     /// Start the task of a step whose file is `/.gpun/steps/N`. N is below [`Order::START_MAX`].
     Start(u32),
@@ -33,6 +33,9 @@ pub const STEPS: u32 = Order::START_MAX / STEP_TASKS;
 impl Order {
     /// Offset from `SIGRTMIN` of the signal that carries orders.
     pub const RT_OFFSET: i32 = 2;
+
+    /// In place of a signal for a step: SIGCONT and SIGTERM, to those of its tasks that have not been told to end yet.
+    pub const TERMINATE: u8 = 0;
 
     /// Numbers of tasks to start are below this.
     pub const START_MAX: u32 = 1 << 30;

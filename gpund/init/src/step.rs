@@ -8,7 +8,7 @@ use std::ffi::CString;
 use std::io;
 use std::os::fd::OwnedFd;
 
-use gpun_init::{RUN_DIR, STEP_TASKS, Task};
+use gpun_init::{Order, RUN_DIR, STEP_TASKS, Task};
 
 use crate::raw::{self, Used};
 use crate::{c_string, complain, enter, exec_problem, interpreter, signal_group, temporary_folder};
@@ -17,12 +17,16 @@ use crate::{c_string, complain, enter, exec_problem, interpreter, signal_group, 
 #[derive(Default)]
 pub struct Steps {
     live: Vec<Live>,
+    /// All processes of the job have had SIGTERM.
+    is_ending: bool,
 }
 
 struct Live {
     pid: i32,
     number: u32,
     status: CString,
+    /// It was told to end. A second SIGTERM could interrupt it while it saves its work.
+    is_ending: bool,
     /// The node's side of its terminal: CRIU saves a terminal only if both sides are in the job.
     _terminal: Option<OwnedFd>,
 }
@@ -39,17 +43,32 @@ impl Steps {
         match raw::fork(|| become_task(&task, number, &status)) {
             Ok(pid) => {
                 say(&status, &format!("start {number} {pid}"));
-                self.live.push(Live { pid, number, status, _terminal });
+                self.live.push(Live { pid, number, status, is_ending: false, _terminal });
             }
             Err(error) => say(&status, &format!("exit {number} {} 0 0 0 0", error.raw_os_error().unwrap_or(1))),
         }
     }
 
     /// Signals the tasks of one step, or of all: a task leads a process group of its own.
-    pub fn signal(&self, step: Option<u32>, signal: u8) {
-        for task in self.live.iter().filter(|task| step.is_none_or(|step| task.number / STEP_TASKS == step)) {
-            signal_group(task.pid, signal);
+    pub fn signal(&mut self, step: Option<u32>, signal: u8) {
+        for task in self.live.iter_mut().filter(|task| step.is_none_or(|step| task.number / STEP_TASKS == step)) {
+            if signal != Order::TERMINATE {
+                signal_group(task.pid, signal);
+            } else if !std::mem::replace(&mut task.is_ending, true) {
+                [libc::SIGCONT, libc::SIGTERM].iter().for_each(|signal| signal_group(task.pid, *signal as u8));
+            }
         }
+    }
+
+    /// Notes that all processes of the job have had SIGTERM.
+    pub fn note_ending(&mut self) {
+        self.is_ending = true;
+        self.live.iter_mut().for_each(|task| task.is_ending = true);
+    }
+
+    /// See [`Steps::note_ending`].
+    pub fn is_ending(&self) -> bool {
+        self.is_ending
     }
 
     /// True while a task runs.

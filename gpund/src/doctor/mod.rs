@@ -51,18 +51,21 @@ struct Facts {
     criu: Option<(PathBuf, String)>,
 }
 
-/// Looks at kernel, control groups, runc and CRIU. Changes nothing.
+/// Looks at kernel, control groups, runc, CRIU and what `gpund.toml` names. Changes nothing.
 pub fn examine(machine: &Machine) -> Vec<Finding> {
     let cgroups = Cgroups::detect(&Linux).unwrap_or_else(|_| Cgroups::parse(""));
     let kernel = nix::sys::utsname::uname().map(|names| names.release().to_string_lossy().into_owned());
-    judge(&Facts {
+    let mut findings = judge(&Facts {
         kernel: kernel.unwrap_or_default(),
         user_namespaces: allows_user_namespaces(&Linux),
         cgroup_v2: cgroups.is_v2(),
         lacking_controllers: cgroups.lacking(&Linux, &["cpu", "cpuset", "freezer", "memory", "pids"]),
         runc: machine.runtime().ok().map(with_version),
         criu: machine.criu().map(with_version),
-    })
+    });
+    let advice = "correct gpund.toml or create what it names, then run `gpun down --keep-jobs && gpun up`";
+    findings.extend(machine.missing().into_iter().map(|what| Finding::new("gpund.toml", what, false, advice)));
+    findings
 }
 
 /// Saves a small job of an ordinary user and restores it as another node would, below the cluster's folder.

@@ -262,6 +262,7 @@ fn ended(step: u32, end: &StepEnd) -> StepEnded {
         },
         cancelled: end.cancelled,
         oom: end.oom,
+        timed_out: end.timed_out,
         ran_ms: Some(end.ran_ms).filter(|ran_ms| *ran_ms > 0),
     }
 }

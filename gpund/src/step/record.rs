@@ -26,6 +26,9 @@ pub struct StepEnd {
     pub cancelled: bool,
     /// The kernel killed one of it for want of memory.
     pub oom: bool,
+    /// It reached its own time limit.
+    #[serde(default)]
+    pub timed_out: bool,
     /// The biggest task, in KiB.
     pub max_rss_kib: u64,
     /// CPU time of all tasks in user mode, in microseconds.
@@ -95,6 +98,14 @@ impl StepFiles {
     pub fn is_alive(&self) -> bool {
         let Ok(file) = File::open(self.lock_path()) else { return false };
         matches!(file.try_lock(), Err(TryLockError::WouldBlock))
+    }
+
+    /// Whether any step of the job with this folder has a process that has not recorded its end yet.
+    pub fn any_alive(job_dir: &Path) -> bool {
+        let names =
+            fs::read_dir(Self::new(job_dir, 0).folder).into_iter().flatten().flatten().map(|file| file.file_name());
+        let mut steps = names.filter_map(|name| name.to_str()?.strip_suffix(".lock")?.parse().ok());
+        steps.any(|step| Self::new(job_dir, step).is_alive())
     }
 
     fn tasks_path(&self) -> PathBuf {

@@ -54,6 +54,9 @@ const READY_WAIT: Duration = Duration::from_secs(60);
 /// How long a job may take to be restored, once its steps are ready.
 const RESTORE_WAIT: Duration = Duration::from_secs(600);
 
+/// How long srun may take to read the rest of the output after the job has ended.
+const READ_WAIT: Duration = Duration::from_secs(60);
+
 /// How often the container is looked for.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
@@ -420,11 +423,12 @@ impl Prepared {
         let _ = ending.send(());
         // srun may say more; nobody is left who could do it.
         tokio::spawn(async move { while hear.recv().await.is_some() {} });
-        // Whoever reads slowly gets everything, as long as the job lasts.
+        // Whoever reads slowly gets everything, as long as the job lasts and for a while after it.
         // Its folder goes soon after it has left.
         let has_left = self.files.has_left() || (live.was_saved && !self.files.is_begun());
         while !has_left && timeout(DRAIN_WAIT, &mut talking).await.is_err() {
             if !live.placed.init.process.lives() {
+                let _ = timeout(READ_WAIT, &mut talking).await;
                 talking.abort();
                 break;
             }
@@ -704,7 +708,11 @@ impl Live<'_> {
                 self.end.cancelled = true;
                 self.kill();
             }
+            Heard::Signal(signal) if signal.job_ends => {
+                self.placed.init.order(Order::Step(self.placed.step, Order::TERMINATE));
+            }
             Heard::Signal(signal) => {
+                self.end.timed_out |= signal.timed_out;
                 if let Ok(number @ 1..=64) = u8::try_from(signal.signal) {
                     self.placed.init.order(Order::Step(self.placed.step, number));
                 }

@@ -58,6 +58,8 @@ const PACKAGES: &[Package] = &[
         presence: Presence::Program("busybox"),
         purpose: "the tests make a container image of it",
     },
+    Package { name: "openmpi-bin", presence: Presence::Program("mpirun.openmpi"), purpose: "the tests run its mpirun" },
+    Package { name: "mpich", presence: Presence::Program("mpirun.mpich"), purpose: "the tests run its mpirun" },
     Package { name: "cppcheck", presence: Presence::Program("cppcheck"), purpose: "lints the tests' C" },
     Package { name: "shellcheck", presence: Presence::Program("shellcheck"), purpose: "lints shell scripts" },
     Package {

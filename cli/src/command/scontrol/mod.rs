@@ -4,6 +4,7 @@ mod act;
 mod admin;
 mod hosts;
 mod reservation;
+mod resize;
 mod show;
 mod top;
 mod words;
@@ -26,6 +27,7 @@ use jiff::tz::TimeZone;
 
 use crate::{
     controller,
+    job::named,
     out::{Out, complain},
     slurm::{self, slurm_version},
 };
@@ -117,8 +119,7 @@ fn one(asked: &Options, words: &[String], out: &mut Out) -> u8 {
         ("hold", jobs) => act::each(act::Kind::Hold { as_user: false }, jobs),
         ("holdu" | "uhold", jobs) => act::each(act::Kind::Hold { as_user: true }, jobs),
         ("release", jobs) => act::each(act::Kind::Release, jobs),
-        ("requeue", jobs) => act::each(act::Kind::Requeue { hold: false }, jobs),
-        ("requeuehold", jobs) => act::each(act::Kind::Requeue { hold: true }, jobs),
+        ("requeue" | "requeuehold", words) => act::requeue(keyword == "requeuehold", words),
         ("suspend", jobs) => act::each(act::Kind::Suspend, jobs),
         ("resume", jobs) => act::each(act::Kind::Resume, jobs),
         ("top", jobs) => top::run(jobs),
@@ -179,8 +180,10 @@ fn write_script(what: &str, rest: &[String], out: &mut Out) -> u8 {
         1
     };
     let Some(selector) = jobid::parse(job) else { return failed("Invalid job id specified") };
+    // Tasks of an array share their script, and it is kept for longer than they are in the queue.
+    let job_id = selector.part().and_then(|part| named::number(&part).ok()).unwrap_or(selector.job);
     let script = controller::connect()
-        .and_then(|mut quick| quick.show_script(&pb::ShowScriptRequest { job_id: selector.job, ..Default::default() }))
+        .and_then(|mut quick| quick.show_script(&pb::ShowScriptRequest { job_id, ..Default::default() }))
         .map(|reply| reply.script);
     let script = match script {
         Ok(script) => script,

@@ -24,15 +24,16 @@ pub fn run(words: &[String]) -> u8 {
         Err(error) => return slurm::failed("slurm_top_job error: ", &error),
     };
     let named: Vec<&str> = words.iter().flat_map(|word| jobid::split(word)).collect();
+    if let Some(text) = named.iter().find(|text| jobid::parse(text).is_none()) {
+        complain(&format!("{} for job {text}", error::of(&Refusal::UnknownJob, Doing::Other)));
+        return 1;
+    }
     // The last one named is moved first, so that each goes before those that were named behind it.
     let mut status = 0;
-    for text in named.into_iter().rev() {
-        let refused = match jobid::parse(text) {
-            None => Some(error::of(&Refusal::UnknownJob, Doing::Other)),
-            Some(selector) => match move_up(&mut quick, &selector.reference()) {
-                Ok(refusal) => refusal.map(|why| error::of(&why, Doing::Other)),
-                Err(error) => Some(controller::words(&error)),
-            },
+    for (text, selector) in named.into_iter().rev().filter_map(|text| Some((text, jobid::parse(text)?))) {
+        let refused = match move_up(&mut quick, &selector.reference()) {
+            Ok(refusal) => refusal.map(|why| error::of(&why, Doing::Other)),
+            Err(error) => Some(controller::words(&error)),
         };
         if let Some(why) = refused {
             complain(&format!("{why} for job {text}"));

@@ -21,7 +21,7 @@ pub const STEP: Texts = &[
     ("cpu-bind", "Default: each task has CPUs of its own where the step has as many as all of them ask for. `none`: any CPU of the step. `map_cpu:0,2`: one CPU for \
         each task, in turn; `mask_cpu:0x3,0xc`: several. `verbose,` before it: each task says what it is bound to. Nodes of stated sizes do not bind."),
     ("cpus-per-task", "The step gets no more CPUs than its tasks need, as with `--exact`; the tasks see the number as `SLURM_CPUS_PER_TASK`. The job's own \
-        number is not taken over: set `SRUN_CPUS_PER_TASK` for that. Default: 1."),
+        number counts here too. Default: the job's, else 1."),
     ("disable-status", "Without it a first Ctrl-C shows which tasks run, a second within a second is handed on, and a third kills the step."),
     ("distribution", "`block` fills one node after the other, `cyclic` gives each node one task in turn, `plane=N` gives it N. How many tasks a node gets depends on \
         its CPUs, not on this. What stands behind a `:` is checked and changes nothing. Default: `block`."),
@@ -32,13 +32,15 @@ pub const STEP: Texts = &[
     ("exclusive", "The value is checked and changes nothing."),
     ("export", "`ALL`: srun's own environment. `NONE`: only what Slurm sets. Names with commas between are added to it; NAME=VALUE sets one. The job's and the \
         step's own variables are always there. Default: `ALL`."),
+    ("external-launcher", "One task on each node, which may use all that the job has there and waits for no other step. `mpirun` passes it by itself."),
     ("gpu-bind", "`per_task:N`, `single:TASKS`, `map_gpu:LIST`, `mask_gpu:LIST`, `none` or `closest`: which of the step's GPUs each task sees. Default: all; with \
         `--gpus-per-task` its own."),
-    ("gres", "In a job: for this step alone. Without it a step sees all that its job has, also while others do; `none`: nothing."),
+    ("gres", "In a job: for this step alone. Without it a step holds all that its job has, and other steps wait unless they have `--overlap`. `none`: nothing."),
     ("het-group", "By their numbers, such as `0,2` or `0-2`. All tasks are one program, with ranks over all of it. Default: the first, or with several \
         programs behind `:` one component for each."),
     ("immediate", "The step is asked for until then; after that srun ends with status 1. Default: it waits for ever."),
     ("input", "A file is given to all tasks. `all`: srun's standard input goes to all tasks. A number: to this task. `none`: to nobody. Default: `all`."),
+    ("interactive", "The same as `--overlap`."),
     ("job-name", "Shown by sacct(1)."),
     ("jobid", "Inside a job it is the job's own. From outside, the job has to run and to be the caller's; its CPUs are the script's too, so `--overlap` is mostly \
         wanted."),
@@ -48,15 +50,17 @@ pub const STEP: Texts = &[
     ("mpi", "`pmix` needs the host's `libpmix2`. `list` prints what there is."),
     ("multi-prog", "Each line of the file holds numbers of tasks (`0`, `1-3`, `5,7`, or `*` for those in no other line), a program and its arguments, in which `%t` \
         is the task's number and `%o` its place in the line's list. `#` begins a comment."),
+    ("no-container-mount-home", "Of the two the last one counts."),
     ("no-container-remap-root", "Of the two the last one counts."),
-    ("nodes", "A range asks for its smaller number in a job. Default: all nodes of the job, from `SLURM_JOB_NUM_NODES`; a new job gets as many as its tasks need."),
+    ("nodes", "Of a range, a step gets as many as its job has. Default: all nodes of the job, from `SLURM_JOB_NUM_NODES`; a new job gets as many as its tasks need."),
     ("ntasks", "Default: that of the job, from `SLURM_NTASKS`; else 1."),
-    ("ntasks-per-node", "Counts where `--ntasks` is not given."),
+    ("ntasks-per-node", "With `--ntasks` it is the most on a node, and is ignored with a warning if the tasks would not fit then."),
     ("open-mode", "Default: they are emptied first."),
     ("output", "`%t` in the name makes a file for each task; `%j`, `%J`, `%s`, `%n`, `%N`, `%u`, `%x`, `%A` and `%a` stand for what they stand for in sbatch(1). \
         A number: only this task's output is shown. `none`: nothing is. Default: `all`, on srun's standard output."),
     ("overcommit", "Without it a step with more tasks than CPUs is refused."),
     ("overlap", "Neither waits for other steps nor lets them wait."),
+    ("preserve-env", "So do `SLURM_NPROCS` and `SLURM_TASKS_PER_NODE`. Default: they describe the step."),
     ("prolog", "A line for the shell. It runs before anything is asked of the controller. `none`: nothing."),
     ("propagate", "The soft limits of this process hold for the tasks, as far as the node's hard limits allow. `NONE`: the tasks have the node's. \
         Default: `ALL`."),

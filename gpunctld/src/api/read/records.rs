@@ -220,6 +220,8 @@ struct Window {
     until_s: u64,
     states: Vec<u32>,
     requeued: bool,
+    /// The jobs were asked for by their ids.
+    is_named: bool,
 }
 
 impl Filter {
@@ -244,6 +246,7 @@ impl Filter {
             until_s: if request.until_ms > 0 { request.until_ms / 1000 } else { u64::MAX },
             states: request.states.clone(),
             requeued: request.requeued,
+            is_named: !request.jobs.is_empty(),
         });
         Ok(Self {
             selection,
@@ -369,7 +372,8 @@ impl Window {
         // Up to now includes the second that is now: a job may come and go within it.
         let waited = eligible_s.is_some_and(|at| at <= self.until_s);
         if self.states.is_empty() && !self.requeued {
-            return waited && not_ended_before;
+            // One that is named is shown also while it waits for its begin time.
+            return (waited || (self.is_named && job.submitted.as_s() <= self.until_s)) && not_ended_before;
         }
         let ended_within = ended_s.is_some_and(|at| (self.from_s..=self.until_s).contains(&at));
         let ran = started_s.is_some_and(|at| at < self.until_s) && not_ended_before;

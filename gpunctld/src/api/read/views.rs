@@ -40,6 +40,7 @@ pub fn job_view(state: &State, plan: &Plan, job: &Shared<Job>) -> JobView {
         planned_nodes: planned.unwrap_or_default(),
         last_evaluated: verdict.map(|_| plan.made_at),
         memory_per_node: state.memory_per_node(job),
+        default_memory: state.default_memory(job),
         partitions,
     }
 }

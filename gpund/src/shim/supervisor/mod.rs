@@ -23,12 +23,16 @@ use crate::launch::folder::{JobDir, write_json};
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::{LaunchSpec, Root};
 use crate::step::own_container;
+use crate::step::record::StepFiles;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::process::{hold_init, start_ticks};
 use crate::sys::{Reaped, Sys};
 
 /// How long a process may resist SIGKILL (in a hung file system) until the supervisor gives its cgroup up.
 const KILL_PATIENCE: Duration = Duration::from_secs(30);
+
+/// How often, 5 ms apart, the steps of a job that has ended are asked whether they have recorded their ends.
+const STEP_END_LOOKS: u32 = 200;
 
 /// For how long a job may stand still while a checkpoint of it is taken, in seconds.
 const KEEP_WITHIN_S: u64 = 120;
@@ -585,6 +589,11 @@ impl<'a> Supervisor<'a> {
         if let Err(e) = release(self.sys, &self.spec, &self.cgroups) {
             let left = format!("clean-up is incomplete: {e}");
             record.reason = Some(record.reason.map_or(left.clone(), |r| format!("{r}; {left}")));
+        }
+        // The end of a step has to reach the controller before its job's does.
+        let mut looks = 0..if self.killed { 0 } else { STEP_END_LOOKS };
+        while looks.next().is_some() && StepFiles::any_alive(self.dir.path()) {
+            self.sys.pause(Duration::from_millis(5));
         }
         record.reason = record.reason.take().or(self.unsaved.take().filter(|_| self.left_ms.is_none()));
         record.leaving = match self.left_ms.take() {

@@ -1,0 +1,158 @@
+//! The parameters of slurm.conf that stand for themselves, as keys of `gpunion.toml`.
+
+use std::collections::BTreeMap;
+
+use super::{
+    Fate, Note,
+    keys::{ANYWAY, Becomes, becomes},
+    lines::Line,
+    nodes::{DRAIN, Node},
+    partitions::Value,
+    setting::{self, REPLACED, Setting},
+};
+use crate::text::{count, license};
+
+/// Nodes show themselves every 5 seconds: a shorter silence says nothing.
+const NODE_DOWN_MIN_S: u64 = 10;
+
+/// The table of `gpunion.toml` that has a key.
+pub(super) fn table(key: &str) -> &'static str {
+    match key {
+        "enforce" => "accounting",
+        "program" | "domain" => "mail",
+        "exclusive" | "max_mem_per_node" => "partition",
+        _ => "cluster",
+    }
+}
+
+/// Where a key goes, as its note says.
+pub(super) fn place(key: &str) -> String {
+    if table(key) == "partition" {
+        format!("{key} of each partition that has none")
+    } else {
+        format!("{}.{key}", table(key))
+    }
+}
+
+/// Our keys with their values, in the order of the file.
+pub(super) fn keys(conf: &[Line], nodes: &[(String, Node)], notes: &mut Vec<Note>) -> Vec<(&'static str, Value)> {
+    let mut last: BTreeMap<&'static str, (usize, Setting<'_>)> = BTreeMap::new();
+    let own = conf.iter().filter(|line| !["NodeName", "PartitionName", "NodeSet"].iter().any(|kind| line.is(kind)));
+    for (at, setting) in own.flat_map(setting::of).enumerate() {
+        let note = match becomes(setting.key) {
+            _ if setting.line.is("DownNodes") => Some(setting.note(Fate::NotCarried, DRAIN)),
+            _ if setting.line.is("FrontendName") => Some(setting.note(Fate::NotCarried, "there are no front ends")),
+            Some(Becomes::Key(ours)) => {
+                last.insert(ours, (at, setting)).map(|(_, old)| old.note(Fate::NotNeeded, REPLACED))
+            }
+            Some(Becomes::NotNeeded(why)) => Some(setting.note(Fate::NotNeeded, why)),
+            Some(Becomes::NotCarried(advice)) => Some(setting.left_out(advice)),
+            None => Some(setting.note(Fate::Wrong, "there is no such parameter")),
+        };
+        notes.extend(note);
+    }
+    let mut last: Vec<_> = last.into_iter().collect();
+    last.sort_by_key(|(_, (at, _))| *at);
+    let has_threads = nodes.iter().any(|(_, node)| node.threads > Some(1));
+    let mut keys = Vec::new();
+    for (ours, (_, setting)) in last {
+        let mut differences = Vec::new();
+        match value(ours, &setting, has_threads, &mut differences).transpose() {
+            None if differences.is_empty() => notes.push(setting.note(Fate::NotNeeded, ANYWAY)),
+            None => {}
+            Some(value) => {
+                keys.extend(setting.carry(&place(ours), value, notes).map(|value| (ours, value)));
+            }
+        }
+        notes.extend(differences.into_iter().map(|text| setting.note(Fate::NotCarried, text)));
+    }
+    keys
+}
+
+/// The value of our key, and what still differs with it. `None`: the key is not needed.
+fn value(
+    key: &str,
+    setting: &Setting<'_>,
+    has_threads: bool,
+    differences: &mut Vec<&str>,
+) -> Result<Option<Value>, String> {
+    let text = || Some(Value::Text(setting.value.to_owned())).filter(|_| !setting.value.is_empty());
+    Ok(match key {
+        // As Slurm does.
+        "name" => Some(Value::Text(setting.value.to_lowercase())),
+        "program" | "domain" => text(),
+        "licenses" => license::parse_totals(setting.value).map(|_| text()).map_err(|error| error.to_string())?,
+        "requeue_exit" | "requeue_exit_hold" => {
+            count::exit_codes(setting.value).map(|_| text()).ok_or("it has to be exit codes, such as 1-9,18")?
+        }
+        "enforce" => Some(enforced(setting, differences)?),
+        "def_mem_per_cpu" | "def_mem_per_node" | "def_mem_per_gpu" | "max_mem_per_node" => {
+            setting.amount()?.map(|mib| Value::Text(format!("{mib}M")))
+        }
+        "def_cpus_per_gpu" | "first_job_id" => setting.amount()?.map(Value::Count),
+        "requeue" => (!setting.flag()?).then_some(Value::Flag(false)),
+        "append_output" => setting.flag()?.then_some(Value::Flag(true)),
+        "exclusive" => match () {
+            () if setting.says(&["select/linear"]) => Some(Value::Flag(true)),
+            () if setting.says(&["select/cons_tres", "select/cons_res"]) => None,
+            () => return Err("it has to be select/cons_tres or select/linear".to_owned()),
+        },
+        "count_memory" => (!counts_memory(setting, has_threads, differences)).then_some(Value::Flag(false)),
+        "node_down_s" => {
+            let seconds = setting.amount()?.unwrap_or(0);
+            let is_short = (1..NODE_DOWN_MIN_S).contains(&seconds);
+            differences.extend(is_short.then_some("a node is down after 10 seconds of silence at the earliest"));
+            Some(Value::Count(if is_short { NODE_DOWN_MIN_S } else { seconds }))
+        }
+        "min_job_age_s" if setting.number() == Ok(0) => {
+            differences.push("ended jobs leave squeue after five minutes, and stay in sacct");
+            None
+        }
+        _ => Some(Value::Count(setting.number()?)),
+    })
+}
+
+/// Reads `SelectTypeParameters`.
+fn counts_memory(setting: &Setting<'_>, has_threads: bool, differences: &mut Vec<&str>) -> bool {
+    let mut counts = true;
+    for word in setting.list().map(str::to_lowercase) {
+        let unit = word.strip_suffix("_memory").unwrap_or(&word);
+        if matches!(unit, "cr_cpu" | "cr_core" | "cr_socket") {
+            counts = unit != word;
+        }
+        differences.extend(match unit {
+            "cr_cpu" => None,
+            "cr_core" if !has_threads => None,
+            "cr_core" => Some("a job gets the threads that it asks for, not whole cores"),
+            "cr_socket" => Some("a job gets the CPUs that it asks for, not whole sockets"),
+            "cr" => Some("CPUs are not shared between jobs"),
+            _ => Some("only the part that says whether memory is counted has an effect; nodes are taken by weight, fullest first"),
+        });
+    }
+    counts
+}
+
+/// Reads `AccountingStorageEnforce`, with what its words imply.
+fn enforced(setting: &Setting<'_>, differences: &mut Vec<&str>) -> Result<Value, String> {
+    const SAFE: &str = "limits on minutes used (GrpTRESMins) are not enforced";
+    const WCKEYS: &str = "a job needs no workload key";
+    let mut kept = Vec::new();
+    for word in setting.list() {
+        let (holds, differs): (&[&str], &[&str]) = match word.to_lowercase().as_str() {
+            "none" | "0" => (&[], &[]),
+            "associations" | "1" => (&["associations"], &[]),
+            "limits" | "2" => (&["associations", "limits"], &[]),
+            "qos" => (&["associations", "qos"], &[]),
+            "safe" => (&["associations", "limits"], &[SAFE]),
+            "wckeys" => (&["associations"], &[WCKEYS]),
+            "all" => (&["associations", "limits", "qos"], &[SAFE, WCKEYS]),
+            "nojobs" | "nosteps" => (&[], &["all jobs and steps are recorded"]),
+            _ => return Err(format!("`{word}` is not one of associations, limits, qos, safe, wckeys, all, none")),
+        };
+        kept.extend(holds.iter().map(|word| (*word).to_owned()));
+        differences.extend(differs);
+    }
+    kept.sort_unstable();
+    kept.dedup();
+    Ok(Value::List(kept))
+}
