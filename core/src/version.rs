@@ -40,4 +40,4 @@ pub const GPUS: u16 = 15;
 
 /// A step holds the generic resources that it inherits, gets the nodes that it names, and counts as cancelled when a signal ends it.
 /// A running job can give up nodes. There are defaults for GPU jobs, exit codes that requeue, and partitions without nodes.
-pub const SLURM_SITES: u16 = 16;
+pub const SHRINKING: u16 = 16;

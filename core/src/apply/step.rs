@@ -149,7 +149,7 @@ impl Applying<'_> {
         // A job that was made for the step fails where a signal ends it; the step itself counts as cancelled.
         let own_state = match state {
             _ if end.timed_out => JobState::Timeout,
-            JobState::Failed if end.exit.signal > 0 && self.version >= version::SLURM_SITES => JobState::Cancelled,
+            JobState::Failed if end.exit.signal > 0 && self.version >= version::SHRINKING => JobState::Cancelled,
             state => state,
         };
         step.end(at, own_state, end.exit, end.usage);
@@ -207,7 +207,7 @@ impl Applying<'_> {
             for part in &mut step.allocs {
                 let (count, mut shared) = (part.cpus.len(), held.cpus.clone());
                 let cpus = if step.overlap { shared.take_first(count) } else { free.take_first(count) };
-                let had = part.gres.as_ref().filter(|_| self.version >= version::SLURM_SITES && !step.overlap);
+                let had = part.gres.as_ref().filter(|_| self.version >= version::SHRINKING && !step.overlap);
                 let gres = had.and_then(|had| take_like(&mut free_gres, had));
                 *part = StepAlloc { node: held.node, cpus, end: None, gres, ..part.clone() };
             }
@@ -224,7 +224,7 @@ impl Applying<'_> {
 
     /// The attempt ends, and so do its steps. Returns how many places their records use.
     pub(super) fn end_steps(&mut self, job: &Job, state: JobState) -> u32 {
-        let is_new = self.version >= version::SLURM_SITES;
+        let is_new = self.version >= version::SHRINKING;
         let state = match state {
             JobState::Completed => JobState::Cancelled,
             JobState::Failed | JobState::Timeout | JobState::Deadline if is_new => JobState::Cancelled,

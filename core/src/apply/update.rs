@@ -20,7 +20,7 @@ impl Applying<'_> {
     /// What a job would be after a change, or why it can't be. A priority of 0 holds it as `hold` says.
     pub(super) fn changed_job(&self, id: JobId, change: &JobChange, hold: Hold) -> Result<Shared<Job>, Refusal> {
         let job = self.state.job(id).ok_or(Refusal::UnknownJob)?;
-        let shrinks = job.state != JobState::Pending && self.version >= version::SLURM_SITES && resizes(change);
+        let shrinks = job.state != JobState::Pending && self.version >= version::SHRINKING && resizes(change);
         if job.state != JobState::Pending && (needs_pending(change) || (resizes(change) && !shrinks)) {
             return Err(Refusal::NotPending);
         }

@@ -231,7 +231,7 @@ impl State {
         if spec.nodes.is_some_and(|wanted| wanted > all) || all == 0 {
             return Err(NoStep::TooManyNodes);
         }
-        let is_new = version >= version::SLURM_SITES;
+        let is_new = version >= version::SHRINKING;
         let nodes = spec.nodes.max(spec.nodes_max).unwrap_or(all).min(all).min(spec.ntasks.unwrap_or(u32::MAX)).max(1);
         let by_default = nodes.saturating_mul(spec.ntasks_per_node.unwrap_or(1));
         let tasks = spec.ntasks.unwrap_or(by_default).max(1);
