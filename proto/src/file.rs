@@ -1,17 +1,17 @@
-//! Replaces a file as a whole: readers see the old contents or the new ones.
+//! Replaces a file as a whole: readers see the old contents or the new ones, and several processes may write at once.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{File, Permissions},
     io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
+    os::unix::fs::PermissionsExt,
     path::Path,
 };
 
-/// Writes `PATH.new` with that mode, less the umask, and renames it. The new contents are on disk when this returns.
+/// Writes a new file, whose name begins with `PATH.new`, with that mode less the umask, and renames it. The new contents are on
+/// disk when this returns.
 pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     write_and_rename(path, bytes, mode, File::sync_all)?;
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-    File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+    File::open(folder_of(path))?.sync_all()
 }
 
 /// Like [`replace`], without waiting for the disk. A power cut may leave the file empty.
@@ -20,22 +20,24 @@ pub fn replace_unsynced(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> 
 }
 
 fn write_and_rename(path: &Path, bytes: &[u8], mode: u32, sync: fn(&File) -> io::Result<()>) -> io::Result<()> {
-    let new = path.with_added_extension("new");
-    // What a crash left there may have another mode, or be a link.
-    match fs::remove_file(&new) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let mut file = OpenOptions::new().create_new(true).write(true).mode(mode).open(&new)?;
+    let prefix = path.with_added_extension("new").file_name().unwrap_or_default().to_owned();
+    let mut builder = tempfile::Builder::new();
+    let new = builder.prefix(&prefix).permissions(Permissions::from_mode(mode)).tempfile_in(folder_of(path))?;
+    let (mut file, new) = new.into_parts();
     file.write_all(bytes)?;
     sync(&file)?;
+    // A program cannot be started while it is open for writing.
     drop(file);
-    fs::rename(&new, path)
+    Ok(new.persist(path)?)
+}
+
+fn folder_of(path: &Path) -> &Path {
+    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::{PermissionsExt, symlink};
+    use std::{fs, os::unix::fs::symlink};
 
     use super::*;
 
@@ -51,7 +53,24 @@ mod tests {
             replace(&path, b"new", 0o600).unwrap();
             assert_eq!([&path, &other].map(|file| fs::read_to_string(file).unwrap()), ["new", "before"]);
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-            assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
         }
+    }
+
+    /// The controllers of one machine start together, and each writes `cluster.pub`.
+    #[test]
+    fn several_writers_at_once_all_succeed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("cluster.pub");
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| {
+                    for _ in 0..25 {
+                        replace(&path, b"whole", 0o644).unwrap();
+                        assert_eq!(fs::read(&path).unwrap(), b"whole");
+                    }
+                });
+            }
+        });
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }

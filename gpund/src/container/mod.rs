@@ -123,8 +123,13 @@ pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Resul
     for name in ["tmp", "vartmp", "upper", "work", OWNED_LAYERS, "run", "bundle", "checkpoint"] {
         sys.remove_tree(&dir.path().join(name))?;
     }
-    // A supervisor that was killed may have been writing it.
-    crate::sys::gone_is_fine(sys.remove_file(&dir.running().with_extension("json.new")))?;
+    // A supervisor that was killed may have been writing it under a longer name.
+    let temporary = dir.running().with_added_extension("new");
+    for path in sys.list(dir.path()).unwrap_or_default().iter().map(|name| dir.path().join(name)) {
+        if path.as_os_str().as_encoded_bytes().starts_with(temporary.as_os_str().as_encoded_bytes()) {
+            crate::sys::gone_is_fine(sys.remove_file(&path))?;
+        }
+    }
     crate::sys::gone_is_fine(sys.remove_file(&dir.running()))
 }
 
