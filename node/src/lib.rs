@@ -170,6 +170,8 @@ impl<L> Node<L> {
             }
             Event::Sync(desired, launches) => return self.sync(desired, launches, now),
             Event::Creating(key) => self.ledger.creating(key),
+            // A supervisor repeats it after each checkpoint, and the report of the one before would be repeated with it.
+            Event::Running { key, .. } if self.runs(key) => {}
             Event::Running { key, started, since_ms } => {
                 self.ledger.running(key, started, since_ms);
                 self.report(key);

@@ -28,6 +28,7 @@ use super::{
     launch::launch,
     mail::{self, Mail},
     pending::Pending,
+    reports,
     volatile::{Health, Volatile},
 };
 use crate::{
@@ -40,12 +41,8 @@ use crate::{
 
 /// Events that wait at most; senders wait beyond that.
 pub const EVENTS_MAX: usize = 4096;
-/// Reports in one command at most: as many as an honest node sends together.
-const REPORTS_TOGETHER: usize = 1000;
 /// Jobs whose letters are sent at a time.
 const LETTERS_TOGETHER: usize = 100;
-/// Between tries to record a node's reports while the log takes nothing.
-const REPORT_RETRY: Duration = Duration::from_secs(1);
 
 /// The loop around the leader.
 pub struct Shell {
@@ -59,6 +56,8 @@ pub struct Shell {
     wake: Option<Instant>,
     /// The ways to nodes.
     ways: BTreeMap<NodeId, (StreamId, mpsc::Sender<pb::ToNode>)>,
+    /// The tasks that write each node's reports into the log.
+    recorders: BTreeMap<NodeId, mpsc::UnboundedSender<reports::Message>>,
     /// Where nodes find the controllers, as they were told.
     controllers: Vec<String>,
     /// Questions that nodes have not answered yet.
@@ -101,6 +100,7 @@ impl Shell {
             leader: Leader::new(Now { ms: 0, wall: clock_now() }),
             wake: Some(started),
             ways: BTreeMap::new(),
+            recorders: BTreeMap::new(),
             controllers: Vec::new(),
             questions: Pending::new(Answers::is_closed),
             relays: Pending::new(oneshot::Sender::is_closed),
@@ -348,21 +348,13 @@ impl Shell {
                 return;
             }
         };
-        let (to_node, proposer) = (to_node.clone(), self.proposer.clone());
-        tokio::spawn(async move {
-            for reports in decoded.chunks(REPORTS_TOGETHER) {
-                let command = Command::Report { node, reports: reports.to_vec() };
-                while let Err(error) = proposer.propose(command.clone()).await {
-                    tracing::warn!(node = node.0, %error, "a node's reports are not recorded yet");
-                    tokio::time::sleep(REPORT_RETRY).await;
-                    if to_node.is_closed() {
-                        return; // The node keeps them and sends them again.
-                    }
-                }
-            }
-            let taken = pb::ToNode { message: Some(to_node::Message::ReportsTaken(reports.number)) };
-            let _ = to_node.send(taken).await;
+        let recorder = self.recorders.entry(node).or_insert_with(|| {
+            let (recorder, messages) = mpsc::unbounded_channel();
+            let proposer = self.proposer.clone();
+            tokio::spawn(async move { reports::record(node, messages, |command| proposer.propose(command)).await });
+            recorder
         });
+        let _ = recorder.send(reports::Message { number: reports.number, reports: decoded, to_node: to_node.clone() });
     }
 
     fn heard(&mut self, node: NodeId, health: Option<pb::Health>) {
