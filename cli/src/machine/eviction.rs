@@ -1,6 +1,7 @@
 //! Speaks for the owner with the node daemons of this machine, and follows the jobs that leave. It needs no controller.
 
 use std::{
+    collections::BTreeMap,
     fs,
     io::{self, Read, Write},
     os::unix::net::UnixStream,
@@ -37,7 +38,7 @@ pub(crate) const PAUSE: Duration = Duration::from_millis(50);
 /// How long the node daemon may take to answer.
 pub(crate) const ANSWER_WAIT: Duration = Duration::from_secs(10);
 
-/// A job that finds another node does so within this time.
+/// A job that finds another node does so within this time after it begins to wait.
 pub(crate) const PLACED_WITHIN: Duration = Duration::from_secs(5);
 
 /// How long the end of this command waits to see where the jobs go.
@@ -105,6 +106,8 @@ pub(crate) fn wait_while(
 pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, out: &mut Out) -> anyhow::Result<()> {
     let mut left: Vec<&Guest> = guests.iter().collect();
     let started = Instant::now();
+    // A job waits only once its checkpoint is in the vault, which may take long.
+    let mut pending_since = BTreeMap::new();
     let Ok(mut quick) = controller::connect_to(&cluster::dir(), Duration::ZERO) else {
         if !left.is_empty() {
             out.line("No controller can be reached: it hears of the jobs when the network is back.");
@@ -133,9 +136,12 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, out: &mut Out) -> 
                     }
                 }
                 JobState::Running | JobState::Suspended => return true,
-                // No plan has looked at it yet, or the next one will.
-                JobState::Pending if view.last_evaluated.is_none() || started.elapsed() < PLACED_WITHIN => return true,
                 JobState::Pending => {
+                    let since = pending_since.entry(guest.job_id).or_insert_with(Instant::now);
+                    // No plan has looked at it yet, or the next one will.
+                    if view.last_evaluated.is_none() || since.elapsed() < PLACED_WITHIN {
+                        return true;
+                    }
                     let then = set_back.map(|moved| format!(", and then {}: {}", moved.outcome(""), moved.cause()));
                     format!("waits for another node{}", then.unwrap_or_default())
                 }
