@@ -1,6 +1,6 @@
 //! The host's PMIx library, opened at run time: the server that Open MPI's tasks speak with.
 //!
-//! Names, numbers and layouts are those of its headers, equal in versions 4.0 to 5.0. Only the helper process of an MPI step
+//! Names, numbers and layouts are those of its headers, equal in versions 4.0 to 6.0. Only the helper process of an MPI step
 //! ([`crate::step::pmi::helper`]) calls this: the library has threads of its own, and may crash.
 #![allow(unsafe_code)]
 
@@ -40,6 +40,9 @@ struct Proc {
 /// `pmix_info_t`.
 #[repr(C, align(8))]
 struct Info([u8; 552]);
+
+/// Where an [`Info`] has its value; its key stands first.
+const VALUE_AT: usize = 520;
 
 /// How many callbacks the table has room for; the library's has 28 or 29, and more in time.
 const CALLBACKS: usize = 64;
@@ -164,12 +167,21 @@ pub struct Program {
     pub owner: (u32, u32),
 }
 
+/// How a value gets into an [`Info`].
+#[derive(Clone, Copy)]
+enum Load {
+    /// With its key, from version 4.1.3 on.
+    Info(unsafe extern "C" fn(*mut Info, *const c_char, *const c_void, u16) -> Status),
+    /// Alone; earlier headers add the key by a macro.
+    Value(unsafe extern "C" fn(*mut c_void, *const c_void, u16)),
+}
+
 /// The library, as far as it is used.
 struct Library {
     init: unsafe extern "C" fn(*mut c_void, *const Info, usize) -> Status,
     regex: unsafe extern "C" fn(*const c_char, *mut *mut c_char) -> Status,
     ppn: unsafe extern "C" fn(*const c_char, *mut *mut c_char) -> Status,
-    info_load: unsafe extern "C" fn(*mut Info, *const c_char, *const c_void, u16) -> Status,
+    load: Load,
     register: unsafe extern "C" fn(*const c_char, c_int, *const Info, usize, OpDone, *mut c_void) -> Status,
     register_task: unsafe extern "C" fn(*const Proc, u32, u32, *mut c_void, OpDone, *mut c_void) -> Status,
     variables: unsafe extern "C" fn(*const Proc, *mut *mut *mut c_char) -> Status,
@@ -202,7 +214,10 @@ impl Library {
                 init: function!(library, c"PMIx_server_init"),
                 regex: function!(library, c"PMIx_generate_regex"),
                 ppn: function!(library, c"PMIx_generate_ppn"),
-                info_load: function!(library, c"PMIx_Info_load"),
+                load: match libc::dlsym(library, c"PMIx_Info_load".as_ptr()).is_null() {
+                    false => Load::Info(function!(library, c"PMIx_Info_load")),
+                    true => Load::Value(function!(library, c"pmix_value_load")),
+                },
                 register: function!(library, c"PMIx_server_register_nspace"),
                 register_task: function!(library, c"PMIx_server_register_client"),
                 variables: function!(library, c"PMIx_server_setup_fork"),
@@ -213,8 +228,15 @@ impl Library {
 
     fn info(&self, key: &CStr, value: *const c_void, kind: u16) -> io::Result<Info> {
         let mut info = Info([0; 552]);
-        // SAFETY: the key ends in NUL, and the value is of that kind and lives through the call, which copies it.
-        done(c"PMIx_Info_load", unsafe { (self.info_load)(&raw mut info, key.as_ptr(), value, kind) })?;
+        match self.load {
+            // SAFETY: the key ends in NUL, and the value is of that kind and lives through the call, which copies it.
+            Load::Info(load) => done(c"PMIx_Info_load", unsafe { load(&raw mut info, key.as_ptr(), value, kind) })?,
+            Load::Value(load) => {
+                info.0.iter_mut().zip(key.to_bytes()).for_each(|(to, from)| *to = *from);
+                // SAFETY: the same; a `pmix_value_t` fills the rest of the bytes, and is aligned there.
+                unsafe { load(info.0[VALUE_AT..].as_mut_ptr().cast(), value, kind) };
+            }
+        }
         Ok(info)
     }
 
