@@ -10,7 +10,14 @@ use std::{
 use anyhow::Context;
 use gpun_compat::{submit::mail, text::hostlist};
 use gpun_core::{State, job::Job, mail::Letter};
-use lettre::{AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor, message::Mailbox};
+use lettre::{
+    AsyncSmtpTransport, AsyncTransport, Message, Tokio1Executor,
+    message::{
+        Mailbox,
+        header::{ContentType, MIME_VERSION_1_0},
+    },
+    transport::smtp,
+};
 use serde::Deserialize;
 use tokio::{io::AsyncWriteExt, sync::mpsc, time::timeout};
 
@@ -19,6 +26,9 @@ const WAITING_MAX: usize = 10_000;
 
 /// What one letter may take.
 const PATIENCE: Duration = Duration::from_secs(60);
+
+/// After so long a letter is tried again that a server has put off, or that reached none. Greylisting asks for some minutes.
+const AGAIN_AFTER_S: [u64; 4] = [5, 360, 900, 3600];
 
 /// Letters that one user's jobs may send each hour.
 const EACH_HOUR: u32 = 500;
@@ -67,6 +77,8 @@ pub struct Mail {
     subject: String,
     body: String,
     variables: Vec<(&'static str, String)>,
+    /// How often it was tried.
+    tries: usize,
 }
 
 impl Mailer {
@@ -75,6 +87,7 @@ impl Mailer {
     /// # Errors
     /// A program is not there, or an address is none.
     pub fn new(file: &MailFile) -> anyhow::Result<Option<Self>> {
+        let host = || nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
         let way = match (&file.program, &file.smtp) {
             (Some(program), None) if program.is_file() => Way::Program(program.clone()),
             (Some(program), None) => anyhow::bail!("mail.program: {} does not exist", program.display()),
@@ -82,6 +95,10 @@ impl Mailer {
                 // Its first word may hold a password.
                 let server =
                     AsyncSmtpTransport::<Tokio1Executor>::from_url(url).context("mail.smtp is not a valid address")?;
+                // The address's path is the name to greet with. Servers distrust the library's own, which is 127.0.0.1.
+                let has_name = url.split(['/', '?']).nth(3).is_some_and(|part| !part.is_empty() && !part.contains('='));
+                let server =
+                    if has_name { server } else { server.hello_name(smtp::extension::ClientId::Domain(host())) };
                 Way::Smtp(server.timeout(Some(PATIENCE)).build())
             }
             (Some(_), Some(_)) => anyhow::bail!("[mail] names a program and an smtp server: leave one out"),
@@ -90,7 +107,6 @@ impl Mailer {
                 None => return Ok(None),
             },
         };
-        let host = || nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
         let domain = file.domain.clone();
         let from = match &file.from {
             Some(from) => from.clone(),
@@ -103,23 +119,27 @@ impl Mailer {
     /// Sends what comes, until nobody can give it more.
     pub fn start(self) -> mpsc::Sender<Mail> {
         let (to_it, mut letters) = mpsc::channel::<Mail>(WAITING_MAX);
+        let again = to_it.downgrade();
         tokio::spawn(async move {
             let mut sent = Sent::default();
             while let Some(mail) = letters.recv().await {
-                if !sent.may_send(mail.uid, std::time::Instant::now()) {
+                if mail.tries == 0 && !sent.may_send(mail.uid, std::time::Instant::now()) {
                     continue;
                 }
-                match timeout(PATIENCE, self.send(&mail)).await {
-                    Ok(Ok(())) => tracing::debug!(to = mail.to, subject = mail.subject, "mail sent"),
-                    Ok(Err(error)) => {
-                        tracing::warn!(
-                            to = mail.to,
-                            subject = mail.subject,
-                            error = format!("{error:#}"),
-                            "mail not sent"
-                        );
-                    }
-                    Err(_) => tracing::warn!(to = mail.to, subject = mail.subject, "mail not sent: it takes too long"),
+                let Err(error) = timeout(PATIENCE, self.send(&mail)).await.unwrap_or_else(|late| Err(late.into()))
+                else {
+                    tracing::debug!(to = mail.to, subject = mail.subject, "mail sent");
+                    continue;
+                };
+                let may_pass = error.downcast_ref::<smtp::Error>().is_some_and(|error| !error.is_permanent());
+                let again_after_s = AGAIN_AFTER_S.get(mail.tries).copied().filter(|_| may_pass);
+                let error = format!("{error:#}");
+                tracing::warn!(to = mail.to, subject = mail.subject, error, again_after_s, "mail not sent");
+                if let Some((wait_s, again)) = again_after_s.zip(again.upgrade()) {
+                    tokio::spawn(async move {
+                        tokio::time::sleep(Duration::from_secs(wait_s)).await;
+                        let _ = again.try_send(Mail { tries: mail.tries + 1, ..mail });
+                    });
                 }
             }
         });
@@ -130,7 +150,9 @@ impl Mailer {
         if let Way::Program(program) = &self.way {
             return call(program, mail, &self.addresses(mail).join(",")).await;
         }
-        let mut message = Message::builder().from(self.from.clone()).subject(&mail.subject);
+        let id = format!("<{:032x}@{}>", rand::random::<u128>(), self.from.email.domain());
+        let message = Message::builder().message_id(Some(id)).header(MIME_VERSION_1_0).header(ContentType::TEXT_PLAIN);
+        let mut message = message.from(self.from.clone()).subject(&mail.subject);
         for address in self.addresses(mail) {
             message = message.to(address.parse().with_context(|| format!("`{address}` is not a valid address"))?);
         }
@@ -216,7 +238,7 @@ pub fn write(state: &State, job: &Job, letter: &Letter) -> Mail {
     body.push_str(&format!(", in {}.\n", job.spec.work_dir));
     let to = job.spec.mail.as_ref().and_then(|mail| mail.to.clone()).unwrap_or_else(|| job.owner.user.clone());
     let variables = mail::variables(job, letter, &state.settings().cluster_name, &nodes);
-    Mail { uid: job.owner.uid, to, subject, body, variables }
+    Mail { uid: job.owner.uid, to, subject, body, variables, tries: 0 }
 }
 
 #[cfg(test)]
@@ -244,7 +266,34 @@ mod tests {
             assert!(format!("{:#}", read(text).unwrap_err()).contains(words), "{text}");
         }
         let mailer = read("program = '/bin/sh'\ndomain = 'example.edu'").unwrap().unwrap();
-        let mail = Mail { uid: 1, to: "x@y.z,bob".into(), subject: "".into(), body: "".into(), variables: vec![] };
+        let mail =
+            Mail { uid: 1, to: "x@y.z,bob".into(), subject: "".into(), body: "".into(), variables: vec![], tries: 0 };
         assert_eq!(mailer.addresses(&mail), ["x@y.z", "bob@example.edu"]);
+    }
+
+    #[tokio::test]
+    async fn a_letter_that_is_put_off_comes_again_with_the_headers_that_servers_ask_for() {
+        use tokio::io::{AsyncBufReadExt, BufReader};
+        let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let text = format!("smtp = 'smtp://{}'\nfrom = 'jobs@example.edu'", server.local_addr().unwrap());
+        let mailer = Mailer::new(&toml::from_str(&text).unwrap()).unwrap().unwrap().start();
+        let mail =
+            Mail { uid: 1, to: "bob".into(), subject: "s".into(), body: "ü".into(), variables: vec![], tries: 0 };
+        mailer.send(mail).await.unwrap();
+        server.accept().await.unwrap().0.write_all(b"421 try again later\r\n").await.unwrap();
+
+        let (from, mut to) = server.accept().await.unwrap().0.into_split();
+        let (mut lines, mut letter) = (BufReader::new(from).lines(), String::new());
+        // The greeting, and the answers to EHLO, MAIL, RCPT and DATA.
+        for code in [220, 250, 250, 250, 354] {
+            to.write_all(format!("{code} go on\r\n").as_bytes()).await.unwrap();
+            letter = lines.next_line().await.unwrap().unwrap();
+        }
+        while let Some(line) = lines.next_line().await.unwrap().filter(|line| line != ".") {
+            letter = format!("{letter}\n{line}");
+        }
+        for header in ["Message-ID: <", "MIME-Version: 1.0", "Content-Type: text/plain; charset=utf-8"] {
+            assert!(letter.contains(header), "{letter}");
+        }
     }
 }
