@@ -41,10 +41,12 @@ fn its_figures_are_read_by_people_and_programs() {
 
     let metrics = get(port, "/metrics");
     let lines = [
-        "slurm_jobs_pending 1",
+        "slurm_jobs_pending 3",
+        "slurm_jobs_started 1",
+        "slurm_partition_cpus{partition=\"main\"} 2",
         "slurm_sdiag_jobs_submitted 4",
         "slurm_node_cpus{node=\"n1\"} 2",
-        "slurm_partition_jobs_pending{partition=\"main\"} 1",
+        "slurm_partition_jobs_pending{partition=\"main\"} 3",
         "gpunion_controllers 1",
         "gpunion_controller_lag{controller=\"1\"} 0",
     ];
@@ -52,7 +54,9 @@ fn its_figures_are_read_by_people_and_programs() {
         assert!(metrics.lines().any(|have| have == line), "{line}\n{metrics}");
     }
     assert!(metrics.starts_with("HTTP/1.1 200 ") && get(port, "/etc/passwd").starts_with("HTTP/1.1 404 "));
-    assert!(get(port, "/metrics/jobs-users-accts").contains("slurm_user_jobs_pending{user=\"61001\"} 1"));
+    assert!(
+        get(port, "/metrics/jobs-users-accts").contains("slurm_user_jobs_pending{username=\"61001\",user=\"61001\"} 3")
+    );
 
     assert_ne!(sdiag(ALICE, &["-r"]).code, 0, "only operators begin anew");
     assert_eq!(sdiag(User::Root, &["-r"]).out, "Reset scheduling statistics\n");

@@ -13,7 +13,7 @@ use std::{
 
 use gpun_core::{
     State,
-    job::{Hold, Job, JobState},
+    job::{ArrayRole, Hold, Job, JobState},
     node::{Liveness, Node},
     stats::StatsView,
 };
@@ -150,6 +150,7 @@ impl Page {
 /// What some jobs are and have.
 #[derive(Default, Clone, Copy)]
 struct Share {
+    all: u64,
     pending: u64,
     running: u64,
     suspended: u64,
@@ -164,6 +165,8 @@ struct Share {
     cpus: u64,
     memory_mib: u64,
     nodes: u64,
+    /// The most nodes that one job asks for which waits and is not held.
+    nodes_wanted: u64,
 }
 
 impl Share {
@@ -179,8 +182,17 @@ impl Share {
             JobState::NodeFail => &mut self.node_fail,
             _ => &mut self.failed,
         };
-        *count += 1;
-        self.held += u64::from(job.hold != Hold::None && job.state == JobState::Pending);
+        let tasks = match &job.array {
+            Some(ArrayRole::Waiting { tasks }) => tasks.len(),
+            _ => 1,
+        };
+        *count += tasks;
+        self.all += tasks;
+        match (job.state, job.hold) {
+            (JobState::Pending, Hold::None) => self.nodes_wanted = self.nodes_wanted.max(job.spec.nodes_min().into()),
+            (JobState::Pending, _) => self.held += tasks,
+            _ => {}
+        }
         let Some(run) = job.run.as_ref().filter(|_| job.holds_resources()) else { return };
         self.completing += u64::from(job.is_over());
         self.nodes += run.allocs.len() as u64;
@@ -191,27 +203,33 @@ impl Share {
     }
 }
 
+/// What is said of all jobs, and of those of each partition, user and account: the end of its name, its help, and its value.
+type Figure = (&'static str, &'static str, fn(&Share) -> u64);
+
+const FIGURES: [Figure; 15] = [
+    ("", "Jobs in the queue, each task of an array as one", |share| share.all),
+    ("_pending", "Jobs that wait", |share| share.pending),
+    ("_hold", "Jobs that wait because they are held", |share| share.held),
+    ("_running", "Jobs that run", |share| share.running),
+    ("_suspended", "Jobs that are suspended", |share| share.suspended),
+    ("_completing", "Jobs that are being cleaned up", |share| share.completing),
+    ("_completed", "Jobs that ended well, as long as they are in the queue", |share| share.completed),
+    ("_cancelled", "Jobs that were cancelled, likewise", |share| share.cancelled),
+    ("_failed", "Jobs that failed, likewise", |share| share.failed),
+    ("_timeout", "Jobs that ran into their time limit, likewise", |share| share.timeout),
+    ("_outofmemory", "Jobs that ran out of memory, likewise", |share| share.out_of_memory),
+    ("_node_failed", "Jobs that lost a node, likewise", |share| share.node_fail),
+    ("_cpus_alloc", "CPUs that jobs have", |share| share.cpus),
+    ("_memory_alloc", "Memory that jobs have, in MiB", |share| share.memory_mib),
+    ("_nodes_alloc", "Nodes that jobs have, counted for each job", |share| share.nodes),
+];
+
 fn jobs(page: &mut Page, state: &State) {
     let mut all = Share::default();
     state.jobs().for_each(|job| all.add(job));
-    let counts = [
-        ("slurm_jobs", "Jobs in the queue", state.job_count() as u64),
-        ("slurm_jobs_pending", "Jobs that wait", all.pending),
-        ("slurm_jobs_hold", "Jobs that wait because they are held", all.held),
-        ("slurm_jobs_running", "Jobs that run", all.running),
-        ("slurm_jobs_suspended", "Jobs that are suspended", all.suspended),
-        ("slurm_jobs_completing", "Jobs that are being cleaned up", all.completing),
-        ("slurm_jobs_completed", "Jobs that ended well, as long as they are in the queue", all.completed),
-        ("slurm_jobs_cancelled", "Jobs that were cancelled, likewise", all.cancelled),
-        ("slurm_jobs_failed", "Jobs that failed, likewise", all.failed),
-        ("slurm_jobs_timeout", "Jobs that ran into their time limit, likewise", all.timeout),
-        ("slurm_jobs_outofmemory", "Jobs that ran out of memory, likewise", all.out_of_memory),
-        ("slurm_jobs_node_failed", "Jobs that lost a node, likewise", all.node_fail),
-        ("slurm_jobs_cpus_alloc", "CPUs that jobs have", all.cpus),
-        ("slurm_jobs_memory_alloc", "Memory that jobs have, in MiB", all.memory_mib),
-        ("slurm_jobs_nodes_alloc", "Nodes that jobs have, counted for each job", all.nodes),
-    ];
-    counts.iter().for_each(|(name, help, count)| page.gauge(name, help, count));
+    FIGURES.iter().for_each(|(name, help, of)| page.gauge(&format!("slurm_jobs{name}"), help, of(&all)));
+    let started = state.jobs().filter(|job| job.state != JobState::Pending && job.attempt.0 > 0).count();
+    page.gauge("slurm_jobs_started", "Jobs that were started, as long as they are in the queue", started);
 }
 
 fn nodes(page: &mut Page, state: &State) {
@@ -258,7 +276,23 @@ fn partitions(page: &mut Page, state: &State) {
             share.add(job);
         }
     }
-    table(page, "slurm_partition_jobs", "partition", &shares);
+    table(page, "slurm_partition_jobs", &["partition"], &shares);
+    let wanted = shares.iter().map(|(name, share)| (*name, share.nodes_wanted));
+    let help = "The most nodes that a job asks for which waits and is not held";
+    page.each("slurm_partition_jobs_max_job_nodes_nohold", help, "partition", wanted);
+    page.gauge("slurm_partitions", "Partitions", shares.len());
+    let mut each = |name: &str, help: &str, of: fn(&Node) -> u64| {
+        let sums = state.partitions().map(|partition| {
+            let sum: u64 = match partition.named_nodes() {
+                Some(names) => names.iter().filter_map(|name| state.node_named(name)).map(|node| of(node)).sum(),
+                None => state.nodes().map(|node| of(node)).sum(),
+            };
+            (partition.name.as_str(), sum)
+        });
+        page.each(name, help, "partition", sums);
+    };
+    each("slurm_partition_nodes", "Nodes of the partition", |_| 1);
+    each("slurm_partition_cpus", "CPUs of its nodes", |node| node.inventory.cpus.into());
 }
 
 fn users(page: &mut Page, state: &State) {
@@ -270,27 +304,30 @@ fn users(page: &mut Page, state: &State) {
             by_account.entry(account).or_default().add(job);
         }
     }
-    table(page, "slurm_user_jobs", "user", &by_user);
-    table(page, "slurm_account_jobs", "account", &by_account);
+    table(page, "slurm_user_jobs", &["username", "user"], &by_user);
+    table(page, "slurm_account_jobs", &["account"], &by_account);
 }
 
-fn table(page: &mut Page, prefix: &str, label: &str, shares: &BTreeMap<&str, Share>) {
-    let mut each = |what: &str, help: &str, of: &dyn Fn(&Share) -> u64| {
-        let values = shares.iter().map(|(name, share)| (*name, of(share)));
-        page.each(&format!("{prefix}_{what}"), help, label, values);
-    };
-    each("pending", "Jobs that wait", &|share| share.pending);
-    each("running", "Jobs that run", &|share| share.running);
-    each("cpus_alloc", "CPUs that jobs have", &|share| share.cpus);
-    each("memory_alloc", "Memory that jobs have, in MiB", &|share| share.memory_mib);
+/// All `labels` have the same value.
+fn table(page: &mut Page, prefix: &str, labels: &[&str], shares: &BTreeMap<&str, Share>) {
+    for (what, help, of) in FIGURES {
+        let labelled = |name: &str| labels.iter().map(|label| (*label, name.to_owned())).collect();
+        page.labelled(&format!("{prefix}{what}"), help, shares.iter().map(|(name, share)| (labelled(name), of(share))));
+    }
 }
 
 fn scheduler(page: &mut Page, stats: &StatsView) {
     let cycles = &stats.cycles;
     let mean = |sum: u64| sum.checked_div(cycles.count).unwrap_or(0);
     page.gauge("slurm_sched_mean_cycle", "What a plan takes, in microseconds", mean(cycles.sum_us));
-    page.gauge("slurm_sched_last_cycle", "What the last plan took, in microseconds", cycles.last_us);
-    page.gauge("slurm_sched_max_cycle", "What the longest plan took, in microseconds", cycles.max_us);
+    // Of each two names the first is Slurm's, and the second that of released versions.
+    for name in ["slurm_schedule_cycle_last", "slurm_sched_last_cycle"] {
+        page.gauge(name, "What the last plan took, in microseconds", cycles.last_us);
+    }
+    for name in ["slurm_schedule_cycle_max", "slurm_sched_max_cycle"] {
+        page.gauge(name, "What the longest plan took, in microseconds", cycles.max_us);
+    }
+    page.gauge("slurm_schedule_cycle_cnt", "Plans that were made", cycles.count);
     page.gauge("slurm_sched_mean_depth_cycle", "Jobs that a plan looks at", mean(cycles.looked_at));
     page.gauge("slurm_schedule_queue_len", "Jobs that waited at the last plan", cycles.queue);
     page.gauge("slurm_server_thread_cnt", "Calls that are being answered", stats.under_way);
