@@ -39,6 +39,11 @@ pub trait Apply: Send + Sync + 'static {
         Ok(())
     }
 
+    /// The latest version of entries that [`Apply::understands`] takes; the leader finds it in [`crate::Store::last_answer`].
+    fn version(&self) -> u32 {
+        0
+    }
+
     /// The view of the state as it is now.
     fn view(&self) -> Self::View;
 }

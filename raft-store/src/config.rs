@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::election::SLOW;
 use crate::error::OpenError;
 
 /// The settings of one member. [`Config::new`] gives defaults that are right for a controller.
@@ -19,7 +20,7 @@ pub struct Config {
     pub heartbeat: Duration,
     /// The shortest wait for a leader before an election.
     pub election_min: Duration,
-    /// The longest wait for a leader before an election.
+    /// The longest wait for a leader before an election. For so long after a leader has spoken, nobody else gets a vote.
     pub election_max: Duration,
     /// A snapshot is marked after so many entries. It costs next to nothing: the mirror on disk is the snapshot.
     pub snapshot_every_entries: u64,
@@ -98,12 +99,14 @@ impl Config {
         if self.max_entry_bytes >= self.max_message_bytes {
             return Err(OpenError::Config("max_entry_bytes must be below max_message_bytes".into()));
         }
-        let election_max = ms(self.election_max);
+        if self.heartbeat >= self.election_min || self.election_min >= self.election_max {
+            return Err(OpenError::Config("heartbeat, election_min and election_max must be ascending".into()));
+        }
         let config = openraft::Config {
             cluster_name: self.cluster.clone(),
             heartbeat_interval: ms(self.heartbeat),
-            election_timeout_min: ms(self.election_min),
-            election_timeout_max: election_max,
+            election_timeout_min: ms(SLOW.start.max(self.election_min)),
+            election_timeout_max: ms(SLOW.end.max(self.election_max)),
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.snapshot_every_entries),
             max_in_snapshot_log_to_keep: self.keep_entries,
             purge_batch_size: self.purge_step_entries,
@@ -111,10 +114,8 @@ impl Config {
             max_payload_entries: 4096,
             // The transport's own time limit for a snapshot; the stream also has one for silence.
             install_snapshot_timeout: 600_000,
-            // Off by default in openraft: without them a member that comes back from a partition disturbs a healthy
-            // leader, and a leader without a majority keeps its followers from electing another.
+            // Off by default in openraft: without it a member that comes back from a partition disturbs a healthy leader.
             enable_pre_vote: Some(true),
-            quorum_loss_probe_interval: Some(2 * election_max),
             // A restarted leader stands for election again (at once, if it is alone): the mirror's last writes are not
             // synced, so after a power cut it may be behind what it had already answered.
             enable_leader_restore: Some(false),

@@ -315,7 +315,8 @@ impl Db {
     fn check_log(&self, path: &Path) -> Result<(), OpenError> {
         let check = || -> io::Result<()> {
             let purged = self.purged()?.map(|id| id.index);
-            let applied = self.applied()?.0.map(|id| id.index);
+            let (applied, membership) = self.applied()?;
+            let applied = applied.map(|id| id.index);
             let snapshot: Option<codec::LogId> = self.record(self.state()?, SNAPSHOT, Kind::LogId)?;
             let (first, last) = (self.first_index()?, self.last_index()?);
             let expected = purged.map_or(0, |index| index + 1);
@@ -324,7 +325,9 @@ impl Db {
             }
             // A snapshot from a leader is ahead of the log until the log is purged up to it.
             let reach = last.max(purged);
-            if applied > reach && applied != snapshot.map(|id| id.index) {
+            // Beside others a member may apply what they have on their disks, and it has not. openraft purges the log up to there.
+            let has_others = membership.nodes().count() > 1;
+            if applied > reach && !has_others && applied != snapshot.map(|id| id.index) {
                 return Err(codec::bad(format!(
                     "the log ends at entry {reach:?}, but entries up to {applied:?} were applied from it"
                 )));

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::{FutureExt, StreamExt};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{
     ClientWriteError, Fatal, ForwardReason, ForwardToLeader, InitializeError, LinearizableReadError, RaftError,
@@ -22,6 +22,7 @@ use crate::adopt::adopt;
 use crate::apply::{Apply, Published, Publisher};
 use crate::config::Config;
 use crate::db::Db;
+use crate::election::{Contact, watch_over};
 use crate::error::{MemberError, OpenError, ProposeError, ReadError};
 use crate::log::{LogStore, Tail};
 use crate::machine::{Machine, blocking};
@@ -55,6 +56,9 @@ pub(crate) struct Inner<A: Apply> {
     pub raft: Raft,
     pub config: Config,
     pub stage: Arc<Stage>,
+    pub contact: Contact,
+    /// [`Apply::version`].
+    pub version: u32,
     db: Arc<Db>,
     stop: Arc<AtomicBool>,
     published: Arc<ArcSwap<Published<A::View>>>,
@@ -66,7 +70,7 @@ pub(crate) struct Inner<A: Apply> {
 /// Who leads, as this member knows it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Role {
-    /// True if this member leads.
+    /// True if this member leads. In [`Store::watch_role`] it takes a majority that answers it, too.
     pub is_leader: bool,
     /// The leader, if one is known.
     pub leader: Option<Member>,
@@ -108,6 +112,15 @@ pub struct MemberStatus {
     pub matched_index: Option<u64>,
 }
 
+/// What a leader last heard from a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LastAnswer {
+    /// How long ago.
+    pub age: Duration,
+    /// Its [`Apply::version`]; 0 if it says none.
+    pub version: u32,
+}
+
 impl<A: Apply> Store<A> {
     /// Opens the store in `config.dir` (a new one if there is none), loads `app` from its mirror and takes part in Raft.
     /// Alone in its cluster, it leads and has replayed its log when this returns. Needs a tokio runtime.
@@ -126,6 +139,7 @@ impl<A: Apply> Store<A> {
         let stage = Stage::new(db.clone());
         let published = Arc::new(ArcSwap::from_pointee(Published { applied_index: 0, view: app.view() }));
         let (applied_sender, applied) = watch::channel(0);
+        let (contact, version) = (Contact::default(), app.version());
         let app = Publisher { app, published: published.clone(), applied: applied_sender };
         let machine = blocking(|| Machine::open(db.clone(), Box::new(app), stage.clone(), stop.clone()))
             .map_err(OpenError::Load)?;
@@ -136,14 +150,18 @@ impl<A: Apply> Store<A> {
             cluster: config.cluster.clone(),
             node_id: config.node_id,
             max_message_bytes: config.max_message_bytes,
+            contact: contact.clone(),
         };
         let raft = Raft::new(config.node_id, raft_config, network, log, machine).await.map_err(|e| match e {
             Fatal::StorageError(e) => OpenError::Damaged { path: path.clone(), detail: e.to_string() },
             other => OpenError::Raft(other.to_string()),
         })?;
         let (role_sender, role) = watch::channel(Role::default());
+        let (majority_sender, has_majority) = watch::channel(false);
+        let elections = watch_over(raft.clone(), config.clone(), contact.clone(), majority_sender);
         let tasks = vec![
-            tokio::spawn(follow_role(raft.clone(), role_sender)),
+            tokio::spawn(elections.map(drop)),
+            tokio::spawn(follow_role(raft.clone(), has_majority, role_sender)),
             tokio::spawn(keep_house(
                 raft.clone(),
                 Arc::downgrade(&db),
@@ -153,9 +171,17 @@ impl<A: Apply> Store<A> {
         ];
         drop(tail);
         let tasks = Mutex::new(tasks);
-        let inner = Inner { raft, config, stage, db, stop, published, applied, role, tasks };
+        let inner = Inner { raft, config, stage, contact, version, db, stop, published, applied, role, tasks };
         let this = Self { inner: Arc::new(inner) };
-        this.lead_if_alone().await?;
+        if let Err(error) = this.lead_if_alone().await {
+            // The replay has read what the start did not. Raft says why it stopped only when it has.
+            let _ = this.inner.raft.shutdown().await;
+            let failed = this.inner.raft.metrics().borrow_watched().running_state.clone();
+            return Err(match failed {
+                Err(Fatal::StorageError(e)) => OpenError::Damaged { path, detail: e.to_string() },
+                _ => error,
+            });
+        }
         Ok(this)
     }
 
@@ -245,6 +271,15 @@ impl<A: Apply> Store<A> {
         self.change(|| self.inner.raft.add_learner(member.node_id, node.clone(), true)).await
     }
 
+    /// Lets a member leave that has no vote. Only on the leader.
+    ///
+    /// # Errors
+    /// See [`MemberError`].
+    pub async fn remove_learner(&self, node_id: u64) -> Result<(), MemberError> {
+        let leaves = BTreeSet::from([node_id]);
+        self.change(|| self.inner.raft.change_membership(ChangeMembers::RemoveNodes(leaves.clone()), false)).await
+    }
+
     /// Makes exactly these members the voters; all must have been added before. One change at a time. Only on the
     /// leader. Former voters leave the cluster.
     ///
@@ -317,7 +352,7 @@ impl<A: Apply> Store<A> {
                 }
             }
         };
-        self.unless_full(write, needed).await
+        self.unless_stuck(write, needed).await
     }
 
     /// Proposes several entries, in order, with one message to Raft. The answers come in the same order.
@@ -349,22 +384,64 @@ impl<A: Apply> Store<A> {
                 return Ok(answers.into_iter().map(answer).collect());
             }
         };
-        self.unless_full(write, Room::Enough).await
+        self.unless_stuck(write, Room::Enough).await
     }
 
-    /// Waits for a write, but not for room on the disk.
-    async fn unless_full<T>(
+    /// Waits for a write, but not for room on the disk, nor for a majority that has stopped answering.
+    async fn unless_stuck<T>(
         &self,
         write: impl Future<Output = Result<T, ProposeError>>,
         needed: Room,
     ) -> Result<T, ProposeError> {
+        if !self.may_act().await {
+            return Err(ProposeError::NotLeader { leader: None });
+        }
         let mut room = self.inner.db.space.watch();
         // The write first: an answer that is there counts more than the disk's state.
         tokio::select! {
             biased;
             answer = write => answer,
             _ = room.wait_for(|room| *room < needed) => Err(self.disk_full(true)),
+            () = self.majority_is_lost() => Err(ProposeError::Uncertain { leader: None }),
         }
+    }
+
+    /// False for a leader that no majority answers, after a short wait for one. Others are refused by Raft.
+    async fn may_act(&self) -> bool {
+        let is_cut_off = |role: &Role| {
+            !role.is_leader && self.inner.raft.server_metrics().borrow_watched().state == ServerState::Leader
+        };
+        let mut role = self.watch_role();
+        let settled = role.wait_for(|role| !is_cut_off(role)).map(drop);
+        tokio::time::timeout(self.inner.config.election_max, settled).await.is_ok()
+    }
+
+    /// Ends when this member leads no more and knows of no other leader.
+    async fn majority_is_lost(&self) {
+        let mut role = self.watch_role();
+        let led = role.wait_for(|role| role.is_leader).await.is_ok();
+        if !led || role.wait_for(|role| role.leader.is_none()).await.is_err() {
+            std::future::pending().await
+        }
+    }
+
+    /// On the leader: how long ago it sent the last message that a majority answered. No other member has led until then.
+    pub fn majority_silence(&self) -> Option<Duration> {
+        self.inner.contact.heard().majority.map(|at| at.elapsed())
+    }
+
+    /// How long ago another member spoke to this one as its leader, if one has since the start.
+    pub fn leader_silence(&self) -> Option<Duration> {
+        self.inner.contact.heard().leader.map(|at| at.elapsed())
+    }
+
+    /// On the leader: a member's last answer, if it has given one.
+    pub fn last_answer(&self, node_id: u64) -> Option<LastAnswer> {
+        if node_id == self.inner.config.node_id {
+            return Some(LastAnswer { age: Duration::ZERO, version: self.inner.version });
+        }
+        let (at, version) = *self.inner.contact.heard().answers.get(&node_id)?;
+        Some(LastAnswer { age: at.elapsed(), version })
     }
 
     fn admit(&self, entry: Bytes, needed: Room) -> Result<Bytes, ProposeError> {
@@ -395,8 +472,15 @@ impl<A: Apply> Store<A> {
     /// # Errors
     /// See [`ReadError`].
     pub async fn linearizable_view(&self) -> Result<Arc<Published<A::View>>, ReadError> {
-        let read = self.inner.raft.ensure_linearizable(ReadPolicy::ReadIndex);
-        match tokio::time::timeout(READ_WAIT, read).await {
+        if !self.may_act().await {
+            return Err(ReadError::NoQuorum);
+        }
+        let read = tokio::select! {
+            biased;
+            read = tokio::time::timeout(READ_WAIT, self.inner.raft.ensure_linearizable(ReadPolicy::ReadIndex)) => read,
+            () = self.majority_is_lost() => return Err(ReadError::NoQuorum),
+        };
+        match read {
             Ok(Ok(_)) => Ok(self.view()),
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
                 Err(ReadError::NotLeader { leader: leader_of(&forward) })
@@ -600,15 +684,17 @@ fn member_error(error: RaftError<C, ClientWriteError<C>>) -> MemberError {
 }
 
 /// Publishes who leads whenever it changes.
-async fn follow_role(raft: Raft, role: watch::Sender<Role>) {
+async fn follow_role(raft: Raft, mut has_majority: watch::Receiver<bool>, role: watch::Sender<Role>) {
     let mut metrics = raft.server_metrics();
     loop {
         let now = {
             // The reference must not live across an await: it blocks Raft's core.
             let m = metrics.borrow_watched();
+            let is_elected = m.state == ServerState::Leader;
+            let is_leader = is_elected && (*has_majority.borrow() || m.membership_config.voter_ids().eq([m.id]));
             Role {
-                is_leader: m.state == ServerState::Leader,
-                leader: m.current_leader.map(|node_id| Member {
+                is_leader,
+                leader: m.current_leader.filter(|_| is_leader || !is_elected).map(|node_id| Member {
                     node_id,
                     addr: m.membership_config.get_node(&node_id).map(|node| node.addr.clone()).unwrap_or_default(),
                 }),
@@ -620,8 +706,9 @@ async fn follow_role(raft: Raft, role: watch::Sender<Role>) {
             *old = now;
             changed
         });
-        if metrics.changed().await.is_err() {
-            return;
+        tokio::select! {
+            changed = metrics.changed() => if changed.is_err() { return },
+            Ok(()) = has_majority.changed() => {}
         }
     }
 }

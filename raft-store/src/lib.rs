@@ -10,6 +10,7 @@
 //! | --- | --- |
 //! | `handle` | [`Store`]: open, propose, read, members, shutdown |
 //! | `serve` | the receiving side of a [`Transport`] |
+//! | `election` | when a member stands for election, and when a leader has lost its majority |
 //! | `apply`, `mirror` | what the application implements and what it is given |
 //! | `log`, `writer` | openraft's log storage; the thread that syncs |
 //! | `machine`, `snapshot` | openraft's state machine; snapshots out and in |
@@ -28,8 +29,9 @@
 //! | a snapshot half installed | written beside the live mirror, switched in one write (`snapshot`, `db`) |
 //! | the log purged under a follower's transfer; tombstones | thresholds of 10⁵ entries, purges in big steps, bounded seeks (`config`, `log`) |
 //! | a restarted leader that answers from an older state | it stands for election again; alone, it replays before `open` returns (`config`, `handle`) |
-//! | no pre-vote, no check quorum by default; pre-vote granted by default | both on, pre-vote carried (`config`, `network`) |
-//! | timeouts too tight for slow disks | heartbeats do not wait for the disk (`writer`), 400 to 800 ms (`config`) |
+//! | no pre-vote by default, or one that is always granted | on, and carried (`config`, `network`) |
+//! | a leader without a majority stays leader | its [`Role`] says otherwise, and it takes nothing (`election`, `handle`) |
+//! | timeouts too tight for slow disks | heartbeats are answered before the disk (`serve`); entries and votes get seconds (`network`, `election`) |
 //! | membership changes in parallel, ids used again | one at a time, waits for the lease (`handle`); ids: [`Config::node_id`] |
 //! | messages larger than the transport takes | cut by bytes, the rest follows (`network`) |
 //! | metrics held over an await block the core | copied out in a block (`handle`) |
@@ -45,6 +47,7 @@ mod apply;
 mod codec;
 mod config;
 mod db;
+mod election;
 mod error;
 mod handle;
 mod log;
@@ -68,7 +71,7 @@ pub use apply::{Apply, Published};
 pub use bytes::Bytes;
 pub use config::{Config, OnDamage};
 pub use error::{BoxError, MemberError, MirrorError, OpenError, ProposeError, ReadError, ServeError};
-pub use handle::{MemberStatus, Role, Status, Store};
+pub use handle::{LastAnswer, MemberStatus, Role, Status, Store};
 pub use mirror::{Change, MemMirror, MirrorBatch, MirrorRead, Table};
 pub use network::{Lane, Member, NoTransport, Transport, TransportError, TransportFuture};
 pub use snapshot::{SnapshotSender, SnapshotStream};

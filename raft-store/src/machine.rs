@@ -86,12 +86,11 @@ impl Machine {
     }
 
     /// Writes the mirror; on a full disk it waits, without holding a thread of the runtime.
-    async fn write(&self, mut batch: WriteBatch, large: bool) -> io::Result<()> {
+    async fn write(&self, mut batch: WriteBatch) -> io::Result<()> {
         let (again, began) = (batch.data().to_vec(), Instant::now());
         loop {
-            // Not synced: the log, which is, replays whatever of this a power cut takes.
-            let written =
-                if large { blocking(|| self.db.write_once(batch, false)) } else { self.db.write_once(batch, false) };
+            // Not synced: the log, which is, replays whatever of this a power cut takes. But it waits for a sync under way.
+            let written = blocking(|| self.db.write_once(batch, false));
             let Err(error) = written else { break };
             tokio::time::sleep(self.db.again_after(error, began, !self.stop.load(Ordering::Relaxed))?).await;
             batch = WriteBatch::from_data(&again);
@@ -130,7 +129,7 @@ impl RaftStateMachine<C> for Machine {
         }
         let large = items.len() >= LARGE_BATCH;
         let (batch, answers) = if large { blocking(|| self.apply_all(items)) } else { self.apply_all(items) }?;
-        self.write(batch, large).await?;
+        self.write(batch).await?;
         // The mirror, then the view, then the answers: whoever has an answer finds the entry in both.
         self.app.publish(self.applied.map_or(0, |id| id.index));
         for (responder, reply) in answers {

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
@@ -17,8 +17,12 @@ use openraft::{BasicNode, OptionalSend};
 use prost::Message;
 
 use crate::codec::{self, Kind, bad};
+use crate::election::{Contact, SLOW};
 use crate::snapshot::{SnapshotData, SnapshotStream};
 use crate::types::{C, LogId, Vote};
+
+/// Entries are given up when they travel more slowly than this.
+const BYTES_PER_SECOND_MIN: usize = 256 << 10;
 
 /// A future that a [`Transport`] returns.
 pub type TransportFuture<'a> = Pin<Box<dyn Future<Output = Result<Bytes, TransportError>> + Send + 'a>>;
@@ -109,6 +113,9 @@ pub(crate) struct AppendRequest {
     pub commit: Option<codec::LogId>,
     #[prost(message, repeated, tag = "5")]
     pub entries: Vec<codec::Entry>,
+    /// It only asks who leads: success says nothing about the disk.
+    #[prost(bool, tag = "6")]
+    pub heartbeat: bool,
 }
 
 const SUCCESS: u32 = 1;
@@ -124,6 +131,9 @@ pub(crate) struct AppendResponse {
     pub partial: Option<codec::LogId>,
     #[prost(message, optional, tag = "3")]
     pub higher: Option<codec::Vote>,
+    /// [`crate::Apply::version`].
+    #[prost(uint32, tag = "4")]
+    pub version: u32,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -219,7 +229,7 @@ impl From<&AppendEntriesResponse<C>> for AppendResponse {
             AppendEntriesResponse::Conflict => (CONFLICT, None, None),
             AppendEntriesResponse::HigherVote(vote) => (HIGHER_VOTE, None, Some(vote.into())),
         };
-        Self { outcome, partial, higher }
+        Self { outcome, partial, higher, version: 0 }
     }
 }
 
@@ -243,6 +253,7 @@ pub(crate) struct Network {
     pub cluster: String,
     pub node_id: u64,
     pub max_message_bytes: usize,
+    pub contact: Contact,
 }
 
 impl Network {
@@ -253,6 +264,7 @@ impl Network {
             envelope: Envelope { cluster: self.cluster.clone(), from: self.node_id, to: target },
             lane,
             max_message_bytes: self.max_message_bytes,
+            contact: self.contact.clone(),
         }
     }
 }
@@ -280,11 +292,16 @@ pub(crate) struct Connection {
     envelope: Envelope,
     lane: Lane,
     max_message_bytes: usize,
+    contact: Contact,
 }
 
 impl Connection {
     async fn call(&self, lane: Lane, kind: RPCTypes, request: Bytes, option: &RPCOption) -> Result<Bytes, RPCError<C>> {
-        let timeout = option.soft_ttl();
+        let timeout = match lane {
+            // openraft proposes the time between two heartbeats, whatever the size.
+            Lane::Log => SLOW.start + Duration::from_secs((request.len() / BYTES_PER_SECOND_MIN) as u64),
+            _ => option.soft_ttl(),
+        };
         let answer = tokio::time::timeout(timeout, self.transport.call(&self.peer, lane, request, timeout)).await;
         answer.unwrap_or(Err(TransportError::Timeout)).map_err(|e| self.rpc_error(kind, timeout, e))
     }
@@ -340,6 +357,7 @@ impl RaftNetworkV2<C> for Connection {
             prev: rpc.prev_log_id.as_ref().map(Into::into),
             commit: rpc.leader_commit.as_ref().map(Into::into),
             entries: Vec::with_capacity(total),
+            heartbeat: self.lane == Lane::Control && total == 0,
         };
         // openraft counts entries, not bytes: what does not fit is left out, and said so in the answer.
         let mut bytes = 256;
@@ -355,6 +373,7 @@ impl RaftNetworkV2<C> for Connection {
         let request = codec::encode(Kind::AppendRequest, &message);
         let answer = self.call(self.lane, RPCTypes::AppendEntries, request.into(), &option).await?;
         let answer: AppendResponse = codec::decode(Kind::AppendResponse, answer).map_err(unreadable)?;
+        self.contact.heard().answers.insert(self.peer.node_id, (Instant::now(), answer.version));
         let answer = AppendEntriesResponse::try_from(&answer).map_err(unreadable)?;
         if matches!(answer, AppendEntriesResponse::Success) && sent < total {
             let last = sent.checked_sub(1).and_then(|i| rpc.entries.get(i)).map(|entry| entry.log_id);

@@ -1,14 +1,18 @@
 //! The receiving side of a transport: messages from peers.
 
 use std::io;
+use std::pin::pin;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use openraft::alias::SnapshotOf;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
 
 use crate::apply::Apply;
 use crate::codec::{self, Kind};
+use crate::election::end_lease;
 use crate::error::ServeError;
 use crate::handle::Store;
 use crate::network::{
@@ -16,7 +20,10 @@ use crate::network::{
     VoteAnswer, VoteMessage, need_vote, some_log_id,
 };
 use crate::snapshot::{SnapshotData, SnapshotStream};
-use crate::types::C;
+use crate::types::{C, Vote};
+
+/// How long a heartbeat waits for Raft's own answer, which comes only when all earlier entries are on the disk.
+const HEARTBEAT_WAIT: Duration = Duration::from_millis(5);
 
 impl<A: Apply> Store<A> {
     /// Answers a message that a peer sent with [`crate::Transport::call`].
@@ -57,9 +64,29 @@ impl<A: Apply> Store<A> {
     async fn serve_append(&self, request: Bytes) -> Result<Bytes, ServeError> {
         let message: AppendRequest = codec::decode(Kind::AppendRequest, request).map_err(misdirected)?;
         self.check(&message.envelope)?;
+        let (inner, is_heartbeat) = (self.inner(), message.heartbeat && message.entries.is_empty());
         let request = AppendEntriesRequest::<C>::try_from(message).map_err(misdirected)?;
-        let answer = self.inner().raft.append_entries(request).await.map_err(raft_fatal)?;
-        Ok(codec::encode(Kind::AppendResponse, &AppendResponse::from(&answer)).into())
+        let vote = request.vote;
+        if vote >= self.vote() {
+            inner.contact.heard().leader = Some(Instant::now());
+        }
+        let mut appended = pin!(inner.raft.append_entries(request));
+        let follows = async {
+            tokio::time::sleep(HEARTBEAT_WAIT).await;
+            inner.raft.with_raft_state(move |state| *state.vote_ref() == vote).await
+        };
+        let answer = tokio::select! {
+            biased;
+            answer = &mut appended => answer.map_err(raft_fatal)?,
+            Ok(true) = follows, if is_heartbeat => AppendEntriesResponse::Success,
+        };
+        let answer = AppendResponse { version: inner.version, ..AppendResponse::from(&answer) };
+        Ok(codec::encode(Kind::AppendResponse, &answer).into())
+    }
+
+    /// The last vote that this member has written.
+    fn vote(&self) -> Vote {
+        self.inner().raft.metrics().borrow_watched().vote
     }
 
     async fn serve_vote(&self, request: Bytes) -> Result<Bytes, ServeError> {
@@ -68,7 +95,14 @@ impl<A: Apply> Store<A> {
         let mut request =
             VoteRequest::<C>::new(need_vote(&message.vote).map_err(misdirected)?, some_log_id(&message.last_log_id));
         request.leadership_transfer = message.leadership_transfer;
-        let raft = &self.inner().raft;
+        let (raft, vote) = (&self.inner().raft, self.vote());
+        if !request.leadership_transfer {
+            if self.leader_silence().is_some_and(|silence| silence < self.inner().config.election_max) {
+                let refusal = VoteAnswer { vote: Some((&vote).into()), granted: false, last_log_id: None };
+                return Ok(codec::encode(Kind::VoteResponse, &refusal).into());
+            }
+            end_lease(raft, vote).await.map_err(|e| fatal(&e))?;
+        }
         let answer = if message.pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
         let answer = answer.map_err(raft_fatal)?;
         let answer = VoteAnswer {

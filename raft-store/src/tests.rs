@@ -249,3 +249,19 @@ fn a_log_that_ends_before_the_applied_state_is_refused() {
     let error = Db::open(&config(dir.path())).err().unwrap();
     assert!(matches!(&error, OpenError::Damaged { detail, .. } if detail.contains("were applied")), "{error}");
 }
+
+/// Two others had the entry on their disks, and this one crashed before it had.
+#[test]
+fn beside_others_the_applied_state_may_be_ahead_of_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let db = Db::open(&config(dir.path())).unwrap();
+    let nodes: std::collections::BTreeMap<_, _> = (1..=3).map(|id| (id, BasicNode::new("a"))).collect();
+    let membership = Membership::new(vec![[1, 2, 3].into()], nodes).unwrap();
+    let membership = codec::Membership::from(&StoredMembership::new(Some(log_id(0)), membership));
+    let mut batch = WriteBatch::default();
+    batch.put_cf(db.state().unwrap(), APPLIED, codec::encode(Kind::LogId, &codec::LogId::from(&log_id(4))));
+    batch.put_cf(db.state().unwrap(), MEMBERSHIP, codec::encode(Kind::Membership, &membership));
+    db.write_once(batch, true).unwrap();
+    drop(db);
+    assert!(Db::open(&config(dir.path())).is_ok());
+}

@@ -23,6 +23,8 @@ struct Wires {
     /// from a leader that a busy machine holds up.
     muted: Mutex<Vec<u64>>,
     snapshots: Mutex<usize>,
+    /// How many bytes travel in a millisecond, if there is a limit.
+    rate: Mutex<Option<usize>>,
     /// Urgent messages that were not delivered, by sender.
     refused: Mutex<BTreeMap<u64, usize>>,
 }
@@ -58,6 +60,10 @@ impl Transport for Wire {
             let store = self.target(peer).inspect_err(|_| {
                 *self.wires.refused.lock().unwrap().entry(self.from).or_default() += usize::from(lane == Lane::Control);
             })?;
+            let rate = *self.wires.rate.lock().unwrap();
+            if let Some(rate) = rate {
+                tokio::time::sleep(Duration::from_millis((request.len() / rate) as u64)).await;
+            }
             let response = answer(store.serve(request).await);
             // The way back may be cut meanwhile.
             self.target(peer)?;
@@ -330,6 +336,33 @@ async fn a_leader_without_a_majority_acknowledges_nothing() {
     cluster.same_everywhere().await;
     assert!(new.status().role.term > term);
     drop((old, new));
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn an_entry_is_replicated_that_takes_longer_than_a_heartbeat() {
+    let cluster = Cluster::three().await;
+    *cluster.wires.rate.lock().unwrap() = Some(4_000);
+    let (leader, entry) = (cluster.leader(&[]).await, format!("large={}", "v".repeat(2_000_000)));
+    put(&leader, entry).await;
+    cluster.same_everywhere().await;
+    drop(leader);
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn a_leader_says_when_it_has_lost_its_majority_and_when_it_has_it_again() {
+    let cluster = Cluster::three().await;
+    let leader = cluster.leader(&[]).await;
+    put(&leader, "a=1".into()).await;
+    let role = leader.watch_role();
+    cluster.cut(&[1]);
+    until("it leads no more", || !role.borrow().is_leader && role.borrow().leader.is_none()).await;
+    assert!(leader.majority_silence() >= Some(cluster.config(1).election_max));
+    assert_eq!(leader.propose("b=2").await.unwrap_err(), ProposeError::NotLeader { leader: None });
+    cluster.cut(&[]);
+    until("it leads again", || role.borrow().is_leader).await;
+    drop(leader);
     cluster.end().await;
 }
 
