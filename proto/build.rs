@@ -3,10 +3,11 @@
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     let files = protox::compile(
-        ["controller", "node", "owner", "step"].map(|name| format!("proto/gpunion/v1/{name}.proto")),
+        ["controller", "members", "node", "owner", "step"].map(|name| format!("proto/gpunion/v1/{name}.proto")),
         ["proto"],
     )?;
-    let services = files.file.iter().flat_map(|file| &file.service).filter(|service| service.name() == "Controller");
+    let services = files.file.iter().flat_map(|file| &file.service);
+    let services = services.filter(|service| matches!(service.name(), "Controller" | "Members"));
     let calls: Vec<&str> = services.flat_map(|service| &service.method).map(|method| method.name()).collect();
     std::fs::write(format!("{}/controller_calls.rs", std::env::var("OUT_DIR")?), format!("&{calls:?}"))?;
     // It is far larger than the other messages of a step.

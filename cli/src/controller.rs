@@ -2,6 +2,7 @@
 
 use std::{
     io,
+    os::unix::fs::MetadataExt,
     path::Path,
     thread,
     time::{Duration, Instant},
@@ -94,12 +95,32 @@ pub fn words(error: &CallError) -> String {
 pub fn hint(error: &CallError) {
     if let CallError::Connect { .. } | CallError::Io(_) = error {
         let dir = cluster::dir();
+        let state = dir.join("state");
+        // Also for scripts: nothing else says it, since the controller's log may be on the same disk.
+        if is_read_only(&state) {
+            return crate::out::complain(&format!(
+                "hint: the controller cannot run, because the disk of {} is read-only: see `dmesg`, repair it, then `gpun up`",
+                state.display()
+            ));
+        }
         crate::out::hint(&format!(
             "no controller answers for {}: start one with `gpun up --dir {}`, or name another cluster with GPUN_DIR",
             dir.display(),
             dir.display()
         ));
     }
+}
+
+/// True if the file system itself takes no writes. Jobs see the cluster's folder through a read-only mount, which says nothing.
+fn is_read_only(path: &Path) -> bool {
+    let Ok(found) = std::fs::metadata(path) else { return false };
+    let device = format!("{}:{}", nix::sys::stat::major(found.dev()), nix::sys::stat::minor(found.dev()));
+    let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let mut own = mounts.lines().filter(|line| line.split(' ').nth(2) == Some(&device));
+    // ext4 has the second word since Linux 6.15.
+    own.any(|line| {
+        line.rsplit(' ').next().unwrap_or_default().split(',').any(|word| matches!(word, "ro" | "emergency_ro"))
+    })
 }
 
 fn unreadable(error: impl std::fmt::Display) -> CallError {

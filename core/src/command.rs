@@ -20,11 +20,11 @@ use crate::{
     step::NewStep,
 };
 
-/// The version that this build writes into entries. Readers take any version up to their own.
+/// The version that this build writes into entries once all members read it ([`Command::lower_to`]). Readers take any version up to their own.
 /// [`crate::version`] says what changed with each.
 ///
 /// Whatever an older build could not decode, or would apply otherwise, needs a new version: that is how the older build knows to stop.
-pub const ENTRY_VERSION: u16 = crate::version::SHRINKING;
+pub const ENTRY_VERSION: u16 = crate::version::CONTROLLERS;
 
 /// One entry of the replicated log: a batch of commands with the leader's time.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -629,5 +629,19 @@ pub enum Command {
         /// The last number.
         #[n(1)]
         through: u32,
+    },
+    /// A controller has or had this number. Refused unless it is above all that were used before.
+    #[n(45)]
+    UseControllerNumber {
+        /// The number.
+        #[n(0)]
+        number: u64,
+    },
+    /// The state came out of a backup: jobs that it does not know have had the next numbers.
+    #[n(46)]
+    SkipJobNumbers {
+        /// How many at most.
+        #[n(0)]
+        count: u32,
     },
 }

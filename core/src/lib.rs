@@ -46,6 +46,7 @@ pub mod job;
 pub mod job_ref;
 pub mod layout;
 pub mod long;
+mod lower;
 pub mod machine;
 pub mod mail;
 pub mod mirror;

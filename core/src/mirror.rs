@@ -117,6 +117,12 @@ pub struct Meta {
     /// How many jobs there ever were.
     #[cbor(n(5), default)]
     pub jobs: JobCounts,
+    /// The latest version of an entry, from [`crate::version::CONTROLLERS`] on.
+    #[n(6)]
+    pub version: Option<u16>,
+    /// The highest number that a controller is known to have had.
+    #[n(7)]
+    pub last_controller: Option<u64>,
 }
 
 /// A remembered request id.

@@ -341,6 +341,10 @@ pub enum Refusal {
     #[n(104)]
     #[error("a running job can give up nodes, but cannot get more")]
     Grow,
+    /// A controller of an earlier version could not apply it.
+    #[n(105)]
+    #[error("this needs the new version on all controllers: `gpun controller list` shows which one is not upgraded")]
+    Upgrading,
     /// Only operators may ask for a negative nice value.
     #[n(100)]
     #[error("only operators may ask for a negative nice value")]

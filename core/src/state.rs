@@ -147,6 +147,16 @@ impl State {
         self.meta.next_job
     }
 
+    /// The version that all controllers read, as far as entries of it were applied.
+    pub fn entry_version(&self) -> u16 {
+        self.meta.version.unwrap_or(crate::version::UNSAID)
+    }
+
+    /// The highest number that a controller is known to have had; 0 if none is.
+    pub fn last_controller(&self) -> u64 {
+        self.meta.last_controller.unwrap_or(0)
+    }
+
     /// How many jobs there ever were.
     pub fn job_counts(&self) -> &JobCounts {
         &self.meta.jobs

@@ -41,3 +41,21 @@ pub const GPUS: u16 = 15;
 /// A step holds the generic resources that it inherits, gets the nodes that it names, and counts as cancelled when a signal ends it.
 /// A running job can give up nodes. There are defaults for GPU jobs, exit codes that requeue, and partitions without nodes.
 pub const SHRINKING: u16 = 16;
+
+/// The state knows the version of its entries, and which numbers controllers have had. A controller can be invited, and job
+/// numbers can be skipped.
+pub const CONTROLLERS: u16 = 17;
+
+/// What a controller or a node reads that does not say so. Those of [`CONTROLLERS`] and later do.
+pub const UNSAID: u16 = HET_CONTAINERS;
+
+/// The version that a peer reads, from what it says on the wire.
+pub fn said(number: u32) -> u16 {
+    u16::try_from(number).unwrap_or(u16::MAX).max(UNSAID)
+}
+
+/// The version that a leader writes: the latest that all `members` read, its own among them. It never goes back behind what was
+/// `written`, so one member that is away, and has said nothing, changes nothing.
+pub fn common(written: u16, members: impl IntoIterator<Item = u16>) -> u16 {
+    members.into_iter().min().unwrap_or(UNSAID).max(written)
+}

@@ -37,10 +37,11 @@ use gpun_core::{
     settings::{Enforce, GpuDefaults, License, Settings},
     spec::{ArrayRequest, GresRequest, JobSpec, LicenseRequest, MemoryRequest, OpenMode, WarnSignal},
     step::{NewStep, StepSpec},
+    version::UNSAID,
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 19] = [
+const FILES: [&str; 20] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -60,6 +61,7 @@ const FILES: [&str; 19] = [
     "entries_v17",
     "entries_v18",
     "entries_v19",
+    "entries_v20",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -558,6 +560,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, vec![Command::Join { secret: Digest([7; 32]), name: "lab-1".into(), key: Digest([8; 32]) }]),
         entry(5002, vec![act(Act::Admit { name: "n1".into(), role: Role::Submit, key: Digest([9; 32]) })]),
         entry(5002, vec![act(Act::Dismiss { name: "lab-1".into() })]),
+        entry(5002, vec![Command::UseControllerNumber { number: 4 }, Command::SkipJobNumbers { count: 1000 }]),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }
@@ -806,7 +809,7 @@ fn this_build_writes_the_newest_golden_file() {
 
 #[test]
 fn every_command_is_in_it() {
-    let mut seen = [false; 14];
+    let mut seen = [false; 16];
     for command in entries().iter().flat_map(|entry| &entry.commands) {
         // A new command does not compile here: add it to `entries` too.
         let at = match command {
@@ -824,8 +827,41 @@ fn every_command_is_in_it() {
             Command::TakeLetters { .. } => 11,
             Command::TurnBack { .. } => 12,
             Command::Join { .. } => 13,
+            Command::UseControllerNumber { .. } => 14,
+            Command::SkipJobNumbers { .. } => 15,
         };
         seen[at] = true;
     }
-    assert_eq!(seen, [true; 14]);
+    assert_eq!(seen, [true; 16]);
+}
+
+/// The variants that a command uses, and the fields that it sets.
+fn used_by(command: &Command) -> Vec<String> {
+    let text = format!("{command:#?}");
+    let set = text
+        .lines()
+        .map(str::trim)
+        .filter(|line| ![": None,", ": false,", ": [],"].iter().any(|end| line.ends_with(end)));
+    let words = set.flat_map(|line| line.split('"').next().unwrap_or_default().split([' ', '(', ',']));
+    words.filter(|word| word.starts_with(char::is_alphabetic)).map(str::to_owned).collect()
+}
+
+#[test]
+fn a_command_for_an_earlier_member_holds_nothing_later() {
+    let files = FILES.iter().flat_map(|name| unpack(&fs::read(golden(&format!("{name}.bin"))).expect("a file")));
+    let earlier: Vec<Command> =
+        files.filter(|entry| entry.version <= UNSAID).flat_map(|entry| entry.commands).collect();
+    for command in &earlier {
+        let mut lowered = command.clone();
+        assert_eq!((lowered.lower_to(UNSAID), &lowered), (Ok(()), command));
+    }
+    let mut known: std::collections::BTreeSet<String> = earlier.iter().flat_map(used_by).collect();
+    // That version has it, and its files do not.
+    known.insert("RestoreFailed".to_owned());
+    for mut command in entries().into_iter().flat_map(|entry| entry.commands) {
+        if command.lower_to(UNSAID).is_ok() {
+            let later: Vec<_> = used_by(&command).into_iter().filter(|word| !known.contains(word)).collect();
+            assert!(later.is_empty(), "{later:?} in {command:?}");
+        }
+    }
 }

@@ -121,3 +121,31 @@ fn a_node_on_which_the_user_is_somebody_else_gets_no_more_jobs_of_that_user() {
         world.place(alices, &["n1"]);
     }
 }
+
+#[test]
+fn an_invitation_for_a_controller_counts_once_and_leaves_no_machine_behind() {
+    let mut world = World::new();
+    world.act(&ROOT, Act::Invite { secret: Digest([1; 32]), role: Role::Controller, valid_s: 60 }).unwrap();
+    assert_eq!(world.apply(join(1, "head2", 5)), Outcome::Joined { role: Role::Controller });
+    assert_eq!(world.apply(join(1, "head2", 5)), Outcome::Refused(Refusal::Invitation));
+}
+
+#[test]
+fn a_controllers_number_is_used_once() {
+    let mut world = World::new();
+    for (number, is_free) in [(2, true), (2, false), (5, true), (4, false), (6, true)] {
+        let outcome = world.apply(Command::UseControllerNumber { number });
+        assert_eq!(!matches!(outcome, Outcome::Refused(_)), is_free, "{number}");
+    }
+}
+
+#[test]
+fn the_leader_writes_what_all_read_and_never_less_than_before() {
+    use gpun_core::version::{common, said};
+    // What was written, what the members say, and what is written now.
+    let rows: [(u16, &[u32], u16); 5] =
+        [(12, &[17, 17, 0], 12), (12, &[17, 17, 17], 17), (17, &[17, 0, 0], 17), (17, &[18, 17], 17), (12, &[17], 17)];
+    for (written, members, now) in rows {
+        assert_eq!(common(written, members.iter().copied().map(said)), now, "{written}, {members:?}");
+    }
+}

@@ -9,6 +9,17 @@ use std::{
 
 use crate::{Cluster, User};
 
+/// Builds the library `src/NAME.c` into a folder, unless it is there.
+pub(crate) fn preload(folder: &Path, name: &str) -> PathBuf {
+    let library = folder.join(format!("{name}.so"));
+    if !library.exists() {
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("src/{name}.c"));
+        let built = Command::new("cc").args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(source).status();
+        assert!(built.expect("cc").success());
+    }
+    library
+}
+
 /// A clock for some daemons of a cluster.
 pub struct Clock {
     moved: PathBuf,
@@ -18,13 +29,7 @@ pub struct Clock {
 impl Clock {
     /// A right one, called `name`.
     pub fn new(cluster: &Cluster, name: &str) -> Self {
-        let library = cluster.dir().join("clock.so");
-        if !library.exists() {
-            let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/clock.c");
-            let built = Command::new("cc").args(["-shared", "-fPIC", "-O1", "-o"]).arg(&library).arg(source).status();
-            assert!(built.expect("cc").success());
-        }
-        let clock = Self { moved: cluster.dir().join(name), library };
+        let clock = Self { moved: cluster.dir().join(name), library: preload(cluster.dir(), "clock") };
         fs::write(&clock.moved, [0; 8]).expect("a file");
         clock
     }

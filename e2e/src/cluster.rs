@@ -65,7 +65,12 @@ impl Cluster {
         Self::up_limited(Path::new("/var/tmp"), &[], (toml, Some(machine)), None)
     }
 
-    fn up_limited(parent: &Path, args: &[&str], (toml, machine): (&str, Option<&str>), files: Option<u64>) -> Self {
+    /// The folders of a cluster, in which nothing was written or started.
+    pub fn empty() -> Self {
+        Self::folders(Path::new("/var/tmp"))
+    }
+
+    fn folders(parent: &Path) -> Self {
         let temp = tempfile::Builder::new().prefix("gpe").tempdir_in(parent).expect("a temporary folder");
         let dir = temp.path().join("c");
         let work = temp.path().join("w");
@@ -74,11 +79,18 @@ impl Cluster {
         for path in [temp.path(), &dir, &work] {
             open_up(path);
         }
-        fs::write(dir.join("gpunion.toml"), toml).expect("the folder takes a file");
-        machine.iter().for_each(|toml| fs::write(dir.join("gpund.toml"), toml).expect("the folder takes a file"));
         // Guests can't enter every target folder (such as one below root's home), so their commands are a copy.
         fs::copy(program("gpun"), temp.path().join("gpun")).expect("the program can be copied");
-        let cluster = Self { dir, work, args: args.iter().map(|arg| (*arg).to_owned()).collect(), files, _temp: temp };
+        Self { dir, work, args: Vec::new(), files: None, _temp: temp }
+    }
+
+    fn up_limited(parent: &Path, args: &[&str], (toml, machine): (&str, Option<&str>), files: Option<u64>) -> Self {
+        let mut cluster = Self::folders(parent);
+        (cluster.args, cluster.files) = (args.iter().map(|arg| (*arg).to_owned()).collect(), files);
+        fs::write(cluster.dir.join("gpunion.toml"), toml).expect("the folder takes a file");
+        machine
+            .iter()
+            .for_each(|toml| fs::write(cluster.dir.join("gpund.toml"), toml).expect("the folder takes a file"));
         if parent != Path::new("/var/tmp") {
             let folder = fs::File::open(parent).expect("a folder");
             nix::unistd::syncfs(&folder).expect("the disk takes it");
@@ -321,7 +333,7 @@ impl Drop for Cluster {
     }
 }
 
-fn run(mut command: Command, stdin: Option<&[u8]>) -> Ran {
+pub(crate) fn run(mut command: Command, stdin: Option<&[u8]>) -> Ran {
     command.stdin(if stdin.is_some() { Stdio::piped() } else { Stdio::null() });
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap_or_else(|error| panic!("{command:?} does not start: {error}"));

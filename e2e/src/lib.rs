@@ -7,11 +7,13 @@
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail.
 
 mod bucket;
+mod campus;
 mod clock;
 mod cluster;
 mod controller;
 mod disk;
 pub mod gpus;
+mod history;
 mod image;
 mod leftovers;
 pub mod linear;
@@ -26,10 +28,12 @@ use std::{
 };
 
 pub use bucket::Bucket;
+pub use campus::{Campus, Site};
 pub use clock::Clock;
 pub use cluster::{Cluster, Ran, User, processes};
 pub use controller::{Controller, submit};
 pub use disk::Disk;
+pub use history::History;
 pub use image::small_image;
 pub use leftovers::Leftovers;
 pub use machines::{CONTROLLER, Machine, Network};

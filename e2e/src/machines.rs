@@ -24,7 +24,7 @@ pub struct Machine {
     cable: String,
 }
 
-fn run(program: &str, args: &str) {
+pub(crate) fn run(program: &str, args: &str) {
     let ran = Command::new(program).args(args.split(' ')).output().unwrap_or_else(|error| panic!("{program}: {error}"));
     assert!(ran.status.success(), "{program} {args}: {}", String::from_utf8_lossy(&ran.stderr));
 }
@@ -122,6 +122,11 @@ impl Machine {
         });
         // On another machine nobody would find its socket. Not earlier: a daemon that is still setting it up would fail.
         fs::remove_file(cluster.dir().join(format!("run/step-{node}.sock"))).expect("the daemon's socket");
+    }
+
+    /// Its address.
+    pub fn address(&self) -> String {
+        format!("10.77.{}.2", self.cable.trim_start_matches("cable"))
     }
 
     /// Pulls its cable out.

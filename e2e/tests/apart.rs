@@ -103,21 +103,7 @@ fn a_cable_is_pulled_out_in_the_middle_of_a_step() {
 #[test]
 fn a_job_never_runs_twice_at_a_time() {
     let (cluster, [first, _]) = machines();
-    let beat = "while :; do echo ${SLURM_RESTART_COUNT:-0} >> beats; sleep 0.02; done";
-    let job = cluster.sbatch(ALICE, &["--mem=100", "-o", "/dev/null", "--wrap", beat]);
-    cluster.wait_state(job, "RUNNING");
-    assert_eq!(cluster.field(job, "%N").as_deref(), Some("n1"));
-    let beats = |run: &str| cluster.read_if("beats").map_or(0, |text| text.lines().filter(|line| *line == run).count());
-    cluster.wait("it runs", || (beats("0") > 20).then_some(()));
-    first.cut();
-    cluster.wait("it runs elsewhere", || (beats("1") > 20).then_some(()));
-    first.mend();
-    let is_up = || cluster.run(ALICE, "sinfo", &["-h", "-n", "n1", "-o", "%t"]).out.starts_with("idle");
-    cluster.wait("the node is back", || is_up().then_some(()));
-    let seen = beats("1");
-    cluster.wait("it still runs", || (beats("1") > seen + 50).then_some(()));
-    let text = cluster.read("beats");
-    assert_safe!(text.lines().is_sorted(), "the first run went on: {text}");
+    assert_one_run_at_a_time(&cluster, || first.cut(), || first.mend());
 
     // An owner whose machine is cut off gets it back all the same.
     let job = cluster.sbatch(ALICE, &["--mem=100", "-w", "n1", "-o", "/dev/null", "--wrap", "touch there; sleep 1000"]);
@@ -131,6 +117,66 @@ fn a_job_never_runs_twice_at_a_time() {
     assert_eq!(cluster.run(ALICE, "scancel", &["-u", "61001"]).code, 0);
     let _ = job;
     cluster.wait_clean();
+}
+
+/// Starts a job on n1, and has it start elsewhere between `cut` and `mend`.
+fn assert_one_run_at_a_time(cluster: &Cluster, cut: impl Fn(), mend: impl Fn()) {
+    let beat = "while :; do echo ${SLURM_RESTART_COUNT:-0} >> beats; sleep 0.02; done";
+    let job = cluster.sbatch(ALICE, &["--mem=100", "-o", "/dev/null", "--wrap", beat]);
+    cluster.wait_state(job, "RUNNING");
+    assert_eq!(cluster.field(job, "%N").as_deref(), Some("n1"));
+    let beats = |run: &str| cluster.read_if("beats").map_or(0, |text| text.lines().filter(|line| *line == run).count());
+    cluster.wait("it runs", || (beats("0") > 20).then_some(()));
+    cut();
+    cluster.wait("it runs elsewhere", || (beats("1") > 20).then_some(()));
+    mend();
+    let is_up = || cluster.run(ALICE, "sinfo", &["-h", "-n", "n1", "-o", "%t"]).out.starts_with("idle");
+    cluster.wait("the node is back", || is_up().then_some(()));
+    let seen = beats("1");
+    cluster.wait("it still runs", || (beats("1") > seen + 50).then_some(()));
+    let text = cluster.read("beats");
+    assert_safe!(text.lines().is_sorted(), "the first run went on: {text}");
+}
+
+/// A firewall's refusal looks like that of a machine on which no controller runs.
+#[test]
+fn a_job_does_not_run_twice_behind_a_firewall_that_rejects() {
+    let (cluster, [first, _]) = machines();
+    let rule = |way: &str| first.run(&format!("iptables {way} OUTPUT -p tcp -j REJECT --reject-with tcp-reset"));
+    assert_one_run_at_a_time(&cluster, || rule("-A"), || rule("-D"));
+}
+
+#[test]
+fn a_job_does_not_run_twice_while_its_nodes_daemon_is_dead() {
+    let (cluster, _machines) = machines();
+    assert_one_run_at_a_time(&cluster, || cluster.kill("run/gpund-n1.pid"), || cluster.start());
+}
+
+/// The supervisor pauses a job where a controller may run, and only there. The daemon resumes it.
+#[test]
+fn a_job_outlives_its_lease_while_the_daemons_are_down() {
+    let cluster = Cluster::up(&["--nodes", "1", "--cpus", "1", "--mem", "1000"], TOML);
+    let count = COUNT.replace("0.02", "0.1");
+    let job = cluster.sbatch(ALICE, &["--no-requeue", "-o", "count", "--wrap", &count]);
+    cluster.wait_more_lines("count", 1);
+    assert_eq!(cluster.run(User::Root, "gpun", &["down", "--keep-jobs"]).code, 0);
+    cluster.wait_more_lines("count", 100);
+
+    let address = fs::read_to_string(cluster.dir().join("link.addr")).unwrap();
+    let may_be_a_controller = std::net::TcpListener::bind(address.trim()).unwrap();
+    let is_frozen = |group: &String| {
+        let says = |file: &str, word: &str| {
+            fs::read_to_string(format!("{group}/{file}")).is_ok_and(|text| text.contains(word))
+        };
+        says("freezer.state", "FROZEN") || says("cgroup.events", "frozen 1")
+    };
+    gpun_e2e::wait_until("it is paused", || cluster.leftovers().cgroups.iter().any(is_frozen).then_some(()));
+    drop(may_be_a_controller);
+    cluster.start();
+    cluster.wait_more_lines("count", 5);
+    cluster.touch("stop");
+    assert_eq!(cluster.wait_over(job), "COMPLETED");
+    assert_counted(&cluster.read("count"));
 }
 
 /// Labs rarely share a file server: the next machine gets the checkpoint from the one that saved it.

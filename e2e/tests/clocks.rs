@@ -1,8 +1,8 @@
-//! The controller's clock jumps, by an hour or into another decade.
+//! A daemon's clock jumps, by an hour or into another decade.
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use std::time::Instant;
+use std::time::{Duration, Instant, SystemTime};
 
 use gpun_e2e::{Clock, Cluster, User};
 
@@ -55,4 +55,26 @@ fn run_times_are_right_whatever_the_clocks_say() {
     clock.set(-HOUR_S);
     assert_eq!(cluster.wait_over(job), "TIMEOUT");
     cluster.wait_clean();
+}
+
+#[test]
+fn a_node_whose_clock_is_months_ahead_leaves_the_vault_alone() {
+    let cluster = Cluster::up(&["--nodes", "1", "--cpus", "1", "--mem", "1000"], "");
+    let vault = cluster.dir().join("vault");
+    cluster.wait("the vault was swept", || vault.join("swept").exists().then_some(()));
+    cluster.kill("run/gpund-n1.pid");
+    std::fs::remove_dir_all(vault.join("swept")).unwrap();
+    let [list, chunk] = [("lists", 0), ("chunks", 2 * 24 * HOUR_S as u64)].map(|(kind, age_s)| {
+        let path = vault.join(format!("{kind}/aa/{}", "a".repeat(64)));
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        // A list that names no chunk.
+        std::fs::write(&path, [0; 4]).unwrap();
+        std::fs::File::open(&path).unwrap().set_modified(SystemTime::now() - Duration::from_secs(age_s)).unwrap();
+        path
+    });
+    let clock = Clock::new(&cluster, "clock");
+    clock.set(100 * 24 * HOUR_S);
+    clock.start(&cluster);
+    cluster.wait("the old chunk goes", || (!chunk.exists()).then_some(()));
+    assert!(list.exists());
 }

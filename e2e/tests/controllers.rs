@@ -3,20 +3,13 @@
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{
-        Mutex,
-        atomic::{AtomicBool, Ordering},
-    },
+    collections::BTreeSet,
+    sync::atomic::{AtomicBool, Ordering},
     thread,
     time::{Duration, Instant},
 };
 
-use gpun_e2e::{
-    Cluster, Stop, User, assert_safe, assert_safe_eq,
-    linear::{Call, Seen, What, is_linear},
-    rounds,
-};
+use gpun_e2e::{Cluster, History, Stop, User, assert_safe, assert_safe_eq, rounds};
 
 const ALICE: User = User::Guest(61001);
 
@@ -130,7 +123,8 @@ fn controllers_come_and_go_while_the_cluster_works() {
     change(&["restore", &backup]);
     cluster.start();
     assert_eq!(cluster.state(first), "PENDING");
-    assert_eq!(cluster.sbatch(ALICE, &["-H", "-o", "/dev/null", "--wrap", "true"]), last, "the backup was older");
+    assert_eq!(cluster.field(last, "%T"), None, "the backup was older");
+    assert_safe!(cluster.sbatch(ALICE, &["-H", "-o", "/dev/null", "--wrap", "true"]) > last, "a number is used again");
     change(&["add"]);
 }
 
@@ -138,42 +132,19 @@ fn controllers_come_and_go_while_the_cluster_works() {
 #[test]
 fn soak_answers_are_those_of_one_controller() {
     let cluster = Cluster::up(&["--controllers", "3", "--nodes", "1", "--cpus", "1", "--mem", "500"], "");
-    let (begun, stop) = (Instant::now(), AtomicBool::new(false));
-    let now = || begun.elapsed().as_micros() as u64;
-    let calls: Mutex<BTreeMap<u32, Vec<Call>>> = Mutex::default();
-    let note =
-        |job: u32, what, begun, ended| calls.lock().unwrap().entry(job).or_default().push(Call { what, begun, ended });
-    let reads: Mutex<Vec<(u64, u64, BTreeMap<u32, Seen>)>> = Mutex::default();
+    let (history, stop) = (History::default(), AtomicBool::new(false));
     thread::scope(|scope| {
         let running = Stop(&stop);
         for _ in 0..2 {
             scope.spawn(|| {
                 while !stop.load(Ordering::Relaxed) {
-                    let at = now();
-                    let job = cluster.sbatch(ALICE, &["-H", "-o", "/dev/null", "--wrap", "true"]);
-                    note(job, What::Submit, at, Some(now()));
-                    if job.is_multiple_of(2) {
-                        let at = now();
-                        let ran = cluster.run(ALICE, "scancel", &[&job.to_string()]);
-                        // It says so where it can't know.
-                        note(job, What::Cancel, at, (ran.code == 0).then(now));
-                    }
+                    history.submit(&cluster).unwrap_or_else(|said| panic!("{said}\n{}", cluster.logs()));
                 }
             });
         }
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
-                let at = now();
-                let ran = cluster.run(ALICE, "squeue", &["-h", "-t", "all", "-o", "%i %T"]);
-                let ended = now();
-                let seen = ran.out.lines().filter_map(|line| {
-                    let (job, state) = line.split_once(' ')?;
-                    let seen = if state == "CANCELLED" { Seen::Cancelled } else { Seen::Held };
-                    Some((job.parse().ok()?, seen))
-                });
-                if ran.code == 0 {
-                    reads.lock().unwrap().push((at, ended, seen.collect()));
-                }
+                history.list(&cluster);
                 thread::sleep(Duration::from_millis(150));
             }
         });
@@ -191,22 +162,11 @@ fn soak_answers_are_those_of_one_controller() {
             }
         }
         cluster.wait("ten jobs and ten listings", || {
-            (calls.lock().unwrap().len() >= 10 && reads.lock().unwrap().len() >= 10).then_some(())
+            (history.jobs().len() >= 10 && history.listings() >= 10).then_some(())
         });
         drop(running);
     });
-    let (calls, reads) = (calls.into_inner().unwrap(), reads.into_inner().unwrap());
-    for (job, mut calls) in calls {
-        // Those long before it was made and long after say no more than the nearest.
-        let (from, to) = (calls[0].begun, calls.iter().filter_map(|call| call.ended).max().unwrap_or(u64::MAX));
-        let near = reads.iter().filter(|(begun, ended, _)| *ended + 1_000_000 > from && *begun < to + 5_000_000);
-        let read = |(begun, ended, seen): &(u64, u64, BTreeMap<u32, Seen>)| {
-            let seen = seen.get(&job).copied().unwrap_or(Seen::Nothing);
-            Call { what: What::Read(seen), begun: *begun, ended: Some(*ended) }
-        };
-        calls.extend(near.take(100).map(read));
-        assert_safe!(is_linear(&calls), "job {job}: {calls:#?}");
-    }
+    history.assert_linear();
 }
 
 #[test]
@@ -221,20 +181,40 @@ fn an_emptied_controller_does_not_start_and_says_how_to_replace_it() {
     for emptied in ["controllers/2/state", "controllers/2/*"] {
         let (is_up, said) = gpun(&format!("gpun down; rm -r $GPUN_DIR/{emptied}; gpun up"));
         assert_safe!(!cluster.dir().join("controllers/2/state/db").exists(), "it has started");
-        assert!(is_up && said.contains("has lost its state") && said.contains("`gpun controller remove 2`"), "{said}");
+        assert!(is_up && said.contains("has lost its state") && said.contains("`gpun controller replace 2`"), "{said}");
     }
-    let (done, said) = gpun("gpun controller remove 2 && gpun controller add");
+    let (done, said) = gpun("gpun controller replace 2");
     assert!(done, "{said}");
 
     let (is_up, said) = gpun("gpun down; rm -r $GPUN_DIR/state; gpun up");
     assert_safe!(!is_up && !cluster.dir().join("state/db").exists(), "{said}");
-    assert!(said.contains("controller 1 has lost its state") && said.contains("gpun controller backup"), "{said}");
+    assert!(said.contains("controller 1 has lost its state") && said.contains("`gpun controller replace 1`"), "{said}");
     cluster.wait("the others answer", || {
         gpun("GPUN_DIR=$GPUN_DIR/controllers/3 gpun controller backup all.tar").0.then_some(())
     });
-    let (done, said) = gpun(
-        "gpun down --keep-jobs && mkdir old && mv $GPUN_DIR/{state,controllers} old && gpun controller restore all.tar && gpun up --controllers 3",
-    );
+    let (done, said) = gpun("gpun controller replace 1");
     assert!(done, "{said}");
     assert_safe_eq!(cluster.state(job), "PENDING");
+
+    // No number comes back, not even the highest. The first one's place is taken again.
+    let (done, said) = gpun("gpun controller remove 5 && squeue && gpun controller add && gpun down && gpun up");
+    assert!(done, "{said}");
+    let list = cluster.run(ALICE, "gpun", &["controller", "list"]).out;
+    let numbers: Vec<_> = list.lines().skip(1).filter_map(|line| line.split_whitespace().next()).collect();
+    assert_safe_eq!(numbers, ["3", "4", "6"]);
+    assert!(cluster.dir().join("ctl.sock").exists());
+}
+
+#[test]
+fn further_controllers_take_the_ports_that_follow_the_first() {
+    let toml = "[controller]\nlink_address = \"127.0.0.1:6817\"\n";
+    let cluster = Cluster::up(&["--controllers", "3", "--nodes", "1", "--cpus", "1", "--mem", "1000"], toml);
+    assert_eq!(cluster.run(User::Root, "gpun", &["controller", "replace", "2"]).code, 0);
+    // Killed, and not waited for.
+    signal("-KILL", &cluster.pid("controllers/4/ctl.pid").to_string());
+    cluster.start();
+    let list = cluster.run(ALICE, "gpun", &["controller", "list"]).out;
+    let ports: Vec<_> = list.split_whitespace().filter_map(|word| word.strip_prefix("127.0.0.1:")).collect();
+    assert_eq!(ports, ["6817", "6819", "6818"]);
+    assert!(list.contains(&format!(" {} ", cluster.pid("controllers/4/ctl.pid"))), "it runs again: {list}");
 }

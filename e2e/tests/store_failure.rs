@@ -2,10 +2,10 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use std::{fs, process::Command, time::Duration};
+use std::{fs, path::Path, process::Command, time::Duration};
 
 use gpun_core::{RequestId, spec::JobSpec};
-use gpun_e2e::{Controller, Disk, assert_safe, program, submit, wait_until};
+use gpun_e2e::{Controller, Disk, assert_safe, program, rounds, submit, wait_until};
 
 #[test]
 fn a_controller_with_a_broken_store_ends_and_says_why() {
@@ -48,6 +48,9 @@ fn a_controller_whose_disk_turned_read_only_ends_and_says_why() {
     let log = controller.log();
     assert_eq!(status.code(), Some(1), "{log}");
     assert!(log.lines().last().unwrap_or_default().contains("the store failed"), "{log}");
+    let ran = Command::new(program("gpun")).args(["sbatch", "--wrap", "true"]).env("GPUN_DIR", dir.path()).output();
+    let said = String::from_utf8(ran.unwrap().stderr).unwrap();
+    assert!(said.contains("Unable to contact") && said.contains("is read-only"), "{said}");
     // The disk is mended, and nothing is lost.
     disk.mend();
     controller.restart();
@@ -104,4 +107,49 @@ fn a_damaged_state_is_named_and_comes_back_from_a_backup_or_is_cut() {
     assert_eq!(controller.jobs().len(), 10);
     submit_ten(&controller, 21);
     assert_eq!(controller.jobs().len(), 20);
+}
+
+/// Wherever the bit is, and whenever it is read.
+#[test]
+fn soak_a_flipped_bit_in_a_table_is_named_with_what_to_do() {
+    let dir = tempfile::tempdir_in("/var/tmp").unwrap();
+    let mut controller = Controller::start(dir.path(), "[cluster]\nname = \"hurt\"\n");
+    let spec = JobSpec { name: "kept".to_owned(), work_dir: "/tmp".to_owned(), hold: true, ..JobSpec::default() };
+    for number in 0..100 {
+        submit(&mut controller.connect().unwrap(), RequestId([number; 16]), &spec).unwrap().unwrap();
+    }
+    controller.kill();
+    // A start writes tables.
+    controller.restart();
+    controller.kill();
+    let (db, sound) = (dir.path().join("state/db"), dir.path().join("sound"));
+    let copy = |from: &Path, to: &Path| {
+        let _ = fs::remove_dir_all(to);
+        assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+    };
+    copy(&db, &sound);
+    let tables = fs::read_dir(&db).unwrap().map(|entry| entry.unwrap().path());
+    let tables: Vec<_> = tables.filter(|path| path.extension().is_some_and(|end| end == "sst")).collect();
+    let (places, mut named) = (rounds(3, 40), 0);
+    for (table, place) in tables.iter().flat_map(|table| (0..places).map(move |place| (table, place))) {
+        copy(&sound, &db);
+        let mut bytes = fs::read(table).unwrap();
+        let at = bytes.len() * (2 * place + 1) / (2 * places);
+        bytes[at] ^= 4;
+        fs::write(table, bytes).unwrap();
+        controller.spawn();
+        let serves = wait_until("the controller serves or ends", || {
+            let answers = controller.connect().and_then(|mut quick| quick.show_cluster(&Default::default())).is_ok();
+            (answers || controller.ended().is_some()).then_some(answers)
+        });
+        if serves {
+            assert_safe!(controller.jobs().len() == 100, "byte {at} of {table:?}");
+        } else {
+            let told = controller.log().lines().last().unwrap().to_owned();
+            assert!(told.contains("gpun controller restore"), "byte {at} of {table:?}: {told}");
+            named += 1;
+        }
+        controller.kill();
+    }
+    assert!(named > 0);
 }

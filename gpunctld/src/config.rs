@@ -17,6 +17,9 @@ use crate::leader::mail::{MailFile, Mailer};
 /// The file's name below the cluster's folder.
 pub const FILE: &str = "gpunion.toml";
 
+/// Beside it: the digest of [`Config::shared`] when the cluster last had it from this machine.
+const RECORDED_FILE: &str = "gpunion.toml.recorded";
+
 /// The configuration, as written. Unknown names are refused, with their line.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -203,6 +206,8 @@ pub struct Config {
     pub beat: Duration,
     /// How mail is sent; none: it is not.
     pub mailer: Option<Mailer>,
+    /// The file without what concerns this machine alone, and without comments.
+    pub shared: String,
 }
 
 impl Config {
@@ -218,6 +223,22 @@ impl Config {
             Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
         };
         Self::parse(&text).with_context(|| format!("{} is invalid", path.display()))
+    }
+
+    /// True if the file was changed on this machine since the cluster last had it from here. If not, another machine's may be newer.
+    pub fn is_news(&self, dir: &Path) -> bool {
+        let recorded = std::fs::read_to_string(dir.join(RECORDED_FILE)).unwrap_or_default();
+        recorded != blake3::hash(self.shared.as_bytes()).to_string()
+    }
+
+    /// Notes that the cluster has it.
+    pub fn note_recorded(&self, dir: &Path) {
+        let digest = blake3::hash(self.shared.as_bytes()).to_string();
+        if self.is_news(dir)
+            && let Err(error) = gpun_proto::file::replace(&dir.join(RECORDED_FILE), digest.as_bytes(), 0o600)
+        {
+            tracing::warn!(%error, "cannot write {RECORDED_FILE}");
+        }
     }
 
     /// Reads the text of a configuration.
@@ -261,7 +282,10 @@ impl Config {
             Some(address) => *address.get_ref(),
             None => SocketAddr::from(([127, 0, 0, 1], 0)),
         };
+        let mut shared: toml::Table = text.parse()?;
+        shared.retain(|key, _| key != "controller" && key != "node");
         Ok(Self {
+            shared: shared.to_string(),
             settings,
             partitions,
             link_address,

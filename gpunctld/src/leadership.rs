@@ -2,17 +2,17 @@
 //! begins with nothing but the state, so a new leader and a restarted one are the same.
 
 use std::{
+    path::Path,
     sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 
 use anyhow::Context;
-use gpun_core::{Command, Outcome};
+use gpun_core::{Command, Outcome, Refusal, settings::Settings};
 use gpun_proto::{
-    MESSAGE_MAX_BYTES,
+    MESSAGE_MAX_BYTES, folders,
     meter::Metered,
-    pb::{controller_server::ControllerServer, node_link_server::NodeLinkServer},
-    trust::Authority,
+    pb::{controller_server::ControllerServer, members_server::MembersServer, node_link_server::NodeLinkServer},
 };
 use gpun_raft_store::{Member, ProposeError, Role, Store};
 use tokio::{
@@ -25,6 +25,7 @@ use tonic::transport::Server;
 use crate::{
     api::{grpc::Grpc, hold::Holds, metrics, read::listing::Listings, service::Service},
     config::Config,
+    keys::Keys,
     leader::{
         event::Event,
         mail::Mailer,
@@ -41,6 +42,10 @@ use crate::{
 const STOP_WAIT: Duration = Duration::from_secs(5);
 /// How long the log may refuse the configuration.
 const CONFIGURE_WAIT: Duration = Duration::from_secs(30);
+/// How long the other members may take to say their versions.
+const VERSIONS_WAIT: Duration = Duration::from_secs(2);
+/// Between two tries.
+const PAUSE: Duration = Duration::from_millis(20);
 /// Calls of one client at a time. `scancel` and `scontrol` have up to a hundred under way.
 const CLIENT_CALLS_MAX: u32 = 128;
 /// Calls of one node at a time: it has one.
@@ -55,7 +60,7 @@ pub struct Leadership {
     /// `gpunion.toml`.
     pub config: Config,
     /// The cluster's own key.
-    pub authority: Arc<Authority>,
+    pub keys: Arc<Keys>,
     /// This controller, as the others know it.
     pub member: Member,
     /// This controller, as it is shown.
@@ -80,7 +85,7 @@ impl Leadership {
             let Some(mut tasks) = self.start(&mut role).await? else { continue };
             tokio::select! {
                 _ = role.wait_for(|role| !role.is_leader) => {
-                    tracing::warn!("another controller leads from now on");
+                    tracing::warn!("this controller leads no more");
                     self.services.send_replace(None);
                     // Its calls may take some time to end, and the next term may come sooner.
                     tokio::spawn(tasks.end());
@@ -99,10 +104,10 @@ impl Leadership {
 
     /// Starts all that a leader does; `None` if another leads already.
     async fn start(&self, role: &mut watch::Receiver<Role>) -> anyhow::Result<Option<LeaderTasks>> {
-        let Self { store, config, authority, about, .. } = self;
+        let Self { store, config, keys, about, .. } = self;
         let proposer = Proposer::start(store.clone(), config.log_batch_max);
         tokio::select! {
-            configured = configure(store, &proposer, config) => configured?,
+            configured = configure(store, &proposer, config, Path::new(&about.cluster_dir)) => configured?,
             _ = role.wait_for(|role| !role.is_leader) => return Ok(None),
         }
         let is_known = store.status().members.iter().any(|one| one.member == self.member);
@@ -135,17 +140,19 @@ impl Leadership {
             proposer: proposer.clone(),
             cluster_name: config.settings.cluster_name.clone(),
             beat: config.beat,
+            keys: keys.clone(),
             sessions: Arc::new(AtomicU64::new(0)),
         };
         let admission = Arc::new(Admission {
             store: store.clone(),
             proposer: proposer.clone(),
-            authority: authority.clone(),
+            keys: keys.clone(),
             cluster_name: config.settings.cluster_name.clone(),
+            settings: config.shared.clone(),
         });
         let service = Service {
             store: store.clone(),
-            authority: authority.clone(),
+            keys: keys.clone(),
             proposer,
             volatile: volatile.clone(),
             users: Arc::new(Users::default()),
@@ -154,7 +161,9 @@ impl Leadership {
             holds: Holds::new(events.clone(), stopping.clone()),
             events: events.clone(),
         };
-        let rpc = ControllerServer::new(Grpc(service))
+        let service = Grpc(Arc::new(service));
+        let members = MembersServer::new(service.clone());
+        let rpc = ControllerServer::new(service)
             .max_decoding_message_size(MESSAGE_MAX_BYTES)
             .max_encoding_message_size(MESSAGE_MAX_BYTES);
         let link = NodeLinkServer::new(link)
@@ -163,7 +172,8 @@ impl Leadership {
         let ((users, callers), (nodes, dialling)) = (mpsc::channel(1), mpsc::channel(1));
         let mut servers = JoinSet::new();
         let shutdown = stopped(stopping.clone());
-        let serving = server(CLIENT_CALLS_MAX).add_service(Metered::new(rpc, volatile));
+        let serving = server(CLIENT_CALLS_MAX).add_service(Metered::new(rpc, volatile.clone()));
+        let serving = serving.add_service(Metered::new(members, volatile));
         servers.spawn(serving.serve_with_incoming_shutdown(ReceiverStream::new(callers), shutdown));
         let serving = server(NODE_CALLS_MAX).add_service(link);
         servers.spawn(serving.serve_with_incoming_shutdown(ReceiverStream::new(dialling), stopped(stopping)));
@@ -206,28 +216,45 @@ fn server(calls_max: u32) -> Server {
 }
 
 /// Proposes the configuration where the file changed since it was last proposed.
-async fn configure(store: &Store<App>, proposer: &Proposer, config: &Config) -> anyhow::Result<()> {
-    let deadline = tokio::time::Instant::now() + CONFIGURE_WAIT;
-    let is_same = store.view().view.settings().config_digest == config.settings.config_digest;
-    if is_same && store.view().view.settings().mail == config.settings.mail {
+async fn configure(store: &Store<App>, proposer: &Proposer, config: &Config, dir: &Path) -> anyhow::Result<()> {
+    let begun = tokio::time::Instant::now();
+    let state = store.view().view.clone();
+    let is_older = !folders::peers(dir).is_empty() && !config.is_news(dir);
+    let is_same = is_older || state.settings().config_digest == config.settings.config_digest;
+    // What a command changed stays as long as the file does. Whether mail can be sent depends on the machine.
+    let (settings, partitions) = match is_same {
+        true => (Settings { mail: config.settings.mail, ..state.settings().clone() }, Vec::new()),
+        false => (config.settings.clone(), config.partitions.clone()),
+    };
+    if is_same && settings == *state.settings() {
+        config.note_recorded(dir);
         return Ok(());
     }
-    // What a command changed stays as long as the file does.
-    let partitions = if is_same { Vec::new() } else { config.partitions.clone() };
-    let command = Command::Configure { settings: Box::new(config.settings.clone()), partitions };
+    let command = Command::Configure { settings: Box::new(settings), partitions };
     loop {
         match proposer.propose(command.clone()).await {
+            // The others may not have said their versions yet.
+            Ok(Outcome::Refused(Refusal::Upgrading)) if begun.elapsed() < VERSIONS_WAIT => {
+                tokio::time::sleep(PAUSE).await
+            }
+            Ok(Outcome::Refused(refusal @ Refusal::Upgrading)) => {
+                tracing::warn!(%refusal, "gpunion.toml takes effect with the next leader after the upgrade");
+                return Ok(());
+            }
             Ok(Outcome::Refused(refusal)) => anyhow::bail!("the configuration is refused: {refusal}"),
-            Ok(_) => return Ok(()),
+            Ok(_) => {
+                config.note_recorded(dir);
+                return Ok(());
+            }
             // A controller that can't write still answers questions; the settings follow when the disk has room.
             Err(error @ ProposeError::DiskFull { .. }) => {
                 tracing::warn!(%error, "the configuration is not recorded");
                 return Ok(());
             }
-            Err(error) if tokio::time::Instant::now() > deadline => {
+            Err(error) if begun.elapsed() > CONFIGURE_WAIT => {
                 return Err(error).context("cannot record the configuration");
             }
-            Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
+            Err(_) => tokio::time::sleep(PAUSE).await,
         }
     }
 }

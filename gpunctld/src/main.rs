@@ -6,11 +6,13 @@
 
 mod api;
 mod config;
+mod keys;
 mod leader;
 mod leadership;
 mod log;
 mod network;
 mod serve;
+mod standing;
 mod users;
 
 use std::{path::PathBuf, process::ExitCode};
@@ -32,8 +34,8 @@ struct Args {
     /// The cluster's folder.
     #[arg(long, value_name = "DIR", env = "GPUN_DIR", default_value = "/var/lib/gpunion")]
     dir: PathBuf,
-    /// Which controller of the cluster this is. The first keeps its state in DIR, the others in DIR/controllers/N.
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=gpun_proto::folders::CONTROLLERS_MAX))]
+    /// Which controller of this machine this is. 1 is the first, whatever its number: its state is in DIR, the others' in DIR/controllers/N.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     number: u64,
     /// Goes on with what stands before a damaged place of the log; what was taken after it is lost. Asked for once, by hand.
     #[arg(long)]

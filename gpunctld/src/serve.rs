@@ -2,8 +2,6 @@
 
 use std::{
     fs, io,
-    net::{IpAddr, SocketAddr},
-    ops::RangeInclusive,
     os::unix::fs::{OpenOptionsExt, PermissionsExt},
     path::Path,
     sync::Arc,
@@ -11,17 +9,17 @@ use std::{
 };
 
 use anyhow::Context;
+use gpun_core::Command;
 use gpun_proto::{
     CONTROLLER_SOCKET, file,
-    folders::{CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE, RESTORED_FILE, controller_dir, other_controllers, started_mark},
+    folders::{self, LINK_FILE, RESTORED_FILE, controller_dir, has_several_controllers, is_joining, started_mark},
     host_name,
     step::RELAY_SOCKET,
-    trust::{Authority, Key, Role, Tls, Who},
+    trust::Tls,
 };
 use gpun_raft_store::{Member, OpenError, Store};
-use rand::seq::SliceRandom;
 use tokio::{
-    net::{TcpListener, UnixListener},
+    net::UnixListener,
     signal::unix::{SignalKind, signal},
     sync::watch,
     task::JoinSet,
@@ -29,20 +27,24 @@ use tokio::{
 
 use crate::{
     config::Config,
+    keys::Keys,
     leader::volatile::About,
     leadership::Leadership,
-    log::{app::App, propose::clock_now},
-    network::{listeners::Listeners, peers::Wire},
+    log::{
+        app::App,
+        propose::{Proposer, clock_now},
+    },
+    network::{listeners::Listeners, peers::Wire, ports},
+    standing,
 };
 
 /// The file with the controller's process id, below the cluster's folder.
 const PID_FILE: &str = "ctl.pid";
-/// The file with the address that nodes dial, below the cluster's folder.
-const LINK_FILE: &str = "link.addr";
 /// How often an idle controller looks whether its disk still takes writes.
 const DISK_CHECK: Duration = Duration::from_secs(5);
-/// Ports that only root may listen on, without those of the oldest services.
-const ROOT_PORTS: RangeInclusive<u16> = 600..=1023;
+/// So many jobs may have been submitted after a backup, and one more for each second since, up to a month.
+const JOBS_AFTER_BACKUP: u64 = 100_000;
+const MONTH_S: u64 = 30 * 86_400;
 
 /// Runs a controller of a cluster until SIGTERM or SIGINT. This process may open `files` files.
 ///
@@ -51,7 +53,14 @@ const ROOT_PORTS: RangeInclusive<u16> = 600..=1023;
 pub async fn run(start: &Start<'_>) -> anyhow::Result<()> {
     let app = App::default();
     let too_old = app.too_old.clone();
-    serve(start, app).await.map_err(|error| too_old.get().map_or(error, |why| anyhow::anyhow!("{why}")))
+    let is_first = controller_dir(start.cluster, start.number) == start.cluster;
+    let number = if is_first { folders::first_controller(start.cluster) } else { Some(start.number) };
+    let number = number.with_context(|| {
+        format!("no controller lives in {}: `gpun up` starts what this machine has", start.cluster.display())
+    })?;
+    serve(&Start { number, ..*start }, app)
+        .await
+        .map_err(|error| too_old.get().map_or(error, |why| anyhow::anyhow!("{why}")))
 }
 
 async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
@@ -61,23 +70,26 @@ async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
     fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
     let _lock = lock(dir)?;
     refuse_if_emptied(start, dir)?;
-    let authority = Arc::new(authority(cluster)?);
-    let tls = badge(&authority, start.number).context("cannot make the controller's certificate")?;
-    // The port that the configuration names is the first one's.
-    let port = if start.number > 1 { 0 } else { config.link_address.port() };
-    let link = listen_for_nodes(SocketAddr::new(config.link_address.ip(), port), &dir.join(LINK_FILE)).await?;
+    let keys = Arc::new(Keys::open(cluster, start.number)?);
+    let link = ports::listen(cluster, start.number, config.link_address).await?;
     let link_address = link.local_addr()?.to_string();
-    let store = open(start, app, dir, (&config, &tls), &link_address).await?;
-    let members = store.members().await?;
+    let store = open(start, app, dir, (&config, &keys.tls), &link_address).await?;
+    let members = store.members().await.map_err(|error| failed(&store, start, &error.to_string()))?;
     let known = members.iter().find(|one| one.node_id == start.number);
     if let Some(known) = known.filter(|known| members.len() > 1 && known.addr != link_address) {
         anyhow::bail!(
-            "the other controllers know this one at {}, and another program listens there: stop that program first",
-            known.addr
+            "the other controllers know this one at {}, not at {link_address}. If another program listens there, stop it. To move \
+             this controller: `gpun controller replace {}`",
+            known.addr,
+            start.number
         );
     }
-    // Others are told of a cluster by one that is in it.
-    if start.number == 1 && members.is_empty() && other_controllers(cluster).is_empty() {
+    if is_joining(cluster, start.number) {
+        // Others are told of a cluster by one that is in it, and its settings with it.
+        if !folders::peers(cluster).is_empty() {
+            config.note_recorded(cluster);
+        }
+    } else if dir == cluster && members.is_empty() {
         store.initialize_single(&link_address).await.context("cannot set up the consensus group")?;
     }
     if config.mailer.is_none() {
@@ -88,9 +100,9 @@ async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
     let cluster_dir = fs::canonicalize(cluster)?.to_string_lossy().into_owned();
     let about = About { host: host_name(), started, cluster_dir, more: Arc::default() };
     let (services, leads) = watch::channel(None);
-    let listeners = Listeners::new(start.number, tls, store.clone(), leads, start.files);
+    let listeners = Listeners::new(start.number, keys.clone(), store.clone(), leads, start.files);
     let member = Member { node_id: start.number, addr: link_address.clone() };
-    let leadership = Leadership { store: store.clone(), config, authority, member, about, services };
+    let leadership = Leadership { store: store.clone(), config, keys, member, about, services };
 
     // Before the socket: whoever finds it answering finds the address and the process too.
     file::replace(&dir.join(LINK_FILE), format!("{link_address}\n").as_bytes(), 0o644)?;
@@ -103,14 +115,18 @@ async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
 
     let (stop, stopping) = watch::channel(false);
     let mut turns = std::pin::pin!(leadership.run(stopping));
-    tokio::select! {
-        stop = wait_for_stop() => stop?,
-        why = failure(&store) => {
-            anyhow::bail!("the store failed, and the controller ends: start it again. Nothing that was answered is lost: {why}")
-        }
-        ended = &mut turns => ended?,
-    }
-    tracing::info!("stopping; jobs run on");
+    let is_removed = tokio::select! {
+        stop = wait_for_stop() => stop.map(|()| false)?,
+        why = failure(&store) => return Err(failed(&store, start, &why)),
+        ended = &mut turns => ended.map(|()| false).map_err(|error| match store.status().failed {
+            Some(why) => failed(&store, start, &why),
+            None => error,
+        })?,
+        () = standing::removal(&store, cluster, start.number) => true,
+        never = standing::keep_peers(&store, cluster, start.number) => match never {},
+        never = standing::hand_over_settings(cluster, &leadership.config) => match never {},
+    };
+    tracing::info!(is_removed, "stopping; jobs run on");
     listening.shutdown().await;
     stop.send_replace(true);
     turns.await?;
@@ -118,6 +134,9 @@ async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
     let _ = fs::remove_file(dir.join(CONTROLLER_SOCKET));
     let _ = fs::remove_file(dir.join(RELAY_SOCKET));
     let _ = fs::remove_file(dir.join(PID_FILE));
+    if is_removed {
+        folders::retire_controller(cluster, start.number).context("cannot put away what this controller had")?;
+    }
     tracing::info!("stopped");
     Ok(())
 }
@@ -156,11 +175,15 @@ async fn open(
     (store_config.cache_mib, store_config.write_buffer_mib) = (8, 16);
     let opened = Store::open(store_config, app, Arc::new(Wire::new(tls.clone()))).await;
     let store = opened.map_err(|error| anyhow::anyhow!("cannot open the state: {error}{}", hint(&error, start)))?;
-    if start.number > 1 {
+    if dir != start.cluster {
         let mark = started_mark(start.cluster, start.number);
         fs::write(&mark, "").with_context(|| format!("cannot write {}", mark.display()))?;
     }
     if restored.exists() {
+        // Nodes, output files and people know jobs that the backup does not.
+        let age_s = clock_now().since_s(store.view().view.now());
+        let skip = Command::SkipJobNumbers { count: (JOBS_AFTER_BACKUP + age_s.min(MONTH_S)) as u32 };
+        Proposer::start(store.clone(), 1).propose(skip).await.context("cannot begin with the backup")?;
         fs::remove_file(&restored).with_context(|| format!("cannot remove {}", restored.display()))?;
     }
     Ok(store)
@@ -170,10 +193,11 @@ async fn open(
 /// the first one would elect itself, alone, while it replays the cluster's first entries.
 fn refuse_if_emptied(start: &Start<'_>, dir: &Path) -> anyhow::Result<()> {
     let has_state = fs::read_dir(dir.join("state/db")).is_ok_and(|mut files| files.next().is_some());
-    let was_member = match start.number {
-        1 => !other_controllers(start.cluster).is_empty(),
-        number => dir.join(LINK_FILE).exists() || started_mark(start.cluster, number).exists(),
-    };
+    let was_member = !is_joining(start.cluster, start.number)
+        && match dir == start.cluster {
+            true => has_several_controllers(start.cluster),
+            false => dir.join(LINK_FILE).exists() || started_mark(start.cluster, start.number).exists(),
+        };
     anyhow::ensure!(
         has_state || !was_member,
         "controller {} has lost its state, and must not start empty beside the others. If the disk of {} is not mounted, mount it{}",
@@ -184,34 +208,39 @@ fn refuse_if_emptied(start: &Start<'_>, dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How to replace one of several controllers without losing what the others know.
+/// What to do about a state that is lost or damaged.
 fn replacement(start: &Start<'_>) -> String {
-    match start.number {
-        1 => format!(
-            ". To replace its state: `GPUN_DIR={0}/controllers/N gpun controller backup FILE` asks another controller that runs; then \
-             `gpun down --keep-jobs`, move `state` and `controllers` out of {0}, `gpun controller restore FILE` and \
-             `gpun up --controllers 3`",
-            start.cluster.display()
-        ),
-        number => format!(". To replace it: `gpun controller remove {number}`, then `gpun controller add`"),
+    if has_several_controllers(start.cluster) {
+        return format!(
+            ". To replace it with a copy of what the others know: `gpun controller replace {}`",
+            start.number
+        );
     }
+    ". Move the folder `state` away, then use `gpun controller restore FILE` with a backup; without one, `gpun up` starts an empty \
+     cluster"
+        .to_owned()
+}
+
+/// The error of a store that has stopped, with what to do. RocksDB finds damage only when it reads the block, which may be days
+/// after the start.
+fn failed(store: &Store<App>, start: &Start<'_>, why: &str) -> anyhow::Error {
+    let why = store.status().failed.unwrap_or_else(|| why.to_owned());
+    if why.contains("Corruption") {
+        return anyhow::anyhow!("the store is damaged: {why}{}", replacement(start));
+    }
+    anyhow::anyhow!(
+        "the store failed, and the controller ends: start it again. Nothing that was answered is lost: {why}"
+    )
 }
 
 /// What to do about a state that can't be opened.
 fn hint(error: &OpenError, start: &Start<'_>) -> String {
-    let is_alone = other_controllers(start.cluster).is_empty();
     let way_out = match error {
-        OpenError::DamagedLog { .. } | OpenError::Damaged { .. } | OpenError::Load(_) if !is_alone => {
-            &replacement(start)
-        }
-        OpenError::DamagedLog { .. } => {
+        OpenError::DamagedLog { .. } if !has_several_controllers(start.cluster) => {
             ". If there is a backup, move the folder `state` away and use `gpun controller restore FILE`. Without one, start `gpunctld` \
              once with `--cut-damaged-log`: it continues with what precedes the damage, and what was accepted after it is lost"
         }
-        OpenError::Damaged { .. } | OpenError::Load(_) => {
-            ". Move the folder `state` away, then use `gpun controller restore FILE` with a backup; without one, `gpun up` starts an \
-             empty cluster"
-        }
+        OpenError::DamagedLog { .. } | OpenError::Damaged { .. } | OpenError::Load(_) => &replacement(start),
         _ => "",
     };
     let downgrade = ". If a later version of gpunion has run here, install that again and ignore the rest";
@@ -232,44 +261,6 @@ async fn failure(store: &Store<App>) -> String {
             },
         }
     }
-}
-
-/// Listens for nodes. Where the configuration leaves the port open, the one of the last start is taken again if it is free:
-/// nodes that run on find the controller where it was.
-async fn listen_for_nodes(address: SocketAddr, last: &Path) -> anyhow::Result<TcpListener> {
-    let before = fs::read_to_string(last).ok().and_then(|text| text.trim().parse::<SocketAddr>().ok());
-    if let Some(before) = before.filter(|before| address.port() == 0 && before.ip() == address.ip()) {
-        match TcpListener::bind(before).await {
-            Ok(listener) => return Ok(listener),
-            Err(error) => tracing::warn!(%before, %error, "the last port is taken; nodes have to be told the new one"),
-        }
-    }
-    if address.port() == 0
-        && let Some(listener) = listen_as_root(address.ip()).await
-    {
-        return Ok(listener);
-    }
-    TcpListener::bind(address).await.with_context(|| {
-        format!("cannot listen on {address} for nodes: change controller.link_address in gpunion.toml")
-    })
-}
-
-/// Listens on a port that only root can take, if there is one: on any other a user could listen while the controller restarts,
-/// and its nodes would not find it again.
-async fn listen_as_root(ip: IpAddr) -> Option<TcpListener> {
-    let services = fs::read_to_string("/etc/services").unwrap_or_default();
-    let is_free = |port: &u16| !services.contains(&format!("{port}/tcp"));
-    let mut ports: Vec<u16> = ROOT_PORTS.filter(is_free).collect();
-    // Several controllers may start at the same time.
-    ports.shuffle(&mut rand::rng());
-    for port in ports {
-        match TcpListener::bind((ip, port)).await {
-            Ok(listener) => return Some(listener),
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
-            Err(_) => return None,
-        }
-    }
-    None
 }
 
 async fn wait_for_stop() -> io::Result<()> {
@@ -293,29 +284,9 @@ fn lock(dir: &Path) -> anyhow::Result<fs::File> {
     Ok(file)
 }
 
-/// The cluster's own key; made at the first start.
-fn authority(cluster: &Path) -> anyhow::Result<Authority> {
-    let path = cluster.join(CLUSTER_KEY_FILE);
-    let authority = Authority::open(&path).with_context(|| format!("cannot read or make {}", path.display()))?;
-    let public = cluster.join(CLUSTER_PUBLIC_FILE);
-    authority.public().write(&public).with_context(|| format!("cannot write {}", public.display()))?;
-    Ok(authority)
-}
-
-/// What this controller shows to others, until it ends.
-fn badge(authority: &Authority, number: u64) -> io::Result<Tls> {
-    let key = Key::new()?;
-    let who = Who { role: Role::Controller, name: number.to_string(), key: key.public()? };
-    let certificate = authority.certify(&who)?;
-    key.certified(authority.public(), certificate.to_vec()).tls()
-}
-
 /// Everyone on the machine may ask; who asks is known from the kernel, and what they may do is decided in the core.
 fn listen_local(path: &Path) -> anyhow::Result<UnixListener> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
-        _ => {}
-    }
+    file::gone_is_fine(fs::remove_file(path))?;
     let listener = UnixListener::bind(path).with_context(|| format!("cannot listen on {}", path.display()))?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
     Ok(listener)
@@ -323,7 +294,7 @@ fn listen_local(path: &Path) -> anyhow::Result<UnixListener> {
 
 #[cfg(test)]
 mod tests {
-    use gpun_core::{Command, Entry, TimeMs, command::ENTRY_VERSION, mirror::encode};
+    use gpun_core::{Entry, TimeMs, command::ENTRY_VERSION, mirror::encode};
     use gpun_raft_store::NoTransport;
 
     use super::*;

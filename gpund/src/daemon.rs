@@ -54,6 +54,8 @@ pub struct Daemon {
     node: Node<Box<pb::Launch>>,
     orders: BTreeMap<Key, UnboundedSender<shimlink::ShimCommand>>,
     link: Option<UnboundedSender<FromNode>>,
+    /// The version of reports that the controller reads.
+    reads: u16,
     last_sent: Option<Instant>,
     news: UnboundedSender<Event>,
     clock_tick_ms: u64,
@@ -87,6 +89,7 @@ impl Daemon {
             node: Node::new(launches_max, floor, found, first_message),
             orders: BTreeMap::new(),
             link: None,
+            reads: gpun_core::version::UNSAID,
             last_sent: None,
             news,
             clock_tick_ms: 1000 / ticks as u64,
@@ -272,7 +275,9 @@ impl Daemon {
     }
 
     fn hear_controller(&mut self, news: event::LinkEvent) {
+        let answered_ms = self.node.ledger.view.answered_ms;
         match news {
+            event::LinkEvent::Reads(version) => self.reads = version,
             event::LinkEvent::Up(out) => {
                 self.link = Some(out);
                 self.steps.nothing_taken();
@@ -282,10 +287,7 @@ impl Daemon {
                 self.link = None;
                 self.tell(gpun_node::Event::Unlinked);
             }
-            event::LinkEvent::Answered(said_ms) => {
-                self.tell(gpun_node::Event::Answered(said_ms));
-                self.disk.write_answered(said_ms);
-            }
+            event::LinkEvent::Answered(said_ms) => self.tell(gpun_node::Event::Answered(said_ms)),
             event::LinkEvent::Taken(number) => self.tell(gpun_node::Event::Taken(number)),
             event::LinkEvent::Measure(number, job) => self.measure(number, job),
             event::LinkEvent::Sync(desired, launches) => {
@@ -295,6 +297,10 @@ impl Daemon {
                     tracing::warn!(as_of = as_of.0, "document is older than one that was obeyed; ignoring it");
                 }
             }
+        }
+        // Before any job is resumed: its supervisor reads the lease there.
+        if self.node.ledger.view.answered_ms != answered_ms {
+            self.disk.write_answered(self.node.ledger.view.answered_ms);
         }
     }
 
@@ -352,6 +358,7 @@ impl Daemon {
                 self.tell(gpun_node::Event::Kept(key, JobEvent::NotSaved { why }));
                 gpun_node::Event::NotSaved(key)
             }
+            event::ShimEvent::Paused(since_ms) => gpun_node::Event::Paused(key, since_ms),
             event::ShimEvent::Closed => {
                 self.orders.remove(&key);
                 gpun_node::Event::Closed(key)
@@ -475,7 +482,8 @@ impl Daemon {
             return Some(wait);
         }
         let link = self.link.as_ref()?;
-        while let Some((number, reports)) = self.node.next_message() {
+        while let Some((number, mut reports)) = self.node.next_message() {
+            reports.iter_mut().for_each(|report| report.lower_to(self.reads));
             let reports = reports.iter().map(gpun_proto::encode).collect();
             let message = from_node::Message::Reports(pb::Reports { number, reports, sent_ms: probe::now().0 });
             if link.send(FromNode { message: Some(message) }).is_err() {

@@ -36,6 +36,8 @@ pub enum Event {
 pub enum LinkEvent {
     /// A controller has taken this node in; messages go out here.
     Up(UnboundedSender<FromNode>),
+    /// The version of reports that the next stream's controller reads.
+    Reads(u16),
     /// What this node shall have.
     Sync(Desired, Vec<pb::Launch>),
     /// Reports up to this number are in the replicated log.
@@ -57,6 +59,8 @@ pub enum ShimEvent {
     NotSaved(String),
     /// It runs on, and could go on from here.
     Saved(Leaving),
+    /// Its supervisor has paused it, since then by the boot clock.
+    Paused(u64),
     /// Its supervisor is gone; always the last word.
     Closed,
 }

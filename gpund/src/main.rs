@@ -213,8 +213,7 @@ fn run(args: &Args, files: u64) -> Result<()> {
     controllers.extend(args.controllers.iter().filter(|one| !controllers.contains(one)).cloned().collect::<Vec<_>>());
     let controllers = watch::Sender::new(controllers);
     let way = Way { tls: tls.clone(), controllers: controllers.subscribe() };
-    // Where a controller runs, it has these doors itself.
-    let users = (!site.cluster_dir.join(CLUSTER_KEY_FILE).exists()).then(|| (site.cluster_dir.clone(), way));
+    let users = (site.cluster_dir.clone(), way);
     let link = |news, taken_back| Link {
         controllers,
         controllers_file,
@@ -262,11 +261,12 @@ struct Doors<'a> {
     /// What they may ask for there besides steps.
     desk: Option<Desk>,
     /// For users of a machine without a controller: the cluster's folder, and the way to one.
-    users: Option<(PathBuf, Way)>,
+    users: (PathBuf, Way),
 }
 
 async fn sweep(vault: Place) {
-    match tokio::task::spawn_blocking(move || Vault::open(&vault)?.sweep(SystemTime::now())).await {
+    let swept = move || Vault::open(&vault).and_then(|vault| vault.sweep(vault.time()?));
+    match tokio::task::spawn_blocking(swept).await {
         Ok(Ok(0)) => {}
         Ok(Ok(chunks)) => tracing::info!(chunks, "parts of old checkpoints are gone"),
         Ok(Err(error)) => tracing::warn!(%error, "old checkpoints cannot be removed"),
@@ -313,8 +313,12 @@ async fn serve(
     let listener =
         steps::open(doors.owner).with_context(|| format!("{} can't be listened on", doors.owner.display()))?;
     tokio::spawn(owner::serve(listener, gate.clone(), doors.owners.clone(), daemon.events()));
-    if let Some((dir, way)) = &doors.users {
-        users::serve(dir, &gate, way).with_context(|| format!("users can't be let in at {}", dir.display()))?;
+    let (dir, way) = doors.users;
+    if dir.join(CLUSTER_KEY_FILE).exists() {
+        // Where a controller runs, it has these doors itself.
+        tokio::spawn(users::serve_after_controllers(dir, gate.clone(), way));
+    } else {
+        users::serve(&dir, &gate, &way).with_context(|| format!("users can't be let in at {}", dir.display()))?;
     }
     if let Some(listener) = doors.network {
         let listener = tokio::net::TcpListener::from_std(listener)?;

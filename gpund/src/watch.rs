@@ -128,6 +128,10 @@ impl Watch {
                 self.tell(ShimEvent::NotSaved(why));
                 Ok(false)
             }
+            Line::Paused { since_ms } => {
+                self.tell(ShimEvent::Paused(since_ms));
+                Ok(false)
+            }
             Line::Done { seq, error, usage: _ } => {
                 if let Some(error) = error {
                     tracing::warn!(job = %self.key, seq, error, "the supervisor could not do as ordered");

@@ -10,7 +10,7 @@ use gpun_core::desired::Desired;
 use gpun_core::gpu::GpuUsage;
 use gpun_core::id::JobId;
 use gpun_core::job::{ExitStatus, Usage};
-use gpun_core::{Digest, MemoryMib, TimeMs};
+use gpun_core::{Attempt, Digest, MemoryMib, TimeMs};
 use serde::{Deserialize, Serialize};
 
 use crate::agent::{AgentAction, Cause, Held, Instructions, Key, Sent, Stage, View, Warning};
@@ -159,6 +159,29 @@ impl<L> Ledger<L> {
     /// All attempts.
     pub fn keys(&self) -> Vec<Key> {
         self.entries.keys().copied().collect()
+    }
+
+    /// Lets attempts start again that a document names although an earlier one made this node forget them: the controller was
+    /// restored from a backup, and counts attempts from there.
+    pub fn rewind(&mut self, desired: &Desired) {
+        if desired.as_of > self.floor {
+            desired.jobs.iter().for_each(|job| self.allow_again(job.job));
+        }
+    }
+
+    /// Forgets which attempts of a job were started, if none is held.
+    pub(crate) fn allow_again(&mut self, job: JobId) {
+        let attempts = Key { job, attempt: Attempt(0) }..=Key { job, attempt: Attempt(u32::MAX) };
+        if self.view.held.range(attempts).next().is_none() {
+            self.view.newest.remove(&job);
+        }
+    }
+
+    /// Records that the supervisor has paused an attempt, since then by the boot clock.
+    pub fn paused(&mut self, key: Key, since_ms: u64) {
+        if let Some(held) = self.view.held.get_mut(&key).filter(|held| !held.done.frozen) {
+            held.record(&AgentAction::Freeze { key, on: true }, since_ms);
+        }
     }
 
     /// Takes a launch in. False: it is known, or past, and changes nothing.

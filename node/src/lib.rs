@@ -70,6 +70,8 @@ pub enum Event<L> {
     Ended(Key, ExitRecord),
     /// An attempt that was to be saved could not be, and runs on.
     NotSaved(Key),
+    /// An attempt's supervisor has paused it, since then by the boot clock: the node's lease had ended.
+    Paused(Key, u64),
     /// What is to be said of an attempt's last checkpoint.
     Kept(Key, JobEvent),
     /// An attempt's supervisor is gone.
@@ -189,6 +191,10 @@ impl<L> Node<L> {
                 self.ledger.not_saved(key);
                 return self.save(key).into_iter().collect();
             }
+            Event::Paused(key, since_ms) => {
+                self.ledger.paused(key, since_ms);
+                return self.save(key).into_iter().collect();
+            }
             Event::Kept(key, event) => {
                 self.ledger.keep(key, event.clone());
                 self.push(vec![JobReport { job: key.job, attempt: key.attempt, event }]);
@@ -198,6 +204,11 @@ impl<L> Node<L> {
             Event::NotLaunched(key, kind, reason) => return self.give_up(key, None, kind, reason, now),
             Event::Forgotten(key, as_of) => {
                 self.ledger.forget(key, as_of);
+                // A restored controller may know only an earlier attempt.
+                let mut wanted = self.desired.iter().flat_map(|desired| &desired.jobs);
+                if wanted.any(|job| job.job == key.job && job.attempt < key.attempt) {
+                    self.ledger.allow_again(key.job);
+                }
             }
             // Kept, and tried again when its end is taken once more after a new stream.
             Event::NotForgotten(key) => self.ledger.unsettle(key),
@@ -209,6 +220,7 @@ impl<L> Node<L> {
         if self.desired.as_ref().is_some_and(|have| desired.as_of < have.as_of) {
             return Vec::new();
         }
+        self.ledger.rewind(&desired);
         let wanted = |key: Key| desired.jobs.iter().any(|job| job.job == key.job && job.attempt == key.attempt);
         for arrived in launches.into_iter().filter(|arrived| wanted(arrived.key)) {
             self.ledger.accept(arrived);

@@ -93,6 +93,11 @@ pub enum Event {
         /// Why not, for its user.
         why: String,
     },
+    /// The supervisor has paused the job, because the node's lease has ended. [`ShimCommand::Freeze`] resumes it.
+    Paused {
+        /// Since when, by the boot clock.
+        since_ms: u64,
+    },
     /// A request was carried out.
     Done {
         /// The request's number.

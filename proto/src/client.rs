@@ -2,13 +2,14 @@
 
 use std::{
     io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use hyper_util::rt::TokioIo;
 use thiserror::Error;
-use tokio::net::UnixStream;
+use tokio::net::{TcpSocket, UnixStream};
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::service_fn;
 
@@ -75,4 +76,42 @@ pub async fn connect_link(address: &str, tls: &Tls) -> Result<NodeLinkClient<Cha
     Ok(NodeLinkClient::new(channel)
         .max_decoding_message_size(MESSAGE_MAX_BYTES)
         .max_encoding_message_size(MESSAGE_MAX_BYTES))
+}
+
+/// This machine's address on the way to another.
+///
+/// # Errors
+/// There is no way.
+pub fn own_address(towards: SocketAddr) -> io::Result<IpAddr> {
+    let any: IpAddr = if towards.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    // Nothing is sent: the kernel only chooses a way.
+    let way = UdpSocket::bind((any, 0))?;
+    way.connect(towards)?;
+    Ok(way.local_addr()?.ip())
+}
+
+/// True if the address is one of this machine, and nothing listens there. A refused connection does not prove that: a firewall
+/// may have refused it.
+pub fn is_vacant(address: &str) -> bool {
+    let Ok(address) = address.parse::<SocketAddr>() else { return false };
+    let is_own = address.ip().is_loopback() || own_address(address).is_ok_and(|own| own == address.ip());
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
+    // Bound in this way, and not listening, it keeps no controller from starting.
+    is_own && socket.and_then(|socket| socket.set_reuseaddr(true).and_then(|()| socket.bind(address))).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_own_address_without_a_listener_is_vacant() {
+        // Not 127.0.0.1: another test may get the port there.
+        let listener = std::net::TcpListener::bind("127.39.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        assert!(!is_vacant(&address));
+        drop(listener);
+        assert!(is_vacant(&address));
+        assert!(!is_vacant("192.0.2.1:6817") && !is_vacant("head:6817"));
+    }
 }

@@ -2,10 +2,11 @@
 
 use std::{io, time::Duration};
 
+use futures_util::future::select_ok;
 use gpun_core::command::Identity;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
-    time::timeout,
+    time::{sleep, timeout},
 };
 
 use crate::{
@@ -15,6 +16,9 @@ use crate::{
 
 /// How long whoever dials may take to say what for.
 const ERRAND_WAIT: Duration = Duration::from_secs(2);
+
+/// How much later the next controller is dialled.
+const STAGGER: Duration = Duration::from_millis(100);
 
 /// What a connection is for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,6 +31,10 @@ pub enum Errand {
     Calls(User),
     /// A user's way to a step.
     Relay(User),
+    /// A controller hands over the text of the cluster's key file, and hears whether it was taken.
+    Keys,
+    /// A node waits: whenever the controller begins to lead, it sends its term in 8 bytes.
+    Terms,
 }
 
 /// A user as a node passes it on. A controller knows from the certificate whether the node is lent, so the place of [`User::lent`]
@@ -57,6 +65,8 @@ impl Errand {
             Self::Snapshot => (2, None),
             Self::Calls(user) => (3, Some(user)),
             Self::Relay(user) => (4, Some(user)),
+            Self::Keys => (5, None),
+            Self::Terms => (6, None),
         };
         let Some(User { who, lent }) = user else { return vec![kind] };
         let lent = lent.as_deref().unwrap_or_default();
@@ -66,8 +76,12 @@ impl Errand {
 
     async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
         let kind = from.read_u8().await?;
-        if let 1 | 2 = kind {
-            return Ok(if kind == 1 { Self::Messages } else { Self::Snapshot });
+        match kind {
+            1 => return Ok(Self::Messages),
+            2 => return Ok(Self::Snapshot),
+            5 => return Ok(Self::Keys),
+            6 => return Ok(Self::Terms),
+            _ => {}
         }
         let who = Identity { uid: from.read_u32().await?, gid: from.read_u32().await? };
         let mut lent = vec![0; from.read_u8().await?.into()];
@@ -93,6 +107,23 @@ pub async fn dial(address: &str, tls: &Tls, errand: &Errand) -> io::Result<Far> 
     Ok(stream)
 }
 
+/// Dials the first of the controllers that answers, and says which. One whose machine is gone delays the next by a moment only.
+///
+/// # Errors
+/// The last one's.
+pub async fn dial_any<'a>(addresses: &'a [String], tls: &Tls, errand: &Errand) -> io::Result<(&'a String, Far)> {
+    let tries = addresses.iter().zip(0..).map(|(address, before)| {
+        Box::pin(async move {
+            sleep(STAGGER * before).await;
+            Ok((address, dial(address, tls, errand).await?))
+        })
+    });
+    if addresses.is_empty() {
+        return Err(io::Error::other("no controller's address is known"));
+    }
+    select_ok(tries).await.map(|(first, _)| first)
+}
+
 /// Hears what somebody wants.
 ///
 /// # Errors
@@ -112,7 +143,7 @@ mod tests {
             lent: lent.map(str::to_owned),
         };
         let all = [Errand::Messages, Errand::Snapshot, Errand::Calls(user(None)), Errand::Relay(user(Some("lab-1")))];
-        for errand in all {
+        for errand in all.into_iter().chain([Errand::Keys, Errand::Terms]) {
             assert_eq!(Errand::read(&mut &*errand.to_bytes()).await.unwrap(), errand);
         }
         for wrong in [&[][..], &[9; 30], &[3, 0, 0, 0, 1, 0, 0, 0, 1, 9, b'a']] {

@@ -19,6 +19,11 @@ pub fn replace_unsynced(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> 
     write_and_rename(path, bytes, mode, |_| Ok(()))
 }
 
+/// Turns "it is not there" into success.
+pub fn gone_is_fine(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
 fn write_and_rename(path: &Path, bytes: &[u8], mode: u32, sync: fn(&File) -> io::Result<()>) -> io::Result<()> {
     let prefix = path.with_added_extension("new").file_name().unwrap_or_default().to_owned();
     let mut builder = tempfile::Builder::new();

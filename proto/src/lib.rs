@@ -4,6 +4,7 @@
 //! [`client`] dials controllers, [`quick`] does so for a command that asks once; [`trust`] tells machines from each other;
 //! [`step`] frames what srun and a step's node say, [`outbox`] keeps it for another connection, [`seal`] keeps it from others;
 //! [`admission`] limits who may hold how many connections, [`meter`] how much memory; [`folders`] says where controllers are found, [`errand`] what others want of them.
+//! [`peers`] asks the leader in the name of a controller's machine.
 //! [`mod@file`], [`log`] and [`gres`] are what the daemons and the commands have to do in the same way.
 
 pub mod admission;
@@ -17,6 +18,7 @@ pub mod known;
 pub mod log;
 pub mod meter;
 pub mod outbox;
+pub mod peers;
 pub mod quick;
 pub mod relay;
 pub mod seal;
@@ -34,7 +36,7 @@ pub use former::*;
 pub use gpun_core as core;
 pub use gpun_core::mirror::{decode, encode};
 
-/// The names of the methods of the service `Controller`.
+/// The names of the methods of the services `Controller` and `Members`.
 pub const CONTROLLER_CALLS: &[&str] = include!(concat!(env!("OUT_DIR"), "/controller_calls.rs"));
 
 /// This machine's name up to the first dot.

@@ -15,7 +15,7 @@ use gpun_proto::{
         job::JobState,
         view::JobView,
     },
-    pb,
+    folders, pb,
     quick::Quick,
 };
 use serde_json::json;
@@ -27,7 +27,7 @@ use crate::{
         daemon::{self, Daemon},
         eviction,
         folder::Folder,
-        service, stop,
+        nodefile, service, stop,
     },
     out::{Out, complain},
 };
@@ -38,7 +38,8 @@ pub use crate::former::command::down::*;
 /// Stop the cluster on this machine; no accepted job is lost.
 ///
 /// Running jobs are requeued first and start again after the next `gpun up`; those with --no-requeue are cancelled. With
-/// --keep-jobs they keep running without their daemons, and `gpun up` finds them again.
+/// --keep-jobs they keep running without their daemons, and `gpun up` finds them again. If other machines have
+/// controllers too, the cluster works on, and only this machine's jobs are requeued.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun down", "stop the cluster"),
@@ -105,7 +106,14 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
 fn clear(dir: &Path) -> anyhow::Result<usize> {
     let mut quick = Quick::connect(&cluster::socket(dir))?;
     quick.set_timeout(Some(ANSWER_WAIT))?;
-    let (nodes, _) = controller::list_nodes(&mut quick, Vec::new())?;
+    let (mut nodes, _) = controller::list_nodes(&mut quick, Vec::new())?;
+    // The cluster works on where other machines have controllers.
+    let own = match folders::peers(dir).is_empty() {
+        true => None,
+        false => Some(nodefile::read(dir, &gpun_proto::host_name())?),
+    };
+    let stops = |name: &String| own.as_ref().is_none_or(|own| own.iter().any(|node| node.name == *name));
+    nodes.retain(|view| stops(&view.node.name));
     for view in nodes.iter().filter(|view| view.node.drain.is_none()) {
         let change = NodeChange::Drain { reason: stop::REASON.to_owned() };
         let drained = controller::act(&mut quick, &Act::UpdateNode { name: view.node.name.clone(), change })?;
@@ -114,13 +122,13 @@ fn clear(dir: &Path) -> anyhow::Result<usize> {
         }
     }
     // After the drain: nothing new starts any more.
-    let placed = holding(&mut quick)?;
+    let placed = holding(&mut quick, stops)?;
     for view in &placed {
         end(&mut quick, view)?;
     }
     let started = Instant::now();
     loop {
-        let left = holding(&mut quick)?;
+        let left = holding(&mut quick, stops)?;
         if left.is_empty() {
             return Ok(placed.iter().filter(|view| is_running(view) && view.job.may_requeue()).count());
         }
@@ -136,11 +144,13 @@ fn is_running(view: &JobView) -> bool {
     matches!(view.job.state, JobState::Running | JobState::Suspended)
 }
 
-/// Jobs that hold something on a node.
-fn holding(quick: &mut Quick) -> anyhow::Result<Vec<JobView>> {
+/// Jobs that hold something on a node that stops.
+fn holding(quick: &mut Quick, stops: impl Fn(&String) -> bool) -> anyhow::Result<Vec<JobView>> {
     let states = [JobState::Running, JobState::Suspended].map(JobState::number).to_vec();
     let request = pb::ListJobsRequest { states, completing: true, ..Default::default() };
-    Ok(controller::list_jobs(quick, &request)?.jobs)
+    let mut jobs = controller::list_jobs(quick, &request)?.jobs;
+    jobs.retain(|view| view.nodes.iter().any(&stops));
+    Ok(jobs)
 }
 
 fn end(quick: &mut Quick, view: &JobView) -> anyhow::Result<()> {

@@ -15,7 +15,7 @@ use gpun_proto::{
 use crate::{
     catalog::examples,
     cluster, controller,
-    machine::membership::{Invitation, change},
+    machine::membership::{FOR_CONTROLLER, Invitation, change},
     out::{Out, complain},
     random,
 };
@@ -24,16 +24,20 @@ use crate::{
 ///
 /// That machine is lent: it runs jobs, and its owner can take it back at any moment with `gpun drain --now`. Root there
 /// can act only on the jobs that it runs. With --submit its users work there as they do here: use that only for machines
-/// whose root you trust as much as your own.
+/// whose root you trust as much as your own. With --controller it also runs a controller, and gets the cluster's key.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun invite", "for the machine of a lab"),
     ("gpun invite --submit --for 1d", "for a login node"),
+    ("gpun invite --controller", "twice: three controllers survive the loss of a machine"),
 ]))]
 pub struct Options {
     /// Let users of that machine submit jobs and query the cluster
     #[arg(long)]
     submit: bool,
+    /// Let that machine run one of the cluster's controllers; it may be a node already
+    #[arg(long)]
+    controller: bool,
     /// How long the invitation is valid, such as 2d (default 1h)
     #[arg(long = "for", value_name = "TIME")]
     span: Option<String>,
@@ -49,7 +53,11 @@ pub(crate) const VALID_S: u64 = 3600;
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let valid = args.span.as_deref().map_or(Some(VALID_S), time::span).and_then(|span| u32::try_from(span).ok());
     let valid_s = valid.filter(|span| *span > 0).context("--for: a time is a number with s, m, h or d, such as 2h")?;
-    let role = if args.submit { Role::Submit } else { Role::Provider };
+    let role = match (args.controller, args.submit) {
+        (true, _) => Role::Controller,
+        (_, true) => Role::Submit,
+        _ => Role::Provider,
+    };
     let public = cluster::dir().join(CLUSTER_PUBLIC_FILE);
     let cluster = PublicKey::read(&public)
         .with_context(|| format!("cannot read {}: invite from a machine with a controller", public.display()))?;
@@ -67,6 +75,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         );
     }
     let text = Invitation { controllers, cluster, secret }.to_text();
+    let text = if args.controller { format!("{FOR_CONTROLLER}{text}") } else { text };
     out.line(&format!("On the machine, as root, within {}:\n\n  gpun join {text}", span_text(valid_s)));
     Ok(0)
 }

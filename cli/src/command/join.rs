@@ -3,6 +3,7 @@
 use std::{
     fs,
     io::{Read, Write},
+    net::{SocketAddr, TcpListener, ToSocketAddrs},
     path::Path,
     time::Duration,
 };
@@ -10,23 +11,25 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use gpun_proto::{
+    client::own_address,
     core::machine::is_name,
-    folders::{BADGE_FILE, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE},
+    file,
+    folders::{self, BADGE_FILE, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE, JOINED_FILE},
     pb,
     step::{Frames, frame},
-    trust::{Key, reach},
+    trust::{Authority, Key, PublicKey, reach},
 };
 
 use crate::{
     catalog::examples,
     cluster,
     machine::{
-        checks,
+        checks, controllers, daemon,
         folder::{self, Folder},
-        membership::{self, Invitation, JOINED_FILE},
+        membership::{self, FOR_CONTROLLER, Invitation},
         nodefile::{self, split_files},
         nodefile::{NodeSize, Wish},
-        service, slurmconf, start,
+        service, slurmconf, start, stop,
     },
     out::{Out, complain},
 };
@@ -39,6 +42,8 @@ pub use crate::former::command::join::*;
 /// Jobs can start here at once. `gpun drain --now` takes the machine back at any moment, and `gpun leave` for good.
 /// Guests run under their own user numbers, and need their home folders here as on the machine where they submit. The
 /// service is enabled, so the node returns after a reboot.
+///
+/// With an invitation from `gpun invite --controller` the machine also runs a controller. A node keeps its jobs and its sizes.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun join 10.0.0.5:6817/5c0f...", "lend all of this machine"),
@@ -58,6 +63,9 @@ pub struct Options {
     /// Take this node's sizes, GPUs, features and weight from a slurm.conf and the gres.conf beside it
     #[arg(long, value_name = "FILE", conflicts_with_all = ["cpus", "mem", "gres"])]
     import: Option<String>,
+    /// Where the controller listens (default: this machine's address towards the others, and their port)
+    #[arg(long, value_name = "IP:PORT")]
+    address: Option<SocketAddr>,
     /// Print JSON; fields are added, never changed
     #[arg(long)]
     json: bool,
@@ -96,38 +104,41 @@ fn imported(conf: &Path, name: &str) -> anyhow::Result<String> {
 /// The invitation does not hold, or the node does not start.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let wish = args.size.wish(None)?;
-    let invitation = Invitation::parse(&args.invitation)
+    let for_controller = args.invitation.trim().strip_prefix(FOR_CONTROLLER);
+    let invitation = Invitation::parse(for_controller.unwrap_or(&args.invitation))
         .context("that is not an invitation: copy the whole line that `gpun invite` printed")?;
+    ensure!(for_controller.is_some() || args.address.is_none(), "--address needs `gpun invite --controller`");
     let dir = args.dir.path()?;
     let name = args.name.as_deref().map_or_else(gpun_proto::host_name, str::to_owned);
     ensure!(is_name(&name), "{name} is not a valid name for a node: use letters, digits, '-', '_' and '.'");
-    let config = dir.join(cluster::CONFIG_FILE);
-    if membership::controllers(&dir)?.is_none() {
-        ensure!(
-            !dir.join(CLUSTER_KEY_FILE).exists() && !config.exists(),
-            "{} has a cluster of its own: name another folder with --dir",
-            dir.display()
-        );
-        let node = match args.import.as_deref() {
-            Some(conf) => imported(Path::new(conf), &name)?,
-            None => Wish { nodes: None, ..wish }.nodes_toml(&name),
-        };
-        let joined = ask(&invitation, &name, &dir)?;
-        let shape = format!(
-            "# A machine that has joined a cluster, written by `gpun join`. `gpun up` starts its node.\n\n[cluster]\nname = {}\n\n{}",
-            toml::Value::from(joined.cluster_name.as_str()),
-            node.trim_start()
-        );
-        folder::write_whole(&config, &shape).with_context(|| format!("cannot write {}", config.display()))?;
-        // Last: with it the machine has joined.
-        folder::write_whole(&dir.join(JOINED_FILE), &joined.addresses.join("\n"))?;
-    } else {
-        complain(&format!("gpun join: this machine has joined already, with {}; its node is started", dir.display()));
+    let has_joined = membership::controllers(&dir)?.is_some();
+    ensure!(
+        has_joined || (!dir.join(CLUSTER_KEY_FILE).exists() && !dir.join(cluster::CONFIG_FILE).exists()),
+        "{} has a cluster of its own: name another folder with --dir",
+        dir.display()
+    );
+    let node = match args.import.as_deref() {
+        _ if has_joined => None,
+        Some(conf) => Some(imported(Path::new(conf), &name)?),
+        None => Some(Wish { nodes: None, ..wish }.nodes_toml(&name)),
+    };
+    let mut number = None;
+    match (for_controller, node) {
+        (Some(_), node) => number = Some(join_as_controller(&invitation, args.address, (&name, node), &dir)?),
+        (None, Some(node)) => join_as_node(&invitation, (&name, &node), &dir)?,
+        (None, None) => {
+            complain(&format!(
+                "gpun join: this machine has joined already, with {}; its node is started",
+                dir.display()
+            ));
+        }
     }
     folder::write_programs(&dir, &name, &super::catalog())?;
     let status = start::start(&dir, None, &name, args.json, out)?;
-    if !args.json {
-        out.text(OPENED);
+    match number {
+        _ if args.json => {}
+        Some(number) => controllers::say_added(&dir, number, out),
+        None => out.text(OPENED),
     }
     out.flush();
     checks::warn("gpun join", &dir, true);
@@ -142,24 +153,93 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     Ok(status)
 }
 
-/// Shows the invitation to a controller, and keeps what it gives.
-fn ask(invitation: &Invitation, name: &str, dir: &Path) -> anyhow::Result<pb::Joined> {
+fn join_as_node(invitation: &Invitation, (name, node): (&str, &str), dir: &Path) -> anyhow::Result<()> {
     let key = Key::new().context("the system gives no random numbers")?;
-    let public = key.public()?;
-    let join = pb::Join { secret: invitation.secret.to_vec(), name: name.to_owned(), key: public.0.to_vec() };
+    let joined = ask(invitation, name, key.public()?)?;
+    ensure!(
+        !joined.certificate.is_empty(),
+        "that was an invitation for a controller, which begins with {FOR_CONTROLLER}"
+    );
+    let folder = dir.join("nodes").join(name);
+    fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
+    let badge = key.certified(invitation.cluster, joined.certificate.clone());
+    badge.write(&folder.join(BADGE_FILE)).context("cannot write the node's certificate")?;
+    invitation.cluster.write(&dir.join(CLUSTER_PUBLIC_FILE))?;
+    let shape = format!(
+        "# A machine that has joined a cluster, written by `gpun join`. `gpun up` starts its node.\n\n[cluster]\nname = {}\n\n{}",
+        toml::Value::from(joined.cluster_name.as_str()),
+        node.trim_start()
+    );
+    let config = dir.join(cluster::CONFIG_FILE);
+    folder::write_whole(&config, &shape).with_context(|| format!("cannot write {}", config.display()))?;
+    // Last: with it the machine has joined.
+    Ok(folder::write_whole(&dir.join(JOINED_FILE), &joined.addresses.join("\n"))?)
+}
+
+/// Makes the folder that of a new controller, and gives its number. Without `node` the machine is one of the cluster already.
+fn join_as_controller(
+    invitation: &Invitation,
+    address: Option<SocketAddr>,
+    (name, node): (&str, Option<String>),
+    dir: &Path,
+) -> anyhow::Result<u64> {
+    let address = address.map_or_else(|| usual_address(invitation), Ok)?;
+    ensure!(
+        !address.ip().is_unspecified() && address.port() > 0,
+        "--address {address} is not one that others can dial"
+    );
+    TcpListener::bind(address).with_context(|| format!("cannot listen on {address}: name another with --address"))?;
+    fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    let _lock = daemon::wait_for_lock(dir)?;
+    let config = dir.join(cluster::CONFIG_FILE);
+    let (name, node) = match node {
+        Some(node) => (name, node),
+        None => {
+            let own = PublicKey::read(&dir.join(CLUSTER_PUBLIC_FILE))?;
+            ensure!(own == invitation.cluster, "this machine has joined another cluster: `gpun leave` first");
+            let mut nodes: toml::Table = fs::read_to_string(&config)?.parse()?;
+            nodes.retain(|key, _| key == "node");
+            // Its own name is taken, by itself.
+            ("", nodes.to_string())
+        }
+    };
+    let joined = ask(invitation, name, Key::new()?.public()?)?;
+    let authority = Authority::parse(&joined.keys).context("that was no invitation for a controller")?;
+    // Its node has the sockets that the controller needs. Jobs run on.
+    stop::stop(dir)?;
+    let shape = format!(
+        "# A controller's machine, written by `gpun join`. [controller] and [[node]] are its own; keep the rest as on the others.\n\n\
+         {}\n[controller]\nlink_address = \"{address}\"\n\n{}",
+        joined.settings,
+        node.trim_start()
+    );
+    // A mail server's address may hold a password.
+    let mode = if joined.settings.contains("smtp") { 0o600 } else { 0o644 };
+    file::replace(&config, shape.as_bytes(), mode).with_context(|| format!("cannot write {}", config.display()))?;
+    // In this order, no start finds a controller that would begin a cluster of its own.
+    folders::set_peers(dir, &joined.addresses)?;
+    folders::set_first_controller(dir, None)?;
+    authority.write(&dir.join(CLUSTER_KEY_FILE))?;
+    folders::prepare_controller(dir, joined.number, None)?;
+    Ok(joined.number)
+}
+
+/// This machine's address towards the controllers, and their port.
+fn usual_address(invitation: &Invitation) -> anyhow::Result<SocketAddr> {
+    let mut others = invitation.controllers.iter().filter_map(|one| one.to_socket_addrs().ok()).flatten();
+    let own = others.find_map(|other| Some(SocketAddr::new(own_address(other).ok()?, other.port())));
+    own.context("this machine has no route to the cluster's controllers")
+}
+
+/// Shows the invitation to the controller that leads.
+fn ask(invitation: &Invitation, name: &str, key: PublicKey) -> anyhow::Result<pb::Joined> {
+    let join = pb::Join { secret: invitation.secret.to_vec(), name: name.to_owned(), key: key.0.to_vec() };
     let mut problem = None;
     for address in &invitation.controllers {
         match ask_one(invitation, address, &join) {
             Ok(joined) if joined.elsewhere => {}
             Ok(joined) if !joined.refusal.is_empty() => bail!("{}", joined.refusal),
-            Ok(joined) => {
-                let folder = dir.join("nodes").join(name);
-                fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
-                let badge = key.certified(invitation.cluster, joined.certificate.clone());
-                badge.write(&folder.join(BADGE_FILE)).context("cannot write the node's certificate")?;
-                invitation.cluster.write(&dir.join(CLUSTER_PUBLIC_FILE))?;
-                return Ok(joined);
-            }
+            Ok(joined) => return Ok(joined),
             Err(error) => problem = Some(error.context(format!("the controller at {address}"))),
         }
     }

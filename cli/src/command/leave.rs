@@ -40,6 +40,11 @@ pub struct Options {
 /// Jobs can't be saved, or no controller answers.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
+    if let Some(number) = gpun_proto::folders::controllers(&dir).first()
+        && !gpun_proto::folders::peers(&dir).is_empty()
+    {
+        bail!("this machine runs a controller of the cluster: `gpun controller remove {number}` first");
+    }
     ensure!(
         controllers(&dir)?.is_some(),
         "this machine has not joined a cluster with {}: `gpun down` stops one of its own",

@@ -36,11 +36,14 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         (None, _) => {
             let machines = quick.show_members(&pb::ShowMembersRequest {})?.machines;
             let widest = machines.iter().map(|one| one.name.len()).max().unwrap_or(0).max(4);
-            out.line(&format!("{:<widest$} {:<10} SINCE", "NAME", "ROLE"));
+            out.line(&format!("{:<widest$} {:<10} {:<19} VERSION", "NAME", "ROLE", "SINCE"));
+            // A leader of an earlier version does not say.
+            let nodes = quick.show_contact(&pb::ShowContactRequest {}).unwrap_or_default().nodes;
             let zone = TimeZone::system();
             for one in machines {
                 let since = moment::show((one.since_ms / 1000) as i64, 0, &zone, &moment::Style::Standard);
-                out.line(&format!("{:<widest$} {:<10} {since}", one.name, one.role));
+                let version = nodes.get(&one.name).map_or("-".to_owned(), |node| node.version.to_string());
+                out.line(&format!("{:<widest$} {:<10} {since} {version}", one.name, one.role));
             }
         }
         (Some("remove"), Some(name)) => {

@@ -1,4 +1,4 @@
-//! The controllers of an embedded cluster: started, added and removed on this machine.
+//! The controllers of this machine: started, added, replaced and removed.
 
 use std::{
     fs,
@@ -8,11 +8,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use gpun_proto::{
-    folders::{CONTROLLERS_MAX, controller_dir, other_controllers, started_mark},
-    pb,
-    quick::Quick,
+    folders::{self, CLUSTER_KEY_FILE, CONTROLLERS_MAX, JOINING_FILE, controller_dir, is_joining, link_address},
+    pb, peers,
+    quick::{CallError, Code, Quick},
 };
 
 use super::{
@@ -30,8 +30,6 @@ const CONTROLLER_WAIT: Duration = Duration::from_secs(30);
 const JOIN_WAIT: Duration = Duration::from_secs(600);
 /// How long one that was removed may take to end.
 const END_WAIT: Duration = Duration::from_secs(20);
-/// The file with the address that nodes and other controllers dial; written by each controller.
-const LINK_FILE: &str = "link.addr";
 
 /// Reads how many controllers are wished for.
 ///
@@ -50,7 +48,7 @@ pub fn count(text: &str) -> anyhow::Result<u64> {
 /// One can't be started, or does not answer.
 pub fn start(dir: &Path, wanted: Option<u64>, progress: &Progress) -> anyhow::Result<Quick> {
     progress.say("controller");
-    let known = numbers(dir);
+    let known = folders::controllers(dir);
     // All before the first answer is waited for: one alone may not be enough.
     let started = known.iter().map(|number| run(dir, *number)).collect::<anyhow::Result<Vec<_>>>()?;
     let (mut running, mut failed) = (Vec::new(), Vec::new());
@@ -58,36 +56,38 @@ pub fn start(dir: &Path, wanted: Option<u64>, progress: &Progress) -> anyhow::Re
         match wait_for_start(&mut one) {
             Ok(()) => running.push(one),
             // Commands come in at the first. Any other is not needed as long as a majority runs.
-            Err(error) if number > 1 && (failed.len() + 1) * 2 < known.len() => {
+            Err(error) if controller_dir(dir, number) != dir && (failed.len() + 1) * 2 < known.len() => {
                 complain(&format!("gpun up: going on without controller {number}: {error:#}"));
                 failed.push(number);
             }
             Err(error) => return Err(error),
         }
     }
-    let mut quick = wait_for_answer(dir, &mut running)?;
+    for number in known.iter().copied().filter(|number| is_joining(dir, *number) && !failed.contains(number)) {
+        progress.say(&format!("controller {number} learns what the others know"));
+        join(dir, number)?;
+    }
+    let quick = wait_for_answer(dir, &mut running)?;
     if wanted.is_some_and(|wanted| wanted < known.len() as u64) {
         complain(&format!(
             "gpun up: there are {} controllers, and they stay: `gpun controller remove N` lets one leave",
             known.len()
         ));
     }
-    for number in known.iter().copied().filter(|number| *number > 1 && !failed.contains(number)) {
-        join(dir, number, &mut quick)?;
-    }
-    while wanted.is_some_and(|wanted| wanted > numbers(dir).len() as u64) {
-        progress.say(&format!("controllers: {}", numbers(dir).len()));
-        add_one(dir, &mut quick)?;
+    while wanted.is_some_and(|wanted| wanted > all(dir) as u64) {
+        progress.say(&format!("controllers: {}", all(dir)));
+        add_one(dir, None)?;
     }
     Ok(quick)
 }
 
-/// Where all controllers of this machine are dialled.
+/// Where all controllers are dialled, this machine's first.
 ///
 /// # Errors
-/// The first has no address yet.
+/// None has an address yet.
 pub fn addresses(dir: &Path) -> anyhow::Result<Vec<String>> {
-    let links = numbers(dir).into_iter().filter_map(|number| address(dir, number)).collect::<Vec<_>>();
+    let here = folders::controllers(dir).into_iter().filter_map(|number| link_address(dir, number));
+    let links: Vec<_> = here.chain(folders::peers(dir)).collect();
     if links.is_empty() { bail!("the controller's address is not known") } else { Ok(links) }
 }
 
@@ -98,12 +98,22 @@ pub fn addresses(dir: &Path) -> anyhow::Result<Vec<String>> {
 pub fn add(out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
     let _lock = daemon::lock(&dir)?;
-    let number = add_one(&dir, &mut controller::connect()?)?;
-    out.line(&format!("controller {number} runs; there are {} now", numbers(&dir).len()));
-    if numbers(&dir).len().is_multiple_of(2) {
+    ensure!(
+        !dir.join(folders::JOINED_FILE).exists(),
+        "this machine has no controller: run `gpun invite --controller` on one that has, and the command that it prints here"
+    );
+    let number = add_one(&dir, None)?;
+    say_added(&dir, number, out);
+    Ok(0)
+}
+
+/// Says that a controller was added, and what the cluster tolerates now.
+pub(crate) fn say_added(dir: &Path, number: u64, out: &mut Out) {
+    let Ok(shown) = ask(dir, |quick| quick.show_members(&pb::ShowMembersRequest {})) else { return };
+    out.line(&format!("controller {number} runs; there are {} now", shown.members.len()));
+    if shown.members.len().is_multiple_of(2) {
         out.line("An even number of controllers tolerates no more failures than one fewer. Add another.");
     }
-    Ok(0)
 }
 
 /// `gpun controller remove N`.
@@ -111,47 +121,93 @@ pub fn add(out: &mut Out) -> anyhow::Result<u8> {
 /// # Errors
 /// There is no such controller, or the others can't do without it.
 pub fn remove(number: &str, out: &mut Out) -> anyhow::Result<u8> {
-    let dir = cluster::dir();
+    let (dir, number) = (cluster::dir(), parse(number)?);
     let _lock = daemon::lock(&dir)?;
-    let number: u64 = number.parse().ok().with_context(|| format!("{number} is not the number of a controller"))?;
-    if number == 1 {
-        bail!("controller 1 keeps the cluster's own folder and can't be removed; the others can");
+    let is_here = folders::controllers(&dir).contains(&number);
+    leave(&dir, number, is_here)?;
+    // It may have noticed, and put itself away.
+    if folders::controllers(&dir).contains(&number) {
+        folders::retire_controller(&dir, number).with_context(|| format!("cannot change {}", dir.display()))?;
     }
-    let mut quick = controller::connect()?;
-    quick.change_member(&pb::ChangeMemberRequest { id: number, address: String::new() })?;
-    let daemon = Daemon::controller_of(&dir, number);
-    if let Some(pid) = daemon.ask_to_end() {
-        daemon.wait_end(pid, END_WAIT)?;
-    }
-    let folder = controller_dir(&dir, number);
-    if folder.exists() {
-        fs::remove_dir_all(&folder).with_context(|| format!("cannot remove {}", folder.display()))?;
-    }
-    // Not every one has started.
-    let _ = fs::remove_file(started_mark(&dir, number));
-    out.line(&format!("controller {number} has left; {} remain", numbers(&dir).len()));
+    let remain = ask(&dir, |quick| quick.show_members(&pb::ShowMembersRequest {}));
+    let remain = remain.map(|shown| format!("; {} remain", shown.members.len())).unwrap_or_default();
+    out.line(&format!("controller {number} has left{remain}"));
     Ok(0)
 }
 
-/// The controllers of this machine.
-fn numbers(dir: &Path) -> Vec<u64> {
-    std::iter::once(1).chain(other_controllers(dir).into_iter().map(|(number, _)| number)).collect()
+/// Lets a controller of this machine leave, and a new one take its place. Gives that one's number.
+///
+/// # Errors
+/// It is none of this machine, or a majority of the others does not answer.
+pub(crate) fn replace(dir: &Path, number: &str) -> anyhow::Result<u64> {
+    let number = parse(number)?;
+    let _lock = daemon::wait_for_lock(dir)?;
+    let here = folders::controllers(dir);
+    ensure!(
+        here.contains(&number),
+        "controller {number} is not on this machine: replace it on its own. If that is gone, `gpun controller remove {number}` and \
+         `gpun invite --controller`"
+    );
+    ensure!(
+        folders::has_several_controllers(dir),
+        "there is no other controller to copy from: `gpun controller restore FILE` brings a backup back"
+    );
+    for other in here.into_iter().filter(|other| *other != number) {
+        // The others may be enough.
+        let _ = run(dir, other).and_then(|mut started| wait_for_start(&mut started));
+    }
+    leave(dir, number, true)?;
+    add_one(dir, Some(number))
 }
 
-fn address(dir: &Path, number: u64) -> Option<String> {
-    let text = fs::read_to_string(controller_dir(dir, number).join(LINK_FILE)).ok()?;
-    Some(text.trim().to_owned()).filter(|text| !text.is_empty())
+fn parse(number: &str) -> anyhow::Result<u64> {
+    number.parse().ok().with_context(|| format!("{number} is not the number of a controller"))
+}
+
+/// Takes a controller out of the cluster, and ends it if it `is_here`.
+fn leave(dir: &Path, number: u64, is_here: bool) -> anyhow::Result<()> {
+    match ask(dir, |quick| quick.change_member(&pb::ChangeMemberRequest { id: number, address: String::new() })) {
+        // An earlier call got so far, or one on another machine.
+        Err(error) if is_here && error.code() == Some(Code::NotFound) => {}
+        left => drop(left?),
+    }
+    let daemon = Daemon::controller_of(dir, number);
+    match is_here.then(|| daemon.ask_to_end()).flatten() {
+        Some(pid) => daemon.wait_end(pid, END_WAIT),
+        None => Ok(()),
+    }
+}
+
+/// Makes a call that the controller of this machine may not be fit to pass on.
+fn ask<T>(dir: &Path, mut call: impl FnMut(&mut Quick) -> Result<T, CallError>) -> Result<T, CallError> {
+    let mut patiently = |quick: &mut Quick| {
+        quick.set_timeout(Some(JOIN_WAIT))?;
+        call(quick)
+    };
+    let mut addresses = folders::peers(dir);
+    if addresses.is_empty() || !dir.join(CLUSTER_KEY_FILE).exists() {
+        return patiently(&mut controller::connect_to(dir, controller::QUERY_PATIENCE)?);
+    }
+    let members = folders::controllers(dir).into_iter().filter(|number| !is_joining(dir, *number));
+    addresses.extend(members.filter_map(|number| link_address(dir, number)));
+    peers::ask(dir, &addresses, patiently)
+}
+
+/// How many controllers the cluster has.
+fn all(dir: &Path) -> usize {
+    folders::controllers(dir).len() + folders::peers(dir).len()
 }
 
 /// Starts a controller unless it runs.
 fn run(dir: &Path, number: u64) -> anyhow::Result<(Daemon, Option<Child>)> {
     let daemon = Daemon::controller_of(dir, number);
+    daemon.wait_if_dying();
     if daemon.pid().is_some() {
         return Ok((daemon, None));
     }
     let mut command = Command::new(daemon::program("gpunctld")?);
     command.arg("--dir").arg(dir);
-    if number > 1 {
+    if controller_dir(dir, number) != dir {
         command.args(["--number", &number.to_string()]);
     }
     let child = daemon.start(&mut command)?;
@@ -163,14 +219,15 @@ fn wait_for_answer(dir: &Path, started: &mut [(Daemon, Option<Child>)]) -> anyho
     loop {
         if let Ok(mut quick) = Quick::connect(&cluster::socket(dir))
             && controller::show_cluster(&mut quick).is_ok()
-            && address(dir, 1).is_some()
         {
             return Ok(quick);
         }
         check(started)?;
         if begun.elapsed() > CONTROLLER_WAIT {
             let words = started.first().map(|(daemon, _)| daemon.last_words()).unwrap_or_default();
-            bail!("gpunctld does not answer after {} s; {words}", CONTROLLER_WAIT.as_secs());
+            let peers = folders::peers(dir).join(", ");
+            let needs = if peers.is_empty() { peers } else { format!(". It needs a majority with those at {peers}") };
+            bail!("gpunctld does not answer after {} s{needs}; {words}", CONTROLLER_WAIT.as_secs());
         }
         thread::sleep(PAUSE);
     }
@@ -199,21 +256,21 @@ fn check(started: &mut [(Daemon, Option<Child>)]) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn add_one(dir: &Path, quick: &mut Quick) -> anyhow::Result<u64> {
-    let known = numbers(dir);
-    let free = (2..=CONTROLLERS_MAX).find(|number| !known.contains(number));
-    let number = free.with_context(|| format!("there are {CONTROLLERS_MAX} controllers, and more do not help"))?;
-    let folder = controller_dir(dir, number);
-    fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
+fn add_one(dir: &Path, replaces: Option<u64>) -> anyhow::Result<u64> {
+    let number = ask(dir, |quick| quick.take_number(&pb::TakeNumberRequest {}))?.number;
+    folders::prepare_controller(dir, number, replaces).with_context(|| format!("cannot change {}", dir.display()))?;
     wait_for_start(&mut run(dir, number)?)?;
-    join(dir, number, quick)?;
+    join(dir, number)?;
     Ok(number)
 }
 
-/// Has the others take a controller in, unless they have.
-fn join(dir: &Path, number: u64, quick: &mut Quick) -> anyhow::Result<()> {
-    let address = address(dir, number).with_context(|| format!("controller {number} has no address yet"))?;
-    quick.set_timeout(Some(JOIN_WAIT))?;
-    let taken = quick.change_member(&pb::ChangeMemberRequest { id: number, address });
-    taken.map(drop).with_context(|| format!("the others do not take controller {number} in"))
+/// Has the others take a new controller in.
+fn join(dir: &Path, number: u64) -> anyhow::Result<()> {
+    let address = link_address(dir, number).with_context(|| format!("controller {number} has no address yet"))?;
+    let request = pb::ChangeMemberRequest { id: number, address };
+    ask(dir, |quick| quick.change_member(&request))
+        .with_context(|| format!("the others do not take controller {number} in; `gpun up` tries again"))?;
+    let folder = controller_dir(dir, number);
+    fs::remove_file(folder.join(JOINING_FILE))?;
+    Ok(fs::File::open(folder)?.sync_all()?)
 }

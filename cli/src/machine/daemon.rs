@@ -23,6 +23,8 @@ use crate::out::complain;
 pub const CONTROLLER_PID: &str = "ctl.pid";
 /// Between two looks.
 pub const PAUSE: Duration = Duration::from_millis(20);
+/// How long the kernel may take to end a process.
+const DYING_WAIT: Duration = Duration::from_secs(60);
 /// How much of a log is shown when a daemon does not come up, in lines.
 const LOG_LINES: usize = 8;
 
@@ -86,9 +88,10 @@ impl Daemon {
     /// A controller of the cluster in `dir`.
     pub fn controller_of(dir: &Path, number: u64) -> Self {
         let mut mark = vec!["gpunctld".to_owned()];
-        mark.extend((number > 1).then(|| number.to_string()));
+        let folder = controller_dir(dir, number);
+        mark.extend((folder != dir).then(|| number.to_string()));
         let title = mark.join("-");
-        let pid_file = controller_dir(dir, number).join(CONTROLLER_PID);
+        let pid_file = folder.join(CONTROLLER_PID);
         Self { pid_file, log: dir.join(format!("log/{title}.log")), title, mark }
     }
 
@@ -112,6 +115,16 @@ impl Daemon {
     pub fn pid(&self) -> Option<Pid> {
         let pid: i32 = fs::read_to_string(&self.pid_file).ok()?.trim().parse().ok()?;
         self.runs_as(pid).then_some(Pid::from_raw(pid))
+    }
+
+    /// Waits while it has been killed and is not gone. A large one takes seconds, in which it first seems to run and then still holds
+    /// its files.
+    pub(crate) fn wait_if_dying(&self) {
+        let Ok(pid) = fs::read_to_string(&self.pid_file) else { return };
+        let (status, begun) = (format!("/proc/{}/status", pid.trim()), Instant::now());
+        while fs::read_to_string(&status).is_ok_and(|status| is_dying(&status)) && begun.elapsed() < DYING_WAIT {
+            thread::sleep(PAUSE);
+        }
     }
 
     /// True if the process of this id is this daemon.
@@ -203,6 +216,19 @@ impl Daemon {
     }
 }
 
+/// True for the `status` of a process that has got SIGKILL or is ending, while a thread of it is left.
+fn is_dying(status: &str) -> bool {
+    let field = |name: &str| status.lines().find_map(|line| Some(line.strip_prefix(name)?.trim()));
+    let has_kill = |name| {
+        let pending = field(name).and_then(|mask| u64::from_str_radix(mask, 16).ok());
+        pending.is_some_and(|mask| mask >> (Signal::SIGKILL as u8 - 1) & 1 == 1)
+    };
+    match field("State:").is_some_and(|state| state.starts_with(['Z', 'X'])) {
+        true => field("Threads:").is_some_and(|threads| threads != "1"),
+        false => has_kill("ShdPnd:") || has_kill("SigPnd:"),
+    }
+}
+
 /// A child of ours that ended and was not waited for still has its number.
 fn is_zombie(pid: i32) -> bool {
     let status = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
@@ -287,6 +313,21 @@ mod tests {
         daemon.wait_end(pid, HANG).unwrap();
         assert_eq!(daemon.pid(), None);
         child.wait().unwrap();
+    }
+
+    #[test]
+    fn a_process_is_dying_from_the_signal_until_its_last_thread_is_gone() {
+        let rows = [
+            ("S (sleeping)", 9, 0x0, false),
+            ("S (sleeping)", 9, 0x4000, false),
+            ("D (disk sleep)", 9, 0x100, true),
+            ("Z (zombie)", 2, 0x0, true),
+            ("Z (zombie)", 1, 0x100, false),
+        ];
+        for (state, threads, pending, dying) in rows {
+            let status = format!("State:\t{state}\nThreads:\t{threads}\nSigPnd:\t0\nShdPnd:\t{pending:016x}\n");
+            assert_eq!(is_dying(&status), dying, "{status}");
+        }
     }
 
     #[test]

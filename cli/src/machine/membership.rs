@@ -5,6 +5,7 @@ use std::{fs, io::ErrorKind, path::Path};
 use anyhow::{Context, bail};
 use gpun_proto::{
     core::{Digest, command::Act, outcome::Outcome},
+    folders::JOINED_FILE,
     quick::Quick,
     trust::PublicKey,
 };
@@ -59,8 +60,8 @@ pub fn change(quick: &mut Quick, act: &Act) -> anyhow::Result<()> {
     }
 }
 
-/// Where this machine has joined: below the cluster's folder.
-pub(crate) const JOINED_FILE: &str = "joined";
+/// Stands before an invitation for a controller.
+pub(crate) const FOR_CONTROLLER: &str = "controller@";
 
 /// The controllers of the cluster that this machine has joined; none: it has its own.
 ///

@@ -58,21 +58,29 @@ pub(crate) fn start_locked(
     let progress = Progress::begin();
     let nodes = nodefile::read(dir, host)?;
     let since = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_millis() as u64);
-    let elsewhere = membership::controllers(dir)?;
-    let is_guest = elsewhere.is_some();
+    let has_own = membership::controllers(dir)?.is_none();
+    let own = has_own.then(|| controllers::start(dir, controllers, &progress));
     // Looked at once: others may die meanwhile.
     let missing = missing(dir, &nodes);
-    let (mut quick, started) = match elsewhere {
-        Some(links) => {
-            let started = start_nodes(dir, &missing, &links, &progress)?;
-            // The node's daemon lets its users through to them.
-            (controller::connect_to(dir, NODES_WAIT)?, started)
-        }
-        None => {
-            let mut quick = controllers::start(dir, controllers, &progress)?;
+    // Its controller may have found just now that it was removed.
+    let elsewhere = membership::controllers(dir)?;
+    let is_guest = elsewhere.is_some();
+    let (mut quick, started) = match (elsewhere, own) {
+        (None, Some(own)) => {
+            let mut quick = own?;
             give_certificates(dir, &missing, &mut quick)?;
             let links = if missing.is_empty() { Vec::new() } else { controllers::addresses(dir)? };
             (quick, start_nodes(dir, &missing, &links, &progress)?)
+        }
+        (links, _) => {
+            if has_own {
+                complain(
+                    "gpun up: this machine's controller was removed from the cluster; the machine goes on as a node",
+                );
+            }
+            let started = start_nodes(dir, &missing, &links.unwrap_or_default(), &progress)?;
+            // The node's daemon lets its users through to them.
+            (controller::connect_to(dir, NODES_WAIT)?, started)
         }
     };
     let total = nodes.len();
@@ -107,7 +115,11 @@ pub(crate) fn start_locked(
 
 /// The nodes whose daemons do not run.
 pub(crate) fn missing<'a>(dir: &Path, nodes: &'a [Node]) -> Vec<&'a Node> {
-    nodes.iter().filter(|node| Daemon::node(dir, &node.name).pid().is_none()).collect()
+    let is_missing = |daemon: Daemon| {
+        daemon.wait_if_dying();
+        daemon.pid().is_none()
+    };
+    nodes.iter().filter(|node| is_missing(Daemon::node(dir, &node.name))).collect()
 }
 
 /// Has the controller admit nodes of its own machine. Each gets a new key.

@@ -44,7 +44,8 @@ const CLUSTER: &[Key] = &[
         "node_down_s",
         "seconds",
         "300",
-        "A node that is silent for so long is down, and its jobs are lost or put back into the queue. At least 10; 0: never.",
+        "A node that is silent for so long is down, and its jobs are lost or put back into the queue. Shortly \
+         before, it pauses them. At least 10; 0: never.",
     ),
     (
         "def_mem_per_cpu",
@@ -115,7 +116,8 @@ const CONTROLLER: &[Key] = &[
         "link_address",
         "ADDRESS:PORT",
         "127.0.0.1 and a free port",
-        "Where nodes dial in. For nodes on other machines: this one's address in their network, such as 10.0.0.5:6817.",
+        "Where nodes dial in. For nodes on other machines: this one's address in their network, such as 10.0.0.5:6817. \
+         Further controllers of this machine take the ports that follow.",
     ),
     (
         "metrics_address",
@@ -266,7 +268,8 @@ const MACHINE: &[Key] = &[
         "table of texts",
         "none",
         "What an S3 service needs besides: endpoint, region, access_key_id, secret_access_key and others, by the names of the AWS tools. \
-         Where it holds a secret, only root may be able to read the file.",
+         The key needs s3:GetObject, s3:PutObject, s3:DeleteObject and s3:ListBucket. Where it holds a secret, \
+         only root may be able to read the file.",
     ),
     (
         "vault_mib_s",

@@ -108,7 +108,8 @@ const GPUNCTLD: &[(&str, &str)] = &[
     ("--dir=DIR", "The cluster's folder."),
     (
         "--number=N",
-        "Which controller of the cluster this is. The first keeps its state in DIR, the others in DIR/controllers/N.",
+        "Which controller of this machine this is. 1 is the first, whatever its number: its state is in DIR, the others' in \
+         DIR/controllers/N.",
     ),
     (
         "--cut-damaged-log",
@@ -167,6 +168,8 @@ fn gpunctld() -> Page {
             ("DIR/ctl.sock", "where commands come in"),
             ("DIR/ctl.pid", "its process id"),
             ("DIR/link.addr", "the address that nodes dial"),
+            ("DIR/number", "the first controller's number in the cluster, if it is not 1"),
+            ("DIR/peers", "the addresses of the controllers on other machines"),
         ],
     );
     list(

@@ -2,10 +2,11 @@
 
 use super::Applying;
 use crate::{
-    Digest, NodeId, Refusal,
+    Digest, NodeId, Outcome, Refusal,
     authz::decide,
     command::{Act, Identity},
     machine::{Invitation, Machine, Role, is_name},
+    version,
 };
 
 /// Most invitations at a time.
@@ -50,6 +51,14 @@ impl Applying<'_> {
         Ok(())
     }
 
+    pub(super) fn use_controller_number(&mut self, number: u64) -> Result<Outcome, Refusal> {
+        if number <= self.state.last_controller() {
+            return Err(Refusal::RecordExists { what: format!("controller {number}") });
+        }
+        self.state.meta.last_controller = Some(number);
+        Ok(Outcome::Done { count: 1 })
+    }
+
     /// Keeps the jobs of a user from a node on which the number is another person's.
     pub(super) fn close_to(&mut self, uid: u32, node: NodeId) {
         if let Err(at) = self.state.machines.closed_to(uid).binary_search(&node) {
@@ -84,7 +93,10 @@ impl Applying<'_> {
         if before.is_some() || node.is_some_and(|node| !node.dismissed) {
             return Err(Refusal::RecordExists { what: format!("a machine named {name}") });
         }
-        self.admit_machine(name, role, key)?;
+        // A controller gets the cluster's key, and admits its machine's node itself.
+        if role != Role::Controller || self.version < version::CONTROLLERS {
+            self.admit_machine(name, role, key)?;
+        }
         self.state.machines.make_mut().invited.remove(&secret);
         self.dirty.machines = true;
         Ok(role)

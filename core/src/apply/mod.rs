@@ -47,6 +47,7 @@ impl State {
             let refusal = Refusal::NewerVersion { version: entry.version };
             return entry.commands.iter().map(|_| Outcome::Refused(refusal.clone())).collect();
         }
+        self.meta.version = self.meta.version.max(Some(entry.version).filter(|one| *one >= version::CONTROLLERS));
         let before = self.meta.now;
         self.meta.now = self.meta.now.max(entry.stamp);
         self.meta.steady = clock::steady(self.meta.steady, before, self.meta.now);
@@ -124,6 +125,8 @@ impl Applying<'_> {
             Command::TakeLetters { job, through } => self.take_letters(job, through),
             Command::Join { secret, name, key } => self.join(secret, &name, key).map(|role| Outcome::Joined { role }),
             Command::TurnBack { to } => Ok(self.turn_back(to)),
+            Command::UseControllerNumber { number } => self.use_controller_number(number),
+            Command::SkipJobNumbers { count } => Ok(self.skip_job_numbers(count)),
         };
         self.settle();
         result.unwrap_or_else(Outcome::Refused)
@@ -230,6 +233,14 @@ impl Applying<'_> {
         }
         self.state.meta.next_job = JobId(id + 1);
         Ok(JobId(id))
+    }
+
+    /// Skips at most a quarter of the numbers that are left.
+    fn skip_job_numbers(&mut self, count: u32) -> Outcome {
+        let next = self.state.meta.next_job.0.max(self.state.settings.first_job_id);
+        let count = count.min(self.state.settings.max_job_id.saturating_sub(next) / 4);
+        self.state.meta.next_job = JobId(next + count);
+        Outcome::Done { count }
     }
 
     /// Hands every changed record to the mirror, once.

@@ -1,7 +1,7 @@
 //! The service for local commands: gRPC on a Unix socket. Bytes become values, callers are told by the kernel, errors become
 //! statuses; nothing is decided here.
 
-use std::pin::Pin;
+use std::{pin::Pin, sync::Arc};
 
 use gpun_core::{JobId, RequestId};
 use gpun_proto::{
@@ -9,7 +9,7 @@ use gpun_proto::{
     decode, encode,
     known::User,
     meter::weighed,
-    pb::{self, controller_server::Controller, create_step_reply, submit_reply},
+    pb::{self, controller_server::Controller, create_step_reply, members_server::Members, submit_reply},
 };
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
@@ -26,7 +26,8 @@ use crate::{log::propose::clock_now, network::identity::Caller};
 const ACT_BYTES_MAX: usize = 2 << 20;
 
 /// Serves [`Service`] over gRPC.
-pub struct Grpc(pub Service);
+#[derive(Clone)]
+pub struct Grpc(pub Arc<Service>);
 
 /// A long answer.
 type Chunks<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -197,6 +198,33 @@ impl Controller for Grpc {
     async fn admit(&self, request: Request<pb::AdmitRequest>) -> Answer<pb::AdmitReply> {
         let caller = caller(&request)?;
         Ok(Response::new(self.0.admit(&caller, request.into_inner()).await?))
+    }
+}
+
+#[tonic::async_trait]
+impl Members for Grpc {
+    type FetchBackupStream = Chunks<pb::BackupPart>;
+
+    async fn show_contact(&self, _: Request<pb::ShowContactRequest>) -> Answer<pb::ShowContactReply> {
+        Ok(weighed(self.0.contact()))
+    }
+
+    async fn take_number(&self, request: Request<pb::TakeNumberRequest>) -> Answer<pb::TakeNumberReply> {
+        Ok(Response::new(pb::TakeNumberReply { number: self.0.number_for_member(&caller(&request)?).await? }))
+    }
+
+    async fn configure(&self, request: Request<pb::ConfigureRequest>) -> Answer<pb::ConfigureReply> {
+        self.0.configure(&caller(&request)?, request.get_ref()).await?;
+        Ok(Response::new(pb::ConfigureReply {}))
+    }
+
+    async fn rekey(&self, request: Request<pb::RekeyRequest>) -> Answer<pb::RekeyReply> {
+        self.0.rekey(&caller(&request)?).await?;
+        Ok(Response::new(pb::RekeyReply {}))
+    }
+
+    async fn fetch_backup(&self, request: Request<pb::BackupRequest>) -> Answer<Self::FetchBackupStream> {
+        Ok(self.send(self.0.fetch_backup(&caller(&request)?).await?, connection(&request)))
     }
 }
 

@@ -30,12 +30,13 @@ impl Service {
         let role = Role::named(&role).filter(|role| *role != Role::Controller);
         let role = role.ok_or_else(|| Error::Invalid("a machine's role is `submit` or `provider`".to_owned()))?;
         let public = key(&public).map_err(Error::Invalid)?;
+        let authority = self.keys.authority();
         let act = Act::Admit { name: name.clone(), role, key: Digest(public.0) };
         match self.proposer.propose(Command::Act { who: caller.identity().clone(), act }).await? {
             Outcome::Refused(refusal) => Err(refusal.into()),
             _ => Ok(pb::AdmitReply {
-                certificate: certify(&self.authority, role, name, public).map_err(Error::Internal)?,
-                cluster: self.authority.public().0.to_vec(),
+                certificate: certify(&authority, role, name, public).map_err(Error::Internal)?,
+                cluster: authority.public().0.to_vec(),
             }),
         }
     }

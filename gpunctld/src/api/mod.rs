@@ -5,7 +5,7 @@ pub mod grpc;
 pub mod hold;
 mod machines;
 mod measure;
-mod members;
+pub mod members;
 pub mod metrics;
 mod names;
 pub mod read;

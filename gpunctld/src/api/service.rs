@@ -13,13 +13,13 @@ use gpun_core::{
     stats::StatsView,
     view::{ClusterView, NodeView, PartitionView, ReservationView, WhyView},
 };
-use gpun_proto::{encode, pb, trust::Authority};
+use gpun_proto::{encode, pb};
 use gpun_raft_store::Store;
 use tokio::sync::mpsc;
 
 use super::{
     Error,
-    copies::copy_state,
+    copies::{self, copy_state},
     hold::Holds,
     names,
     read::{
@@ -29,6 +29,7 @@ use super::{
     },
 };
 use crate::{
+    keys::Keys,
     leader::{
         event::Event,
         retention,
@@ -60,7 +61,7 @@ pub struct Service {
     /// Where clients that hold allocations are told of.
     pub holds: Holds,
     /// Gives machines their certificates.
-    pub authority: Arc<Authority>,
+    pub keys: Arc<Keys>,
     /// The loop.
     pub events: mpsc::Sender<Event>,
 }
@@ -240,6 +241,16 @@ impl Service {
             .await
             .map_err(|error| Error::Internal(error.to_string()))?
             .map_err(|error| Error::Full(error.to_string()))
+    }
+
+    /// The same copy, for a caller on another machine.
+    ///
+    /// # Errors
+    /// As [`Service::backup`].
+    pub async fn fetch_backup(&self, caller: &Caller) -> Result<Listing<pb::BackupPart>, Error> {
+        let slot = self.listings.slot(caller.uid()).await?;
+        let mut copy = copies::Reader::open(self.backup(caller).await?.as_ref()).map_err(Error::internal)?;
+        Ok(Listing::new(slot, move || copy.next().map_err(Error::internal)))
     }
 
     /// Accounts, and what the caller may see of them.

@@ -32,6 +32,8 @@ pub enum Event {
         to_node: mpsc::Sender<pb::ToNode>,
         /// Where its steps are reached over the network.
         steps_at: Option<SocketAddr>,
+        /// What it has said of itself.
+        greeting: super::volatile::Greeting,
     },
     /// A node reports.
     Reports {

@@ -132,8 +132,7 @@ impl Shell {
         match event {
             Event::Leader(event) => {
                 if matches!(event, gpun_control::Event::Second) {
-                    let members = self.store.status().members;
-                    self.announce_controllers(members.into_iter().map(|one| one.member.addr).collect());
+                    self.look_at_members();
                 }
                 self.lead(event);
             }
@@ -148,14 +147,16 @@ impl Shell {
                 self.volatile.plan.store(Arc::new(plan));
                 self.lead(gpun_control::Event::Planned { number, costly, unfinished });
             }
-            Event::Attached { stream, node, to_node, steps_at } => {
+            Event::Attached { stream, node, to_node, steps_at, greeting } => {
+                self.look_at_members();
                 if self.ways.get(&node).is_none_or(|(have, _)| *have <= stream) {
                     let _ = to_node.try_send(self.where_controllers_are());
                     self.ways.insert(node, (stream, to_node));
                 }
                 self.heard(node, None);
                 if let Ok(mut known) = self.volatile.health.lock() {
-                    known.entry(node).or_default().steps_at = steps_at;
+                    let health = known.entry(node).or_default();
+                    (health.steps_at, health.greeting) = (steps_at, Some(greeting));
                 }
                 self.lead(gpun_control::Event::Attached { node, stream });
             }
@@ -166,10 +167,12 @@ impl Shell {
                 }
             }
             Event::Health { node, health } => {
-                let said = health.said;
+                // No other leader counts the node's silence from before the majority's last answer, so the lease does not either.
+                let silence = self.store.majority_silence().map(|silence| silence.as_millis() as u64);
+                let said = silence.map(|silence_ms| health.said.saturating_sub(silence_ms));
                 self.heard(node, Some(health));
                 // After that: what is answered counts as heard.
-                if let Some((_, to_node)) = self.ways.get(&node) {
+                if let Some(((_, to_node), said)) = self.ways.get(&node).zip(said) {
                     let beat = to_node::Message::Beat(pb::Beat { said });
                     let _ = to_node.try_send(pb::ToNode { message: Some(beat) });
                 }
@@ -207,6 +210,11 @@ impl Shell {
             }
             Event::Detached { stream, node } => self.detach(node, stream),
         }
+    }
+
+    fn look_at_members(&mut self) {
+        let members = self.store.status().members;
+        self.announce_controllers(members.into_iter().map(|one| one.member.addr).collect());
     }
 
     /// Tells the nodes where they find the controllers, when there are others than before.

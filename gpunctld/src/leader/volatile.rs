@@ -29,6 +29,17 @@ pub struct Health {
     pub steps_at: Option<SocketAddr>,
     /// How its GPUs are used.
     pub readings: Vec<Reading>,
+    /// What it said at the beginning.
+    pub greeting: Option<Greeting>,
+}
+
+/// What a node says of itself beside its inventory.
+#[derive(Debug, Clone, Copy)]
+pub struct Greeting {
+    /// The version of entries that it reads.
+    pub version: u16,
+    /// The cluster's key that it trusts, if it says so.
+    pub cluster: Option<gpun_proto::trust::PublicKey>,
 }
 
 /// What the loop knows and readers show; none of it is replicated.

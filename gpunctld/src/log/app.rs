@@ -6,8 +6,9 @@ use gpun_core::{
     Entry, Outcome, Refusal, State,
     command::ENTRY_VERSION,
     mirror::{MirrorSink, Table},
+    version,
 };
-use gpun_raft_store::{Apply, BoxError, MirrorBatch, MirrorRead};
+use gpun_raft_store::{Apply, BoxError, MirrorBatch, MirrorRead, Store};
 
 /// The state machine of the controller.
 #[derive(Default)]
@@ -15,6 +16,17 @@ pub struct App {
     state: State,
     /// Why it stopped applying, once it has met an entry of a later version. Raft would call that a fault of the storage.
     pub too_old: Arc<OnceLock<String>>,
+}
+
+/// The version of the entries that this member writes while it leads.
+pub fn version_to_write(store: &Store<App>) -> u16 {
+    let written = store.view().view.entry_version();
+    if written == ENTRY_VERSION {
+        return written;
+    }
+    let said = |number| version::said(store.last_answer(number).map_or(0, |answer| answer.version));
+    let members = store.status().members.into_iter().map(|one| said(one.member.node_id));
+    version::common(written, members.chain([ENTRY_VERSION]))
 }
 
 struct Sink<'a>(&'a mut MirrorBatch);
@@ -73,6 +85,10 @@ impl Apply for App {
              it, or a later one, and start again. The state is unharmed: leave it where it is"
         );
         Err(self.too_old.get_or_init(|| why).as_str().into())
+    }
+
+    fn version(&self) -> u32 {
+        ENTRY_VERSION.into()
     }
 
     fn view(&self) -> State {

@@ -46,6 +46,8 @@ pub fn frees_resources(command: &Command) -> bool {
         | Command::Tick => true,
         Command::Submit(_)
         | Command::Join { .. }
+        | Command::UseControllerNumber { .. }
+        | Command::SkipJobNumbers { .. }
         | Command::Place(_)
         | Command::PlaceTogether(_)
         | Command::Configure { .. }

@@ -6,11 +6,14 @@ use std::{
 };
 
 use gpun_control::{LogClock, Now};
-use gpun_core::{Command, Entry, Outcome, TimeMs, command::ENTRY_VERSION, mirror::encode};
+use gpun_core::{Command, Entry, Outcome, TimeMs, mirror::encode};
 use gpun_raft_store::{ProposeError, Store};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use super::{app::App, freeing::frees_resources};
+use super::{
+    app::{App, version_to_write},
+    freeing::frees_resources,
+};
 
 /// Entries under way at the same time. The next one is filled while this many are being written.
 const ENTRIES_IN_FLIGHT: usize = 4;
@@ -139,7 +142,15 @@ async fn fill(store: Store<App>, clock: Arc<Clock>, mut waiting: mpsc::Receiver<
 }
 
 /// Writes commands as one entry and answers each. `freeing`: all of them free resources.
-async fn write(store: &Store<App>, clock: &Clock, batch: Vec<Waiting>, freeing: bool) {
+async fn write(store: &Store<App>, clock: &Clock, waiting: Vec<Waiting>, freeing: bool) {
+    let version = version_to_write(store);
+    let mut batch = Vec::with_capacity(waiting.len());
+    for mut one in waiting {
+        match one.command.lower_to(version) {
+            Ok(()) => batch.push(one),
+            Err(refusal) => drop(one.answer.send(Ok(Outcome::Refused(refusal)))),
+        }
+    }
     if batch.is_empty() {
         return;
     }
@@ -148,7 +159,7 @@ async fn write(store: &Store<App>, clock: &Clock, batch: Vec<Waiting>, freeing: 
     if commands.iter().any(|command| matches!(command, Command::TurnBack { .. })) {
         clock.follow_machine();
     }
-    let entry = Entry { version: ENTRY_VERSION, stamp, commands };
+    let entry = Entry { version, stamp, commands };
     let bytes = encode(&entry);
     match if freeing { store.propose_freeing(bytes).await } else { store.propose(bytes).await } {
         Ok((_, outcomes)) => answers.into_iter().zip(outcomes).for_each(|(answer, outcome)| {

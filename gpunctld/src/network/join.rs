@@ -11,7 +11,11 @@ use gpun_proto::{
 use gpun_raft_store::Store;
 use tokio::{io::AsyncWriteExt, time::timeout};
 
-use crate::log::{app::App, propose::Proposer};
+use crate::{
+    api::members::take_number,
+    keys::Keys,
+    log::{app::App, propose::Proposer},
+};
 
 /// How long a newcomer may take to say what it shows.
 const HELLO_WAIT: Duration = Duration::from_secs(10);
@@ -25,9 +29,11 @@ pub struct Admission {
     /// The way into the log.
     pub proposer: Proposer,
     /// Gives certificates.
-    pub authority: Arc<Authority>,
+    pub keys: Arc<Keys>,
     /// The cluster's name.
     pub cluster_name: String,
+    /// [`crate::config::Config::shared`].
+    pub settings: String,
 }
 
 /// Answers a newcomer.
@@ -51,6 +57,8 @@ impl Admission {
     async fn join(&self, asked: pb::Join) -> Result<pb::Joined, String> {
         let key = key(&asked.key)?;
         let secret = Digest(*blake3::hash(&asked.secret).as_bytes());
+        // The answer to a repeated request needs no invitation, and must not give the cluster's key away.
+        let invitation = self.store.view().view.machines().invited.get(&secret).copied();
         let join = Command::Join { secret, name: asked.name.clone(), key: Digest(key.0) };
         let role = match self.proposer.propose(join).await {
             Ok(Outcome::Joined { role }) => role,
@@ -60,13 +68,21 @@ impl Admission {
         };
         tracing::info!(machine = asked.name, role = role.name(), "a machine belongs to the cluster from now on");
         let members = self.store.members().await.map_err(|error| error.to_string())?;
-        Ok(pb::Joined {
-            certificate: certify(&self.authority, role, asked.name, key)?,
+        let joined = pb::Joined {
             cluster_name: self.cluster_name.clone(),
             addresses: members.into_iter().map(|one| one.addr).collect(),
             role: role.name().to_owned(),
             ..pb::Joined::default()
-        })
+        };
+        let authority = self.keys.authority();
+        if role != Role::Controller {
+            return Ok(pb::Joined { certificate: certify(&authority, role, asked.name, key)?, ..joined });
+        }
+        if invitation.is_none_or(|invitation| invitation.role != Role::Controller) {
+            return Err(gpun_core::Refusal::Invitation.to_string());
+        }
+        let number = take_number(&self.store, &self.proposer).await.map_err(|error| error.to_string())?;
+        Ok(pb::Joined { number, keys: authority.to_text(), settings: self.settings.clone(), ..joined })
     }
 }
 

@@ -13,11 +13,11 @@ use gpun_proto::{
     errand::{self, Errand, Local},
     known::{Node, NodeStream, User, UserStream, local_name},
     quick,
-    trust::{Far, Purpose, Role, Tls, Who, carry},
+    trust::{Far, Purpose, Role, Who, carry, carry_until},
 };
 use gpun_raft_store::Store;
 use tokio::{
-    io::{AsyncWriteExt, copy_bidirectional},
+    io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional},
     net::{TcpListener, TcpStream, UnixListener, UnixStream},
     sync::{mpsc, watch},
     task::spawn_blocking,
@@ -28,7 +28,7 @@ use super::{
     join::{self, Admission},
     peers, relay,
 };
-use crate::log::app::App;
+use crate::{keys::Keys, log::app::App};
 
 /// Clients wait at most a minute for an answer, and nodes show themselves every few seconds.
 const PATIENCE: Patience = Patience { opening: Duration::from_secs(10), idle: Duration::from_secs(90) };
@@ -62,7 +62,7 @@ pub struct LeaderServices {
 pub struct Listeners {
     /// Its number.
     number: u64,
-    tls: Tls,
+    keys: Arc<Keys>,
     store: Store<App>,
     services: watch::Receiver<Option<LeaderServices>>,
     /// Counts connections of users, by what they are for, and those over the network.
@@ -85,7 +85,7 @@ impl Listeners {
     /// For a process that may open `files` files.
     pub fn new(
         number: u64,
-        tls: Tls,
+        keys: Arc<Keys>,
         store: Store<App>,
         services: watch::Receiver<Option<LeaderServices>>,
         files: u64,
@@ -95,7 +95,7 @@ impl Listeners {
         let network = Limits { per_user: limits.total, ..limits };
         Arc::new(Self {
             number,
-            tls,
+            keys,
             store,
             services,
             calls: Gate::new(limits),
@@ -166,10 +166,10 @@ impl Listeners {
 
     async fn attend(self: Arc<Self>, stream: TcpStream, pass: Pass) -> io::Result<()> {
         let address = stream.peer_addr()?.ip().to_canonical();
-        let newcomer = Handle::default();
+        let (newcomer, outdated) = (Handle::default(), self.keys.outdated());
         self.newcomers.lock().unwrap_or_else(PoisonError::into_inner).add(newcomer.clone());
         let (mut stream, peer) = tokio::select! {
-            known = self.tls.welcome(stream) => known?,
+            known = self.keys.tls.welcome(stream) => known?,
             () = newcomer.hung_up() => return Ok(()),
         };
         newcomer.trust();
@@ -184,8 +184,13 @@ impl Listeners {
         };
         let errand = errand::errand_of(&mut stream).await?;
         let (errand, local) = match (who.role, errand) {
-            (Role::Controller, Errand::Messages) => return peers::serve_messages(&self.store, stream).await,
-            (Role::Controller, Errand::Snapshot) => return peers::serve_snapshot(&self.store, stream).await,
+            (Role::Controller, errand @ (Errand::Messages | Errand::Snapshot | Errand::Keys)) => {
+                return tokio::select! {
+                    served = self.serve_controller(errand, stream) => served,
+                    () = outdated => Ok(()),
+                };
+            }
+            (_, Errand::Terms) if self.belongs(&who) => return self.tell_terms(stream).await,
             (Role::Controller, errand) => (errand, None),
             (_, Errand::Calls(user)) => (Errand::Calls(self.admit_user(&who, &user)?), Some(Local::from(user))),
             (_, Errand::Relay(user)) => (Errand::Relay(self.admit_user(&who, &user)?), Some(Local::from(user))),
@@ -194,7 +199,7 @@ impl Listeners {
         let entered = match &errand {
             Errand::Relay(user) => self.relays.enter(user.who.uid),
             Errand::Calls(user) => self.calls.enter(user.who.uid),
-            Errand::Messages | Errand::Snapshot => return Ok(()),
+            _ => return Ok(()),
         };
         if let Some(local) = local
             && let Err(why) = check_name(local, &who.name).await
@@ -202,11 +207,11 @@ impl Listeners {
             let words = if matches!(errand, Errand::Relay(_)) { relay::refusal(&why) } else { quick::denial(&why) };
             return deny(stream, &words).await;
         }
-        let stream = carry(stream)?;
+        let stream = if who.role == Role::Controller { carry_until(stream, outdated) } else { carry(stream) }?;
         match entered {
             // Those of other controllers go no further; whoever else dials is brought to the leader.
             Ok(pass) => {
-                let is_passed_on = who.role == Role::Controller;
+                let is_passed_on = who.role == Role::Controller && who.name != gpun_proto::peers::NAME;
                 let routed = self.clone().route(Incoming { stream, errand, pass, is_passed_on });
                 routed.await;
             }
@@ -215,10 +220,37 @@ impl Listeners {
         Ok(())
     }
 
+    async fn serve_controller(&self, errand: Errand, stream: Far) -> io::Result<()> {
+        match errand {
+            Errand::Snapshot => peers::serve_snapshot(&self.store, stream).await,
+            Errand::Keys => self.keys.take(stream).await,
+            _ => peers::serve_messages(&self.store, stream).await,
+        }
+    }
+
+    /// Tells a node whenever this member begins to lead, until the node is gone.
+    async fn tell_terms(&self, mut stream: Far) -> io::Result<()> {
+        let mut services = self.services.clone();
+        loop {
+            if services.borrow_and_update().is_some() {
+                let term = self.store.watch_role().borrow().term;
+                stream.write_u64(term).await?;
+                stream.flush().await?;
+            }
+            tokio::select! {
+                changed = services.changed() => changed.map_err(io::Error::other)?,
+                _ = stream.read_u8() => return Ok(()),
+            }
+        }
+    }
+
+    fn belongs(&self, machine: &Who) -> bool {
+        self.store.view().view.machines().has(&machine.name, machine.role, Digest(machine.key.0))
+    }
+
     /// Accepts the user that a machine names, if the machine belongs to the cluster.
     fn admit_user(&self, machine: &Who, user: &User) -> io::Result<User> {
-        let view = self.store.view();
-        if !view.view.machines().has(&machine.name, machine.role, Digest(machine.key.0)) {
+        if !self.belongs(machine) {
             return Err(stranger());
         }
         let lent = (machine.role == Role::Provider).then(|| machine.name.clone());
@@ -255,11 +287,11 @@ impl Listeners {
                             return;
                         }
                     }
-                    Errand::Messages | Errand::Snapshot => return,
+                    _ => return,
                 }
             } else if let Some(leader) = leader.filter(|_| !incoming.is_passed_on) {
                 let dialled = tokio::select! {
-                    dialled = errand::dial(&leader.addr, &self.tls, &incoming.errand) => dialled,
+                    dialled = errand::dial(&leader.addr, &self.keys.tls, &incoming.errand) => dialled,
                     // One that hangs takes its time, and another leads meanwhile.
                     changed = role.changed() => if changed.is_ok() { continue } else { return },
                 };

@@ -5,4 +5,5 @@ pub mod join;
 pub mod listeners;
 pub mod nodes;
 pub mod peers;
+pub mod ports;
 pub mod relay;

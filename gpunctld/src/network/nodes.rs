@@ -11,7 +11,7 @@ use std::{
 };
 
 use gpun_control::StreamId;
-use gpun_core::{Command, Digest, NodeId, Outcome, node::Inventory};
+use gpun_core::{Command, Digest, NodeId, Outcome, command::ENTRY_VERSION, node::Inventory, version};
 use gpun_proto::{
     WIRE_VERSION,
     admission::Peer,
@@ -19,6 +19,7 @@ use gpun_proto::{
     known::Node,
     pb::{self, from_node, node_link_server::NodeLink, to_node},
     step::RELAYED_MAX,
+    trust::PublicKey,
 };
 use gpun_raft_store::Store;
 use tokio::sync::mpsc;
@@ -28,8 +29,12 @@ use tonic::{Request, Response, Status, Streaming};
 use super::relay::Ends;
 use crate::{
     api::Error,
-    leader::event::Event,
-    log::{app::App, propose::Proposer},
+    keys::Keys,
+    leader::{event::Event, volatile::Greeting},
+    log::{
+        app::{App, version_to_write},
+        propose::Proposer,
+    },
 };
 
 /// How long a node may take to answer the challenge.
@@ -49,6 +54,8 @@ pub struct Link {
     pub cluster_name: String,
     /// How often nodes show themselves.
     pub beat: Duration,
+    /// The cluster's key.
+    pub keys: Arc<Keys>,
     /// Numbers of streams.
     pub sessions: Arc<AtomicU64>,
 }
@@ -84,11 +91,13 @@ impl NodeLink for Link {
             events: self.events.clone(),
             proposer: self.proposer.clone(),
             store: self.store.clone(),
+            keys: self.keys.clone(),
             node: node(&request)?,
             welcome: pb::Welcome {
-                node_id: 0,
                 cluster_name: self.cluster_name.clone(),
                 beat_ms: self.beat.as_millis() as u32,
+                version: ENTRY_VERSION.into(),
+                ..pb::Welcome::default()
             },
             stream: StreamId(self.sessions.fetch_add(1, Ordering::Relaxed) + 1),
             to_node,
@@ -110,6 +119,7 @@ struct Conversation {
     events: mpsc::Sender<Event>,
     proposer: Proposer,
     store: Store<App>,
+    keys: Arc<Keys>,
     welcome: pb::Welcome,
     node: Node,
     stream: StreamId,
@@ -118,19 +128,24 @@ struct Conversation {
 
 impl Conversation {
     async fn run(self, mut from_node: Streaming<pb::FromNode>) -> Result<(), Status> {
-        let (node, step_port) = self.greet(&mut from_node).await?;
+        let (written, key) = (version_to_write(&self.store), self.keys.authority().public());
+        let (node, step_port, greeting) = self.greet(&mut from_node).await?;
         let stream = self.stream;
         let steps_at = Some(SocketAddr::new(self.node.address, step_port)).filter(|_| step_port > 0);
-        let attached = Event::Attached { stream, node, to_node: self.to_node.clone(), steps_at };
+        let attached = Event::Attached { stream, node, to_node: self.to_node.clone(), steps_at, greeting };
         let gone = |_| Status::unavailable("the controller is stopping");
         self.events.send(attached).await.map_err(gone)?;
         // From here on only the loop holds the stream's way out: it drops it to end the stream.
-        let Self { events, to_node, store, node: machine, .. } = self;
+        let Self { events, to_node, store, keys, node: machine, .. } = self;
         drop(to_node);
         let result = loop {
             let message = from_node.message().await;
             if !belongs(&store, &machine) {
                 break Err(dismissed(&machine));
+            }
+            // The next stream brings the node the new key, and the log all of the node's inventory.
+            if version_to_write(&store) > written || keys.authority().public() != key {
+                break Err(Status::unavailable("the cluster has a new key or version; the node attaches again"));
             }
             let event = match message {
                 Ok(Some(pb::FromNode { message: Some(from_node::Message::Reports(reports)), .. })) => {
@@ -152,7 +167,7 @@ impl Conversation {
         result
     }
 
-    async fn greet(&self, from_node: &mut Streaming<pb::FromNode>) -> Result<(NodeId, u16), Status> {
+    async fn greet(&self, from_node: &mut Streaming<pb::FromNode>) -> Result<(NodeId, u16, Greeting), Status> {
         if !belongs(&self.store, &self.node) {
             return Err(dismissed(&self.node));
         }
@@ -180,8 +195,16 @@ impl Conversation {
             Err(error) => return Err(Status::unavailable(error.to_string())),
         };
         tracing::info!(node = name, id = node.0, "node attached");
-        self.send(to_node::Message::Welcome(pb::Welcome { node_id: node.0, ..self.welcome.clone() })).await?;
-        Ok((node, u16::try_from(hello.step_port).unwrap_or(0)))
+        let cluster = hello.cluster.try_into().ok().map(PublicKey);
+        let mut welcome = pb::Welcome { node_id: node.0, ..self.welcome.clone() };
+        let authority = self.keys.authority();
+        if cluster.is_some_and(|key| authority.has_replaced(key)) {
+            welcome.cluster = authority.public().0.to_vec();
+            welcome.certificate = authority.certify(&self.node.who).map_err(Error::internal)?.to_vec();
+        }
+        self.send(to_node::Message::Welcome(welcome)).await?;
+        let greeting = Greeting { version: version::said(hello.version), cluster };
+        Ok((node, u16::try_from(hello.step_port).unwrap_or(0), greeting))
     }
 
     async fn send(&self, message: to_node::Message) -> Result<(), Status> {

@@ -154,7 +154,7 @@ impl Job {
                 Some(Event::Phase(phase)) => return Ok(Some(phase)),
                 Some(Event::Saved(_)) => return Ok(None),
                 Some(Event::NotSaved { why } | Event::Done { error: Some(why), .. }) => bail!(why),
-                Some(Event::Done { .. }) => {}
+                Some(Event::Done { .. } | Event::Paused { .. }) => {}
                 None => bail!("the job's supervisor has ended: {}", self.dir.log_from(0).trim()),
             }
         }

@@ -1,5 +1,6 @@
 //! The one stream to a controller: this node dials, proves itself, and starts again whenever the stream ends.
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -7,12 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
-use gpun_core::JobId;
 use gpun_core::checkpoint::EvictionNotice;
+use gpun_core::command::ENTRY_VERSION;
 use gpun_core::node::Inventory;
+use gpun_core::{JobId, version};
+use gpun_proto::folders::{self, BADGE_FILE, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE};
 use gpun_proto::log::with_causes;
 use gpun_proto::pb::{self, FromNode, ToNode, from_node, to_node};
-use gpun_proto::trust::Tls;
+use gpun_proto::trust::{Badge, PublicKey, Tls};
 use gpun_proto::{WIRE_VERSION, client};
 use thiserror::Error;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -21,9 +24,10 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Streaming;
 
-use super::relay;
+use super::{leaders, relay};
 use crate::event::{Event, LinkEvent};
 use crate::gpu::Gpus;
+use crate::launch::attempts::write_dialled;
 use crate::sys::clock::boot_ms;
 use crate::sys::probe;
 
@@ -68,21 +72,6 @@ pub enum LinkError {
     Stop,
 }
 
-impl LinkError {
-    /// True if the controller's machine says that nothing listens there.
-    fn is_refusal(&self) -> bool {
-        let mut cause: Option<&dyn std::error::Error> = Some(self);
-        while let Some(error) = cause {
-            if error.downcast_ref::<std::io::Error>().is_some_and(|e| e.kind() == std::io::ErrorKind::ConnectionRefused)
-            {
-                return true;
-            }
-            cause = error.source();
-        }
-        false
-    }
-}
-
 impl From<tonic::Status> for LinkError {
     fn from(status: tonic::Status) -> Self {
         Self::Refused(Box::new(status))
@@ -93,7 +82,7 @@ impl From<tonic::Status> for LinkError {
 pub struct Link {
     /// Addresses of controllers, as `host:port`.
     pub controllers: watch::Sender<Vec<String>>,
-    /// They are kept here for the next start.
+    /// They are kept here for the next start: a file in the node's folder.
     pub controllers_file: PathBuf,
     /// This node's name.
     pub name: String,
@@ -115,12 +104,20 @@ impl Link {
     /// Keeps one stream up until the daemon ends.
     pub async fn run(mut self) {
         let mut backoff = BACKOFF_MIN;
+        let mut leader = leaders::follow(self.controllers.subscribe(), self.tls.clone());
+        write_dialled(self.node_dir(), &self.controllers.borrow());
         loop {
-            let (mut good, mut changed, mut nobody_ms) = (false, false, u64::MAX);
-            let controllers = self.controllers.borrow().clone();
+            let (mut good, mut changed) = (false, false);
+            let controllers = leader.borrow_and_update().first(&self.controllers.borrow());
+            // Users are passed on in this order.
+            self.controllers.send_if_modified(|have| std::mem::replace(have, controllers.clone()) != controllers);
             for address in &controllers {
-                let (before, before_ms) = (Instant::now(), boot_ms());
-                let error = match self.stream(address).await {
+                let before = Instant::now();
+                let ended = tokio::select! {
+                    ended = self.stream(address) => ended,
+                    () = leaders::other_than(&mut leader, address) => self.tell(LinkEvent::Down).and(Err(LinkError::Changed)),
+                };
+                let error = match ended {
                     Err(LinkError::Stop) => return,
                     Err(LinkError::Changed) => {
                         changed = true;
@@ -129,21 +126,62 @@ impl Link {
                     Err(error) => error,
                     Ok(never) => match never {},
                 };
-                // Where no controller runs, none gives this node up; one that is started later waits for the whole time first.
-                nobody_ms = nobody_ms.min(if error.is_refusal() { before_ms } else { 0 });
                 good |= before.elapsed() >= GOOD;
                 tracing::warn!(address, error = %with_causes(&error), "no stream to the controller");
             }
             if changed {
                 continue;
             }
-            if nobody_ms > 0 && self.tell(LinkEvent::Answered(nobody_ms)).is_err() {
+            // Where no controller runs, none gives this node up; one that is started later waits for the whole time first.
+            let now_ms = boot_ms();
+            let is_vacant = self.controllers.borrow().iter().all(|address| client::is_vacant(address));
+            if is_vacant && self.tell(LinkEvent::Answered(now_ms)).is_err() {
                 return;
             }
             backoff = if good { BACKOFF_MIN } else { backoff };
-            sleep(jitter(backoff)).await;
+            tokio::select! {
+                () = sleep(jitter(backoff)) => {}
+                Ok(()) = leader.changed() => {}
+            }
             backoff = (backoff * 2).min(BACKOFF_MAX);
         }
+    }
+
+    fn node_dir(&self) -> &Path {
+        self.controllers_file.parent().unwrap_or(Path::new("/"))
+    }
+
+    /// The cluster's folder, unless a controller keeps it.
+    fn joined_dir(&self) -> Option<&Path> {
+        self.node_dir().ancestors().nth(2).filter(|dir| !dir.join(CLUSTER_KEY_FILE).exists())
+    }
+
+    /// Trusts the cluster's new key from now on, and no other.
+    fn take_key(&self, welcome: &pb::Welcome) -> io::Result<()> {
+        let cluster = PublicKey(welcome.cluster.as_slice().try_into().map_err(io::Error::other)?);
+        let file = self.node_dir().join(BADGE_FILE);
+        let badge = Badge::read(&file)?.renewed(cluster, welcome.certificate.clone());
+        let tls = badge.tls()?;
+        badge.write(&file)?;
+        self.tls.replace(&tls);
+        self.joined_dir().map_or(Ok(()), |dir| cluster.write(&dir.join(CLUSTER_PUBLIC_FILE)))
+    }
+
+    /// Keeps where the controllers are. A single one names no address: it is where this stream has found it.
+    fn take_addresses(&self, address: &str, mut addresses: Vec<String>) -> io::Result<()> {
+        let peers = self.joined_dir().map_or(Ok(()), |dir| folders::set_peers(dir, &addresses));
+        if addresses.is_empty() {
+            addresses.push(address.to_owned());
+        }
+        let sorted = |addresses: &[String]| addresses.iter().cloned().collect::<BTreeSet<_>>();
+        if sorted(&self.controllers.borrow()) == sorted(&addresses) {
+            return peers;
+        }
+        addresses.sort_by_key(|one| one != address);
+        write_dialled(self.node_dir(), &addresses);
+        let kept = remember(&self.controllers_file, &addresses);
+        self.controllers.send_replace(addresses);
+        peers.and(kept)
     }
 
     /// One stream, from the dial to its end.
@@ -162,6 +200,8 @@ impl Link {
             inventory: gpun_proto::encode(&inventory),
             wire_version: WIRE_VERSION,
             step_port: self.steps_at.map_or(0, |at| at.port()).into(),
+            version: ENTRY_VERSION.into(),
+            cluster: Badge::read(&self.node_dir().join(BADGE_FILE)).map_or(Vec::new(), |own| own.cluster.0.to_vec()),
         };
         let said_ms = boot_ms();
         send(&out, from_node::Message::Hello(hello))?;
@@ -169,7 +209,15 @@ impl Link {
             return Err(LinkError::OutOfPlace("no welcome"));
         };
         tracing::info!(address, node_id = welcome.node_id, cluster = welcome.cluster_name, "attached");
+        if !welcome.cluster.is_empty() {
+            match self.take_key(&welcome) {
+                // The next stream shows the controller that it was taken.
+                Ok(()) => return Err(LinkError::Changed),
+                Err(error) => tracing::error!(%error, "the cluster's new key can't be kept; the former one is trusted"),
+            }
+        }
         self.tell(LinkEvent::Answered(said_ms))?;
+        self.tell(LinkEvent::Reads(version::said(welcome.version)))?;
         self.tell(LinkEvent::Up(out.clone()))?;
         let end = tokio::select! {
             end = self.talk(address, inbound, &out, Duration::from_millis(u64::from(welcome.beat_ms.max(100)))) => end,
@@ -200,11 +248,8 @@ impl Link {
     fn hear(&mut self, address: &str, message: to_node::Message) -> Result<(), LinkError> {
         match message {
             to_node::Message::Controllers(known) => {
-                if !known.addresses.is_empty() && *self.controllers.borrow() != known.addresses {
-                    if let Err(error) = remember(&self.controllers_file, &known.addresses) {
-                        tracing::warn!(%error, "where the controllers are can't be kept for the next start");
-                    }
-                    self.controllers.send_replace(known.addresses);
+                if let Err(error) = self.take_addresses(address, known.addresses) {
+                    tracing::warn!(%error, "where the controllers are can't be kept for the next start");
                 }
                 Ok(())
             }

@@ -1,6 +1,6 @@
 //! The socket on which srun asks for its step.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener as StdListener, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, SocketAddr, TcpListener as StdListener, ToSocketAddrs};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
@@ -61,11 +61,7 @@ pub fn open_network(controllers: &[String], port_file: &Path) -> io::Result<StdL
 }
 
 fn near(controller: SocketAddr, port: u16) -> io::Result<StdListener> {
-    let any: IpAddr = if controller.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    // Nothing is sent: the kernel only chooses a way.
-    let way = UdpSocket::bind((any, 0))?;
-    way.connect(controller)?;
-    let here = way.local_addr()?.ip();
+    let here = gpun_proto::client::own_address(controller)?;
     let listener = StdListener::bind((here, port)).or_else(|_| StdListener::bind((here, 0)))?;
     listener.set_nonblocking(true)?;
     Ok(listener)

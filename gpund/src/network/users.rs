@@ -2,12 +2,14 @@
 //! of that depends on the machine's role, and on whether the user's number has the same name in the cluster.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures_util::TryFutureExt;
 use gpun_core::command::Identity;
 use gpun_proto::admission::{Gate, Pass};
-use gpun_proto::errand::{Errand, Local, dial};
+use gpun_proto::errand::{Errand, Local, dial_any};
+use gpun_proto::folders::CLUSTER_KEY_FILE;
 use gpun_proto::known::{User, local_name};
 use gpun_proto::pb::{FromStep, from_step};
 use gpun_proto::step::{RELAY_SOCKET, frame};
@@ -27,12 +29,15 @@ const CONTROLLER_WAIT: Duration = Duration::from_secs(8);
 /// Between two rounds of controllers.
 const PAUSE: Duration = Duration::from_millis(200);
 
+/// Between two looks whether this machine still has a controller.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
 /// The way to the controllers.
 #[derive(Clone)]
 pub struct Way {
     /// What this machine shows.
     pub tls: Tls,
-    /// Where they are, as `HOST:PORT`.
+    /// Where they are, as `HOST:PORT`; the one that is known to lead first.
     pub controllers: Receiver<Vec<String>>,
 }
 
@@ -59,6 +64,16 @@ pub fn serve(dir: &Path, gate: &Gate, way: &Way) -> io::Result<()> {
     Ok(())
 }
 
+/// The same, once this machine's controllers have all left the cluster.
+pub async fn serve_after_controllers(dir: PathBuf, gate: Gate, way: Way) {
+    while dir.join(CLUSTER_KEY_FILE).exists() {
+        sleep(LOOK_EVERY).await;
+    }
+    if let Err(error) = serve(&dir, &gate, &way) {
+        tracing::error!(%error, "users can't be let in");
+    }
+}
+
 async fn let_in(listener: UnixListener, gate: Gate, way: Way, kind: Kind) {
     loop {
         let (stream, pass) = gate.accept(&listener, kind.refusal).await;
@@ -80,15 +95,20 @@ async fn pass_on(mut stream: UnixStream, _pass: Pass, way: Way, kind: Kind, who:
     };
     loop {
         let controllers = way.controllers.borrow().clone();
-        for address in &controllers {
-            match dial(address, &way.tls, &errand).await {
-                Ok(mut there) => {
-                    // Whoever waits for an answer sees that it broke.
-                    let _ = copy_bidirectional(&mut stream, &mut there).await;
-                    return;
+        match dial_any(&controllers, &way.tls, &errand).await {
+            Ok((address, mut there)) => {
+                // A leader's machine that is gone closes nothing.
+                let led = controllers.first() == Some(address);
+                let mut known = way.controllers.clone();
+                let is_replaced = known.wait_for(|now| led && now.first() != Some(address));
+                // Whoever waits for an answer sees that it broke.
+                tokio::select! {
+                    _ = copy_bidirectional(&mut stream, &mut there) => {}
+                    Ok(()) = is_replaced.map_ok(drop) => {}
                 }
-                Err(error) => tracing::debug!(address, %error, "a controller is not reached for a user"),
+                return;
             }
+            Err(error) => tracing::debug!(%error, "no controller is reached for a user"),
         }
         if begun.elapsed() > CONTROLLER_WAIT {
             let why = format!("no controller can be reached from this machine, at {}", controllers.join(", "));

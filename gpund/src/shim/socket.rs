@@ -1,8 +1,9 @@
-//! The supervisor's loop. It sleeps in `poll` until a child ends or gpund sends a request.
+//! The supervisor's loop. It sleeps in `poll` until a child ends, gpund sends a request, or the lease is due.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::time::Duration;
 
 use gpun_node::phase::Phase;
 use gpun_node::shimlink::{Event, Request};
@@ -65,7 +66,11 @@ pub fn run(
     let mut clients: Vec<Client> = Vec::new();
     supervisor.start(log_start);
     while !matches!(supervisor.phase(), Phase::Ended(_)) {
-        let ready = wait(children.as_fd(), listener.as_fd(), &clients)?;
+        let (has_paused, longest) = supervisor.hold_lease();
+        if has_paused {
+            broadcast(&mut clients, supervisor);
+        }
+        let ready = wait(children.as_fd(), listener.as_fd(), &clients, longest)?;
         accept(listener, &mut clients, supervisor);
         if ready {
             supervisor.shuts_down |= sys::raw::hears_shutdown(children);
@@ -87,11 +92,11 @@ pub fn run(
     Ok(())
 }
 
-/// Sleeps until something is readable; says whether a child ended.
-fn wait(children: BorrowedFd<'_>, listener: BorrowedFd<'_>, clients: &[Client]) -> io::Result<bool> {
+/// Sleeps until something is readable, for so long at most; says whether a child ended.
+fn wait(children: BorrowedFd<'_>, listener: BorrowedFd<'_>, clients: &[Client], longest: Duration) -> io::Result<bool> {
     let mut fds = vec![PollFd::new(children, PollFlags::POLLIN), PollFd::new(listener, PollFlags::POLLIN)];
     fds.extend(clients.iter().map(|c| PollFd::new(c.stream.as_fd(), PollFlags::POLLIN)));
-    match poll(&mut fds, PollTimeout::NONE) {
+    match poll(&mut fds, PollTimeout::try_from(longest).unwrap_or(PollTimeout::MAX)) {
         Ok(_) => Ok(fds[0].any().unwrap_or(true)),
         Err(nix::errno::Errno::EINTR) => Ok(true),
         Err(e) => Err(e.into()),

@@ -191,13 +191,7 @@ pub(crate) fn wait_until(child: &mut Child, until: Instant) -> io::Result<Option
     }
 }
 
-/// Turns "it is not there" into success.
-pub fn gone_is_fine(result: io::Result<()>) -> io::Result<()> {
-    match result {
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
-    }
-}
+pub use gpun_proto::file::gone_is_fine;
 
 /// Makes a folder unless it is there.
 pub fn ensure_dir(sys: &dyn Sys, path: &Path, mode: u32, owner: Owner) -> io::Result<()> {

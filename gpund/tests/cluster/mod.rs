@@ -273,7 +273,13 @@ impl node_link_server::NodeLink for Service {
             let send = |message| ToNode { message: Some(message) };
             let Some(Ok(first)) = from_node.next().await else { return };
             let Some(from_node::Message::Hello(hello)) = first.message else { return };
-            let welcome = pb::Welcome { node_id: 1, cluster_name: "test".into(), beat_ms: 200 };
+            let welcome = pb::Welcome {
+                node_id: 1,
+                cluster_name: "test".into(),
+                beat_ms: 200,
+                version: gpun_core::command::ENTRY_VERSION.into(),
+                ..Default::default()
+            };
             out.send(Ok(send(to_node::Message::Welcome(welcome)))).await.unwrap();
             {
                 let mut truth = truth.lock().unwrap();

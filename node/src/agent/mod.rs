@@ -451,7 +451,7 @@ enum Want<'a> {
 
 /// How long nobody may answer before jobs are stopped, in milliseconds: somewhat less than the controller waits, as clocks differ and
 /// stopping takes a moment.
-fn lease_ms(node_down_s: u64) -> u64 {
+pub fn lease_ms(node_down_s: u64) -> u64 {
     (node_down_s * 950).saturating_sub(1000).max(1000)
 }
 

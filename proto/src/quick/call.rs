@@ -31,7 +31,8 @@ pub(super) struct Call {
 impl Call {
     /// Sends a request to a method of the controller, and waits for the headers of the answer.
     pub(super) async fn start(sender: SendRequest<Bytes>, method: &str, body: Bytes) -> Result<Self, CallError> {
-        let request = Request::post(format!("http://controller/gpunion.v1.Controller/{method}"))
+        let service = if method.contains('/') { "" } else { "Controller/" };
+        let request = Request::post(format!("http://controller/gpunion.v1.{service}{method}"))
             .header("te", "trailers")
             .header("content-type", "application/grpc")
             .body(())

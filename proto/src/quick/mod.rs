@@ -42,7 +42,7 @@ pub struct Quick {
     stream: UnixStream,
     /// Where it was connected; `None` if it was handed a stream.
     socket: Option<PathBuf>,
-    /// There are other controllers on this machine.
+    /// The cluster has other controllers, here or elsewhere.
     has_others: bool,
     /// Made by the first call.
     connection: Option<Connection>,
@@ -71,13 +71,13 @@ impl Quick {
     pub fn connect(socket: &Path) -> Result<Self, CallError> {
         let others = sockets_beside(socket);
         let failed = |source| CallError::Connect { at: socket.to_owned(), source };
-        let over =
-            |stream| Self { socket: Some(socket.to_owned()), has_others: !others.is_empty(), ..Self::over(stream) };
+        let has_others = has_others(socket);
+        let over = |stream| Self { socket: Some(socket.to_owned()), has_others, ..Self::over(stream) };
         let mut silent = Vec::new();
         match UnixStream::connect(socket).map(over) {
             Ok(first) => {
                 silent.push(first);
-                if others.is_empty() || first_to_speak(&silent, GREETING_WAIT).is_some() {
+                if !has_others || first_to_speak(&silent, GREETING_WAIT).is_some() {
                     return silent.pop().ok_or_else(|| failed(io::ErrorKind::NotConnected.into()));
                 }
             }
@@ -164,7 +164,7 @@ impl Quick {
         loop {
             let (result, twice) = call(self);
             let (Err(error), Some(socket)) = (&result, &self.socket) else { return result };
-            let may_be_elsewhere = || !sockets_beside(socket).is_empty();
+            let may_be_elsewhere = || has_others(socket);
             let again = match error {
                 CallError::Busy(_) => true,
                 error if error.is_for_another() => may_be_elsewhere(),
@@ -228,6 +228,10 @@ impl Quick {
 fn first_to_speak(all: &[Quick], longest: Duration) -> Option<usize> {
     // One that has gone meanwhile is readable too, and the call finds out.
     first_readable(&all.iter().map(|one| &one.stream).collect::<Vec<_>>(), longest)
+}
+
+fn has_others(socket: &Path) -> bool {
+    socket.parent().is_some_and(folders::has_several_controllers)
 }
 
 /// The sockets of a cluster's other controllers on this machine.
@@ -320,6 +324,30 @@ impl Quick {
         /// Takes in a machine.
         admit, "Admit", AdmitRequest, AdmitReply
     );
+    unary!(
+        /// What the leader has heard of the other controllers and of the nodes.
+        show_contact, "Members/ShowContact", ShowContactRequest, ShowContactReply
+    );
+    unary!(
+        /// A number for a new controller.
+        take_number, "Members/TakeNumber", TakeNumberRequest, TakeNumberReply
+    );
+    unary!(
+        /// Records settings.
+        configure, "Members/Configure", ConfigureRequest, ConfigureReply
+    );
+    unary!(
+        /// Gives the cluster a new key.
+        rekey, "Members/Rekey", RekeyRequest, RekeyReply
+    );
+
+    /// A copy of the whole state, a part of a file at a time.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub fn fetch_backup(&mut self, each: impl FnMut(pb::BackupPart)) -> Result<(), CallError> {
+        self.call("Members/FetchBackup", &pb::BackupRequest {}, Twice::Harmless, each)
+    }
 
     /// Holds an allocation for as long as this call lasts, and hands on what becomes of the job.
     ///

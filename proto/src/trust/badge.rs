@@ -6,7 +6,10 @@ use std::path::Path;
 use rcgen::{KeyPair, PKCS_ED25519};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::{PublicKey, file, wire::Tls};
+use super::{
+    PublicKey, file,
+    wire::{Roots, Tls},
+};
 
 /// A machine's own key, before anybody has certified it.
 pub struct Key(KeyPair);
@@ -26,6 +29,10 @@ impl Key {
     /// None that a new key has.
     pub fn public(&self) -> io::Result<PublicKey> {
         PublicKey::of(&self.0)
+    }
+
+    pub(super) fn into_der(self) -> PrivateKeyDer<'static> {
+        PrivateKeyDer::Pkcs8(self.0.serialize_der().into())
     }
 
     /// The badge, once somebody has certified the key.
@@ -63,6 +70,11 @@ impl Badge {
         file::write(path, "Shows the cluster who this machine is: keep it secret.", values)
     }
 
+    /// The same machine's after the cluster has changed its key.
+    pub fn renewed(self, cluster: PublicKey, certificate: Vec<u8>) -> Self {
+        Self { cluster, certificate, ..self }
+    }
+
     /// The badge in use.
     ///
     /// # Errors
@@ -70,6 +82,6 @@ impl Badge {
     pub fn tls(&self) -> io::Result<Tls> {
         let certificate = CertificateDer::from(self.certificate.clone());
         let key = PrivateKeyDer::Pkcs8(self.key.clone().into());
-        Tls::new(self.cluster, Some((certificate, key)))
+        Tls::new(&Roots::of(self.cluster), Some((vec![certificate], key)))
     }
 }

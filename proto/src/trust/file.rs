@@ -4,20 +4,29 @@ use std::{fmt::Write as _, fs, io, path::Path};
 
 /// Writes a file that is there whole or not at all.
 pub fn write<const N: usize>(path: &Path, about: &str, values: [(&str, &[u8]); N]) -> io::Result<()> {
+    crate::file::replace(path, text(about, values).as_bytes(), 0o600)
+}
+
+/// What such a file holds.
+pub fn text<'a>(about: &str, values: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> String {
     let mut text = format!("# {about}\n");
     for (name, value) in values {
         let _ = writeln!(text, "{name} {}", hex(value));
     }
-    crate::file::replace(path, text.as_bytes(), 0o600)
+    text
 }
 
 /// Reads the values of these names.
 pub fn read<const N: usize>(path: &Path, names: [&str; N]) -> io::Result<[Vec<u8>; N]> {
     let text = fs::read_to_string(path)?;
-    let find = |name: &str| text.lines().find_map(|line| unhex(line.strip_prefix(name)?.strip_prefix(' ')?.trim()));
-    let found: Option<Vec<Vec<u8>>> = names.into_iter().map(find).collect();
+    let found: Option<Vec<Vec<u8>>> = names.into_iter().map(|name| values(&text, name).next()).collect();
     let wrong = || io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged", path.display()));
     found.and_then(|found| found.try_into().ok()).ok_or_else(wrong)
+}
+
+/// All values of that name.
+pub fn values(text: &str, name: &str) -> impl Iterator<Item = Vec<u8>> {
+    text.lines().filter_map(move |line| unhex(line.strip_prefix(name)?.strip_prefix(' ')?.trim()))
 }
 
 pub fn hex(bytes: &[u8]) -> String {

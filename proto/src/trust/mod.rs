@@ -12,7 +12,9 @@ mod wire;
 pub use authority::{Authority, PublicKey};
 pub use badge::{Badge, Key};
 pub use gpun_core::machine::Role;
-pub use wire::{Far, Peer, Purpose, Tls, carry, reach};
+pub use wire::{Far, Peer, Purpose, Tls, carry, carry_until, reach};
+
+pub(crate) use wire::reach_by;
 
 /// Whom a certificate speaks of.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,17 +7,18 @@ use std::thread;
 use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::server::WebPkiClientVerifier;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::{WebPkiClientVerifier, danger::ClientCertVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, crypto::ring, version::TLS13};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpStream, UnixStream};
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use webpki::EndEntityCert;
 
 use super::authority::{CONTROLLER, named};
-use super::{PublicKey, Who};
+use super::{PublicKey, Role, Who};
 
 /// How long two machines may take until they know each other.
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(5);
@@ -57,11 +58,29 @@ pub struct Peer {
     pub who: Option<Who>,
 }
 
-/// What a machine speaks TLS with.
+/// The keys of a cluster.
+pub(super) struct Roots {
+    /// Their certificates count.
+    pub present: Vec<PublicKey>,
+    /// Theirs count only for machines that the state lists by their own keys.
+    pub former: Vec<PublicKey>,
+}
+
+impl Roots {
+    pub(super) fn of(cluster: PublicKey) -> Self {
+        Self { present: vec![cluster], former: Vec::new() }
+    }
+}
+
+/// What a machine speaks TLS with. Clones are the same, also after [`Tls::replace`].
 #[derive(Clone)]
-pub struct Tls {
+pub struct Tls(watch::Sender<Sides>);
+
+#[derive(Clone)]
+struct Sides {
     client: Arc<ClientConfig>,
-    server: Option<TlsAcceptor>,
+    /// With what checks the certificates of controllers once more.
+    server: Option<(TlsAcceptor, Arc<dyn ClientCertVerifier>)>,
 }
 
 impl std::fmt::Debug for Tls {
@@ -76,30 +95,53 @@ impl Tls {
     /// # Errors
     /// There are no ciphers.
     pub fn stranger(cluster: PublicKey) -> io::Result<Self> {
-        Self::new(cluster, None)
+        Self::new(&Roots::of(cluster), None)
     }
 
     #[expect(deprecated, reason = "the other provider needs cmake, and the tree has this one for all that it sends")]
-    pub(crate) fn new(
-        cluster: PublicKey,
-        badge: Option<(CertificateDer<'static>, PrivateKeyDer<'static>)>,
+    pub(super) fn new(
+        keys: &Roots,
+        badge: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
     ) -> io::Result<Self> {
         let provider = Arc::new(ring::default_provider());
-        let roots = Arc::new(RootCertStore { roots: vec![cluster.anchor()] });
+        let store =
+            |keys: &[PublicKey]| Arc::new(RootCertStore { roots: keys.iter().map(PublicKey::anchor).collect() });
         let client = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13]);
-        let client = client.map_err(io::Error::other)?.with_root_certificates(roots.clone());
-        let Some((certificate, key)) = badge else {
-            return Ok(Self { client: Arc::new(client.with_no_client_auth()), server: None });
+        let client = client.map_err(io::Error::other)?.with_root_certificates(store(&keys.present));
+        let Some((chain, key)) = badge else {
+            return Ok(Self(watch::Sender::new(Sides {
+                client: Arc::new(client.with_no_client_auth()),
+                server: None,
+            })));
         };
-        let client = client.with_client_auth_cert(vec![certificate.clone()], key.clone_key());
-        let known = WebPkiClientVerifier::builder_with_provider(roots, provider.clone()).allow_unauthenticated();
-        let server = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13]);
+        let client = client.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(io::Error::other)?;
+        let verifier = |keys: &[PublicKey]| {
+            let known = WebPkiClientVerifier::builder_with_provider(store(keys), provider.clone());
+            known.allow_unauthenticated().build().map_err(io::Error::other)
+        };
+        let server = ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13]);
         let server = server.map_err(io::Error::other)?;
-        let server = server.with_client_cert_verifier(known.build().map_err(io::Error::other)?);
-        let mut server = server.with_single_cert(vec![certificate], key).map_err(io::Error::other)?;
+        let server = server.with_client_cert_verifier(verifier(&[&keys.present[..], &keys.former].concat())?);
+        let mut server = server.with_single_cert(chain, key).map_err(io::Error::other)?;
         server.alpn_protocols = Purpose::ALL.map(|purpose| purpose.word().to_vec()).into();
-        let (client, server) = (Arc::new(client.map_err(io::Error::other)?), TlsAcceptor::from(Arc::new(server)));
-        Ok(Self { client, server: Some(server) })
+        let server = Some((TlsAcceptor::from(Arc::new(server)), verifier(&keys.present)?));
+        Ok(Self(watch::Sender::new(Sides { client: Arc::new(client), server })))
+    }
+
+    /// New connections are made as by `other`.
+    pub fn replace(&self, other: &Self) {
+        let sides = other.0.borrow().clone();
+        self.0.send_replace(sides);
+    }
+
+    /// Ends at the next [`Tls::replace`].
+    pub fn replaced(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut sides = self.0.subscribe();
+        async move {
+            if sides.changed().await.is_err() {
+                std::future::pending().await
+            }
+        }
     }
 
     /// Dials a controller.
@@ -107,7 +149,7 @@ impl Tls {
     /// # Errors
     /// Nobody is there, or somebody who is no controller of the cluster.
     pub async fn dial(&self, address: &str, purpose: Purpose) -> io::Result<Far> {
-        let mut config = ClientConfig::clone(&self.client);
+        let mut config = ClientConfig::clone(&self.0.borrow().client);
         config.alpn_protocols = vec![purpose.word().to_vec()];
         let name = ServerName::try_from(CONTROLLER).map_err(io::Error::other)?;
         in_time(async {
@@ -122,15 +164,17 @@ impl Tls {
     /// # Errors
     /// They don't belong to the cluster, or want something that is not known here.
     pub async fn welcome(&self, stream: TcpStream) -> io::Result<(Far, Peer)> {
-        let server = self
-            .server
-            .as_ref()
-            .ok_or_else(|| io::Error::other("a machine without a certificate accepts no connection"))?;
+        let server = self.0.borrow().server.clone();
+        let (server, controllers) =
+            server.ok_or_else(|| io::Error::other("a machine without a certificate accepts no connection"))?;
         let stream = in_time(server.accept(patient(stream)?)).await?;
         let (_, session) = stream.get_ref();
         let purpose = Purpose::ALL.into_iter().find(|purpose| session.alpn_protocol() == Some(purpose.word()));
         let purpose = purpose.ok_or_else(|| io::Error::other("it does not say what it wants"))?;
-        let who = session.peer_certificates().and_then(|chain| chain.first()).and_then(read);
+        let who = session.peer_certificates().and_then(<[_]>::split_first).and_then(|(own, above)| {
+            let is_present = || controllers.verify_client_cert(own, above, UnixTime::now()).is_ok();
+            read(own).filter(|who| who.role != Role::Controller || is_present())
+        });
         if who.is_none() && purpose != Purpose::Join {
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, "it has no certificate of this cluster"));
         }
@@ -175,11 +219,22 @@ fn patient(stream: TcpStream) -> io::Result<TcpStream> {
 ///
 /// # Errors
 /// There are no more file descriptors.
-pub fn carry(mut far: Far) -> io::Result<UnixStream> {
+pub fn carry(far: Far) -> io::Result<UnixStream> {
+    carry_until(far, std::future::pending())
+}
+
+/// The same, but it breaks when `end` does.
+///
+/// # Errors
+/// There are no more file descriptors.
+pub fn carry_until(mut far: Far, end: impl Future<Output = ()> + Send + 'static) -> io::Result<UnixStream> {
     let (mut near, ours) = UnixStream::pair()?;
     tokio::spawn(async move {
         // Whoever reads finds out that it broke.
-        let _ = copy_bidirectional(&mut far, &mut near).await;
+        tokio::select! {
+            _ = copy_bidirectional(&mut far, &mut near) => {}
+            () = end => {}
+        }
     });
     Ok(ours)
 }
@@ -189,12 +244,13 @@ pub fn carry(mut far: Far) -> io::Result<UnixStream> {
 /// # Errors
 /// Nobody is there within `wait`, or somebody who is no controller of the cluster.
 pub fn reach(cluster: PublicKey, address: &str, wait: Duration) -> io::Result<StdStream> {
+    reach_by(Tls::stranger(cluster)?.dial(address, Purpose::Join), wait)
+}
+
+/// The same for a connection of any kind.
+pub(crate) fn reach_by(dial: impl Future<Output = io::Result<Far>>, wait: Duration) -> io::Result<StdStream> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let dialled = runtime.block_on(async {
-        let tls = Tls::stranger(cluster)?;
-        timeout(wait, tls.dial(address, Purpose::Join)).await?
-    });
-    let mut far = dialled?;
+    let mut far = runtime.block_on(async { timeout(wait, dial).await? })?;
     let (near, ours) = StdStream::pair()?;
     near.set_nonblocking(true)?;
     thread::Builder::new().name("carry".to_owned()).spawn(move || {
@@ -212,7 +268,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-    use super::super::{Authority, Badge, Key, Role};
+    use super::super::{Authority, Badge, Key};
     use super::*;
 
     /// Only ends a hang.
@@ -272,6 +328,35 @@ mod tests {
         assert!(refused.contains("not a controller of this cluster"), "{refused}");
         // A node gives no orders.
         meet(node.clone(), node, Purpose::Node).await.unwrap_err();
+    }
+
+    #[tokio::test]
+    async fn a_former_key_makes_no_controller_and_still_shows_machines_the_way() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = Authority::open(&dir.path().join("key")).unwrap();
+        let [between, second] = first.steps_to_new_key().unwrap().map(|one| Authority::parse(&one.to_text()).unwrap());
+        assert_eq!(between.steps_to_new_key().unwrap()[1].public(), second.public(), "a change is taken up");
+        let [_, third] = second.steps_to_new_key().unwrap();
+        let keys = [&first, &between, &second, &third];
+        let controller = |at: usize| keys[at].controller("1").unwrap();
+        // Controllers that are one step apart speak with each other, and no others.
+        for (dials, answers) in (0..4_usize).flat_map(|dials| (0..4).map(move |answers| (dials, answers))) {
+            let is_near = dials == answers || (dials.abs_diff(answers) == 1 && dials.max(answers) < 3);
+            let met = meet(controller(dials), controller(answers), Purpose::Peer).await;
+            assert_eq!(met.is_ok(), is_near, "{dials} dials {answers}: {met:?}");
+        }
+        // Whoever has the first key trusts the second one too, and is no controller for all that.
+        let leaked = Key::new().unwrap();
+        let who = Who { role: Role::Controller, name: "1".to_owned(), key: leaked.public().unwrap() };
+        let leaked = leaked.certified(second.public(), first.certify(&who).unwrap().to_vec()).tls().unwrap();
+        meet(leaked, controller(2), Purpose::Peer).await.unwrap_err();
+
+        let (away, who) = badge(&first, Role::Provider, "n1");
+        let tls = away.tls().unwrap();
+        assert_eq!(meet(tls.clone(), controller(3), Purpose::Node).await.unwrap().who.as_ref(), Some(&who));
+        tls.replace(&away.renewed(third.public(), third.certify(&who).unwrap().to_vec()).tls().unwrap());
+        meet(tls.clone(), controller(3), Purpose::Node).await.unwrap();
+        meet(tls, controller(0), Purpose::Node).await.unwrap_err();
     }
 
     #[test]

@@ -4,13 +4,15 @@
 //! works; with GPUN_SOAK it runs its own many, or GPUN_SOAK_ROUNDS of them. It prints each figure as a line
 //! `soak: NAME = VALUE`.
 
+use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Result;
 use clap::Args;
 
 use super::{build, fuzz, setup};
-use crate::context::Context;
+use crate::context::{self, Context};
 use crate::parts::Parts;
 use crate::rocksdb::Archive;
 use crate::runner::{self, Limits, Tally};
@@ -19,6 +21,11 @@ use crate::runner::{self, Limits, Tally};
 const PROFILE: &str = "soak";
 /// What every long proof has in its name.
 const ALL: &str = "soak";
+
+/// The last release, from which an upgrade is tried.
+const RELEASED: &str = "04f654c";
+/// That proof.
+const UPGRADE: &str = "soak_daemons_are_upgraded_one_after_the_other";
 
 /// How long and what.
 #[derive(Args)]
@@ -58,9 +65,25 @@ fn soak(context: &Context, options: &Options, tally: &mut Tally) -> Result<()> {
     let mut command = runner::nextest(context, PROFILE);
     command.args(["--cargo-profile", PROFILE, "--retries=0"]).args(build::EVERYTHING).arg(&options.filter);
     command.env("GPUN_SOAK", "1");
+    if UPGRADE.contains(&options.filter) {
+        command.env("GPUN_RELEASED", build_released(context)?);
+    }
     if let Some(rounds) = options.rounds {
         command.env("GPUN_SOAK_ROUNDS", rounds.to_string());
     }
     let limits = Limits::of(Duration::from_secs(options.limit_hours * 3600));
     runner::run(&mut command, &context.target, limits, tally)
+}
+
+/// Builds the programs of the last release from the repository's history; gives their folder.
+fn build_released(context: &Context) -> Result<PathBuf> {
+    let folder = context.target.join(format!("released-{RELEASED}"));
+    let (archive, source) = (folder.join("source.tar"), folder.join("source"));
+    std::fs::create_dir_all(&source)?;
+    context::run(Command::new("git").current_dir(&context.root).args(["archive", RELEASED, "-o"]).arg(&archive))?;
+    context::run(Command::new("tar").current_dir(&source).arg("-xf").arg(&archive))?;
+    let mut cargo = context.cargo();
+    cargo.current_dir(&source).env("CARGO_TARGET_DIR", &folder);
+    context::run(cargo.args(["build", "--locked", "--bins", "-p", "gpun-cli", "-p", "gpunctld", "-p", "gpund"]))?;
+    Ok(folder.join("debug"))
 }

@@ -4,4 +4,4 @@
 
 mod raft;
 
-pub use raft::{Wire, serve_messages, serve_snapshot};
+pub use raft::{Wire, read_message, serve_messages, serve_snapshot, write_message};

@@ -3,7 +3,9 @@
 use std::{
     collections::BTreeSet,
     io,
-    sync::{Mutex, PoisonError},
+    pin::Pin,
+    sync::{Arc, Mutex, PoisonError},
+    task::{Context, Waker},
     time::Duration,
 };
 
@@ -16,6 +18,7 @@ use gpun_raft_store::{
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
+    sync::oneshot,
     time::{Instant, timeout},
 };
 
@@ -28,6 +31,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// ...and not used again well before that by who asks.
 const KEEP: Duration = Duration::from_secs(30);
 
+/// How long a connection may take to be made. The kernel would try again only after a second.
+const DIAL_WAIT: Duration = Duration::from_secs(1);
+
 /// How an answer begins.
 mod answer {
     pub const GOOD: u8 = 0;
@@ -39,7 +45,7 @@ mod answer {
 /// The way to the other controllers.
 pub struct Wire {
     tls: Tls,
-    kept: Mutex<Vec<Kept>>,
+    kept: Arc<Mutex<Vec<Kept>>>,
     /// Those that did not answer when they were last asked.
     silent: Mutex<BTreeSet<u64>>,
 }
@@ -49,24 +55,43 @@ struct Kept {
     lane: Lane,
     stream: Far,
     since: Instant,
+    /// Ends when the cluster's key has changed since the connection was made.
+    outdated: Pin<Box<dyn Future<Output = ()> + Send>>,
+}
+
+impl Kept {
+    fn is_good(&mut self) -> bool {
+        self.since.elapsed() < KEEP && self.outdated.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()
+    }
 }
 
 impl Wire {
     /// No connections yet.
     pub fn new(tls: Tls) -> Self {
-        Self { tls, kept: Mutex::default(), silent: Mutex::default() }
+        Self { tls, kept: Arc::default(), silent: Mutex::default() }
     }
 
-    fn take(&self, address: &str, lane: Lane) -> Option<Far> {
+    fn take(&self, address: &str, lane: Lane) -> Option<Kept> {
         let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.retain(|one| one.since.elapsed() < KEEP);
+        kept.retain_mut(Kept::is_good);
         let at = kept.iter().position(|one| one.address == address && one.lane == lane)?;
-        Some(kept.swap_remove(at).stream)
+        Some(kept.swap_remove(at))
     }
 
-    fn keep(&self, address: &str, lane: Lane, stream: Far) {
-        let kept = Kept { address: address.to_owned(), lane, stream, since: Instant::now() };
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner).push(kept);
+    /// A connection that comes too late for this message is kept for the next: a handshake may take longer than a heartbeat may.
+    async fn connect(&self, address: &str, lane: Lane) -> io::Result<Kept> {
+        let (address, tls, kept) = (address.to_owned(), self.tls.clone(), self.kept.clone());
+        let (made, connection) = oneshot::channel();
+        tokio::spawn(async move {
+            let outdated = Box::pin(tls.replaced());
+            let stream = timeout(DIAL_WAIT, dial(&address, &tls, &Errand::Messages)).await;
+            let stream = stream.unwrap_or_else(|late| Err(late.into()));
+            let new = stream.map(|stream| Kept { address, lane, stream, since: Instant::now(), outdated });
+            if let Err(Ok(late)) = made.send(new) {
+                kept.lock().unwrap_or_else(PoisonError::into_inner).push(late);
+            }
+        });
+        connection.await.map_err(io::Error::other)?
     }
 
     /// The others are most likely broken too.
@@ -85,19 +110,19 @@ impl Wire {
     }
 
     async fn ask(&self, peer: &Member, lane: Lane, request: &[u8]) -> Result<Bytes, TransportError> {
-        let mut stream = match self.take(&peer.addr, lane) {
-            Some(stream) => stream,
-            None => dial(&peer.addr, &self.tls, &Errand::Messages).await.map_err(unreachable)?,
+        let mut connection = match self.take(&peer.addr, lane) {
+            Some(connection) => connection,
+            None => self.connect(&peer.addr, lane).await.map_err(unreachable)?,
         };
         let talk = async {
-            write_message(&mut stream, request).await?;
-            read_message(&mut stream).await
+            write_message(&mut connection.stream, request).await?;
+            read_message(&mut connection.stream).await
         };
         let answer = talk.await.map_err(|error| {
             self.forget(&peer.addr);
             TransportError::Failed(error.to_string())
         })?;
-        self.keep(&peer.addr, lane, stream);
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner).push(Kept { since: Instant::now(), ..connection });
         read_answer(answer)
     }
 
@@ -187,7 +212,8 @@ async fn reply(stream: &mut Far, answer: Result<Bytes, ServeError>) -> io::Resul
     write_message(stream, &[&[kind], &words[..]].concat()).await
 }
 
-async fn write_message(stream: &mut Far, message: &[u8]) -> io::Result<()> {
+/// Writes bytes with their length.
+pub async fn write_message(stream: &mut Far, message: &[u8]) -> io::Result<()> {
     let length = u32::try_from(message.len()).ok().filter(|length| *length <= MESSAGE_MAX);
     let length = length.ok_or_else(|| io::Error::other("a message of the consensus is too large"))?;
     // In one write: a short message is one packet.
@@ -195,7 +221,8 @@ async fn write_message(stream: &mut Far, message: &[u8]) -> io::Result<()> {
     stream.flush().await
 }
 
-async fn read_message(stream: &mut Far) -> io::Result<Bytes> {
+/// Reads what [`write_message`] wrote.
+pub async fn read_message(stream: &mut Far) -> io::Result<Bytes> {
     let length = stream.read_u32().await?;
     if length > MESSAGE_MAX {
         return Err(io::Error::other("a message of the consensus is too large"));

@@ -145,14 +145,28 @@ impl Vault {
     /// # Errors
     /// It can't be written, or is full.
     pub fn expect(&self, bytes: u64, spare: bool) -> io::Result<()> {
-        let trial = Hash::from_bytes(rand::random());
-        self.runtime.block_on(async {
-            self.shelf.put("trials", &trial, b"trial".to_vec()).await?;
-            self.shelf.delete("trials", &trial).await
-        })?;
+        self.time()?;
         let Some(free) = self.shelf.room()? else { return Ok(()) };
         let reserved = if spare { free / SPARED } else { 0 };
         if free - reserved < bytes { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+    }
+
+    /// The time that the vault gives to objects now; a node's own clock may be far from it. It does all that saving a job does.
+    ///
+    /// # Errors
+    /// The vault does not answer, or refuses.
+    pub fn time(&self) -> io::Result<SystemTime> {
+        let trial = Hash::from_bytes(rand::random());
+        self.runtime.block_on(async {
+            self.shelf.put("trials", &trial, b"trial".to_vec()).await?;
+            let written = self.shelf.written("trials", &trial).await;
+            self.shelf.delete("trials", &trial).await?;
+            self.shelf.written("trials", &trial).await.map_err(|error| {
+                let why = format!("the vault does not say that an object is missing (S3 needs s3:ListBucket): {error}");
+                io::Error::new(error.kind(), why)
+            })?;
+            written?.ok_or_else(|| io::Error::other("the vault does not keep what is written"))
+        })
     }
 
     /// Stores those names of a folder with all below them. What the job's checkpoint `before` holds is not stored again. It outlives a
@@ -265,7 +279,8 @@ impl Vault {
         })
     }
 
-    /// Removes chunks that no list names. Gives how many; nothing is done where a node did it lately.
+    /// Removes chunks that no list names. Gives how many; nothing is done where a node did it lately. `now` is
+    /// [`Vault::time`].
     ///
     /// # Errors
     /// The vault cannot be read: without all lists nothing is removed.

@@ -15,7 +15,7 @@ use gpun_node::ledger::{Record, Saved};
 use gpun_node::phase::ExitRecord;
 use serde::{Deserialize, Serialize};
 
-use super::folder::{JobDir, write_json};
+use super::folder::{JobDir, read_json, write_json};
 
 /// See [`Disk::answered`].
 #[derive(Serialize, Deserialize)]
@@ -186,6 +186,38 @@ pub fn is_ending(dir: &JobDir) -> bool {
     let record =
         |dir: &Path| -> Option<Record> { serde_json::from_slice(&fs::read(record_path(&JobDir::new(dir))).ok()?).ok() };
     dir.path().ancestors().take(3).find_map(record).is_some_and(|record| record.done.term_ms.is_some())
+}
+
+/// In the node's folder: where the daemon looks for controllers.
+const DIALLED: &str = "dialled.json";
+
+/// Keeps that for the supervisors.
+pub(crate) fn write_dialled(node_dir: &Path, addresses: &[String]) {
+    if let Err(error) = write_json(&node_dir.join(DIALLED), &addresses, false) {
+        tracing::debug!(%error, "{DIALLED} can't be written");
+    }
+}
+
+/// What the daemon has kept of the lease of an attempt.
+pub(crate) struct KeptLease {
+    /// See [`Disk::answered`].
+    pub answered_ms: u64,
+    /// See [`gpun_node::agent::Instructions::node_down_s`].
+    pub node_down_s: u64,
+    /// Where controllers would run.
+    pub controllers: Vec<String>,
+}
+
+impl KeptLease {
+    /// None for a launch that no daemon has made.
+    pub(crate) fn read(dir: &JobDir) -> Option<Self> {
+        let disk = Disk { dir: dir.path().ancestors().nth(2)?.to_owned() };
+        Some(Self {
+            answered_ms: disk.answered()?,
+            node_down_s: read_json::<Record>(&record_path(dir)).ok()?.wish.node_down_s,
+            controllers: read_json(&disk.dir.join(DIALLED)).unwrap_or_default(),
+        })
+    }
 }
 
 fn record_path(dir: &JobDir) -> PathBuf {

@@ -4,6 +4,7 @@
 //! [`Supervisor`] knows what to do at each event and acts through [`Sys`]; [`super::socket`] waits for the events.
 
 mod gpus;
+mod lease;
 
 use std::collections::VecDeque;
 use std::io;
@@ -101,6 +102,7 @@ pub struct Supervisor<'a> {
     keep_failure: Option<String>,
     /// It was killed because of its GPUs, and why.
     evicted: Option<(Leaving, String)>,
+    lease: lease::Lease,
     log_start: u64,
 }
 
@@ -131,6 +133,7 @@ impl<'a> Supervisor<'a> {
             arrived: None,
             keep_failure: None,
             evicted: None,
+            lease: lease::Lease::default(),
             log_start: 0,
         }
     }
@@ -254,6 +257,7 @@ impl<'a> Supervisor<'a> {
             // It may have been killed while the job stood still.
             return self.go_on();
         };
+        self.lease.look_again();
         self.kept.push_back(saved.clone());
         // The log may not have the newest yet.
         while self.kept.len() > 2 {
@@ -285,6 +289,7 @@ impl<'a> Supervisor<'a> {
     }
 
     fn go_on(&mut self) {
+        self.lease.look_again();
         if gpu::is_off(&self.dir) {
             return self.start_mover(0);
         }
@@ -298,7 +303,8 @@ impl<'a> Supervisor<'a> {
         // It gets its signals then, and has to be back on its GPUs to act on them.
         let unsaved = self.unsaved.iter().filter(|_| matches!(self.phase, Phase::Running(_)) && !self.is_put_on_gpus());
         let unsaved = unsaved.map(|why| Event::NotSaved { why: why.clone() });
-        std::iter::once(Event::Phase(self.phase.clone())).chain(unsaved).collect()
+        let paused = self.lease.paused_ms.map(|since_ms| Event::Paused { since_ms });
+        std::iter::once(Event::Phase(self.phase.clone())).chain(unsaved).chain(paused).collect()
     }
 
     /// Puts a dumped job, of which no process is left, into the vault.
@@ -502,6 +508,7 @@ impl<'a> Supervisor<'a> {
             // It would run without its GPU memory.
             ShimCommand::Freeze { on: false } if gpu::is_off(&self.dir) => Ok(None),
             ShimCommand::Freeze { on } => {
+                self.lease.take_order(on);
                 let frozen = self.cgroups.freeze(self.sys, &self.spec.cgroup(), on);
                 frozen.map(|()| None).map_err(|e| format!("it can't be stopped or resumed: {e}"))
             }
