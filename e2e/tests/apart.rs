@@ -142,8 +142,14 @@ fn assert_one_run_at_a_time(cluster: &Cluster, cut: impl Fn(), mend: impl Fn()) 
 #[test]
 fn a_job_does_not_run_twice_behind_a_firewall_that_rejects() {
     let (cluster, [first, _]) = machines();
-    let rule = |way: &str| first.run(&format!("iptables {way} OUTPUT -p tcp -j REJECT --reject-with tcp-reset"));
-    assert_one_run_at_a_time(&cluster, || rule("-A"), || rule("-D"));
+    let rule = |way: &str| first.run(&format!("iptables {way} OUTPUT -p tcp --syn -j REJECT --reject-with tcp-reset"));
+    let reject = || {
+        rule("-A");
+        // The stream that is there lives until then.
+        cluster.kill("ctl.pid");
+        cluster.start();
+    };
+    assert_one_run_at_a_time(&cluster, reject, || rule("-D"));
 }
 
 #[test]

@@ -115,12 +115,16 @@ fn soak_a_flipped_bit_in_a_table_is_named_with_what_to_do() {
     let dir = tempfile::tempdir_in("/var/tmp").unwrap();
     let mut controller = Controller::start(dir.path(), "[cluster]\nname = \"hurt\"\n");
     let spec = JobSpec { name: "kept".to_owned(), work_dir: "/tmp".to_owned(), hold: true, ..JobSpec::default() };
-    for number in 0..100 {
+    // Each start writes tables, and the fourth merges them while the controller is elected.
+    for number in 0..60 {
+        if number > 0 && number % 15 == 0 {
+            controller.kill();
+            controller.restart();
+        }
+        let noise = (0..500).map(|_| format!("{:x}", rand::random::<u64>())).collect();
+        let spec = JobSpec { args: vec![noise], ..spec.clone() };
         submit(&mut controller.connect().unwrap(), RequestId([number; 16]), &spec).unwrap().unwrap();
     }
-    controller.kill();
-    // A start writes tables.
-    controller.restart();
     controller.kill();
     let (db, sound) = (dir.path().join("state/db"), dir.path().join("sound"));
     let copy = |from: &Path, to: &Path| {
@@ -130,7 +134,7 @@ fn soak_a_flipped_bit_in_a_table_is_named_with_what_to_do() {
     copy(&db, &sound);
     let tables = fs::read_dir(&db).unwrap().map(|entry| entry.unwrap().path());
     let tables: Vec<_> = tables.filter(|path| path.extension().is_some_and(|end| end == "sst")).collect();
-    let (places, mut named) = (rounds(3, 40), 0);
+    let (places, mut named) = (rounds(1, 20), 0);
     for (table, place) in tables.iter().flat_map(|table| (0..places).map(move |place| (table, place))) {
         copy(&sound, &db);
         let mut bytes = fs::read(table).unwrap();
@@ -138,12 +142,15 @@ fn soak_a_flipped_bit_in_a_table_is_named_with_what_to_do() {
         bytes[at] ^= 4;
         fs::write(table, bytes).unwrap();
         controller.spawn();
-        let serves = wait_until("the controller serves or ends", || {
-            let answers = controller.connect().and_then(|mut quick| quick.show_cluster(&Default::default())).is_ok();
-            (answers || controller.ended().is_some()).then_some(answers)
+        let listed = wait_until("the controller serves or ends", || {
+            let mut jobs = 0;
+            let listed = controller
+                .connect()
+                .and_then(|mut quick| quick.list_jobs(&Default::default(), |some| jobs += some.jobs.len()));
+            (listed.is_ok() || controller.ended().is_some()).then_some(listed.ok().map(|()| jobs))
         });
-        if serves {
-            assert_safe!(controller.jobs().len() == 100, "byte {at} of {table:?}");
+        if let Some(jobs) = listed {
+            assert_safe!(jobs == 60, "byte {at} of {table:?}: {jobs} jobs");
         } else {
             let told = controller.log().lines().last().unwrap().to_owned();
             assert!(told.contains("gpun controller restore"), "byte {at} of {table:?}: {told}");

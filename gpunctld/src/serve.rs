@@ -225,7 +225,7 @@ fn replacement(start: &Start<'_>) -> String {
 /// after the start.
 fn failed(store: &Store<App>, start: &Start<'_>, why: &str) -> anyhow::Error {
     let why = store.status().failed.unwrap_or_else(|| why.to_owned());
-    if why.contains("Corruption") {
+    if gpun_raft_store::is_damage(&why) {
         return anyhow::anyhow!("the store is damaged: {why}{}", replacement(start));
     }
     anyhow::anyhow!(

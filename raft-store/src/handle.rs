@@ -178,7 +178,10 @@ impl<A: Apply> Store<A> {
             let _ = this.inner.raft.shutdown().await;
             let failed = this.inner.raft.metrics().borrow_watched().running_state.clone();
             return Err(match failed {
-                Err(Fatal::StorageError(e)) => OpenError::Damaged { path, detail: e.to_string() },
+                Err(Fatal::StorageError(e)) if is_damage(&e.to_string()) => {
+                    OpenError::Damaged { path, detail: e.to_string() }
+                }
+                Err(Fatal::StorageError(e)) => OpenError::Database { path, detail: e.to_string() },
                 _ => error,
             });
         }
@@ -640,6 +643,11 @@ impl Lease {
         tokio::time::sleep(LEASE_RETRY).await;
         true
     }
+}
+
+/// True if the reason why a member has failed is a damaged file. Raft keeps only the text of RocksDB's error.
+pub fn is_damage(why: &str) -> bool {
+    why.contains("Corruption")
 }
 
 fn write_error(error: ClientWriteError<C>) -> ProposeError {

@@ -71,7 +71,7 @@ pub use apply::{Apply, Published};
 pub use bytes::Bytes;
 pub use config::{Config, OnDamage};
 pub use error::{BoxError, MemberError, MirrorError, OpenError, ProposeError, ReadError, ServeError};
-pub use handle::{LastAnswer, MemberStatus, Role, Status, Store};
+pub use handle::{LastAnswer, MemberStatus, Role, Status, Store, is_damage};
 pub use mirror::{Change, MemMirror, MirrorBatch, MirrorRead, Table};
 pub use network::{Lane, Member, NoTransport, Transport, TransportError, TransportFuture};
 pub use snapshot::{SnapshotSender, SnapshotStream};
