@@ -3,7 +3,8 @@
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     let files = protox::compile(
-        ["controller", "members", "node", "owner", "step"].map(|name| format!("proto/gpunion/v1/{name}.proto")),
+        ["controller", "depot", "members", "node", "owner", "step"]
+            .map(|name| format!("proto/gpunion/v1/{name}.proto")),
         ["proto"],
     )?;
     let services = files.file.iter().flat_map(|file| &file.service);

@@ -1,6 +1,11 @@
 //! Which cluster a command means.
 
-use std::path::{Path, PathBuf};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use gpun_proto::step::SOCKET_FOLDER;
 
 /// Names the cluster's folder for every command.
 pub const DIR_VARIABLE: &str = "GPUN_DIR";
@@ -44,4 +49,13 @@ fn folder_of_bin() -> Option<PathBuf> {
 /// The socket of the controller of the cluster in `dir`.
 pub fn socket(dir: &Path) -> PathBuf {
     dir.join(gpun_proto::CONTROLLER_SOCKET)
+}
+
+/// The nodes of the cluster that have their daemon on this machine.
+pub(crate) fn local_nodes(dir: &Path) -> io::Result<Vec<String>> {
+    let files = fs::read_dir(dir.join(SOCKET_FOLDER))?.flatten().filter_map(|file| file.file_name().into_string().ok());
+    let mut names: Vec<String> =
+        files.filter_map(|name| Some(name.strip_prefix("owner-")?.strip_suffix(".sock")?.to_owned())).collect();
+    names.sort();
+    Ok(names)
 }

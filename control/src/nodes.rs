@@ -77,7 +77,9 @@ impl Nodes {
         let stream = self.streams.get_mut(&node)?;
         let document = desired(state, node);
         let times = |document: &Desired| (document.kill_wait_s, document.node_down_s);
-        let same = |sent: &Desired| sent.jobs == document.jobs && times(sent) == times(&document);
+        let same = |sent: &Desired| {
+            sent.jobs == document.jobs && sent.porters == document.porters && times(sent) == times(&document)
+        };
         if stream.sent.as_ref().is_some_and(same) {
             return None;
         }

@@ -20,9 +20,9 @@ pub fn is_operator(state: &State, who: &Identity) -> bool {
 /// # Errors
 /// [`Refusal::AccessDenied`]; [`Refusal::JobHeld`] for a priority that would end a hold.
 pub fn decide(state: &State, who: &Identity, act: &Act, job: Option<&Job>) -> Result<(), Refusal> {
-    let is_about_machines = matches!(act, Act::Invite { .. } | Act::Admit { .. } | Act::Dismiss { .. });
+    let is_roots = matches!(act, Act::Invite { .. } | Act::Admit { .. } | Act::Dismiss { .. } | Act::Depot(_));
     // Root of a machine may become every user whom that machine knows.
-    if who.uid == 0 || (!is_about_machines && is_operator(state, who)) {
+    if who.uid == 0 || (!is_roots && is_operator(state, who)) {
         return Ok(());
     }
     let owns = job.is_some_and(|job| job.owner.uid == who.uid);
@@ -66,7 +66,8 @@ pub fn decide(state: &State, who: &Identity, act: &Act, job: Option<&Job>) -> Re
         | Act::DeleteReservation { .. }
         | Act::Invite { .. }
         | Act::Admit { .. }
-        | Act::Dismiss { .. } => false,
+        | Act::Dismiss { .. }
+        | Act::Depot(_) => false,
     };
     if allowed { Ok(()) } else { Err(Refusal::AccessDenied) }
 }

@@ -139,6 +139,9 @@ pub fn check_spec(spec: &JobSpec) -> Result<(), Refusal> {
         checkpoint: _,
         prefer_home: _,
         vram: _,
+        image,
+        workspace,
+        needs_home: _,
         mail,
     } = spec;
     let names = [
@@ -148,6 +151,7 @@ pub fn check_spec(spec: &JobSpec) -> Result<(), Refusal> {
         ("the comment", comment.as_ref()),
         ("the workload key", wckey.as_ref()),
         ("the submission host", submit_host.as_ref()),
+        ("the porter's node", workspace.as_ref().map(|workspace| &workspace.porter)),
         ("the reservation", reservation.as_ref()),
         ("the extra text", extra.as_ref()),
         ("the binding of resources", tres_bind.as_ref()),
@@ -176,6 +180,7 @@ pub fn check_spec(spec: &JobSpec) -> Result<(), Refusal> {
 
     let lists = [
         ("the list of partitions", NAME_MAX, joined(partitions)),
+        ("the list of architectures", NAME_MAX, joined(image.iter().flat_map(|image| &image.architectures))),
         ("the list of nodes", NODES_MAX, joined(node_list)),
         ("the list of excluded nodes", NODES_MAX, joined(exclude)),
         ("the list of arguments", SUBMIT_LINE_MAX, joined(args)),

@@ -136,10 +136,12 @@ impl State {
 
     /// Steps are of running jobs, and share out what these have.
     fn check_steps(&self) -> Result<(), Broken> {
+        // They end with the job's record, which is written when its files are at home.
+        let has_steps = |job: &Job| job.holds_resources() || job.is_returning();
         let mut shared: BTreeMap<(JobId, NodeId), IndexSet> = BTreeMap::new();
         for ((id, number), step) in &self.steps {
             let broken = |what| Broken::Job { job: *id, what };
-            let run = self.jobs.get(id).filter(|job| job.holds_resources()).and_then(|job| job.run.as_ref());
+            let run = self.jobs.get(id).filter(|job| has_steps(job)).and_then(|job| job.run.as_ref());
             let run = run.ok_or(broken("a step of a job that does not run"))?;
             if step.number != *number {
                 return Err(broken("a step under another's number"));
@@ -164,7 +166,7 @@ impl State {
                 taken.insert_all(&alloc.cpus);
             }
         }
-        let runs = |id: &JobId| self.jobs.get(id).is_some_and(|job| job.holds_resources());
+        let runs = |id: &JobId| self.jobs.get(id).is_some_and(|job| has_steps(job));
         match self.step_counts.keys().find(|id| !runs(id)) {
             Some(job) => Err(Broken::Job { job: *job, what: "counts steps without a run" }),
             None => Ok(()),
@@ -216,7 +218,10 @@ fn check_job(state: &State, id: JobId, job: &Job) -> Result<(), Broken> {
         ("is held with a priority, or open without", !pending || held == (job.priority == 0)),
         ("has a run but no attempt", job.run.is_none() || job.attempt.0 > 0),
         ("is ordered to end without a place", job.end_order.is_none() || job.holds_resources()),
-        ("has ended, and its nodes were not told", !job.is_completing() || job.end_order.is_some()),
+        (
+            "has ended, and its nodes were not told",
+            !job.is_completing() || job.end_order.is_some() || job.is_returning(),
+        ),
         (
             "has a place on no node",
             !job.holds_resources() || !job.has_containers() || job.run.iter().flat_map(Run::held).next().is_some(),

@@ -9,6 +9,7 @@ pub use crate::change::{JobChange, NodeChange, NodeSettings, PartitionChange};
 use crate::{
     Attempt, Digest, JobId, NodeId, RequestId, TimeLimit, TimeMs, accounting,
     checkpoint::Checkpoint,
+    depot::News,
     history::Forget,
     job::{ExitStatus, NodeAlloc, Owner, SignalScope, Usage},
     machine::Role,
@@ -24,7 +25,7 @@ use crate::{
 /// [`crate::version`] says what changed with each.
 ///
 /// Whatever an older build could not decode, or would apply otherwise, needs a new version: that is how the older build knows to stop.
-pub const ENTRY_VERSION: u16 = crate::version::CONTROLLERS;
+pub const ENTRY_VERSION: u16 = crate::version::SEALED;
 
 /// One entry of the replicated log: a batch of commands with the leader's time.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -490,6 +491,9 @@ pub enum Act {
         #[n(0)]
         name: String,
     },
+    /// What the depot has, or has done.
+    #[n(54)]
+    Depot(#[n(0)] News),
     /// Change accounts, users, associations and qualities of service: all of it or nothing.
     #[n(40)]
     Account(#[n(0)] Vec<accounting::Change>),
@@ -520,6 +524,7 @@ impl Act {
             | Self::Invite { .. }
             | Self::Admit { .. }
             | Self::Dismiss { .. }
+            | Self::Depot(_)
             | Self::Account(_) => None,
         }
     }

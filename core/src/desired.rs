@@ -5,7 +5,7 @@ use minicbor::{Decode, Encode};
 use crate::{
     Attempt, Digest, IndexSet, JobId, MemoryMib, NodeId, State, TimeLimit, TimeMs,
     checkpoint::Wanted,
-    job::{EndOrder, Job, JobState, SignalOrder},
+    job::{EndOrder, Job, JobState, Owner, SignalOrder},
 };
 
 /// One attempt that a node shall have.
@@ -88,6 +88,9 @@ pub struct Desired {
     /// A node that was not answered for so many seconds is given up, and its jobs start elsewhere; 0: never.
     #[cbor(n(3), default)]
     pub node_down_s: u64,
+    /// The users for whom it runs a porter, by their numbers.
+    #[cbor(n(4), default, skip_if = "Vec::is_empty")]
+    pub porters: Vec<Owner>,
 }
 
 fn steps(state: &State, job: JobId, node: NodeId) -> Vec<DesiredStep> {
@@ -164,5 +167,6 @@ pub fn desired(state: &State, node: NodeId) -> Desired {
         kill_wait_s: settings.kill_wait_s,
         jobs: jobs.collect(),
         node_down_s: settings.node_down_s,
+        porters: state.porters(node),
     }
 }

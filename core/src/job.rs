@@ -8,6 +8,7 @@ use crate::{
     checkpoint::Checkpoint,
     command::Identity,
     dependency::Dependency,
+    depot::Undelivered,
     footprint::Footprint,
     mail::Post,
     moves::Move,
@@ -507,6 +508,9 @@ pub struct Job {
     /// It was requeued and held for a reason that its user's tools look for. A release clears this.
     #[cbor(n(52), default, skip_if = "std::ops::Not::not")]
     pub special_exit: bool,
+    /// Of a sealed job: what it wrote is still in the depot.
+    #[n(53)]
+    pub undelivered: Option<Undelivered>,
 }
 
 /// When and for how long a run was stopped.
@@ -583,9 +587,9 @@ impl Job {
         self.run.as_ref().is_some_and(|run| !run.released)
     }
 
-    /// True once ended but not yet cleaned up by its nodes.
+    /// True once ended but not yet cleaned up by its nodes, or its files are still on their way home.
     pub fn is_completing(&self) -> bool {
-        self.state.is_final() && self.holds_resources()
+        self.state.is_final() && !self.is_over()
     }
 
     /// True while a node takes long to make the job's container.
@@ -604,9 +608,9 @@ impl Job {
         self.het.is_none_or(|het| het.offset == 0 || het.holds)
     }
 
-    /// True while nothing but resources keeps it from starting: it waits, is not held and depends on no other job.
+    /// True while nothing but resources keeps it from starting: it waits, is not held, and needs neither another job nor the depot.
     pub fn is_ready(&self) -> bool {
-        self.state == JobState::Pending && self.hold == Hold::None && self.dependency.is_none()
+        self.state == JobState::Pending && self.hold == Hold::None && self.dependency.is_none() && !self.awaits_depot()
     }
 
     /// True while its run is ended to be put back into the queue.
@@ -621,7 +625,7 @@ impl Job {
 
     /// True if nothing changes any more.
     pub fn is_over(&self) -> bool {
-        self.state.is_final() && !self.holds_resources()
+        self.state.is_final() && !self.holds_resources() && !self.is_returning()
     }
 
     /// The array's id, for arrays and their tasks.

@@ -9,6 +9,7 @@
 //! | [`id`], [`unit`], [`index_set`] | ids, units, sets of numbers |
 //! | [`spec`], [`layout`], [`dependency`] | what a user asked for, of the cluster and of other jobs |
 //! | [`job`], [`run`], [`node`], [`partition`], [`settings`] | what the cluster holds |
+//! | [`depot`] | images and workspaces of jobs |
 //! | [`client`] | allocations without a script |
 //! | [`accounting`] | accounts, users, associations, qualities of service |
 //! | [`command`], [`outcome`] | what may change it, and the answers |
@@ -35,6 +36,7 @@ pub mod checkpoint;
 pub mod client;
 pub mod command;
 pub mod dependency;
+pub mod depot;
 pub mod desired;
 pub mod footprint;
 mod former;

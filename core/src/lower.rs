@@ -17,9 +17,36 @@ impl Command {
     /// # Errors
     /// It asks for what that version does not have.
     pub fn lower_to(&mut self, version: u16) -> Result<(), Refusal> {
-        if version >= version::CONTROLLERS {
-            return Ok(());
+        if version < version::SEALED {
+            self.without_sealing()?;
         }
+        if version < version::CONTROLLERS { self.as_unsaid(version) } else { Ok(()) }
+    }
+
+    fn without_sealing(&mut self) -> Result<(), Refusal> {
+        let is_later = match self {
+            Self::RegisterNode { inventory, .. } => {
+                // The node itself still refuses what it must not run.
+                (inventory.has_depot, inventory.seals, inventory.apart) = (false, false, false);
+                false
+            }
+            Self::Submit(submit) => {
+                submit.spec.needs_home = false;
+                submit.components.iter().chain([&submit.spec]).any(|spec| spec.image.is_some() || spec.is_sealed())
+            }
+            Self::Configure { partitions, .. } => partitions.iter().any(|one| one.seals),
+            Self::Act { act, .. } => {
+                matches!(
+                    act,
+                    Act::Depot(_) | Act::Invite { role: Role::Apart, .. } | Act::Admit { role: Role::Apart, .. }
+                )
+            }
+            _ => false,
+        };
+        if is_later { Err(Refusal::Upgrading) } else { Ok(()) }
+    }
+
+    fn as_unsaid(&mut self, version: u16) -> Result<(), Refusal> {
         let is_later = match self {
             Self::Report { reports, .. } => {
                 reports.iter_mut().for_each(|report| report.lower_to(version));

@@ -22,11 +22,19 @@ pub enum Role {
     /// Run jobs. It belongs to somebody else.
     #[n(2)]
     Provider,
+    /// Run sealed jobs only. It belongs to somebody else, and has neither the cluster's users nor their files.
+    #[n(3)]
+    Apart,
 }
 
 impl Role {
-    /// All of them.
+    /// Those of machines that have the cluster's users.
     pub const ALL: [Self; 3] = [Self::Controller, Self::Submit, Self::Provider];
+
+    /// True if the machine belongs to somebody else.
+    pub fn is_lent(self) -> bool {
+        matches!(self, Self::Provider | Self::Apart)
+    }
 
     /// As people and certificates name it.
     pub fn name(self) -> &'static str {
@@ -34,12 +42,13 @@ impl Role {
             Self::Controller => "controller",
             Self::Submit => "submit",
             Self::Provider => "provider",
+            Self::Apart => "apart",
         }
     }
 
     /// The role of that name.
     pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|role| role.name() == name)
+        Self::ALL.into_iter().chain([Self::Apart]).find(|role| role.name() == name)
     }
 }
 
@@ -92,7 +101,12 @@ impl Machines {
 
     /// True if the machine of this name belongs to somebody else.
     pub fn is_lent(&self, name: &str) -> bool {
-        self.members.get(name).is_some_and(|one| one.role == Role::Provider)
+        self.members.get(name).is_some_and(|one| one.role.is_lent())
+    }
+
+    /// True if the machine of this name takes only sealed jobs.
+    pub fn is_apart(&self, name: &str) -> bool {
+        self.members.get(name).is_some_and(|one| one.role == Role::Apart)
     }
 
     /// True if the machine that has this key was taken in under this name, and was not dismissed since.

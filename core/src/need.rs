@@ -75,6 +75,46 @@ pub struct Need<'a> {
     pub processor: &'a [String],
     /// What each of its GPUs has to be.
     pub gpus: GpuNeed<'a>,
+    /// What of the cluster's the node has to have, or do without.
+    pub ground: Ground<'a>,
+}
+
+/// On what kind of machine a job can run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct Ground<'a> {
+    /// It needs a node that can seal; else one with its home.
+    pub is_sealed: bool,
+    /// Only machines that are apart are looked at.
+    pub only_apart: bool,
+    /// Those of an image in the depot, if it has one.
+    pub architectures: Option<&'a [String]>,
+    /// What image and workspace take of the node's disk, in whole GiB.
+    pub disk_gib: u64,
+}
+
+/// An image takes about so many times its size when it is unpacked.
+const UNPACKED: u64 = 2;
+
+impl<'a> Ground<'a> {
+    fn new(spec: &'a JobSpec) -> Self {
+        let image = spec.image.as_deref();
+        let unpacked = image.map_or(0, |image| image.bytes.saturating_mul(UNPACKED));
+        Self {
+            is_sealed: spec.is_sealed(),
+            only_apart: false,
+            architectures: image.map(|image| image.architectures.as_slice()),
+            disk_gib: spec.workspace.as_ref().map_or(0, |workspace| workspace.bytes.saturating_add(unpacked) >> 30),
+        }
+    }
+
+    /// True if the node is such a machine.
+    pub fn admits(&self, node: &Inventory) -> bool {
+        let runs = |all: &[String]| node.has_depot && (all.is_empty() || all.contains(&node.arch));
+        (if self.is_sealed { node.seals } else { !node.apart })
+            && (node.apart || !self.only_apart)
+            && self.architectures.is_none_or(runs)
+            && self.disk_gib <= node.tmp_disk.0 >> 10
+    }
 }
 
 impl<'a> Need<'a> {
@@ -101,13 +141,15 @@ impl<'a> Need<'a> {
             feature_sets: &spec.feature_sets,
             processor: &[],
             gpus: GpuNeed { memory: spec.vram, ..GpuNeed::default() },
+            ground: Ground::new(spec),
         }
     }
 
     /// True if the node is of the kind that is asked for.
     pub fn admits(&self, node: &Inventory) -> bool {
         let has = |feature: &String| node.features.contains(feature);
-        self.features.iter().all(has)
+        self.ground.admits(node)
+            && self.features.iter().all(has)
             && (self.feature_sets.is_empty() || self.feature_sets.iter().any(|set| set.iter().all(has)))
             && self.layout.fits(node)
             && self.mincpus <= node.cpus

@@ -99,6 +99,15 @@ pub struct Inventory {
     /// Why GPUs that it may have are not among them.
     #[n(21)]
     pub gpu_problem: Option<String>,
+    /// It takes images from the depot, and runs porters.
+    #[cbor(n(22), default, skip_if = "is_false")]
+    pub has_depot: bool,
+    /// It can run sealed jobs.
+    #[cbor(n(23), default, skip_if = "is_false")]
+    pub seals: bool,
+    /// It runs no others.
+    #[cbor(n(24), default, skip_if = "is_false")]
+    pub apart: bool,
 }
 
 /// How messages to a node's users begin. Slurm's daemon signs with the node's name where that is not the machine's own.

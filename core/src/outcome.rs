@@ -345,6 +345,18 @@ pub enum Refusal {
     #[n(105)]
     #[error("this needs the new version on all controllers: `gpun controller list` shows which one is not upgraded")]
     Upgrading,
+    /// It does not go together with a workspace, or needs one.
+    #[n(106)]
+    #[error("{why}")]
+    Sealing {
+        /// What is wrong, and what to do.
+        #[n(0)]
+        why: String,
+    },
+    /// Its partition seals jobs: it is to be submitted again with a workspace.
+    #[n(107)]
+    #[error("jobs of this partition work on a copy of their folder: say --workspace=sync or --workspace=shared")]
+    WorkspaceWanted,
     /// Only operators may ask for a negative nice value.
     #[n(100)]
     #[error("only operators may ask for a negative nice value")]

@@ -108,6 +108,9 @@ pub struct Partition {
     /// It has no node.
     #[cbor(n(98), default, skip_if = "is_false")]
     pub no_nodes: bool,
+    /// Its batch jobs are sealed unless they ask for their home.
+    #[cbor(n(99), default, skip_if = "is_false")]
+    pub seals: bool,
 }
 
 /// An amount of memory, of each node or for each CPU.
@@ -159,6 +162,7 @@ impl Partition {
             checkpoint: None,
             for_gpus: GpuDefaults::default(),
             no_nodes: false,
+            seals: false,
         }
     }
 

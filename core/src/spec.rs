@@ -3,8 +3,13 @@
 use minicbor::{Decode, Encode};
 
 use crate::{
-    Digest, IndexSet, MemoryMib, TimeLimit, TimeMs, checkpoint::Wanted, client::Client, dependency::Dependency,
-    layout::Layout, mail,
+    Digest, IndexSet, MemoryMib, TimeLimit, TimeMs,
+    checkpoint::Wanted,
+    client::Client,
+    dependency::Dependency,
+    depot::{Pinned, Workspace},
+    layout::Layout,
+    mail,
 };
 
 /// How an existing output file is opened.
@@ -197,7 +202,7 @@ pub struct JobSpec {
     /// Makes the job an array.
     #[n(33)]
     pub array: Option<ArrayRequest>,
-    /// Container image: path of an OCI layout or of a tarball; the site's root filesystem if not given.
+    /// Container image: its name in a registry, or the path of an OCI layout or of a tarball; the site's root filesystem if not given.
     #[n(34)]
     pub container_image: Option<String>,
     /// Extra mounts, `source:destination[:flags]`.
@@ -317,6 +322,15 @@ pub struct JobSpec {
     /// Memory that each of its GPUs has at least.
     #[n(99)]
     pub vram: Option<MemoryMib>,
+    /// What `container_image` stands for, unless it is a path on the job's nodes.
+    #[n(100)]
+    pub image: Option<Box<Pinned>>,
+    /// Given: the job is sealed, and works on a copy of `work_dir`.
+    #[n(101)]
+    pub workspace: Option<Box<Workspace>>,
+    /// It is not to be sealed, whatever its partition's default is.
+    #[cbor(n(102), default, skip_if = "is_false")]
+    pub needs_home: bool,
 }
 
 fn is_false(value: &bool) -> bool {

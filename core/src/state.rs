@@ -122,6 +122,12 @@ pub(crate) struct Derived {
     pub(crate) used: OrdMap<Holder, Shared<Used>>,
     /// Allocations that live only as long as their clients.
     pub(crate) held_by_clients: OrdSet<JobId>,
+    /// Waiting jobs by the image that the depot does not have yet.
+    pub(crate) awaiting_images: OrdSet<(Digest, JobId)>,
+    /// Jobs by the node and the user whose porter has work for them.
+    pub(crate) ported: OrdSet<(String, u32, JobId)>,
+    /// Jobs that have ended with files in the depot.
+    pub(crate) undelivered: OrdSet<JobId>,
     /// Request ids by the time they are forgotten.
     pub(crate) request_ends: OrdSet<(TimeMs, RequestId)>,
 }
@@ -597,14 +603,17 @@ impl Derived {
         way.keys(&mut self.deadlines, timed(job.deadline_due()));
         way.keys(&mut self.gpu_waits, timed(job.gpu_wait_due()));
         way.keys(&mut self.held_by_clients, job.needs_client().then_some(id));
-        way.keys(&mut self.over, timed(job.ended.filter(|_| is_over)));
+        way.keys(&mut self.over, timed(job.ended.filter(|_| job.is_settled())));
+        way.keys(&mut self.awaiting_images, job.awaited_image().map(|image| (image.digest, id)));
+        way.keys(&mut self.ported, job.porter().map(|node| (node.to_owned(), job.owner.uid, id)));
+        way.keys(&mut self.undelivered, (job.state.is_final() && job.undelivered.is_some()).then_some(id));
         way.keys(&mut self.named, (!is_over).then(|| (name_key(job), !job.holds_resources(), id)));
         if let Some(dependency) = job.dependency.as_ref().filter(|_| job.state == JobState::Pending) {
             way.keys(&mut self.dependents, dependency.jobs().into_iter().map(|on| (on, id)));
             way.keys(&mut self.delays, timed(dependency.next_due()));
             way.keys(&mut self.singletons, dependency.has_singleton().then(|| (name_key(job), id)));
         }
-        if let Some((array, counts)) = array_counts_of(job).filter(|_| !is_over) {
+        if let Some((array, counts)) = array_counts_of(job).filter(|_| !job.is_settled()) {
             let all = self.array_counts.entry(array).or_default();
             (all.open, all.pending) = (way.count(all.open, counts.open), way.count(all.pending, counts.pending));
             if all.open == 0 {
@@ -637,7 +646,7 @@ fn take_gres(taken: &mut Vec<GresTaken>, gres: &GresAlloc) {
 /// The place of a waiting job in the queue.
 pub(crate) fn queue_key(job: &Job) -> QueueKey {
     // Jobs that wait for others stand at the end like held ones: the planner's pass ends where they begin.
-    let rank = if job.dependency.is_some() { u32::MAX } else { u32::MAX - job.priority };
+    let rank = if job.dependency.is_some() || job.awaits_depot() { u32::MAX } else { u32::MAX - job.priority };
     QueueKey { rank, job: job.id }
 }
 

@@ -42,6 +42,7 @@ pub fn job() -> Job {
         post: Default::default(),
         full_limit: None,
         moved: None,
+        undelivered: None,
         dependency: None,
         het: None,
         suspension: None,

@@ -46,6 +46,9 @@ pub const SHRINKING: u16 = 16;
 /// numbers can be skipped.
 pub const CONTROLLERS: u16 = 17;
 
+/// A machine may be apart. Jobs have pinned images and workspaces in the depot, and nodes say on which terms they are lent.
+pub const SEALED: u16 = 18;
+
 /// What a controller or a node reads that does not say so. Those of [`CONTROLLERS`] and later do.
 pub const UNSAID: u16 = HET_CONTAINERS;
 

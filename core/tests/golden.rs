@@ -24,6 +24,7 @@ use gpun_core::{
         PartitionChange, Placement, StepEnded,
     },
     dependency::{Condition, Dependency, Kind},
+    depot::{News, Pinned, Workspace},
     gpu::{Gpu, GpuUsage, Model, Saved, Vendor},
     history::{Forget, RecordKey},
     job::{ExitStatus, GresAlloc, NodeAlloc, SignalScope, Usage},
@@ -41,7 +42,7 @@ use gpun_core::{
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 20] = [
+const FILES: [&str; 21] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -62,6 +63,7 @@ const FILES: [&str; 20] = [
     "entries_v18",
     "entries_v19",
     "entries_v20",
+    "entries_v21",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -106,6 +108,9 @@ fn entries() -> Vec<Entry> {
         boot_time: START,
         daemon_start: START.plus_s(1),
         stated: true,
+        has_depot: true,
+        seals: true,
+        apart: false,
         taken_back: None,
         processor: list(&["avx", "avx2"]),
         gpu_problem: text("one is left out"),
@@ -309,6 +314,7 @@ fn entries() -> Vec<Entry> {
     let batch = Partition {
         for_gpus: GpuDefaults { cpus: Some(1), memory: None },
         no_nodes: false,
+        seals: false,
         name: "batch".into(),
         nodes: list(&["n1", "n2"]),
         is_default: true,
@@ -338,6 +344,7 @@ fn entries() -> Vec<Entry> {
         allow_accounts: list(&["lab"]),
         root_only: true,
         no_nodes: true,
+        seals: true,
         ..Partition::all_nodes("other")
     };
     let settings = Settings {
@@ -561,8 +568,40 @@ fn entries() -> Vec<Entry> {
         entry(5002, vec![act(Act::Admit { name: "n1".into(), role: Role::Submit, key: Digest([9; 32]) })]),
         entry(5002, vec![act(Act::Dismiss { name: "lab-1".into() })]),
         entry(5002, vec![Command::UseControllerNumber { number: 4 }, Command::SkipJobNumbers { count: 1000 }]),
+        entry(5002, sealing(inventory.clone(), &act, &submit)),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
+}
+
+/// What came with machines that are apart.
+fn sealing(
+    inventory: Inventory,
+    act: &dyn Fn(Act) -> Command,
+    submit: &dyn Fn(u8, JobSpec) -> Command,
+) -> Vec<Command> {
+    let image =
+        Pinned { digest: digest(4), bytes: 5, architectures: vec!["x86_64".into()], is_sent: true, is_there: false };
+    let sealed = JobSpec {
+        container_image: Some("/image.tar".into()),
+        image: Some(Box::new(image)),
+        workspace: Some(Box::new(Workspace { porter: "n1".into(), list: Some(digest(5)), bytes: 6 })),
+        ..tasks(1)
+    };
+    let news = [
+        News::Image(digest(4)),
+        News::Copied(JobId(1013), digest(6), 7),
+        News::Delivered(JobId(1013)),
+        News::Kept(JobId(1013), "no room".into()),
+        News::Failed(JobId(1013), "no image".into()),
+    ];
+    let mut commands = vec![
+        act(Act::Invite { secret: digest(3), role: Role::Apart, valid_s: 3600 }),
+        Command::RegisterNode { name: "n2".into(), inventory: Box::new(Inventory { apart: true, ..inventory }) },
+        submit(10, sealed),
+        submit(11, JobSpec { needs_home: true, ..tasks(1) }),
+    ];
+    commands.extend(news.map(|news| act(Act::Depot(news))));
+    commands
 }
 
 /// Changes of jobs, nodes and partitions that came with the ninth version, with every field set.

@@ -195,6 +195,14 @@ impl Cluster {
         command
     }
 
+    /// Runs a shell line that has to succeed, and gives its output.
+    #[track_caller]
+    pub fn sh(&self, user: User, line: &str) -> String {
+        let ran = run(self.shell(user, line), None);
+        assert_eq!(ran.code, 0, "{line}: {ran:?}\n{}", self.logs());
+        ran.out
+    }
+
     /// Submits and gives the job's number.
     pub fn sbatch(&self, user: User, args: &[&str]) -> u32 {
         let mut all = vec!["--parsable"];

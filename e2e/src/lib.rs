@@ -18,6 +18,7 @@ mod image;
 mod leftovers;
 pub mod linear;
 mod machines;
+mod registry;
 pub mod safety;
 mod terminal;
 
@@ -37,6 +38,7 @@ pub use history::History;
 pub use image::small_image;
 pub use leftovers::Leftovers;
 pub use machines::{CONTROLLER, Machine, Network};
+pub use registry::Registry;
 pub use terminal::Terminal;
 
 /// A program of ours, in the target folder of this test.

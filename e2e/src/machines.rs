@@ -7,7 +7,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use nix::sched::{CloneFlags, unshare};
+use nix::sched::{CloneFlags, setns, unshare};
 
 use crate::{Cluster, wait_until};
 
@@ -85,6 +85,13 @@ impl Machine {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/proc/{}/ns/net", self.holder.id())).arg("--");
         command
+    }
+
+    /// Does something in its network, such as opening a socket.
+    pub fn within<T: Send>(&self, act: impl FnOnce() -> T + Send) -> T {
+        let network = fs::File::open(format!("/proc/{}/ns/net", self.holder.id())).expect("its network");
+        let enter = || setns(&network, CloneFlags::CLONE_NEWNET).map(|()| act());
+        std::thread::scope(|scope| scope.spawn(enter).join()).expect("no panic").expect("root may enter")
     }
 
     /// Runs a command on the machine.

@@ -17,21 +17,15 @@ fn machines() -> (Cluster, [Machine; 2]) {
     (cluster, machines)
 }
 
-fn out(cluster: &Cluster, line: &str) -> String {
-    let ran = cluster.shell(ALICE, line).output().expect("a shell");
-    assert!(ran.status.success(), "{line}: {}\n{}", String::from_utf8_lossy(&ran.stderr), cluster.logs());
-    String::from_utf8(ran.stdout).expect("text")
-}
-
 #[test]
 fn a_node_behind_a_firewall_is_reached_through_the_controller() {
     let (cluster, [_, second]) = machines();
     second.run("iptables -A INPUT -i eth0 -p tcp --syn -j DROP");
     let line = "srun -N2 -l printenv SLURMD_NODENAME | sort";
-    assert_eq!(out(&cluster, line), "0: n1\n1: n2\n");
-    out(&cluster, "head -c 30M /dev/urandom > data");
-    assert_eq!(out(&cluster, "srun -w n2 -n1 cat < data | cmp data -"), "");
-    assert_eq!(out(&cluster, "srun -w n2 -n1 sh -c 'exit 3'; echo $?"), "3\n");
+    assert_eq!(cluster.sh(ALICE, line), "0: n1\n1: n2\n");
+    cluster.sh(ALICE, "head -c 30M /dev/urandom > data");
+    assert_eq!(cluster.sh(ALICE, "srun -w n2 -n1 cat < data | cmp data -"), "");
+    assert_eq!(cluster.sh(ALICE, "srun -w n2 -n1 sh -c 'exit 3'; echo $?"), "3\n");
 
     // The way is made anew when the controller is back, and when the node's daemon is.
     let count = format!("exec srun -w n2 -n1 sh -c '{COUNT}'");
@@ -92,7 +86,7 @@ fn a_cable_is_pulled_out_in_the_middle_of_a_step() {
         let ended = cluster.wait("srun ends", || srun.try_wait().unwrap());
         assert_eq!(ended.success(), goes_on, "{ended:?}");
         cluster.wait_clean();
-        assert_eq!(out(&cluster, "srun -N2 -l printenv SLURM_PROCID | sort"), "0: 0\n1: 1\n", "both take jobs");
+        assert_eq!(cluster.sh(ALICE, "srun -N2 -l printenv SLURM_PROCID | sort"), "0: 0\n1: 1\n", "both take jobs");
         for file in ["begun-0", "begun-1", "go"] {
             let _ = fs::remove_file(cluster.work().join(file));
         }

@@ -12,7 +12,10 @@ use gpun_core::{
 use serde::Deserialize;
 use toml::Spanned;
 
-use crate::leader::mail::{MailFile, Mailer};
+use crate::{
+    depot,
+    leader::mail::{MailFile, Mailer},
+};
 
 /// The file's name below the cluster's folder.
 pub const FILE: &str = "gpunion.toml";
@@ -28,6 +31,7 @@ struct File {
     controller: Controller,
     accounting: Accounting,
     mail: MailFile,
+    depot: depot::settings::Settings,
     #[serde(rename = "partition")]
     partitions: Vec<PartitionFile>,
     /// Nodes that `gpun up` starts on this machine. Not read by the controller: nodes register themselves.
@@ -136,6 +140,16 @@ struct PartitionFile {
     exclusive: bool,
     #[serde(default)]
     hidden: bool,
+    #[serde(default)]
+    workspace: WorkspaceFile,
+}
+
+#[derive(Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum WorkspaceFile {
+    #[default]
+    Shared,
+    Sync,
 }
 
 /// A host list, or several in an array, which may be empty.
@@ -206,6 +220,8 @@ pub struct Config {
     pub beat: Duration,
     /// How mail is sent; none: it is not.
     pub mailer: Option<Mailer>,
+    /// Of the depot, where this controller keeps it.
+    pub depot: depot::settings::Settings,
     /// The file without what concerns this machine alone, and without comments.
     pub shared: String,
 }
@@ -250,6 +266,7 @@ impl Config {
         let lines = Lines(text);
         let mut settings = Settings { enforce: file.accounting.enforce(), ..settings(&file.cluster, lines)? };
         settings.history_days = Some(file.accounting.keep_days.unwrap_or(HISTORY_DAYS)).filter(|days| *days > 0);
+        file.depot.check().map_err(anyhow::Error::msg)?;
         let mailer = Mailer::new(&file.mail)?;
         settings.mail = mailer.is_some();
         let mut partitions =
@@ -294,6 +311,7 @@ impl Config {
             log_batch_max: file.controller.log_batch_max.unwrap_or(1024).max(1),
             beat: Duration::from_secs(5),
             mailer,
+            depot: file.depot,
         })
     }
 }
@@ -420,6 +438,7 @@ impl Lines<'_> {
             deny_qos: file.deny_qos.clone(),
             exclusive: file.exclusive,
             hidden: file.hidden,
+            seals: file.workspace == WorkspaceFile::Sync,
             checkpoint: self.read(&file.checkpoint, &of("checkpoint"), checkpoint)?,
             ..Partition::all_nodes(&file.name)
         })
@@ -493,7 +512,7 @@ mod tests {
     #[test]
     fn the_manual_page_has_every_key() {
         let page = include_str!("../../man/man5/gpunion.toml.5");
-        for table in ["[cluster]", "[controller]", "[accounting]", "[[partition]]"] {
+        for table in ["[cluster]", "[controller]", "[accounting]", "[depot]", "[[partition]]"] {
             assert!(keys(table).len() > 1, "{table}");
             assert_eq!(keys(table), described(page, table), "{table}: the page is made from cli/src/man/keys.rs");
         }

@@ -2,10 +2,11 @@
 //!
 //! [`network`] runs on every member, [`leadership`] starts [`leader`] and [`api`] on the one that is elected. One loop
 //! ([`leader::shell`]) carries out what [`gpun_control`] decides. Nothing changes the cluster's state but an applied entry of
-//! the [`log`].
+//! the [`log`]. One member keeps the [`depot`].
 
 mod api;
 mod config;
+mod depot;
 mod keys;
 mod leader;
 mod leadership;

@@ -11,7 +11,7 @@ use std::{
 use anyhow::Context;
 use gpun_core::Command;
 use gpun_proto::{
-    CONTROLLER_SOCKET, file,
+    CONTROLLER_SOCKET, DEPOT_SOCKET, file,
     folders::{self, LINK_FILE, RESTORED_FILE, controller_dir, has_several_controllers, is_joining, started_mark},
     host_name,
     step::RELAY_SOCKET,
@@ -27,6 +27,7 @@ use tokio::{
 
 use crate::{
     config::Config,
+    depot::Depot,
     keys::Keys,
     leader::volatile::About,
     leadership::Leadership,
@@ -100,8 +101,10 @@ async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
     let cluster_dir = fs::canonicalize(cluster)?.to_string_lossy().into_owned();
     let about = About { host: host_name(), started, cluster_dir, more: Arc::default() };
     let (services, leads) = watch::channel(None);
-    let listeners = Listeners::new(start.number, keys.clone(), store.clone(), leads, start.files);
     let member = Member { node_id: start.number, addr: link_address.clone() };
+    let keep_free = config.min_free_disk_mib.saturating_mul(2 << 20);
+    let depot = Depot::new(store.clone(), cluster, member.clone(), config.depot.clone(), keep_free);
+    let listeners = Listeners::new(start.number, keys.clone(), store.clone(), leads, depot.clone(), start.files);
     let leadership = Leadership { store: store.clone(), config, keys, member, about, services };
 
     // Before the socket: whoever finds it answering finds the address and the process too.
@@ -109,6 +112,8 @@ async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
     file::replace_unsynced(&dir.join(PID_FILE), format!("{}\n", std::process::id()).as_bytes(), 0o644)?;
     let mut listening = JoinSet::new();
     listening.spawn(listeners.clone().network(link));
+    listening.spawn(depot.run());
+    listening.spawn(listeners.clone().depot(listen_local(&dir.join(DEPOT_SOCKET))?));
     listening.spawn(listeners.clone().calls(listen_local(&dir.join(CONTROLLER_SOCKET))?));
     listening.spawn(listeners.relays(listen_local(&dir.join(RELAY_SOCKET))?));
     tracing::info!(dir = %dir.display(), nodes = link_address, "the controller serves");
@@ -133,6 +138,7 @@ async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
     store.shutdown().await;
     let _ = fs::remove_file(dir.join(CONTROLLER_SOCKET));
     let _ = fs::remove_file(dir.join(RELAY_SOCKET));
+    let _ = fs::remove_file(dir.join(DEPOT_SOCKET));
     let _ = fs::remove_file(dir.join(PID_FILE));
     if is_removed {
         folders::retire_controller(cluster, start.number).context("cannot put away what this controller had")?;

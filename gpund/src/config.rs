@@ -12,6 +12,7 @@ use thiserror::Error;
 use crate::container::image::IMAGE_PERCENT;
 use crate::launch::spec::{Pace, Place};
 use crate::sys::probe::{self, Stated, StatedError};
+pub(crate) use crate::sys::program;
 
 /// The node daemon of gpunion: runs the cluster's jobs on this machine.
 #[derive(Debug, Parser)]
@@ -105,6 +106,8 @@ impl Args {
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Machine {
+    /// It takes only sealed jobs, whatever a controller says.
+    pub apart: bool,
     /// The OCI runtime; none: `runc` from the usual folders.
     pub runc: Option<PathBuf>,
     /// CRIU, which saves running jobs; none: `/opt/gpunion/criu/criu`, else `criu` from the usual folders.
@@ -129,6 +132,8 @@ pub struct Machine {
     pub image_keep_days: u32,
     /// Share of the disk's free room that one image may take when it is unpacked.
     pub image_percent: u32,
+    /// Share of the disk that all unpacked images may take; beyond it the longest unused layers go.
+    pub image_cache_percent: u32,
     /// A program to run as root before each job on this machine, and one to run after it.
     pub prolog: Option<PathBuf>,
     /// See `prolog`.
@@ -146,6 +151,7 @@ pub struct Machine {
 impl Default for Machine {
     fn default() -> Self {
         Self {
+            apart: false,
             runc: None,
             criu: None,
             vault: None,
@@ -160,6 +166,7 @@ impl Default for Machine {
             prolog: None,
             epilog: None,
             image_percent: IMAGE_PERCENT,
+            image_cache_percent: 25,
             tmp_percent: 25,
             find_gpus: true,
             gpu_idle_s: 3600,
@@ -217,6 +224,7 @@ impl Machine {
             at: self.vault.clone().unwrap_or_else(shared),
             options: self.vault_options.clone(),
             pace: (self.vault_mib_s > 0).then_some(pace),
+            ..Place::default()
         }
     }
 
@@ -281,12 +289,6 @@ impl Machine {
 
 /// Where `install-criu` puts it. Whoever ran that means it, also where the distribution has installed an older one.
 const OWN_CRIU: &str = "/opt/gpunion/criu/criu";
-
-/// A program from the usual folders.
-pub(crate) fn program(name: &str) -> Option<PathBuf> {
-    let usual = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
-    usual.iter().map(|dir| Path::new(dir).join(name)).find(|path| path.is_file())
-}
 
 #[cfg(test)]
 mod tests {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use gpun_core::checkpoint::EvictionNotice;
 use gpun_core::command::JobEvent;
+use gpun_core::job::Owner;
 use gpun_core::layout::GPU;
 use gpun_core::{JobId, TimeMs};
 use gpun_node::agent::{Cause, Key, Stage, Warning};
@@ -28,10 +29,11 @@ use crate::launch::attempts::Disk;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::launcher::Site;
+use crate::porters::Porters;
 use crate::shim::recover::{self, NodePlaces};
 use crate::step::keeper::{Keeper, World};
 use crate::sys::cgroup::Cgroups;
-use crate::sys::{Linux, clock, probe, processor, tree};
+use crate::sys::{Linux, clock, probe, processor, slot, tree};
 use crate::watch::Watch;
 use crate::{checkpoint, event, eviction, measure, notice};
 
@@ -66,6 +68,8 @@ pub struct Daemon {
     owner: Option<eviction::EvictionOrder>,
     /// What of it the controller is to hear.
     taken_back: watch_channel::Sender<Option<EvictionNotice>>,
+    /// The users for whom a porter is to run.
+    porters: watch_channel::Sender<Vec<Owner>>,
 }
 
 impl Daemon {
@@ -97,6 +101,7 @@ impl Daemon {
             measuring: Arc::default(),
             owner: None,
             taken_back: watch_channel::Sender::new(None),
+            porters: watch_channel::Sender::default(),
         };
         daemon.node.ledger.processor = processor::found();
         daemon.node.ledger.view.answered_ms = daemon.disk.answered().unwrap_or_else(clock::boot_ms);
@@ -117,6 +122,7 @@ impl Daemon {
     fn sweep(&self) {
         let places = NodePlaces { cgroup_parent: self.site.cgroup_parent(), runc_root: self.site.runc_root() };
         let keep = self.node.ledger.keys().into_iter().map(|key| format!("job_{key}")).collect();
+        slot::release(|folder| folder.starts_with(&self.site.node_dir) && !folder.exists());
         match recover::sweep(&Linux, &places, &keep) {
             Ok(taken) => taken.iter().for_each(|what| tracing::warn!(what, "removed leftovers of an unknown job")),
             Err(error) => tracing::error!(%error, "what an earlier run left cannot be removed"),
@@ -132,6 +138,12 @@ impl Daemon {
     pub async fn run(mut self, mut events: UnboundedReceiver<Event>) {
         const TOGETHER: usize = 512;
         let mut batch = Vec::with_capacity(TOGETHER);
+        // A machine that is apart runs nothing as a user of the cluster, whatever a controller says.
+        if !self.site.apart {
+            let socket = self.site.cluster_dir.join(gpun_proto::DEPOT_SOCKET);
+            let porters = Porters { shim: self.shim.clone(), socket, node: self.site.node_name.clone() };
+            tokio::spawn(porters.keep(self.porters.subscribe()));
+        }
         loop {
             self.look_at_owner();
             let asked = self.act();
@@ -245,7 +257,7 @@ impl Daemon {
         Some(Guest {
             job_id: key.job.0,
             attempt: key.attempt.0,
-            uid: spec.identity.uid,
+            uid: spec.user().0,
             user: spec.identity.user_name,
             since_ms: started.map_or(0, |at| at.0),
             cpus: spec.limits.cpu.map_or(0, |cpu| cpu.count),
@@ -292,6 +304,7 @@ impl Daemon {
             event::LinkEvent::Measure(number, job) => self.measure(number, job),
             event::LinkEvent::Sync(desired, launches) => {
                 let as_of = desired.as_of;
+                self.porters.send_if_modified(|have| std::mem::replace(have, desired.porters.clone()) != *have);
                 self.tell(gpun_node::Event::Sync(desired, launches.into_iter().map(arrived).collect()));
                 if self.node.desired().is_none_or(|have| have.as_of != as_of) {
                     tracing::warn!(as_of = as_of.0, "document is older than one that was obeyed; ignoring it");
@@ -533,7 +546,10 @@ fn now() -> Now {
 
 /// Gives back the checkpoints that an attempt knows, once its job has no more use for them: it has ended, or has two newer ones.
 fn give_back(key: Key, dir: &JobDir, cause: Option<Cause>) {
-    let (Ok(spec), Ok(Some(exit))) = (dir.read_launch(), dir.read_exit()) else { return };
+    // Those of a sealed job are removed by its next node, and with the job.
+    let (Ok(spec @ LaunchSpec { sealed: None, .. }), Ok(Some(exit))) = (dir.read_launch(), dir.read_exit()) else {
+        return;
+    };
     let of = |saved: Leaving| if let Leaving::Saved { manifest, .. } = saved { Some(manifest) } else { None };
     let (given, at) = (spec.resume_before.into_iter().chain(spec.resume), spec.resume_at);
     let mut old: Vec<String> = given.chain(checkpoint::kept(dir).into_iter().filter_map(of)).collect();

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use gpun_core::layout::GPU;
 use gpun_core::node::{GresInventory, Inventory};
+use gpun_node::agent::Key;
 use gpun_node::phase::ExitKind;
 use gpun_proto::pb;
 use sha2::{Digest, Sha256};
@@ -14,11 +15,14 @@ use thiserror::Error;
 use crate::config::Machine;
 use crate::container::embed;
 use crate::gpu::Gpus;
+use crate::launch::folder::STREAMS;
 use crate::launch::spec::{
-    CpuLimit, Hooks, ImageRoot, LaunchSpec, Limits, Means, Mount, Moves, OpenMode, Rlimit, Root, Stdio,
+    CpuLimit, Hooks, ImageRoot, InDepot, LaunchSpec, Limits, Means, Mount, Moves, OpenMode, Place, Rlimit, Root,
+    Sealed, Stdio,
 };
 use crate::sys::identity::Identity;
 use crate::sys::probe;
+use crate::sys::slot::Slot;
 use crate::sys::text::{RawText, to_hex};
 
 #[doc(hidden)]
@@ -57,6 +61,10 @@ pub struct Site {
     pub gres: Vec<GresInventory>,
     /// The GPUs among them that were found.
     pub gpus: Arc<Gpus>,
+    /// It takes only sealed jobs.
+    pub apart: bool,
+    /// What all unpacked images may take, in bytes.
+    pub image_cache: Option<u64>,
 }
 
 /// Why a launch can't be used.
@@ -79,6 +87,15 @@ pub enum BadLaunch {
     /// A text with a NUL in it.
     #[error("{0} holds a NUL byte")]
     Nul(&'static str),
+    /// It is not sealed, and the machine is apart.
+    #[error("this machine is apart, and takes only jobs with --workspace=sync")]
+    Apart,
+    /// A sealed job names something of the machine.
+    #[error("{0} is not in the workspace, and a job with --workspace=sync has nothing else")]
+    Outside(String),
+    /// There are no user numbers for a sealed job.
+    #[error("{0}")]
+    NoSlot(String),
     /// The node was configured anew since the job was placed.
     #[error("this node has no {name} number {position} any more")]
     NoSuchGres {
@@ -93,8 +110,10 @@ impl BadLaunch {
     /// Whether another attempt would fail alike.
     pub fn kind(&self) -> ExitKind {
         match self {
-            Self::NoSuchGres { .. } => ExitKind::NodeFailed,
-            Self::Missing(_) | Self::Relative { .. } | Self::Variable(_) | Self::Nul(_) => ExitKind::LaunchFailed,
+            Self::NoSuchGres { .. } | Self::Apart | Self::NoSlot(_) => ExitKind::NodeFailed,
+            Self::Outside(_) | Self::Missing(_) | Self::Relative { .. } | Self::Variable(_) | Self::Nul(_) => {
+                ExitKind::LaunchFailed
+            }
         }
     }
 }
@@ -132,6 +151,8 @@ impl Site {
             cpus_stated: inventory.stated,
             gres: inventory.gres.clone(),
             gpus: Arc::default(),
+            apart: machine.apart,
+            image_cache: Some((probe::disk_mib(&node_dir) << 20) / 100 * u64::from(machine.image_cache_percent)),
             node_dir,
         })
     }
@@ -156,6 +177,48 @@ impl Site {
     /// # Errors
     /// The launch is not complete or not sound.
     pub fn spec(&self, launch: &pb::Launch) -> Result<LaunchSpec, BadLaunch> {
+        match (launch.sealed, self.apart) {
+            (true, _) => {
+                let spec = self.without_the_machine(self.plain(launch)?)?;
+                let job_dir = self.node_dir.join(format!("jobs/{}", Key::new(spec.job_id, spec.attempt)));
+                let slot = Slot::take(&job_dir, spec.identity.uid, spec.identity.gid);
+                Ok(self.in_slot(spec, slot.map_err(|error| BadLaunch::NoSlot(error.to_string()))?))
+            }
+            (false, true) => Err(BadLaunch::Apart),
+            (false, false) => self.plain(launch),
+        }
+    }
+
+    /// Leaves a launch no path of this machine, whatever a controller has put into it.
+    fn without_the_machine(&self, mut spec: LaunchSpec) -> Result<LaunchSpec, BadLaunch> {
+        let Root::Image(image @ ImageRoot { in_depot: Some(_), .. }) = &mut spec.root else {
+            return Err(BadLaunch::Missing("image in the depot"));
+        };
+        image.work_dir.get_or_insert_with(|| spec.work_dir.clone());
+        let is_inside = |mount: &&Mount| mount.by_user && mount.source.as_path().starts_with(spec.work_dir.as_path());
+        if let Some(outside) = spec.mounts.iter().find(|mount| !is_inside(mount)) {
+            return Err(BadLaunch::Outside(outside.source.lossy()));
+        }
+        let [out, err] = STREAMS.map(|name| RawText::from(format!("{}/{name}", gpun_init::RUN_DIR)));
+        let stream = |path: &RawText, own| if gpun_proto::is_device(&path.0) { "/dev/null".into() } else { own };
+        let is_joined = spec.stdio.stderr == spec.stdio.stdout;
+        spec.stdio.stdout = stream(&spec.stdio.stdout, out);
+        spec.stdio.stderr = if is_joined { spec.stdio.stdout.clone() } else { stream(&spec.stdio.stderr, err) };
+        let (at, job) = (spec.depot.to_string_lossy().into_owned(), Some((spec.job_id, spec.attempt)));
+        spec.means.vault = Place { at, job, pace: self.means.vault.pace.clone(), ..Place::default() };
+        Ok(LaunchSpec { resume_at: None, hosts: Vec::new(), ..spec })
+    }
+
+    /// Whatever the node does as the job's user, it does under a number of the slot.
+    fn in_slot(&self, mut spec: LaunchSpec, slot: Slot) -> LaunchSpec {
+        let stage = self.cluster_dir.join(gpun_proto::step::SOCKET_FOLDER).join("stage");
+        let gpun = std::env::current_exe().unwrap_or_default().with_file_name("gpun");
+        ((spec.identity.uid, spec.identity.gid), spec.identity.groups) = (slot.user(), Vec::new());
+        spec.means.vault.slot = Some(slot);
+        LaunchSpec { runc_root: stage.join("runc"), sealed: Some(Sealed { slot, stage, gpun }), ..spec }
+    }
+
+    fn plain(&self, launch: &pb::Launch) -> Result<LaunchSpec, BadLaunch> {
         let user = launch.user.as_ref().ok_or(BadLaunch::Missing("user"))?;
         let texts = [("an argument", &launch.args), ("the environment", &launch.environment)];
         for (what, list) in texts {
@@ -198,6 +261,8 @@ impl Site {
             runc_root: self.runc_root(),
             share: self.share(),
             init: self.init.clone(),
+            depot: self.cluster_dir.join(gpun_proto::DEPOT_SOCKET),
+            sealed: None,
             hold: launch.hold,
             kill_wait_s: 0,
             part: None,
@@ -232,6 +297,7 @@ impl Site {
             pids_max: Some(self.pids_of_job(limits.cpus)),
             devices: files.filter_map(Result::transpose).collect::<Result<_, _>>()?,
             tmp_mib: limits.tmp_mib,
+            image_cache: self.image_cache,
             image_percent: Some(self.image_percent),
         })
     }
@@ -263,7 +329,11 @@ impl Site {
             let writable = self.writable.iter().filter(|path| path.is_dir()).cloned().collect();
             return Ok(Root::Host { writable });
         };
-        let path = absolute("the container image", image.path.as_bytes())?;
+        let in_depot = InDepot::read(&image.pinned);
+        let path = match in_depot {
+            Some(_) => image.path.as_str().into(),
+            None => absolute("the container image", image.path.as_bytes())?,
+        };
         Ok(Root::Image(ImageRoot {
             path: path.as_path().to_owned(),
             tag: None,
@@ -274,6 +344,7 @@ impl Site {
             mount_home: false,
             work_dir: image.work_dir.as_ref().map(|dir| absolute("the working folder", dir.as_bytes())).transpose()?,
             env_override: Vec::new(),
+            in_depot,
         }))
     }
 
@@ -324,6 +395,8 @@ mod tests {
                 .map(|text| crate::sys::probe::gres(text).unwrap())
                 .to_vec(),
             gpus: Default::default(),
+            apart: false,
+            image_cache: None,
         }
     }
 
@@ -448,7 +521,7 @@ mod tests {
             (|l| l.environment.push(b"=x".to_vec()), "\"=x\" is not NAME=value"),
             (|l| l.environment.push(b"PLAIN".to_vec()), "PLAIN"),
             (|l| l.args.push(b"a\0b".to_vec()), "an argument holds a NUL"),
-            (|l| l.image = Some(pb::Image { path: "i.tar".into(), work_dir: None }), "the container image"),
+            (|l| l.image = Some(pb::Image { path: "i.tar".into(), ..pb::Image::default() }), "the container image"),
         ];
         for (spoil, words) in rows {
             let mut launch = launch();
@@ -457,5 +530,35 @@ mod tests {
             assert!(error.to_string().contains(words), "{error}");
             assert_eq!(error.kind(), ExitKind::LaunchFailed, "{error}");
         }
+    }
+
+    #[test]
+    fn a_machine_that_is_apart_runs_only_what_has_nothing_of_it() {
+        let site = Site { apart: true, ..site(false) };
+        assert_eq!(site.spec(&launch()), Err(BadLaunch::Apart));
+        let digest = gpun_core::Digest([1; 32]);
+        let pinned =
+            gpun_core::depot::Pinned { digest, bytes: 1, architectures: vec![], is_sent: false, is_there: true };
+        let image = pb::Image { path: "ubuntu".into(), work_dir: None, pinned: gpun_proto::encode(&pinned) };
+        let sealed = pb::Launch { sealed: true, image: Some(image), std_err: b"/etc/passwd".to_vec(), ..launch() };
+        let mount = |source: &str, cluster| pb::Mount {
+            source: source.into(),
+            target: "/m".into(),
+            cluster,
+            ..pb::Mount::default()
+        };
+        let wrong = [
+            pb::Launch { image: None, ..sealed.clone() },
+            pb::Launch { image: Some(pb::Image { path: "/".into(), ..pb::Image::default() }), ..sealed.clone() },
+            pb::Launch { mounts: vec![mount("/home", false)], ..sealed.clone() },
+            pb::Launch { mounts: vec![mount("", true)], work_dir: b"/srv".to_vec(), ..sealed.clone() },
+        ];
+        for launch in wrong {
+            assert_eq!(site.spec(&launch).unwrap_err().kind(), ExitKind::LaunchFailed);
+        }
+        let slot = Slot { first: 1 << 30, uid: 0, gid: 0 };
+        let spec = site.in_slot(site.without_the_machine(site.plain(&sealed).unwrap()).unwrap(), slot);
+        assert_eq!((spec.identity.uid, spec.identity.gid, spec.identity.groups.len()), (1 << 30, 1 << 30, 0));
+        assert_eq!([spec.stdio.stdout.lossy(), spec.stdio.stderr.lossy()], ["/.gpun/stdout", "/.gpun/stderr"]);
     }
 }

@@ -19,7 +19,7 @@ use gpun_proto::trust::Badge;
 use gpund::checkpoint::vault::Vault;
 use gpund::checkpoint::vault::direct::Desk;
 use gpund::config::{Args, Machine};
-use gpund::container::image;
+use gpund::container::{image, network};
 use gpund::daemon::Daemon;
 use gpund::event::Event;
 use gpund::gpu::{Gpus, monitor};
@@ -29,7 +29,7 @@ use gpund::network::controller::{Link, remembered};
 use gpund::network::users::{self, Way};
 use gpund::network::{owner, steps};
 use gpund::shim::recover;
-use gpund::sys::{Linux, cgroup, probe};
+use gpund::sys::{Linux, cgroup, firewall, probe, slot};
 use gpund::{doctor, scratch};
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
@@ -65,7 +65,7 @@ enum Chore {
         #[arg(long, default_value_t = 60)]
         settle: u64,
     },
-    /// For `gpun leave`: kill what is left of a node's jobs, and remove its control groups
+    /// For `gpun leave`: kill what is left of a node's jobs, and remove its control groups and firewall rules
     Clean {
         /// The cluster's folder
         dir: PathBuf,
@@ -93,8 +93,12 @@ impl Chore {
                 Ok(serde_json::to_writer(std::io::stdout(), &report)?)
             }
             Self::Clean { dir, node } => {
-                let group = cgroup_parent(&fs::canonicalize(dir)?, &node);
-                recover::end_node_cgroup(&Linux, &group).with_context(|| format!("cannot remove control group {group}"))
+                let dir = fs::canonicalize(dir)?;
+                let (group, node_dir) = (cgroup_parent(&dir, &node), dir.join("nodes").join(&node));
+                recover::end_node_cgroup(&Linux, &group)
+                    .with_context(|| format!("cannot remove control group {group}"))?;
+                slot::release(|folder| folder.starts_with(&node_dir));
+                firewall::remove(&node_dir).context("cannot remove the firewall's rules for guests")
             }
         }
     }
@@ -168,6 +172,9 @@ fn run(args: &Args, files: u64) -> Result<()> {
     let gpus = Arc::new(gpus);
     let mut inventory = Inventory { gpu_problem: gpus.found.problem.clone(), ..probe::inventory(&stated)? };
     inventory.gres.splice(..0, offered);
+    let lacking =
+        network::lacking().inspect(|what| tracing::warn!("jobs with --workspace=sync do not run here: {what}"));
+    (inventory.has_depot, inventory.seals, inventory.apart) = (true, lacking.is_none(), machine.apart);
     lift_hard_limits();
     if let Err(error) = cgroup::favor_moves(&Linux) {
         tracing::info!(%error, "the kernel moves processes between control groups slowly; jobs start about 0.1 s later");
@@ -212,7 +219,7 @@ fn run(args: &Args, files: u64) -> Result<()> {
     let mut controllers = remembered(&controllers_file);
     controllers.extend(args.controllers.iter().filter(|one| !controllers.contains(one)).cloned().collect::<Vec<_>>());
     let controllers = watch::Sender::new(controllers);
-    let way = Way { tls: tls.clone(), controllers: controllers.subscribe() };
+    let way = Way { tls: tls.clone(), controllers: controllers.subscribe(), apart: machine.apart };
     let users = (site.cluster_dir.clone(), way);
     let link = |news, taken_back| Link {
         controllers,
@@ -292,6 +299,7 @@ async fn serve(
     doors: Doors<'_>,
     gate: Gate,
 ) -> Result<()> {
+    let node_dir = site.node_dir.clone();
     let (daemon, events) = Daemon::start(site, shim.to_owned(), launches_max).context("the ledger can't be read")?;
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let mut hangup = signal(SignalKind::hangup())?;
@@ -314,6 +322,7 @@ async fn serve(
         steps::open(doors.owner).with_context(|| format!("{} can't be listened on", doors.owner.display()))?;
     tokio::spawn(owner::serve(listener, gate.clone(), doors.owners.clone(), daemon.events()));
     let (dir, way) = doors.users;
+    users::serve_guests(&node_dir, &gate, &way, daemon.events()).context("sealed jobs can't be let in")?;
     if dir.join(CLUSTER_KEY_FILE).exists() {
         // Where a controller runs, it has these doors itself.
         tokio::spawn(users::serve_after_controllers(dir, gate.clone(), way));

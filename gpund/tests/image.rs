@@ -151,6 +151,7 @@ fn archive(files: &[(String, Vec<u8>)]) -> Vec<u8> {
 
 fn image(path: &Path) -> ImageRoot {
     ImageRoot {
+        in_depot: None,
         path: path.into(),
         tag: None,
         digest: None,

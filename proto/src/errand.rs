@@ -35,6 +35,10 @@ pub enum Errand {
     Keys,
     /// A node waits: whenever the controller begins to lead, it sends its term in 8 bytes.
     Terms,
+    /// A user's way to the depot. Root's is also that of the machine's jobs.
+    Depot(User),
+    /// The calls of a sealed job. On whichever machine it runs, it is believed only as a lent one is.
+    SealedCalls(User),
 }
 
 /// A user as a node passes it on. A controller knows from the certificate whether the node is lent, so the place of [`User::lent`]
@@ -67,6 +71,8 @@ impl Errand {
             Self::Relay(user) => (4, Some(user)),
             Self::Keys => (5, None),
             Self::Terms => (6, None),
+            Self::Depot(user) => (7, Some(user)),
+            Self::SealedCalls(user) => (8, Some(user)),
         };
         let Some(User { who, lent }) = user else { return vec![kind] };
         let lent = lent.as_deref().unwrap_or_default();
@@ -91,6 +97,8 @@ impl Errand {
         match kind {
             3 => Ok(Self::Calls(user)),
             4 => Ok(Self::Relay(user)),
+            7 => Ok(Self::Depot(user)),
+            8 => Ok(Self::SealedCalls(user)),
             _ => Err(io::Error::other("it wants what this version does not know")),
         }
     }
@@ -143,7 +151,12 @@ mod tests {
             lent: lent.map(str::to_owned),
         };
         let all = [Errand::Messages, Errand::Snapshot, Errand::Calls(user(None)), Errand::Relay(user(Some("lab-1")))];
-        for errand in all.into_iter().chain([Errand::Keys, Errand::Terms]) {
+        for errand in all.into_iter().chain([
+            Errand::Keys,
+            Errand::Terms,
+            Errand::Depot(user(None)),
+            Errand::SealedCalls(user(None)),
+        ]) {
             assert_eq!(Errand::read(&mut &*errand.to_bytes()).await.unwrap(), errand);
         }
         for wrong in [&[][..], &[9; 30], &[3, 0, 0, 0, 1, 0, 0, 0, 1, 9, b'a']] {

@@ -45,6 +45,11 @@ pub fn host_name() -> String {
     name.split('.').next().filter(|name| !name.is_empty()).unwrap_or("localhost").to_owned()
 }
 
+/// True for a path of a sealed job's output that stands for no file at home.
+pub fn is_device(path: &[u8]) -> bool {
+    path.starts_with(b"/dev/") && !path.starts_with(b"/dev/shm/")
+}
+
 /// The version of the conversation between node and controller. A node of another version is told so, in words.
 pub const WIRE_VERSION: u32 = 3;
 
@@ -53,6 +58,12 @@ pub const MESSAGE_MAX_BYTES: usize = 16 << 20;
 
 /// The Unix socket of a controller, below its cluster's folder.
 pub const CONTROLLER_SOCKET: &str = "ctl.sock";
+
+/// The Unix socket that leads to the depot, below a cluster's folder.
+pub const DEPOT_SOCKET: &str = "depot.sock";
+
+/// Where a sealed job has its commands and sockets, in the place of the cluster's folder.
+pub const SEALED_DIR: &str = "/opt/gpunion";
 
 /// Begins the comment behind the names in `/etc/hosts` that `gpun up` writes for nodes on its own machine. Containers replace them.
 pub const HOSTS_MARK: &str = "# gpunion in ";

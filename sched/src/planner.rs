@@ -406,7 +406,10 @@ impl<'a> Planner<'a> {
             let preferred = (!job.spec.prefer.is_empty()).then_some(&job.spec.prefer);
             let preferred = preferred.into_iter().map(|all| all.as_slice()).chain(std::iter::once(&[][..]));
             let sizes = self.gpu_sizes_for(job);
-            let kinds = preferred.flat_map(|prefer| sizes.iter().map(move |size| (prefer, *size)));
+            // A sealed job leaves the shared machines to the jobs that need them.
+            let grounds = [true, false].into_iter().skip(usize::from(!job.spec.is_sealed()));
+            let preferred = preferred.flat_map(|prefer| grounds.clone().map(move |apart| (prefer, apart)));
+            let kinds = preferred.flat_map(|(prefer, apart)| sizes.iter().map(move |size| (prefer, *size, apart)));
             for (kind, set) in kinds.flat_map(|kind| sets_of(job).map(move |set| (kind, set))) {
                 let shape = self.shape_preferring(job, *part, view, kind, set);
                 let picked = pick_now(&self.table, &self.views[view], &mut self.shapes[shape], later, &mut self.work);
@@ -471,7 +474,7 @@ impl<'a> Planner<'a> {
             }
             let view = self.view_of(part);
             for set in sets_of(job) {
-                let shape = self.shape_preferring(job, part, view, (&[], None), set);
+                let shape = self.shape_preferring(job, part, view, (&[], None, false), set);
                 match self.first_start(view, shape) {
                     Ok(start) if best.as_ref().is_none_or(|(_, _, best)| start.at < best.at) => {
                         best = Some((part, shape, start));
@@ -624,7 +627,7 @@ impl<'a> Planner<'a> {
     }
 
     fn shape_of(&mut self, job: &'a Job, part: usize, view: usize) -> usize {
-        self.shape_preferring(job, part, view, (&[], None), None)
+        self.shape_preferring(job, part, view, (&[], None, false), None)
     }
 
     fn shape_preferring(
@@ -632,12 +635,13 @@ impl<'a> Planner<'a> {
         job: &'a Job,
         part: usize,
         view: usize,
-        (prefer, gpu_size): (&'a [String], Option<MemoryMib>),
+        (prefer, gpu_size, only_apart): (&'a [String], Option<MemoryMib>, bool),
         set: Option<&'a [String]>,
     ) -> usize {
         let (closed, within) = self.reserved.of(self.state, job, self.now).unwrap_or_default();
         let request = Request::new(self.state, job, self.parts[part].partition).preferring(prefer);
-        let request = request.reserved(closed, within).with_set(set).on_gpus_up_to(gpu_size);
+        let mut request = request.reserved(closed, within).with_set(set).on_gpus_up_to(gpu_size);
+        request.need.ground.only_apart = only_apart;
         self.avoiding_failures(job, view, request).unwrap_or_else(|| self.shape_for(view, request))
     }
 

@@ -26,6 +26,10 @@ pub enum Shortage {
     Excluded,
     /// The number of the job's user is another person's there.
     OtherUser,
+    /// It is apart, and the job needs its home.
+    Apart,
+    /// It cannot seal the job, or run its image.
+    Ground,
     /// Without a feature that the job wants.
     Feature(String),
     /// Its processor cannot do what the job's program may use since its last checkpoint.
@@ -180,6 +184,13 @@ fn shortage(table: &Table<'_>, shape: &Shape<'_>, slot: u32) -> Option<Shortage>
     }
     if request.other_user.contains(&node.id) {
         return Some(Shortage::OtherUser);
+    }
+    if !request.need.ground.admits(inventory) {
+        return Some(if inventory.apart && !request.need.ground.is_sealed {
+            Shortage::Apart
+        } else {
+            Shortage::Ground
+        });
     }
     if let Some(name) = request.need.lacking(inventory) {
         return Some(Shortage::Processor(name.to_owned()));

@@ -6,6 +6,7 @@ use gpun_core::{
     client::Client,
     command::{Act, Blob, Identity, JobChange, JobRef, NodeChange, Submit},
     dependency::{Condition, Dependency, Kind},
+    depot::{Pinned, Workspace},
     job::{Owner, SignalScope},
     mail::{self, Occasion},
     node::{GresInventory, Inventory},
@@ -63,7 +64,20 @@ pub fn inventory(dice: &mut Dice) -> Inventory {
         memory: MemoryMib(1000),
         gres: vec![gpu],
         weight: dice.range(0, 1) as u32,
+        has_depot: true,
+        seals: true,
         ..Inventory::default()
+    }
+}
+
+/// Seals some of the jobs that can be sealed.
+pub fn seal(spec: &mut JobSpec, dice: &mut Dice) {
+    if spec.nodes_max.is_none() && spec.client.is_none() && dice.percent(60) {
+        let digest = Digest([1; 32]);
+        let image = Pinned { digest, bytes: 1, architectures: Vec::new(), is_sent: true, is_there: true };
+        let workspace = Workspace { porter: node_name(0), list: Some(digest), bytes: 1 };
+        (spec.nodes_max, spec.container_image) = (Some(1), Some("/image".into()));
+        (spec.image, spec.workspace) = (Some(Box::new(image)), Some(Box::new(workspace)));
     }
 }
 

@@ -99,6 +99,10 @@ impl World {
             let skew = dice.choose(&[0, -2_000, 5_000]).unwrap_or(0);
             nodes.push(SimNode::new(load::node_name(at), load::inventory(&mut dice), skew, plan.broken, plan.seed));
         }
+        // In some worlds the last machine is apart.
+        if let [_, .., last] = &mut nodes[..] {
+            last.inventory.apart = plan.seed.is_multiple_of(3);
+        }
         let mut world = Self {
             plan,
             now: 0,
@@ -132,7 +136,11 @@ impl World {
             id[..8].copy_from_slice(&self.plan.seed.to_be_bytes());
             id[8..].copy_from_slice(&number.to_be_bytes());
             let request = RequestId(id);
-            let submit = load::submission(request, count, number as u32, &mut self.dice);
+            let shared = self.nodes.iter().filter(|node| !node.inventory.apart).count();
+            let mut submit = load::submission(request, shared, number as u32, &mut self.dice);
+            if shared < count {
+                load::seal(&mut submit.spec, &mut self.dice);
+            }
             self.submissions.insert(request, Submission { submit, acknowledged: None, refused: false });
             let when = self.dice.range(100, HEAL * 2 / 3);
             self.at(when, Event::Submit(request));
@@ -750,6 +758,7 @@ impl World {
             }
         }
         acts.extend(state.reservations().map(|one| Act::DeleteReservation { name: one.name.clone() }));
+        acts.extend(state.undelivered().map(|job| Act::Depot(gpun_core::depot::News::Delivered(job.id))));
         for job in state.queue() {
             let jobs = JobRef { job: job.id, tasks: None, component: None };
             // What was submitted held was not looked at then.

@@ -17,12 +17,16 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("gpun-node", &["gpun-core"]),
     ("gpun-compat", &["gpun-core"]),
     ("gpun-proto", &["gpun-core"]),
+    ("gpun-depot", &["gpun-core", "gpun-proto"]),
     ("gpun-raft-store", &[]),
-    ("gpunctld", &["gpun-core", "gpun-sched", "gpun-control", "gpun-compat", "gpun-proto", "gpun-raft-store"]),
-    ("gpund", &["gpun-core", "gpun-node", "gpun-proto", "gpun-init"]),
+    (
+        "gpunctld",
+        &["gpun-core", "gpun-sched", "gpun-control", "gpun-compat", "gpun-proto", "gpun-depot", "gpun-raft-store"],
+    ),
+    ("gpund", &["gpun-core", "gpun-node", "gpun-proto", "gpun-depot", "gpun-init"]),
     ("gpun-init", &[]),
     ("gpun-preload", &[]),
-    ("gpun-cli", &["gpun-core", "gpun-compat", "gpun-proto"]),
+    ("gpun-cli", &["gpun-core", "gpun-compat", "gpun-proto", "gpun-depot"]),
     ("gpun-sim", &["gpun-core", "gpun-sched", "gpun-control", "gpun-node"]),
     (
         "gpun-bench",
@@ -33,6 +37,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
             "gpun-node",
             "gpun-compat",
             "gpun-proto",
+            "gpun-depot",
             "gpun-raft-store",
             "gpunctld",
             "gpund",
@@ -43,7 +48,10 @@ const MAY_USE: &[(&str, &[&str])] = &[
     // Tests drive real programs; the types and the client are what they may share with them.
     ("gpun-e2e", &["gpun-core", "gpun-compat", "gpun-proto"]),
     // Whatever reads what others wrote is a target of its own.
-    ("gpun-fuzz", &["gpun-core", "gpun-compat", "gpun-proto", "gpun-node", "gpund", "gpun-init", "gpun-cli"]),
+    (
+        "gpun-fuzz",
+        &["gpun-core", "gpun-compat", "gpun-proto", "gpun-depot", "gpun-node", "gpund", "gpun-init", "gpun-cli"],
+    ),
     ("xtask", &[]),
 ];
 
@@ -72,6 +80,7 @@ const NOT_STORE: &[&str] = &[
     "gpun-node",
     "gpun-compat",
     "gpun-proto",
+    "gpun-depot",
     "gpunctld",
     "gpund",
     "gpun-init",
@@ -100,6 +109,7 @@ const ALL: &[&str] = &[
     "gpun-node",
     "gpun-compat",
     "gpun-proto",
+    "gpun-depot",
     "gpun-raft-store",
     "gpunctld",
     "gpund",

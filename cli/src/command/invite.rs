@@ -15,7 +15,7 @@ use gpun_proto::{
 use crate::{
     catalog::examples,
     cluster, controller,
-    machine::membership::{FOR_CONTROLLER, Invitation, change},
+    machine::membership::{FOR_APART, FOR_CONTROLLER, Invitation, change},
     out::{Out, complain},
     random,
 };
@@ -23,15 +23,21 @@ use crate::{
 /// Print a command with which one other machine joins this cluster.
 ///
 /// That machine is lent: it runs jobs, and its owner can take it back at any moment with `gpun drain --now`. Root there
-/// can act only on the jobs that it runs. With --submit its users work there as they do here: use that only for machines
-/// whose root you trust as much as your own. With --controller it also runs a controller, and gets the cluster's key.
+/// can act only on the jobs that it runs. With --apart it needs neither the cluster's users nor their homes, and takes only
+/// jobs with --workspace=sync, which reach nothing of the lab. Without it guests run there under their own user numbers, read
+/// what those may read, and reach the machine's services. With --submit its users work there as they do here: use that only
+/// for machines whose root you trust as much as your own. With --controller it also runs a controller, and gets the cluster's key.
 #[derive(Args)]
 #[command(after_help = examples(&[
-    ("gpun invite", "for the machine of a lab"),
+    ("gpun invite --apart", "for the machine of a lab"),
+    ("gpun invite", "for a machine that has the cluster's users and homes"),
     ("gpun invite --submit --for 1d", "for a login node"),
     ("gpun invite --controller", "twice: three controllers survive the loss of a machine"),
 ]))]
 pub struct Options {
+    /// That machine shares no users or files with the cluster, and takes only sealed jobs
+    #[arg(long, conflicts_with_all = ["submit", "controller"])]
+    apart: bool,
     /// Let users of that machine submit jobs and query the cluster
     #[arg(long)]
     submit: bool,
@@ -56,6 +62,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let role = match (args.controller, args.submit) {
         (true, _) => Role::Controller,
         (_, true) => Role::Submit,
+        _ if args.apart => Role::Apart,
         _ => Role::Provider,
     };
     let public = cluster::dir().join(CLUSTER_PUBLIC_FILE);
@@ -75,8 +82,15 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         );
     }
     let text = Invitation { controllers, cluster, secret }.to_text();
-    let text = if args.controller { format!("{FOR_CONTROLLER}{text}") } else { text };
-    out.line(&format!("On the machine, as root, within {}:\n\n  gpun join {text}", span_text(valid_s)));
+    let kind = match role {
+        Role::Controller => FOR_CONTROLLER,
+        Role::Apart => FOR_APART,
+        Role::Provider | Role::Submit => "",
+    };
+    if role == Role::Provider {
+        out.line("That machine needs the cluster's users and homes, and guests reach its files and services. For a lab that shares\nnothing with the cluster, use `gpun invite --apart`.\n");
+    }
+    out.line(&format!("On the machine, as root, within {}:\n\n  gpun join {kind}{text}", span_text(valid_s)));
     Ok(0)
 }
 

@@ -26,7 +26,7 @@ use crate::{
     machine::{
         checks, controllers, daemon,
         folder::{self, Folder},
-        membership::{self, FOR_CONTROLLER, Invitation},
+        membership::{self, FOR_APART, FOR_CONTROLLER, Invitation},
         nodefile::{self, split_files},
         nodefile::{NodeSize, Wish},
         service, slurmconf, start, stop,
@@ -40,8 +40,10 @@ pub use crate::former::command::join::*;
 /// Make this machine a node of a cluster.
 ///
 /// Jobs can start here at once. `gpun drain --now` takes the machine back at any moment, and `gpun leave` for good.
-/// Guests run under their own user numbers, and need their home folders here as on the machine where they submit. The
-/// service is enabled, so the node returns after a reboot.
+/// The service is enabled, so the node returns after a reboot.
+///
+/// With an invitation that begins with apart@ the machine takes only sealed jobs, which reach none of its files, users or
+/// services. With another, guests run under their own user numbers, and need their home folders here as where they submit.
 ///
 /// With an invitation from `gpun invite --controller` the machine also runs a controller. A node keeps its jobs and its sizes.
 #[derive(Args)]
@@ -80,6 +82,14 @@ What this opens to the cluster:
   Jobs of the cluster's root are root here: they read every file.
 ";
 
+/// The same for one that is apart.
+const APART: &str = "
+This machine is apart: it takes only sealed jobs, whatever the cluster says.
+  Guests run under user numbers that nobody has here, and see no file of this machine.
+  They reach the internet, but neither this machine nor its subnets or private addresses.
+  They share its kernel and its GPUs' driver with you.
+";
+
 /// How long a controller may take to be reached.
 const CONNECT_WAIT: Duration = Duration::from_secs(5);
 /// How long it may take to answer.
@@ -105,7 +115,8 @@ fn imported(conf: &Path, name: &str) -> anyhow::Result<String> {
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let wish = args.size.wish(None)?;
     let for_controller = args.invitation.trim().strip_prefix(FOR_CONTROLLER);
-    let invitation = Invitation::parse(for_controller.unwrap_or(&args.invitation))
+    let for_apart = args.invitation.trim().strip_prefix(FOR_APART);
+    let invitation = Invitation::parse(for_controller.or(for_apart).unwrap_or(&args.invitation))
         .context("that is not an invitation: copy the whole line that `gpun invite` printed")?;
     ensure!(for_controller.is_some() || args.address.is_none(), "--address needs `gpun invite --controller`");
     let dir = args.dir.path()?;
@@ -117,6 +128,17 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         "{} has a cluster of its own: name another folder with --dir",
         dir.display()
     );
+    let is_apart = folder::is_apart(&dir);
+    ensure!(
+        !has_joined || for_apart.is_some() == is_apart,
+        "this machine has joined already, and is {}: `gpun leave` first",
+        if is_apart { "apart" } else { "not apart" }
+    );
+    ensure!(
+        has_joined || for_apart.is_some() || !is_apart,
+        "{} says `apart = true`: ask for `gpun invite --apart`",
+        folder::MACHINE_FILE
+    );
     let node = match args.import.as_deref() {
         _ if has_joined => None,
         Some(conf) => Some(imported(Path::new(conf), &name)?),
@@ -125,7 +147,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let mut number = None;
     match (for_controller, node) {
         (Some(_), node) => number = Some(join_as_controller(&invitation, args.address, (&name, node), &dir)?),
-        (None, Some(node)) => join_as_node(&invitation, (&name, &node), &dir)?,
+        (None, Some(node)) => join_as_node(&invitation, (&name, &node), &dir, for_apart.is_some())?,
         (None, None) => {
             complain(&format!(
                 "gpun join: this machine has joined already, with {}; its node is started",
@@ -138,7 +160,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     match number {
         _ if args.json => {}
         Some(number) => controllers::say_added(&dir, number, out),
-        None => out.text(OPENED),
+        None => out.text(if for_apart.is_some() { APART } else { OPENED }),
     }
     out.flush();
     checks::warn("gpun join", &dir, true);
@@ -153,15 +175,18 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     Ok(status)
 }
 
-fn join_as_node(invitation: &Invitation, (name, node): (&str, &str), dir: &Path) -> anyhow::Result<()> {
+fn join_as_node(invitation: &Invitation, (name, node): (&str, &str), dir: &Path, apart: bool) -> anyhow::Result<()> {
     let key = Key::new().context("the system gives no random numbers")?;
-    let joined = ask(invitation, name, key.public()?)?;
+    let joined = ask(invitation, name, key.public()?, apart)?;
     ensure!(
         !joined.certificate.is_empty(),
         "that was an invitation for a controller, which begins with {FOR_CONTROLLER}"
     );
     let folder = dir.join("nodes").join(name);
     fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
+    if apart {
+        folder::set_apart(dir).with_context(|| format!("cannot write {}", folder::MACHINE_FILE))?;
+    }
     let badge = key.certified(invitation.cluster, joined.certificate.clone());
     badge.write(&folder.join(BADGE_FILE)).context("cannot write the node's certificate")?;
     invitation.cluster.write(&dir.join(CLUSTER_PUBLIC_FILE))?;
@@ -203,7 +228,7 @@ fn join_as_controller(
             ("", nodes.to_string())
         }
     };
-    let joined = ask(invitation, name, Key::new()?.public()?)?;
+    let joined = ask(invitation, name, Key::new()?.public()?, false)?;
     let authority = Authority::parse(&joined.keys).context("that was no invitation for a controller")?;
     // Its node has the sockets that the controller needs. Jobs run on.
     stop::stop(dir)?;
@@ -232,8 +257,8 @@ fn usual_address(invitation: &Invitation) -> anyhow::Result<SocketAddr> {
 }
 
 /// Shows the invitation to the controller that leads.
-fn ask(invitation: &Invitation, name: &str, key: PublicKey) -> anyhow::Result<pb::Joined> {
-    let join = pb::Join { secret: invitation.secret.to_vec(), name: name.to_owned(), key: key.0.to_vec() };
+fn ask(invitation: &Invitation, name: &str, key: PublicKey, apart: bool) -> anyhow::Result<pb::Joined> {
+    let join = pb::Join { secret: invitation.secret.to_vec(), name: name.to_owned(), key: key.0.to_vec(), apart };
     let mut problem = None;
     for address in &invitation.controllers {
         match ask_one(invitation, address, &join) {

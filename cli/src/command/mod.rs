@@ -15,6 +15,7 @@ mod invite;
 pub mod join;
 pub mod later;
 mod leave;
+mod login;
 pub mod machines;
 pub mod man;
 mod restore;
@@ -36,6 +37,7 @@ pub mod status;
 mod top;
 pub mod up;
 pub mod why;
+mod workspace;
 
 use std::{ffi::OsString, path::Path};
 
@@ -95,6 +97,8 @@ enum Own {
     Checkpoints(checkpoints::Options),
     Restore(restore::Options),
     Why(why::Options),
+    Workspace(workspace::Options),
+    Login(login::Options),
     Import(import::Options),
     Controller(controller::Options),
     Invite(invite::Options),
@@ -121,6 +125,8 @@ impl Own {
             Self::Checkpoints(options) => checkpoints::run(options, out),
             Self::Restore(options) => restore::run(options, out),
             Self::Why(options) => why::run(options, out),
+            Self::Workspace(options) => workspace::run(options, out),
+            Self::Login(options) => login::run(options, out),
             Self::Import(options) => import::run(options, out),
             Self::Controller(options) => controller::run(options, out),
             Self::Invite(options) => invite::run(options, out),

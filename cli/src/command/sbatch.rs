@@ -28,6 +28,7 @@ use jiff::tz::TimeZone;
 use crate::{
     cluster, controller,
     job::{
+        depot,
         environment::{self, Caller},
         login::{self, Variables},
         request::{self, Reply, connect},
@@ -47,7 +48,7 @@ const WAIT_PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::f
 pub fn run(args: &[String]) -> u8 {
     match prepare(args) {
         Ok(Prepared::Show(status)) => status,
-        Ok(Prepared::Job(job)) => submit(&job),
+        Ok(Prepared::Job(mut job)) => submit(&mut job),
         Err(error) => slurm::refuse(&error),
     }
 }
@@ -58,6 +59,34 @@ struct Ready {
     /// Further components of a heterogeneous job.
     components: Vec<JobSpec>,
     request: pb::SubmitRequest,
+    /// The caller's variables and those of a login.
+    variables: (Variables, Variables),
+}
+
+impl Ready {
+    /// Sends to the depot what the job has there, and completes the request.
+    fn complete(&mut self) -> io::Result<()> {
+        let (asked, request) = (&mut self.asked, &mut self.request);
+        let who = nix::unistd::Uid::current().as_raw();
+        if asked.spec.is_sealed() {
+            if request.user.is_some_and(|user| user != who) {
+                return Err(io::Error::other("--workspace=sync copies your own files, and does not go with --uid"));
+            }
+            depot::seal(COMMAND.program, &mut asked.spec, asked.test_only, asked.quiet)?;
+        }
+        for spec in std::iter::once(&mut asked.spec).chain(&mut self.components) {
+            depot::pin(COMMAND.program, spec)?;
+            // What is not there yet would hide when the job could start.
+            spec.image.iter_mut().for_each(|image| image.is_there |= asked.test_only);
+        }
+        let ((variables, user_env), dir) = (self.variables.clone(), std::env::current_dir()?);
+        let caller = Caller { variables, dir: &dir, host: &host_name(), user_env };
+        let login = || People::default().find(request.user.unwrap_or(who)).cloned();
+        request.environment = environment::build(asked, caller, login);
+        request.spec = encode(&asked.spec);
+        request.components = self.components.iter().map(encode).collect();
+        Ok(())
+    }
 }
 
 enum Prepared {
@@ -122,27 +151,15 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
             OptionError::new(COMMAND.program, &format!("--export-file: {file} cannot be read: {error}"), 1)
         })?,
     };
-    let caller = Caller { variables, dir: &dir, host: &host, user_env };
-    let environment = environment::build(&asked, caller, login);
     for one in std::iter::once(&mut asked).chain(&mut components) {
         fill(&mut one.spec, &script, &line, args, &dir, &host);
     }
     let request_id =
         random::bytes::<16>().map_err(|error| OptionError::new(COMMAND.program, &error.to_string(), 1))?.into();
-    let spec = encode(&asked.spec);
     let components: Vec<JobSpec> = components.into_iter().map(|one| one.spec).collect();
-    let test_only = asked.test_only;
-    let request = pb::SubmitRequest {
-        request_id,
-        spec,
-        script: script.bytes,
-        environment,
-        test_only,
-        user,
-        group,
-        components: components.iter().map(encode).collect(),
-    };
-    Ok(Prepared::Job(Box::new(Ready { asked, components, request })))
+    let (script, test_only) = (script.bytes, asked.test_only);
+    let request = pb::SubmitRequest { request_id, script, test_only, user, group, ..pb::SubmitRequest::default() };
+    Ok(Prepared::Job(Box::new(Ready { asked, components, request, variables: (variables, user_env) })))
 }
 
 /// The nodes that a file names, separated by commas, blanks or line ends.
@@ -235,7 +252,11 @@ fn find(named: &str, dir: &Path) -> PathBuf {
     found.unwrap_or_else(|| PathBuf::from(named))
 }
 
-fn submit(job: &Ready) -> u8 {
+fn submit(job: &mut Ready) -> u8 {
+    if let Err(error) = job.complete() {
+        complain(&format!("sbatch: error: {error}"));
+        return 1;
+    }
     let specs = std::iter::once(&job.asked.spec).chain(&job.components);
     if let Err(refusal) = check_submission(specs, &job.request.script, &job.request.environment) {
         return refused(job, &refusal);
@@ -256,7 +277,17 @@ fn submit(job: &Ready) -> u8 {
             if stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).is_err() {
                 return out::GONE;
             }
+            if let Some(image) = job.asked.spec.image.as_ref().filter(|image| !image.is_there && !job.asked.quiet) {
+                out::hint(&format!(
+                    "it waits for its image, {}: `gpun why {id}` shows how far that is",
+                    gpun_depot::size(image.bytes)
+                ));
+            }
             if job.asked.wait { wait(&dir, id) } else { 0 }
+        }
+        Ok(Reply::Refused(Refusal::WorkspaceWanted)) if !job.asked.spec.is_sealed() => {
+            job.asked.spec.workspace = Some(Box::default());
+            submit(job)
         }
         Ok(Reply::Refused(refusal)) => refused(job, &refusal),
         Err(request::Failure::Call(error)) => slurm::failed("sbatch: error: Batch job submission failed: ", &error),

@@ -8,6 +8,7 @@ use gpun_compat::text::{hostlist, jobid, moment, printable::printable, time};
 use gpun_proto::{
     core::{
         JobId, TimeMs,
+        depot::Undelivered,
         job::{Job, JobState, Reason},
         moves::Course,
         view::{Cause, WhyView},
@@ -17,7 +18,12 @@ use gpun_proto::{
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
-use crate::{catalog::examples, controller, job::named, out::Out};
+use crate::{
+    catalog::examples,
+    controller,
+    job::{depot, named},
+    out::Out,
+};
 
 #[doc(hidden)]
 pub use crate::former::command::why::*;
@@ -65,6 +71,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let zone = TimeZone::system();
     for answer in &answers {
         out.text(&sentences(answer, &zone));
+        if let Some(Ok(progress)) = answer.job.job.awaited_image().map(depot::progress) {
+            out.line(&printable(&format!("  Of its image, {}.", depot::progress_text(&progress))));
+        }
     }
     Ok(0)
 }
@@ -148,7 +157,18 @@ fn over(job: &Job, state: JobState, zone: &TimeZone) -> String {
         },
     };
     let ended = job.ended.map(|at| format!(" at {}", clock(at, zone))).unwrap_or_default();
-    let cleaning = if job.is_completing() { "\n  Its nodes are still cleaning up." } else { "" };
+    let cleaning = match &job.undelivered {
+        _ if job.is_returning() => "\n  Its files are on their way home.".to_owned(),
+        _ if job.is_completing() => "\n  Its nodes are still cleaning up.".to_owned(),
+        Some(Undelivered::Kept(why)) => {
+            format!(
+                "\n  Its files wait in the depot: {}.\n  `gpun workspace pull {}` brings them.",
+                printable(why),
+                job.id
+            )
+        }
+        _ => String::new(),
+    };
     let ran = job.run.as_ref().zip(job.ended).map(|(run, ended)| ended.since_s(run.launched.unwrap_or(run.placed)));
     let ran = ran.map(|seconds| format!(", after {}", time::short(seconds))).unwrap_or_default();
     format!(" {how}{ended}{ran}.{cleaning}")

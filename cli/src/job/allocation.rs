@@ -112,6 +112,10 @@ pub fn submit(asked: &Asked<'_>, mut specs: Vec<JobSpec>, test_only: bool) -> Re
     let Asked { program, refused, clusters, .. } = asked;
     let failed = |words: &str| format!("{program}: error: {refused}: {words}");
     components::share(specs.iter_mut().collect());
+    specs
+        .iter_mut()
+        .try_for_each(|spec| super::depot::pin_and_wait(program, spec))
+        .map_err(|error| failed(&error.to_string()))?;
     let partitions: Vec<&str> = specs.iter().flat_map(|spec| &spec.partitions).map(String::as_str).collect();
     let refuse = |refusal: &Refusal| {
         let mut text = String::new();

@@ -41,12 +41,16 @@ pub struct Caller<'a> {
 pub fn build(asked: &Submission, caller: Caller<'_>, login: impl FnOnce() -> Option<Person>) -> Vec<u8> {
     let own = caller.variables;
     let own = own.into_iter().map(|(name, value)| (name.into_vec(), value.into_vec()));
-    let mut all = asked.export.apply(own);
+    let is_sealed = asked.spec.is_sealed();
+    let says_all = asked.export_text.is_some() || asked.export_file.is_some();
+    let mut all = asked.export.apply(own.filter(|(name, _)| !is_sealed || says_all || may_travel(name)));
     let only_nothing = asked.export_text.as_deref().is_some_and(|text| text.eq_ignore_ascii_case("NIL"));
-    if asked.export.needs_login()
+    if (asked.export.needs_login() || is_sealed)
         && !only_nothing
         && let Some(person) = login()
     {
+        // An image may not have the user's shell.
+        let person = if is_sealed { Person { shell: "/bin/sh".to_owned(), ..person } } else { person };
         login_environment(&person, &mut all);
     }
     for (name, value) in caller.user_env {
@@ -82,6 +86,13 @@ pub fn build(asked: &Submission, caller: Caller<'_>, login: impl FnOnce() -> Opt
         out.push(0);
     }
     out
+}
+
+/// What a sealed job gets without `--export`: other variables may hold secrets, and another lab's root can read them.
+fn may_travel(name: &[u8]) -> bool {
+    (name.starts_with(b"SLURM_") && name != b"SLURM_JWT")
+        || name.starts_with(b"LC_")
+        || matches!(name, b"LANG" | b"LANGUAGE" | b"TERM" | b"TZ")
 }
 
 /// `cpu=2,gres/gpu:1`: what each task was said to need.

@@ -1,6 +1,8 @@
 //! What the commands that make and change jobs share.
 
 pub mod allocation;
+pub(crate) mod credentials;
+pub(crate) mod depot;
 pub mod environment;
 pub mod login;
 pub mod named;

@@ -2,10 +2,8 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
-    io::{self, Read, Write},
+    io::{Read, Write},
     os::unix::net::UnixStream,
-    path::Path,
     thread,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
@@ -25,7 +23,8 @@ use gpun_proto::{
 
 use super::handover;
 use crate::{
-    cluster, controller,
+    cluster::{self, local_nodes as names},
+    controller,
     out::{Out, complain},
 };
 
@@ -198,15 +197,6 @@ fn table(answer: &OwnerAnswer) -> String {
         format!("  {:<8} {:<12} {since:>11} {:>5} {memory:>8}  {devices}", guest.job_id, guest.user, guest.cpus)
     }));
     lines.iter().map(|line| format!("{}\n", printable(line.trim_end()))).collect()
-}
-
-/// The nodes of the cluster that have their daemon on this machine.
-pub(crate) fn names(dir: &Path) -> io::Result<Vec<String>> {
-    let files = fs::read_dir(dir.join(SOCKET_FOLDER))?.flatten().filter_map(|file| file.file_name().into_string().ok());
-    let mut names: Vec<String> =
-        files.filter_map(|name| Some(name.strip_prefix("owner-")?.strip_suffix(".sock")?.to_owned())).collect();
-    names.sort();
-    Ok(names)
 }
 
 /// The option `--node`.

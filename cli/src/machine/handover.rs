@@ -29,7 +29,8 @@ pub fn has_started(job: &Job) -> bool {
 /// True if the job's checkpoint may lie only on that node, or the controller has not heard yet what became of the job there.
 fn needs(job: &Job, node: NodeId) -> bool {
     let is_there = job.run.as_ref().is_some_and(|run| run.holds(node));
-    let saved_there = job.checkpoint.as_ref().is_some_and(|saved| saved.node == Some(node));
+    // That of a sealed job is in the depot.
+    let saved_there = !job.spec.is_sealed() && job.checkpoint.as_ref().is_some_and(|saved| saved.node == Some(node));
     !job.state.is_final() && (is_there || (saved_there && !has_started(job)))
 }
 

@@ -63,6 +63,9 @@ pub fn change(quick: &mut Quick, act: &Act) -> anyhow::Result<()> {
 /// Stands before an invitation for a controller.
 pub(crate) const FOR_CONTROLLER: &str = "controller@";
 
+/// Stands before an invitation for a machine that is apart.
+pub(crate) const FOR_APART: &str = "apart@";
+
 /// The controllers of the cluster that this machine has joined; none: it has its own.
 ///
 /// # Errors

@@ -159,6 +159,33 @@ const MAIL: &[Key] = &[
     ("domain", "text", "none", "Stands behind names that are no addresses, such as those of users."),
 ];
 
+const DEPOT: &[Key] = &[
+    (
+        "folder",
+        "path",
+        "depot in the cluster's folder",
+        "Where it lies. With several controllers, choose one that they all have.",
+    ),
+    (
+        "registries",
+        "list of hosts",
+        "docker.io, ghcr.io, nvcr.io, quay.io",
+        "The only ones from which images are fetched. One that begins with http:// is spoken to without TLS.",
+    ),
+    ("default_image", "name", "ubuntu:24.04", "The image of sealed jobs that name none."),
+    ("workspace_gib", "GiB", "2", "A larger workspace is refused."),
+    ("workspace_files", "number", "50000", "So is one of more files."),
+    ("results_gib", "GiB", "20", "Larger results of a job wait for `gpun workspace pull`."),
+    ("user_gib", "GiB", "100", "What one user may have there: workspaces, results and the images that are sent."),
+    ("images_gib", "GiB", "500", "What the images of registries may take together."),
+    (
+        "deliver_within_s",
+        "seconds",
+        "3600",
+        "Results that their machine has not taken for so long wait for `gpun workspace pull`, and their job ends.",
+    ),
+];
+
 const PARTITION: &[Key] = &[
     ("name", "text", "has to be given", "Its name."),
     ("nodes", "host list", "every node", "Its nodes, such as \"n[1-8],gpu1\". [] means no node."),
@@ -214,6 +241,7 @@ const PARTITION: &[Key] = &[
         "auto",
         "What holds for jobs that say nothing themselves, as `sbatch --checkpoint` has it: \"every=30m\" saves each of them that often.",
     ),
+    ("workspace", "shared or sync", "shared", "What holds for batch jobs without `--workspace`."),
 ];
 
 const NODE: &[Key] = &[
@@ -249,6 +277,12 @@ const NODE: &[Key] = &[
 ];
 
 const MACHINE: &[Key] = &[
+    (
+        "apart",
+        "true or false",
+        "false",
+        "The machine takes only sealed jobs, whatever a controller says. `gpun join` sets it.",
+    ),
     ("runc", "path", "runc from the usual folders", "The OCI runtime."),
     (
         "criu",
@@ -319,6 +353,12 @@ const MACHINE: &[Key] = &[
     ),
     ("image_keep_days", "days", "30", "So long the layers of an image are kept after the last job that used them."),
     (
+        "image_cache_percent",
+        "number",
+        "25",
+        "Of this machine's disk, the most that images take, in percent. Beyond it the layers go that were unused longest.",
+    ),
+    (
         "image_percent",
         "number",
         "50",
@@ -369,6 +409,7 @@ fn gpunion() -> Page {
             "How the mail is sent that jobs ask for with --mail-type. Without a way to, they run without it.",
             MAIL,
         ),
+        ("[depot]", "Where images of registries are kept, and the files of jobs with --workspace=sync.", DEPOT),
         ("[[partition]]", "One for each partition. Without any there is one, main, of all nodes.", PARTITION),
         ("[[node]]", "Nodes that `gpun up` starts on this machine. Without any this machine is the one node.", NODE),
     ] {

@@ -176,6 +176,8 @@ fn prepare_part(
     let Some(program) = line.operands.first() else {
         return Err(OptionError { text: "srun: fatal: No command given to execute.\n".to_owned(), status: 1 });
     };
+    crate::job::depot::pin_and_wait(COMMAND.program, &mut options.job.spec)
+        .map_err(|error| OptionError::new(COMMAND.program, &error.to_string(), 1))?;
     if !line.warning.is_empty() && !options.job.quiet {
         complain(line.warning.trim_end());
     }
@@ -662,6 +664,7 @@ impl Wanted {
         (name.is_some() || *remap_root || options.job_id.is_some() && spec.container_image.is_some()).then(|| {
             StepContainer {
                 image: spec.container_image.clone().unwrap_or_default(),
+                pinned: spec.image.as_deref().map(gpun_proto::encode).unwrap_or_default(),
                 name: name.clone().unwrap_or_default(),
                 work_dir: spec.container_workdir.clone().unwrap_or_default(),
                 mounts: spec.container_mounts.iter().map(mount).collect(),

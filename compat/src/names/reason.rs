@@ -132,7 +132,13 @@ pub fn of(view: &JobView) -> String {
     if view.job.end_order.is_some_and(|order| order.cause == held_next) {
         return text(Reason::RequeuedHeld);
     }
-    text(view.reason)
+    match view.reason {
+        Reason::None | Reason::Priority | Reason::Resources if view.job.awaited_image().is_some() => {
+            "ImagePull".to_owned()
+        }
+        Reason::None | Reason::Priority | Reason::Resources if view.job.awaits_copy() => "WorkspaceCopy".to_owned(),
+        reason => text(reason),
+    }
 }
 
 /// The same as one word, for `scontrol show`: blanks become underscores.

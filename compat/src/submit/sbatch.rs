@@ -56,7 +56,7 @@ pub static ROWS: &[Row<Submission>] = &[
     common!(entrypoint_log),
     refused("container-env", None, Value("names"), &[], "variables to take from the caller instead of the image", OF_STEP),
     refused("container-id", None, Value("id"), &["SBATCH_CONTAINER_ID"], "id of the container", "the name is made of the job's id; leave it out"),
-    row("container-image", None, Value("image"), &["SBATCH_CONTAINER_IMAGE"], Done, set::container_image, "image to run in: an OCI layout or a tarball"),
+    row("container-image", None, Value("image"), &["SBATCH_CONTAINER_IMAGE"], Done, set::container_image, "image to run in: its name in a registry, an OCI layout or a tarball"),
     refused("container-mount-home", None, Nothing, &[], "mount the user's home in the container", "name it in --container-mounts"),
     row("container-mounts", None, Value("list"), &["SBATCH_CONTAINER_MOUNTS"], Done, set::container_mounts, "what to mount in the container, SOURCE:TARGET[:ro], comma separated"),
     refused("container-name", None, Value("name"), &[], "name of a container to keep", OF_STEP),
@@ -165,6 +165,7 @@ pub static ROWS: &[Row<Submission>] = &[
     row("wait", Some('W'), Nothing, &["SBATCH_WAIT"], Done, set::wait, "return when the job has ended, with its exit code"),
     row("wait-all-nodes", None, Value("0|1"), &["SBATCH_WAIT_ALL_NODES"], Harmless("a job always starts when all its nodes are ready"), set::nothing, "start when all nodes are ready"),
     row("wckey", None, Value("key"), &["SBATCH_WCKEY"], Done, set::wckey, "workload characterization key"),
+    row("workspace", None, Value("sync|shared"), &["SBATCH_WORKSPACE"], Done, set::workspace, "sync: work on a copy of this folder, so that any lab can run the job"),
     row("wrap", None, Value("command"), &[], Done, set::wrap, "run this command instead of a script"),
 ];
 

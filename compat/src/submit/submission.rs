@@ -362,6 +362,15 @@ pub(crate) mod set {
         o.spec.features_same = asked.same;
         Ok(())
     }
+    pub fn workspace(o: &mut Submission, g: &Given<'_>) -> Set {
+        o.spec.needs_home = match g.value.to_ascii_lowercase().as_str() {
+            "sync" => false,
+            "shared" => true,
+            _ => return Err(Bad::Plain(format!("--workspace={}: it is `sync` or `shared`", g.value))),
+        };
+        o.spec.workspace = (!o.spec.needs_home).then(Box::default);
+        Ok(())
+    }
     pub fn prefer_home(o: &mut Submission, _: &Given<'_>) -> Set {
         o.spec.prefer_home = true;
         Ok(())

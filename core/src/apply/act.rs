@@ -23,6 +23,7 @@ impl Applying<'_> {
             Act::CreateReservation(wanted) => self.create_reservation(who, act, wanted).map(|_| 1),
             Act::UpdateReservation { name, change } => self.update_reservation(who, act, name, change),
             Act::DeleteReservation { name } => self.delete_reservation(who, act, name),
+            Act::Depot(news) => decide(self.state, who, act, None).map(|()| self.hear_depot(news)),
             Act::Account(changes) => self.change_accounting(who, changes),
             Act::Invite { .. } | Act::Admit { .. } | Act::Dismiss { .. } => self.change_machines(who, act),
             _ => Ok(0),
@@ -87,7 +88,8 @@ impl Applying<'_> {
             | Act::Account(_)
             | Act::Invite { .. }
             | Act::Admit { .. }
-            | Act::Dismiss { .. } => Ok(()),
+            | Act::Dismiss { .. }
+            | Act::Depot(_) => Ok(()),
         }
     }
 

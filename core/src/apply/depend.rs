@@ -21,6 +21,7 @@ enum Look {
 pub(super) struct Standing {
     state: JobState,
     over: bool,
+    settled: bool,
     holds: bool,
     /// Other components end with this one.
     ends: bool,
@@ -29,7 +30,7 @@ pub(super) struct Standing {
 impl Standing {
     pub(super) fn of(job: &Job) -> Self {
         let ends = job.end_order.is_some() && job.het.is_some_and(|het| het.holds);
-        Self { state: job.state, over: job.is_over(), holds: job.holds_resources(), ends }
+        Self { state: job.state, over: job.is_over(), settled: job.is_settled(), holds: job.holds_resources(), ends }
     }
 }
 
@@ -75,7 +76,7 @@ impl Applying<'_> {
     }
 
     fn wake(&mut self, waiting: JobId, moved: &Job) {
-        if let Some(task) = moved.array_task().filter(|_| moved.is_over()) {
+        if let Some(task) = moved.array_task().filter(|_| moved.is_settled()) {
             self.part_task(waiting, moved, task);
         }
         self.reconsider(waiting, Some(moved));
@@ -137,7 +138,7 @@ impl Applying<'_> {
         let ended: Vec<Shared<Job>> = correspond
             .flat_map(|one| self.state.array_tasks(one.job))
             .map(|(_, job)| job.clone())
-            .filter(|job| job.is_over())
+            .filter(|job| job.is_settled())
             .collect();
         for moved in ended {
             if let Some(task) = moved.array_task() {
@@ -221,7 +222,7 @@ fn look_at_one(other: &Job, condition: &mut Condition, now: TimeMs) -> Look {
     match condition.kind {
         Kind::After if other.state == JobState::Pending => Look::Open,
         Kind::After => started(condition, start_of(other, now), now),
-        _ if !other.is_over() => Look::Open,
+        _ if !other.is_settled() => Look::Open,
         Kind::AfterOk | Kind::AfterCorr if !well => Look::Failed,
         Kind::AfterNotOk if well => Look::Failed,
         _ => Look::Met,

@@ -19,7 +19,8 @@ const PURGE_MAX: usize = 5_000;
 const JUMP_MS: u64 = 600_000;
 
 impl Applying<'_> {
-    pub(super) fn register_node(&mut self, name: String, inventory: Inventory) -> Result<NodeId, Refusal> {
+    pub(super) fn register_node(&mut self, name: String, mut inventory: Inventory) -> Result<NodeId, Refusal> {
+        inventory.apart |= self.state.machines.is_apart(&name);
         if name.is_empty() || inventory.cpus == 0 {
             return Err(Refusal::Invalid { what: "a node's name or number of CPUs".to_owned() });
         }

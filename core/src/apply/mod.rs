@@ -8,6 +8,7 @@ mod act;
 mod clock;
 mod deadline;
 mod depend;
+mod depot;
 mod het;
 mod home;
 mod housekeeping;
@@ -206,6 +207,7 @@ impl Applying<'_> {
     /// Enters a new or changed job.
     fn enter(&mut self, job: Shared<Job>) {
         self.state.index_job(&job);
+        self.tell_porter(&job);
         if job.holds_resources() {
             self.state.take_nodes(&job);
         }

@@ -4,6 +4,7 @@ use super::Applying;
 use crate::{
     IndexSet, JobId, Refusal, State,
     command::Placement,
+    depot::Undelivered,
     job::{ArrayRole, ExitStatus, GresAlloc, Hold, Job, JobState, NodeAlloc, Reason},
     layout::GPU,
     mail::Post,
@@ -66,6 +67,7 @@ impl Applying<'_> {
             job.end_order = None;
             job.signals.clear();
             job.suspension = None;
+            job.undelivered = job.spec.is_sealed().then_some(Undelivered::Due);
             (job.saves, job.unsaved, job.post.told) = (0, None, None);
             job.arrive(placement.allocs.first().map(|alloc| alloc.node));
             let resumed_s = job.checkpoint.as_ref().map(|checkpoint| checkpoint.ran_s);
@@ -113,6 +115,9 @@ fn fits(state: &State, placement: &Placement) -> Result<(), Refusal> {
     }
     if job.dependency.is_some() {
         return stale("it waits for another job");
+    }
+    if job.awaits_depot() {
+        return stale("it waits for the depot");
     }
     if job.attempt != placement.seen_attempt {
         return stale("another attempt");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Applying, depend::admit_dependency, license::admit_licenses, tasks_of};
+use super::{Applying, depend::admit_dependency, depot::admit_sealing, license::admit_licenses, tasks_of};
 use crate::{
     Attempt, Digest, JobId, Refusal, Shared, State, TimeLimit,
     accounting::Charge,
@@ -134,6 +134,7 @@ impl Applying<'_> {
             gpu_unsavable: false,
             gpu_wait: None,
             special_exit: false,
+            undelivered: None,
         };
         job.refresh_queueing(self.now);
         self.state.use_blobs(&job);
@@ -147,6 +148,9 @@ impl Applying<'_> {
             && (array || (self.version < version::HET_CONTAINERS && !submit.components.is_empty()))
         {
             return Err(Refusal::Invalid { what: "an array of allocations without a script".into() });
+        }
+        if !submit.components.is_empty() && submit.components.iter().chain([first]).any(JobSpec::is_sealed) {
+            return Err(Refusal::Sealing { why: "a heterogeneous job cannot have --workspace=sync".into() });
         }
         if self.version >= version::HET_CONTAINERS {
             submit.components.iter_mut().for_each(|spec| spec.client = first.client);
@@ -267,6 +271,7 @@ fn admit_to(state: &State, owner: &Owner, spec: &JobSpec, partition: &Partition)
             return Err(Refusal::UnknownNodeName { name: name.clone() });
         }
     }
+    admit_sealing(state, spec, partition)?;
     let limit = spec.time_limit.or(partition.default_time).unwrap_or(partition.max_time);
     if limit == TimeLimit::Seconds(0) {
         return Err(Refusal::TimeLimit);

@@ -73,7 +73,10 @@ pub fn launch(
     };
     let paths = paths(job, first);
     let own = [spec.work_dir.as_str(), folder(&paths.std_out), folder(&paths.std_err)];
-    let mounts = mounts(container_mounts, cluster_dir, &own);
+    let mut mounts = mounts(container_mounts, cluster_dir, &own);
+    // Only those that the job asks for.
+    mounts.retain(|mount| !spec.is_sealed() || !mount.optional);
+    let pinned = spec.image.as_deref().map(gpun_proto::encode).unwrap_or_default();
     let container = pb::Launch {
         job_id: id.0,
         attempt: job.attempt.0,
@@ -88,7 +91,12 @@ pub fn launch(
         umask: spec.umask.unwrap_or(0o022),
         rlimits: spec.rlimits.iter().map(|(resource, soft)| pb::Rlimit { resource: *resource, soft: *soft }).collect(),
         limits: Some(limits(node, alloc, spec, state.memory_limit(job, node, alloc))),
-        image: spec.container_image.clone().map(|path| pb::Image { path, work_dir: spec.container_workdir.clone() }),
+        image: spec.container_image.clone().map(|path| pb::Image {
+            path,
+            work_dir: spec.container_workdir.clone(),
+            pinned,
+        }),
+        sealed: spec.is_sealed(),
         mounts,
         nodes: nodes_of(state, job),
         gpu_unsavable: job.gpu_unsavable,
@@ -152,6 +160,7 @@ fn checkpoint(job: &Job, back: u32) -> Vec<u8> {
 
 /// All variables of a job: those of whoever submitted it, and its own.
 fn environment_of(state: &State, job: &Job, run: &Run, submitted: &[u8], cluster_dir: &str) -> Vec<Vec<u8>> {
+    let cluster_dir = if job.spec.is_sealed() { gpun_proto::SEALED_DIR } else { cluster_dir };
     // Known to all components, whichever of them runs a step.
     let leader = job.het.map_or(job.id, |het| het.leader);
     let places = places_of(state, run);
@@ -245,6 +254,14 @@ fn paths(job: &Job, node: &Node) -> Paths {
         std_err: spec.std_err.as_deref().map_or_else(|| std_out.clone(), absolute),
         std_out,
     }
+}
+
+/// The files of a running job's output and errors; empty for a device, and for errors that go with the output.
+pub fn output_files(state: &State, job: &Job) -> [String; 2] {
+    let node = job.run.as_ref().and_then(|run| state.node(run.script_node()?));
+    let Some(Paths { std_out, std_err, .. }) = node.map(|node| paths(job, node)) else { return Default::default() };
+    let std_err = if std_err == std_out { String::new() } else { std_err };
+    [std_out, std_err].map(|path| if gpun_proto::is_device(path.as_bytes()) { String::new() } else { path })
 }
 
 /// The folder of a file.

@@ -21,6 +21,7 @@ pub fn frees_resources(command: &Command) -> bool {
             | Act::Suspend(_)
             // Nodes of `gpun up` are taken in anew at each start.
             | Act::Admit { .. }
+            | Act::Depot(_)
             | Act::Dismiss { .. } => true,
             Act::UpdateNode { change, .. } => {
                 matches!(change, NodeChange::Drain { .. } | NodeChange::Down { .. } | NodeChange::Fail { .. })

@@ -59,6 +59,13 @@ impl Admission {
         let secret = Digest(*blake3::hash(&asked.secret).as_bytes());
         // The answer to a repeated request needs no invitation, and must not give the cluster's key away.
         let invitation = self.store.view().view.machines().invited.get(&secret).copied();
+        match (invitation.map(|one| one.role == Role::Apart), asked.apart) {
+            (Some(true), false) => {
+                return Err("that invitation needs a later gpunion, and begins with apart@".to_owned());
+            }
+            (Some(false), true) => return Err("that is no invitation of `gpun invite --apart`".to_owned()),
+            _ => {}
+        }
         let join = Command::Join { secret, name: asked.name.clone(), key: Digest(key.0) };
         let role = match self.proposer.propose(join).await {
             Ok(Outcome::Joined { role }) => role,

@@ -28,7 +28,7 @@ use super::{
     join::{self, Admission},
     peers, relay,
 };
-use crate::{keys::Keys, log::app::App};
+use crate::{depot::Depot, keys::Keys, log::app::App};
 
 /// Clients wait at most a minute for an answer, and nodes show themselves every few seconds.
 const PATIENCE: Patience = Patience { opening: Duration::from_secs(10), idle: Duration::from_secs(90) };
@@ -65,9 +65,11 @@ pub struct Listeners {
     keys: Arc<Keys>,
     store: Store<App>,
     services: watch::Receiver<Option<LeaderServices>>,
+    depot: Arc<Depot>,
     /// Counts connections of users, by what they are for, and those over the network.
     calls: Gate,
     relays: Gate,
+    to_depot: Gate,
     network: Gate,
     newcomers: Mutex<Newcomers>,
 }
@@ -88,6 +90,7 @@ impl Listeners {
         keys: Arc<Keys>,
         store: Store<App>,
         services: watch::Receiver<Option<LeaderServices>>,
+        depot: Arc<Depot>,
         files: u64,
     ) -> Arc<Self> {
         let limits = Limits::for_files(files);
@@ -100,6 +103,8 @@ impl Listeners {
             services,
             calls: Gate::new(limits),
             relays: Gate::new(limits),
+            to_depot: Gate::new(limits),
+            depot,
             network: Gate::new(network),
             newcomers: Mutex::new(Newcomers::new(limits.total / 2)),
         })
@@ -124,6 +129,14 @@ impl Listeners {
         loop {
             let (stream, pass) = self.relays.accept(&listener, relay::refusal).await;
             self.clone().let_in(stream, pass, Errand::Relay);
+        }
+    }
+
+    /// Lets in who wants the depot.
+    pub async fn depot(self: Arc<Self>, listener: UnixListener) {
+        loop {
+            let (stream, pass) = self.to_depot.accept(&listener, gpun_depot::client::refusal).await;
+            self.clone().let_in(stream, pass, Errand::Depot);
         }
     }
 
@@ -194,17 +207,22 @@ impl Listeners {
             (Role::Controller, errand) => (errand, None),
             (_, Errand::Calls(user)) => (Errand::Calls(self.admit_user(&who, &user)?), Some(Local::from(user))),
             (_, Errand::Relay(user)) => (Errand::Relay(self.admit_user(&who, &user)?), Some(Local::from(user))),
+            (_, Errand::Depot(user)) => (Errand::Depot(self.admit_user(&who, &user)?), Some(Local::from(user))),
+            (_, Errand::SealedCalls(user)) => {
+                (Errand::Calls(User { lent: Some(who.name.clone()), ..self.admit_user(&who, &user)? }), None)
+            }
             _ => return Err(stranger()),
         };
         let entered = match &errand {
             Errand::Relay(user) => self.relays.enter(user.who.uid),
             Errand::Calls(user) => self.calls.enter(user.who.uid),
+            Errand::Depot(user) => self.to_depot.enter(user.who.uid),
             _ => return Ok(()),
         };
         if let Some(local) = local
             && let Err(why) = check_name(local, &who.name).await
         {
-            let words = if matches!(errand, Errand::Relay(_)) { relay::refusal(&why) } else { quick::denial(&why) };
+            let words = if matches!(errand, Errand::Calls(_)) { quick::denial(&why) } else { refusal(&errand, &why) };
             return deny(stream, &words).await;
         }
         let stream = if who.role == Role::Controller { carry_until(stream, outdated) } else { carry(stream) }?;
@@ -253,7 +271,7 @@ impl Listeners {
         if !self.belongs(machine) {
             return Err(stranger());
         }
-        let lent = (machine.role == Role::Provider).then(|| machine.name.clone());
+        let lent = machine.role.is_lent().then(|| machine.name.clone());
         Ok(User { lent, who: user.who.clone() })
     }
 
@@ -264,8 +282,28 @@ impl Listeners {
         services.nodes.send(Ok(connection)).await.map_err(io::Error::other)
     }
 
+    async fn route_to_depot(&self, mut incoming: Incoming, user: User) {
+        let Some(address) = self.depot.elsewhere() else {
+            if let Err(error) = self.depot.clone().attend(incoming.stream, user, incoming.pass) {
+                tracing::warn!(%error, "the depot cannot take a connection");
+            }
+            return;
+        };
+        let why = match incoming.is_passed_on {
+            true => "the controllers do not agree yet which of them keeps the depot".to_owned(),
+            false => match errand::dial(&address, &self.keys.tls, &incoming.errand).await {
+                Ok(mut there) => return drop(copy_bidirectional(&mut incoming.stream, &mut there).await),
+                Err(error) => format!("the controller that keeps the depot, at {address}, does not answer: {error}"),
+            },
+        };
+        refuse(incoming.stream, &incoming.errand, &why).await;
+    }
+
     /// Passes a user's connection to the leader. During an election it waits.
     async fn route(self: Arc<Self>, incoming: Incoming) {
+        if let Errand::Depot(user) = incoming.errand.clone() {
+            return self.route_to_depot(incoming, user).await;
+        }
         let too_late = Instant::now() + LEADER_WAIT;
         let (mut services, mut role) = (self.services.clone(), self.store.watch_role());
         loop {
@@ -356,8 +394,15 @@ fn stranger() -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, "the machine does not belong to the cluster, or not for that")
 }
 
+fn refusal(errand: &Errand, why: &str) -> Vec<u8> {
+    match errand {
+        Errand::Relay(_) => relay::refusal(why),
+        Errand::Depot(_) => gpun_depot::client::refusal(why),
+        _ => quick::refusal(why),
+    }
+}
+
 async fn refuse(mut stream: UnixStream, errand: &Errand, why: &str) {
-    let words = if matches!(errand, Errand::Relay(_)) { relay::refusal(why) } else { quick::refusal(why) };
     // Whoever is gone needs no answer.
-    let _ = stream.write_all(&words).await;
+    let _ = stream.write_all(&refusal(errand, why)).await;
 }

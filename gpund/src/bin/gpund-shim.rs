@@ -15,8 +15,8 @@ use clap::ValueEnum;
 use gpun_node::phase::ExitKind;
 use gpund::launch::folder::JobDir;
 use gpund::launch::shim_mode::ShimMode;
-use gpund::shim::socket;
 use gpund::shim::supervisor::{self, Supervisor};
+use gpund::shim::{socket, workspace};
 use gpund::step::{away, pmi, run};
 use gpund::sys::cgroup::Cgroups;
 use gpund::sys::{self, Linux};
@@ -66,7 +66,14 @@ fn run() -> Result<()> {
         ShimMode::Dump => drop(checkpoint::dump(&JobDir::new(next()?), Duration::from_secs(number(next()?)?), false)?),
         ShimMode::Keep => checkpoint::keep(&JobDir::new(next()?), Duration::from_secs(number(next()?)?))?,
         ShimMode::Save => checkpoint::save(&JobDir::new(next()?), number(next()?)?)?,
-        ShimMode::Fetch => checkpoint::fetch(&JobDir::new(next()?))?,
+        ShimMode::Fetch => workspace::fetch(&JobDir::new(next()?))?,
+        ShimMode::Courier => workspace::courier(&JobDir::new(next()?))?,
+        ShimMode::Return => workspace::give_back(&JobDir::new(next()?))?,
+        ShimMode::Porter => {
+            let (socket, node, name) = (next()?, next()?, next()?);
+            let ids = args.map(|id| Ok(number(id)?.try_into()?)).collect::<Result<Vec<u32>>>()?;
+            gpund::porters::run(socket.as_ref(), &node.to_string_lossy(), &name.to_string_lossy(), &ids)?;
+        }
         ShimMode::Restore => {
             let (code, error) = checkpoint::restore(&JobDir::new(next()?), args);
             eprintln!("{error}");

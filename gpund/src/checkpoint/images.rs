@@ -65,10 +65,12 @@ pub struct Image {
 impl Image {
     /// Reads it. One that CRIU did not write has no records.
     pub fn read(path: &Path) -> io::Result<Self> {
+        // That one has half a head.
+        let head = if path.ends_with("inventory.img") { HEAD_BYTES / 2 } else { HEAD_BYTES };
         let bad = || io::Error::new(io::ErrorKind::InvalidData, format!("{} is not of CRIU 4", path.display()));
         match fs::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
-            bytes => Self::parse(&bytes?).ok_or_else(bad),
+            bytes => Self::behind(head, &bytes?).ok_or_else(bad),
         }
     }
 
@@ -77,8 +79,8 @@ impl Image {
         if self.head.is_empty() { Ok(()) } else { fs::write(path, self.encode()) }
     }
 
-    fn parse(bytes: &[u8]) -> Option<Self> {
-        let ((head, mut rest), mut records) = (bytes.split_at_checked(HEAD_BYTES)?, Vec::new());
+    fn behind(head: usize, bytes: &[u8]) -> Option<Self> {
+        let ((head, mut rest), mut records) = (bytes.split_at_checked(head)?, Vec::new());
         while !rest.is_empty() {
             let (length, behind) = rest.split_first_chunk::<4>()?;
             let (record, behind) = behind.split_at_checked(u32::from_le_bytes(*length) as usize)?;
@@ -179,6 +181,16 @@ impl Message {
         Self::parse(Some(self.bytes(field)).filter(|bytes| !bytes.is_empty())?)
     }
 
+    /// How often it has that field. CRIU takes the last, and this module the first.
+    pub fn count(&self, field: u64) -> usize {
+        self.values(field).count()
+    }
+
+    /// Adds one more of a repeated field.
+    pub fn add_bytes(&mut self, field: u64, bytes: Vec<u8>) {
+        self.0.push((field, Value::Bytes(bytes)));
+    }
+
     pub fn remove(&mut self, field: u64) {
         self.0.retain(|(have, _)| *have != field);
     }
@@ -231,7 +243,7 @@ mod tests {
 
     #[test]
     fn only_what_is_changed_changes() {
-        let mut read = Image::parse(&image(true)).unwrap();
+        let mut read = Image::behind(HEAD_BYTES, &image(true)).unwrap();
         assert_eq!(read.encode(), image(true));
         let file = read.parts(file::PLAIN).next().unwrap();
         assert_eq!((file.bytes(plain::NAME), file.number(plain::SIZE)), (&b"/x"[..], Some(300)));
@@ -242,7 +254,7 @@ mod tests {
         read.edit(file::PLAIN, without_size).unwrap();
         assert_eq!(read.encode(), image(false));
         for cut in (0..image(true).len()).filter(|cut| *cut != HEAD_BYTES) {
-            assert_eq!(Image::parse(&image(true)[..cut]), None, "cut at {cut}");
+            assert_eq!(Image::behind(HEAD_BYTES, &image(true)[..cut]), None, "cut at {cut}");
         }
     }
 

@@ -6,6 +6,7 @@
 mod carried;
 mod connections;
 mod criu;
+mod foreign;
 pub mod gpu;
 mod held;
 mod images;
@@ -29,9 +30,9 @@ use gpun_node::phase::Leaving;
 
 use crate::container::hosts::RESOLVER_COPY;
 use crate::container::{bundle, runtime_error};
-use crate::launch::folder::{JobDir, NOTICE, write_json};
+use crate::launch::folder::{JobDir, NOTICE, STREAMS, write_json};
 use crate::launch::shim_mode::ShimMode;
-use crate::launch::spec::LaunchSpec;
+use crate::launch::spec::{AWAY, LaunchSpec};
 use crate::step::away::{self, Standing};
 use crate::sys::cgroup::Cgroups;
 use crate::sys::process::{hold_init, is_in_vfork};
@@ -39,7 +40,7 @@ use crate::sys::{self, Held, Linux, Sys};
 use vault::Vault;
 
 /// The job's own folders that belong to a checkpoint: what the dump refers to and no other node has.
-const PRIVATE: [&str; 4] = ["tmp", "vartmp", "upper", "run"];
+const PRIVATE: [&str; 6] = ["tmp", "vartmp", "upper", "workspace", "home", "run"];
 
 /// CRIU's lists of the files that are open or mapped, and of those among them that have lost their name.
 const FILES: &str = "files.img";
@@ -84,7 +85,7 @@ pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing>
         return Err(obstacle("its srun or salloc is outside of it"));
     }
     if spec.resume.is_some() {
-        open_init(dir).map_err(|error| obstacle(&error.to_string()))?;
+        open_init(dir, spec.identity.uid).map_err(|error| obstacle(&error.to_string()))?;
     }
     let no_vault = |error: io::Error| obstacle(&format!("the vault {}: {error}", spec.means.vault.at));
     let vault = Vault::open(&spec.means.vault).map_err(no_vault)?;
@@ -166,12 +167,12 @@ pub fn go_on(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups) 
 }
 
 /// CRIU looks at process 1 from within the job's user namespace. After a restore the kernel allows that only if anybody may.
-fn open_init(dir: &JobDir) -> io::Result<()> {
+fn open_init(dir: &JobDir, uid: u32) -> io::Result<()> {
     let running = dir.read_running()?.ok_or_else(|| io::Error::other("it does not run"))?;
     hold_init(&running)?.order(Order::Open(true))?;
     let begun = Instant::now();
     // Its files are root's until then.
-    let is_open = || fs::metadata(format!("/proc/{}/stat", running.init_pid)).is_ok_and(|meta| meta.uid() != 0);
+    let is_open = || fs::metadata(format!("/proc/{}/stat", running.init_pid)).is_ok_and(|meta| meta.uid() == uid);
     while !is_open() && begun.elapsed() < OPEN_WAIT {
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -282,6 +283,7 @@ pub fn keep(dir: &JobDir, within: Duration) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(all.join("checkpoint"))?;
     fs::rename(dir.checkpoint().join("img"), all.join("checkpoint/img"))?;
     store(dir, &all, at_ms)?;
+    prune(dir, &spec);
     sys::tree::remove(&dir.checkpoint())
 }
 
@@ -312,13 +314,26 @@ pub fn forget(spec: &LaunchSpec, manifest: &str) {
     let _ = Vault::open(&spec.means.vault).and_then(|vault| vault.forget(manifest, spec.resume_at));
 }
 
+/// Removes from the depot what only a sealed job's earlier checkpoints hold. No other node can: it is this job's only.
+fn prune(dir: &JobDir, spec: &LaunchSpec) {
+    let of = |kept: Leaving| if let Leaving::Saved { manifest, .. } = kept { Some(manifest) } else { None };
+    let own = kept(dir).into_iter().chain(saved(&Linux, dir)).filter_map(of);
+    let needed: Vec<String> = own.chain(spec.resume.clone()).chain(spec.resume_before.clone()).collect();
+    if let Some(Err(error)) = spec.sealed.as_ref().map(|_| Vault::open(&spec.means.vault)?.keep_only(&needed)) {
+        eprintln!("earlier checkpoints stay in the depot: {error}");
+    }
+}
+
+/// The lengths of a sealed job's streams in the checkpoint that was fetched.
+pub fn stream_lengths(dir: &JobDir) -> Vec<u64> {
+    let run = dir.checkpoint().join("from/run");
+    STREAMS.iter().map(|name| fs::metadata(run.join(name)).map_or(0, |meta| meta.len())).collect()
+}
+
 /// What [`save`] left.
 pub fn saved(sys: &dyn Sys, dir: &JobDir) -> Option<Leaving> {
     serde_json::from_slice(&sys.read(&result(dir)).ok()?).ok()
 }
-
-/// How long a job waits for a vault that is away, so that it need not begin again.
-const AWAY: Duration = Duration::from_secs(600);
 
 /// Takes a job out of the vault. Its private files lie beside the images until the container is prepared.
 ///
@@ -340,6 +355,7 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
             other => break other?,
         }
     }
+    prune(dir, &spec);
     fs::rename(inside.join("checkpoint/img"), folder.join("img"))?;
     DirBuilder::new().mode(0o700).create(folder.join("work"))
 }

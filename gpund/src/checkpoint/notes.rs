@@ -15,7 +15,7 @@ use super::held::Holdings;
 use super::images::{Image, file, plain};
 use super::view::View;
 use super::written::{self, Written};
-use super::{FILES, REMAPS, ports};
+use super::{FILES, REMAPS, foreign, ports};
 use crate::container::bundle::{CRIU_OPTIONS, CRIU_OPTIONS_TEXT};
 use crate::launch::folder::{JobDir, write_json};
 use crate::launch::spec::LaunchSpec;
@@ -45,7 +45,7 @@ fn allow_descriptors() -> io::Result<()> {
 /// Why the job could not be restored from these images.
 pub fn take(dir: &JobDir, spec: &LaunchSpec, pids: &[i32], stays: bool, until: Instant) -> io::Result<()> {
     allow_descriptors()?;
-    let (images, view) = (dir.images(), View::of(dir, &spec.identity)?);
+    let (images, view) = (dir.images(), View::of(dir, spec)?);
     let held = Holdings::of(pids, dir.read_running()?.map_or(0, |running| running.init_pid), &view)?;
     let shared = held.files.values().filter(|file| !file.is_deleted && view.is_shared(file.name.as_path()));
     let written = shared.filter(|file| file.uses.is_written()).map(|file| match Instant::now() < until {
@@ -66,7 +66,10 @@ pub fn take(dir: &JobDir, spec: &LaunchSpec, pids: &[i32], stays: bool, until: I
 /// Why the job cannot continue here; with [`written::Changed`], anywhere.
 pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     allow_descriptors()?;
-    let (images, view) = (dir.images(), View::of(dir, &spec.identity)?);
+    let (images, view) = (dir.images(), View::of(dir, spec)?);
+    if let Some(slot) = spec.slot() {
+        foreign::fit(&images, &slot, &view)?;
+    }
     let (mut files, mut remaps) = (Image::read(&images.join(FILES))?, Image::read(&images.join(REMAPS))?);
     let notes = match fs::read(images.join(NAME)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {

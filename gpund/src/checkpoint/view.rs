@@ -9,7 +9,9 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
+use crate::container::pin::named;
 use crate::launch::folder::JobDir;
+use crate::launch::spec::LaunchSpec;
 use crate::sys::identity::Identity;
 use crate::sys::{as_user, raw};
 
@@ -29,13 +31,21 @@ struct Mount {
 
 impl View {
     /// Of the container that is prepared in that folder.
-    pub fn of(dir: &JobDir, who: &Identity) -> io::Result<Self> {
+    pub fn of(dir: &JobDir, spec: &LaunchSpec) -> io::Result<Self> {
         #[derive(Deserialize)]
         struct Config {
             mounts: Vec<Mount>,
         }
         let Config { mounts } = serde_json::from_slice(&fs::read(dir.bundle().join("config.json"))?)?;
-        Ok(Self { mounts, private: super::PRIVATE.map(|name| dir.path().join(name)).into(), who: who.clone() })
+        let staged = mounts.iter().map(|mount| mount.source.clone());
+        let staged = staged.filter(|source| spec.sealed.is_some() && source.starts_with(named(spec)));
+        let private = super::PRIVATE.into_iter().map(|name| dir.path().join(name)).chain(staged).collect();
+        Ok(Self { mounts, private, who: spec.identity.clone() })
+    }
+
+    /// Whether the container has a mount there, other than its root.
+    pub fn has_mount(&self, at: &Path) -> bool {
+        self.mounts.iter().any(|mount| mount.destination == at)
     }
 
     /// A bind's source, and the way from there. None: it is the kernel's, the image's or the job's own.

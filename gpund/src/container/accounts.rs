@@ -26,6 +26,9 @@ const GROUP: &str = "/etc/group";
 pub fn check(spec: &LaunchSpec) -> Result<(), PrepareError> {
     let (Identity { uid, user_name, .. }, node) = (&spec.identity, &spec.node_name);
     match local_name(*uid) {
+        Ok(Some(name)) if spec.sealed.is_some() => {
+            Err(PrepareError::node(format!("user number {uid}, of those that guests get on {node}, belongs to {name}")))
+        }
         Ok(Some(name)) if name != *user_name => Err(PrepareError {
             kind: ExitKind::OtherUser,
             reason: format!("user number {uid} of {user_name} belongs to somebody else on {node}"),
@@ -73,6 +76,20 @@ pub fn for_image(sys: &dyn Sys, dir: &JobDir, who: &Identity, rootfs: &Path) -> 
         (!has(&text, id)).then(|| extended(sys, dir, file, text, &[line]))
     });
     missing.collect()
+}
+
+/// The same in a sealed job, whose user keeps the name also where the image has another for that number.
+///
+/// # Errors
+/// A file cannot be written.
+pub fn for_sealed(sys: &dyn Sys, dir: &JobDir, who: &Identity, rootfs: &Path) -> Result<Vec<Bind>, PrepareError> {
+    let rows = [(PASSWD, who.uid, passwd_line(who)), (GROUP, who.gid, group_line(&who.user_name, who.gid))];
+    let named = rows.into_iter().filter_map(|(file, id, line)| {
+        let text = sys.read_in_root(rootfs, Path::new(file)).unwrap_or_default();
+        // Root's job may add users, for which the files have to be its own.
+        (id != 0 || who.uid != 0).then(|| extended(sys, dir, file, [line.as_bytes(), b"\n", &text].concat(), &[]))
+    });
+    named.collect()
 }
 
 fn passwd_line(who: &Identity) -> String {

@@ -43,12 +43,12 @@ pub struct NotUtf8(pub String);
 
 /// `config.json`.
 pub fn config(spec: &LaunchSpec, parts: &Parts<'_>) -> Result<Vec<u8>, NotUtf8> {
-    let id = &spec.identity;
+    let ((uid, gid), groups) = (spec.user(), &spec.identity.groups);
     // Empty sets: with no_new_privs nothing in the container can ever hold one. Root's own jobs do with files and processes
     // what root expects; mounting, devices, raw sockets and tracing have no place in a batch job.
-    let held: &[&str] = if id.uid == 0 { &ROOT_CAPABILITIES } else { &[] };
+    let held: &[&str] = if uid == 0 { &ROOT_CAPABILITIES } else { &[] };
     let mut process = json!({
-        "user": {"uid": id.uid, "gid": id.gid, "additionalGids": id.groups},
+        "user": {"uid": uid, "gid": gid, "additionalGids": groups},
         "args": ["/.gpun/init"],
         // HOME spares the runtime a search through the container's passwd file.
         "env": ["PATH=/usr/bin:/bin", "HOME=/"],
@@ -69,17 +69,17 @@ pub fn config(spec: &LaunchSpec, parts: &Parts<'_>) -> Result<Vec<u8>, NotUtf8> 
         "linux": {
             "cgroupsPath": spec.cgroup(),
             "resources": resources(&spec.limits, parts),
-            // No network namespace: a batch job uses the node's network, as in Slurm.
+            // No network namespace: a batch job uses the node's network, as in Slurm. For a sealed one the runtime is started in its own.
             "namespaces": [{"type": "pid"}, {"type": "mount"}, {"type": "ipc"}, {"type": "uts"}],
             "maskedPaths": ["/proc/kcore", "/proc/keys", "/proc/timer_list", "/proc/acpi", "/proc/scsi", "/sys/firmware"],
             "readonlyPaths": ["/proc/sys", "/proc/sysrq-trigger", "/proc/irq", "/proc/bus", "/proc/fs"],
         },
     });
-    if id.uid != 0 {
-        // Who is not root can neither read nor write these anyway.
+    if spec.identity.uid != 0 {
+        // Who is not the machine's root can neither read nor write these anyway.
         config["linux"]["maskedPaths"] = json!(["/proc/keys", "/proc/timer_list"]);
         config["linux"]["readonlyPaths"] = json!([]);
-        isolate(&mut config, &spec.limits);
+        isolate(&mut config, spec);
     }
     config["linux"]["seccomp"] = seccomp(spec.moves.by_itself || spec.moves.nodes > 1);
     Ok(config.to_string().into_bytes())
@@ -96,18 +96,20 @@ pub(crate) const CRIU_OPTIONS_TEXT: &str = concat!(
     "ghost-limit 1024G\nlink-remap\n",
 );
 
-/// A user namespace in which everybody is who they are outside. It is one more wall; a checkpoint needs it where root is not
+/// A user namespace in which everybody is who they are outside, unless the job is sealed. It is one more wall; a checkpoint needs it where root is not
 /// almighty; and in it the kernel counts the job's processes by themselves. That count is looked at before the work of a fork is
 /// done, that of the control group after it: a thousand processes that fork in vain would else keep the kernel's locks busy, and
 /// every other process that starts would wait for seconds.
-fn isolate(config: &mut Value, limits: &Limits) {
-    let everybody = json!([{"containerID": 0, "hostID": 0, "size": u32::MAX}]);
+fn isolate(config: &mut Value, spec: &LaunchSpec) {
+    let maps = spec.slot().map_or_else(|| [(); 2].map(|()| vec![(0, 0, u32::MAX)]), |slot| slot.maps());
+    let extent = |(inside, outside, size)| json!({"containerID": inside, "hostID": outside, "size": size});
+    let [users, groups] = maps.map(|map| map.into_iter().map(extent).collect::<Value>());
     if let Some(kinds) = config["linux"]["namespaces"].as_array_mut() {
         kinds.push(json!({"type": "user"}));
     }
-    config["linux"]["uidMappings"] = everybody.clone();
-    config["linux"]["gidMappings"] = everybody;
-    if let Some(max) = limits.pids_max {
+    config["linux"]["uidMappings"] = users;
+    config["linux"]["gidMappings"] = groups;
+    if let Some(max) = spec.limits.pids_max {
         config["process"]["rlimits"] = json!([{"type": "RLIMIT_NPROC", "soft": max, "hard": max}]);
     }
 }

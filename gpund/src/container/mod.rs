@@ -8,8 +8,10 @@ pub(crate) mod gpus;
 pub mod hostroot;
 pub(crate) mod hosts;
 pub mod image;
+pub mod network;
 pub(crate) mod pin;
 pub(crate) mod runtime_error;
+pub(crate) mod sealed;
 pub mod target;
 
 use std::io;
@@ -59,7 +61,8 @@ pub fn prepare(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups
     sys.private_mounts().map_err(|e| PrepareError::node(format!("cannot make a mount namespace: {e}")))?;
     let bundle = dir.bundle();
     ensure_dir(sys, &bundle, 0o755, None).map_err(error::on_node("cannot make", &bundle))?;
-    let mut mounts = check_mounts(sys, spec)?;
+    // Those of a sealed job lie in its workspace.
+    let mut mounts = if spec.sealed.is_some() { Vec::new() } else { check_mounts(sys, spec)? };
     let no_driver = |error| PrepareError::node(format!("cannot give the job the GPU's driver: {error}"));
     let driver = gpus::bind(spec).map_err(no_driver)?;
     mounts.extend(driver.clone());
@@ -74,6 +77,9 @@ pub fn prepare(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups
     fill_run_folder(sys, dir, spec, &rooted)?;
     let places = Places::open(sys, spec)?;
     places.hold(&mut rooted.binds)?;
+    if spec.sealed.is_some() {
+        rooted.rootfs = places.stage(dir, &rooted.rootfs, &mut rooted.binds)?;
+    }
     let attached = target::attach(sys, spec, rooted.binds, &rooted.landings)?;
     let mut binds = vec![places.system()?];
     binds.extend(places.flatten(attached)?);
@@ -120,7 +126,9 @@ pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Resul
         let _ = sys.unmount(&dir.bundle().join("rootfs"));
         image::remove_remains(sys, spec)?;
     }
-    for name in ["tmp", "vartmp", "upper", "work", OWNED_LAYERS, "run", "bundle", "checkpoint"] {
+    for name in
+        ["tmp", "vartmp", "workspace", "home", "doors", "upper", "work", OWNED_LAYERS, "run", "bundle", "checkpoint"]
+    {
         sys.remove_tree(&dir.path().join(name))?;
     }
     // A supervisor that was killed may have been writing it under a longer name.
@@ -129,6 +137,9 @@ pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Resul
         if path.as_os_str().as_encoded_bytes().starts_with(temporary.as_os_str().as_encoded_bytes()) {
             crate::sys::gone_is_fine(sys.remove_file(&path))?;
         }
+    }
+    if spec.sealed.is_some() {
+        crate::sys::slot::release(|folder| folder == dir.path());
     }
     crate::sys::gone_is_fine(sys.remove_file(&dir.running()))
 }
@@ -142,7 +153,14 @@ fn fill_run_folder(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, rooted: &Root
     let run = dir.run();
     let owner = (spec.identity.uid, spec.identity.gid);
     let failed = || error::on_node("cannot fill", &run);
-    match sys.link(&spec.init, &run.join("init")) {
+    let init = match spec.slot() {
+        // The kernel lets nobody in a user namespace look into a program that is nobody's there, CRIU neither.
+        Some(slot) => {
+            sys.read(&spec.init).and_then(|init| sys.create(&run.join("init"), &init, 0o111, Some(slot.root())))
+        }
+        None => sys.link(&spec.init, &run.join("init")),
+    };
+    match init {
         Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {}
         other => other.map_err(failed())?,
     }
@@ -380,6 +398,19 @@ fn image_root(
     })
 }
 
+fn check_path(path: &Path) -> Result<(), &'static str> {
+    let is_plain = path.is_absolute() && !path.components().any(|c| c == std::path::Component::ParentDir);
+    if is_plain { Ok(()) } else { Err("both paths must be absolute and without `..`") }
+}
+
+/// Checks that something may be mounted there.
+fn check_target(target: &Path) -> Result<(), &'static str> {
+    if target == Path::new("/") || ["/proc", "/sys", "/dev", "/.gpun"].iter().any(|s| target.starts_with(s)) {
+        return Err("the container has its own there; choose another target");
+    }
+    check_path(target)
+}
+
 /// The launch's own mounts, checked: the sources are there and the user's to see, the targets are no one else's.
 fn check_mounts(sys: &dyn Sys, spec: &LaunchSpec) -> Result<Vec<Bind>, PrepareError> {
     let mut binds = Vec::new();
@@ -389,13 +420,7 @@ fn check_mounts(sys: &dyn Sys, spec: &LaunchSpec) -> Result<Vec<Bind>, PrepareEr
             let pair = format!("{}:{}", mount.source.lossy(), mount.target.lossy());
             PrepareError::request(format!("cannot mount {pair}: {why}"))
         };
-        let plain = |p: &Path| p.is_absolute() && !p.components().any(|c| c == std::path::Component::ParentDir);
-        if !plain(source) || !plain(target) {
-            return Err(bad("both paths must be absolute and without `..`"));
-        }
-        if target == Path::new("/") || ["/proc", "/sys", "/dev", "/.gpun"].iter().any(|s| target.starts_with(s)) {
-            return Err(bad("the container has its own there; choose another target"));
-        }
+        check_path(source).and(check_target(target)).map_err(bad)?;
         let found = match mount.by_user {
             true => sys.reach(source, &spec.identity).map(|real| Bind::of_user(&real, target, mount.read_only)),
             false => sys.kind(source).map(|_| Bind::plain(source, target, mount.read_only)),

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 
 use super::hostroot::{Bind, automounts, mount_points};
 use crate::launch::error::{PrepareError, on_node};
+use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::device::Device;
 use crate::sys::identity::Identity;
@@ -30,7 +31,7 @@ pub struct Places<'a> {
 
 /// The folder of all places.
 fn folder(spec: &LaunchSpec) -> PathBuf {
-    spec.share.join("places")
+    spec.sealed.as_ref().map_or_else(|| spec.share.join("places"), |sealed| sealed.stage.clone())
 }
 
 /// The folder of those that hold what a user names, and nothing else.
@@ -50,6 +51,21 @@ impl<'a> Places<'a> {
             sys.make_dir(&part, 0o700, None).map_err(on_node("cannot make", &part))?;
         }
         Ok(Self { sys, spec, made: Cell::new(0) })
+    }
+
+    /// For a sealed job, whose runtime cannot enter the node's folders: gives the place of the root file system, and puts places instead
+    /// of the folders that belong to a checkpoint. Those are the [`named`] ones then.
+    ///
+    /// # Errors
+    /// A place cannot be made.
+    pub fn stage(&self, dir: &JobDir, rootfs: &Path, binds: &mut [Bind]) -> Result<PathBuf, PrepareError> {
+        for part in [folder(self.spec), named(self.spec), folder(self.spec).join("own")] {
+            self.sys.own(&part, 0o711, (0, 0)).map_err(on_node("cannot open", &part))?;
+        }
+        for bind in binds.iter_mut().filter(|bind| !bind.read_only || bind.source.starts_with(dir.workspace())) {
+            bind.source = self.part(&bind.source, true)?;
+        }
+        self.part(rootfs, false)
     }
 
     fn next(&self, by_user: bool, is_dir: bool) -> Result<PathBuf, PrepareError> {

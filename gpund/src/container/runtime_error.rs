@@ -101,6 +101,7 @@ mod tests {
         ];
         let image = Root::Image(ImageRoot {
             path: "/i".into(),
+            in_depot: None,
             tag: None,
             digest: None,
             read_only: false,

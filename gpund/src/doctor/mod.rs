@@ -63,6 +63,16 @@ pub fn examine(machine: &Machine) -> Vec<Finding> {
         runc: machine.runtime().ok().map(with_version),
         criu: machine.criu().map(with_version),
     });
+    findings.push(match crate::container::network::lacking() {
+        None => Finding::new("sealed jobs", "pasta and nftables are there", true, ""),
+        // Other machines are of use without.
+        Some(what) => Finding::new(
+            "sealed jobs",
+            format!("none run here: {what}"),
+            !machine.apart,
+            "run `apt-get install passt nftables`",
+        ),
+    });
     let advice = "correct gpund.toml or create what it names, then run `gpun down --keep-jobs && gpun up`";
     findings.extend(machine.missing().into_iter().map(|what| Finding::new("gpund.toml", what, false, advice)));
     findings

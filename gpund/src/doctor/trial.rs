@@ -69,7 +69,8 @@ pub(super) fn apart<T>(
 /// The launch on one of [`NODES`].
 pub(super) fn spec(machine: &Machine, dir: &Path, node: &str) -> Result<LaunchSpec> {
     let inventory = Inventory { cpus: 1, stated: true, ..Inventory::default() };
-    Ok(Site::new(machine, dir, node, &inventory)?.spec(&launch())?)
+    // The trial is the owner's own job.
+    Ok(Site { apart: false, ..Site::new(machine, dir, node, &inventory)? }.spec(&launch())?)
 }
 
 /// True once the process that asked for the trial is gone, as seen since the first call.

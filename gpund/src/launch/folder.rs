@@ -28,6 +28,7 @@ use super::spec::LaunchSpec;
 /// | `bundle/` | the OCI bundle |
 /// | `run/` | `/.gpun` of the container: `init`, `script`, `task`, `exit` |
 /// | `tmp/`, `vartmp/` | the container's `/tmp` and `/var/tmp` |
+/// | `workspace/`, `home/`, `doors/` | a sealed job's folders, and its commands and sockets |
 /// | `phase.json` | [`Running`] |
 /// | `exit.json` | [`ExitRecord`] |
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -211,6 +212,21 @@ impl JobDir {
         self.path.join("run")
     }
 
+    /// A sealed job's copy of its working folder.
+    pub(crate) fn workspace(&self) -> PathBuf {
+        self.path.join("workspace")
+    }
+
+    /// The files of a sealed job's output and errors.
+    pub(crate) fn streams(&self) -> [PathBuf; 2] {
+        STREAMS.map(|name| self.run().join(name))
+    }
+
+    /// What a sealed job has in the place of the cluster's folder.
+    pub(crate) fn doors(&self) -> PathBuf {
+        self.path.join("doors")
+    }
+
     /// What process 1 writes to the job's standard error at its start, and when it is told to.
     pub(crate) fn notice(&self) -> PathBuf {
         self.run().join(NOTICE)
@@ -239,6 +255,9 @@ impl JobDir {
 
 /// The name of [`JobDir::notice`].
 pub(crate) const NOTICE: &str = "notice";
+
+/// The names of [`JobDir::streams`].
+pub(crate) const STREAMS: [&str; 2] = ["stdout", "stderr"];
 
 /// Where the runtime's helpers look for programs.
 const PROGRAMS: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

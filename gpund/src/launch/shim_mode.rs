@@ -23,8 +23,14 @@ pub enum ShimMode {
     Keep,
     /// `FOLDER TIME`: puts a dump into the vault.
     Save,
-    /// Fetches the job's checkpoint from the vault.
+    /// Fetches the job's checkpoint from the vault, or a sealed job's workspace from the depot.
     Fetch,
+    /// Sends a sealed job's output to the depot while it runs.
+    Courier,
+    /// Sends its output and its files, as they are now.
+    Return,
+    /// `SOCKET NODE NAME UID GID [GROUP...]`: brings home what a user's sealed jobs have written.
+    Porter,
     /// `FOLDER ARGUMENTS...`: restores the job by calling the runtime with these arguments.
     Restore,
 }

@@ -12,7 +12,11 @@ use serde::{Deserialize, Serialize};
 
 use super::gpus::Given;
 use crate::sys::identity::Identity;
+use crate::sys::slot::Slot;
 use crate::sys::text::RawText;
+
+/// How long a job waits for a vault or a depot that is away, so that it need not begin again.
+pub(crate) const AWAY: std::time::Duration = std::time::Duration::from_secs(600);
 
 /// One attempt of one job on this node. Serialised as `launch.json` in the job's folder.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -86,6 +90,41 @@ pub struct LaunchSpec {
     /// Its GPUs, where the node has found them.
     #[serde(default)]
     pub gpus: Option<Given>,
+    /// The way to the depot.
+    #[serde(default)]
+    pub depot: PathBuf,
+    /// Given: it has nothing of this machine. `identity` then has the numbers that its user has here, outside of the container.
+    #[serde(default)]
+    pub sealed: Option<Sealed>,
+}
+
+/// What a sealed job has in the place of the machine's users and files.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Sealed {
+    /// Its numbers.
+    pub slot: Slot,
+    /// An empty folder that anybody may reach. In the supervisor's mount namespace it holds all that the runtime needs, which is
+    /// nobody of this machine for a part of its work.
+    pub stage: PathBuf,
+    /// The `gpun` that it gets.
+    pub gpun: PathBuf,
+}
+
+/// An image that the depot has.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct InDepot {
+    /// See [`gpun_core::depot::Pinned::digest`].
+    pub digest: [u8; 32],
+    /// It is a file or folder that its user has sent.
+    pub is_sent: bool,
+}
+
+impl InDepot {
+    /// From a [`gpun_core::depot::Pinned`] as the wire carries it; none: that is empty, or is none.
+    pub fn read(pinned: &[u8]) -> Option<Self> {
+        let pinned: gpun_core::depot::Pinned = gpun_proto::decode(pinned).ok()?;
+        Some(Self { digest: pinned.digest.0, is_sent: pinned.is_sent })
+    }
 }
 
 /// What a node has to know of a job's moves.
@@ -170,6 +209,9 @@ pub struct Limits {
     /// What the job asked for with `--tmp`, in MiB: so much it may write to its private folders in any case.
     #[serde(default)]
     pub tmp_mib: u64,
+    /// What all unpacked images may take, in bytes; `None`: any room.
+    #[serde(default)]
+    pub image_cache: Option<u64>,
     /// The share of the disk's free room that its image may take, in percent; `None`: [`crate::container::image::IMAGE_PERCENT`].
     #[serde(default)]
     pub image_percent: Option<u32>,
@@ -222,6 +264,9 @@ pub struct ImageRoot {
     pub work_dir: Option<RawText>,
     /// Variables for which the job's value wins over the image's.
     pub env_override: Vec<String>,
+    /// Given: it comes from there, and `path` is only its name.
+    #[serde(default)]
+    pub in_depot: Option<InDepot>,
 }
 
 /// A bind of a host file or folder.
@@ -244,6 +289,26 @@ impl LaunchSpec {
     pub fn signature(&self) -> String {
         let host = nix::unistd::gethostname().unwrap_or_default();
         signature(&self.node_name, &host.to_string_lossy())
+    }
+
+    /// Its user and group, as the cluster and the job itself count them.
+    pub fn user(&self) -> (u32, u32) {
+        self.slot().map_or((self.identity.uid, self.identity.gid), |slot| (slot.uid, slot.gid))
+    }
+
+    /// The numbers of a sealed job.
+    pub fn slot(&self) -> Option<Slot> {
+        self.sealed.as_ref().map(|sealed| sealed.slot)
+    }
+
+    /// The node's folder.
+    pub(crate) fn node_dir(&self) -> &Path {
+        self.share.parent().unwrap_or(&self.share)
+    }
+
+    /// Connects to the depot for this attempt.
+    pub(crate) fn open_depot(&self) -> std::io::Result<gpun_depot::client::Depot> {
+        gpun_depot::client::Depot::for_job(&self.depot, self.job_id, self.attempt)
     }
 
     /// Its GPUs, if its container is [equipped](Given::is_equipped) for them.
@@ -306,6 +371,12 @@ pub struct Place {
     /// How much this node may send and fetch, over all its jobs.
     #[serde(default, rename = "vault_pace")]
     pub pace: Option<Pace>,
+    /// Given: `at` is the depot's socket, and the vault is that of this job and attempt there.
+    #[serde(default, rename = "vault_job")]
+    pub job: Option<(u32, u32)>,
+    /// Files are stored with the owners that the job sees, and come from a lab that is not trusted.
+    #[serde(default, rename = "vault_slot")]
+    pub slot: Option<Slot>,
 }
 
 /// A limit.

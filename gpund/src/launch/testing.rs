@@ -7,6 +7,8 @@ use crate::sys::identity::Identity;
 pub fn spec() -> LaunchSpec {
     LaunchSpec {
         job_id: 7,
+        depot: "/depot.sock".into(),
+        sealed: None,
         attempt: 1,
         node_name: "n1".into(),
         identity: Identity {

@@ -14,14 +14,19 @@ use gpun_proto::known::{User, local_name};
 use gpun_proto::pb::{FromStep, from_step};
 use gpun_proto::step::{RELAY_SOCKET, frame};
 use gpun_proto::trust::Tls;
-use gpun_proto::{CONTROLLER_SOCKET, quick};
+use gpun_proto::{CONTROLLER_SOCKET, DEPOT_SOCKET, quick};
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch::Receiver;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::steps;
+use crate::container::sealed;
+use crate::event::Event;
+use crate::launch::folder::JobDir;
+use crate::sys::slot;
 
 /// How long a user waits while no controller can be reached.
 const CONTROLLER_WAIT: Duration = Duration::from_secs(8);
@@ -39,11 +44,18 @@ pub struct Way {
     pub tls: Tls,
     /// Where they are, as `HOST:PORT`; the one that is known to lead first.
     pub controllers: Receiver<Vec<String>>,
+    /// The machine's users are not the cluster's.
+    pub apart: bool,
 }
 
-/// What one of the two sockets is for.
+/// Whom the people of a lab that is apart are passed on as: nobody has jobs under this number.
+const STRANGER: Identity = Identity { uid: u32::MAX - 1, gid: u32::MAX - 1 };
+
+/// What one of the sockets is for.
 #[derive(Clone, Copy)]
 struct Kind {
+    /// Whom a caller is passed on as. It may wait for a directory server.
+    caller: fn(Identity, &Way) -> io::Result<Local>,
     errand: fn(User) -> Errand,
     refusal: fn(&str) -> Vec<u8>,
 }
@@ -55,8 +67,9 @@ struct Kind {
 pub fn serve(dir: &Path, gate: &Gate, way: &Way) -> io::Result<()> {
     let no_step = |why: &str| frame(&FromStep { message: Some(from_step::Message::Busy(why.to_owned())) });
     let kinds = [
-        (CONTROLLER_SOCKET, Kind { errand: Errand::Calls, refusal: quick::refusal }),
-        (RELAY_SOCKET, Kind { errand: Errand::Relay, refusal: no_step }),
+        (CONTROLLER_SOCKET, Kind { caller: person, errand: Errand::Calls, refusal: quick::refusal }),
+        (RELAY_SOCKET, Kind { caller: person, errand: Errand::Relay, refusal: no_step }),
+        (DEPOT_SOCKET, Kind { caller: person, errand: Errand::Depot, refusal: gpun_depot::client::refusal }),
     ];
     for (name, kind) in kinds {
         tokio::spawn(let_in(steps::open(&dir.join(name))?, gate.clone(), way.clone(), kind));
@@ -64,7 +77,38 @@ pub fn serve(dir: &Path, gate: &Gate, way: &Way) -> io::Result<()> {
     Ok(())
 }
 
-/// The same, once this machine's controllers have all left the cluster.
+fn person(who: Identity, way: &Way) -> io::Result<Local> {
+    match way.apart && who.uid != 0 {
+        true => Ok(Local { who: STRANGER, name: None }),
+        false => Ok(Local { name: local_name(who.uid)?, who }),
+    }
+}
+
+/// Whoever calls from inside of a sealed job is that job's user.
+fn guest(who: Identity, _: &Way) -> io::Result<Local> {
+    let job = slot::holder(who.uid).ok_or_else(|| io::Error::other("it is no job's"))?;
+    let (uid, gid) = JobDir::new(job).read_launch()?.user();
+    Ok(Local { who: Identity { uid, gid }, name: None })
+}
+
+/// Opens the sockets of the node's sealed jobs, and gives them to those that run.
+///
+/// # Errors
+/// One can't be listened on.
+pub fn serve_guests(node_dir: &Path, gate: &Gate, way: &Way, news: UnboundedSender<Event>) -> io::Result<()> {
+    let [calls, of_steps] = sealed::SOCKETS.map(|name| steps::open(&node_dir.join(name)));
+    let kind = Kind { caller: guest, errand: Errand::SealedCalls, refusal: quick::refusal };
+    tokio::spawn(let_in(calls?, gate.clone(), way.clone(), kind));
+    tokio::spawn(steps::serve(of_steps?, gate.clone(), news));
+    for dir in std::fs::read_dir(node_dir.join("jobs"))?.flatten().map(|entry| JobDir::new(entry.path())) {
+        // One that is being made gets them by itself.
+        let _ =
+            dir.read_launch().ok().filter(|spec| spec.sealed.is_some()).map(|spec| sealed::link_sockets(&dir, &spec));
+    }
+    Ok(())
+}
+
+/// As [`serve`], once this machine's controllers have all left the cluster.
 pub async fn serve_after_controllers(dir: PathBuf, gate: Gate, way: Way) {
     while dir.join(CLUSTER_KEY_FILE).exists() {
         sleep(LOOK_EVERY).await;
@@ -86,8 +130,9 @@ async fn let_in(listener: UnixListener, gate: Gate, way: Way, kind: Kind) {
 
 async fn pass_on(mut stream: UnixStream, _pass: Pass, way: Way, kind: Kind, who: Identity) {
     let (begun, uid) = (Instant::now(), who.uid);
-    let errand = match spawn_blocking(move || local_name(uid)).await.map_err(io::Error::other).flatten() {
-        Ok(name) => (kind.errand)(Local { who, name }.into()),
+    let asked = way.clone();
+    let errand = match spawn_blocking(move || (kind.caller)(who, &asked)).await.map_err(io::Error::other).flatten() {
+        Ok(caller) => (kind.errand)(caller.into()),
         Err(error) => {
             let _ = stream.write_all(&(kind.refusal)(&format!("cannot look up user number {uid}: {error}"))).await;
             return;

@@ -21,8 +21,8 @@ pub fn arguments(program: &Path, context: &str, spec: &LaunchSpec) -> Vec<String
         format!("SLURM_SCRIPT_CONTEXT={context}"),
         format!("SLURM_JOB_ID={}", spec.job_id),
         format!("SLURM_JOBID={}", spec.job_id),
-        format!("SLURM_JOB_UID={}", user.uid),
-        format!("SLURM_JOB_GID={}", user.gid),
+        format!("SLURM_JOB_UID={}", spec.user().0),
+        format!("SLURM_JOB_GID={}", spec.user().1),
         format!("SLURM_JOB_USER={}", user.user_name),
         format!("SLURMD_NODENAME={}", spec.node_name),
     ];

@@ -4,3 +4,4 @@ pub mod hooks;
 pub mod recover;
 pub mod socket;
 pub mod supervisor;
+pub mod workspace;

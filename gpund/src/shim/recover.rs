@@ -102,7 +102,8 @@ fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<E
     let started_ms = dir.read_running()?.map_or(0, |r| r.started_ms);
     let end = sys.read(&dir.run().join("exit")).ok().and_then(|bytes| End::decode(&bytes));
     let lost = "the job's supervisor was killed, and the job with it".to_owned();
-    let (kind, end) = match end {
+    // A sealed job's results are not in the depot yet.
+    let (kind, end) = match end.filter(|_| spec.sealed.is_none()) {
         Some(end) => (ExitKind::Exited, end),
         None => (ExitKind::NodeFailed, End { reason: lost, ..End::default() }),
     };

@@ -70,7 +70,7 @@ pub fn run(
         if has_paused {
             broadcast(&mut clients, supervisor);
         }
-        let ready = wait(children.as_fd(), listener.as_fd(), &clients, longest)?;
+        let ready = wait(children.as_fd(), listener.as_fd(), &clients, longest.min(supervisor.look_beside()))?;
         accept(listener, &mut clients, supervisor);
         if ready {
             supervisor.shuts_down |= sys::raw::hears_shutdown(children);

@@ -15,7 +15,7 @@ use gpun_proto::pb::{StepContainer, StepLaunch};
 use tokio::process::{Child, Command};
 
 use crate::launch::folder::JobDir;
-use crate::launch::spec::{Hooks, ImageRoot, LaunchSpec, Mount, Moves, OpenMode, Root, Stdio};
+use crate::launch::spec::{Hooks, ImageRoot, InDepot, LaunchSpec, Mount, Moves, OpenMode, Root, Stdio};
 use crate::sys::cgroup::Cgroups;
 use crate::sys::process::hold_init;
 use crate::sys::text::RawText;
@@ -57,6 +57,9 @@ impl Own {
         wanted: &StepContainer,
         launch: &mut StepLaunch,
     ) -> io::Result<Self> {
+        if of_job.sealed.is_some() {
+            return Err(io::Error::other("the steps of a job with --workspace=sync run in its own image"));
+        }
         let name = part(&wanted.name, step)?;
         let folder = job.path().join(FOLDER);
         DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
@@ -145,6 +148,7 @@ fn spec(of_job: &LaunchSpec, name: &str, wanted: &StepContainer, launch: &StepLa
             mount_home: wanted.mount_home,
             work_dir: Some(wanted.work_dir.as_str()).filter(|dir| !dir.is_empty()).map(RawText::from),
             env_override: wanted.environment.clone(),
+            in_depot: InDepot::read(&wanted.pinned),
         }),
         // The node's own, such as the cluster's folder, come along.
         mounts: of_job.mounts.iter().filter(|mount| !mount.by_user).cloned().chain(mounts).collect(),

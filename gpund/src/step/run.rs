@@ -222,6 +222,10 @@ async fn start(
     let init = Init::hold(running).context("the job has ended")?;
     let adopt = |pid: u32| cgroups.adopt(&system, &spec.cgroup(), pid);
     let pmix = match launch.mpi.as_ref().filter(|mpi| mpi.kind == "pmix") {
+        // Its server would run on the machine, outside of the job's network.
+        Some(_) if spec.sealed.is_some() => {
+            Err(io::Error::other("a job with --workspace=sync has no PMIx: use --mpi=pmi2, or mpirun"))
+        }
         Some(mpi) => helper::start(mpi, &spec.identity, adopt).await.map(Some),
         None => Ok(None),
     };

@@ -283,24 +283,28 @@ impl Sys for Linux {
     }
 
     fn mount_overlay(&self, o: &Overlay) -> io::Result<()> {
-        let (mut folder, mut lower) = (o.layers.clone(), o.lower.clone());
-        if let Some((uid, gid)) = o.owner {
-            folder = o.upper.with_file_name(OWNED_LAYERS);
-            let space = raw::user_space(uid, gid)?;
-            for (at, name) in lower.iter_mut().enumerate() {
-                let layer = folder.join(at.to_string());
-                fs::create_dir_all(&layer)?;
-                raw::mount_mapped(&o.layers.join(&*name), &layer, &space)?;
-                *name = at.to_string();
-            }
-            std::os::unix::fs::chown(&o.upper, Some(uid), Some(gid))?;
-        }
-        let options =
-            format!("lowerdir={},upperdir={},workdir={}", lower.join(":"), escaped(&o.upper), escaped(&o.work));
-        std::env::set_current_dir(&folder)?;
-        let result = mount(Some("overlay"), &o.target, Some("overlay"), MsFlags::empty(), Some(options.as_str()));
-        std::env::set_current_dir("/")?;
-        Ok(result?)
+        let (space, (uid, gid)) = match (o.slot, o.owner) {
+            (Some(slot), _) => (raw::new_spaces(&slot.maps(), false).map(|[user, _]| user)?, slot.root()),
+            (_, Some((uid, gid))) => (raw::user_space(uid, gid)?, (uid, gid)),
+            _ => return overlay(o, &o.layers, &o.lower),
+        };
+        chown(&o.upper, Some(uid), Some(gid))?;
+        let folder = o.upper.with_file_name(OWNED_LAYERS);
+        let show = |(at, name): (usize, &String)| {
+            let layer = folder.join(at.to_string());
+            fs::create_dir_all(&layer)?;
+            raw::mount_mapped(&o.layers.join(name), &layer, &space).map(|()| at.to_string())
+        };
+        let shown = o.lower.iter().enumerate().map(show).collect::<io::Result<Vec<_>>>();
+        let mounted = shown.and_then(|lower| overlay(o, &folder, &lower));
+        // The overlay holds them by itself, and the job's folder is removed with all that is seen in it.
+        (0..o.lower.len()).for_each(|at| drop(self.unmount(&folder.join(at.to_string()))));
+        let (Err(_), Some(slot)) = (&mounted, o.slot) else { return mounted };
+        // Linux before 5.19 has no overlay over such mounts.
+        let copy = folder.join("copy");
+        fs::create_dir_all(&copy)?;
+        o.lower.iter().rev().try_for_each(|name| self.copy_layer(&o.layers.join(name), &copy))?;
+        slot.shift(&copy).and_then(|()| overlay(o, &folder, &["copy".to_owned()]))
     }
 
     fn unmount(&self, path: &Path) -> io::Result<()> {
@@ -357,7 +361,16 @@ impl Sys for Linux {
     }
 }
 
-/// In a job's folder: the layers of its image as they look to a user who is root there.
+/// Mounts an overlay of these folders in `folder`.
+fn overlay(o: &Overlay, folder: &Path, lower: &[String]) -> io::Result<()> {
+    let options = format!("lowerdir={},upperdir={},workdir={}", lower.join(":"), escaped(&o.upper), escaped(&o.work));
+    std::env::set_current_dir(folder)?;
+    let result = mount(Some("overlay"), &o.target, Some("overlay"), MsFlags::empty(), Some(options.as_str()));
+    std::env::set_current_dir("/")?;
+    Ok(result?)
+}
+
+/// In a job's folder: the layers of its image with other owners.
 pub const OWNED_LAYERS: &str = "layers";
 
 /// How long process 1 may take from its start until it takes orders.

@@ -6,6 +6,7 @@ pub mod cgroup;
 pub mod clock;
 pub mod cuda;
 pub mod device;
+pub mod firewall;
 pub mod identity;
 pub mod layer;
 mod linux;
@@ -16,6 +17,7 @@ pub(crate) mod processor;
 pub(crate) mod raw;
 #[cfg(test)]
 pub mod record;
+pub mod slot;
 pub mod text;
 pub mod tree;
 
@@ -66,6 +68,8 @@ pub struct Overlay {
     pub target: PathBuf,
     /// User and group to whom what is root's below appears to belong.
     pub owner: Option<(u32, u32)>,
+    /// Instead: the numbers to which all owners are shifted.
+    pub slot: Option<slot::Slot>,
 }
 
 /// Where a mount is attached.
@@ -226,4 +230,10 @@ pub fn behind_links(sys: &dyn Sys, path: &Path) -> PathBuf {
         }
     }
     path
+}
+
+/// A program from the usual folders.
+pub(crate) fn program(name: &str) -> Option<PathBuf> {
+    let usual = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+    usual.iter().map(|dir| Path::new(dir).join(name)).find(|path| path.is_file())
 }

@@ -210,26 +210,61 @@ const IMAGE_IDS_MAX: u32 = 65_535;
 
 /// A user namespace by which [`mount_mapped`] shows root's files as those of this user and group, and all others as they are.
 pub fn user_space(uid: u32, gid: u32) -> io::Result<OwnedFd> {
-    let mut command = Command::new("/bin/cat");
-    command.stdin(std::process::Stdio::piped()).stdout(std::process::Stdio::null());
-    // SAFETY: between fork and exec only unshare(2) is called, which touches no memory of ours.
-    unsafe { command.pre_exec(|| check(libc::unshare(libc::CLONE_NEWUSER)).map(drop)) };
-    // It ends when its input does.
-    let mut child = command.spawn()?;
     let of = |id: u32| {
         let below = id.clamp(1, IMAGE_IDS_MAX + 1) - 1;
         let above = IMAGE_IDS_MAX.saturating_sub(id);
-        let ranges = [(0, id, 1), (1, 1, below), (id.saturating_add(1), id.saturating_add(1), above)];
-        let lines = ranges.iter().filter(|(.., count)| *count > 0);
-        lines.map(|(inside, outside, count)| format!("{inside} {outside} {count}\n")).collect::<String>()
+        vec![(0, id, 1), (1, 1, below), (id.saturating_add(1), id.saturating_add(1), above)]
     };
+    new_spaces(&[of(uid), of(gid)], false).map(|[user, _]| user)
+}
+
+/// A new user namespace with these maps of users and groups, and a network: a new one that belongs to it, or this process's.
+pub fn new_spaces(maps: &[Vec<(u32, u32, u32)>; 2], with_network: bool) -> io::Result<[OwnedFd; 2]> {
+    let mut command = Command::new("/bin/cat");
+    command.stdin(std::process::Stdio::piped()).stdout(std::process::Stdio::null());
+    let kinds = libc::CLONE_NEWUSER | if with_network { libc::CLONE_NEWNET } else { 0 };
+    // SAFETY: between fork and exec only unshare(2) is called, which touches no memory of ours.
+    unsafe { command.pre_exec(move || check(libc::unshare(kinds)).map(drop)) };
+    // It ends when its input does.
+    let mut child = command.spawn()?;
+    let [users, groups] = maps.each_ref().map(|map| {
+        let lines = map.iter().filter(|(.., count)| *count > 0);
+        lines.map(|(inside, outside, count)| format!("{inside} {outside} {count}\n")).collect::<String>()
+    });
     let process = format!("/proc/{}", child.id());
-    let space = std::fs::write(format!("{process}/uid_map"), of(uid))
-        .and_then(|()| std::fs::write(format!("{process}/gid_map"), of(gid)))
-        .and_then(|()| File::open(format!("{process}/ns/user")));
+    let open = |kind: &str| File::open(format!("{process}/ns/{kind}")).map(OwnedFd::from);
+    let spaces = std::fs::write(format!("{process}/uid_map"), users)
+        .and_then(|()| std::fs::write(format!("{process}/gid_map"), groups))
+        .and_then(|()| Ok([open("user")?, open("net")?]));
     drop(child.stdin.take());
     child.wait()?;
-    space.map(OwnedFd::from)
+    spaces
+}
+
+/// The child is root of that user namespace, which has to stay open until it is started, and nothing else.
+pub fn as_root_of(command: &mut Command, user_space: &OwnedFd) {
+    let space = user_space.as_raw_fd();
+    // SAFETY: the closure makes only system calls, in a child with one thread.
+    unsafe {
+        command.pre_exec(move || {
+            check(libc::setgroups(0, ptr::null()))?;
+            check(libc::setns(space, libc::CLONE_NEWUSER))?;
+            check(libc::setresgid(0, 0, 0))?;
+            check(libc::setresuid(0, 0, 0)).map(drop)
+        });
+    }
+}
+
+/// Sets up the loopback interface of this thread's network.
+pub fn loopback_up() -> io::Result<()> {
+    let socket = std::net::UdpSocket::bind((std::net::Ipv4Addr::UNSPECIFIED, 0))?;
+    // SAFETY: a request of zeros is valid, and it lives through the call.
+    unsafe {
+        let mut request: libc::ifreq = std::mem::zeroed();
+        (request.ifr_name[0], request.ifr_name[1]) = (b'l' as libc::c_char, b'o' as libc::c_char);
+        request.ifr_ifru.ifru_flags = libc::IFF_UP as libc::c_short;
+        check(libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS as libc::Ioctl, &raw const request)).map(drop)
+    }
 }
 
 /// What `mount_setattr` takes.

@@ -68,7 +68,13 @@ impl Truth {
     fn sync(&mut self) {
         self.as_of += 1;
         let jobs = self.jobs.values().map(|wanted| wanted.job.clone()).collect();
-        let desired = Desired { as_of: TimeMs(self.as_of), kill_wait_s: self.kill_wait_s, jobs, node_down_s: 0 };
+        let desired = Desired {
+            porters: Vec::new(),
+            as_of: TimeMs(self.as_of),
+            kill_wait_s: self.kill_wait_s,
+            jobs,
+            node_down_s: 0,
+        };
         let fresh = |wanted: &&Wanted| self.repeat || !self.carried.contains(&(wanted.job.job, wanted.job.attempt));
         let launches: Vec<pb::Launch> = self.jobs.values().filter(fresh).map(|wanted| wanted.launch.clone()).collect();
         self.carried.extend(self.jobs.values().map(|wanted| (wanted.job.job, wanted.job.attempt)));
@@ -440,6 +446,8 @@ impl Cluster {
 
     fn site(&self) -> Site {
         Site {
+            apart: false,
+            image_cache: None,
             node_name: "n1".into(),
             cluster_dir: fs::canonicalize(self.root.path()).unwrap(),
             node_dir: self.node_dir(),

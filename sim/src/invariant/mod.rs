@@ -1,6 +1,7 @@
 //! What must hold, one to a file.
 
 pub mod acknowledged;
+pub mod apart;
 pub mod clients;
 pub mod ends;
 pub mod launches;
@@ -112,6 +113,7 @@ pub fn after_each_event(world: &mut World) -> Result<(), Broken> {
 /// The first invariant that does not hold.
 pub fn after_each_entry(world: &mut World) -> Result<(), Broken> {
     soundness::holds(world)?;
+    apart::has_only_sealed_jobs(world)?;
     replicas::agree(world)?;
     acknowledged::ids_are_unique(world)
 }

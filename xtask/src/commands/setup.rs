@@ -48,6 +48,13 @@ const PACKAGES: &[Package] = &[
         presence: Presence::Program("iptables-restore"),
         purpose: "CRIU locks a job's network with it; tests cut the network with it",
     },
+    Package { name: "passt", presence: Presence::Program("pasta"), purpose: "gives a sealed job its network" },
+    Package { name: "nftables", presence: Presence::Program("nft"), purpose: "closes the lab to sealed jobs" },
+    Package {
+        name: "docker-registry",
+        presence: Presence::Program("docker-registry"),
+        purpose: "the tests fetch images from it",
+    },
     Package {
         name: "iproute2",
         presence: Presence::Program("ip"),
@@ -136,6 +143,10 @@ fn install(missing: &[&Package]) -> Result<()> {
     eprintln!("setup: {command}");
     context::run(&mut apt(&["update", "--quiet"]))?;
     context::run(apt(&["install", "--yes", "--no-install-recommends", "--quiet"]).args(&names))?;
+    // Debian starts it for the whole network, and the tests start their own.
+    if names.contains(&"docker-registry") && Path::new("/run/systemd/system").exists() {
+        context::run(Command::new("systemctl").args(["disable", "--now", "--quiet", "docker-registry"]))?;
+    }
     let absent = missing.iter().filter(|package| !package.presence.is_there());
     let absent: Vec<&str> = absent.map(|package| package.name).collect();
     if !absent.is_empty() {

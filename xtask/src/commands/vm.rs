@@ -69,7 +69,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     println!("\n==> two machines boot; their consoles are in {}", folder.display());
     let (n1, n2) = (Machine::start(&disk, &folder, 1)?, Machine::start(&disk, &folder, 2)?);
     n1.wait_for_boot(1).and_then(|()| n2.wait_for_boot(1))?;
-    let stages: [(&str, &dyn Fn() -> Result<()>); 8] = [
+    let stages: [(&str, &dyn Fn() -> Result<()>); 9] = [
         ("a campus", &|| campus(&n1, &n2)),
         ("the package, and a cluster of two", &|| set_up(&n1, &n2, &package)),
         ("what a job finds", &|| inside(&n1, &n2)),
@@ -78,6 +78,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
         ("the owner takes the machine back", &|| drain(&n1, &n2)),
         ("the lent machine reboots", &|| reboot(&n1, &n2)),
         ("the lent machine leaves", &|| leave(&n1, &n2)),
+        ("it comes back as a lab that shares nothing", &|| apart(&n1, &n2)),
     ];
     for (name, stage) in stages {
         println!("\n==> {name}");
@@ -204,6 +205,33 @@ fn leave(n1: &Machine, n2: &Machine) -> Result<()> {
     n1.run("touch /opt/stop")?;
     n1.until("test -z \"$(squeue -h)\"")?;
     n1.run("sacct -D -X -o JobID,User,State,NodeList").map(drop)
+}
+
+/// bob's number is carol's on n2, and his folder is on n1 alone.
+fn apart(n1: &Machine, n2: &Machine) -> Result<()> {
+    n2.run(n1.run("gpun invite --apart")?.lines().last().context("there is no invitation")?)?;
+    n1.run(
+        "install -d -o bob /var/tmp/bobs; cd /var/tmp/bobs; echo data > input\n\
+         runuser -u bob -- sbatch --workspace=sync --container-image=/opt/sh.tar --mem=200 -J bobs -o out --wrap \\\n\
+         'echo $(id -un) on $SLURMD_NODENAME; until [ -e /tmp/stop ]; do echo $((i += 1)); sleep 0.5; done; cat input > result'",
+    )?;
+    let grows = "cd /var/tmp/bobs; before=$(wc -l < out); sleep 3; test $(wc -l < out) -gt $before";
+    n1.until(grows)?;
+    n2.run("! pgrep -u carol; ! test -e /var/tmp/bobs; gpun drain --now")?;
+    n1.until("test \"$(squeue -h -o '%N %t')\" = 'n1 R'").and_then(|()| n1.until(grows))?;
+    n1.run("cd /var/tmp/bobs; runuser -u bob -- srun --overlap --jobid $(squeue -h -o %i) sh -c ': > /tmp/stop'")?;
+    n1.until("test -z \"$(squeue -h)\"")?;
+    let said = n1.run(
+        "cd /var/tmp/bobs; head -n 1 out; stat -c %U result; cat result; grep -v : out | awk 'NR > 1 && $0 != NR - 1'",
+    )?;
+    ensure!(
+        said == "bob on n2\nbob\ndata\n",
+        "bob's job should have begun on n2, lost no line, and brought its result"
+    );
+    let left =
+        n2.run("gpun leave > /dev/null; nft list tables | grep gpunion || true; ls /run | grep gpunion-slot || true")?;
+    ensure!(left.is_empty(), "something is left");
+    Ok(())
 }
 
 fn move_to_lent(n1: &Machine, n2: &Machine) -> Result<()> {

@@ -12,8 +12,9 @@ const KINDS: &[&str] = &["dependencies", "dev-dependencies", "build-dependencies
 
 /// Packages that we name and that stand in the lock file in more than one version, with the reason.
 const TWO_VERSIONS: &[(&str, &str)] = &[
+    ("base64", "0.22 comes with oci-client, 0.23 with the other network libraries"),
     ("rand", "0.8 comes with a build script of chrono-tz, 0.10 with openraft; one of ours would not make it one"),
-    ("sha2", "0.11 comes with s3s, which only tests use, 0.10 with openraft"),
+    ("sha2", "0.11 comes with oci-client and s3s, 0.10 with openraft"),
     ("thiserror", "1 comes with nvml-wrapper"),
 ];
 

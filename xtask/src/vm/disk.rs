@@ -14,7 +14,7 @@ const SUITE: &str = "trixie";
 /// A server, what the package depends on and recommends, a file server, an automounter, and a source of users that jobs cannot read.
 const PACKAGES: &str = "linux-image-cloud-amd64,systemd-sysv,systemd-resolved,udev,dbus,libpam-systemd,openssh-server,kmod,procps,\
                         iproute2,xz-utils,busybox-static,runc,criu,iptables,nfs-kernel-server,autofs,libnss-extrausers,\
-                        python3-joblib,python3-numpy";
+                        python3-joblib,python3-numpy,nftables,passt,ca-certificates";
 
 /// Runs in the new system. Unpacked modules spare the emulated processor seconds at each boot.
 const PREPARE: &str = "set -e

@@ -126,5 +126,10 @@ pub const SUBMISSION: Texts = &[
         `#GPUN --vram=20G` in a script that Slurm runs too."),
     ("wait", "A signal that ends the command leaves the job alone. For an array: the worst of the tasks' exit codes."),
     ("wckey", "Kept with the job, for accounting. Default: none."),
+    ("workspace", "With `sync` the job is sealed: it sees its image and a copy of its working folder, and nothing else of the cluster \
+        or of its node. Its output grows here while it runs, and new and changed files come back at its end. `.gpunignore`, else \
+        `.gitignore`, names what stays; `gpun workspace show` lists what would go. Of the environment it gets Slurm's variables, the \
+        language and what `--export` names. It has one node. With `shared` it has your home, whatever its partition's default is. \
+        Write `#GPUN --workspace=sync` in a script that Slurm runs too."),
     ("wrap", "It is run by /bin/sh. Not together with a script."),
 ];

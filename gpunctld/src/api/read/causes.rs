@@ -4,7 +4,10 @@ use gpun_compat::{names::reason, submit::environment::gpus_of, text::hostlist};
 use gpun_core::{
     State,
     dependency::{Condition, Dependency, Kind},
+    depot::Undelivered,
     job::{Job, Reason},
+    layout::GPU,
+    node::Node,
     spec::MemoryRequest,
     view::Cause,
 };
@@ -17,6 +20,9 @@ const CONDITIONS_MAX: usize = 5;
 pub fn of(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
     if let Some(cause) = apart_from_nodes(state, job, why) {
         return vec![cause];
+    }
+    if job.awaits_depot() {
+        return Vec::new();
     }
     let mut causes: Vec<Cause> = waits_for(state, &why.verdict).into_iter().collect();
     if why.verdict.costly {
@@ -39,8 +45,40 @@ pub fn of(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
             names: names(nodes),
         }));
         causes.extend(less_memory(state, job, why));
+        causes.extend(free_apart(state, job, why));
     }
     causes
+}
+
+/// What a plain job could have if it were sealed.
+fn free_apart(state: &State, job: &Job, why: &Why) -> Option<Cause> {
+    let apart = why.shortages.iter().filter(|(shortage, _)| *shortage == Shortage::Apart).flat_map(|(_, nodes)| nodes);
+    let open = apart.filter_map(|node| state.node(*node)).filter(|node| node.takes_jobs() && node.inventory.seals);
+    let free = |node: &Node| match job.spec.gpus_of_job() {
+        0 => u64::from(node.cpus_free()),
+        _ => u64::from(node.gres_count(GPU, None)).saturating_sub(node.gres_busy(GPU).len()),
+    };
+    let count: u64 = open.map(|node| free(node)).sum();
+    let what = if job.spec.gpus_of_job() == 0 { "CPUs" } else { "GPUs" };
+    (count > 0)
+        .then(|| limit(format!("free {what} on machines without your home: {count}; --workspace=sync opens them")))
+}
+
+/// What the job has in the depot, and waits for.
+pub fn depot(job: &Job) -> Option<Cause> {
+    let porter = job.spec.workspace.as_ref().map_or("", |workspace| &workspace.porter);
+    let text = match &job.undelivered {
+        _ if job.awaited_image().is_some() => {
+            format!("its image {} is being fetched", job.spec.container_image.as_ref()?)
+        }
+        _ if job.awaits_copy() => format!("the copy of its folder is being taken on {porter}"),
+        _ if job.is_returning() => format!("its files are being brought home by {porter}"),
+        Some(Undelivered::Kept(why)) => {
+            format!("its files wait in the depot: {why}; `gpun workspace pull {}` fetches them", job.id)
+        }
+        _ => return None,
+    };
+    Some(limit(text))
 }
 
 /// The nodes that are closed to the job's user, whether the job waits or has gone elsewhere.
@@ -175,6 +213,8 @@ fn shortage_name(shortage: &Shortage) -> String {
         Shortage::Drained => "drained".to_owned(),
         Shortage::Excluded => "excluded".to_owned(),
         Shortage::OtherUser => "user".to_owned(),
+        Shortage::Apart => "your home".to_owned(),
+        Shortage::Ground => "what its image or workspace needs".to_owned(),
         Shortage::Feature(name) => format!("feature {name}"),
         Shortage::Processor(name) => format!("a processor with {name}, as where its checkpoint was taken"),
         Shortage::SavedGpus => "GPUs of its checkpoint".to_owned(),

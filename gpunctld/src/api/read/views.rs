@@ -167,7 +167,11 @@ fn why_job(state: &State, plan: &Plan, job: &Shared<Job>) -> WhyView {
     let view = job_view(state, plan, job);
     let why = gpun_sched::why(state, plan, job.id);
     let causes = why.iter().flat_map(|why| causes::of(state, job, why));
-    let causes = causes.chain(causes::other_user(state, job)).chain(causes::gpus(state, job)).collect();
+    let causes = causes
+        .chain(causes::depot(job))
+        .chain(causes::other_user(state, job))
+        .chain(causes::gpus(state, job))
+        .collect();
     WhyView { ahead: why.map_or(0, |why| why.ahead.try_into().unwrap_or(u32::MAX)), causes, job: view }
 }
 

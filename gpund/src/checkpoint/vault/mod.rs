@@ -7,6 +7,7 @@
 //!
 //! Lists are kept until their job has no more use for them, at most [`KEPT`]. Chunks that no list names go with the next sweep.
 
+mod depot;
 pub mod direct;
 mod pace;
 mod place;
@@ -31,6 +32,7 @@ use self::tree::{CHUNK, Entry, Part, What};
 
 pub use crate::launch::spec::Pace;
 pub use crate::launch::spec::Place;
+use crate::sys::slot::Slot;
 
 /// Names of the two kinds of objects.
 const LISTS: &str = "lists";
@@ -128,6 +130,8 @@ pub struct Stored {
 pub struct Vault {
     shelf: Shelf,
     runtime: Runtime,
+    /// See [`Place::slot`].
+    slot: Option<Slot>,
 }
 
 impl Vault {
@@ -137,7 +141,7 @@ impl Vault {
     /// The folder can't be made, or the address or an option is none.
     pub fn open(place: &Place) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        Ok(Self { shelf: Shelf::open(place)?, runtime })
+        Ok(Self { shelf: Shelf::open(place)?, runtime, slot: place.slot })
     }
 
     /// Looks whether so many bytes could be stored, before anything depends on it. `spare` leaves a part of the room for others.
@@ -190,7 +194,7 @@ impl Vault {
         let salt = before.as_ref().map_or_else(rand::random, |list| list.salt);
         // They stay while that checkpoint does, which is until this one counts.
         let named: BTreeSet<&str> = before.iter().flat_map(List::chunks).collect();
-        let (mut entries, parts) = tree::look(base, names)?;
+        let (mut entries, parts) = tree::look(base, names, self.slot)?;
         let stored = |part: Part| {
             let named = &named;
             async move {
@@ -249,15 +253,17 @@ impl Vault {
         let from = from.filter(|_| self.shelf.is_folder());
         let place = Secret::parse(manifest)?.place();
         let is_here = self.runtime.block_on(self.shelf.written(LISTS, &place))?.is_some();
-        let list = self.runtime.block_on(self.list(manifest, from))?;
+        let mut list = self.runtime.block_on(self.list(manifest, from))?;
+        tree::admit(&mut list.entries, self.slot)?;
         let files = list.entries.iter().map(|entry| entry.make(into)).collect::<io::Result<Vec<_>>>()?;
         let salt = &list.salt;
         let written = |(name, pieces): (_, Vec<Piece>)| async move {
             let bytes = self.get(CHUNKS, salt, name, from).await?;
             blocking(move || pieces.iter().try_for_each(|piece| piece.write(&bytes))).await
         };
-        let parts = stream::iter(list.places(files)).map(written).buffer_unordered(self.shelf.at_once());
+        let parts = stream::iter(list.places(files.clone())).map(written).buffer_unordered(self.shelf.at_once());
         self.runtime.block_on(parts.try_collect::<()>())?;
+        list.entries.iter().zip(files).try_for_each(|(entry, file)| file.map_or(Ok(()), |file| entry.finish(&file)))?;
         if is_here { Ok(()) } else { self.enter(&list).map(drop) }
     }
 
@@ -292,29 +298,44 @@ impl Vault {
                 return Ok(0);
             }
             self.shelf.put("swept", &mark, Vec::new()).await?;
-            let mut named = HashSet::new();
-            for (list, at) in self.shelf.all(LISTS).await? {
-                if is_older(at, KEPT) {
-                    self.shelf.delete(LISTS, &list).await?;
-                } else {
-                    // One that was given back meanwhile names nothing.
-                    match self.shelf.get(LISTS, &list, MANIFEST_MAX).await {
-                        Ok(mut bytes) => named.extend(split(&mut bytes)?.0),
-                        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                        Err(error) => return Err(error),
-                    }
-                }
-            }
-            let mut removed = 0;
-            for (chunk, at) in self.shelf.all(CHUNKS).await? {
-                if !named.contains(&chunk) && is_older(at, SWEPT_AFTER) {
-                    self.shelf.delete(CHUNKS, &chunk).await?;
-                    removed += 1;
-                }
-            }
-            self.shelf.clear(|at| is_older(at, SWEPT_AFTER))?;
-            Ok(removed)
+            let removed = self.remove(|_, at| is_older(at, KEPT), |at| is_older(at, SWEPT_AFTER)).await?;
+            self.shelf.clear(|at| is_older(at, SWEPT_AFTER)).map(|()| removed)
         })
+    }
+
+    /// Removes all but these checkpoints from a vault in which nobody else writes.
+    pub(crate) fn keep_only(&self, manifests: &[String]) -> io::Result<()> {
+        let kept = manifests.iter().map(|name| Ok(Secret::parse(name)?.place())).collect::<io::Result<Vec<_>>>()?;
+        self.runtime.block_on(self.remove(|list, _| !kept.contains(list), |_| true)).map(drop)
+    }
+
+    /// Removes the lists that are over, and of the chunks that no other list names those that may go. Gives how many chunks.
+    async fn remove(
+        &self,
+        is_over: impl Fn(&Hash, SystemTime) -> bool,
+        may_go: impl Fn(SystemTime) -> bool,
+    ) -> io::Result<usize> {
+        let mut named = HashSet::new();
+        for (list, at) in self.shelf.all(LISTS).await? {
+            if is_over(&list, at) {
+                self.shelf.delete(LISTS, &list).await?;
+            } else {
+                // One that was given back meanwhile names nothing.
+                match self.shelf.get(LISTS, &list, MANIFEST_MAX).await {
+                    Ok(mut bytes) => named.extend(split(&mut bytes)?.0),
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        let mut removed = 0;
+        for (chunk, at) in self.shelf.all(CHUNKS).await? {
+            if !named.contains(&chunk) && may_go(at) {
+                self.shelf.delete(CHUNKS, &chunk).await?;
+                removed += 1;
+            }
+        }
+        Ok(removed)
     }
 
     /// Stores contents that are not there; `chunks` are those that they name, for who collects what nobody needs. What is there stays

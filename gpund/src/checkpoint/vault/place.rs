@@ -1,4 +1,4 @@
-//! Where the vault lies: a folder that the nodes share, or a bucket of an S3 service.
+//! Where the vault lies: a folder that the nodes share, a bucket of an S3 service, or the depot.
 
 use std::error::Error as _;
 use std::fs::{self, DirBuilder, File};
@@ -10,6 +10,8 @@ use std::time::{Duration, SystemTime};
 
 use blake3::Hash;
 use futures_util::TryStreamExt;
+use gpun_depot::client::names;
+use gpun_proto::pb::depot_object::Act;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
@@ -17,7 +19,9 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig};
 
+use super::depot::JobShelf;
 use crate::launch::spec::{Pace, Place};
+use crate::sys::gone_is_fine;
 
 /// How long an S3 service may take to take a connection.
 const CONNECT: Duration = Duration::from_secs(5);
@@ -41,10 +45,16 @@ impl Place {
 /// The objects of the vault. Each lies at a kind's name and its own.
 #[derive(Debug)]
 pub struct Shelf {
-    store: Arc<dyn ObjectStore>,
+    store: Store,
     /// The folder, if it is one.
     folder: Option<PathBuf>,
     pace: Option<Pace>,
+}
+
+#[derive(Debug)]
+enum Store {
+    Objects(Arc<dyn ObjectStore>),
+    Depot(JobShelf),
 }
 
 impl Shelf {
@@ -54,8 +64,11 @@ impl Shelf {
     /// The folder can't be made, or the address or an option is none.
     pub fn open(place: &Place) -> io::Result<Self> {
         let pace = place.pace.clone();
+        if let Some(job) = place.job {
+            return Ok(Self { store: Store::Depot(JobShelf::new(place.at.clone().into(), job)), folder: None, pace });
+        }
         if place.at.starts_with(S3) {
-            return Ok(Self { store: bucket(place)?, folder: None, pace });
+            return Ok(Self { store: Store::Objects(bucket(place)?), folder: None, pace });
         }
         if !place.at.starts_with('/') {
             let why = format!("`{}` is neither a folder's path nor s3://BUCKET/PREFIX", place.at);
@@ -64,7 +77,7 @@ impl Shelf {
         let folder = PathBuf::from(&place.at);
         DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
         let store = LocalFileSystem::new_with_prefix(&folder).map_err(plain)?;
-        Ok(Self { store: Arc::new(store), folder: Some(folder), pace })
+        Ok(Self { store: Store::Objects(Arc::new(store)), folder: Some(folder), pace })
     }
 
     /// Whether it is a folder, which other nodes may not have.
@@ -74,7 +87,7 @@ impl Shelf {
 
     /// How many objects are worth sending at once.
     pub fn at_once(&self) -> usize {
-        if self.folder.is_some() { 8 } else { 32 }
+        if self.folder.is_some() || matches!(self.store, Store::Depot(_)) { 8 } else { 32 }
     }
 
     /// When an object was written; none: it is not there.
@@ -82,10 +95,18 @@ impl Shelf {
     /// # Errors
     /// The vault does not answer.
     pub async fn written(&self, kind: &str, name: &Hash) -> io::Result<Option<SystemTime>> {
-        match self.store.head(&path(kind, name)).await {
-            Ok(meta) => Ok(Some(meta.last_modified.into())),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(plain(error)),
+        let found = match &self.store {
+            Store::Objects(store) => {
+                store.head(&path(kind, name)).await.map(|meta| meta.last_modified.into()).map_err(plain)
+            }
+            Store::Depot(depot) => {
+                let answered = depot.call(Act::Head, kind, Some(name), Vec::new(), 0).await;
+                answered.map(|(answer, _)| SystemTime::UNIX_EPOCH + Duration::from_millis(answer.written_ms))
+            }
+        };
+        match found {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            found => found.map(Some),
         }
     }
 
@@ -95,7 +116,10 @@ impl Shelf {
     /// There is no room, or the vault does not answer.
     pub async fn put(&self, kind: &str, name: &Hash, bytes: Vec<u8>) -> io::Result<()> {
         self.wait(bytes.len()).await?;
-        self.store.put(&path(kind, name), bytes.into()).await.map_err(plain)?;
+        match &self.store {
+            Store::Objects(store) => drop(store.put(&path(kind, name), bytes.into()).await.map_err(plain)?),
+            Store::Depot(depot) => drop(depot.call(Act::Put, kind, Some(name), bytes, 0).await?),
+        }
         self.uncache(kind, name).await;
         Ok(())
     }
@@ -113,7 +137,13 @@ impl Shelf {
     /// # Errors
     /// It is not there or longer, or the vault does not answer.
     pub async fn get(&self, kind: &str, name: &Hash, longest: u64) -> io::Result<Vec<u8>> {
-        let found = self.store.get(&path(kind, name)).await.map_err(plain)?;
+        let found = match &self.store {
+            Store::Objects(store) => store.get(&path(kind, name)).await.map_err(plain)?,
+            Store::Depot(depot) => {
+                let (_, bytes) = depot.call(Act::Get, kind, Some(name), Vec::new(), longest).await?;
+                return self.wait(bytes.len()).await.map(|()| bytes);
+            }
+        };
         if found.meta.size > longest {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "it is longer than it can be"));
         }
@@ -128,18 +158,24 @@ impl Shelf {
     /// # Errors
     /// The vault does not answer.
     pub async fn delete(&self, kind: &str, name: &Hash) -> io::Result<()> {
-        match self.store.delete(&path(kind, name)).await {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(plain(error)),
-        }
+        gone_is_fine(match &self.store {
+            Store::Objects(store) => store.delete(&path(kind, name)).await.map_err(plain),
+            Store::Depot(depot) => depot.call(Act::Delete, kind, Some(name), Vec::new(), 0).await.map(drop),
+        })
     }
 
-    /// All objects of a kind, with when each was written.
+    /// All objects of a kind, with when each was written. The depot does not say when.
     ///
     /// # Errors
     /// The vault does not answer.
     pub async fn all(&self, kind: &str) -> io::Result<Vec<(Hash, SystemTime)>> {
-        let all: Vec<_> = self.store.list(Some(&Path::from(kind))).try_collect().await.map_err(plain)?;
+        let all: Vec<_> = match &self.store {
+            Store::Objects(store) => store.list(Some(&Path::from(kind))).try_collect().await.map_err(plain)?,
+            Store::Depot(depot) => {
+                let (answer, _) = depot.call(Act::List, kind, None, Vec::new(), 0).await?;
+                return Ok(names(&answer.names).map(|name| (Hash::from_bytes(name.0), SystemTime::now())).collect());
+            }
+        };
         let of = |meta: object_store::ObjectMeta| {
             Some((Hash::from_hex(meta.location.filename()?).ok()?, meta.last_modified.into()))
         };
@@ -151,9 +187,10 @@ impl Shelf {
     /// # Errors
     /// The disk cannot be written.
     pub fn settle(&self) -> io::Result<()> {
-        match &self.folder {
-            Some(folder) => Ok(nix::unistd::syncfs(File::open(folder)?)?),
-            None => Ok(()),
+        match (&self.folder, &self.store) {
+            (Some(folder), _) => Ok(nix::unistd::syncfs(File::open(folder)?)?),
+            (_, Store::Depot(depot)) => depot.ask(Act::Settle, ("all", None), &[], 0).map(drop),
+            _ => Ok(()),
         }
     }
 
@@ -259,7 +296,7 @@ mod tests {
         ];
         for (at, option, right) in rows {
             let options = [(option.to_owned(), "x".to_owned())].into_iter().filter(|(name, _)| !name.is_empty());
-            let opened = Shelf::open(&Place { at: at.to_owned(), options: options.collect(), pace: None });
+            let opened = Shelf::open(&Place { at: at.to_owned(), options: options.collect(), ..Place::default() });
             match (opened, right) {
                 (Ok(_), Ok(())) => {}
                 (Err(error), Err(text)) => {

@@ -1,14 +1,16 @@
 //! A folder's tree as a checkpoint holds it: what is there by name, and contents in parts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{DirBuilderExt, FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
+use std::time::SystemTime;
 
 use nix::sys::stat::{Mode, SFlag};
 use serde::{Deserialize, Serialize};
 
+use crate::sys::slot::Slot;
 use crate::sys::text::RawText;
 use crate::sys::{has_xattr, set_xattr};
 
@@ -30,8 +32,56 @@ pub struct Entry {
     gid: u32,
     #[serde(default)]
     opaque: bool,
+    /// Of a sealed job's file, whose results are found by it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    modified: Option<SystemTime>,
     /// What it is.
     pub what: What,
+}
+
+/// Stands for an owner who is nobody of a sealed job: the node.
+const NODE: u32 = u32::MAX;
+
+/// The folders of a sealed job that only the node writes in.
+const NODES_FOLDERS: [&str; 2] = ["run", "checkpoint"];
+
+/// Checks that each entry lies in a folder that the list itself has made, so that no link is followed; and, for a sealed job, gives all
+/// to its slot and leaves it no more than files in the node's own folders. Root makes them, and another machine has written the list.
+///
+/// # Errors
+/// The first entry that is not as [`look`] makes them.
+pub fn admit(entries: &mut [Entry], slot: Option<Slot>) -> io::Result<()> {
+    let mut known: BTreeMap<PathBuf, bool> = BTreeMap::new();
+    let mut files = BTreeSet::new();
+    for entry in entries {
+        let (path, is_folder) = (entry.path.as_path(), matches!(entry.what, What::Folder));
+        let parent = path.parent().filter(|parent| !["", "checkpoint"].iter().any(|top| parent == top));
+        let is_nodes = slot.is_some() && NODES_FOLDERS.iter().any(|folder| path.starts_with(folder));
+        let is_allowed = match &entry.what {
+            What::Folder | What::File { .. } | What::Packed { .. } => true,
+            What::Fifo => !is_nodes || path.starts_with("run/steps"),
+            What::Link(_) | What::Whiteout => !is_nodes,
+            What::Same(other) => files.contains(other.as_path()) && !is_nodes,
+        };
+        let is_placed = parent.map_or(is_folder, |parent| known.get(parent) == Some(&true));
+        if !is_allowed || !is_placed || known.insert(path.to_owned(), is_folder).is_some() {
+            return Err(io::Error::other(format!("`{}` leads out of the checkpoint", entry.path.lossy())));
+        }
+        files.extend(
+            (matches!(entry.what, What::File { .. } | What::Packed { .. }) && !is_nodes).then(|| path.to_owned()),
+        );
+        let Some(slot) = slot else { continue };
+        let of_job = |id| if id == NODE { 0 } else { id };
+        (entry.uid, entry.gid, entry.mode) = match () {
+            () if is_nodes && is_folder => (0, 0, 0o755),
+            () if is_nodes && (entry.uid == NODE || path.starts_with("checkpoint")) => (0, 0, entry.mode & 0o755),
+            () => {
+                let (uid, gid) = slot.outside((of_job(entry.uid), of_job(entry.gid)));
+                (uid, gid, entry.mode)
+            }
+        };
+    }
+    Ok(())
 }
 
 /// What a name stands for.
@@ -140,7 +190,7 @@ pub fn write(path: &Path, number: usize, bytes: &[u8]) -> io::Result<()> {
 ///
 /// # Errors
 /// Something cannot be read.
-pub fn look(base: &Path, names: &[&str]) -> io::Result<(Vec<Entry>, Vec<Part>)> {
+pub fn look(base: &Path, names: &[&str], slot: Option<Slot>) -> io::Result<(Vec<Entry>, Vec<Part>)> {
     let (mut entries, mut parts) = (Vec::new(), Parts::default());
     // Files with several names, by device and number.
     let mut seen: BTreeMap<(u64, u64), RawText> = BTreeMap::new();
@@ -174,7 +224,12 @@ pub fn look(base: &Path, names: &[&str]) -> io::Result<(Vec<Entry>, Vec<Part>)> 
             continue;
         };
         let opaque = kind.is_dir() && has_xattr(&at, OPAQUE);
-        entries.push(Entry { path: name, mode: meta.mode(), uid: meta.uid(), gid: meta.gid(), opaque, what });
+        let owner = (meta.uid(), meta.gid());
+        let (uid, gid) =
+            slot.map(|slot| slot.inside(owner)).map_or(owner, |(uid, gid)| (uid.unwrap_or(NODE), gid.unwrap_or(NODE)));
+        let modified =
+            meta.modified().ok().filter(|at| slot.is_some() && kind.is_file() && *at >= SystemTime::UNIX_EPOCH);
+        entries.push(Entry { path: name, mode: meta.mode(), uid, gid, opaque, modified, what });
     }
     parts.of_files.append(&mut parts.packs);
     Ok((entries, parts.of_files))
@@ -184,6 +239,14 @@ impl Entry {
     /// Names of a file's parts.
     pub fn chunks(&self) -> &[String] {
         if let What::File { chunks, .. } = &self.what { chunks } else { &[] }
+    }
+
+    /// Gives the file that was made of it its time, once it is written.
+    ///
+    /// # Errors
+    /// It is gone.
+    pub fn finish(&self, file: &Path) -> io::Result<()> {
+        self.modified.map_or(Ok(()), |at| File::open(file)?.set_modified(at))
     }
 
     /// Makes it in a folder, a file with nothing but zeros. Gives a file's path.
@@ -223,4 +286,47 @@ fn create(at: &Path) -> io::Result<File> {
 
 fn exists(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::AlreadyExists { Ok(()) } else { Err(error) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `a/` is a folder, `a>` a link, `a=b` another name of b, and `a` a file.
+    fn entries(words: &str) -> Vec<Entry> {
+        let entry = |word: &str| {
+            let (path, what) = match word.split_once('=') {
+                Some((path, other)) => (path, What::Same(other.into())),
+                None if word.ends_with('/') => (word, What::Folder),
+                None if word.ends_with('>') => (word, What::Link("/etc".into())),
+                None => (word, What::File { size: 0, chunks: Vec::new() }),
+            };
+            let (path, uid) = (path.trim_end_matches(['/', '>']).into(), if word.contains("job") { 5 } else { NODE });
+            Entry { path, mode: 0o4777, uid, gid: uid, opaque: false, modified: None, what }
+        };
+        words.split(' ').map(entry).collect()
+    }
+
+    #[test]
+    fn a_forged_list_makes_root_follow_no_link_and_give_nothing_away() {
+        let slot = Some(Slot { first: 1 << 30, uid: 5, gid: 5 });
+        let forged = [
+            "upper>",
+            "upper/ upper/a> upper/a/b",
+            "upper/ upper/a> upper/a/",
+            "upper/ upper/a> upper/b=upper/a/passwd",
+            "tmp/a",
+        ];
+        for words in forged {
+            admit(&mut entries(words), None).and(Ok(words)).unwrap_err();
+        }
+        for words in ["run/ run/steps>", "checkpoint/img/ checkpoint/img/a>", "run/ run/a upper/ upper/b=run/a"] {
+            admit(&mut entries(words), slot).and(Ok(words)).unwrap_err();
+        }
+        let mut sound = entries("run/ run/job/ run/init run/job.out upper/ upper/job");
+        admit(&mut sound, slot).unwrap();
+        let made: Vec<_> = sound.iter().map(|entry| (entry.uid, entry.mode)).collect();
+        let (root, user) = (1 << 30, (1 << 30) + 5);
+        assert_eq!(made, [(0, 0o755), (0, 0o755), (0, 0o755), (user, 0o4777), (root, 0o4777), (user, 0o4777)]);
+    }
 }

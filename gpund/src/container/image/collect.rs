@@ -36,8 +36,7 @@ pub fn collect(store: &Path, now: SystemTime, keep: Duration) -> io::Result<Coll
     let layers = store.join("layers");
     for name in names(&layers)?.iter().filter(|name| !name.starts_with('.')) {
         let used = use_file(&layers, name);
-        let last = fs::metadata(&used).or_else(|_| fs::metadata(layers.join(name))).and_then(|meta| meta.modified());
-        if last.is_ok_and(is_old) && take(&layers, name, &used)? {
+        if last_used(&layers, name).is_ok_and(is_old) && take(&layers, name, &used)? {
             taken.layers.push(name.clone());
         }
     }
@@ -54,6 +53,30 @@ pub fn collect(store: &Path, now: SystemTime, keep: Duration) -> io::Result<Coll
         }
     }
     Ok(taken)
+}
+
+fn last_used(layers: &Path, name: &str) -> io::Result<SystemTime> {
+    fs::metadata(use_file(layers, name)).or_else(|_| fs::metadata(layers.join(name)))?.modified()
+}
+
+/// Takes away the longest unused layers that no job has, while all together take more than so many bytes.
+///
+/// # Errors
+/// As [`collect`].
+pub fn shrink(store: &Path, most: u64) -> io::Result<()> {
+    let (layers, any) = (store.join("layers"), tree::Amount { bytes: u64::MAX, files: u64::MAX });
+    let measured = names(&layers)?.into_iter().filter(|name| !name.starts_with('.')).filter_map(|name| {
+        Some((last_used(&layers, &name).ok()?, tree::measure(&layers.join(&name), any).ok()??.bytes, name))
+    });
+    let mut all: Vec<_> = measured.collect();
+    all.sort();
+    let mut bytes: u64 = all.iter().map(|(_, bytes, _)| bytes).sum();
+    for (_, own, name) in all {
+        if bytes > most && take(&layers, &name, &use_file(&layers, &name))? {
+            bytes -= own;
+        }
+    }
+    Ok(())
 }
 
 /// Takes away what an interrupted launch or collection left beside the layers.
@@ -196,5 +219,19 @@ mod tests {
         fs::write(temp.path().join("refs/a"), "{}").unwrap();
         assert_eq!(collect(temp.path(), SystemTime::now(), DAY).unwrap().notes, 0);
         assert_eq!(collect(temp.path(), SystemTime::now() + 2 * DAY, DAY).unwrap().notes, 1);
+    }
+
+    #[test]
+    fn over_its_size_the_longest_unused_layers_go() {
+        let names_by_age = ["held", "oldest", "older", "new"];
+        let temp = store(&names_by_age);
+        let layers = temp.path().join("layers");
+        let _held = hold(&use_file(&layers, "held")).unwrap();
+        for (name, days) in names_by_age.into_iter().zip([4, 3, 2, 1]) {
+            fs::write(layers.join(name).join("file"), vec![1; 1 << 20]).unwrap();
+            File::create(use_file(&layers, name)).unwrap().set_modified(SystemTime::now() - days * DAY).unwrap();
+        }
+        shrink(temp.path(), 5 << 19).unwrap();
+        assert_eq!(names(&layers).unwrap(), [".held.used", ".new.used", "held", "new"]);
     }
 }

@@ -140,6 +140,16 @@ pub fn choose(index: &[u8], tag: Option<&str>) -> Result<Descriptor, BadImage> {
     }
 }
 
+/// The digest of this machine's manifest in a registry's index; none: the text is a manifest itself. Of several variants the depot has
+/// the first.
+pub fn for_this_machine(text: &[u8]) -> Result<Option<String>, BadImage> {
+    let Ok(index) = parse::<Index>("index", text) else { return Ok(None) };
+    let fits =
+        |d: &Descriptor| d.platform.as_ref().is_some_and(|p| p.os == "linux" && p.architecture == architecture());
+    let found = index.manifests.into_iter().find(fits).map(|found| found.digest);
+    if found.is_some() { Ok(found) } else { bad(format!("there is no image for linux/{}", architecture())) }
+}
+
 fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

@@ -1,4 +1,4 @@
-//! Root file systems from images: local OCI layouts and tar files, verified by digest, their layers unpacked once into a
+//! Root file systems from images: the depot's, local OCI layouts and tar files, verified by digest, their layers unpacked once into a
 //! store that all jobs of the node share, and put together with overlayfs.
 
 pub mod collect;
@@ -17,7 +17,7 @@ use self::compression::Compression;
 use self::manifest::{Image, Layer};
 use self::source::{Source, corrupt};
 use super::hostroot::Bind;
-use super::{accounts, hosts};
+use super::{accounts, hosts, sealed};
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::{ImageRoot, LaunchSpec, Root, Stdio};
@@ -66,9 +66,14 @@ pub fn unpack_for(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<(), 
     }
     let percent = spec.limits.image_percent.unwrap_or(IMAGE_PERCENT);
     let budget = Budget::share_of(&store.path, percent).map_err(on_node("cannot look at the disk of", &store.path))?;
-    let image = store.find(wanted, &budget)?;
     let bundle = dir.bundle();
     ensure_dir(sys, &bundle, 0o755, None).map_err(on_node("cannot make", &bundle))?;
+    let sent = bundle.join("sent");
+    let image = store.find(wanted, &sent, &budget)?;
+    sys.remove_tree(&sent).map_err(on_node("cannot remove", &sent))?;
+    if let Some(Err(error)) = spec.limits.image_cache.map(|most| collect::shrink(&store.path, most)) {
+        eprintln!("cannot remove unused layers: {error}");
+    }
     let note = found_file(dir);
     let text = serde_json::to_vec(&image).unwrap_or_default();
     sys.create(&note, &text, 0o600, None).map_err(on_node("cannot write", &note))
@@ -94,20 +99,26 @@ pub fn root(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, wanted: &ImageRoot) 
     let who = &spec.identity;
     let owner = (wanted.remap_root && who.uid != 0).then_some((who.uid, who.gid));
     let rootfs = put_together(sys, dir, &store, &image, owner)?;
-    let mut binds = Vec::new();
-    if wanted.mount_home
-        && let Ok(home) = sys.reach(spec.identity.home.as_path(), &spec.identity)
-    {
-        binds.push(Bind::of_user(&home, spec.identity.home.as_path(), false));
-    }
-    bind_network_files(sys, dir, spec, &mut binds)?;
-    binds.extend(accounts::for_image(sys, dir, who, &rootfs)?);
-    let stdio = bind_streams(sys, dir, spec, &mut binds)?;
+    let mut env = merge_env(&spec.env, &image.env, &wanted.env_override);
+    let (binds, stdio) = match &spec.sealed {
+        Some(own) => {
+            sealed::announce(&mut env);
+            (sealed::binds(sys, dir, spec, own, &rootfs)?, spec.stdio.clone())
+        }
+        None => {
+            let home = wanted.mount_home.then(|| sys.reach(who.home.as_path(), who).ok()).flatten();
+            let mut binds = Vec::from_iter(home.map(|home| Bind::of_user(&home, who.home.as_path(), false)));
+            bind_network_files(sys, dir, spec, &mut binds)?;
+            binds.extend(accounts::for_image(sys, dir, who, &rootfs)?);
+            let stdio = bind_streams(sys, dir, spec, &mut binds)?;
+            (binds, stdio)
+        }
+    };
     Ok(ImageRooted {
         rootfs,
         binds,
         entrypoint: if wanted.entrypoint { texts(&image.entrypoint) } else { Vec::new() },
-        env: merge_env(&spec.env, &image.env, &wanted.env_override),
+        env,
         work_dir: wanted.work_dir.clone().unwrap_or_else(|| match image.work_dir.as_str() {
             "" => "/".into(),
             dir => dir.into(),
@@ -149,11 +160,15 @@ fn put_together(
         work: dir.path().join("work"),
         target: rootfs.clone(),
         owner,
+        slot: store.spec.slot(),
     };
     for folder in [&overlay.target, &overlay.upper, &overlay.work] {
         ensure_dir(sys, folder, 0o755, None).map_err(on_node("cannot make", folder))?;
     }
     if let Err(error) = sys.mount_overlay(&overlay) {
+        if overlay.slot.is_some() {
+            return Err(on_node("cannot mount the image at", &rootfs)(error));
+        }
         if owner.is_some() {
             let why = format!("the user can't be made root in this image: {error}: leave out --container-remap-root");
             return Err(PrepareError::request(why));
@@ -225,7 +240,7 @@ fn layer_name(diff_id: &str) -> String {
 /// The node's store: `layers/NAME` unpacked layers, `refs/KEY` what an archive was found to be.
 struct Store<'a> {
     sys: &'a dyn Sys,
-    who: &'a Identity,
+    spec: &'a LaunchSpec,
     path: PathBuf,
     /// Names what this launch unpacks until it is whole.
     launch: String,
@@ -233,7 +248,7 @@ struct Store<'a> {
 
 impl<'a> Store<'a> {
     fn new(sys: &'a dyn Sys, spec: &'a LaunchSpec) -> Self {
-        Self { sys, who: &spec.identity, path: store(&spec.share), launch: spec.container_id() }
+        Self { sys, spec, path: store(&spec.share), launch: spec.container_id() }
     }
 
     /// Where this launch unpacks a layer.
@@ -256,32 +271,45 @@ impl<'a> Store<'a> {
         if self.sys.kind(&found).is_ok() {
             return self.known(&found);
         }
-        // As the user: whose permissions forbid the file cannot use what others unpacked from it.
-        let file = self.sys.open_as(&wanted.path, self.who);
-        match file.and_then(|file| Ok((file.metadata()?.is_file(), key(&file, wanted)?))) {
-            Ok((true, key)) => self.known(&self.path.join("refs").join(key)),
-            Ok((false, _)) | Err(_) => Ok(None),
-        }
+        self.note_of(wanted).ok().flatten().map_or(Ok(None), |note| self.known(&note))
     }
 
-    /// Finds the image and has all its layers in the store.
-    fn find(&self, wanted: &ImageRoot, budget: &Budget) -> Result<Image, PrepareError> {
+    /// Where it is noted what the image was found to be; none: it is a folder, which may change at any time.
+    fn note_of(&self, wanted: &ImageRoot) -> io::Result<Option<PathBuf>> {
+        let key = match wanted.in_depot {
+            // For each user: whom the depot refuses an image cannot use what others unpacked from it.
+            Some(image) => Some(format!("{}-{}", to_hex(&image.digest), self.spec.user().0)),
+            None => {
+                // As the user, for the same reason.
+                let file = self.sys.open_as(&wanted.path, &self.spec.identity)?;
+                file.metadata()?.is_file().then(|| key(&file, wanted)).transpose()?
+            }
+        };
+        Ok(key.map(|key| self.path.join("refs").join(key)))
+    }
+
+    /// Finds the image and has all its layers in the store. One that was sent to the depot is put at `sent` meanwhile.
+    fn find(&self, wanted: &ImageRoot, sent: &Path, budget: &Budget) -> Result<Image, PrepareError> {
         let say = |e: BadImage| PrepareError::request(format!("the image {}: {e}", wanted.path.display()));
         let unreadable = |e: io::Error| say(BadImage(e.to_string()));
-        // As the user: whose permissions forbid the file cannot use what others unpacked from it.
-        let file = self.sys.open_as(&wanted.path, self.who).map_err(unreadable)?;
-        let known = self.path.join("refs").join(key(&file, wanted).map_err(unreadable)?);
-        let is_archive = file.metadata().is_ok_and(|m| m.is_file());
-        if is_archive && let Some(image) = self.known(&known)? {
+        let known = self.note_of(wanted).map_err(unreadable)?;
+        if let Some(image) = known.as_ref().map(|known| self.known(known)).transpose()?.flatten() {
             return Ok(image);
         }
-        let source = Source::open(self.sys, self.who, &wanted.path, &self.path, budget).map_err(unreadable)?;
+        let root = Identity { uid: 0, ..self.spec.identity.clone() };
+        let source = match wanted.in_depot {
+            Some(image) if image.is_sent => source::fetch_sent(self.spec, image, sent)
+                .and_then(|path| Source::open(self.sys, &root, &path, &self.path, budget)),
+            Some(image) => Ok(Source::Depot { spec: self.spec, image, scratch: self.path.clone() }),
+            None => Source::open(self.sys, &self.spec.identity, &wanted.path, &self.path, budget),
+        };
+        let source = source.map_err(unreadable)?;
         let image = source.image(wanted).map_err(say)?;
         for layer in &image.layers {
             self.hold(layer)?;
             self.ensure(&source, layer, wanted, budget)?;
         }
-        if is_archive {
+        if let Some(known) = known {
             let text = serde_json::to_vec(&image).unwrap_or_default();
             // Only a saving for the next job.
             let new = known.with_extension(std::process::id().to_string());

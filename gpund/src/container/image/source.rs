@@ -1,19 +1,22 @@
-//! Where an image's blobs lie: in a folder (OCI layout) or in a tar file (`oci-archive`, `docker save`).
+//! Where an image's blobs lie: in the depot, in a folder (OCI layout) or in a tar file (`oci-archive`, `docker save`).
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
+use gpun_depot::client::{Source as _, patiently};
+use gpun_depot::{list, unpack::unpack, walk::SINGLE};
+use gpun_proto::pb::{depot_ask::Ask, file_entry::Kind};
 use sha2::{Digest, Sha256};
 
 use super::compression::Compression;
 use super::manifest::{self, Image};
-use crate::launch::spec::ImageRoot;
-use crate::sys::Sys;
+use crate::launch::spec::{AWAY, ImageRoot, InDepot, LaunchSpec};
 use crate::sys::budget::{BadImage, Budget};
 use crate::sys::identity::Identity;
 use crate::sys::text::to_hex;
+use crate::sys::{Linux, Sys, tree};
 
 /// The biggest manifest or configuration that is read.
 const TEXT_MAX: u64 = 8 << 20;
@@ -28,6 +31,15 @@ pub enum Source<'a> {
         who: &'a Identity,
         /// The layout.
         path: PathBuf,
+    },
+    /// An image of a registry, which the depot has fetched.
+    Depot {
+        /// The job for which the depot gives it.
+        spec: &'a LaunchSpec,
+        /// Which.
+        image: InDepot,
+        /// A blob lies in this folder, without a name, while it is read.
+        scratch: PathBuf,
     },
     /// A tar file, uncompressed: where each member lies in it.
     Archive {
@@ -71,6 +83,14 @@ impl<'a> Source<'a> {
     pub fn blob(&self, name: &str) -> io::Result<Box<dyn Read + '_>> {
         match self {
             Self::Folder { sys, who, path } => Ok(Box::new(sys.open_as(&path.join(name), who)?)),
+            Self::Depot { spec, image, scratch } => patiently(AWAY, || {
+                let blob =
+                    name.rsplit('/').next().and_then(gpun_core::Digest::from_hex).ok_or(io::ErrorKind::NotFound)?;
+                let (mut depot, mut file) = (spec.open_depot()?, Linux.unnamed_file(scratch)?);
+                depot.ask(Ask::Image(image.digest.to_vec()))?;
+                depot.get(&[blob], &mut |_, _, contents| io::copy(contents, &mut file).map(drop))?;
+                file.rewind().map(|()| Box::new(file) as Box<dyn Read>)
+            }),
             Self::Archive { file, members } => {
                 let (offset, len) = members.get(name).ok_or(io::ErrorKind::NotFound)?;
                 let mut file = file.try_clone()?;
@@ -97,20 +117,27 @@ impl<'a> Source<'a> {
         if found == digest { Ok(bytes) } else { Err(corrupt(name, digest, &found)) }
     }
 
+    fn by_digest(&self, digest: &str) -> Result<Vec<u8>, BadImage> {
+        self.verified(&manifest::blob_path(digest)?, digest)
+    }
+
+    fn of_manifest(&self, digest: &str) -> Result<Image, BadImage> {
+        let manifest = self.by_digest(digest)?;
+        manifest::from_oci(digest, &manifest, &self.by_digest(&manifest::config_digest(&manifest)?)?)
+    }
+
     /// Reads what image it is; every text but the index is verified by its digest.
     pub fn image(&self, wanted: &ImageRoot) -> Result<Image, BadImage> {
         let tag = wanted.tag.as_deref();
-        let image = if self.has("index.json") {
+        let image = if let Self::Depot { image, .. } = self {
+            let top = format!("sha256:{}", to_hex(&image.digest));
+            self.of_manifest(&manifest::for_this_machine(&self.by_digest(&top)?)?.unwrap_or(top))?
+        } else if self.has("index.json") {
             let mut chosen = manifest::choose(&self.text("index.json")?, tag)?;
             if chosen.is_index() {
-                let inner = self.verified(&manifest::blob_path(chosen.digest())?, chosen.digest())?;
-                chosen = manifest::choose(&inner, None)?;
+                chosen = manifest::choose(&self.by_digest(chosen.digest())?, None)?;
             }
-            let digest = chosen.digest();
-            let manifest = self.verified(&manifest::blob_path(digest)?, digest)?;
-            let config_digest = manifest::config_digest(&manifest)?;
-            let config = self.verified(&manifest::blob_path(&config_digest)?, &config_digest)?;
-            manifest::from_oci(digest, &manifest, &config)?
+            self.of_manifest(chosen.digest())?
         } else if self.has("manifest.json") {
             let (config_name, layers) = manifest::saved_config(&self.text("manifest.json")?, tag)?;
             let hex = config_name.rsplit('/').next().unwrap_or_default().trim_end_matches(".json");
@@ -129,6 +156,18 @@ impl<'a> Source<'a> {
             _ => Ok(image),
         }
     }
+}
+
+/// Fetches an image that its user has sent to the depot into a new folder, and gives its path there.
+pub fn fetch_sent(spec: &LaunchSpec, image: InDepot, into: &Path) -> io::Result<PathBuf> {
+    patiently(AWAY, || {
+        let mut depot = spec.open_depot()?;
+        let mut files = list::fetch(&mut depot, gpun_core::Digest(image.digest))?;
+        // Root reads them here.
+        files.entries.retain(|entry| entry.kind() != Kind::Link);
+        tree::remove(into).and_then(|()| unpack(&mut depot, &files, into, (0, 0)))?;
+        Ok(if files.entries.len() == 1 { into.join(SINGLE) } else { into.to_owned() })
+    })
 }
 
 /// What is said of a blob whose bytes are not what its name promises.

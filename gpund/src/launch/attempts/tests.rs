@@ -34,7 +34,7 @@ fn document(as_of: u64, attempts: &[(u32, Option<u64>)]) -> Desired {
         gpus: gpun_core::IndexSet::new(),
         returns: false,
     });
-    Desired { as_of: TimeMs(as_of), kill_wait_s: 5, jobs: jobs.collect(), node_down_s: 0 }
+    Desired { as_of: TimeMs(as_of), kill_wait_s: 5, jobs: jobs.collect(), node_down_s: 0, porters: Vec::new() }
 }
 
 fn exit(attempt: u32) -> ExitRecord {

@@ -5,6 +5,7 @@
 
 mod gpus;
 mod lease;
+mod sealed;
 
 use std::collections::VecDeque;
 use std::io;
@@ -103,6 +104,7 @@ pub struct Supervisor<'a> {
     /// It was killed because of its GPUs, and why.
     evicted: Option<(Leaving, String)>,
     lease: lease::Lease,
+    beside: sealed::Beside,
     log_start: u64,
 }
 
@@ -134,6 +136,7 @@ impl<'a> Supervisor<'a> {
             keep_failure: None,
             evicted: None,
             lease: lease::Lease::default(),
+            beside: sealed::Beside::default(),
             log_start: 0,
         }
     }
@@ -202,7 +205,7 @@ impl<'a> Supervisor<'a> {
 
     fn start_dump(&mut self, keep: bool, within_s: u64) -> Result<(), String> {
         let mode = if keep { ShimMode::Keep } else { ShimMode::Dump };
-        let pid = self.start_own(mode, &[within_s.to_string()]).map_err(|e| e.reason)?;
+        let pid = self.in_network(|| self.start_own(mode, &[within_s.to_string()])).map_err(|e| e.reason)?;
         self.child = Some((pid, Work::Dump { keep }));
         Ok(())
     }
@@ -334,7 +337,7 @@ impl<'a> Supervisor<'a> {
 
     /// Makes the container and starts the runtime, once a job that goes on here is out of the vault.
     fn start_runtime(&mut self) {
-        if self.spec.resume.is_some() {
+        if self.spec.resume.is_some() || self.spec.sealed.is_some() {
             return match self.start_own(ShimMode::Fetch, &[]) {
                 Ok(pid) => self.child = Some((pid, Work::Fetch)),
                 Err(e) => self.finish(Err(e)),
@@ -346,7 +349,10 @@ impl<'a> Supervisor<'a> {
     fn fetcher_ended(&mut self, child: &Reaped) {
         match child.code_signal() {
             (0, 0) if !self.killed => self.run_container(),
-            _ => self.finish(Err(PrepareError::node(format!("its checkpoint cannot be read: {}", self.last_words())))),
+            _ => {
+                let what = if self.spec.resume.is_some() { "checkpoint" } else { "workspace" };
+                self.finish(Err(PrepareError::node(format!("its {what} cannot be read: {}", self.last_words()))));
+            }
         }
     }
 
@@ -356,24 +362,26 @@ impl<'a> Supervisor<'a> {
             Some(Ok(launch)) => launch,
             None => self.spec.clone(),
         };
-        let on_files = || on_node("cannot put back the files of", self.dir.path());
+        let folder = self.dir.path().to_owned();
+        let on_files = || on_node("cannot put back the files of", &folder);
         let furnished = if self.spec.resume.is_some() { checkpoint::furnish(self.sys, &self.dir) } else { Ok(()) };
         let prepared = furnished
             .map_err(on_files())
-            .and_then(|()| container::prepare(self.sys, &self.dir, &launch, &self.cgroups));
+            .and_then(|()| container::prepare(self.sys, &self.dir, &launch, &self.cgroups))
+            .and_then(|()| self.open_network());
         let arguments = prepared.and_then(|()| match self.spec.resume {
             None => Ok(container::runtime_args(&self.dir, &self.spec)),
             Some(_) => checkpoint::put_back(self.sys, &self.dir, &self.spec).map_err(on_files()),
         });
         self.begun_ms = self.sys.now_ms();
-        let result = arguments.and_then(|arguments| match self.spec.resume {
+        let start = |arguments: &[String]| match self.spec.resume {
             None => {
-                let spawned = self.sys.spawn(&self.spec.runc, &arguments);
+                let spawned = self.sys.spawn(&self.spec.runc, arguments);
                 spawned.map_err(on_node("cannot start the OCI runtime", &self.spec.runc))
             }
-            Some(_) => self.start_own(ShimMode::Restore, &arguments),
-        });
-        match result {
+            Some(_) => self.start_own(ShimMode::Restore, arguments),
+        };
+        match arguments.and_then(|arguments| self.in_network(|| start(&arguments))) {
             Ok(pid) => self.child = Some((pid, Work::Create)),
             Err(e) => self.finish(Err(e)),
         }
@@ -393,6 +401,7 @@ impl<'a> Supervisor<'a> {
             return true;
         }
         match &self.phase {
+            _ if self.beside.ended(child.pid) => false,
             Phase::Running(running) if running.init_pid == child.pid => {
                 let started_ms = running.started_ms;
                 self.finish(Ok((child.code_signal().1, started_ms)));
@@ -619,6 +628,7 @@ impl<'a> Supervisor<'a> {
             None if self.spec.resume.is_some() && record.kind == ExitKind::NodeFailed => self.unrestored.take(),
             None => None,
         };
+        self.give_back(&mut record);
         if let Some(program) = &self.spec.hooks.epilog {
             let arguments = hooks::arguments(program, "epilog_slurmd", &self.spec);
             let succeeded = self.sys.run(Path::new(hooks::RUNNER), &arguments).is_ok_and(|(succeeded, _)| succeeded);

@@ -130,6 +130,9 @@ pub fn inventory(stated: &Stated) -> Result<Inventory, StatedError> {
     Ok(Inventory {
         cpus,
         boards: 1,
+        has_depot: false,
+        seals: false,
+        apart: false,
         sockets: shape.sockets,
         cores_per_socket: shape.cores,
         threads_per_core: shape.threads,

@@ -1,0 +1,102 @@
+//! A real registry on loopback: Debian's `docker-registry`. Images are put straight into its folder.
+
+use std::{
+    fs,
+    net::TcpStream,
+    path::PathBuf,
+    process::{Child, Command, Stdio},
+};
+
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use crate::{Cluster, wait_until};
+
+const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+const INDEX: &str = "application/vnd.oci.image.index.v1+json";
+
+/// One that runs.
+pub struct Registry {
+    folder: PathBuf,
+    server: Child,
+}
+
+impl Registry {
+    /// The password of `alice`, the only user of a private one.
+    pub const PASSWORD: &str = "s3cret-of-alice";
+
+    /// Starts it on that port of this network.
+    pub fn start(cluster: &Cluster, port: u16, is_private: bool) -> Self {
+        let folder = cluster.work().join(format!("registry-{port}"));
+        let at = folder.display();
+        let mut config = format!("version: 0.1\nhttp: {{addr: '127.0.0.1:{port}'}}\n");
+        config += &format!("log: {{level: error}}\nstorage: {{filesystem: {{rootdirectory: '{at}'}}}}\n");
+        if is_private {
+            config += &format!("auth: {{htpasswd: {{realm: test, path: '{at}/users'}}}}\n");
+        }
+        fs::create_dir(&folder).and(fs::write(folder.join("config"), config)).expect("its settings");
+        fs::write(folder.join("users"), "alice:$2b$04$abcdefghijklmnopqrstuu.nAnwVQSlYbksAEpmghvBEUhZkyFlcy\n")
+            .expect("its users");
+        let mut server = Command::new("docker-registry");
+        server.arg("serve").arg(folder.join("config")).stderr(Stdio::null());
+        let server = server.stdout(fs::File::create(folder.join("requests")).expect("its log")).spawn();
+        let registry = Self { folder, server: server.expect("docker-registry is installed by `cargo xtask setup`") };
+        wait_until("the registry listens", || TcpStream::connect(("127.0.0.1", port)).ok());
+        registry
+    }
+
+    fn write(&self, path: &str, bytes: &[u8]) {
+        let path = self.folder.join("docker/registry/v2").join(path);
+        fs::create_dir_all(path.parent().expect("a folder")).and(fs::write(path, bytes)).expect("the registry's file");
+    }
+
+    /// Replaces the bytes of a blob.
+    pub fn set_blob(&self, digest: &str, bytes: &[u8]) {
+        let hex = digest.trim_start_matches("sha256:");
+        self.write(&format!("blobs/sha256/{}/{hex}/data", &hex[..2]), bytes);
+    }
+
+    /// Gives its descriptor.
+    fn put(&self, repository: &str, kind: &str, bytes: &[u8]) -> Value {
+        let hex = format!("{:x}", Sha256::digest(bytes));
+        let digest = format!("sha256:{hex}");
+        self.set_blob(&digest, bytes);
+        let list = if [MANIFEST, INDEX].contains(&kind) { "_manifests/revisions" } else { "_layers" };
+        self.write(&format!("repositories/{repository}/{list}/sha256/{hex}/link"), digest.as_bytes());
+        json!({ "mediaType": kind, "digest": digest, "size": bytes.len() })
+    }
+
+    /// Gives a tag to an image with a shell, and this text in `/mark`. Gives the digests of its index and of its layer.
+    pub fn push(&self, repository: &str, tag: &str, mark: &str) -> [String; 2] {
+        let root = self.folder.join("root");
+        fs::create_dir_all(root.join("bin")).and(fs::write(root.join("mark"), mark)).expect("its files");
+        fs::copy("/bin/busybox", root.join("bin/sh")).expect("busybox-static is installed by `cargo xtask setup`");
+        let tar = Command::new("tar").arg("-C").arg(root).args(["-c", "bin", "mark"]).output().expect("tar").stdout;
+        let layer = self.put(repository, "application/vnd.oci.image.layer.v1.tar", &tar);
+        let put = |kind, value: Value| self.put(repository, kind, value.to_string().as_bytes());
+        let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+        let rootfs = json!({ "type": "layers", "diff_ids": [layer["digest"]] });
+        let config = json!({ "architecture": architecture, "os": "linux", "rootfs": rootfs });
+        let config = put("application/vnd.oci.image.config.v1+json", config);
+        let mut manifest =
+            put(MANIFEST, json!({ "schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": [layer] }));
+        manifest["platform"] = json!({ "architecture": architecture, "os": "linux" });
+        let index = put(INDEX, json!({ "schemaVersion": 2, "mediaType": INDEX, "manifests": [manifest] }));
+        let digests = [index, layer].map(|one| one["digest"].as_str().expect("a digest").to_owned());
+        self.write(&format!("repositories/{repository}/_manifests/tags/{tag}/current/link"), digests[0].as_bytes());
+        digests
+    }
+
+    /// How often a blob was asked for.
+    pub fn downloads(&self, digest: &str) -> usize {
+        let requests = fs::read_to_string(self.folder.join("requests")).expect("its log");
+        requests.lines().filter(|line| line.contains("\"GET ") && line.contains(&format!("/blobs/{digest}"))).count()
+    }
+}
+
+impl Drop for Registry {
+    fn drop(&mut self) {
+        let _ = self.server.kill();
+        let _ = self.server.wait();
+    }
+}

@@ -1,0 +1,103 @@
+//! Images by name, from a real registry.
+
+#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
+
+use gpun_e2e::{Cluster, Registry, User};
+
+const TOML: &str = "[cluster]\ndef_mem_per_cpu = 100\n[depot]\nregistries = [\"http://127.0.0.1:5000\"]\n\
+                    default_image = \"127.0.0.1:5000/base\"\n";
+const ALICE: User = User::Guest(61001);
+const BOB: User = User::Guest(61002);
+
+fn cluster(is_private: bool) -> (Cluster, Registry) {
+    let cluster = Cluster::up(&["--nodes", "2", "--cpus", "2", "--mem", "1000"], TOML);
+    let registry = Registry::start(&cluster, 5000, is_private);
+    (cluster, registry)
+}
+
+fn refusal(cluster: &Cluster, user: User, image: &str) -> String {
+    let ran = cluster.run(user, "sbatch", &["--container-image", image, "--wrap", "true"]);
+    assert_eq!((ran.code, ran.out.as_str()), (1, ""), "{image}");
+    ran.err
+}
+
+#[test]
+fn every_form_of_a_name_is_the_same_image_and_a_wrong_one_fails_at_once() {
+    let (cluster, registry) = cluster(false);
+    let [index, layer] = registry.push("lab/tool", "latest", "tool\n");
+    let pinned = format!("127.0.0.1:5000/lab/tool@{index}");
+    let names =
+        ["127.0.0.1:5000/lab/tool", "127.0.0.1:5000#lab/tool:latest", "docker://127.0.0.1:5000#lab/tool", &pinned];
+    for name in names {
+        assert_eq!(cluster.sh(ALICE, &format!("srun -Q --container-image='{name}' sh -c 'cat /mark'")), "tool\n");
+    }
+    let step = format!("salloc -Q srun -Q --container-image={pinned} sh -c 'cat /mark'");
+    assert_eq!(cluster.sh(BOB, &step), "tool\n");
+    assert_eq!(registry.downloads(&layer), 1);
+
+    registry.push("base", "latest", "the default\n");
+    let sealed = "mkdir p; cd p; sbatch -Q -W --workspace=sync -o out --wrap 'cat /mark'; cat out";
+    assert_eq!(cluster.sh(ALICE, sealed), "the default\n");
+
+    let wrong = [
+        ("127.0.0.1:5000/lab/tool:none", "lab/tool:none"),
+        ("127.0.0.1:5000/nobody", "nobody"),
+        ("127.0.0.1:5001/lab/tool", "takes no images from 127.0.0.1:5001"),
+        ("Not an image", "Not an image"),
+    ];
+    for (name, words) in wrong {
+        let said = refusal(&cluster, ALICE, name);
+        assert!(said.contains(words), "{said}");
+    }
+    cluster.wait_clean();
+}
+
+#[test]
+fn a_hundred_tasks_have_the_image_of_their_submission_by_one_download() {
+    let (cluster, registry) = cluster(false);
+    let [_, layer] = registry.push("tool", "1", "first\n");
+    let options = ["-H", "-a", "1-100", "-o", "out.%a", "--container-image=127.0.0.1:5000/tool:1"];
+    let job =
+        cluster.sbatch(ALICE, &[&options[..], &["--container-mounts=/dev/null:/x", "--wrap", "cat /mark"]].concat());
+    registry.push("tool", "1", "second\n");
+    cluster.sh(ALICE, &format!("scontrol release {job}"));
+    for task in 1..=100 {
+        let out =
+            cluster.wait("a task writes", || cluster.read_if(&format!("out.{task}")).filter(|out| !out.is_empty()));
+        assert_eq!(out, "first\n");
+    }
+    assert_eq!(registry.downloads(&layer), 1);
+}
+
+#[test]
+fn a_damaged_blob_reaches_no_node() {
+    let (cluster, registry) = cluster(false);
+    let [_, layer] = registry.push("tool", "1", "good\n");
+    registry.set_blob(&layer, b"damaged");
+    let job = cluster.sbatch(ALICE, &["-o", "out", "--container-image=127.0.0.1:5000/tool:1", "--wrap", "cat /mark"]);
+    assert_eq!(cluster.wait_over(job), "FAILED");
+    let why = cluster.sh(ALICE, &format!("gpun why {job}"));
+    assert!(why.contains("damaged") && cluster.read_if("out").is_none(), "{why}");
+}
+
+#[test]
+fn a_private_image_is_its_users_alone_and_her_password_stays_with_her() {
+    let (cluster, registry) = cluster(true);
+    let [index, _] = registry.push("private", "1", "of alice\n");
+    let name = format!("127.0.0.1:5000/private@{index}");
+    assert!(refusal(&cluster, ALICE, &name).contains("gpun login"));
+    let login =
+        |password: &str| format!("export HOME=$PWD/alice; echo {password} | gpun login 127.0.0.1:5000 -u alice");
+    assert!(!cluster.shell(ALICE, &login("wrong")).output().unwrap().status.success());
+    cluster.sh(ALICE, &login(Registry::PASSWORD));
+    let line = format!("HOME=$PWD/alice sbatch -Q -W -o out --container-image={name} --wrap 'cat /mark'; cat out");
+    assert_eq!(cluster.sh(ALICE, &line), "of alice\n");
+    for name in [&name, "127.0.0.1:5000/private:1"] {
+        assert!(refusal(&cluster, BOB, name).contains("gpun login"));
+    }
+    let search = format!(
+        "p={}; ! grep -rlsF -D skip -e $p -e $(printf alice:$p | base64) $GPUN_DIR | grep .",
+        Registry::PASSWORD
+    );
+    cluster.sh(User::Root, &search);
+}

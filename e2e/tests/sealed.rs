@@ -1,0 +1,148 @@
+//! Machines that are apart: what a guest reaches there, and how it moves.
+
+#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
+
+use std::{
+    fs,
+    io::Write,
+    net::{TcpListener, UdpSocket},
+    os::{
+        linux::net::SocketAddrExt,
+        unix::net::{SocketAddr, UnixListener},
+    },
+    thread,
+};
+
+use gpun_e2e::{COUNT, Campus, Site, User, assert_counted, small_image};
+
+const TOML: &str = "[cluster]\nkill_wait_s = 2\ndef_mem_per_cpu = 200\n";
+const ALICE: User = User::Guest(61001);
+
+/// An address of the test's own network, which stands for the internet.
+const INTERNET: &str = "203.0.113.9";
+
+/// The first machine is at home, and so many others are apart.
+fn campus(labs: usize) -> Campus {
+    let campus = Campus::empty();
+    let home = &campus.0[0];
+    home.begin(TOML);
+    for lab in &campus.0[1..=labs] {
+        let said = lab.join(home, "--apart");
+        assert!(said.contains("This machine is apart"), "{said}");
+    }
+    small_image(home);
+    home.sh(ALICE, "mkdir p");
+    campus
+}
+
+fn submit(home: &Site, user: User, options: &str, script: &str) -> u32 {
+    fs::write(home.work().join("script"), format!("#!/bin/sh\n{script}\n")).unwrap();
+    let line =
+        format!("cd p; sbatch --parsable --workspace=sync --container-image=../e.tar -o out {options} ../script");
+    home.sh(user, &line).trim().parse().unwrap()
+}
+
+fn greet(listener: TcpListener) {
+    thread::spawn(move || listener.incoming().flatten().for_each(|mut stream| drop(stream.write_all(b"reached"))));
+}
+
+/// Gives every name the address [`INTERNET`].
+fn resolve(socket: UdpSocket) {
+    thread::spawn(move || {
+        let mut asked = [0; 512];
+        while let Ok((length, from)) = socket.recv_from(&mut asked) {
+            let record = [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 203, 0, 113, 9];
+            let answer = [&asked[..2], &[0x81, 0x80, 0, 1, 0, 1, 0, 0, 0, 0], &asked[12..length], &record].concat();
+            socket.send_to(&answer, from).unwrap();
+        }
+    });
+}
+
+/// Prints which of these addresses greet it.
+const REACH: &str = "reach() { for at; do [ \"$(nc -w 2 $at 7000 2> /dev/null)\" ] && echo $at; done; true; }";
+
+#[test]
+fn a_guest_reaches_the_internet_and_nothing_of_the_lab() {
+    let campus = campus(1);
+    let [home, lab, ..] = &campus.0;
+    home.sh(User::Root, &format!("PATH=$PATH:/usr/sbin; ip address add {INTERNET}/32 dev lo; touch /etc/of-the-lab"));
+    fs::write("/etc/resolv.conf", "nameserver 127.0.0.53\n").unwrap();
+    greet(TcpListener::bind("0.0.0.0:7000").unwrap());
+    greet(lab.machine.within(|| TcpListener::bind("0.0.0.0:7000")).unwrap());
+    resolve(lab.machine.within(|| UdpSocket::bind("127.0.0.53:53")).unwrap());
+    let _open = lab.machine.within(|| UnixListener::bind_addr(&SocketAddr::from_abstract_name("of-the-lab")?)).unwrap();
+    lab.touch("of-the-lab");
+    lab.machine.run("ip address add 198.51.100.2/24 dev eth0");
+
+    let places = format!("127.0.0.1 169.254.77.1 10.77.2.2 198.51.100.2 10.77.2.1 10.77.0.1 {INTERNET}");
+    let script = format!(
+        "{REACH}; id -u; [ $(awk '{{ print $2; exit }}' /proc/self/uid_map) -gt 2000000000 ] || echo it is not mapped\n\
+         find / -name of-the-lab -o -name proc -prune -false -o -name sys -prune -false 2> /dev/null\n\
+         grep of-the-lab /proc/net/unix; reach {places}\n\
+         nslookup -type=a some.name | grep -c {INTERNET}; srun sh -c 'echo a step'"
+    );
+    for (user, id) in [(ALICE, 61001), (User::Root, 0)] {
+        let job = submit(home, user, "", &script);
+        assert_eq!(home.wait_over(job), "COMPLETED", "{}{}", home.read("p/out"), lab.logs());
+        assert_eq!(home.read("p/out"), format!("{id}\n{INTERNET}\n1\na step\n"));
+        assert_eq!(home.shown(job, "BatchHost"), "m2");
+    }
+
+    // The lab reloads its firewall. Whoever has alice's number there is somebody else.
+    let job = submit(home, ALICE, "-o waits", "echo waits; sleep 1000");
+    home.wait("it runs", || home.read("p/waits").contains("waits").then_some(()));
+    lab.machine.run("nft flush ruleset");
+    let tables = || lab.machine.command().args(["nft", "list", "tables"]).output().unwrap().stdout;
+    home.wait("the rules are back", || (!tables().is_empty()).then_some(()));
+    assert_ne!(lab.run(ALICE, "scancel", &[&job.to_string()]).code, 0);
+    assert_eq!(home.state(job), "RUNNING");
+    home.sh(ALICE, &format!("scancel {job}"));
+    home.wait_over(job);
+
+    let plain = home.run(ALICE, "sbatch", &["-w", "m2", "--wrap", "true"]).err;
+    assert!(plain.contains("m2 does not have your home: add --workspace=sync"), "{plain}");
+    home.gpun("drain");
+    let plain = home.sbatch(ALICE, &["--wrap", "true"]);
+    home.wait("it is told", || home.sh(ALICE, &format!("gpun why {plain}")).contains("--workspace=sync").then_some(()));
+
+    lab.gpun("leave");
+    assert_eq!((tables(), lab.leftovers()), Default::default());
+    assert_eq!(lab.sh(User::Root, "find /run -maxdepth 1 -lname \"$GPUN_DIR/*\""), "");
+}
+
+#[test]
+fn a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_files() {
+    let campus = campus(2);
+    let [home, first, second, _] = &campus.0;
+    second.gpun("drain");
+    let script = format!(
+        "echo start >> starts; nc -l -p 5000 -e sh -c 'cat > received' & until grep -q :1388 /proc/net/tcp*; do sleep 0.02; done\n\
+         ({COUNT}) | while read -r line; do echo $line; echo $line >&2; echo $line >&3; done 3> written | nc 127.0.0.1 5000; wait"
+    );
+    let job = submit(home, ALICE, "", &script);
+    let counts_on = |site: &Site| {
+        home.wait(&site.name, || (home.field(job, "%N %T")? == format!("{} RUNNING", site.name)).then_some(()));
+        home.wait_more_lines("p/out", 20);
+        let step = format!("srun -Q --overlap --jobid {job} sh -c 'cat /proc/self/uid_map'");
+        let limits = site.leftovers().cgroups.into_iter().flat_map(|group| {
+            ["memory.max", "memory.limit_in_bytes"].map(|file| fs::read_to_string(format!("{group}/{file}")))
+        });
+        assert!(limits.flatten().any(|limit| limit == "209715200\n"), "it has no memory limit on {}", site.name);
+        home.sh(ALICE, &step)
+    };
+    let mut slots = vec![counts_on(first)];
+    for (from, to) in [(first, home), (home, second)] {
+        to.gpun("resume");
+        let said = from.gpun("drain --now");
+        assert!(!said.contains("starts again"), "{said}");
+        first.power_off();
+        slots.push(counts_on(to));
+    }
+    assert!(slots.iter().any(|slot| *slot != slots[0]), "{slots:?}");
+    home.sh(ALICE, &format!("srun -Q --overlap --jobid {job} --chdir $PWD/p sh -c ': > stop'"));
+    assert_eq!(home.wait_over(job), "COMPLETED");
+    assert_counted(&home.read("p/written"));
+    let out: String = home.read("p/out").split_inclusive('\n').filter(|line| !line.contains(':')).collect();
+    assert_eq!([out, home.read("p/received")], [home.read("p/written"), home.read("p/written")]);
+    assert_eq!(home.read("p/starts"), "start\n");
+}

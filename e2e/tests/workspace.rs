@@ -1,0 +1,145 @@
+//! A sealed job's folder goes out, and its output and results come home.
+
+#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
+
+use gpun_e2e::{COUNT, Cluster, User, assert_counted, processes, small_image};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+
+const ALICE: User = User::Guest(61001);
+
+/// A cluster, and alice's folder `p`.
+struct Project {
+    cluster: Cluster,
+    image: String,
+}
+
+impl Project {
+    fn new(more: &str) -> Self {
+        let toml = format!("[cluster]\ndef_mem_per_cpu = 100\n{more}");
+        let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "1000"], &toml);
+        cluster.sh(ALICE, "mkdir p");
+        Self { image: small_image(&cluster), cluster }
+    }
+
+    #[track_caller]
+    fn sh(&self, line: &str) -> String {
+        self.cluster.sh(ALICE, &format!("set -e; cd p; {line}"))
+    }
+
+    fn sbatch(&self, options: &str, script: &str) -> String {
+        format!("sbatch --parsable --workspace=sync --container-image={} {options} --wrap '{script}'", self.image)
+    }
+
+    #[track_caller]
+    fn submit(&self, options: &str, script: &str) -> u32 {
+        self.sh(&self.sbatch(options, script)).trim().parse().unwrap()
+    }
+
+    fn wait_for(&self, file: &str, text: &str) {
+        self.cluster.wait(text, || self.cluster.read(&format!("p/{file}")).contains(text).then_some(()));
+    }
+
+    /// Lets a job go on that runs [`WAIT`].
+    fn go_on(&self, job: u32) {
+        self.sh(&format!("srun -Q --overlap --jobid {job} sh -c ': > /tmp/go'"));
+    }
+}
+
+const WAIT: &str = "echo waits; until [ -e /tmp/go ]; do sleep 0.05; done";
+
+#[test]
+fn results_come_home_and_overwrite_nothing_that_was_changed_there() {
+    let project = Project::new("");
+    project.sh("mkdir .git d; echo results > .gitignore; for f in .env .git/a results both job me gone kept d/a; do echo old > $f; done");
+    let script = format!(
+        "find . -type f | sort | xargs; {WAIT}; for f in both job results d/new; do echo job > $f; done; rm gone kept; \
+         mkdir .git; echo job > .git/a; ln -s /etc link; ln -s d/new near; exit 3"
+    );
+    let job = project.submit("-o ../out", &script);
+    project.wait_for("../out", "waits");
+    project.sh("for f in both me kept; do echo mine > $f; done");
+    project.go_on(job);
+    assert_eq!(project.cluster.wait_over(job), "FAILED");
+    let files = project.sh("grep -R . . | sort | xargs; find . ! -user 61001");
+    let right = "./.env:old ./.git/a:old ./.gitignore:results ./both.job-1:job ./both:mine ./d/a:old ./d/new:job ./job:job \
+                 ./kept:mine ./me:mine ./near:job ./results.job-1:job ./results:old\n";
+    assert_eq!(files, right);
+    let out = project.cluster.read("out");
+    assert!(out.starts_with("./.gitignore ./both ./d/a ./gone ./job ./kept ./me\nwaits\n"), "{out}");
+    assert!(["both.job-1", "\"kept\"", "\"link\" was left out"].iter().all(|words| out.contains(words)), "{out}");
+    project.cluster.wait_clean();
+}
+
+#[test]
+fn a_job_finds_what_those_before_it_have_brought() {
+    let project = Project::new("[[partition]]\nname = \"labs\"\nworkspace = \"sync\"\n");
+    let first = project.submit("-H -a 1-2", "echo $SLURM_ARRAY_TASK_ID > same");
+    // Sealed by its partition's default.
+    let line = format!("sbatch --parsable --container-image={} -d afterok:{first}", project.image);
+    let second = project.sh(&format!("{line} --wrap 'cat same* | sort > sum; ls /opt >> sum'")).trim().parse().unwrap();
+    project.sh(&format!("scontrol release {first}"));
+    assert_eq!(project.cluster.wait_over(second), "COMPLETED");
+    assert_eq!(project.sh("cat sum"), "1\n2\ngpunion\n");
+}
+
+#[test]
+fn what_is_over_a_limit_is_refused_or_waits_for_a_pull() {
+    let project = Project::new("[depot]\nworkspace_gib = 0.001\nresults_gib = 0.001\nuser_gib = 0.02\n");
+    let refused = |options: &str| project.sh(&format!("! {} 2>&1", project.sbatch(options, "true")));
+    project.sh("head -c 2M /dev/zero > large; echo small > small");
+    assert!(refused("").contains("large") && refused("").contains(".gpunignore"), "{}", refused(""));
+    assert_eq!(
+        project.sh("printf 'large\\r\\n' > .gpunignore; gpun workspace show | tail -n 1"),
+        "13 bytes in 2 files\n"
+    );
+    assert!(refused("-N2").contains("one node") && refused("--container-mounts=/etc:/x").contains("only what is in"));
+
+    let job = project.submit("", "head -c 2000000 /dev/urandom > result");
+    assert_eq!(project.cluster.wait_over(job), "COMPLETED");
+    let next = project.cluster.sbatch(ALICE, &["-d", &format!("afterok:{job}"), "--wrap", "test -s p/result"]);
+    let why = project.sh(&format!("test ! -e result; gpun why {job}"));
+    assert!(why.contains("gpun workspace pull") && project.cluster.state(next) == "PENDING", "{why}");
+    assert!(project.cluster.run(User::Guest(61002), "gpun", &["workspace", "pull", &job.to_string()]).code != 0);
+    project.sh(&format!("gpun workspace pull {job}"));
+    assert_eq!(project.cluster.wait_over(next), "COMPLETED");
+
+    project.sh("rm result");
+    let job = project.submit("", "head -c 30000000 /dev/urandom > result");
+    assert_eq!(project.cluster.wait_over(job), "FAILED");
+    let why = project.sh(&format!("gpun why {job}"));
+    assert!(why.contains("user_gib"), "{why}");
+}
+
+#[test]
+fn nothing_is_lost_or_repeated_whoever_is_killed() {
+    let project = Project::new("");
+    let cluster = &project.cluster;
+    let count = COUNT.replace("-e stop", "-e /tmp/go");
+    let job = project.submit("-w n2 -o out", &format!("echo early > early; {count}; seq 300 | xargs touch"));
+    let kill_all = |words: &[&str]| {
+        processes(words).into_iter().filter(|pid| kill(Pid::from_raw(*pid), Signal::SIGKILL).is_ok()).count()
+    };
+    for victim in ["porter", "courier", "ctl.pid", "run/gpund-n1.pid", "run/gpund-n2.pid"] {
+        cluster.wait_more_lines("p/out", 5);
+        if victim.ends_with(".pid") {
+            cluster.kill(victim);
+            cluster.start();
+        } else {
+            assert!(kill_all(&[victim, &cluster.dir().to_string_lossy()]) > 0, "{victim}");
+        }
+    }
+    cluster.wait_more_lines("p/out", 5);
+    assert_eq!(project.sh(&format!("gpun workspace pull {job} > /dev/null; cat early")), "early\n");
+    project.go_on(job);
+    cluster.wait("its files begin to come", || cluster.read_if("p/1"));
+    kill_all(&["porter", &cluster.dir().to_string_lossy()]);
+    cluster.kill("ctl.pid");
+    cluster.start();
+    assert_eq!(cluster.wait_over(job), "COMPLETED");
+    assert_counted(&cluster.read("p/out"));
+    assert_eq!(project.sh("ls -A | wc -l"), "302\n");
+    cluster.wait_clean();
+}
