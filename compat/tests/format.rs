@@ -507,6 +507,7 @@ fn node(id: u32, gres: Option<(&str, u32)>, features: &[&str], weight: u32) -> N
         has_depot: false,
         seals: false,
         apart: false,
+        terms: None,
         taken_back: None,
         processor: Vec::new(),
         gpu_problem: None,

@@ -47,6 +47,7 @@ pub mod index_set;
 pub mod job;
 pub mod job_ref;
 pub mod layout;
+pub mod lending;
 pub mod long;
 mod lower;
 pub mod machine;

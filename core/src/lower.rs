@@ -28,7 +28,8 @@ impl Command {
             Self::RegisterNode { inventory, .. } => {
                 // The node itself still refuses what it must not run.
                 (inventory.has_depot, inventory.seals, inventory.apart) = (false, false, false);
-                false
+                // Nobody would keep to them.
+                inventory.terms.is_some()
             }
             Self::Submit(submit) => {
                 submit.spec.needs_home = false;

@@ -108,6 +108,9 @@ pub struct Inventory {
     /// It runs no others.
     #[cbor(n(24), default, skip_if = "is_false")]
     pub apart: bool,
+    /// Whom its owner takes; none: all.
+    #[n(25)]
+    pub terms: Option<Box<crate::lending::Terms>>,
 }
 
 /// How messages to a node's users begin. Slurm's daemon signs with the node's name where that is not the machine's own.

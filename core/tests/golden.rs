@@ -29,6 +29,7 @@ use gpun_core::{
     history::{Forget, RecordKey},
     job::{ExitStatus, GresAlloc, NodeAlloc, SignalScope, Usage},
     layout::Layout,
+    lending::Terms,
     machine::Role,
     mail::{Occasion, Wanted},
     mirror::{decode, encode},
@@ -111,6 +112,7 @@ fn entries() -> Vec<Entry> {
         has_depot: true,
         seals: true,
         apart: false,
+        terms: None,
         taken_back: None,
         processor: list(&["avx", "avx2"]),
         gpu_problem: text("one is left out"),
@@ -594,9 +596,14 @@ fn sealing(
         News::Kept(JobId(1013), "no room".into()),
         News::Failed(JobId(1013), "no image".into()),
     ];
+    let [users, accounts, not_users] = ["alice", "lab", "bob"].map(|name| vec![name.to_owned()]);
+    let terms = Terms { users, accounts, not_users, job_time_s: Some(60), closes: Some(START) };
     let mut commands = vec![
         act(Act::Invite { secret: digest(3), role: Role::Apart, valid_s: 3600 }),
-        Command::RegisterNode { name: "n2".into(), inventory: Box::new(Inventory { apart: true, ..inventory }) },
+        Command::RegisterNode {
+            name: "n2".into(),
+            inventory: Box::new(Inventory { apart: true, terms: Some(Box::new(terms)), ..inventory }),
+        },
         submit(10, sealed),
         submit(11, JobSpec { needs_home: true, ..tasks(1) }),
     ];

@@ -11,9 +11,10 @@ use std::{
         unix::net::{SocketAddr, UnixListener},
     },
     thread,
+    time::Instant,
 };
 
-use gpun_e2e::{COUNT, Campus, Site, User, assert_counted, small_image};
+use gpun_e2e::{COUNT, Campus, Site, User, assert_counted, rounds, small_image};
 
 const TOML: &str = "[cluster]\nkill_wait_s = 2\ndef_mem_per_cpu = 200\n";
 const ALICE: User = User::Guest(61001);
@@ -59,7 +60,8 @@ fn resolve(socket: UdpSocket) {
 }
 
 /// Prints which of these addresses greet it.
-const REACH: &str = "reach() { for at; do [ \"$(nc -w 2 $at 7000 2> /dev/null)\" ] && echo $at; done; true; }";
+const REACH: &str =
+    "reach() { for at; do [ \"$(sleep 3 | nc -w 3 $at 7000 2> /dev/null)\" ] && echo $at & done | sort; }";
 
 #[test]
 fn a_guest_reaches_the_internet_and_nothing_of_the_lab() {
@@ -86,6 +88,20 @@ fn a_guest_reaches_the_internet_and_nothing_of_the_lab() {
         assert_eq!(home.wait_over(job), "COMPLETED", "{}{}", home.read("p/out"), lab.logs());
         assert_eq!(home.read("p/out"), format!("{id}\n{INTERNET}\n1\na step\n"));
         assert_eq!(home.shown(job, "BatchHost"), "m2");
+    }
+
+    let offer = format!("offer = {{ data = {:?} }}", lab.work());
+    for (network, reached) in [("10.77.2.1", format!("10.77.2.1\n{INTERNET}\n")), ("none", String::new())] {
+        lab.sh(User::Root, &format!("echo 'network = \"{network}\"\n{offer}' | gpun policy edit -"));
+        home.wait("it is offered", || (home.sh(ALICE, "sinfo -h -n m2 -o %f") == "data\n").then_some(()));
+        let script = format!(
+            "{REACH}; reach 10.77.2.1 10.77.2.2 {INTERNET}; ls /offers/data | grep lab; ! touch /offers/data/x 2> /dev/null"
+        );
+        let job = submit(home, ALICE, "-C data", &script);
+        assert_eq!(
+            (home.wait_over(job), home.read("p/out")),
+            ("COMPLETED".to_owned(), format!("{reached}of-the-lab\n"))
+        );
     }
 
     // The lab reloads its firewall. Whoever has alice's number there is somebody else.
@@ -145,4 +161,57 @@ fn a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_files()
     let out: String = home.read("p/out").split_inclusive('\n').filter(|line| !line.contains(':')).collect();
     assert_eq!([out, home.read("p/received")], [home.read("p/written"), home.read("p/written")]);
     assert_eq!(home.read("p/starts"), "start\n");
+}
+
+/// Prints how long a sealed job's start, its workspace and its network take, beside what they are compared with.
+#[test]
+fn soak_a_sealed_job_beside_a_plain_one() {
+    let campus = campus(0);
+    let home = &campus.0[0];
+    let seconds = |line: &str| {
+        let begun = Instant::now();
+        home.sh(ALICE, &format!("set -e; {line}"));
+        begun.elapsed().as_secs_f64()
+    };
+    let tell =
+        |name: &str, one: f64, other: f64| println!("soak: {name} = {:.2} ({one:.3} s, {other:.3} s)", one / other);
+    let sbatch = "sbatch -Q --container-image=../e.tar --workspace=sync";
+
+    let start = |sbatch: &str| {
+        let line = format!("cd p; rm -f out; {sbatch} -o out --wrap 'echo done'");
+        let mut all: Vec<f64> = (0..rounds(2, 21))
+            .map(|_| seconds(&format!("{line}; until [ -s out ] && [ -z \"$(squeue -h)\" ]; do sleep 0.005; done")))
+            .collect();
+        all.sort_by(f64::total_cmp);
+        all[all.len() / 2]
+    };
+    tell("an empty sealed job over a plain one, from sbatch to its end", start(sbatch), start("sbatch -Q"));
+
+    let fill = |folder: &str, files: usize, bytes: usize| {
+        let line = format!(
+            "mkdir {folder}; cd {folder}; head -c {} /dev/urandom | split -a 4 -b {bytes}; sync -f .",
+            files * bytes
+        );
+        seconds(&line);
+    };
+    let send = |folder: &str| seconds(&format!("cd {folder}; {sbatch} -H --wrap true"));
+    let files = rounds(100, 10_000);
+    fill("large", files, 100_000);
+    let (first, rsync) = (send("large"), seconds("rsync -a large/ copy; sync -f copy"));
+    tell("a workspace over rsync, both until it is on disk", first, rsync);
+    tell("the same unchanged over that rsync", send("large"), rsync);
+    fill("few", files / 4, 1000);
+    fill("many", files / 4 * 10, 1000);
+    tell("ten times the files", send("many"), send("few"));
+
+    home.sh(User::Root, &format!("PATH=$PATH:/usr/sbin; ip address add {INTERNET}/32 dev lo; scancel -u 61001"));
+    let (listener, bytes) = (TcpListener::bind("0.0.0.0:7000").unwrap(), rounds(1, 2000) << 20);
+    let download = |sbatch: &str| {
+        seconds(&format!("cd p; {sbatch} -o got --wrap 'nc {INTERNET} 7000 -e /bin/sh -c \"dd of=/dev/null bs=1M\"'"));
+        let (mut stream, begun) = (listener.accept().unwrap().0, Instant::now());
+        stream.write_all(&vec![0; bytes]).unwrap();
+        begun.elapsed().as_secs_f64()
+    };
+    let plain = "sbatch -Q --container-image=../e.tar";
+    tell("a download through pasta over one without", download(sbatch), download(plain));
 }

@@ -29,6 +29,7 @@ use crate::launch::attempts::Disk;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::launcher::Site;
+use crate::policy::{Lender, Offer};
 use crate::porters::Porters;
 use crate::shim::recover::{self, NodePlaces};
 use crate::step::keeper::{Keeper, World};
@@ -68,6 +69,9 @@ pub struct Daemon {
     owner: Option<eviction::EvictionOrder>,
     /// What of it the controller is to hear.
     taken_back: watch_channel::Sender<Option<EvictionNotice>>,
+    lender: Lender,
+    /// What of the owner's policy the controller is to hear.
+    offer: watch_channel::Sender<Offer>,
     /// The users for whom a porter is to run.
     porters: watch_channel::Sender<Vec<Owner>>,
 }
@@ -86,6 +90,8 @@ impl Daemon {
         let first_message = probe::now().0.saturating_mul(1000);
         let ticks = sysconf(SysconfVar::CLK_TCK).ok().flatten().filter(|ticks| *ticks > 0).unwrap_or(100);
         let mut daemon = Self {
+            lender: Lender::open(&site.node_dir, gpu_count(&site))?,
+            offer: watch_channel::Sender::default(),
             site,
             cgroups: Cgroups::detect(&Linux)?,
             shim,
@@ -114,7 +120,13 @@ impl Daemon {
         for key in started {
             tracing::info!(job = %key, "found a job that was started");
             daemon.watch(key, None);
+            let held = daemon.node.ledger.view.held.get(&key);
+            if let Some((held, spec)) = held.zip(daemon.disk.job_dir(key).read_launch().ok()) {
+                let came = daemon.node.ledger.entry(key).and_then(|entry| entry.started);
+                daemon.lender.admit(&spec, &held.wish.gpus, came.unwrap_or_else(probe::now));
+            }
         }
+        daemon.look_at_policy();
         Ok((daemon, events))
     }
 
@@ -146,10 +158,12 @@ impl Daemon {
         }
         loop {
             self.look_at_owner();
+            let policy = self.look_at_policy();
             let asked = self.act();
             let steps = self.look_at_steps();
             let sent = self.flush();
-            let wake = [asked, steps, sent].into_iter().flatten().min().unwrap_or(ASK_AT_LEAST).min(ASK_AT_LEAST);
+            let wake =
+                [policy, asked, steps, sent].into_iter().flatten().min().unwrap_or(ASK_AT_LEAST).min(ASK_AT_LEAST);
             tokio::select! {
                 _ = events.recv_many(&mut batch, TOGETHER) => {}
                 () = tokio::time::sleep(wake) => {}
@@ -175,24 +189,54 @@ impl Daemon {
     fn obey(&mut self, word: Option<eviction::EvictionOrder>) {
         self.node.ledger.view.leave = word.as_ref().and_then(|word| word.leave);
         self.node.ledger.view.leave_gpus = word.as_ref().map(|word| word.gpus.clone()).unwrap_or_default();
-        let taken_back = word.as_ref().map(eviction::EvictionOrder::taken_back);
-        self.taken_back.send_if_modified(|have| std::mem::replace(have, taken_back.clone()) != taken_back);
         self.owner = word;
     }
 
+    /// What the controller is to hear of the owner's policy.
+    pub fn offer(&self) -> watch_channel::Receiver<Offer> {
+        self.offer.subscribe()
+    }
+
+    /// Obeys the policy, and has the controller told of it and of the owner's order.
+    fn look_at_policy(&mut self) -> Option<Duration> {
+        let again = self.lender.look(probe::now(), || self.site.gpus.used_by_others());
+        self.node.ledger.view.sent_away.clone_from(self.lender.leaving());
+        let taken_back = self.lender.notice(self.owner.as_ref().map(eviction::EvictionOrder::taken_back));
+        self.taken_back.send_if_modified(|have| std::mem::replace(have, taken_back.clone()) != taken_back);
+        self.offer.send_if_modified(|offer| self.lender.update(offer));
+        again
+    }
+
+    fn hear_policy(&mut self, sent: &pb::OwnerPolicy, uid: u32) -> OwnerAnswer {
+        let mut lender = match self.lender.under(&sent.policy, uid, probe::now()) {
+            Ok(lender) => lender,
+            Err(why) => return self.answer(why),
+        };
+        lender.look(probe::now(), || self.site.gpus.used_by_others());
+        let mut answer = self.answer(String::new());
+        lender.describe(&mut answer);
+        if !sent.is_test {
+            if let Err(error) = lender.keep() {
+                return self.answer(format!("{} can't be written: {error}", self.site.node_dir.display()));
+            }
+            tracing::info!(uid, "the machine's owner sets a policy");
+            self.lender = lender;
+        }
+        answer
+    }
+
     fn hear_owner(&mut self, asked: event::OwnerRequest) {
-        let gpus = self
-            .site
-            .gres
-            .iter()
-            .filter(|gres| gres.name == GPU)
-            .fold(0, |sum: u32, gres| sum.saturating_add(gres.count));
+        let gpus = gpu_count(&self.site);
         let mut refused = String::new();
         let word = match asked.ask {
             owner_ask::Ask::Look(_) => None,
+            owner_ask::Ask::Policy(sent) => return drop(asked.answer.send(self.hear_policy(&sent, asked.uid))),
             owner_ask::Ask::Drain(drain) => {
                 match eviction::EvictionOrder::new(drain, self.owner.as_ref(), gpus, asked.uid, probe::now()) {
-                    Ok(word) => Some(Some(word)),
+                    Ok(word) => {
+                        self.lender.count_broken(&word, self.owner.as_ref());
+                        Some(Some(word))
+                    }
                     Err(why) => {
                         refused = why;
                         None
@@ -235,7 +279,7 @@ impl Daemon {
             .held
             .iter()
             .filter(|(_, held)| !matches!(held.stage, Stage::Ended { .. } | Stage::Ready));
-        OwnerAnswer {
+        let mut answer = OwnerAnswer {
             refused,
             node: self.site.node_name.clone(),
             taken_ms: word.map_or(0, |word| word.since_ms),
@@ -243,7 +287,10 @@ impl Daemon {
             reason: word.map(|word| word.reason.clone()).unwrap_or_default(),
             guests: guests.filter_map(|(key, held)| self.guest(*key, &held.wish.gpus)).collect(),
             gpus: word.map(|word| word.gpus.iter().copied().collect()).unwrap_or_default(),
-        }
+            ..OwnerAnswer::default()
+        };
+        self.lender.describe(&mut answer);
+        answer
     }
 
     fn guest(&self, key: Key, gpus: &BTreeSet<u32>) -> Option<Guest> {
@@ -265,6 +312,7 @@ impl Daemon {
             devices: spec.limits.devices.iter().map(|path| path.display().to_string()).collect(),
             in_the_way: self.owner.as_ref().is_some_and(|word| word.gpus.is_empty() || !word.gpus.is_disjoint(gpus)),
             gone: started.is_some() && (!groups.iter().any(|group| group.exists()) || is_late),
+            sent_away: false,
         })
     }
 
@@ -357,6 +405,7 @@ impl Daemon {
             }
             event::ShimEvent::Phase(Phase::Ended(exit)) => {
                 tracing::info!(job = %key, kind = ?exit.kind, code = exit.code, signal = exit.signal, reason = exit.reason, "ended");
+                self.lender.dismiss(key);
                 // The controller takes no step's end after its job's.
                 self.look_at_steps();
                 gpun_node::Event::Ended(key, exit)
@@ -442,6 +491,7 @@ impl Daemon {
         let spec = self.site.spec(launch).map_err(|error| (error.kind(), error.to_string()))?;
         let mut spec = LaunchSpec { kill_wait_s: u32::try_from(record.wish.kill_wait_s).unwrap_or(u32::MAX), ..spec };
         spec.moves.by_itself = record.wish.by_itself;
+        self.lender.furnish(&mut spec, &launch.features);
         let on_node = |what: &'static str| {
             let node = self.site.node_name.clone();
             move |error: io::Error| {
@@ -450,6 +500,7 @@ impl Daemon {
         };
         JobDir::prepare(self.disk.job_dir(key).path(), &spec, &launch.script).map_err(on_node("made"))?;
         self.disk.write_record(key, record).map_err(on_node("written"))?;
+        self.lender.admit(&spec, &record.wish.gpus, probe::now());
         self.watch(key, Some(self.shim.clone()));
         Ok(())
     }
@@ -464,6 +515,7 @@ impl Daemon {
     }
 
     fn forget(&mut self, key: Key, as_of: TimeMs) {
+        self.lender.dismiss(key);
         if as_of > self.node.ledger.floor() {
             self.disk.write_floor(as_of);
         }
@@ -506,6 +558,10 @@ impl Daemon {
         self.last_sent = Some(Instant::now());
         None
     }
+}
+
+fn gpu_count(site: &Site) -> u32 {
+    site.gres.iter().filter(|gres| gres.name == GPU).fold(0, |sum: u32, gres| sum.saturating_add(gres.count))
 }
 
 /// What of a launch the node itself needs to know.

@@ -215,7 +215,11 @@ impl Site {
         let gpun = std::env::current_exe().unwrap_or_default().with_file_name("gpun");
         ((spec.identity.uid, spec.identity.gid), spec.identity.groups) = (slot.user(), Vec::new());
         spec.means.vault.slot = Some(slot);
-        LaunchSpec { runc_root: stage.join("runc"), sealed: Some(Sealed { slot, stage, gpun }), ..spec }
+        LaunchSpec {
+            runc_root: stage.join("runc"),
+            sealed: Some(Sealed { slot, stage, gpun, offers: Vec::new() }),
+            ..spec
+        }
     }
 
     fn plain(&self, launch: &pb::Launch) -> Result<LaunchSpec, BadLaunch> {
@@ -298,6 +302,7 @@ impl Site {
             devices: files.filter_map(Result::transpose).collect::<Result<_, _>>()?,
             tmp_mib: limits.tmp_mib,
             image_cache: self.image_cache,
+            disk_max: None,
             image_percent: Some(self.image_percent),
         })
     }

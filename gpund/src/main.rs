@@ -11,7 +11,6 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
-use gpun_core::checkpoint::EvictionNotice;
 use gpun_core::node::Inventory;
 use gpun_proto::admission::{Gate, Limits, raise_file_limit};
 use gpun_proto::folders::{BADGE_FILE, CLUSTER_KEY_FILE};
@@ -33,8 +32,7 @@ use gpund::sys::{Linux, cgroup, firewall, probe, slot};
 use gpund::{doctor, scratch};
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::mpsc::UnboundedSender;
-use tokio::sync::watch::{self, Receiver};
+use tokio::sync::watch;
 
 /// How often the image store is looked through.
 const COLLECT_EVERY: Duration = Duration::from_secs(3600);
@@ -221,16 +219,17 @@ fn run(args: &Args, files: u64) -> Result<()> {
     let controllers = watch::Sender::new(controllers);
     let way = Way { tls: tls.clone(), controllers: controllers.subscribe(), apart: machine.apart };
     let users = (site.cluster_dir.clone(), way);
-    let link = |news, taken_back| Link {
+    let link = |daemon: &Daemon| Link {
         controllers,
         controllers_file,
         name: args.node.clone(),
         tls,
         inventory,
-        taken_back,
+        taken_back: daemon.taken_back(),
+        offer: daemon.offer(),
         gpus,
         steps_at,
-        news,
+        news: daemon.events(),
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let store = image::store(&site.share());
@@ -295,7 +294,7 @@ async fn serve(
     site: Site,
     shim: &Path,
     launches_max: usize,
-    link: impl FnOnce(UnboundedSender<Event>, Receiver<Option<EvictionNotice>>) -> Link,
+    link: impl FnOnce(&Daemon) -> Link,
     doors: Doors<'_>,
     gate: Gate,
 ) -> Result<()> {
@@ -333,7 +332,7 @@ async fn serve(
         let listener = tokio::net::TcpListener::from_std(listener)?;
         tokio::spawn(steps::serve_network(listener, gate, daemon.events(), doors.desk));
     }
-    tokio::spawn(link(daemon.events(), daemon.taken_back()).run());
+    tokio::spawn(link(&daemon).run());
     daemon.run(events).await;
     Ok(())
 }

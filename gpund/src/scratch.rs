@@ -182,7 +182,8 @@ fn look(jobs: &Path, percent: u32, meter: &mut Meter) -> io::Result<()> {
         // Without it nothing was started, or it is gone.
         let Ok(spec) = dir.read_launch() else { continue };
         let asked = spec.limits.tmp_mib.saturating_mul(1 << 20);
-        let limit = disk.limit(percent, asked);
+        let mut limit = disk.limit(percent, asked);
+        limit.bytes = limit.bytes.min(spec.limits.disk_max.unwrap_or(u64::MAX));
         match tree::measure(dir.path(), limit) {
             Ok(used) => {
                 uses.push(Use { used: used.unwrap_or_default(), limit, asked, too_deep: used.is_none() });

@@ -8,6 +8,7 @@ pub mod agent;
 mod former;
 pub mod ledger;
 pub mod phase;
+pub mod policy;
 pub mod reports;
 pub mod shimlink;
 pub mod told;

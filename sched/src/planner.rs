@@ -562,6 +562,9 @@ impl<'a> Planner<'a> {
                 }
             }
             Never::NodesUnavailable => Verdict { needs_down_nodes: true, ..Verdict::of(Reason::Resources) },
+            Never::Impossible if self.reserved.barred(self.state, job, self.now).is_some() => {
+                Verdict::of(Reason::Resources)
+            }
             Never::Impossible => Verdict::of(Reason::BadConstraints),
         }
     }
@@ -623,7 +626,7 @@ impl<'a> Planner<'a> {
     fn shape_at(&mut self, job: &'a Job, part: usize, view: usize, home: &'a [String]) -> usize {
         let (closed, within) = self.reserved.of(self.state, job, self.now).unwrap_or_default();
         let request = Request { node_list: home, ..Request::new(self.state, job, self.parts[part].partition) };
-        self.shape_for(view, request.reserved(closed, within))
+        self.shape_for(view, request.reserved(closed, within, self.reserved.barred(self.state, job, self.now)))
     }
 
     fn shape_of(&mut self, job: &'a Job, part: usize, view: usize) -> usize {
@@ -640,7 +643,10 @@ impl<'a> Planner<'a> {
     ) -> usize {
         let (closed, within) = self.reserved.of(self.state, job, self.now).unwrap_or_default();
         let request = Request::new(self.state, job, self.parts[part].partition).preferring(prefer);
-        let mut request = request.reserved(closed, within).with_set(set).on_gpus_up_to(gpu_size);
+        let mut request = request
+            .reserved(closed, within, self.reserved.barred(self.state, job, self.now))
+            .with_set(set)
+            .on_gpus_up_to(gpu_size);
         request.need.ground.only_apart = only_apart;
         self.avoiding_failures(job, view, request).unwrap_or_else(|| self.shape_for(view, request))
     }

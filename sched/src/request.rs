@@ -54,6 +54,8 @@ pub(crate) struct Request<'a> {
     pub closed: u128,
     /// The reservation that it shall run in, by its order.
     pub within: Option<u8>,
+    /// The nodes whose owners do not take it, by the number of their set.
+    pub barred: Option<usize>,
 }
 
 impl<'a> Request<'a> {
@@ -93,12 +95,13 @@ impl<'a> Request<'a> {
             failed_on: &[],
             closed: 0,
             within: None,
+            barred: None,
         }
     }
 
-    /// The same, as far as reservations let it.
-    pub fn reserved(self, closed: u128, within: Option<u8>) -> Self {
-        Self { closed, within, ..self }
+    /// The same, as far as reservations and owners let it.
+    pub fn reserved(self, closed: u128, within: Option<u8>, barred: Option<usize>) -> Self {
+        Self { closed, within, barred, ..self }
     }
 
     /// Tasks that one node must have at least: all, where they are to be on one node.

@@ -1,8 +1,11 @@
-//! Reservations as the planner sees them: which slots each has, and to which jobs it is closed.
+//! Reservations as the planner sees them: which slots each has, and to which jobs it is closed. Likewise their owners' terms.
+
+use std::{cell::RefCell, collections::BTreeMap};
 
 use gpun_core::{
-    State, TimeMs,
+    State, TimeLimit, TimeMs,
     job::{Job, Reason},
+    node::Node,
     reservation::{Flag, Reservation, Unusable},
 };
 
@@ -14,6 +17,19 @@ const MOST: usize = 128;
 /// All reservations, those that start first before others.
 pub(crate) struct Reserved<'a> {
     all: Vec<(&'a Reservation, Vec<u32>)>,
+    /// The nodes that have terms, with their slots.
+    on_terms: Vec<(&'a Node, Vec<u32>)>,
+    barred: RefCell<Barred>,
+}
+
+/// All that [`State::bar`] looks at of a job.
+type Guest = (String, Option<String>, TimeLimit, [bool; 3]);
+
+/// The sets of slots that are closed to some job, each once: jobs with the same one share their shapes.
+#[derive(Default)]
+struct Barred {
+    sets: Vec<Vec<u32>>,
+    of_guest: BTreeMap<Guest, Option<usize>>,
 }
 
 impl<'a> Reserved<'a> {
@@ -21,7 +37,32 @@ impl<'a> Reserved<'a> {
         let mut all: Vec<&Reservation> = state.reservations().collect();
         all.sort_by_key(|one| one.start);
         all.truncate(MOST);
-        Self { all: all.into_iter().map(|one| (one, table.slots_named(state, &one.nodes))).collect() }
+        let all = all.into_iter().map(|one| (one, table.slots_named(state, &one.nodes))).collect();
+        let on_terms = state.nodes().filter(|node| node.inventory.terms.is_some());
+        let on_terms = on_terms.map(|node| (&**node, table.slots_named(state, std::slice::from_ref(&node.name))));
+        Self { all, on_terms: on_terms.collect(), barred: RefCell::default() }
+    }
+
+    /// The number of the set of slots whose owners do not take a job that starts now; none: all take it.
+    pub fn barred(&self, state: &State, job: &Job, now: TimeMs) -> Option<usize> {
+        self.on_terms.first()?;
+        let kind = [job.spec.nodes_min() == 1, job.spec.gpus_of_job() == 0, job.gpu_unsavable];
+        let guest = (job.owner.user.clone(), job.spec.account.clone(), job.time_limit, kind);
+        let Barred { sets, of_guest } = &mut *self.barred.borrow_mut();
+        *of_guest.entry(guest).or_insert_with(|| {
+            let against = self.on_terms.iter().filter(|(node, _)| state.bar(&node.inventory, job, now).is_some());
+            let slots: Vec<u32> = against.flat_map(|(_, slots)| slots).copied().collect();
+            slots.first()?;
+            sets.iter().position(|set| *set == slots).or_else(|| {
+                sets.push(slots);
+                Some(sets.len() - 1)
+            })
+        })
+    }
+
+    /// The slots whose owners do not take a request.
+    pub fn barred_slots(&self, request: &Request<'_>) -> Vec<u32> {
+        request.barred.map(|set| self.barred.borrow().sets[set].clone()).unwrap_or_default()
     }
 
     /// What reservations mean for a job that starts now: bits of those that are closed to it, and the one that it runs in.
@@ -60,6 +101,7 @@ impl<'a> Reserved<'a> {
         if let Some((_, inside)) = request.within.and_then(|at| self.all.get(usize::from(at))) {
             excluded.extend((0..slots).filter(|slot| inside.binary_search(slot).is_err()));
         }
+        excluded.extend(self.barred_slots(request));
         excluded.sort_unstable();
         excluded.dedup();
     }

@@ -11,6 +11,8 @@ pub(crate) struct Shape<'a> {
     pub required: Vec<u32>,
     /// Slots that must not be, ascending.
     pub excluded: Vec<u32>,
+    /// Those of them whose owners do not take it.
+    pub barred: Vec<u32>,
     /// Some required node is not in the partition or not in the cluster.
     pub required_missing: bool,
     /// What is free only shrinks while a plan is made, so that a search goes on where the last one ended. One for jobs that end
@@ -54,7 +56,15 @@ impl<'a> Shape<'a> {
             excluded.dedup();
         }
         reserved.exclude(&request, table.slots.len() as u32, &mut excluded);
-        Self { request, required, excluded, required_missing, search: Default::default(), never: None }
+        Self {
+            barred: reserved.barred_slots(&request),
+            request,
+            required,
+            excluded,
+            required_missing,
+            search: Default::default(),
+            never: None,
+        }
     }
 
     /// True if nothing but other jobs and the node's health could keep this request from it.

@@ -26,6 +26,8 @@ pub enum Shortage {
     Excluded,
     /// The number of the job's user is another person's there.
     OtherUser,
+    /// Its owner does not take the job.
+    Terms,
     /// It is apart, and the job needs its home.
     Apart,
     /// It cannot seal the job, or run its image.
@@ -115,7 +117,8 @@ impl Why {
         let view = View::new(&table, slots);
         let reserved = Reserved::new(state, &table);
         let (closed, within) = reserved.of(state, job, plan.made_at).unwrap_or((0, None));
-        let request = Request::new(state, job, partition).reserved(closed, within);
+        let request =
+            Request::new(state, job, partition).reserved(closed, within, reserved.barred(state, job, plan.made_at));
         let shape = Shape::new(state, &table, &view, &reserved, request);
         let choice = table.slots_named(state, shape.request.choice);
         let named = if choice.is_empty() { &shape.required } else { &choice };
@@ -178,6 +181,9 @@ fn shortage(table: &Table<'_>, shape: &Shape<'_>, slot: u32) -> Option<Shortage>
     if !request.need.feature_sets.is_empty() && !request.need.feature_sets.iter().any(has) {
         let sets: Vec<String> = request.need.feature_sets.iter().map(|set| set.join("&")).collect();
         return Some(Shortage::Feature(sets.join("|")));
+    }
+    if shape.barred.contains(&slot) {
+        return Some(Shortage::Terms);
     }
     if shape.excluded.binary_search(&slot).is_ok() || request.failed_on.contains(&node.id) {
         return Some(Shortage::Excluded);

@@ -106,7 +106,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
 }
 
 /// Positions of GPUs, such as `0,2-3`.
-fn gpus(text: &str) -> anyhow::Result<Vec<u32>> {
+pub(super) fn gpus(text: &str) -> anyhow::Result<Vec<u32>> {
     let list = array::parse(text).ok().filter(|list| list.max_running.is_none());
     let list = list.with_context(|| format!("--gpu={text}: GPUs are numbers from 0, such as 0,2-3"))?;
     Ok(list.tasks.iter().take(GPUS_MAX).collect())

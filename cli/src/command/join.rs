@@ -25,11 +25,12 @@ use crate::{
     cluster,
     machine::{
         checks, controllers, daemon,
+        eviction::NodeSocket,
         folder::{self, Folder},
         membership::{self, FOR_APART, FOR_CONTROLLER, Invitation},
         nodefile::{self, split_files},
         nodefile::{NodeSize, Wish},
-        service, slurmconf, start, stop,
+        policy, service, slurmconf, start, stop,
     },
     out::{Out, complain},
 };
@@ -88,6 +89,7 @@ This machine is apart: it takes only sealed jobs, whatever the cluster says.
   Guests run under user numbers that nobody has here, and see no file of this machine.
   They reach the internet, but neither this machine nor its subnets or private addresses.
   They share its kernel and its GPUs' driver with you.
+`gpun policy edit` sets hours, caps and who may come.
 ";
 
 /// How long a controller may take to be reached.
@@ -157,6 +159,12 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     }
     folder::write_programs(&dir, &name, &super::catalog())?;
     let status = start::start(&dir, None, &name, args.json, out)?;
+    if !has_joined && number.is_none() {
+        let first = policy::parse(policy::TEMPLATE.as_bytes())?;
+        if let Err(error) = NodeSocket::open(&name).and_then(|mut node| node.set_policy(&first, false)) {
+            complain(&format!("gpun join: it has no policy yet, and `gpun policy edit` sets one: {error:#}"));
+        }
+    }
     match number {
         _ if args.json => {}
         Some(number) => controllers::say_added(&dir, number, out),
@@ -175,6 +183,13 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     Ok(status)
 }
 
+/// The group that the caller of `sudo` has alone.
+fn callers_group() -> Option<String> {
+    let user = nix::unistd::User::from_name(&std::env::var("SUDO_USER").ok()?).ok()??;
+    let group = nix::unistd::Group::from_gid(user.gid).ok()??;
+    (group.name == user.name && group.mem.is_empty() && !user.uid.is_root()).then_some(group.name)
+}
+
 fn join_as_node(invitation: &Invitation, (name, node): (&str, &str), dir: &Path, apart: bool) -> anyhow::Result<()> {
     let key = Key::new().context("the system gives no random numbers")?;
     let joined = ask(invitation, name, key.public()?, apart)?;
@@ -184,8 +199,11 @@ fn join_as_node(invitation: &Invitation, (name, node): (&str, &str), dir: &Path,
     );
     let folder = dir.join("nodes").join(name);
     fs::create_dir_all(&folder).with_context(|| format!("cannot make {}", folder.display()))?;
-    if apart {
-        folder::set_apart(dir).with_context(|| format!("cannot write {}", folder::MACHINE_FILE))?;
+    let owners = callers_group().filter(|_| folder::machine_key(dir, "owners").is_none());
+    for (key, value) in
+        apart.then(|| ("apart", true.into())).into_iter().chain(owners.map(|group| ("owners", group.into())))
+    {
+        folder::set_machine_key(dir, key, &value).with_context(|| format!("cannot write {}", folder::MACHINE_FILE))?;
     }
     let badge = key.certified(invitation.cluster, joined.certificate.clone());
     badge.write(&folder.join(BADGE_FILE)).context("cannot write the node's certificate")?;

@@ -18,6 +18,7 @@ mod leave;
 mod login;
 pub mod machines;
 pub mod man;
+mod policy;
 mod restore;
 mod resume;
 pub mod sacct;
@@ -34,6 +35,7 @@ pub mod squeue;
 pub mod srun;
 pub mod sstat;
 pub mod status;
+mod take;
 mod top;
 pub mod up;
 pub mod why;
@@ -93,6 +95,8 @@ enum Own {
     Doctor(doctor::Options),
     Drain(drain::Options),
     Resume(resume::Options),
+    Take(take::Options),
+    Policy(policy::Options),
     Checkpoint(checkpoint::Options),
     Checkpoints(checkpoints::Options),
     Restore(restore::Options),
@@ -124,6 +128,8 @@ impl Own {
             Self::Checkpoint(options) => checkpoint::run(options, out),
             Self::Checkpoints(options) => checkpoints::run(options, out),
             Self::Restore(options) => restore::run(options, out),
+            Self::Take(options) => take::run(options, out),
+            Self::Policy(options) => policy::run(options, out),
             Self::Why(options) => why::run(options, out),
             Self::Workspace(options) => workspace::run(options, out),
             Self::Login(options) => login::run(options, out),

@@ -1,9 +1,14 @@
 //! `gpun resume`: the owner lends this machine again.
 
 use clap::Args;
+use gpun_compat::text::printable::printable;
 use gpun_proto::pb::{OwnerResume, owner_ask::Ask};
 
-use crate::{catalog::examples, machine::eviction::WhichNode, out::Out};
+use crate::{
+    catalog::examples,
+    machine::eviction::{WhichNode, policy_lines},
+    out::Out,
+};
 
 /// Lend this machine to the cluster again after `gpun drain`.
 ///
@@ -24,5 +29,6 @@ pub struct Options {
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let now = args.node.connect()?.ask(Ask::Resume(OwnerResume {}))?;
     out.line(&format!("{} is lent again.", now.node));
+    policy_lines(&now).iter().for_each(|line| out.line(&printable(line)));
     Ok(0)
 }

@@ -15,8 +15,10 @@ use gpun_proto::{
         JobId,
         job::JobState,
         job_ref::JobRef,
+        lending::{InForce, Policy},
         moves::{Course, Move},
     },
+    folders::JOINED_FILE,
     pb::{Guest, OwnerAnswer, OwnerAsk, OwnerDrain, OwnerLeave, OwnerLook, owner_ask::Ask},
     step::{Frames, SOCKET_FOLDER, by_folder, frame},
 };
@@ -68,7 +70,7 @@ pub fn for_shutdown(out: &mut Out) {
     }
 }
 
-fn saving_all(reason: &str) -> OwnerDrain {
+pub(crate) fn saving_all(reason: &str) -> OwnerDrain {
     OwnerDrain {
         leave: OwnerLeave::Saved.into(),
         within_s: GRACE_S,
@@ -163,7 +165,33 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, out: &mut Out) -> 
 pub fn guests() -> String {
     let Ok(names) = names(&cluster::dir()) else { return String::new() };
     let answers = names.iter().filter_map(|name| NodeSocket::open(name).ok()?.ask(Ask::Look(OwnerLook {})).ok());
-    answers.map(|answer| table(&answer)).collect()
+    let (tables, dir): (String, _) = (answers.map(|answer| table(&answer)).collect(), cluster::dir());
+    let is_shared = !tables.is_empty() && dir.join(JOINED_FILE).exists() && !super::folder::is_apart(&dir);
+    let shared = "This machine is shared: guests have its user numbers, and reach its files and services. To close them,\n\
+                  `gpun leave`, and join by an invitation of `gpun invite --apart`.\n";
+    tables + if is_shared { shared } else { "" }
+}
+
+/// The policy of the node that has answered.
+pub(crate) fn in_force(answer: &OwnerAnswer) -> InForce {
+    gpun_proto::decode(&answer.policy).unwrap_or_default()
+}
+
+/// What it does now.
+pub(crate) fn policy_lines(answer: &OwnerAnswer) -> Vec<String> {
+    let mut lines =
+        Vec::from_iter((!answer.withheld.is_empty()).then(|| format!("The policy keeps back {}.", answer.withheld)));
+    let change = jiff::Timestamp::from_millisecond(answer.hours_change_ms as i64).ok();
+    if let Some(at) =
+        change.filter(|_| answer.hours_change_ms > 0).map(|at| at.to_zoned_datetime(jiff::tz::TimeZone::system()))
+    {
+        lines.push(format!("Its hours begin or end next on {}.", at.strftime("%A at %H:%M %Z")));
+    }
+    let leaving = answer.guests.iter().filter(|guest| guest.sent_away);
+    lines.extend(leaving.map(|guest| format!("The policy sends job {} of {} away.", guest.job_id, guest.user)));
+    let broken = in_force(answer).promises_broken;
+    lines.extend((broken > 0).then(|| format!("Jobs that a drain has sent away within the promised time: {broken}.")));
+    lines
 }
 
 fn table(answer: &OwnerAnswer) -> String {
@@ -178,6 +206,7 @@ fn table(answer: &OwnerAnswer) -> String {
         (_, reason) => format!("{part}taken back by its owner: {reason}"),
     };
     let mut lines = vec![format!("{} on this machine, {state}", answer.node)];
+    lines.extend(policy_lines(answer).iter().map(|line| format!("  {line}")));
     if answer.guests.is_empty() {
         lines.push("  nobody is here".to_owned());
     } else {
@@ -233,12 +262,17 @@ impl NodeSocket {
         }
     }
 
-    fn open(node: &str) -> anyhow::Result<Self> {
+    pub(crate) fn open(node: &str) -> anyhow::Result<Self> {
         let path = cluster::dir().join(SOCKET_FOLDER).join(gpun_proto::step::owner_socket_name(node));
         let stream = by_folder(&path, UnixStream::connect)
             .with_context(|| format!("the daemon of node {node} does not answer at {}", path.display()))?;
         stream.set_read_timeout(Some(ANSWER_WAIT))?;
         Ok(Self { node: node.to_owned(), stream, frames: Frames::default() })
+    }
+
+    /// Puts a policy in force, or asks what it would do.
+    pub(crate) fn set_policy(&mut self, policy: &Policy, is_test: bool) -> anyhow::Result<OwnerAnswer> {
+        self.ask(Ask::Policy(gpun_proto::pb::OwnerPolicy { policy: gpun_proto::encode(policy), is_test }))
     }
 
     pub(crate) fn ask(&mut self, ask: Ask) -> anyhow::Result<OwnerAnswer> {

@@ -53,22 +53,25 @@ fn write_slurm_conf(dir: &Path, host: &str) -> anyhow::Result<()> {
 /// The node daemon's settings, in the cluster's folder.
 pub(crate) const MACHINE_FILE: &str = "gpund.toml";
 
-/// True if this machine's own settings say that it takes only sealed jobs.
-pub(crate) fn is_apart(dir: &Path) -> bool {
-    let settings =
-        std::fs::read_to_string(dir.join(MACHINE_FILE)).ok().and_then(|text| text.parse::<toml::Table>().ok());
-    settings.is_some_and(|settings| settings.get("apart") == Some(&true.into()))
+/// A key of this machine's own settings.
+pub(crate) fn machine_key(dir: &Path, key: &str) -> Option<toml::Value> {
+    std::fs::read_to_string(dir.join(MACHINE_FILE)).ok()?.parse::<toml::Table>().ok()?.remove(key)
 }
 
-/// Makes them say so. What else they say stays.
-pub(crate) fn set_apart(dir: &Path) -> std::io::Result<()> {
+/// True if they say that it takes only sealed jobs.
+pub(crate) fn is_apart(dir: &Path) -> bool {
+    machine_key(dir, "apart") == Some(true.into())
+}
+
+/// Sets a key. What else they say stays.
+pub(crate) fn set_machine_key(dir: &Path, key: &str, value: &toml::Value) -> std::io::Result<()> {
     use std::os::unix::fs::MetadataExt;
     let path = dir.join(MACHINE_FILE);
     let (text, mode) = match std::fs::metadata(&path) {
         Ok(meta) => (std::fs::read_to_string(&path)?, meta.mode() & 0o777),
         Err(_) => (String::new(), 0o644),
     };
-    let is_other = |line: &&str| line.split('=').next().is_none_or(|key| key.trim() != "apart");
+    let is_other = |line: &&str| line.split('=').next().is_none_or(|name| name.trim() != key);
     let others: String = text.trim_start_matches('\u{feff}').split_inclusive('\n').filter(is_other).collect();
-    gpun_proto::file::replace(&path, format!("apart = true\n{others}").as_bytes(), mode)
+    gpun_proto::file::replace(&path, format!("{key} = {value}\n{others}").as_bytes(), mode)
 }

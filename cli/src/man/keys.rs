@@ -315,7 +315,7 @@ const MACHINE: &[Key] = &[
         "owners",
         "group",
         "none: only root",
-        "Members of this group may take the machine back and lend it again, with `gpun drain` and `gpun resume`.",
+        "Members of this group may take the machine back and lend it again, with `gpun drain` and `gpun resume`, and set its policy.",
     ),
     (
         "writable",

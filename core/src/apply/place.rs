@@ -160,7 +160,8 @@ fn fits(state: &State, placement: &Placement) -> Result<(), Refusal> {
         let node = state.node(alloc.node).ok_or(Refusal::UnknownNode)?;
         let twice = placement.allocs[..at].iter().any(|other| other.node == alloc.node);
         let member = state.partition(&placement.partition).is_some_and(|partition| partition.has_node(&node.name));
-        let is_closed = state.machines().closed_to(job.owner.uid).contains(&node.id);
+        let is_closed = state.machines().closed_to(job.owner.uid).contains(&node.id)
+            || state.bar(&node.inventory, job, state.now()).is_some();
         if twice || !member || is_closed || !fits_on(job, node, alloc) {
             return stale("a node changed");
         }

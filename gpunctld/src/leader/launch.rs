@@ -97,6 +97,7 @@ pub fn launch(
             pinned,
         }),
         sealed: spec.is_sealed(),
+        features: spec.features.clone(),
         mounts,
         nodes: nodes_of(state, job),
         gpu_unsavable: job.gpu_unsavable,

@@ -93,7 +93,7 @@ impl Network {
     /// # Errors
     /// It has not.
     pub fn guard(&self) -> io::Result<()> {
-        firewall::ensure(&self.node_dir)
+        firewall::ensure(&self.node_dir, || Ok(crate::policy::read(&self.node_dir)?.policy.opening))
     }
 
     /// Starts pasta, which dies with this process, and gives its pid once the job has a route. None: the machine has none itself.

@@ -1,5 +1,5 @@
 //! What a sealed job sees beside its image: its workspace, an empty home, files for names that are written for it, and Slurm's
-//! commands with sockets that are this job's. Nothing of it is a file of the lab.
+//! commands with sockets that are this job's. Of the lab's files it has only what the owner offers.
 
 use std::fs;
 use std::io;
@@ -60,6 +60,9 @@ pub fn binds(
             named.strip_prefix(workspace).ok().and_then(found).ok_or_else(|| bad("it is not in the workspace"))?;
         binds.push(Bind::plain(&dir.workspace().join(inside), target, mount.read_only));
     }
+    let offered =
+        |(name, folder): &(String, String)| Bind::plain(folder.as_ref(), &Path::new("/offers").join(name), true);
+    binds.extend(sealed.offers.iter().map(offered));
     let names = format!("{} {}", spec.node_name, spec.moves.first_node);
     let files = [
         ("hosts", format!("127.0.0.1\tlocalhost\n::1\tlocalhost\n127.0.1.1\t{}\n", names.trim_end())),

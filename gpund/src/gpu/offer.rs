@@ -44,7 +44,22 @@ pub(super) fn list_file(node_dir: &Path) -> PathBuf {
     node_dir.join("gpus.json")
 }
 
+/// True for a process that lives, and is neither a job's nor a helper of a node.
+fn is_anothers(pid: i32) -> bool {
+    let is_helper =
+        |program: PathBuf| program.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"gpund"));
+    std::fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|groups| !groups.contains("/gpun_"))
+        && std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|program| !is_helper(program))
+}
+
 impl Gpus {
+    /// Positions of those on which a program of the machine's own computes. A desktop does not count.
+    pub fn used_by_others(&self) -> Vec<u32> {
+        let Ok(latest) = self.latest.lock() else { return Vec::new() };
+        let is_used = |seen: &Seen| seen.processes.iter().flatten().any(|(pid, one)| !one.draws && is_anothers(*pid));
+        (0..).zip(&latest.0).filter(|(_, seen)| is_used(seen)).map(|(position, _)| position).collect()
+    }
+
     /// Finds the GPUs below `root`. `gres` is what is stated of the node; where its GPUs are among those found, or it names none, they
     /// are taken out of it and come back as the second value.
     ///

@@ -108,6 +108,8 @@ pub struct Sealed {
     pub stage: PathBuf,
     /// The `gpun` that it gets.
     pub gpun: PathBuf,
+    /// The folders that it may read of the machine, by their names below `/offers`.
+    pub offers: Vec<(String, String)>,
 }
 
 /// An image that the depot has.
@@ -212,6 +214,9 @@ pub struct Limits {
     /// What all unpacked images may take, in bytes; `None`: any room.
     #[serde(default)]
     pub image_cache: Option<u64>,
+    /// The most that it may write here, in bytes, whatever it has asked for.
+    #[serde(default)]
+    pub disk_max: Option<u64>,
     /// The share of the disk's free room that its image may take, in percent; `None`: [`crate::container::image::IMAGE_PERCENT`].
     #[serde(default)]
     pub image_percent: Option<u32>,

@@ -92,6 +92,8 @@ pub struct Link {
     pub inventory: Inventory,
     /// Whether the machine's owner has it for himself. The controller hears of a change by a new stream.
     pub taken_back: watch::Receiver<Option<EvictionNotice>>,
+    /// On which terms it is lent, likewise.
+    pub offer: watch::Receiver<crate::policy::Offer>,
     /// Its GPUs. A change of what is said of them takes a new stream too.
     pub gpus: Arc<Gpus>,
     /// Where its steps are reached over the network.
@@ -191,10 +193,11 @@ impl Link {
         let attached = in_time(client.attach(UnboundedReceiverStream::new(outbound))).await?;
         let mut inbound = Inbound(attached?.into_inner());
         let mut gpus = self.gpus.described.subscribe();
+        let (policy, closes) = self.offer.borrow_and_update().clone();
         let inventory = Inventory {
             gpus: gpus.borrow_and_update().clone(),
             taken_back: self.taken_back.borrow_and_update().clone().map(Box::new),
-            ..self.inventory.clone()
+            ..policy.offered(&self.inventory, closes)
         };
         let hello = pb::Hello {
             inventory: gpun_proto::encode(&inventory),
@@ -240,6 +243,7 @@ impl Link {
             tokio::select! {
                 message = inbound.next() => self.hear(address, message?)?,
                 changed = self.taken_back.changed() => return Err(if changed.is_ok() { LinkError::Changed } else { LinkError::Stop }),
+                Ok(()) = self.offer.changed() => return Err(LinkError::Changed),
                 _ = beats.tick() => send(out, from_node::Message::Health(health(&self.gpus)))?,
             }
         }

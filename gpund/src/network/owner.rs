@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use crate::event::{Event, OwnerRequest};
 
 /// Longest question, in bytes.
-const ASK_MAX_BYTES: usize = 8 << 10;
+const ASK_MAX_BYTES: usize = 32 << 10;
 
 /// A connection on which nothing is asked for so long is closed.
 const IDLE: Duration = Duration::from_secs(60);

@@ -8,8 +8,8 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use gpun_core::lending::Opening;
 use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType};
-use serde::{Deserialize, Serialize};
 
 use super::{program, slot};
 
@@ -17,30 +17,11 @@ use super::{program, slot};
 const PRIVATE: &str = "0.0.0.0/8, 10.0.0.0/8, 100.64.0.0/10, 127.0.0.0/8, 169.254.0.0/16, 172.16.0.0/12, 192.168.0.0/16, \
                        198.18.0.0/15, 224.0.0.0/3";
 
-/// In the node's folder: the rules that were last given to the kernel, and the owner's [`Reach`].
+/// In the node's folder: the rules that were last given to the kernel.
 const APPLIED: &str = "firewall.nft";
-const REACH: &str = "reach.json";
 
 /// A network: its address, and the length of its prefix.
-pub type Range = (Ipv4Addr, u32);
-
-/// What the machine's owner lets guests reach.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Reach {
-    /// Not even the internet.
-    pub nothing: bool,
-    /// These besides.
-    pub opened: Vec<Range>,
-}
-
-impl Reach {
-    fn read(node_dir: &Path) -> io::Result<Self> {
-        match std::fs::read(node_dir.join(REACH)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
-            bytes => Ok(serde_json::from_slice(&bytes?)?),
-        }
-    }
-}
+type Range = (Ipv4Addr, u32);
 
 /// What the rules depend on of the machine.
 #[derive(Debug, Default)]
@@ -68,10 +49,12 @@ fn table(uid: u32) -> String {
 }
 
 /// A script that replaces the table in one step.
-fn rules(uid: u32, machine: &Machine, reach: &Reach) -> String {
+fn rules(uid: u32, machine: &Machine, reach: &Opening) -> String {
     let mut lines = vec![format!("meta skuid {uid} jump guests\n  }}\n  chain guests {{")];
-    lines.extend(reach.opened.iter().map(|(address, length)| format!("ip daddr {address}/{length} accept")));
-    if !reach.nothing {
+    lines.extend(
+        reach.ranges.iter().map(|(bits, length)| format!("ip daddr {}/{length} accept", Ipv4Addr::from(*bits))),
+    );
+    if !reach.no_network {
         let resolves = |at| format!("ip daddr {at} meta l4proto {{ tcp, udp }} th dport 53 accept");
         lines.extend(machine.resolvers.iter().map(resolves));
         lines
@@ -118,13 +101,13 @@ fn nft(script: &str) -> io::Result<()> {
     }
 }
 
-/// Makes the node's table, if the kernel has none or the machine's addresses have changed. Otherwise it costs a few system calls.
+/// Makes the node's table, if the kernel has none or the machine's addresses or the owner's terms have changed. Otherwise it costs a few system calls.
 ///
 /// # Errors
 /// It is not there as it should be.
-pub fn ensure(node_dir: &Path) -> io::Result<()> {
+pub fn ensure(node_dir: &Path, reach: impl Fn() -> io::Result<Opening>) -> io::Result<()> {
     let (uid, file) = (slot::of_network(node_dir), node_dir.join(APPLIED));
-    let wanted = || Ok::<_, io::Error>(rules(uid, &Machine::find()?, &Reach::read(node_dir)?));
+    let wanted = || Ok::<_, io::Error>(rules(uid, &Machine::find()?, &reach()?));
     let rules = wanted()?;
     if has_table(&table(uid))? && std::fs::read(&file).is_ok_and(|applied| applied == rules.as_bytes()) {
         return Ok(());
@@ -153,13 +136,13 @@ mod tests {
     fn only_what_the_owner_opens_comes_before_what_is_closed() {
         let machine =
             Machine { subnets: [([203, 0, 113, 0].into(), 24)].into(), resolvers: [[127, 0, 0, 53].into()].into() };
-        let verdicts = |reach: &Reach| {
+        let verdicts = |reach: &Opening| {
             let rules = rules(7, &machine, reach);
             let guests =
                 rules.split("chain guests {").nth(1).unwrap().lines().map(str::trim).filter(|line| line.len() > 1);
             guests.map(|line| line.replace(PRIVATE, "PRIVATE")).collect::<Vec<_>>()
         };
-        let opened = vec![([10, 1, 0, 0].into(), 16)];
+        let ranges = vec![(0x0a01_0000, 16)];
         let right = [
             "ip daddr 10.1.0.0/16 accept",
             "ip daddr 127.0.0.53 meta l4proto { tcp, udp } th dport 53 accept",
@@ -168,7 +151,7 @@ mod tests {
             "meta nfproto ipv4 fib daddr type unicast accept",
             "goto closed",
         ];
-        assert_eq!(verdicts(&Reach { nothing: false, opened }), right);
-        assert_eq!(verdicts(&Reach { nothing: true, opened: Vec::new() }), ["goto closed"]);
+        assert_eq!(verdicts(&Opening { ranges, ..Opening::default() }), right);
+        assert_eq!(verdicts(&Opening { no_network: true, ..Opening::default() }), ["goto closed"]);
     }
 }

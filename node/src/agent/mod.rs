@@ -309,6 +309,8 @@ pub struct View {
     pub leave: Option<Eviction>,
     /// Only those with one of these GPUs; empty: all.
     pub leave_gpus: BTreeSet<u32>,
+    /// The attempts that the owner's policy sends away.
+    pub sent_away: BTreeSet<Key>,
     /// When the last thing was said that a controller answered.
     pub answered_ms: u64,
 }
@@ -326,8 +328,9 @@ impl View {
     }
 
     /// What the machine's owner wants of an attempt.
-    fn leave_of(&self, wish: &Instructions) -> Option<Eviction> {
-        self.leave.filter(|_| self.leave_gpus.is_empty() || !self.leave_gpus.is_disjoint(&wish.gpus))
+    fn leave_of(&self, key: Key, wish: &Instructions) -> Option<Eviction> {
+        let typed = self.leave.filter(|_| self.leave_gpus.is_empty() || !self.leave_gpus.is_disjoint(&wish.gpus));
+        typed.or(self.sent_away.contains(&key).then_some(Eviction::Saved { within_s: crate::policy::GRACE_S }))
     }
 
     fn launch_free(&self, key: Key) -> bool {
@@ -482,7 +485,7 @@ pub fn step(desired: Option<&Desired>, view: &View, now_ms: u64) -> Step {
         let cut_off = wish.node_down_s > 0
             && matches!(held.stage, Stage::Running { .. })
             && step.due(view.answered_ms.saturating_add(lease_ms(wish.node_down_s)), now_ms);
-        let leaves = view.leave_of(&wish).filter(|_| !matches!(want, Want::Nothing));
+        let leaves = view.leave_of(key, &wish).filter(|_| !matches!(want, Want::Nothing));
         let left = leaves.is_some_and(|leave| leaving(&mut step, key, held, leave, (&wish, cut_off), now_ms));
         if !left && !returning(&mut step, key, held, &wish, now_ms) {
             advance(&mut step, key, held, want, (&wish, cut_off), now_ms);
@@ -711,7 +714,7 @@ fn launches(step: &mut Step, wanted: &BTreeMap<Key, &DesiredJob>, view: &View) {
     let making = view.held.values().filter(|held| held.stage == Stage::Creating).count();
     let ready = view.held.iter().filter(|(key, held)| {
         // And nobody starts whom the machine's owner sends away.
-        let is_sent_away = view.leave_of(&held.wish).is_some();
+        let is_sent_away = view.leave_of(**key, &held.wish).is_some();
         held.stage == Stage::Ready
             && !is_sent_away
             && wanted.get(key).is_some_and(|job| job.end.is_none())

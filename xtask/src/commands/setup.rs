@@ -55,6 +55,7 @@ const PACKAGES: &[Package] = &[
         presence: Presence::Program("docker-registry"),
         purpose: "the tests fetch images from it",
     },
+    Package { name: "rsync", presence: Presence::Program("rsync"), purpose: "a workspace's speed is compared with it" },
     Package {
         name: "iproute2",
         presence: Presence::Program("ip"),

@@ -228,6 +228,9 @@ fn apart(n1: &Machine, n2: &Machine) -> Result<()> {
         said == "bob on n2\nbob\ndata\n",
         "bob's job should have begun on n2, lost no line, and brought its result"
     );
+    // Each of these commands is a login.
+    n2.run("gpun resume; printf 'reclaim = \"login\"\\nquiet = \"1s\"' | gpun policy edit -; sleep 6; gpun status | grep 'somebody works'")?;
+    n1.until("sinfo -h -n n2 -o %T | grep -x idle")?;
     let left =
         n2.run("gpun leave > /dev/null; nft list tables | grep gpunion || true; ls /run | grep gpunion-slot || true")?;
     ensure!(left.is_empty(), "something is left");

@@ -4,9 +4,10 @@ use gpun_compat::{names::reason, submit::environment::gpus_of, text::hostlist};
 use gpun_core::{
     State,
     dependency::{Condition, Dependency, Kind},
-    depot::Undelivered,
+    job::JobState,
     job::{Job, Reason},
     layout::GPU,
+    lending::Bar,
     node::Node,
     spec::MemoryRequest,
     view::Cause,
@@ -36,8 +37,9 @@ pub fn of(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
             let known = nodes.iter().filter_map(|node| state.node(*node)).map(|node| node.name.as_str());
             if why.is_of_named { hostlist::compress(known) } else { String::new() }
         };
-        // `other_user` has more to say of those.
-        let shortages = why.shortages.iter().filter(|(shortage, _)| *shortage != Shortage::OtherUser);
+        // `other_user` and `barred` have more to say of those.
+        let shortages =
+            why.shortages.iter().filter(|(shortage, _)| !matches!(shortage, Shortage::OtherUser | Shortage::Terms));
         causes.extend(shortages.map(|(shortage, nodes)| Cause::Short {
             what: shortage_name(shortage),
             nodes: nodes.len() as u32,
@@ -64,21 +66,30 @@ fn free_apart(state: &State, job: &Job, why: &Why) -> Option<Cause> {
         .then(|| limit(format!("free {what} on machines without your home: {count}; --workspace=sync opens them")))
 }
 
-/// What the job has in the depot, and waits for.
+/// What a job waits for of the depot.
 pub fn depot(job: &Job) -> Option<Cause> {
-    let porter = job.spec.workspace.as_ref().map_or("", |workspace| &workspace.porter);
-    let text = match &job.undelivered {
+    match job.spec.workspace.as_ref().filter(|_| job.awaits_copy()) {
         _ if job.awaited_image().is_some() => {
-            format!("its image {} is being fetched", job.spec.container_image.as_ref()?)
+            Some(limit(format!("its image {} is being fetched", job.spec.container_image.as_ref()?)))
         }
-        _ if job.awaits_copy() => format!("the copy of its folder is being taken on {porter}"),
-        _ if job.is_returning() => format!("its files are being brought home by {porter}"),
-        Some(Undelivered::Kept(why)) => {
-            format!("its files wait in the depot: {why}; `gpun workspace pull {}` fetches them", job.id)
-        }
-        _ => return None,
+        workspace => Some(limit(format!("the copy of its folder is being taken on {}", workspace?.porter))),
+    }
+}
+
+/// The nodes whose owners do not take a waiting job.
+pub fn barred(state: &State, job: &Job) -> Vec<Cause> {
+    let whys = [
+        (Bar::Who, "jobs of other users or accounts"),
+        (Bar::Time, "jobs with a shorter --time"),
+        (Bar::Hours, "jobs that can be saved, or whose --time ends within its hours"),
+    ];
+    let cause = |(bar, what): (Bar, &str)| {
+        let nodes =
+            state.nodes().filter(|node| !node.is_gone() && state.bar(&node.inventory, job, state.now()) == Some(bar));
+        let names = hostlist::compress(nodes.map(|node| node.name.as_str()));
+        (!names.is_empty()).then(|| limit(format!("the owner of {names} takes only {what}")))
     };
-    Some(limit(text))
+    whys.into_iter().filter(|_| job.state == JobState::Pending).filter_map(cause).collect()
 }
 
 /// The nodes that are closed to the job's user, whether the job waits or has gone elsewhere.
@@ -213,6 +224,7 @@ fn shortage_name(shortage: &Shortage) -> String {
         Shortage::Drained => "drained".to_owned(),
         Shortage::Excluded => "excluded".to_owned(),
         Shortage::OtherUser => "user".to_owned(),
+        Shortage::Terms => "its owner's consent".to_owned(),
         Shortage::Apart => "your home".to_owned(),
         Shortage::Ground => "what its image or workspace needs".to_owned(),
         Shortage::Feature(name) => format!("feature {name}"),

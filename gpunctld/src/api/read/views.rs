@@ -169,6 +169,7 @@ fn why_job(state: &State, plan: &Plan, job: &Shared<Job>) -> WhyView {
     let causes = why.iter().flat_map(|why| causes::of(state, job, why));
     let causes = causes
         .chain(causes::depot(job))
+        .chain(causes::barred(state, job))
         .chain(causes::other_user(state, job))
         .chain(causes::gpus(state, job))
         .collect();

@@ -133,6 +133,7 @@ pub fn inventory(stated: &Stated) -> Result<Inventory, StatedError> {
         has_depot: false,
         seals: false,
         apart: false,
+        terms: None,
         sockets: shape.sockets,
         cores_per_socket: shape.cores,
         threads_per_core: shape.threads,

@@ -1,0 +1,220 @@
+//! The owner's policy on the node: it is kept on disk, and holds without a controller. [`gpun_node::policy`] decides.
+
+mod hours;
+mod logins;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use std::{fs, io};
+
+use gpun_core::TimeMs;
+use gpun_core::checkpoint::EvictionNotice;
+use gpun_core::lending::{InForce, Policy, WEEK};
+use gpun_node::agent::Key;
+use gpun_node::policy::{Decision, Hours, Sight, Tenant, decide};
+use gpun_proto::pb::OwnerAnswer;
+use jiff::tz::TimeZone;
+
+use crate::eviction::EvictionOrder;
+use crate::launch::spec::LaunchSpec;
+
+/// Between two looks at the clock, the GPUs and the logins.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// What the controller's view of the machine depends on: the policy, and when the present hours end.
+pub type Offer = (Policy, Option<TimeMs>);
+
+fn file(node_dir: &Path) -> PathBuf {
+    node_dir.join("policy")
+}
+
+/// The policy of a node.
+///
+/// # Errors
+/// It has one that cannot be read.
+pub fn read(node_dir: &Path) -> io::Result<InForce> {
+    match fs::read(file(node_dir)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(InForce::default()),
+        bytes => gpun_proto::decode(&bytes?)
+            .map_err(|error| io::Error::other(format!("{} is damaged: {error}", file(node_dir).display()))),
+    }
+}
+
+/// A node's policy, and what it needs to know.
+#[derive(Clone)]
+pub struct Lender {
+    node_dir: PathBuf,
+    force: InForce,
+    sight: Sight,
+    logins: Option<Arc<AtomicBool>>,
+    /// With the second for which they were found.
+    hours: (u64, Hours),
+    tenants: BTreeMap<Key, Tenant>,
+    decision: Decision,
+    /// Since when that much is withheld.
+    since: TimeMs,
+}
+
+impl Lender {
+    /// Of a node with so many GPUs.
+    ///
+    /// # Errors
+    /// As [`read`].
+    pub fn open(node_dir: &Path, gpus: u32) -> io::Result<Self> {
+        Ok(Self {
+            node_dir: node_dir.to_owned(),
+            force: read(node_dir)?,
+            sight: Sight { gpus, ..Sight::default() },
+            logins: None,
+            hours: (0, Hours::Open(None)),
+            tenants: BTreeMap::new(),
+            decision: Decision::default(),
+            since: TimeMs(0),
+        })
+    }
+
+    /// The same under another policy, which that user has sent. It is not on disk yet.
+    ///
+    /// # Errors
+    /// Why it is refused.
+    pub fn under(&self, policy: &[u8], uid: u32, now: TimeMs) -> Result<Self, String> {
+        let policy: Policy = gpun_proto::decode(policy).map_err(|_| "this version of gpund cannot read that policy")?;
+        if uid != 0 && policy.opening != self.force.policy.opening {
+            return Err("only root may change `network` and `offer`".to_owned());
+        }
+        if policy.hours.iter().any(|(from, until)| from >= until || *until > 2 * WEEK) {
+            return Err("its hours are not within a week".to_owned());
+        }
+        if let Some(gpu) = policy.gpus.as_ref().and_then(|lent| lent.last()).filter(|gpu| *gpu >= self.sight.gpus) {
+            return Err(format!("`gpus` names number {gpu}; this node has {}, counted from 0", self.sight.gpus));
+        }
+        if let Some((name, path)) = policy.opening.offers.iter().find(|(_, path)| !Path::new(path).is_dir()) {
+            return Err(format!("the offer {name} is {path}, and there is no such folder"));
+        }
+        if policy.reclaims_login && !logins::is_possible() {
+            return Err("`reclaim` has \"login\", and this machine has no logind to ask".to_owned());
+        }
+        Ok(Self { force: InForce { policy, since: now, ..self.force }, hours: (0, self.hours.1), ..self.clone() })
+    }
+
+    /// Puts it on disk.
+    ///
+    /// # Errors
+    /// The node's folder cannot be written.
+    pub fn keep(&self) -> io::Result<()> {
+        gpun_proto::file::replace(&file(&self.node_dir), &gpun_proto::encode(&self.force), 0o600)
+    }
+
+    /// Gives a launch the offers that it asks for by these features, and its share of the disk.
+    pub fn furnish(&self, spec: &mut LaunchSpec, features: &[String]) {
+        let policy = &self.force.policy;
+        if let Some(sealed) = &mut spec.sealed {
+            sealed.offers = policy.opening.offers.iter().filter(|(name, _)| features.contains(name)).cloned().collect();
+        }
+        spec.limits.disk_max = policy.disk.map(|most| most.0.saturating_mul(1 << 20));
+        spec.limits.image_cache = spec.limits.image_cache.into_iter().chain(spec.limits.disk_max).min();
+    }
+
+    /// A job with these GPUs is here since then.
+    pub fn admit(&mut self, spec: &LaunchSpec, gpus: &BTreeSet<u32>, came: TimeMs) {
+        let cpu = spec.limits.cpu.as_ref();
+        let tenant = Tenant {
+            came,
+            user: spec.identity.user_name.clone(),
+            cpus: cpu.map_or(0, |cpu| cpu.count),
+            last_cpu: cpu.and_then(|cpu| cpu.list.as_ref()?.rsplit([',', '-']).next()?.parse().ok()),
+            memory: spec.limits.memory_mib.unwrap_or(0),
+            gpus: gpus.clone(),
+            offers: spec.sealed.as_ref().map(|sealed| sealed.offers.clone()).unwrap_or_default(),
+        };
+        self.tenants.insert(Key::new(spec.job_id, spec.attempt), tenant);
+    }
+
+    /// A job has ended.
+    pub fn dismiss(&mut self, key: Key) {
+        self.tenants.remove(&key);
+    }
+
+    /// Counts the promises that a typed order breaks, and the one before it had not.
+    pub fn count_broken(&mut self, order: &EvictionOrder, before: Option<&EvictionOrder>) {
+        let hits = |order: &EvictionOrder, one: &Tenant| {
+            order.leave.is_some() && (order.gpus.is_empty() || !order.gpus.is_disjoint(&one.gpus))
+        };
+        let is_early = |one: &&Tenant| TimeMs(order.since_ms) < one.came.plus_s(self.force.policy.promise_s);
+        let early = self.tenants.values().filter(is_early);
+        let count = early.filter(|one| hits(order, one) && !before.is_some_and(|before| hits(before, one))).count();
+        if count > 0 {
+            self.force.promises_broken = self.force.promises_broken.saturating_add(count as u32);
+            let _ = self.keep();
+        }
+    }
+
+    /// Decides anew. `computing` gives the GPUs on which a process outside of the jobs computes. Gives when to do so again.
+    pub fn look(&mut self, now: TimeMs, computing: impl FnOnce() -> Vec<u32>) -> Option<Duration> {
+        let policy = &self.force.policy;
+        if self.hours.0 != now.0 / 1000 {
+            let zone = if policy.hours.is_empty() { TimeZone::UTC } else { TimeZone::system() };
+            self.hours = (now.0 / 1000, hours::at(&policy.hours, &zone, now));
+            self.logins = policy.reclaims_login.then(|| self.logins.take().unwrap_or_else(logins::watch));
+            if self.logins.as_ref().is_some_and(|works| works.load(Ordering::Relaxed)) {
+                self.sight.worked = Some(now);
+            }
+            let computing = policy.reclaims_gpu.then(computing).unwrap_or_default();
+            self.sight.computed.extend(computing.into_iter().map(|gpu| (gpu, now)));
+        }
+        let decision = decide(&self.force, now, self.hours.1, &self.sight, &self.tenants);
+        if (decision.closed, &decision.withheld) != (self.decision.closed, &self.decision.withheld) {
+            self.since = now;
+        }
+        self.decision = decision;
+        (*policy != Policy::default()).then_some(LOOK_EVERY)
+    }
+
+    /// The jobs that it sends away.
+    pub fn leaving(&self) -> &BTreeSet<Key> {
+        &self.decision.leaving
+    }
+
+    /// What the controller is to hear, with what the owner has typed.
+    pub fn notice(&self, typed: Option<EvictionNotice>) -> Option<EvictionNotice> {
+        let notice = |reason: &str, until, gpus| EvictionNotice {
+            since: self.since,
+            until,
+            uid: 0,
+            reason: reason.to_owned(),
+            gpus,
+        };
+        let withheld = self.decision.withheld.iter().copied();
+        match (typed, self.decision.closed, self.hours.1) {
+            (Some(typed), ..) if typed.gpus.is_empty() => Some(typed),
+            (_, Some(why), Hours::Closed(until)) => Some(notice(why, until, Default::default())),
+            (_, Some(why), Hours::Open(_)) => Some(notice(why, None, Default::default())),
+            (Some(typed), ..) => Some(EvictionNotice { gpus: typed.gpus.iter().chain(withheld).collect(), ..typed }),
+            (None, ..) => (withheld.len() > 0).then(|| notice("kept by its owner's policy", None, withheld.collect())),
+        }
+    }
+
+    /// Brings an offer up to date. True if it has changed.
+    pub fn update(&self, offer: &mut Offer) -> bool {
+        let closes = if let Hours::Open(end) = self.hours.1 { end } else { None };
+        let has_changed = (&offer.0, offer.1) != (&self.force.policy, closes);
+        if has_changed {
+            *offer = (self.force.policy.clone(), closes);
+        }
+        has_changed
+    }
+
+    /// Adds its part to an answer for the owner.
+    pub fn describe(&self, answer: &mut OwnerAnswer) {
+        let (Hours::Open(change) | Hours::Closed(change)) = self.hours.1;
+        let gpus: Vec<String> = self.decision.withheld.iter().map(|gpu| format!("GPU {gpu}")).collect();
+        answer.withheld = self.decision.closed.map_or_else(|| gpus.join(", "), |why| format!("the machine: {why}"));
+        (answer.policy, answer.hours_change_ms) = (gpun_proto::encode(&self.force), change.map_or(0, |at| at.0));
+        for guest in &mut answer.guests {
+            guest.sent_away = self.leaving().contains(&Key::new(guest.job_id, guest.attempt));
+        }
+    }
+}
