@@ -67,7 +67,9 @@ fn run() -> Result<()> {
         ShimMode::Keep => checkpoint::keep(&JobDir::new(next()?), Duration::from_secs(number(next()?)?))?,
         ShimMode::Save => checkpoint::save(&JobDir::new(next()?), number(next()?)?)?,
         ShimMode::Fetch => workspace::fetch(&JobDir::new(next()?))?,
-        ShimMode::Courier => workspace::courier(&JobDir::new(next()?))?,
+        ShimMode::Courier => {
+            workspace::courier(&JobDir::new(next()?), |why| eprintln!("the job's output waits: {why}"))?
+        }
         ShimMode::Return => workspace::give_back(&JobDir::new(next()?))?,
         ShimMode::Porter => {
             let (socket, node, name) = (next()?, next()?, next()?);

@@ -76,13 +76,13 @@ fn open_streams(dir: &JobDir) -> io::Result<Vec<File>> {
 ///
 /// # Errors
 /// The job's folder cannot be read.
-pub fn courier(dir: &JobDir) -> io::Result<()> {
+pub fn courier(dir: &JobDir, log: impl Fn(&str)) -> io::Result<()> {
     let (spec, streams) = (dir.read_launch()?, open_streams(dir)?);
     let mut last = String::new();
     loop {
         let Err(error) = carry(dir, &spec, &streams);
         if std::mem::replace(&mut last, error.to_string()) != last {
-            eprintln!("the job's output waits: {last}");
+            log(&last);
         }
         std::thread::sleep(LOOK_EVERY);
     }

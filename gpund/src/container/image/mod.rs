@@ -71,9 +71,8 @@ pub fn unpack_for(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<(), 
     let sent = bundle.join("sent");
     let image = store.find(wanted, &sent, &budget)?;
     sys.remove_tree(&sent).map_err(on_node("cannot remove", &sent))?;
-    if let Some(Err(error)) = spec.limits.image_cache.map(|most| collect::shrink(&store.path, most)) {
-        eprintln!("cannot remove unused layers: {error}");
-    }
+    // This job has its image either way, and the next one tries again.
+    let _ = spec.limits.image_cache.map(|most| collect::shrink(&store.path, most));
     let note = found_file(dir);
     let text = serde_json::to_vec(&image).unwrap_or_default();
     sys.create(&note, &text, 0o600, None).map_err(on_node("cannot write", &note))

@@ -108,6 +108,11 @@ pub struct Supervisor<'a> {
     log_start: u64,
 }
 
+/// Writes to the supervisor's log.
+fn log(line: &str) {
+    eprintln!("{line}");
+}
+
 impl<'a> Supervisor<'a> {
     /// For the launch in that folder.
     pub fn new(sys: &'a dyn Sys, dir: JobDir, spec: LaunchSpec, cgroups: Cgroups) -> Self {

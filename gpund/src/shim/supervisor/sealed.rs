@@ -59,7 +59,7 @@ impl Supervisor<'_> {
         let Some(network) = &self.beside.network else { return Duration::MAX };
         // Without the rules the job has no way out.
         if let (Some(pasta), Err(error)) = (self.beside.pasta, self.beside.pasta.map_or(Ok(()), |_| network.guard())) {
-            eprintln!("the job's network is cut: {error}");
+            super::log(&format!("the job's network is cut: {error}"));
             let _ = self.sys.kill(pasta, libc::SIGKILL);
         }
         self.beside.looks += 1;
