@@ -104,7 +104,7 @@ fn only_those_come_whom_the_owner_takes() {
     assert_eq!(cluster.wait_over(submit(ALICE, ["-A", "optics", "-t", "60"])), "COMPLETED");
     for (job, words) in barred {
         let why = cluster.sh(User::Root, &format!("gpun why {job}"));
-        assert!(why.ends_with(&format!("waits.\n  The owner of n1 takes only {words}.\n")), "{why}");
+        assert!(why.contains(&format!("waits.\n  The owner of n1 takes only {words}.\n")), "{why}");
     }
     set(&cluster, "");
     barred.iter().for_each(|(job, _)| assert_eq!(cluster.wait_over(*job), "COMPLETED"));

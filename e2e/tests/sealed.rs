@@ -124,6 +124,7 @@ fn a_guest_reaches_the_internet_and_nothing_of_the_lab() {
     lab.gpun("leave");
     assert_eq!((tables(), lab.leftovers()), Default::default());
     assert_eq!(lab.sh(User::Root, "find /run -maxdepth 1 -lname \"$GPUN_DIR/*\""), "");
+    lab.join(home, "--apart");
 }
 
 #[test]
