@@ -11,7 +11,7 @@ use std::{
         unix::net::{SocketAddr, UnixListener},
     },
     thread,
-    time::Instant,
+    time::{Instant, SystemTime},
 };
 
 use gpun_e2e::{COUNT, Campus, Site, User, assert_counted, rounds, small_image};
@@ -179,14 +179,17 @@ fn soak_a_sealed_job_beside_a_plain_one() {
     let sbatch = "sbatch -Q --container-image=../e.tar --workspace=sync";
 
     let start = |sbatch: &str| {
-        let line = format!("cd p; rm -f out; {sbatch} -o out --wrap 'echo done'");
-        let mut all: Vec<f64> = (0..rounds(2, 21))
-            .map(|_| seconds(&format!("{line}; until [ -s out ] && [ -z \"$(squeue -h)\" ]; do sleep 0.005; done")))
-            .collect();
-        all.sort_by(f64::total_cmp);
-        all[all.len() / 2]
+        let once = |_| {
+            let before = SystemTime::now();
+            seconds(&format!("cd p; {sbatch} -W -o /dev/null --wrap 'echo $SLURM_JOB_ID > begun'"));
+            let begun = fs::metadata(home.work().join("p/begun")).and_then(|file| file.modified()).unwrap();
+            begun.duration_since(before).unwrap()
+        };
+        let mut all: Vec<_> = (0..rounds(1, 21)).map(once).collect();
+        all.sort();
+        all[all.len() / 2].as_secs_f64()
     };
-    tell("an empty sealed job over a plain one, from sbatch to its end", start(sbatch), start("sbatch -Q"));
+    tell("a sealed job's start over a plain one's", start(sbatch), start("sbatch -Q"));
 
     let fill = |folder: &str, files: usize, bytes: usize| {
         let line = format!(
@@ -198,7 +201,8 @@ fn soak_a_sealed_job_beside_a_plain_one() {
     let send = |folder: &str| seconds(&format!("cd {folder}; {sbatch} -H --wrap true"));
     let files = rounds(100, 10_000);
     fill("large", files, 100_000);
-    let (first, rsync) = (send("large"), seconds("rsync -a large/ copy; sync -f copy"));
+    // In this order: a file that was written just before it is sent is sent again the next time.
+    let (rsync, first) = (seconds("rsync -a large/ copy; sync -f copy"), send("large"));
     tell("a workspace over rsync, both until it is on disk", first, rsync);
     tell("the same unchanged over that rsync", send("large"), rsync);
     fill("few", files / 4, 1000);
