@@ -217,7 +217,7 @@ fn apart(n1: &Machine, n2: &Machine) -> Result<()> {
     )?;
     let grows = "cd /var/tmp/bobs; before=$(wc -l < out); sleep 3; test $(wc -l < out) -gt $before";
     n1.until(grows)?;
-    n2.run("! pgrep -u carol; ! test -e /var/tmp/bobs; gpun drain --now")?;
+    n2.run("test -z \"$(pgrep -u carol)\"; test ! -e /var/tmp/bobs; gpun drain --now")?;
     n1.until("test \"$(squeue -h -o '%N %t')\" = 'n1 R'").and_then(|()| n1.until(grows))?;
     n1.run("cd /var/tmp/bobs; runuser -u bob -- srun --overlap --jobid $(squeue -h -o %i) sh -c ': > /tmp/stop'")?;
     n1.until("test -z \"$(squeue -h)\"")?;
@@ -228,9 +228,9 @@ fn apart(n1: &Machine, n2: &Machine) -> Result<()> {
         said == "bob on n2\nbob\ndata\n",
         "bob's job should have begun on n2, lost no line, and brought its result"
     );
-    // Each of these commands is a login.
-    n2.run("gpun resume; printf 'reclaim = \"login\"\\nquiet = \"1s\"' | gpun policy edit -; sleep 6; gpun status | grep 'somebody works'")?;
-    n1.until("sinfo -h -n n2 -o %T | grep -x idle")?;
+    // The connection of these commands is a login.
+    n2.run("gpun resume; printf 'reclaim = \"login\"\\nquiet = \"1s\"' | gpun policy edit -")?;
+    n1.until("sinfo -h -n n2 -o %E | grep -x 'somebody works at it'")?;
     let left =
         n2.run("gpun leave > /dev/null; nft list tables | grep gpunion || true; ls /run | grep gpunion-slot || true")?;
     ensure!(left.is_empty(), "something is left");
