@@ -512,6 +512,7 @@ fn node(id: u32, gres: Option<(&str, u32)>, features: &[&str], weight: u32) -> N
         processor: Vec::new(),
         gpu_problem: None,
         gpus: Vec::new(),
+        lab: None,
     };
     let node = Node {
         id: NodeId(id),
@@ -530,6 +531,8 @@ fn node(id: u32, gres: Option<(&str, u32)>, features: &[&str], weight: u32) -> N
         available_features: None,
         dismissed: false,
         taken: Taken::default(),
+        departures: Vec::new(),
+        watched_since: None,
     };
     NodeView {
         node,

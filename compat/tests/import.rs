@@ -96,8 +96,26 @@ fn partitions_have_the_nodes_and_the_defaults_that_they_had() {
         (
             "PartitionName=p Priority=7 PriorityTier=2 DefCpuPerGPU=2 DefMemPerCPU=500",
             "priority_job_factor = 7\npriority_tier = 7\ndef_mem_per_cpu = \"500M\"\ndef_cpus_per_gpu = 2\n",
-            &["slurm.conf:1: Priority=7: the job factor is kept"],
+            &[],
         ),
+        (
+            "PartitionName=p QOS=Low PreemptMode=SUSPEND,GANG GraceTime=30 TRESBillingWeights=\"CPU=1.0,Mem=0.25G\" ReqResv=YES",
+            "needs_reservation = true\nqos = \"low\"\npreempt_mode = \"suspend\"\ngrace_s = 30\nbilling = \"CPU=1.0,Mem=0.25G\"\n",
+            &[],
+        ),
+        (
+            "PartitionName=p TRESBillingWeights=CPU",
+            "nodes = []\n\n",
+            &["slurm.conf:1: TRESBillingWeights=CPU: `CPU` is not"],
+        ),
+        ("PriorityType=priority/basic\nPriorityWeightAge=5", "[priority]\nweight_lent = 0\nweight_age = 0\n", &[]),
+        ("PriorityDecayHalfLife=14-0", "[priority]\nhalf_life = \"14-0\"\n\n", &[]),
+        (
+            "PreemptType=preempt/partition_prio\nPreemptMode=CANCEL",
+            "[preempt]\nby = \"partition\"\nmode = \"cancel\"\n",
+            &[],
+        ),
+        ("PreemptMode=OFF", "[cluster]\n\n[[partition]]", &[]),
         (
             "PartitionName=DEFAULT DefMemPerNode=9\nPartitionName=p Nodes=a DefMemPerCPU=5",
             "nodes = \"a\"\ndef_mem_per_cpu = \"5M\"\n\n",

@@ -61,6 +61,8 @@ pub fn decide(state: &State, who: &Identity, act: &Act, job: Option<&Job>) -> Re
         | Act::Resume(_)
         | Act::UpdateNode { .. }
         | Act::UpdatePartition { .. }
+        | Act::CreatePartition { .. }
+        | Act::DeletePartition { .. }
         | Act::CreateReservation(_)
         | Act::UpdateReservation { .. }
         | Act::DeleteReservation { .. }

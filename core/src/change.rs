@@ -4,8 +4,12 @@ use minicbor::{Decode, Encode};
 
 use crate::{
     MemoryMib, TimeLimit, TimeMs,
+    accounting::PreemptMode,
+    checkpoint::Wanted,
     dependency::Dependency,
     partition::{MemoryLimit, PartitionState},
+    priority::Billing,
+    settings::GpuDefaults,
     spec::{GresRequest, LicenseRequest},
 };
 
@@ -280,4 +284,31 @@ pub struct PartitionChange {
     /// Every job has its nodes for itself.
     #[n(106)]
     pub exclusive: Option<bool>,
+    /// How its jobs give way; [`PreemptMode::Cluster`] for the cluster's way.
+    #[n(107)]
+    pub preempt_mode: Option<PreemptMode>,
+    /// The time that they have for that, in seconds.
+    #[n(108)]
+    pub grace_s: Option<u32>,
+    /// Weights of resources; empty for the cluster's.
+    #[n(109)]
+    pub billing: Option<Billing>,
+    /// Its quality of service; empty for none.
+    #[n(110)]
+    pub qos: Option<String>,
+    /// The superuser may not submit.
+    #[n(111)]
+    pub no_root: Option<bool>,
+    /// Its jobs have to name a reservation.
+    #[n(112)]
+    pub needs_reservation: Option<bool>,
+    /// What jobs get for each GPU.
+    #[n(113)]
+    pub for_gpus: Option<GpuDefaults>,
+    /// What holds for jobs that say nothing of checkpoints.
+    #[n(114)]
+    pub checkpoint: Option<Wanted>,
+    /// Its batch jobs are sealed unless they ask for their home.
+    #[n(115)]
+    pub seals: Option<bool>,
 }

@@ -101,10 +101,12 @@ impl State {
                 let double = |what| Broken::DoubleBooked { node: alloc.node, job: job.id, what };
                 self.nodes.get(&alloc.node).ok_or(Broken::Taken { node: alloc.node })?;
                 let have = taken.entry(alloc.node).or_default();
-                if !have.cpus.is_disjoint(&alloc.cpus) {
-                    return Err(double("a CPU"));
+                if !job.lends_cpus() {
+                    if !have.cpus.is_disjoint(&alloc.cpus) {
+                        return Err(double("a CPU"));
+                    }
+                    have.cpus.insert_all(&alloc.cpus);
                 }
-                have.cpus.insert_all(&alloc.cpus);
                 have.memory.0 += alloc.memory.0;
                 for gres in &alloc.gres {
                     let mine = have.gres.iter_mut().find(|mine| mine.name == gres.name);
@@ -190,6 +192,7 @@ impl State {
         self.requests.values().for_each(|record| bytes.extend(encode(record)));
         self.array_tallies.values().for_each(|tally| bytes.extend(encode(tally)));
         self.reservations.values().for_each(|one| bytes.extend(encode(one)));
+        self.spent.iter().for_each(|spent| bytes.extend(encode(&spent)));
         bytes.extend(encode(&*self.machines));
         bytes.extend(encode(&self.book.view("")));
         self.steps.values().for_each(|step| bytes.extend(encode(step)));
@@ -213,6 +216,7 @@ fn check_job(state: &State, id: JobId, job: &Job) -> Result<(), Broken> {
             job.state.is_final()
                 || (job.state == JobState::Suspended) == job.suspension.is_some_and(|one| one.since.is_some()),
         ),
+        ("runs on CPUs that it has lent", job.state != JobState::Running || !job.lends_cpus()),
         ("waits with a place", !pending || !job.holds_resources()),
         ("is final without an end time", job.state.is_final() == job.ended.is_some()),
         ("is held with a priority, or open without", !pending || held == (job.priority == 0)),

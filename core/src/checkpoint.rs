@@ -53,6 +53,9 @@ pub struct Checkpoint {
     /// The GPUs that its CUDA programs need; none if it has no such program.
     #[n(10)]
     pub gpus: Option<Saved>,
+    /// How long it took until it was in the vault, in milliseconds.
+    #[n(11)]
+    pub took_ms: Option<u64>,
 }
 
 impl Checkpoint {
@@ -69,12 +72,15 @@ impl Checkpoint {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Wanted {
-    /// One is taken so often, in seconds; 0: only when the job has to leave its node.
+    /// One is taken so often, in seconds; 0: at no fixed interval.
     #[cbor(n(0), default)]
     pub every_s: u64,
     /// None is taken: the job saves its work itself when it is told to end.
     #[cbor(n(1), default)]
     pub by_itself: bool,
+    /// Without `every_s`: whether they are taken at a computed interval. If not given, [`crate::interval`] decides.
+    #[n(2)]
+    pub timed: Option<bool>,
 }
 
 /// The owner of a machine has it for himself.

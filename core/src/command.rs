@@ -25,7 +25,7 @@ use crate::{
 /// [`crate::version`] says what changed with each.
 ///
 /// Whatever an older build could not decode, or would apply otherwise, needs a new version: that is how the older build knows to stop.
-pub const ENTRY_VERSION: u16 = crate::version::SEALED;
+pub const ENTRY_VERSION: u16 = crate::version::SHARES;
 
 /// One entry of the replicated log: a batch of commands with the leader's time.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -138,6 +138,23 @@ pub struct Placement {
     /// With this limit of the run time, lower than what was asked for: so it starts earlier.
     #[n(5)]
     pub time_limit: Option<TimeLimit>,
+    /// The priority that the plan computed.
+    #[n(6)]
+    pub priority: Option<u32>,
+}
+
+/// Let running jobs give way to a waiting one, as planned on an older state.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct Preempt {
+    /// The waiting job.
+    #[n(0)]
+    pub job: JobId,
+    /// Where it is to run.
+    #[n(1)]
+    pub partition: String,
+    /// Each with the attempt that the plan saw, and the node that is needed of it.
+    #[n(2)]
+    pub victims: Vec<(JobId, Attempt, NodeId)>,
 }
 
 /// What a node says of one attempt.
@@ -438,6 +455,23 @@ pub enum Act {
         #[n(1)]
         change: Box<PartitionChange>,
     },
+    /// Make a partition that has no nodes and no limits but those that are given.
+    #[n(55)]
+    CreatePartition {
+        /// Its name.
+        #[n(0)]
+        name: String,
+        /// What it is like.
+        #[n(1)]
+        change: Box<PartitionChange>,
+    },
+    /// Delete a partition that no job uses.
+    #[n(56)]
+    DeletePartition {
+        /// Its name.
+        #[n(0)]
+        name: String,
+    },
     /// Keep nodes for some users.
     #[n(20)]
     CreateReservation(#[n(0)] Box<Reservation>),
@@ -518,6 +552,8 @@ impl Act {
             | Self::UpdateJob { jobs, .. } => Some(jobs),
             Self::UpdateNode { .. }
             | Self::UpdatePartition { .. }
+            | Self::CreatePartition { .. }
+            | Self::DeletePartition { .. }
             | Self::CreateReservation(_)
             | Self::UpdateReservation { .. }
             | Self::DeleteReservation { .. }
@@ -589,6 +625,9 @@ pub enum Command {
     /// The planner's decision on jobs that start together or not at all.
     #[n(8)]
     PlaceTogether(#[n(0)] Vec<Placement>),
+    /// The planner's decision that jobs give way.
+    #[n(47)]
+    Preempt(#[n(0)] Preempt),
     /// Records of the history that are older than they shall be kept; the leader found them.
     #[n(40)]
     ForgetHistory(#[n(0)] Vec<Forget>),

@@ -4,6 +4,7 @@ use minicbor::{Decode, Encode};
 
 use crate::{
     Attempt, Digest, IndexSet, JobId, MemoryMib, NodeId, State, TimeLimit, TimeMs,
+    accounting::PreemptMode,
     checkpoint::Wanted,
     job::{EndOrder, Job, JobState, Owner, SignalOrder},
 };
@@ -45,6 +46,12 @@ pub struct DesiredJob {
     /// Positions of its GPUs here.
     #[cbor(n(9), default, skip_if = "IndexSet::is_empty")]
     pub gpus: IndexSet,
+    /// It is preempted: it is to be saved within so many seconds and to end, as if its machine were taken back.
+    #[n(11)]
+    pub leaves_s: Option<u64>,
+    /// Its end was ordered by a preemption.
+    #[cbor(n(12), default, skip_if = "is_false")]
+    pub is_preempted: bool,
 }
 
 /// A step that a node shall let its owner start.
@@ -137,11 +144,8 @@ pub fn desired(state: &State, node: NodeId) -> Desired {
         let job = state.job(*id)?;
         let attempt = state.attempt_on(*id, node)?;
         let is_first = job.run.as_ref()?.script_node() == Some(node);
-        let of_partition = state.partition(&job.run.as_ref()?.partition).and_then(|partition| partition.checkpoint);
-        let gpus = gpus(state, job, node);
-        // The driver may lose a program in an attempt to save it: only its user takes that risk without need.
-        let has_found = !gpus.is_empty() && state.node(node).is_some_and(|node| !node.inventory.gpus.is_empty());
-        let of_partition = of_partition.map(|wanted| if has_found { Wanted { every_s: 0, ..wanted } } else { wanted });
+        let preemption = job.ended_by_preemption();
+        let saved = preemption.filter(|one| one.mode == PreemptMode::Checkpoint && job.end_order.is_none());
         Some(DesiredJob {
             job: job.id,
             attempt,
@@ -150,14 +154,11 @@ pub fn desired(state: &State, node: NodeId) -> Desired {
             signals: job.signals.clone(),
             suspended: job.state == JobState::Suspended,
             steps: steps(state, job.id, node),
-            checkpoint: match job.spec.checkpoint.or(of_partition).unwrap_or_default() {
-                wanted if job.spec.client.is_some() || state.is_vault_full(job.owner.uid) => {
-                    Wanted { every_s: 0, ..wanted }
-                }
-                wanted => wanted,
-            },
+            checkpoint: state.checkpoints_on(job, state.node(node)?),
             saves: job.saves,
-            gpus,
+            gpus: gpus(state, job, node),
+            leaves_s: saved.map(|one| one.grace_s),
+            is_preempted: preemption.is_some() && job.end_order.is_some(),
             returns: job.returns,
         })
     });

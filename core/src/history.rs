@@ -383,6 +383,9 @@ pub(crate) fn forget(state: &State, forget: &Forget, mirror: &mut dyn MirrorSink
 fn view(state: &State, job: &Job) -> JobView {
     let run = job.run.as_ref();
     let allocs = run.map(|run| run.allocs.as_slice()).unwrap_or_default();
+    // Of a job that never started, no plan has left a priority in the log.
+    let is_unknown = run.is_none() && state.entry_version() >= crate::version::SHARES;
+    let priority = if is_unknown { job.fixed_priority().unwrap_or(1) } else { job.priority };
     let names = allocs.iter().filter_map(|alloc| state.node(alloc.node));
     JobView {
         nodes: names.map(|node| node.name.clone()).collect(),
@@ -396,6 +399,6 @@ fn view(state: &State, job: &Job) -> JobView {
         last_evaluated: None,
         memory_per_node: state.memory_per_node(job),
         default_memory: state.default_memory(job),
-        job: shown(&crate::Shared::new(job.clone())),
+        job: shown(&crate::Shared::new(Job { priority, ..job.clone() })),
     }
 }

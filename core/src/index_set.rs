@@ -175,6 +175,14 @@ impl IndexSet {
         self.0.first().map(|range| range.first)
     }
 
+    /// The lowest number above this one.
+    pub fn first_after(&self, number: u32) -> Option<u32> {
+        let ranges = self.ranges();
+        let range = ranges.get(ranges.partition_point(|range| range.last <= number))?;
+        let passed = number.checked_sub(range.first).map_or(0, |past| past / range.step + 1);
+        Some(range.first + passed * range.step)
+    }
+
     /// The highest number.
     pub fn last(&self) -> Option<u32> {
         self.0.last().map(|range| range.last)

@@ -12,6 +12,7 @@ use crate::{
     footprint::Footprint,
     mail::Post,
     moves::Move,
+    preempt::Preemption,
     run::{Part, Run},
     spec::JobSpec,
 };
@@ -421,7 +422,7 @@ pub struct Job {
     /// Who holds it.
     #[cbor(n(10), default)]
     pub hold: Hold,
-    /// Priority; higher starts earlier. 0 while held.
+    /// 0 while held. Else the state has the priority that was set, or a base less `nice`; views have the computed one.
     #[n(11)]
     pub priority: u32,
     /// The current or last run's number.
@@ -511,6 +512,12 @@ pub struct Job {
     /// Of a sealed job: what it wrote is still in the depot.
     #[n(53)]
     pub undelivered: Option<Undelivered>,
+    /// Its run gives way to another job, or did so.
+    #[n(54)]
+    pub preempted: Option<Preemption>,
+    /// Its user has set the priority, which therefore only lowers the computed one.
+    #[cbor(n(55), default, skip_if = "std::ops::Not::not")]
+    pub priority_is_most: bool,
 }
 
 /// When and for how long a run was stopped.

@@ -108,6 +108,9 @@ pub struct Policy {
     /// What only root may say.
     #[n(11)]
     pub opening: Opening,
+    /// The account of the lab that owns the machine.
+    #[n(12)]
+    pub lab: Option<String>,
 }
 
 /// What sealed jobs reach of the lab.
@@ -133,6 +136,7 @@ impl Policy {
             terms: (terms != Terms::default()).then(|| Box::new(terms)),
             memory: self.memory.map_or(machine.memory, |most| most.min(machine.memory)),
             tmp_disk: self.disk.map_or(machine.tmp_disk, |most| most.min(machine.tmp_disk)),
+            lab: self.lab.clone(),
             ..machine.clone()
         };
         if let Some(cpus) = self.cpus.filter(|most| (1..machine.cpus).contains(most)) {

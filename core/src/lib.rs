@@ -12,6 +12,8 @@
 //! | [`depot`] | images and workspaces of jobs |
 //! | [`client`] | allocations without a script |
 //! | [`accounting`] | accounts, users, associations, qualities of service |
+//! | [`priority`], [`share`], [`preempt`] | the site's weights, what users have used, and who gives way to whom |
+//! | [`interval`] | how often a job is saved |
 //! | [`command`], [`outcome`] | what may change it, and the answers |
 //! | [`state`], [`apply`] | the whole, and how an entry changes it |
 //! | [`authz`] | who may do what |
@@ -44,6 +46,7 @@ pub mod gpu;
 pub mod history;
 pub mod id;
 pub mod index_set;
+pub mod interval;
 pub mod job;
 pub mod job_ref;
 pub mod layout;
@@ -58,10 +61,13 @@ pub mod need;
 pub mod node;
 pub mod outcome;
 pub mod partition;
+pub mod preempt;
+pub mod priority;
 pub mod quota;
 pub mod reservation;
 pub mod run;
 pub mod settings;
+pub mod share;
 pub mod shared;
 pub mod spec;
 pub mod state;

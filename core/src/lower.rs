@@ -5,8 +5,11 @@
 
 use crate::{
     Command, Refusal,
-    command::{Act, EndedHow, JobEvent, JobReport},
+    accounting::{Change, PreemptMode},
+    checkpoint::Wanted,
+    command::{Act, Ended, EndedHow, JobEvent, JobReport, PartitionChange},
     machine::Role,
+    partition::Partition,
     settings::Settings,
     version,
 };
@@ -17,10 +20,37 @@ impl Command {
     /// # Errors
     /// It asks for what that version does not have.
     pub fn lower_to(&mut self, version: u16) -> Result<(), Refusal> {
+        if version < version::SHARES {
+            self.without_shares()?;
+        }
         if version < version::SEALED {
             self.without_sealing()?;
         }
         if version < version::CONTROLLERS { self.as_unsaid(version) } else { Ok(()) }
+    }
+
+    fn without_shares(&mut self) -> Result<(), Refusal> {
+        let mut is_later = false;
+        match self {
+            Self::Place(placement) => placement.priority = None,
+            Self::PlaceTogether(placements) => placements.iter_mut().for_each(|one| one.priority = None),
+            Self::RegisterNode { inventory, .. } => inventory.lab = None,
+            Self::Report { reports, .. } => reports.iter_mut().for_each(JobReport::without_cost),
+            Self::Submit(submit) => {
+                is_later = submit.components.iter().chain([&submit.spec]).any(|spec| is_timed(spec.checkpoint));
+            }
+            Self::Configure { settings, partitions } => {
+                is_later =
+                    settings.priority.is_some() || settings.preempt.is_some() || partitions.iter().any(has_shares);
+            }
+            Self::Act { act: Act::UpdatePartition { change, .. }, .. } => is_later = changes_shares(change),
+            Self::Act { act: Act::Account(changes), .. } => is_later = changes.iter().any(saves_preempted),
+            Self::Act { act: Act::CreatePartition { .. } | Act::DeletePartition { .. }, .. } | Self::Preempt(_) => {
+                is_later = true;
+            }
+            _ => {}
+        }
+        if is_later { Err(Refusal::Upgrading) } else { Ok(()) }
     }
 
     fn without_sealing(&mut self) -> Result<(), Refusal> {
@@ -68,7 +98,7 @@ impl Command {
             Self::Act { act, .. } => {
                 matches!(act, Act::RequeueWith { .. } | Act::Invite { role: Role::Controller, .. })
             }
-            Self::UseControllerNumber { .. } | Self::SkipJobNumbers { .. } => true,
+            Self::UseControllerNumber { .. } | Self::SkipJobNumbers { .. } | Self::Preempt(_) => true,
             Self::Place(_)
             | Self::PlaceTogether(_)
             | Self::NodeLost { .. }
@@ -82,6 +112,31 @@ impl Command {
     }
 }
 
+fn is_timed(wanted: Option<Wanted>) -> bool {
+    wanted.is_some_and(|wanted| wanted.timed.is_some())
+}
+
+fn has_shares(one: &Partition) -> bool {
+    let preempts = one.preempt_mode.is_some() || one.grace_s.is_some();
+    preempts
+        || one.billing.is_some()
+        || one.qos.is_some()
+        || one.no_root
+        || one.needs_reservation
+        || is_timed(one.checkpoint)
+}
+
+fn changes_shares(change: &PartitionChange) -> bool {
+    let preempts = change.preempt_mode.is_some() || change.grace_s.is_some();
+    let admits = change.qos.is_some() || change.no_root.is_some() || change.needs_reservation.is_some();
+    let has_defaults = change.for_gpus.is_some() || change.checkpoint.is_some() || change.seals.is_some();
+    preempts || admits || has_defaults || change.billing.is_some()
+}
+
+fn saves_preempted(change: &Change) -> bool {
+    matches!(change, Change::ChangeQos { change, .. } if change.preempt_mode == Some(PreemptMode::Checkpoint))
+}
+
 fn has_later(settings: &Settings) -> bool {
     let has_codes = !settings.requeue_exit.is_empty() || !settings.requeue_exit_hold.is_empty();
     let has_defaults = settings.def_mem_per_node.is_some() || !settings.for_gpus.is_none();
@@ -89,6 +144,13 @@ fn has_later(settings: &Settings) -> bool {
 }
 
 impl JobReport {
+    fn without_cost(&mut self) {
+        match &mut self.event {
+            JobEvent::Saved(saved) | JobEvent::Ended(Ended { checkpoint: Some(saved), .. }) => saved.took_ms = None,
+            _ => {}
+        }
+    }
+
     /// Makes it a report that a controller of that version reads.
     pub fn lower_to(&mut self, version: u16) {
         if version >= version::CONTROLLERS {

@@ -54,11 +54,13 @@ pub enum Table {
     ArrayTally = 28,
     /// The machines of the cluster; one record.
     Machines = 29,
+    /// Usage of ended runs, by the encoded [`crate::share::Payer`].
+    Spent = 30,
 }
 
 impl Table {
     /// All tables that [`crate::State`] is loaded from. Blobs' bytes and the history stay on disk.
-    pub const LOADED: [Self; 16] = [
+    pub const LOADED: [Self; 17] = [
         Self::Meta,
         Self::Settings,
         Self::Job,
@@ -75,6 +77,7 @@ impl Table {
         Self::StepCount,
         Self::ArrayTally,
         Self::Machines,
+        Self::Spent,
     ];
 }
 

@@ -111,6 +111,9 @@ pub struct Inventory {
     /// Whom its owner takes; none: all.
     #[n(25)]
     pub terms: Option<Box<crate::lending::Terms>>,
+    /// The account of the lab that owns it, in lower case.
+    #[n(26)]
+    pub lab: Option<String>,
 }
 
 /// How messages to a node's users begin. Slurm's daemon signs with the node's name where that is not the machine's own.
@@ -224,6 +227,12 @@ pub struct Node {
     /// Its machine was dismissed, and did not come back.
     #[cbor(n(95), default, skip_if = "is_false")]
     pub dismissed: bool,
+    /// When it last left without notice, the earliest first.
+    #[cbor(n(96), default, skip_if = "Vec::is_empty")]
+    pub departures: Vec<TimeMs>,
+    /// Since when these are all.
+    #[n(97)]
+    pub watched_since: Option<TimeMs>,
 }
 
 /// What a node's daemon stated and an operator changed.

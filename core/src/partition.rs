@@ -4,8 +4,10 @@ use minicbor::{Decode, Encode};
 
 use crate::{
     MemoryMib, TimeLimit,
+    accounting::PreemptMode,
     checkpoint::Wanted,
     need::Memory,
+    priority::Billing,
     settings::{GpuDefaults, Settings},
     spec::MemoryRequest,
 };
@@ -111,6 +113,27 @@ pub struct Partition {
     /// Its batch jobs are sealed unless they ask for their home.
     #[cbor(n(99), default, skip_if = "is_false")]
     pub seals: bool,
+    /// How its jobs give way to those of a higher tier; as the cluster says if not given.
+    #[n(100)]
+    pub preempt_mode: Option<PreemptMode>,
+    /// The time that they have for that, in seconds.
+    #[n(101)]
+    pub grace_s: Option<u32>,
+    /// This goes before the cluster's.
+    #[n(102)]
+    pub billing: Option<Billing>,
+    /// A quality of service whose limits hold for its jobs, besides those of their own.
+    #[n(103)]
+    pub qos: Option<String>,
+    /// The superuser may not submit.
+    #[cbor(n(104), default, skip_if = "is_false")]
+    pub no_root: bool,
+    /// Its jobs have to name a reservation.
+    #[cbor(n(105), default, skip_if = "is_false")]
+    pub needs_reservation: bool,
+    /// A command has made it, so it stays although the configuration does not name it.
+    #[cbor(n(106), default, skip_if = "is_false")]
+    pub by_command: bool,
 }
 
 /// An amount of memory, of each node or for each CPU.
@@ -163,7 +186,19 @@ impl Partition {
             for_gpus: GpuDefaults::default(),
             no_nodes: false,
             seals: false,
+            preempt_mode: None,
+            grace_s: None,
+            billing: None,
+            qos: None,
+            no_root: false,
+            needs_reservation: false,
+            by_command: false,
         }
+    }
+
+    /// Jobs of a higher one are planned first.
+    pub fn tier(&self) -> u32 {
+        self.priority_tier.unwrap_or(1)
     }
 
     /// The names of its nodes; `None` if it has every node.

@@ -41,6 +41,9 @@ pub struct Run {
     /// How long the job had run before, if this run goes on from a checkpoint; in seconds.
     #[n(8)]
     pub resumed_s: Option<u64>,
+    /// What it is billed for.
+    #[n(9)]
+    pub bill: Option<Box<crate::share::Bill>>,
 }
 
 /// How far one node is with its part of a run.

@@ -87,6 +87,12 @@ pub struct Settings {
     /// Output files are appended to, unless a job asks otherwise.
     #[cbor(n(51), default, skip_if = "std::ops::Not::not")]
     pub append_output: bool,
+    /// If not given, the default ones hold.
+    #[n(52)]
+    pub priority: Option<Box<crate::priority::Weights>>,
+    /// If not given, only a lab's jobs preempt, on its machines.
+    #[n(53)]
+    pub preempt: Option<crate::preempt::Rules>,
 }
 
 /// What a job gets for each of its GPUs unless it asks for something else.
@@ -170,6 +176,8 @@ impl Default for Settings {
             requeue_exit_hold: IndexSet::new(),
             no_requeue: false,
             append_output: false,
+            priority: None,
+            preempt: None,
         }
     }
 }

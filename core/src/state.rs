@@ -10,7 +10,6 @@ use crate::{
     accounting::{Account, Association, Book, Holder, Qos, Used, User},
     footprint::BlobUse,
     job::{ArrayRole, GresAlloc, Job, JobState, NodeAlloc},
-    layout::GPU,
     machine::Machines,
     mail::Tally,
     mirror::{Meta, RequestRecord, Table, decode},
@@ -20,12 +19,13 @@ use crate::{
     reservation::Reservation,
     run::Run,
     settings::Settings,
+    share::{Open, Payer, Spent},
     spec::MemoryRequest,
     stats::JobCounts,
     step::{self, Step, StepCount},
 };
 
-/// The place of a waiting job in the queue: highest priority first, then lowest number.
+/// The place of a waiting job in the index: highest stored priority first, then lowest number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueueKey {
     /// `u32::MAX` minus the priority.
@@ -73,6 +73,8 @@ pub struct State {
     pub(crate) step_counts: OrdMap<JobId, StepCount>,
     /// How arrays do of which mail is sent.
     pub(crate) array_tallies: OrdMap<JobId, Tally>,
+    /// Usage of runs that have ended.
+    pub(crate) spent: OrdMap<Payer, Spent>,
     /// What follows from the records above.
     pub(crate) derived: Derived,
 }
@@ -128,6 +130,12 @@ pub(crate) struct Derived {
     pub(crate) ported: OrdSet<(String, u32, JobId)>,
     /// Jobs that have ended with files in the depot.
     pub(crate) undelivered: OrdSet<JobId>,
+    /// Usage of jobs that have not ended.
+    pub(crate) open: OrdMap<Payer, Open>,
+    /// How many machines each lab has.
+    pub(crate) labs: OrdMap<String, u32>,
+    /// Runs by the time at which their preemption is due.
+    pub(crate) preempted: OrdSet<(TimeMs, JobId)>,
     /// Request ids by the time they are forgotten.
     pub(crate) request_ends: OrdSet<(TimeMs, RequestId)>,
 }
@@ -193,7 +201,7 @@ impl State {
         self.jobs.len()
     }
 
-    /// Waiting jobs, held ones too, in the order of the queue.
+    /// Waiting jobs, held ones too, by [`QueueKey`]. The planner has its own order.
     pub fn queue(&self) -> impl Iterator<Item = &Shared<Job>> {
         self.derived.queue.values()
     }
@@ -336,7 +344,9 @@ impl State {
         let deadline = self.derived.deadlines.get_min().map(|(due, _)| TimeMs(due.0.saturating_add(1)));
         let letter = self.derived.letters_due.get_min().map(|(due, _)| *due);
         let gpus = self.derived.gpu_waits.get_min().map(|(due, _)| *due);
-        [purge, forget, delay, reserved, deadline, letter, gpus].into_iter().flatten().min()
+        // Every entry sees to those whose time has come.
+        let preempted = self.derived.preempted.range((self.meta.now, JobId(u32::MAX))..).next().map(|(due, _)| *due);
+        [purge, forget, delay, reserved, deadline, letter, gpus, preempted].into_iter().flatten().min()
     }
 
     /// Jobs with letters to send, by number.
@@ -367,7 +377,7 @@ impl State {
         if alloc.memory.0 > 0 {
             return alloc.memory;
         }
-        let gpus = alloc.gres.iter().filter(|gres| gres.name == GPU).map(|gres| gres.indexes.len() as u32).sum();
+        let gpus = alloc.gpus();
         let asked = Memory::new(job.spec.memory, self.default_memory(job));
         asked.on(&node.inventory, alloc.cpus.len() as u32, gpus).min(node.inventory.memory)
     }
@@ -426,6 +436,7 @@ impl State {
                 let reservation: Shared<Reservation> = decode(value).map_err(fail)?;
                 self.reservations.insert(reservation.name.clone(), reservation);
             }
+            Table::Spent => drop(self.spent.insert(decode(key).map_err(fail)?, decode(value).map_err(fail)?)),
             Table::Machines => self.machines = decode(value).map_err(fail)?,
             Table::Step => {
                 let place = step::from_key(key);
@@ -489,6 +500,7 @@ impl State {
         for mut node in nodes.into_iter().map(|(_, node)| node) {
             node.make_mut().taken = Default::default();
             self.derived.node_names.insert(node.name.clone(), node.id);
+            self.count_lab(node.inventory.lab.clone(), 1);
             self.nodes.insert(node.id, node);
         }
         for (id, job) in jobs {
@@ -511,6 +523,7 @@ impl State {
         self.charge(job);
         self.add_bytes(job.owner.uid, u64::from(job.footprint.record));
         self.add_saved(job);
+        self.count_open(job, 1);
         if job.state == JobState::Pending {
             self.derived.queue.insert(queue_key(job), job.clone());
         }
@@ -522,6 +535,7 @@ impl State {
         self.discharge(job);
         self.remove_bytes(job.owner.uid, u64::from(job.footprint.record));
         self.remove_saved(job);
+        self.count_open(job, -1);
         if job.state == JobState::Pending {
             self.derived.queue.remove(&queue_key(job));
         }
@@ -534,7 +548,9 @@ impl State {
         for alloc in job.run.iter().flat_map(Run::held) {
             let Some(node) = self.nodes.get_mut(&alloc.node) else { continue };
             let taken = &mut node.make_mut().taken;
-            taken.cpus.insert_all(&alloc.cpus);
+            if !job.lends_cpus() {
+                taken.cpus.insert_all(&alloc.cpus);
+            }
             taken.memory.0 += alloc.memory.0;
             for gres in &alloc.gres {
                 take_gres(&mut taken.gres, gres);
@@ -548,14 +564,16 @@ impl State {
     /// Takes back what [`State::take_nodes`] gave.
     pub(crate) fn free_nodes(&mut self, job: &Job) {
         self.free_licenses(job);
-        job.run.iter().flat_map(Run::held).for_each(|alloc| self.free_node(job.id, alloc));
+        job.run.iter().flat_map(Run::held).for_each(|alloc| self.free_node(job, alloc));
     }
 
     /// Takes back what a job has on one node.
-    pub(crate) fn free_node(&mut self, job: JobId, alloc: &NodeAlloc) {
+    pub(crate) fn free_node(&mut self, job: &Job, alloc: &NodeAlloc) {
         let Some(node) = self.nodes.get_mut(&alloc.node) else { return };
         let taken = &mut node.make_mut().taken;
-        taken.cpus.remove_all(&alloc.cpus);
+        if !job.lends_cpus() {
+            taken.cpus.remove_all(&alloc.cpus);
+        }
         taken.memory.0 = taken.memory.0.saturating_sub(alloc.memory.0);
         for gres in &alloc.gres {
             if let Some(have) = taken.gres.iter_mut().find(|have| have.name == gres.name) {
@@ -563,7 +581,7 @@ impl State {
             }
         }
         taken.gres.retain(|have| !have.indexes.is_empty());
-        taken.jobs.retain(|id| *id != job);
+        taken.jobs.retain(|id| *id != job.id);
     }
 }
 
@@ -601,6 +619,7 @@ impl Derived {
         way.keys(&mut self.unsent, (!job.post.letters.is_empty()).then_some(id));
         way.keys(&mut self.letters_due, timed(job.letter_due().map(|(due, _)| due)));
         way.keys(&mut self.deadlines, timed(job.deadline_due()));
+        way.keys(&mut self.preempted, timed(job.open_preemption().map(|one| one.due())));
         way.keys(&mut self.gpu_waits, timed(job.gpu_wait_due()));
         way.keys(&mut self.held_by_clients, job.needs_client().then_some(id));
         way.keys(&mut self.over, timed(job.ended.filter(|_| job.is_settled())));

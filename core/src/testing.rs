@@ -43,6 +43,8 @@ pub fn job() -> Job {
         full_limit: None,
         moved: None,
         undelivered: None,
+        preempted: None,
+        priority_is_most: false,
         dependency: None,
         het: None,
         suspension: None,

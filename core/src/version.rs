@@ -48,6 +48,9 @@ pub const CONTROLLERS: u16 = 17;
 
 /// A machine may be apart. Jobs have pinned images and workspaces in the depot, and nodes say on which terms they are lent.
 pub const SEALED: u16 = 18;
+/// Runs are billed, and jobs preempt each other. A priority that a user sets is an upper bound. Machines belong to labs, and their
+/// departures are counted. Partitions are created and deleted, and may have a quality of service.
+pub const SHARES: u16 = 19;
 
 /// What a controller or a node reads that does not say so. Those of [`CONTROLLERS`] and later do.
 pub const UNSAID: u16 = HET_CONTAINERS;

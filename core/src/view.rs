@@ -199,6 +199,18 @@ pub struct WhyView {
     /// Jobs before it in the queue.
     #[n(2)]
     pub ahead: u32,
+    /// The first of them: number, user and priority.
+    #[cbor(n(3), default)]
+    pub ahead_first: Vec<(crate::JobId, String, u32)>,
+    /// Its expected start is promised.
+    #[cbor(n(4), default)]
+    pub is_promised: bool,
+    /// Options of `sbatch` with which it would start now: each would do by itself.
+    #[cbor(n(5), default)]
+    pub hints: Vec<String>,
+    /// It is saved so often, in seconds; 0: not while it runs.
+    #[cbor(n(6), default)]
+    pub checkpoint_every_s: u64,
 }
 
 /// One thing that keeps a job from starting.
@@ -261,9 +273,125 @@ pub enum Cause {
     },
 }
 
-/// A job as everybody may see it: without what opens its checkpoints and the steps in them.
+/// The priority of a waiting job in one of its partitions.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
+#[cbor(map)]
+pub struct PriorityView {
+    /// The job's number.
+    #[n(0)]
+    pub job: crate::JobId,
+    /// The partition.
+    #[n(1)]
+    pub partition: String,
+    /// Its user's number.
+    #[n(2)]
+    pub uid: u32,
+    /// Its user's name.
+    #[n(3)]
+    pub user: String,
+    /// Its account.
+    #[n(4)]
+    pub account: Option<String>,
+    /// Its quality of service.
+    #[n(5)]
+    pub qos: Option<String>,
+    /// The sum of the weighted factors less `nice`, and at least 1; or what was set.
+    #[n(6)]
+    pub priority: u32,
+    /// Its nice value.
+    #[n(7)]
+    pub nice: i32,
+    /// The factors; none if its priority was set.
+    #[n(8)]
+    pub factors: Option<Factors>,
+}
+
+/// The factors of a priority before they are weighted by [`crate::priority::Weights`], each from 0 to [`crate::priority::ONE`].
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
+#[cbor(map)]
+pub struct Factors {
+    /// Age.
+    #[n(0)]
+    pub age: u64,
+    /// Association.
+    #[n(1)]
+    pub association: u64,
+    /// Fair share.
+    #[n(2)]
+    pub fairshare: u64,
+    /// Size.
+    #[n(3)]
+    pub job_size: u64,
+    /// Partition.
+    #[n(4)]
+    pub partition: u64,
+    /// Quality of service.
+    #[n(5)]
+    pub qos: u64,
+    /// What its lab has lent.
+    #[n(6)]
+    pub lent: u64,
+    /// One for each of [`crate::priority::Weights::tres`].
+    #[n(7)]
+    pub tres: Vec<u64>,
+}
+
+/// An account or a user in the fair tree. Fractions are in millionths.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
+#[cbor(map)]
+pub struct ShareView {
+    /// How many accounts are above it; 0 for `root`. A user is one deeper than the account.
+    #[n(0)]
+    pub depth: u32,
+    /// The account. Users without an association are in `root`.
+    #[n(1)]
+    pub account: String,
+    /// The user's name; none for the account itself.
+    #[n(2)]
+    pub user: Option<String>,
+    /// The number of a user without an association.
+    #[n(3)]
+    pub uid: Option<u32>,
+    /// The association.
+    #[n(4)]
+    pub association: Option<crate::AssocId>,
+    /// The association's partition.
+    #[n(5)]
+    pub partition: Option<String>,
+    /// Its shares; none for `parent`.
+    #[n(6)]
+    pub shares: Option<u32>,
+    /// Its part of the shares of its siblings and itself.
+    #[n(7)]
+    pub normal_shares: u64,
+    /// Its usage with that of all below it, in billed units times seconds.
+    #[n(8)]
+    pub usage_s: u64,
+    /// Its part of all usage.
+    #[n(9)]
+    pub normal_usage: u64,
+    /// Its part of the usage of its siblings and itself.
+    #[n(10)]
+    pub effective_usage: u64,
+    /// `normal_shares` by `effective_usage`; none where that is infinite.
+    #[n(11)]
+    pub level: Option<u64>,
+    /// Of a user: the fair-share factor.
+    #[n(12)]
+    pub fairshare: Option<u64>,
+    /// Of a lab's account: the GPU time that it has lent, with the same decay, in seconds.
+    #[n(13)]
+    pub lent_s: u64,
+}
+
+/// A job as everybody may see it: without what opens its checkpoints and the steps in them, and with the priority of its start.
 pub fn shown(job: &Shared<Job>) -> Shared<Job> {
     let mut shown = job.clone();
+    if let Some(priority) =
+        job.run.as_ref().and_then(|run| run.bill.as_ref()?.priority).filter(|_| job.fixed_priority().is_none())
+    {
+        shown.make_mut().priority = priority;
+    }
     if job.checkpoint.is_some() {
         let mut next = shown.make_mut().checkpoint.as_mut();
         while let Some(saved) = next {

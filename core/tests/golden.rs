@@ -9,6 +9,8 @@
 mod build;
 #[path = "golden/changes.rs"]
 mod changes;
+#[path = "golden/shares.rs"]
+mod shares;
 
 use std::{collections::BTreeMap, fmt::Write as _, fs, path::PathBuf};
 
@@ -46,7 +48,7 @@ use gpun_core::{
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 21] = [
+const FILES: [&str; 22] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -68,6 +70,7 @@ const FILES: [&str; 21] = [
     "entries_v19",
     "entries_v20",
     "entries_v21",
+    "entries_v22",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -120,6 +123,7 @@ fn entries() -> Vec<Entry> {
         processor: list(&["avx", "avx2"]),
         gpu_problem: text("one is left out"),
         gpus: vec![found.clone(), Gpu { fault: text("XID 79"), unsaved: None, vendor: Vendor::Nvidia, ..found }],
+        lab: None,
     };
     let full = JobSpec {
         name: "full".into(),
@@ -281,6 +285,7 @@ fn entries() -> Vec<Entry> {
             partition: "batch".into(),
             allocs: vec![alloc],
             time_limit: None,
+            priority: None,
         })
     };
     let report = |job, attempt, event| Command::Report {
@@ -311,6 +316,7 @@ fn entries() -> Vec<Entry> {
         before: None,
         processor: list(&["avx"]),
         gpus: Some(Saved { model, count: 1 }),
+        took_ms: None,
     };
     let saved = match ended(EndedHow::Released, 0, 9) {
         JobEvent::Ended(ended) => JobEvent::Ended(Ended { checkpoint: Some(checkpoint), ..ended }),
@@ -343,6 +349,13 @@ fn entries() -> Vec<Entry> {
         max_mem: None,
         exclusive: false,
         checkpoint: None,
+        preempt_mode: None,
+        grace_s: None,
+        billing: None,
+        qos: None,
+        no_root: false,
+        needs_reservation: false,
+        by_command: false,
     };
     let other = Partition {
         is_default: false,
@@ -455,6 +468,7 @@ fn entries() -> Vec<Entry> {
         partition: "batch".into(),
         allocs: vec![alloc],
         time_limit: None,
+        priority: None,
     };
     let configure = Command::Configure { settings: Box::new(settings), partitions: vec![batch, other] };
     let register = |name: &str| Command::RegisterNode { name: name.into(), inventory: Box::new(inventory.clone()) };
@@ -574,6 +588,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, vec![act(Act::Dismiss { name: "lab-1".into() })]),
         entry(5002, vec![Command::UseControllerNumber { number: 4 }, Command::SkipJobNumbers { count: 1000 }]),
         entry(5002, sealing(inventory.clone(), &act, &submit)),
+        entry(5002, shares::commands(inventory.clone(), &act, &submit)),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }
@@ -703,7 +718,7 @@ fn this_build_writes_the_newest_golden_file() {
 
 #[test]
 fn every_command_is_in_it() {
-    let mut seen = [false; 16];
+    let mut seen = [false; 17];
     for command in entries().iter().flat_map(|entry| &entry.commands) {
         // A new command does not compile here: add it to `entries` too.
         let at = match command {
@@ -723,10 +738,11 @@ fn every_command_is_in_it() {
             Command::Join { .. } => 13,
             Command::UseControllerNumber { .. } => 14,
             Command::SkipJobNumbers { .. } => 15,
+            Command::Preempt(_) => 16,
         };
         seen[at] = true;
     }
-    assert_eq!(seen, [true; 16]);
+    assert_eq!(seen, [true; 17]);
 }
 
 /// The variants that a command uses, and the fields that it sets.
@@ -750,8 +766,8 @@ fn a_command_for_an_earlier_member_holds_nothing_later() {
         assert_eq!((lowered.lower_to(UNSAID), &lowered), (Ok(()), command));
     }
     let mut known: std::collections::BTreeSet<String> = earlier.iter().flat_map(used_by).collect();
-    // That version has it, and its files do not.
-    known.insert("RestoreFailed".to_owned());
+    // That version has them, and its files do not.
+    known.extend(["RestoreFailed", "Saved"].map(str::to_owned));
     for mut command in entries().into_iter().flat_map(|entry| entry.commands) {
         if command.lower_to(UNSAID).is_ok() {
             let later: Vec<_> = used_by(&command).into_iter().filter(|word| !known.contains(word)).collect();

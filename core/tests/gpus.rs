@@ -54,6 +54,7 @@ fn saved(spec: JobSpec, ran_s: u64) -> (World, JobId) {
         before: None,
         processor: Vec::new(),
         gpus: Some(Saved { model: model("595"), count: 1 }),
+        took_ms: None,
     };
     let ended = Ended { checkpoint: Some(checkpoint), ..ended(world.now, EndedHow::Released, (0, 9)) };
     world.report("n1", job, 1, JobEvent::Ended(ended));
@@ -111,7 +112,7 @@ fn a_gpu_is_given_whole_or_in_shards_and_not_at_all_with_a_fault() {
 
 #[test]
 fn only_its_user_has_a_job_on_a_gpu_saved_periodically() {
-    let every = Some(Wanted { every_s: 60, by_itself: false });
+    let every = Some(Wanted { every_s: 60, by_itself: false, timed: None });
     for (spec, right) in [(tasks(1), 60), (asking("gpu"), 0), (JobSpec { checkpoint: every, ..asking("gpu") }, 60)] {
         let mut world = World::new();
         world.configure(settings(), vec![Partition { checkpoint: every, ..Partition::all_nodes("batch") }]);

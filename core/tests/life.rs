@@ -38,6 +38,7 @@ fn checkpoint() -> Checkpoint {
         before: None,
         processor: Vec::new(),
         gpus: None,
+        took_ms: None,
     }
 }
 
@@ -594,7 +595,7 @@ fn what_a_users_checkpoints_take_is_limited() {
     let mut world = World::new();
     let limited = Settings { user_saved_max: Some(100), ..world.state.settings().clone() };
     world.done(Command::Configure { settings: Box::new(limited), partitions: vec![Partition::all_nodes("batch")] });
-    let every = Wanted { every_s: 60, by_itself: false };
+    let every = Wanted { every_s: 60, by_itself: false, timed: None };
     let periodic = || JobSpec { checkpoint: Some(every), ..tasks(1) };
     let (first, second) = (running(&mut world, periodic()), running(&mut world, periodic()));
     let node = world.state.node_named("n1").expect("node").id;

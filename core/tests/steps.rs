@@ -227,6 +227,7 @@ fn steps_go_on_with_their_job() {
         before: None,
         processor: Vec::new(),
         gpus: None,
+        took_ms: None,
     };
     world.report("n1", job, 1, JobEvent::Saved(saved(&[0, 1])));
     assert_eq!(world.job(job).checkpoint, None, "the srun of step 1 has gone on");

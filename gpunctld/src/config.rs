@@ -1,5 +1,7 @@
 //! `gpunion.toml`: read once at the start; what the cluster's state needs of it is proposed to the log.
 
+mod order;
+
 use std::{net::SocketAddr, num::NonZeroU32, path::Path, time::Duration};
 
 use anyhow::{Context, bail};
@@ -30,6 +32,8 @@ struct File {
     cluster: Cluster,
     controller: Controller,
     accounting: Accounting,
+    priority: Option<order::PriorityFile>,
+    preempt: Option<order::PreemptFile>,
     mail: MailFile,
     depot: depot::settings::Settings,
     #[serde(rename = "partition")]
@@ -142,6 +146,14 @@ struct PartitionFile {
     hidden: bool,
     #[serde(default)]
     workspace: WorkspaceFile,
+    preempt_mode: Option<Spanned<String>>,
+    grace_s: Option<u32>,
+    billing: Option<Spanned<String>>,
+    qos: Option<String>,
+    #[serde(default)]
+    disable_root_jobs: bool,
+    #[serde(default)]
+    needs_reservation: bool,
 }
 
 #[derive(Debug, Default, PartialEq, Eq, Deserialize)]
@@ -266,6 +278,8 @@ impl Config {
         let lines = Lines(text);
         let mut settings = Settings { enforce: file.accounting.enforce(), ..settings(&file.cluster, lines)? };
         settings.history_days = Some(file.accounting.keep_days.unwrap_or(HISTORY_DAYS)).filter(|days| *days > 0);
+        settings.priority = file.priority.map(|priority| priority.weights(lines).map(Box::new)).transpose()?;
+        settings.preempt = file.preempt.map(|preempt| preempt.rules(lines)).transpose()?;
         file.depot.check().map_err(anyhow::Error::msg)?;
         let mailer = Mailer::new(&file.mail)?;
         settings.mail = mailer.is_some();
@@ -438,6 +452,12 @@ impl Lines<'_> {
             deny_qos: file.deny_qos.clone(),
             exclusive: file.exclusive,
             hidden: file.hidden,
+            preempt_mode: self.read(&file.preempt_mode, &of("preempt_mode"), order::mode)?,
+            grace_s: file.grace_s,
+            billing: self.read(&file.billing, &of("billing"), order::billing)?,
+            qos: file.qos.as_deref().map(str::to_lowercase),
+            no_root: file.disable_root_jobs,
+            needs_reservation: file.needs_reservation,
             seals: file.workspace == WorkspaceFile::Sync,
             checkpoint: self.read(&file.checkpoint, &of("checkpoint"), checkpoint)?,
             ..Partition::all_nodes(&file.name)
@@ -512,7 +532,9 @@ mod tests {
     #[test]
     fn the_manual_page_has_every_key() {
         let page = include_str!("../../man/man5/gpunion.toml.5");
-        for table in ["[cluster]", "[controller]", "[accounting]", "[depot]", "[[partition]]"] {
+        for table in
+            ["[cluster]", "[controller]", "[accounting]", "[priority]", "[preempt]", "[depot]", "[[partition]]"]
+        {
             assert!(keys(table).len() > 1, "{table}");
             assert_eq!(keys(table), described(page, table), "{table}: the page is made from cli/src/man/keys.rs");
         }

@@ -12,7 +12,10 @@ use gpun_core::{Command, Outcome, Refusal, settings::Settings};
 use gpun_proto::{
     MESSAGE_MAX_BYTES, folders,
     meter::Metered,
-    pb::{controller_server::ControllerServer, members_server::MembersServer, node_link_server::NodeLinkServer},
+    pb::{
+        controller_server::ControllerServer, members_server::MembersServer, node_link_server::NodeLinkServer,
+        queue_server::QueueServer,
+    },
 };
 use gpun_raft_store::{Member, ProposeError, Role, Store};
 use tokio::{
@@ -162,7 +165,7 @@ impl Leadership {
             events: events.clone(),
         };
         let service = Grpc(Arc::new(service));
-        let members = MembersServer::new(service.clone());
+        let (members, queue) = (MembersServer::new(service.clone()), QueueServer::new(service.clone()));
         let rpc = ControllerServer::new(service)
             .max_decoding_message_size(MESSAGE_MAX_BYTES)
             .max_encoding_message_size(MESSAGE_MAX_BYTES);
@@ -173,7 +176,8 @@ impl Leadership {
         let mut servers = JoinSet::new();
         let shutdown = stopped(stopping.clone());
         let serving = server(CLIENT_CALLS_MAX).add_service(Metered::new(rpc, volatile.clone()));
-        let serving = serving.add_service(Metered::new(members, volatile));
+        let serving = serving.add_service(Metered::new(members, volatile.clone()));
+        let serving = serving.add_service(Metered::new(queue, volatile));
         servers.spawn(serving.serve_with_incoming_shutdown(ReceiverStream::new(callers), shutdown));
         let serving = server(NODE_CALLS_MAX).add_service(link);
         servers.spawn(serving.serve_with_incoming_shutdown(ReceiverStream::new(dialling), stopped(stopping)));

@@ -577,6 +577,7 @@ fn arrived(launch: pb::Launch) -> Arrived<Box<pb::Launch>> {
             out_of_memory: notices.out_of_memory,
             requeued: notices.requeued,
             node_fail: notices.node_fail,
+            preempted: notices.preempted,
         },
         launch: Box::new(launch),
     }

@@ -36,6 +36,9 @@ pub struct Notices {
     /// It lost another of its nodes.
     #[serde(default)]
     pub node_fail: String,
+    /// It is ended for another job.
+    #[serde(default)]
+    pub preempted: String,
 }
 
 impl Notices {
@@ -420,6 +423,7 @@ pub fn checkpoint(saved: &Leaving, started_ms: u64, processor: &[String]) -> Opt
         steps: steps.clone(),
         kept: Vec::new(),
         before: None,
+        took_ms: None,
         processor: processor.to_vec(),
         gpus: gpus.as_deref().map(|(chip, count)| gpun_core::gpu::Saved { model: chip.into(), count: *count }),
     })

@@ -116,6 +116,8 @@ pub struct Node<L> {
     answered_ms: u64,
     /// Since when containers are being made, and whether that was told.
     creating: BTreeMap<Key, (Now, bool)>,
+    /// Since when checkpoints are being taken, by the boot clock.
+    saving: BTreeMap<Key, u64>,
 }
 
 impl<L> Node<L> {
@@ -130,6 +132,7 @@ impl<L> Node<L> {
             synced: false,
             answered_ms: 0,
             creating: BTreeMap::new(),
+            saving: BTreeMap::new(),
         }
     }
 
@@ -180,6 +183,7 @@ impl<L> Node<L> {
                 self.report(key);
             }
             Event::Ended(key, exit) => {
+                self.saving.remove(&key);
                 let knew_start = self.ledger.entry(key).is_some_and(|entry| entry.started.is_some());
                 if self.ledger.ended(key, exit) {
                     let mut reports = self.ledger.reports(key);
@@ -196,7 +200,11 @@ impl<L> Node<L> {
                 self.ledger.paused(key, since_ms);
                 return self.save(key).into_iter().collect();
             }
-            Event::Kept(key, event) => {
+            Event::Kept(key, mut event) => {
+                // One that was taken before this daemon started is told again, and is no measurement.
+                if let (JobEvent::Saved(saved), Some(begun_ms)) = (&mut event, self.saving.remove(&key)) {
+                    saved.took_ms = Some(now.boot_ms.saturating_sub(begun_ms));
+                }
                 self.ledger.keep(key, event.clone());
                 self.push(vec![JobReport { job: key.job, attempt: key.attempt, event }]);
             }
@@ -303,6 +311,9 @@ impl<L> Node<L> {
                 Some(_) => vec![Act::Forget(key, as_of.max(self.ledger.floor()))],
             };
         }
+        if let crate::agent::AgentAction::Save(_) = act {
+            self.saving.entry(key).or_insert(now.boot_ms);
+        }
         let changed = self.ledger.record(act, now.boot_ms);
         if let crate::agent::AgentAction::Launch(_) = act {
             let (launch, record) = (self.ledger.take_launch(key), self.ledger.saved(key));
@@ -328,7 +339,11 @@ impl<L> Node<L> {
         match *act {
             crate::agent::AgentAction::Kill { .. } => vec![ShimCommand::Kill],
             crate::agent::AgentAction::Term { key, cause } => {
-                let text = self.ledger.entry(key).and_then(|entry| entry.notices.of(cause));
+                let is_preempted = self.ledger.view.held.get(&key).is_some_and(|held| held.wish.is_preempted);
+                let text = self.ledger.entry(key).and_then(|entry| match &entry.notices.preempted {
+                    text if is_preempted && !text.is_empty() => Some(text.as_str()),
+                    _ => entry.notices.of(cause),
+                });
                 let notice = text.map(|text| ShimCommand::Notice { text: text.to_owned() });
                 let signals = [SIGCONT, SIGTERM].map(|signal| ShimCommand::Signal { signal, to: Target::All });
                 notice.into_iter().chain(signals).collect()

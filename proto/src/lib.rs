@@ -36,7 +36,7 @@ pub use former::*;
 pub use gpun_core as core;
 pub use gpun_core::mirror::{decode, encode};
 
-/// The names of the methods of the services `Controller` and `Members`.
+/// The names of the methods of the services `Controller`, `Members` and `Queue`.
 pub const CONTROLLER_CALLS: &[&str] = include!(concat!(env!("OUT_DIR"), "/controller_calls.rs"));
 
 /// This machine's name up to the first dot.

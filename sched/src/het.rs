@@ -21,7 +21,7 @@ use crate::{
 struct Saved<'a> {
     table: Table<'a>,
     views: Vec<View>,
-    searches: Vec<[Search; 2]>,
+    searches: Vec<Search>,
     placements: usize,
     licenses: BTreeMap<&'a str, u64>,
     tally: Tally,
@@ -66,6 +66,11 @@ impl<'a> Planner<'a> {
                     components.iter().for_each(|job| self.judge(job, Verdict::of(Reason::Policy(policy))));
                     return Next::Job;
                 }
+                let firsts: Vec<(&Job, usize)> =
+                    components.iter().zip(&open).map(|(job, parts)| (&***job, parts[0])).collect();
+                if self.licenses_free_for(component) && self.keep_room_together(&firsts) {
+                    return self.close(parts);
+                }
                 self.wait_together(&components, component, parts)
             }
         }
@@ -91,7 +96,7 @@ impl<'a> Planner<'a> {
         (job.is_ready() && itself && !parts.is_empty()).then_some(parts)
     }
 
-    /// Keeps room for the component that does not fit, and tells the others that they wait for it.
+    /// Where no time was found for all: keeps room for the component that does not fit, and tells the others that they wait for it.
     fn wait_together(&mut self, components: &[&'a Shared<Job>], failed: &'a Job, parts: &[usize]) -> Next {
         if !self.licenses_free_for(failed) {
             components.iter().for_each(|job| self.judge(job, Verdict::of(Reason::Licenses)));
@@ -107,7 +112,7 @@ impl<'a> Planner<'a> {
         Saved {
             table: self.table.clone(),
             views: self.views.clone(),
-            searches: self.shapes.iter().map(|shape| shape.search).collect(),
+            searches: self.shapes.iter().map(|shape| shape.search.clone()).collect(),
             placements: self.plan.placements.len(),
             licenses: self.licenses_started.clone(),
             tally: self.tally.clone(),
@@ -122,10 +127,10 @@ impl<'a> Planner<'a> {
             *view = before;
         }
         for at in views..self.views.len() {
-            self.views[at] = self.fresh_view(self.views[at].slots.clone());
+            self.views[at] = View::new(&self.table, self.views[at].slots.clone());
         }
         for (at, shape) in self.shapes.iter_mut().enumerate() {
-            shape.search = saved.searches.get(at).copied().unwrap_or_default();
+            shape.search = saved.searches.get(at).cloned().unwrap_or_default();
         }
         self.plan.placements.truncate(saved.placements);
         self.licenses_started = saved.licenses;

@@ -1,4 +1,6 @@
-//! How much is free on each node, at one time.
+//! How much is free on a node.
+
+use std::borrow::Cow;
 
 /// What is free on one node, but for generic resources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -11,12 +13,58 @@ pub(crate) struct Level {
 }
 
 /// What one job takes of one node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Share {
     pub cpus: u32,
+    /// 1, unless this is only a part of what the job has.
+    pub jobs: u32,
     pub memory: u64,
     /// Of each of the node's lots; may be shorter.
     pub gres: Vec<u32>,
+}
+
+/// What is free on one node.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Free<'a> {
+    pub level: Level,
+    /// Of each of its lots.
+    pub gres: Cow<'a, [u32]>,
+}
+
+impl Free<'_> {
+    /// Less than nothing is nothing.
+    pub fn take(&mut self, share: &Share) {
+        self.level.cpus = self.level.cpus.saturating_sub(share.cpus);
+        self.level.memory = self.level.memory.saturating_sub(share.memory);
+        self.level.jobs += share.jobs;
+        self.each_gres(&share.gres, u32::saturating_sub);
+    }
+
+    pub fn give(&mut self, share: &Share) {
+        self.level.cpus += share.cpus;
+        self.level.memory += share.memory;
+        self.level.jobs = self.level.jobs.saturating_sub(share.jobs);
+        self.each_gres(&share.gres, u32::saturating_add);
+    }
+
+    /// Lowers it to what `other` has, where that is less.
+    pub fn lower_to(&mut self, other: &Self) {
+        self.level.cpus = self.level.cpus.min(other.level.cpus);
+        self.level.memory = self.level.memory.min(other.level.memory);
+        self.level.jobs = self.level.jobs.max(other.level.jobs);
+        self.each_gres(&other.gres, u32::min);
+    }
+
+    /// Generic resources of all kinds together.
+    pub fn gres_sum(&self) -> u32 {
+        self.gres.iter().fold(0, |sum, count| sum.saturating_add(*count))
+    }
+
+    fn each_gres(&mut self, other: &[u32], join: fn(u32, u32) -> u32) {
+        if !other.is_empty() {
+            self.gres.to_mut().iter_mut().zip(other).for_each(|(have, other)| *have = join(*have, *other));
+        }
+    }
 }
 
 /// What is free on all nodes. Generic resources of all nodes lie in one row.
@@ -29,49 +77,19 @@ pub(crate) struct Levels {
 }
 
 impl Levels {
-    pub fn gres_of(&self, slot: usize) -> &[u32] {
-        &self.gres[self.gres_at[slot] as usize..self.gres_at[slot + 1] as usize]
+    fn row(&self, slot: u32) -> std::ops::Range<usize> {
+        self.gres_at[slot as usize] as usize..self.gres_at[slot as usize + 1] as usize
     }
 
-    fn gres_mut(&mut self, slot: usize) -> &mut [u32] {
-        &mut self.gres[self.gres_at[slot] as usize..self.gres_at[slot + 1] as usize]
+    pub fn of(&self, slot: u32) -> Free<'_> {
+        Free { level: self.nodes[slot as usize], gres: Cow::Borrowed(&self.gres[self.row(slot)]) }
     }
 
-    /// Less than nothing is nothing.
-    pub fn take(&mut self, slot: usize, share: &Share) {
-        let level = &mut self.nodes[slot];
-        level.cpus = level.cpus.saturating_sub(share.cpus);
-        level.memory = level.memory.saturating_sub(share.memory);
-        level.jobs += 1;
-        for (have, less) in self.gres_mut(slot).iter_mut().zip(&share.gres) {
-            *have = have.saturating_sub(*less);
-        }
-    }
-
-    pub fn give(&mut self, slot: usize, share: &Share) {
-        let level = &mut self.nodes[slot];
-        level.cpus += share.cpus;
-        level.memory += share.memory;
-        level.jobs = level.jobs.saturating_sub(1);
-        for (have, more) in self.gres_mut(slot).iter_mut().zip(&share.gres) {
-            *have += more;
-        }
-    }
-
-    /// Lowers a node to what a node of `other` has, where that is less.
-    pub fn lower_to(&mut self, slot: usize, other: &Self, other_slot: usize) {
-        let (level, least) = (&mut self.nodes[slot], other.nodes[other_slot]);
-        level.cpus = level.cpus.min(least.cpus);
-        level.memory = level.memory.min(least.memory);
-        level.jobs = level.jobs.max(least.jobs);
-        for (have, least) in self.gres_mut(slot).iter_mut().zip(other.gres_of(other_slot)) {
-            *have = (*have).min(*least);
-        }
-    }
-
-    /// One node by itself.
-    pub fn one(&self, slot: usize) -> Self {
-        let gres = self.gres_of(slot).to_vec();
-        Self { nodes: vec![self.nodes[slot]], gres_at: vec![0, gres.len() as u32], gres }
+    pub fn take(&mut self, slot: u32, share: &Share) {
+        let mut free = self.of(slot);
+        free.take(share);
+        let (level, gres, row) = (free.level, free.gres.into_owned(), self.row(slot));
+        self.nodes[slot as usize] = level;
+        self.gres[row].copy_from_slice(&gres);
     }
 }

@@ -1,8 +1,8 @@
 //! The decision: `plan(&State, now) -> Plan`. Pure: no clock, no chance, no hash order, no fractions.
 //!
-//! Jobs are looked at by partition tier, then priority, then number. What fits starts. For the first job of each partition that
-//! does not fit, room is kept at the first time at which running jobs' limits say that it will (EASY backfill); later jobs start
-//! only where they end before that time, or leave that room.
+//! Jobs are looked at by class (who preempts whom, then partition tier), then priority, then number. What fits starts. A job that
+//! does not fit preempts others if it may. Else room is kept for it at the first time at which running jobs' limits, reservations
+//! and lending hours let it start; later jobs start only where they leave that room. On a lab's machines its own jobs go first.
 //!
 //! What is free only shrinks while a plan is made. So a request that did not fit is not tried again, and a search goes on where
 //! the last one for the same request ended.
@@ -11,13 +11,17 @@
 //! | --- | --- |
 //! | [`Plan`], [`Verdict`], [`PlanLimits`] | what comes out, and how much of it |
 //! | `standing` | what a job and its partition tell without a look at nodes |
+//! | `fair`, [`Ranking`], `queue` | the users' ranks, the jobs' priorities, and the order that follows |
 //! | `reserved` | which nodes reservations close to which jobs |
 //! | `request`, `shape` | what a job needs; what is known of all that need the same |
 //! | `table`, `level`, `view` | nodes, what is free on them, and a tree of it for each partition |
-//! | `pick`, `timeline` | which nodes, and when |
+//! | `pick`, `timeline` | which nodes, and what is free on them later |
+//! | `backfill`, `preempt` | what is done for a job that does not fit |
 //! | `planner`, `het` | the pass over the queue, and jobs of several components in it |
 //! | [`why()`] | everything that a job waits for, for people |
 
+mod backfill;
+mod fair;
 mod het;
 mod level;
 mod limits;
@@ -26,6 +30,9 @@ mod natural;
 mod pick;
 mod plan;
 mod planner;
+mod preempt;
+mod priority;
+mod queue;
 mod request;
 mod reserved;
 mod shape;
@@ -41,6 +48,7 @@ use gpun_core::{JobId, State, TimeMs};
 
 pub use limits::PlanLimits;
 pub use plan::{Plan, Verdict};
+pub use priority::Ranking;
 pub use why::{Shortage, Why, why};
 
 /// Decides what to start now, and why the rest waits.
@@ -59,5 +67,18 @@ pub fn plan_watched(
     aside: &BTreeSet<JobId>,
     watch: &mut dyn FnMut(JobId) -> bool,
 ) -> Plan {
-    planner::Planner::new(state, now.max(state.now()), *limits, aside, watch).run()
+    plan_after(&Plan::default(), state, now, limits, aside, watch)
+}
+
+/// As [`plan_watched`], and keeps the promises of the plan before. Age and fair share change the order from plan to plan, and
+/// would else move a large job's start for ever.
+pub fn plan_after(
+    last: &Plan,
+    state: &State,
+    now: TimeMs,
+    limits: &PlanLimits,
+    aside: &BTreeSet<JobId>,
+    watch: &mut dyn FnMut(JobId) -> bool,
+) -> Plan {
+    planner::Planner::new(state, now.max(state.now()), *limits, aside, watch).run(last.promises.keys().copied())
 }

@@ -9,6 +9,8 @@ pub struct PlanLimits {
     pub verdicts_max: usize,
     /// For how many waiting jobs of each partition room is kept. At least 1: with 1 this is EASY backfill.
     pub reservations_max: usize,
+    /// For all of those but the first, only if they can start within so many seconds.
+    pub window_s: u64,
     /// Most tests of one request against one node. Beyond it no further job is backfilled in this plan.
     pub tests_max: u64,
     /// Most tests for one job. One that needs more is set aside, see [`crate::Plan::costly`].
@@ -22,7 +24,8 @@ impl Default for PlanLimits {
         Self {
             placements_max: 4096,
             verdicts_max: 10_000,
-            reservations_max: 1,
+            reservations_max: 32,
+            window_s: 7 * 24 * 3600,
             tests_max: 20_000_000,
             job_tests_max: 1_000_000,
             user_tests_max: 10_000_000,
@@ -41,11 +44,6 @@ impl Work {
     /// Begins with another job, which may do this much.
     pub fn begin(&mut self, most: u64) {
         self.until = self.done.saturating_add(most);
-    }
-
-    /// Lets the present job do more.
-    pub fn extend(&mut self, more: u64) {
-        self.until = self.until.saturating_add(more);
     }
 
     /// Counts work.

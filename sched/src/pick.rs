@@ -1,47 +1,51 @@
 //! Which nodes a request gets, and how its tasks are spread over them.
 
-use crate::{level::Levels, limits::Work, shape::Shape, table::Table, view::View};
+use gpun_core::TimeMs;
+
+use crate::{limits::Work, shape::Shape, table::Table, timeline::Window, view::View};
 
 /// Nodes with the tasks on each, in the order of their names.
 pub(crate) type Picked = Vec<(u32, u32)>;
 
-/// Looks for nodes for a request among what is free now, from where the last search of the same request ended.
+/// Looks for nodes for a job that starts now and ends at `until`, from where the last search of the same request ended.
 ///
 /// Returns what was picked, if anything; counts what it does as `work`.
 pub(crate) fn pick_now(
     table: &Table<'_>,
     view: &View,
     shape: &mut Shape<'_>,
-    later: bool,
+    until: TimeMs,
     work: &mut Work,
 ) -> Option<Picked> {
-    let mut search = shape.search[usize::from(later)];
-    if search.over {
+    if shape.search.over.is_some_and(|over| over <= until) {
         return None;
     }
-    let levels = table.levels(later);
-    let found = Pick { table, view, shape, levels, work }.pick(&mut search, later);
-    search.over = found.is_none() && !work.is_over();
-    shape.search[usize::from(later)] = search;
+    let until = table.horizon(until);
+    let mut from = shape.search.passed.range(..=until).map(|(_, place)| *place).max().unwrap_or(0);
+    let found = Pick { table, view, shape, window: Window::new(table.now, until), work }.pick(&mut from);
+    shape.search.passed.insert(until, from);
+    if found.is_none() && !work.is_over() {
+        shape.search.over = Some(until);
+    }
     found
 }
 
-/// Looks for nodes for a request among what is free by other levels than the present ones.
-pub(crate) fn pick_at(
+/// Looks for nodes for a request in any window, among these places of the view, which are ascending; or among all.
+pub(crate) fn pick_in(
     table: &Table<'_>,
-    view: &View,
+    (view, places): (&View, Option<&[usize]>),
     shape: &Shape<'_>,
-    levels: &Levels,
+    window: Window<'_>,
     work: &mut Work,
 ) -> Option<Picked> {
-    Pick { table, view, shape, levels, work }.pick_scanning()
+    Pick { table, view, shape, window, work }.pick_scanning(places)
 }
 
 struct Pick<'p, 'a> {
     table: &'p Table<'a>,
     view: &'p View,
     shape: &'p Shape<'a>,
-    levels: &'p Levels,
+    window: Window<'p>,
     work: &'p mut Work,
 }
 
@@ -57,7 +61,7 @@ impl Pick<'_, '_> {
 
     fn test(&mut self, slot: u32, alone: bool) -> u32 {
         self.work.spend(1);
-        if self.work.is_over() { 0 } else { self.table.tasks_on(self.shape, slot, self.levels, alone) }
+        if self.work.is_over() { 0 } else { self.table.tasks_on(self.shape, slot, self.window, alone) }
     }
 
     /// True if these nodes together have what the whole job asks for of generic resources.
@@ -66,41 +70,44 @@ impl Pick<'_, '_> {
         if request.gres_total.is_empty() {
             return true;
         }
-        let spread = self.table.spread_total(request, chosen, self.levels);
+        let spread = self.table.spread_total(request, chosen, self.window);
         let given = |kind: usize| spread.iter().map(|counts| u64::from(counts[kind])).sum::<u64>();
         request.gres_total.iter().enumerate().all(|(kind, one)| given(kind) >= u64::from(one.count))
     }
 
-    fn pick(mut self, search: &mut crate::shape::Search, later: bool) -> Option<Picked> {
+    fn pick(mut self, from: &mut usize) -> Option<Picked> {
         let (view, request) = (self.view, &self.shape.request);
         if request.may_be_one_node() {
             let tasks = request.tasks_on_one();
             let bound = request.bound(tasks);
-            let one =
-                view.find(later, search.from, &bound, |slot| (self.tasks_alone_on(slot) >= tasks).then_some(slot));
+            let one = view.find(*from, &bound, |slot| (self.tasks_alone_on(slot) >= tasks).then_some(slot));
             match one {
                 Some((place, slot)) => {
-                    search.from = place;
+                    *from = place;
                     if self.is_lightest(slot) || request.nodes_max <= 1 || tasks <= 1 {
                         return Some(vec![(slot, tasks)]);
                     }
                 }
                 None if request.needs_one_node() => return None,
-                None => search.from = view.slots.len(),
+                None => *from = view.slots.len(),
             }
         }
         let bound = self.shape.request.bound(self.shape.request.tasks_least());
         let mut next = |pick: &mut Self, from: usize| {
-            view.find(later, from, &bound, |slot| Some(pick.tasks_on(slot)).filter(|tasks| *tasks > 0))
+            view.find(from, &bound, |slot| Some(pick.tasks_on(slot)).filter(|tasks| *tasks > 0))
         };
         self.pick_many(&mut next)
     }
 
-    fn pick_scanning(mut self) -> Option<Picked> {
+    fn pick_scanning(mut self, only: Option<&[usize]>) -> Option<Picked> {
         let (view, request) = (self.view, &self.shape.request);
+        let places = |from: usize| {
+            let (all, some) = only.map_or((from..view.slots.len(), &[][..]), |only| (0..0, only));
+            all.chain(some[some.partition_point(|place| *place < from)..].iter().copied())
+        };
         if request.may_be_one_node() {
             let tasks = request.tasks_on_one();
-            let one = view.slots.iter().find(|slot| self.tasks_alone_on(**slot) >= tasks);
+            let one = places(0).map(|place| &view.slots[place]).find(|slot| self.tasks_alone_on(**slot) >= tasks);
             match one {
                 Some(slot) if self.is_lightest(*slot) || request.nodes_max <= 1 || tasks <= 1 => {
                     return Some(vec![(*slot, tasks)]);
@@ -111,7 +118,7 @@ impl Pick<'_, '_> {
             }
         }
         let mut next = |pick: &mut Self, from: usize| {
-            (from..view.slots.len()).find_map(|place| match pick.tasks_on(view.slots[place]) {
+            places(from).find_map(|place| match pick.tasks_on(view.slots[place]) {
                 0 => None,
                 tasks => Some((place, tasks)),
             })
@@ -224,8 +231,8 @@ impl Pick<'_, '_> {
             return self.does(must.iter().chain(others).copied().collect());
         }
         let mut richest = others.clone();
-        let free = |slot: u32| self.levels.gres_of(slot as usize).iter().map(|count| u64::from(*count)).sum::<u64>();
-        richest.sort_by_key(|(slot, _)| std::cmp::Reverse(free(*slot)));
+        let free = |slot: u32| self.table.free_in(slot, self.window).gres_sum();
+        richest.sort_by_cached_key(|(slot, _)| std::cmp::Reverse(free(*slot)));
         self.does(must.iter().chain(&richest[..room]).copied().collect())
     }
 

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use gpun_core::{
-    JobId, NodeId, State, TimeMs,
-    command::Placement,
+    Command, JobId, NodeId, State, TimeMs,
+    command::{Placement, Preempt},
     job::{Job, JobState, Reason},
 };
 
-use crate::standing;
+use crate::{Ranking, standing};
 
 /// The outcome of planning: what to start now, and why the rest waits.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -19,6 +19,12 @@ pub struct Plan {
     pub placements: Vec<Placement>,
     /// Jobs to start together or not at all: components of heterogeneous jobs.
     pub together: Vec<Vec<Placement>>,
+    /// Who gives way to whom. Each is checked again by `apply`.
+    pub preemptions: Vec<Preempt>,
+    /// Starts that no later plan delays, unless for a job that the site ranks higher. See [`crate::plan_after`].
+    pub promises: BTreeMap<JobId, TimeMs>,
+    /// What priorities were computed from.
+    pub ranking: Ranking,
     /// Verdicts that the job and its partition alone don't tell. Ask [`Plan::verdict`] instead of looking here.
     pub verdicts: BTreeMap<JobId, Verdict>,
     /// The first job that waits for resources in each partition: all later ones of the partition stand behind it.
@@ -64,6 +70,13 @@ impl Verdict {
 }
 
 impl Plan {
+    /// Takes out all that is to be proposed, in order.
+    pub fn take_commands(&mut self) -> Vec<Command> {
+        let together = self.together.drain(..).map(Command::PlaceTogether);
+        let preemptions = self.preemptions.drain(..).map(Command::Preempt);
+        self.placements.drain(..).map(Command::Place).chain(together).chain(preemptions).collect()
+    }
+
     /// The verdict of any job that waits, whether the plan came to look at it or not; jobs that do not wait have none.
     pub fn verdict(&self, state: &State, job: &Job) -> Option<Verdict> {
         if job.state != JobState::Pending {

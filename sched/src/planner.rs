@@ -1,58 +1,50 @@
-//! The pass over the queue: start what fits, keep room for the first that does not, fill the gaps.
+//! The pass over the queue: start what fits, preempt or keep room for what does not, fill the gaps.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::{
     JobId, MemoryMib, State, TimeLimit, TimeMs,
     accounting::policy::Tally,
     command::Placement,
     job::{ArrayRole, Job, JobState, Reason},
+    node::Node,
     partition::Partition,
 };
 
 use crate::{
-    Plan, PlanLimits, Verdict,
+    Plan, PlanLimits, Ranking, Verdict,
+    fair::Tree,
     limits::Work,
-    pick::{Picked, pick_at, pick_now},
+    pick::{Picked, pick_in, pick_now},
+    preempt::Preemptions,
+    queue::{Queue, Turn},
     request::Request,
     reserved::Reserved,
-    shape::{Never, Shape},
+    shape::Shape,
     standing,
-    table::{Table, end_if_started, end_with},
-    timeline::{Release, Start, first_start},
+    table::Table,
+    timeline::{Window, end_with},
     view::View,
 };
 
-/// A partition during the pass.
+/// A partition during the pass, or what a lab owns of one.
 pub(crate) struct Part<'a> {
     pub partition: &'a Partition,
+    /// The lab, and the number of the whole partition.
+    pub lab: Option<(&'a str, usize)>,
     view: Option<usize>,
-    /// For how many of its jobs room is kept.
-    reservations: usize,
+    /// For how many of its jobs room was looked for: of those that wait for other jobs, and of those that wait for closed nodes.
+    pub tries: [usize; 2],
     /// Nothing is free and all the room that may be kept is kept.
     pub closed: bool,
-}
-
-/// Room kept for a job.
-struct Reservation {
-    start: TimeMs,
-    slots: Vec<u32>,
-}
-
-/// What an array or job started in this plan.
-#[derive(Default, Clone, Copy)]
-struct Started {
-    count: u32,
-    last_task: Option<u32>,
 }
 
 /// Whether to go on with the queue.
 #[derive(PartialEq)]
 pub(crate) enum Next {
     Job,
+    /// A task has started, and the array has more: it is their turn unless that has changed the order.
+    Task,
     Stop,
 }
 
@@ -62,23 +54,33 @@ pub(crate) struct Planner<'a> {
     pub(crate) limits: PlanLimits,
     pub(crate) table: Table<'a>,
     pub(crate) views: Vec<View>,
-    /// Node lists of the views.
-    view_keys: Vec<Option<&'a [String]>>,
+    /// Node lists and labs of the views.
+    view_keys: Vec<(Option<&'a [String]>, Option<&'a str>)>,
     pub(crate) parts: Vec<Part<'a>>,
     part_names: BTreeMap<&'a str, usize>,
     default_part: Option<usize>,
+    lab_parts: BTreeMap<(&'a str, usize), usize>,
+    pub(crate) lowest_tier: u32,
     pub(crate) shapes: Vec<Shape<'a>>,
     shape_numbers: BTreeMap<(usize, Request<'a>), usize>,
     pub(crate) reserved: Reserved<'a>,
-    releases: Option<Vec<Release>>,
-    reservations: Vec<Reservation>,
+    /// All nodes, were they in service and free; made when it is needed.
+    pub(crate) in_service: Option<Table<'a>>,
+    /// The jobs for which room is kept, and from when.
+    pub(crate) room_of: BTreeMap<JobId, TimeMs>,
+    /// The views in which a job waits for resources.
+    pub(crate) contested: Vec<usize>,
+    pub(crate) preemptions: Preemptions<'a>,
+    /// The users' ranks, with what this plan has started.
+    tree: Tree,
     /// Tasks of arrays started in this plan.
     array_started: BTreeMap<JobId, u32>,
     /// Licences given by this plan.
     pub(crate) licenses_started: BTreeMap<&'a str, u64>,
     /// What this plan started, as limits count it.
     pub(crate) tally: Tally,
-    started: BTreeMap<JobId, Started>,
+    /// The jobs that start or preempt, and of an array the last task that does.
+    started: BTreeMap<JobId, Option<u32>>,
     pub(crate) work: Work,
     /// What was done for each user's jobs, and what was not added up yet: most plans never ask.
     users: BTreeMap<u32, u64>,
@@ -100,11 +102,11 @@ impl<'a> Planner<'a> {
     ) -> Self {
         let parts: Vec<Part<'a>> = state
             .partitions()
-            .map(|partition| Part { partition, view: None, reservations: 0, closed: false })
+            .map(|partition| Part { partition, lab: None, view: None, tries: [0; 2], closed: false })
             .collect();
         let part_names = parts.iter().enumerate().map(|(at, part)| (part.partition.name.as_str(), at)).collect();
         let default_part = parts.iter().position(|part| part.partition.is_default);
-        let table = Table::new(state);
+        let (table, ranking) = (Table::new(state, now), Ranking::new(state, now));
         let reserved = Reserved::new(state, &table);
         Self {
             state,
@@ -119,8 +121,13 @@ impl<'a> Planner<'a> {
             default_part,
             shapes: Vec::new(),
             shape_numbers: BTreeMap::new(),
-            releases: None,
-            reservations: Vec::new(),
+            lab_parts: BTreeMap::new(),
+            lowest_tier: state.partitions().map(|one| one.tier()).min().unwrap_or(0),
+            in_service: None,
+            room_of: BTreeMap::new(),
+            contested: Vec::new(),
+            preemptions: Preemptions::default(),
+            tree: ranking.tree.clone(),
             array_started: BTreeMap::new(),
             licenses_started: BTreeMap::new(),
             tally: Tally::default(),
@@ -131,64 +138,116 @@ impl<'a> Planner<'a> {
             spare: Vec::new(),
             aside,
             watch,
-            plan: Plan { made_at: now, ..Plan::default() },
+            plan: Plan { made_at: now, ranking, ..Plan::default() },
         }
     }
 
-    pub fn run(mut self) -> Plan {
-        self.pass();
+    /// `promised` are the jobs to which the last plan promised a start.
+    pub fn run(mut self, promised: impl Iterator<Item = JobId>) -> Plan {
+        let state = self.state;
+        let mut owed = Vec::new();
+        for job in promised.filter_map(|id| state.job(id)).filter(|job| job.is_ready()) {
+            Turn::all_of(state, &self.plan.ranking, job, |turn| owed.push(turn));
+        }
+        self.keep_for_returns();
+        if state.has_labs() {
+            self.pass(owed.clone(), true);
+        }
+        self.start_at_home();
+        if !self.plan.unfinished {
+            self.pass(owed, false);
+        }
         Plan { tests: self.work.done(), ..self.plan }
     }
 
-    /// An evicted job that wants to return keeps its place on its home node.
-    fn return_jobs(&mut self) {
+    /// A job that is on its way home keeps its place there, and so does a suspended one that waits for its CPUs.
+    fn keep_for_returns(&mut self) {
         let state = self.state;
-        for (home, job) in state.homebound() {
-            match (job.state, job.run.iter().flat_map(|run| &run.allocs).next(), self.table.slot_of(home)) {
-                (JobState::Running, Some(alloc), Some(slot)) if job.returns => self.table.keep(slot, alloc),
-                (JobState::Pending, ..) if job.is_ready() && job.checkpoint.is_some() => {
-                    let mut open = Vec::new();
-                    self.parts_of(job, &mut open);
-                    self.consider(job, &open);
-                }
-                _ => {}
+        for (home, job) in state.homebound().filter(|(_, job)| job.state == JobState::Running && job.returns) {
+            if let Some((alloc, slot)) = job.run.iter().flat_map(|run| &run.allocs).next().zip(self.table.slot_of(home))
+            {
+                self.table.keep(slot, alloc);
+            }
+        }
+        let waits =
+            |job: &&Job| job.lends_cpus() && job.preempted.is_some_and(|one| !state.awaits_preemptor(&one, self.now));
+        let lent: Vec<_> =
+            state.preempted().filter(waits).flat_map(|job| &job.run).flat_map(|run| run.held()).collect();
+        for alloc in lent {
+            self.table.slot_of(alloc.node).into_iter().for_each(|slot| self.table.keep_cpus(slot, &alloc.cpus));
+        }
+    }
+
+    /// An evicted job that wants to return goes first on its home node.
+    fn start_at_home(&mut self) {
+        for (_, job) in self.state.homebound().filter(|(_, job)| job.is_ready() && job.checkpoint.is_some()) {
+            let mut open = Vec::new();
+            self.parts_of(job, &mut open);
+            open.retain(|part| standing::of_partition(job, self.parts[*part].partition).is_none());
+            let until = end_with(job, job.time_limit, self.now);
+            self.work.begin(self.limits.job_tests_max);
+            if open.iter().any(|part| self.pick_at_home(job, *part, until).is_some()) {
+                self.consider(job, &open);
             }
         }
     }
 
-    fn pass(&mut self) {
-        self.return_jobs();
-        let tier = |part: &Part<'_>| part.partition.priority_tier.unwrap_or(1);
-        let uniform = self.parts.windows(2).all(|pair| tier(&pair[0]) == tier(&pair[1]));
+    /// Goes through the queue. With `of_labs`, only through the jobs of labs, and only on each lab's own machines.
+    fn pass(&mut self, mut owed: Vec<Turn<'a>>, of_labs: bool) {
         let state = self.state;
-        if uniform {
-            let mut open = Vec::new();
-            for job in state.queue() {
-                // Held jobs and those that wait for others stand at the end.
-                if !job.is_ready() {
-                    break;
-                }
-                open.clear();
-                self.parts_of(job, &mut open);
-                if self.consider(job, &open) == Next::Stop {
-                    break;
+        let is_wanted = |job: &Job| !of_labs || (job.het.is_none() && state.labs_of(job).next().is_some());
+        let mut queue = Queue::new(state, &self.plan.ranking, &self.tree, is_wanted);
+        owed.retain(|turn| is_wanted(turn.job));
+        // Promised turns that were taken out of order.
+        let (mut taken, mut open) = (Vec::new(), Vec::new());
+        while let Some(next) = queue.peek() {
+            if taken.iter().any(|taken| next.is(taken)) {
+                queue.next();
+                continue;
+            }
+            let promised = owed.iter().position(|promised| !next.outranks(promised)).map(|at| owed.remove(at));
+            let turn = promised.unwrap_or(next);
+            self.parts_for(&turn, of_labs, &mut open);
+            let placed = self.plan.placements.len();
+            match (self.consider(turn.job, &open), promised) {
+                (Next::Stop, _) => return,
+                (Next::Task, _) => {}
+                (Next::Job, Some(promised)) => taken.push(promised),
+                (Next::Job, None) => drop(queue.next()),
+            }
+            for placement in self.plan.placements.get(placed..).unwrap_or_default() {
+                let rate = state.rate_of(turn.job, &placement.partition, &placement.allocs);
+                if self.tree.start(&turn.job.payer(), rate) {
+                    queue.reorder(state.weights(), &self.tree);
                 }
             }
-            return;
         }
-        let mut turns: Vec<(Reverse<u32>, &'a Job, usize)> = Vec::new();
-        let mut open = Vec::new();
-        for job in state.queue().take_while(|job| job.is_ready()) {
-            open.clear();
-            self.parts_of(job, &mut open);
-            turns.extend(open.iter().map(|part| (Reverse(tier(&self.parts[*part])), &**job, *part)));
+    }
+
+    fn parts_for(&mut self, turn: &Turn<'a>, of_labs: bool, open: &mut Vec<usize>) {
+        open.clear();
+        match turn.only {
+            Some(partition) => open.extend(self.part_names.get(partition.name.as_str())),
+            None => self.parts_of(turn.job, open),
         }
-        turns.sort_by_key(|(tier, _, _)| *tier);
-        for (_, job, part) in turns {
-            if self.consider(job, &[part]) == Next::Stop {
-                break;
+        if of_labs {
+            let all = std::mem::take(open);
+            for lab in self.state.labs_of(turn.job).flat_map(|lab| all.iter().map(move |part| (lab, *part))) {
+                open.push(*self.lab_parts.entry(lab).or_insert_with(|| {
+                    let partition = self.parts[lab.1].partition;
+                    self.parts.push(Part { partition, lab: Some(lab), view: None, tries: [0; 2], closed: false });
+                    self.parts.len() - 1
+                }));
             }
         }
+    }
+
+    /// True for what a lab owns of a partition if the job fits on another machine of it now. Then no guest has to go.
+    pub(crate) fn fits_elsewhere(&mut self, job: &'a Job, part: usize) -> bool {
+        let Some((_, whole)) = self.parts[part].lab else { return false };
+        let view = self.view_of(whole);
+        let (shape, until) = (self.shape_of(job, whole, view), end_with(job, job.time_limit, self.now));
+        pick_now(&self.table, &self.views[view], &mut self.shapes[shape], until, &mut self.work).is_some()
     }
 
     pub(crate) fn parts_of(&self, job: &Job, into: &mut Vec<usize>) {
@@ -268,64 +327,70 @@ impl<'a> Planner<'a> {
             self.judge(job, verdict);
             return Next::Job;
         }
-        self.start_tasks(job, open)
+        self.start_task(job, open)
     }
 
-    /// Starts a job, or as many tasks of an array as fit.
-    fn start_tasks(&mut self, job: &'a Job, open: &[usize]) -> Next {
-        let before = self.started.get(&job.id).copied().unwrap_or_default();
-        let waiting = match &job.array {
-            Some(ArrayRole::Waiting { tasks }) => Some(tasks),
-            _ => None,
+    /// Starts a job, or the next task of an array.
+    fn start_task(&mut self, job: &'a Job, open: &[usize]) -> Next {
+        let before = self.started.get(&job.id).copied();
+        let task = match (&job.array, before) {
+            (Some(ArrayRole::Waiting { tasks }), None) => tasks.first(),
+            (Some(ArrayRole::Waiting { tasks }), Some(last)) => match last.and_then(|last| tasks.first_after(last)) {
+                None => return Next::Job,
+                task => task,
+            },
+            (_, None) => None,
+            (_, Some(_)) => return Next::Job,
         };
-        if waiting.is_none() && before.count > 0 {
+        if self.plan.placements.len() >= self.limits.placements_max {
+            self.plan.unfinished = true;
+            return Next::Stop;
+        }
+        if !self.array_may_start(job) {
+            self.judge(job, Verdict::of(Reason::ArrayTaskLimit));
             return Next::Job;
         }
-        let mut tasks =
-            waiting.into_iter().flat_map(|tasks| tasks.iter().map(Some)).chain(waiting.is_none().then_some(None));
-        let mut last_task = before.last_task;
-        while let Some(task) = tasks.find(|task| last_task.is_none() || *task > last_task) {
-            if self.plan.placements.len() >= self.limits.placements_max {
-                self.plan.unfinished = true;
-                return Next::Stop;
-            }
-            if !self.array_may_start(job) {
-                self.judge(job, Verdict::of(Reason::ArrayTaskLimit));
-                return Next::Job;
-            }
-            if let Some(policy) = self.state.policy_of(job, Some(&self.tally)) {
-                self.judge(job, Verdict::of(Reason::Policy(policy)));
-                return Next::Job;
-            }
-            if !self.licenses_free_for(job) {
-                // Behind a job that waits for nodes, that comes first.
-                let behind = |part: &usize| self.plan.blocked.contains_key(&self.parts[*part].partition.name);
-                if !open.iter().any(behind) {
-                    self.judge(job, Verdict::of(Reason::Licenses));
-                }
-                return Next::Job;
-            }
-            if !self.start(job, task, open) {
-                if self.work.is_over() {
-                    return Next::Job;
-                }
-                self.keep_room(job, open);
-                return self.close(open);
-            }
-            if waiting.is_none() && self.plan.verdicts.remove(&job.id).is_some() {
-                // Room was kept in a partition of a higher tier; here it starts at once.
-                self.plan.blocked.retain(|_, first| *first != job.id);
-            }
-            // Each task that starts is worth its own search.
-            self.work.extend(self.limits.job_tests_max / 16);
-            last_task = task;
-            let started = self.started.entry(job.id).or_default();
-            *started = Started { count: started.count + 1, last_task: task };
-            if let Some(array) = job.array_id() {
-                *self.array_started.entry(array).or_insert(0) += 1;
-            }
+        if let Some(policy) = self.state.policy_of(job, Some(&self.tally)) {
+            self.judge(job, Verdict::of(Reason::Policy(policy)));
+            return Next::Job;
         }
-        Next::Job
+        if !self.licenses_free_for(job) {
+            // Behind a job that waits for nodes, that comes first.
+            let behind = |part: &usize| self.plan.blocked.contains_key(&self.parts[*part].partition.name);
+            if !open.iter().any(behind) {
+                self.judge(job, Verdict::of(Reason::Licenses));
+            }
+            return Next::Job;
+        }
+        if self.start(job, task, open) {
+            if task.is_none() && self.plan.verdicts.remove(&job.id).is_some() {
+                // Room was kept in another partition; here it starts at once.
+                self.plan.blocked.retain(|_, first| *first != job.id);
+                self.plan.promises.remove(&job.id);
+            }
+        } else if self.work.is_over() {
+            return Next::Job;
+        } else if self.displace(job, open) {
+            self.count(job);
+        } else {
+            if !open.iter().any(|part| self.fits_elsewhere(job, *part)) {
+                self.keep_room(job, open);
+            }
+            return if open.iter().any(|part| self.is_preemptor(job, *part)) { Next::Job } else { self.close(open) };
+        }
+        self.started.insert(job.id, task);
+        if let Some(array) = job.array_id() {
+            *self.array_started.entry(array).or_insert(0) += 1;
+        }
+        if task.is_some() { Next::Task } else { Next::Job }
+    }
+
+    /// Counts a job that starts, or soon will, against limits and licences.
+    fn count(&mut self, job: &'a Job) {
+        self.tally.start(self.state, job);
+        for (name, count) in job.spec.licenses_needed() {
+            *self.licenses_started.entry(name).or_insert(0) += count;
+        }
     }
 
     /// True if the licences that a job needs are there, less what this plan gave away.
@@ -355,11 +420,11 @@ impl<'a> Planner<'a> {
     /// Marks partitions in which nothing can start any more; ends the pass when that is all of them.
     pub(crate) fn close(&mut self, open: &[usize]) -> Next {
         for at in open {
-            let full = self.parts[*at].reservations >= self.limits.reservations_max.max(1);
+            let full = self.is_full(*at) && self.parts[*at].lab.is_none();
             let free = self.parts[*at].view.is_none_or(|view| self.views[view].has_free());
             self.parts[*at].closed |= full && !free;
         }
-        let done = |part: &Part<'_>| part.closed || !part.partition.starts_jobs();
+        let done = |part: &Part<'_>| part.closed || part.lab.is_some() || !part.partition.starts_jobs();
         if self.parts.iter().all(done) { Next::Stop } else { Next::Job }
     }
 
@@ -373,34 +438,25 @@ impl<'a> Planner<'a> {
         let Some(TimeLimit::Seconds(least)) = job.spec.time_min.filter(|least| *least < job.time_limit) else {
             return false;
         };
-        open.iter().any(|part| {
-            let view = self.view_of(*part);
-            let left_s = self.views[view].reserved_from.map_or(0, |from| from.since_s(self.now));
-            // Slurm counts in minutes.
-            let limit = TimeLimit::Seconds(left_s / 60 * 60);
-            let is_enough = limit >= TimeLimit::Seconds(least.max(60)) && limit < job.time_limit;
-            is_enough && self.start_within(job, task, std::slice::from_ref(part), Some(limit))
-        })
+        // The longest first. Slurm counts in minutes.
+        let starts = self.table.hold_starts.iter().rev();
+        let mut limits: Vec<_> = starts.map(|start| TimeLimit::Seconds(start.since_s(self.now) / 60 * 60)).collect();
+        limits.retain(|limit| *limit >= TimeLimit::Seconds(least.max(60)) && *limit < job.time_limit);
+        limits.dedup();
+        limits.into_iter().any(|limit| self.start_within(job, task, open, Some(limit)))
     }
 
     fn start_within(&mut self, job: &'a Job, task: Option<u32>, open: &[usize], limit: Option<TimeLimit>) -> bool {
-        let end = end_with(limit.unwrap_or(job.time_limit), self.now);
+        let end = end_with(job, limit.unwrap_or(job.time_limit), self.now);
         for part in open {
-            let exhausted = self.work.done() > self.limits.tests_max && self.parts[*part].reservations > 0;
+            let exhausted = self.work.done() > self.limits.tests_max && self.parts[*part].tries[0] > 0;
             if self.parts[*part].closed || exhausted {
                 continue;
             }
             let view = self.view_of(*part);
-            let later = self.views[view].reserved_from.is_some_and(|from| end > from);
-            if let Some(home) =
-                job.home.filter(|_| job.spec.node_list.is_empty()).and_then(|home| self.state.node(home))
-            {
-                let shape = self.shape_at(job, *part, view, std::slice::from_ref(&home.name));
-                let picked = pick_now(&self.table, &self.views[view], &mut self.shapes[shape], later, &mut self.work);
-                if let Some(picked) = picked {
-                    self.place(job, task, (*part, shape), picked, later, limit);
-                    return true;
-                }
+            if let Some((shape, picked)) = self.pick_at_home(job, *part, end) {
+                self.place(job, task, (*part, shape), &picked, limit);
+                return true;
             }
             // Nodes with the preferred features first; where none is free, any will do.
             let preferred = (!job.spec.prefer.is_empty()).then_some(&job.spec.prefer);
@@ -412,14 +468,21 @@ impl<'a> Planner<'a> {
             let kinds = preferred.flat_map(|(prefer, apart)| sizes.iter().map(move |size| (prefer, *size, apart)));
             for (kind, set) in kinds.flat_map(|kind| sets_of(job).map(move |set| (kind, set))) {
                 let shape = self.shape_preferring(job, *part, view, kind, set);
-                let picked = pick_now(&self.table, &self.views[view], &mut self.shapes[shape], later, &mut self.work);
+                let picked = pick_now(&self.table, &self.views[view], &mut self.shapes[shape], end, &mut self.work);
                 if let Some(picked) = picked {
-                    self.place(job, task, (*part, shape), picked, later, limit);
+                    self.place(job, task, (*part, shape), &picked, limit);
                     return true;
                 }
             }
         }
         false
+    }
+
+    fn pick_at_home(&mut self, job: &'a Job, part: usize, until: TimeMs) -> Option<(usize, Picked)> {
+        let home = self.state.node(job.home.filter(|_| job.spec.node_list.is_empty())?)?;
+        let view = self.view_of(part);
+        let shape = self.shape_at(job, part, view, std::slice::from_ref(&home.name));
+        Some((shape, pick_now(&self.table, &self.views[view], &mut self.shapes[shape], until, &mut self.work)?))
     }
 
     /// The bounds on the size of its GPUs that a job is tried with: one that says `--vram` gets the smallest that are free.
@@ -433,25 +496,19 @@ impl<'a> Planner<'a> {
         job: &'a Job,
         task: Option<u32>,
         at: (usize, usize),
-        picked: Picked,
-        later: bool,
+        picked: &Picked,
         limit: Option<TimeLimit>,
     ) {
         let (part, shape) = at;
-        let end = end_with(limit.unwrap_or(job.time_limit), self.now);
+        let end = end_with(job, limit.unwrap_or(job.time_limit), self.now);
         let mut allocs = Vec::with_capacity(picked.len());
-        let spread = self.table.spread_total(&self.shapes[shape].request, &picked, self.table.levels(later));
-        for ((slot, tasks), of_total) in picked.into_iter().zip(spread) {
-            let levels = self.table.levels(later);
-            let share = self.table.share(&self.shapes[shape].request, slot, tasks, &of_total, levels);
+        let shares = self.table.shares(&self.shapes[shape].request, picked, Window::new(self.now, end));
+        for (&(slot, tasks), share) in picked.iter().zip(shares) {
             allocs.push(self.table.allocate(slot, tasks, &share));
-            self.table.start(slot, share, later, end);
+            self.table.start(slot, share, end);
             self.views.iter_mut().for_each(|view| view.update(&self.table, slot));
         }
-        self.tally.start(self.state, job);
-        for (name, count) in job.spec.licenses_needed() {
-            *self.licenses_started.entry(name).or_insert(0) += count;
-        }
+        self.count(job);
         self.plan.placements.push(Placement {
             job: job.id,
             task,
@@ -459,138 +516,8 @@ impl<'a> Planner<'a> {
             partition: self.parts[part].partition.name.clone(),
             allocs,
             time_limit: limit,
+            priority: Some(self.plan.ranking.priority_in(self.state, job, self.parts[part].partition)),
         });
-    }
-
-    /// Keeps room for a job that does not fit now, or says why it never will.
-    pub(crate) fn keep_room(&mut self, job: &'a Job, open: &[usize]) {
-        let mut best: Option<(usize, usize, Start)> = None;
-        let mut never = None;
-        for part in open.iter().copied() {
-            if self.parts[part].reservations >= self.limits.reservations_max.max(1) {
-                let view = self.view_of(part);
-                never = never.or(self.named_unavailable(job, part, view).then_some(Never::NamedNodesUnavailable));
-                continue;
-            }
-            let view = self.view_of(part);
-            for set in sets_of(job) {
-                let shape = self.shape_preferring(job, part, view, (&[], None, false), set);
-                match self.first_start(view, shape) {
-                    Ok(start) if best.as_ref().is_none_or(|(_, _, best)| start.at < best.at) => {
-                        best = Some((part, shape, start));
-                    }
-                    Ok(_) => {}
-                    Err(why) => never = never.or(Some(why)),
-                }
-            }
-        }
-        if self.work.is_over() {
-            return;
-        }
-        if let Some((part, shape, start)) = best {
-            self.reserve(job, part, shape, start);
-        } else if let Some(why) = never {
-            let verdict = self.never(job, why);
-            self.judge(job, verdict);
-        }
-    }
-
-    fn first_start(&mut self, view: usize, shape: usize) -> Result<Start, Never> {
-        if let Some(never) = self.shapes[shape].never {
-            return Err(never);
-        }
-        let releases = self.releases.get_or_insert_with(|| self.table.releases(self.state, self.now));
-        if !self.table.new_releases.is_empty() {
-            releases.append(&mut self.table.new_releases);
-            releases.sort_by_key(|release| release.end);
-        }
-        let shape_ref = &self.shapes[shape];
-        let start = first_start(&self.table, &self.views[view], shape_ref, releases, self.now, &mut self.work);
-        if start.is_none() && self.work.is_over() {
-            // Nobody knows; whoever asked looks at the work too.
-            return Err(Never::Impossible);
-        }
-        start.ok_or_else(|| {
-            let never = self.why_never(view, shape);
-            self.shapes[shape].never = Some(never).filter(|_| !self.work.is_over());
-            never
-        })
-    }
-
-    /// Why no time comes at which a request fits. Room kept for others may be the cause too: then it is no fault of its own.
-    fn why_never(&mut self, view: usize, shape: usize) -> Never {
-        let shape = &self.shapes[shape];
-        if shape.required.iter().any(|slot| !self.table.slots[*slot as usize].usable) {
-            return Never::NamedNodesUnavailable;
-        }
-        let whole = Table::all_in_service(self.state);
-        match pick_at(&whole, &self.views[view], shape, &whole.free, &mut self.work) {
-            Some(_) => Never::NodesUnavailable,
-            None => Never::Impossible,
-        }
-    }
-
-    fn named_unavailable(&mut self, job: &'a Job, part: usize, view: usize) -> bool {
-        if job.spec.node_list.is_empty() {
-            return false;
-        }
-        let shape = self.shape_of(job, part, view);
-        self.shapes[shape].required.iter().any(|slot| !self.table.slots[*slot as usize].usable)
-    }
-
-    /// Reservations that are closed to a job now, as bits.
-    fn closed_to(&self, job: &Job) -> u128 {
-        self.reserved.of(self.state, job, self.now).map_or(0, |(closed, _)| closed)
-    }
-
-    fn never(&self, job: &Job, why: Never) -> Verdict {
-        match why {
-            Never::NamedNodesUnavailable => {
-                let named = self.table.slots_named(self.state, &job.spec.node_list).into_iter();
-                let out = named.map(|slot| &self.table.slots[slot as usize]).filter(|slot| !slot.usable);
-                Verdict {
-                    unavailable_nodes: out.map(|slot| slot.node.id).collect(),
-                    ..Verdict::of(Reason::ReqNodeNotAvail)
-                }
-            }
-            // With another time or without the reservation it would fit: it waits for that.
-            Never::Impossible | Never::NodesUnavailable if self.closed_to(job) != 0 => {
-                let maintenance = self.reserved.has_maintenance(self.closed_to(job));
-                Verdict {
-                    reserved_for_maintenance: maintenance,
-                    ..Verdict::of(if maintenance { Reason::ReqNodeNotAvail } else { Reason::Resources })
-                }
-            }
-            Never::NodesUnavailable => Verdict { needs_down_nodes: true, ..Verdict::of(Reason::Resources) },
-            Never::Impossible if self.reserved.barred(self.state, job, self.now).is_some() => {
-                Verdict::of(Reason::Resources)
-            }
-            Never::Impossible => Verdict::of(Reason::BadConstraints),
-        }
-    }
-
-    fn reserve(&mut self, job: &'a Job, part: usize, shape: usize, start: Start) {
-        let slots: Vec<u32> = start.nodes.iter().map(|(slot, _)| *slot).collect();
-        let spread = self.table.spread_total(&self.shapes[shape].request, &start.nodes, &start.levels);
-        for ((slot, tasks), of_total) in start.nodes.iter().zip(&spread) {
-            let share = self.table.share(&self.shapes[shape].request, *slot, *tasks, of_total, &start.levels);
-            self.table.reserve(*slot, share, &start.levels, end_if_started(job, start.at));
-        }
-        for view in &mut self.views {
-            view.reserve(&self.table, &slots, start.at);
-        }
-        self.reservations.push(Reservation { start: start.at, slots });
-        let name = &self.parts[part].partition.name;
-        let first = *self.plan.blocked.entry(name.clone()).or_insert(job.id);
-        self.parts[part].reservations += 1;
-        let verdict = Verdict {
-            reason: if first == job.id { Reason::Resources } else { Reason::Priority },
-            start_estimate: Some(start.at),
-            planned_nodes: start.nodes.iter().map(|(slot, _)| self.table.slots[*slot as usize].node.id).collect(),
-            behind: (first != job.id).then_some(first),
-            ..Verdict::default()
-        };
-        self.judge(job, verdict);
     }
 
     pub(crate) fn judge(&mut self, job: &Job, verdict: Verdict) {
@@ -599,23 +526,15 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The view of these slots as they are now.
-    pub(crate) fn fresh_view(&self, slots: Vec<u32>) -> View {
-        let mut view = View::new(&self.table, slots);
-        for reservation in &self.reservations {
-            view.reserve(&self.table, &reservation.slots, reservation.start);
-        }
-        view
-    }
-
-    fn view_of(&mut self, part: usize) -> usize {
+    pub(crate) fn view_of(&mut self, part: usize) -> usize {
         if let Some(view) = self.parts[part].view {
             return view;
         }
-        let key = self.parts[part].partition.named_nodes();
+        let key @ (nodes, lab) = (self.parts[part].partition.named_nodes(), self.parts[part].lab.map(|(lab, _)| lab));
         let view = self.view_keys.iter().position(|have| *have == key).unwrap_or_else(|| {
-            let view = self.fresh_view(self.table.slots_of(self.state, key));
-            self.views.push(view);
+            let mut slots = self.table.slots_of(self.state, nodes);
+            slots.retain(|slot| lab.is_none() || self.table.slots[*slot as usize].node.inventory.lab.as_deref() == lab);
+            self.views.push(View::new(&self.table, slots));
             self.view_keys.push(key);
             self.views.len() - 1
         });
@@ -629,11 +548,11 @@ impl<'a> Planner<'a> {
         self.shape_for(view, request.reserved(closed, within, self.reserved.barred(self.state, job, self.now)))
     }
 
-    fn shape_of(&mut self, job: &'a Job, part: usize, view: usize) -> usize {
+    pub(crate) fn shape_of(&mut self, job: &'a Job, part: usize, view: usize) -> usize {
         self.shape_preferring(job, part, view, (&[], None, false), None)
     }
 
-    fn shape_preferring(
+    pub(crate) fn shape_preferring(
         &mut self,
         job: &'a Job,
         part: usize,
@@ -655,11 +574,11 @@ impl<'a> Planner<'a> {
     fn avoiding_failures(&mut self, job: &'a Job, view: usize, request: Request<'a>) -> Option<usize> {
         let failed_on = Some(job.moved.as_ref()?.failed_on.as_slice()).filter(|nodes| !nodes.is_empty())?;
         let shape = self.shape_for(view, Request { failed_on, ..request });
-        let idle = Table::idle(self.state, gpun_core::node::Node::takes_jobs);
-        pick_at(&idle, &self.views[view], &self.shapes[shape], &idle.free, &mut self.work).map(|_| shape)
+        let idle = Table::idle(self.state, Node::takes_jobs);
+        pick_in(&idle, (&self.views[view], None), &self.shapes[shape], Window::AT_REST, &mut self.work).map(|_| shape)
     }
 
-    fn shape_for(&mut self, view: usize, request: Request<'a>) -> usize {
+    pub(crate) fn shape_for(&mut self, view: usize, request: Request<'a>) -> usize {
         if let Some(number) = self.shape_numbers.get(&(view, request)) {
             return *number;
         }
@@ -671,7 +590,7 @@ impl<'a> Planner<'a> {
 }
 
 /// The lists of features that are tried one after the other for all nodes of a job; one try without where none are said.
-fn sets_of(job: &Job) -> impl Iterator<Item = Option<&[String]>> {
+pub(crate) fn sets_of(job: &Job) -> impl Iterator<Item = Option<&[String]>> {
     let none = job.spec.common_sets().next().is_none().then_some(None);
     job.spec.common_sets().map(|set| Some(set.as_slice())).chain(none)
 }

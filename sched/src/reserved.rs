@@ -106,6 +106,22 @@ impl<'a> Reserved<'a> {
         excluded.dedup();
     }
 
+    /// True if neither a reservation nor the end of its owner's hours closes a slot to a job that starts at a later time.
+    pub fn is_open(&self, table: &Table<'_>, job: &Job, slot: u32, start: TimeMs) -> bool {
+        let (until, inventory) = (job.time_limit.end_after(start), &table.slots[slot as usize].node.inventory);
+        let is_closed = |(one, slots): &(&Reservation, Vec<u32>)| {
+            let is_own = job.spec.reservation.as_ref() == Some(&one.name);
+            !is_own && one.overlaps(start, until) && slots.binary_search(&slot).is_ok()
+        };
+        let is_over = inventory.terms.as_ref().is_some_and(|terms| terms.closes.is_some_and(|closes| closes <= start));
+        !is_over && table.state.bar(inventory, job, start).is_none() && !self.all.iter().any(is_closed)
+    }
+
+    /// When the slots of reservations are free again.
+    pub fn ends(&self) -> impl Iterator<Item = (TimeMs, u32)> {
+        self.all.iter().flat_map(|(one, slots)| slots.iter().map(|slot| (one.end, *slot)))
+    }
+
     /// True if one of these reservations is for maintenance.
     pub fn has_maintenance(&self, closed: u128) -> bool {
         self.all.iter().enumerate().any(|(at, (one, _))| closed & (1 << at) != 0 && one.has(Flag::Maint))

@@ -1,6 +1,8 @@
 //! A request in one partition, and what this plan already knows of it.
 
-use gpun_core::{State, node::Node};
+use std::collections::BTreeMap;
+
+use gpun_core::{State, TimeMs, node::Node};
 
 use crate::{request::Request, reserved::Reserved, table::Table, view::View};
 
@@ -15,20 +17,20 @@ pub(crate) struct Shape<'a> {
     pub barred: Vec<u32>,
     /// Some required node is not in the partition or not in the cluster.
     pub required_missing: bool,
-    /// What is free only shrinks while a plan is made, so that a search goes on where the last one ended. One for jobs that end
-    /// before the first reservation starts, one for longer jobs.
-    pub search: [Search; 2],
-    /// It fits on no set of the nodes that take jobs, were they all free.
-    pub never: Option<Never>,
+    /// How far searches for a start now have come.
+    pub search: Search,
+    /// Why it fits on no set of the nodes that take jobs, were they all free; once that was asked.
+    pub never: Option<Option<Never>>,
 }
 
-/// Where a search stands.
-#[derive(Debug, Clone, Copy, Default)]
+/// What is free only shrinks while a plan is made, and no more is free for a long job than for a short one. So a search goes on
+/// where the last one ended that was for no later an end.
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Search {
-    /// Nothing before this place of the view fits.
-    pub from: usize,
-    /// Nothing fits any more.
-    pub over: bool,
+    /// For a job that ends then or later, no node before this place of the view fits by itself.
+    pub passed: BTreeMap<TimeMs, usize>,
+    /// For a job that ends then or later, nothing fits.
+    pub over: Option<TimeMs>,
 }
 
 /// Why a request can't be run by the nodes that take jobs.

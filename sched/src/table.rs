@@ -1,21 +1,25 @@
 //! The nodes in the order in which they are used, and what is free on them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cell::OnceCell,
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
 
 use gpun_core::{
-    IndexSet, JobId, MemoryMib, NodeId, State, TimeLimit, TimeMs,
+    IndexSet, MemoryMib, NodeId, State, TimeMs,
     gpu::Lot,
-    job::{GresAlloc, Job, NodeAlloc},
+    job::{GresAlloc, NodeAlloc},
     layout::GPU,
-    node::Node,
+    node::{Liveness, Node},
 };
 
 use crate::{
-    level::{Level, Levels, Share},
+    level::{Free, Level, Levels, Share},
     natural,
     request::{Request, most},
     shape::Shape,
-    timeline::Release,
+    timeline::{Hold, NEVER, Release, Timeline, Window, whole},
 };
 
 /// A node of the plan.
@@ -26,6 +30,10 @@ pub(crate) struct Slot<'a> {
     pub usable: bool,
     /// The place among all nodes by name.
     pub rank: u32,
+    /// When its owner lends it again, if only that keeps it from taking jobs.
+    pub opens: Option<TimeMs>,
+    /// The first time for which room is kept on it.
+    pub first_hold: TimeMs,
 }
 
 /// Numbers taken on one node by this plan too.
@@ -38,19 +46,23 @@ struct Picked<'a> {
 /// All nodes: lighter ones first, then by name.
 #[derive(Clone)]
 pub(crate) struct Table<'a> {
+    pub state: &'a State,
+    pub now: TimeMs,
     pub slots: Vec<Slot<'a>>,
     /// The sizes of GPUs that there are, ascending.
     pub gpu_sizes: Vec<MemoryMib>,
     /// Free now.
     pub free: Levels,
-    /// Free for jobs that outlast the start of a reservation: no more than what is free now and what the reservations leave.
-    pub later: Option<Levels>,
-    /// What is kept for reservations.
-    pub reserved: Vec<(u32, Share)>,
-    /// What this plan started and kept room for, since `releases` were last put in order.
-    pub new_releases: Vec<Release>,
-    /// What reservations leave on their nodes while they last.
-    spare: BTreeMap<u32, Levels>,
+    /// What the jobs that this plan starts will give back, by slot.
+    pub started: BTreeMap<u32, Vec<Release>>,
+    /// The room that this plan keeps, by slot.
+    pub holds: BTreeMap<u32, Vec<Hold>>,
+    /// When any of that begins.
+    pub hold_starts: BTreeSet<TimeMs>,
+    /// The slots that their owners will lend again, and when.
+    pub openings: Vec<(TimeMs, u32)>,
+    /// Made when the first job does not fit.
+    timeline: OnceCell<Rc<Timeline>>,
     by_id: Vec<u32>,
     picked: BTreeMap<u32, Picked<'a>>,
 }
@@ -58,31 +70,28 @@ pub(crate) struct Table<'a> {
 const NOWHERE: u32 = u32::MAX;
 
 impl<'a> Table<'a> {
-    pub fn new(state: &'a State) -> Self {
-        Self::of(state, Node::takes_jobs, level_of)
-    }
-
-    /// The same nodes as if all were in service and no job ran.
-    pub fn all_in_service(state: &'a State) -> Self {
-        Self::idle(state, |_| true)
+    pub fn new(state: &'a State, now: TimeMs) -> Self {
+        Self::of(state, now, Node::takes_jobs, free_on)
     }
 
     /// The same nodes as if no job ran.
     pub fn idle(state: &'a State, usable: fn(&Node) -> bool) -> Self {
-        let whole =
-            |slot: &Slot<'_>| Level { cpus: slot.node.inventory.cpus, jobs: 0, memory: slot.node.inventory.memory.0 };
-        let mut table = Self::of(state, usable, whole);
-        table.free.gres = table.slots.iter().flat_map(|slot| slot.node.inventory.lots()).map(|lot| lot.count).collect();
-        table
+        Self::of(state, NEVER, usable, |slot| whole(slot.node))
     }
 
-    fn of(state: &'a State, usable: fn(&Node) -> bool, level: impl Fn(&Slot<'_>) -> Level) -> Self {
+    fn of(state: &'a State, now: TimeMs, usable: fn(&Node) -> bool, free_on: fn(&Slot<'_>) -> Free<'static>) -> Self {
         let mut nodes: Vec<&Node> = state.nodes().map(|node| &**node).collect();
         nodes.sort_by(|a, b| natural::compare(&a.name, &b.name));
         let mut slots: Vec<Slot<'_>> = nodes
             .into_iter()
             .enumerate()
-            .map(|(rank, node)| Slot { node, usable: usable(node), rank: rank as u32 })
+            .map(|(rank, node)| Slot {
+                node,
+                usable: usable(node),
+                rank: rank as u32,
+                opens: opens(node, now),
+                first_hold: NEVER,
+            })
             .collect();
         slots.sort_by_key(|slot| slot.node.inventory.weight);
         let highest = slots.iter().map(|slot| slot.node.id.0).max().unwrap_or(0);
@@ -90,19 +99,23 @@ impl<'a> Table<'a> {
         let mut free = Levels { gres_at: vec![0], ..Levels::default() };
         for (at, slot) in slots.iter().enumerate() {
             by_id[slot.node.id.0 as usize] = at as u32;
-            free.nodes.push(level(slot));
-            free.gres.extend(gres_free(slot.node));
+            let here = free_on(slot);
+            free.nodes.push(here.level);
+            free.gres.extend(here.gres.iter());
             free.gres_at.push(free.gres.len() as u32);
         }
         let gpus = slots.iter().flat_map(|slot| &slot.node.inventory.gpus);
         Self {
             gpu_sizes: gpus.filter_map(|gpu| gpu.memory).collect::<BTreeSet<_>>().into_iter().collect(),
+            openings: (0..).zip(&slots).filter_map(|(at, slot)| Some((slot.opens?, at))).collect(),
+            state,
+            now,
             slots,
             free,
-            later: None,
-            reserved: Vec::new(),
-            new_releases: Vec::new(),
-            spare: BTreeMap::new(),
+            started: BTreeMap::new(),
+            holds: BTreeMap::new(),
+            hold_starts: BTreeSet::new(),
+            timeline: OnceCell::new(),
             by_id,
             picked: BTreeMap::new(),
         }
@@ -112,9 +125,9 @@ impl<'a> Table<'a> {
         self.by_id.get(node.0 as usize).copied().filter(|slot| *slot != NOWHERE)
     }
 
-    /// What is free for a job: now, or later too.
-    pub fn levels(&self, later: bool) -> &Levels {
-        self.later.as_ref().filter(|_| later).unwrap_or(&self.free)
+    /// What running jobs give back.
+    pub fn timeline(&self) -> &Rc<Timeline> {
+        self.timeline.get_or_init(|| Rc::new(Timeline::new(self)))
     }
 
     /// The slots of a partition's nodes; all, where it names none.
@@ -132,32 +145,37 @@ impl<'a> Table<'a> {
     }
 
     /// How many tasks of a request fit on a node; none where it takes no jobs or lacks what can't change.
-    pub fn tasks_on(&self, shape: &Shape<'_>, slot: u32, levels: &Levels, alone: bool) -> u32 {
-        let at = slot as usize;
-        let here = &self.slots[at];
-        if here.usable && shape.admits(slot, here.node) {
-            shape.request.tasks_on(here.node, &levels.nodes[at], levels.gres_of(at), alone)
-        } else {
-            0
+    pub fn tasks_on(&self, shape: &Shape<'_>, slot: u32, window: Window<'_>, alone: bool) -> u32 {
+        let node = self.slots[slot as usize].node;
+        if !self.takes_jobs(slot, window.from) || !shape.admits(slot, node) {
+            return 0;
         }
+        let free = self.free_in(slot, window);
+        shape.request.tasks_on(node, &free.level, &free.gres, alone)
     }
 
-    /// What a request takes of a node for so many tasks, and of what the whole job asks for.
-    pub fn share(&self, request: &Request<'_>, slot: u32, tasks: u32, of_total: &[u32], levels: &Levels) -> Share {
-        let node = self.slots[slot as usize].node;
-        let gpus = request.gpus_of(tasks, of_total);
-        let cpus = request.cpus_for(node, tasks, gpus);
-        let gres = if request.has_gres() {
-            request.gres_split(node, levels.gres_of(slot as usize), tasks, of_total).unwrap_or_default()
-        } else {
-            Vec::new()
+    /// What a request takes of each node that was picked for it.
+    pub fn shares(&self, request: &Request<'_>, picked: &[(u32, u32)], window: Window<'_>) -> Vec<Share> {
+        let share = |(&(slot, tasks), of_total): (&(u32, u32), Vec<u32>)| {
+            let node = self.slots[slot as usize].node;
+            let gpus = request.gpus_of(tasks, &of_total);
+            let cpus = request.cpus_for(node, tasks, gpus);
+            let gres = request
+                .has_gres()
+                .then(|| request.gres_split(node, &self.free_in(slot, window).gres, tasks, &of_total));
+            Share {
+                cpus,
+                jobs: 1,
+                memory: request.memory_for(node, cpus, gpus),
+                gres: gres.flatten().unwrap_or_default(),
+            }
         };
-        Share { cpus, memory: request.memory_for(node, cpus, gpus), gres }
+        picked.iter().zip(self.spread_total(request, picked, window)).map(share).collect()
     }
 
     /// How resources of the whole job are spread over its nodes: one of each kind everywhere, then lighter nodes are filled first.
     /// Less than what is asked for where the nodes do not have it.
-    pub fn spread_total(&self, request: &Request<'_>, picked: &[(u32, u32)], levels: &Levels) -> Vec<Vec<u32>> {
+    pub fn spread_total(&self, request: &Request<'_>, picked: &[(u32, u32)], window: Window<'_>) -> Vec<Vec<u32>> {
         let mut spread: Vec<Vec<u32>> = picked.iter().map(|_| request.of_total_least(false)).collect();
         if request.gres_total.is_empty() {
             return spread;
@@ -170,13 +188,13 @@ impl<'a> Table<'a> {
             for at in &order {
                 let (slot, tasks) = picked[*at];
                 let node = self.slots[slot as usize].node;
-                let (level, gres) = (&levels.nodes[slot as usize], levels.gres_of(slot as usize));
+                let free = self.free_in(slot, window);
                 let has = spread[*at][kind];
                 let mut tried = spread[*at].clone();
                 // More of it never takes less room.
                 let more = most(1, missing.min(u32::MAX - has), &mut |more: u32| {
                     tried[kind] = has + more;
-                    request.has_room(node, level, gres, tasks, &tried)
+                    request.has_room(node, &free.level, &free.gres, tasks, &tried)
                 });
                 spread[*at][kind] += more.unwrap_or(0);
                 missing -= more.unwrap_or(0);
@@ -185,13 +203,18 @@ impl<'a> Table<'a> {
         spread
     }
 
+    fn picked(&mut self, slot: u32) -> &mut Picked<'a> {
+        let node = self.slots[slot as usize].node;
+        self.picked.entry(slot).or_insert_with(|| Picked {
+            cpus: node.taken.cpus.clone(),
+            gres: node.inventory.gres.iter().map(|gres| (gres.name.as_str(), node.gres_busy(&gres.name))).collect(),
+        })
+    }
+
     /// Gives a job its share: lowest CPU numbers and lowest devices first.
     pub fn allocate(&mut self, slot: u32, tasks: u32, share: &Share) -> NodeAlloc {
         let node = self.slots[slot as usize].node;
-        let picked = self.picked.entry(slot).or_insert_with(|| Picked {
-            cpus: node.taken.cpus.clone(),
-            gres: node.inventory.gres.iter().map(|gres| (gres.name.as_str(), node.gres_busy(&gres.name))).collect(),
-        });
+        let picked = self.picked(slot);
         let cpus = lowest_free(0, node.inventory.cpus, &picked.cpus, share.cpus);
         picked.cpus.insert_all(&cpus);
         let mut gres: Vec<GresAlloc> = Vec::new();
@@ -210,86 +233,44 @@ impl<'a> Table<'a> {
         NodeAlloc { node: node.id, cpus, memory: MemoryMib(share.memory), tasks, gres }
     }
 
-    /// Gives a share to a job that starts now; `later` if it outlasts the start of a reservation.
-    pub fn start(&mut self, slot: u32, share: Share, later: bool, end: TimeMs) {
-        self.free.take(slot as usize, &share);
-        if later && let Some(spare) = self.spare.get_mut(&slot) {
-            spare.take(0, &share);
-        }
-        self.lower_later(slot);
-        self.new_releases.push(Release { end, slot, share });
+    /// Gives a share to a job that starts now.
+    pub fn start(&mut self, slot: u32, share: Share, end: TimeMs) {
+        self.free.take(slot, &share);
+        self.started.entry(slot).or_default().push(Release { end, share, is_leaving: false });
     }
 
-    /// Keeps a share for a job that starts when `then` is free, and ends at `end`.
-    pub fn reserve(&mut self, slot: u32, share: Share, then: &Levels, end: TimeMs) {
-        let mut spare = then.one(slot as usize);
-        spare.take(0, &share);
-        if let Some(before) = self.spare.get_mut(&slot) {
-            before.take(0, &share);
-            spare.lower_to(0, before, 0);
-        }
-        self.spare.insert(slot, spare);
-        self.later.get_or_insert_with(|| self.free.clone());
-        self.lower_later(slot);
-        self.reserved.push((slot, share.clone()));
-        self.new_releases.push(Release { end, slot, share });
+    /// Keeps those of these CPUs that are free for the suspended job that has lent them.
+    pub fn keep_cpus(&mut self, slot: u32, cpus: &IndexSet) {
+        let (picked, mut kept) = (self.picked(slot), cpus.clone());
+        kept.remove_all(&picked.cpus);
+        picked.cpus.insert_all(&kept);
+        self.free.take(slot, &Share { cpus: kept.len() as u32, ..Share::default() });
     }
 
     /// Keeps room like this on another node.
     pub fn keep(&mut self, slot: u32, alloc: &NodeAlloc) {
         let node = self.slots[slot as usize].node;
-        let gpus = |gres: &&GresAlloc| gres.name == GPU;
-        let mut missing =
-            alloc.gres.iter().filter(gpus).fold(0, |sum: u32, gres| sum.saturating_add(gres.indexes.len() as u32));
-        let free = self.free.gres_of(slot as usize).to_vec();
+        let mut missing = alloc.gpus();
+        let free = self.free.of(slot).gres.into_owned();
         let take = |(lot, free): (Lot<'_>, u32)| {
             let here = if lot.of.name == GPU { free.min(missing) } else { 0 };
             missing -= here;
             here
         };
         let gres = node.inventory.lots().into_iter().zip(free).map(take).collect();
-        self.free.take(slot as usize, &Share { cpus: alloc.cpus.len() as u32, memory: alloc.memory.0, gres });
-    }
-
-    fn lower_later(&mut self, slot: u32) {
-        let Some(later) = &mut self.later else { return };
-        later.lower_to(slot as usize, &self.free, slot as usize);
-        if let Some(spare) = self.spare.get(&slot) {
-            later.lower_to(slot as usize, spare, 0);
-        }
-    }
-
-    /// What running jobs give back, by time.
-    pub fn releases(&self, state: &State, now: TimeMs) -> Vec<Release> {
-        let mut ends: BTreeMap<JobId, TimeMs> = BTreeMap::new();
-        let mut releases = Vec::new();
-        for (at, slot) in self.slots.iter().enumerate() {
-            for id in &slot.node.taken.jobs {
-                let Some(job) = state.job(*id) else { continue };
-                let allocs = job.run.iter().flat_map(|run| &run.allocs);
-                let Some(alloc) = allocs.into_iter().find(|alloc| alloc.node == slot.node.id) else { continue };
-                let many = job.run.as_ref().is_some_and(|run| run.allocs.len() > 1);
-                let end = match ends.get(id) {
-                    Some(end) => *end,
-                    None => release_time(state, job, now),
-                };
-                if many {
-                    ends.insert(*id, end);
-                }
-                releases.push(Release { end, slot: at as u32, share: share_of(slot.node, alloc) });
-            }
-        }
-        releases.sort_by_key(|release| release.end);
-        releases
+        self.free.take(slot, &Share { cpus: alloc.cpus.len() as u32, jobs: 1, memory: alloc.memory.0, gres });
     }
 }
 
-fn level_of(slot: &Slot<'_>) -> Level {
+fn opens(node: &Node, now: TimeMs) -> Option<TimeMs> {
+    let taken = node.inventory.taken_back.as_deref().filter(|taken| taken.gpus.is_empty())?;
+    taken.until.filter(|until| *until > now && node.liveness == Liveness::Up && node.drain.is_none())
+}
+
+fn free_on(slot: &Slot<'_>) -> Free<'static> {
     let node = slot.node;
-    if !slot.usable {
-        return Level::default();
-    }
-    Level { cpus: node.cpus_free(), memory: node.memory_free().0, jobs: node.taken.jobs.len() as u32 }
+    let level = Level { cpus: node.cpus_free(), memory: node.memory_free().0, jobs: node.taken.jobs.len() as u32 };
+    Free { level: if slot.usable { level } else { Level::default() }, gres: gres_free(node).into() }
 }
 
 fn gres_free<'a>(node: &'a Node) -> Vec<u32> {
@@ -301,7 +282,7 @@ fn gres_free<'a>(node: &'a Node) -> Vec<u32> {
     node.inventory.lots().into_iter().map(free).collect()
 }
 
-fn share_of(node: &Node, alloc: &NodeAlloc) -> Share {
+pub(crate) fn share_of(node: &Node, alloc: &NodeAlloc) -> Share {
     let lots = if alloc.gres.is_empty() { Vec::new() } else { node.inventory.lots() };
     let mut withheld = BTreeMap::new();
     let gres = lots.into_iter().map(|lot| {
@@ -311,30 +292,7 @@ fn share_of(node: &Node, alloc: &NodeAlloc) -> Share {
         let mine = alloc.gres.iter().filter(|gres| gres.name == lot.of.name);
         mine.map(|gres| within(&gres.indexes) - within(&withheld.common(&gres.indexes))).sum::<u64>() as u32
     });
-    Share { cpus: alloc.cpus.len() as u32, memory: alloc.memory.0, gres: gres.collect() }
-}
-
-/// A job without a limit is taken to end a year after its start, as good as never.
-const ENDLESS_S: u64 = 365 * 24 * 3600;
-
-/// When a job that holds resources is expected to give them back.
-fn release_time(state: &State, job: &Job, now: TimeMs) -> TimeMs {
-    let kill_wait_s = state.settings().kill_wait_s;
-    let ending = job.end_order.map(|order| order.since.plus_s(kill_wait_s));
-    let placed = job.run.as_ref().map_or(now, |run| run.placed);
-    let end = ending.or(job.limit_end()).unwrap_or_else(|| placed.plus_s(ENDLESS_S));
-    // One that is over its time is about to be killed.
-    if end > now { end } else { now.plus_s(1) }
-}
-
-/// When a job that starts now is expected to end.
-pub(crate) fn end_if_started(job: &Job, now: TimeMs) -> TimeMs {
-    end_with(job.time_limit, now)
-}
-
-/// When a job ends that starts now with this limit.
-pub(crate) fn end_with(limit: TimeLimit, now: TimeMs) -> TimeMs {
-    limit.end_after(now).unwrap_or_else(|| now.plus_s(ENDLESS_S))
+    Share { cpus: alloc.cpus.len() as u32, jobs: 1, memory: alloc.memory.0, gres: gres.collect() }
 }
 
 /// The `count` lowest numbers from `from` to before `end` that are not taken.

@@ -1,12 +1,12 @@
 //! The nodes of one partition, with a tree of what is free for finding the first that fits.
 
-use gpun_core::TimeMs;
+use gpun_core::node::Node;
 
-use crate::{level::Levels, request::Bound, table::Table};
+use crate::{level::Free, request::Bound, table::Table};
 
 /// The most that any node below a place of the tree has free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Peak {
+pub(crate) struct Peak {
     cpus: u32,
     gres: u32,
     memory: u64,
@@ -15,19 +15,22 @@ struct Peak {
 }
 
 impl Peak {
-    fn of(table: &Table<'_>, levels: &Levels, slot: u32) -> Self {
-        let at = slot as usize;
-        let (here, level) = (&table.slots[at], &levels.nodes[at]);
-        if !here.usable || level.cpus == 0 {
+    pub fn of(node: &Node, free: &Free<'_>) -> Self {
+        let level = free.level;
+        if level.cpus == 0 {
             return Self::default();
         }
         Self {
             cpus: level.cpus,
-            gres: levels.gres_of(at).iter().fold(0, |sum, count| sum.saturating_add(*count)),
+            gres: free.gres_sum(),
             memory: level.memory,
             idle: level.jobs == 0,
-            whole_memory: level.memory == here.node.inventory.memory.0,
+            whole_memory: level.memory == node.inventory.memory.0,
         }
+    }
+
+    fn now(table: &Table<'_>, slot: u32) -> Self {
+        Self::of(table.slots[slot as usize].node, &table.free.of(slot))
     }
 
     fn join(self, other: Self) -> Self {
@@ -40,7 +43,7 @@ impl Peak {
         }
     }
 
-    fn may_hold(&self, bound: &Bound) -> bool {
+    pub fn may_hold(&self, bound: &Bound) -> bool {
         self.cpus >= bound.cpus.max(1)
             && self.memory >= bound.memory
             && self.gres >= bound.gres
@@ -54,34 +57,21 @@ impl Peak {
 pub(crate) struct View {
     /// Slots, ascending.
     pub slots: Vec<u32>,
-    /// The first start of a reservation on one of them.
-    pub reserved_from: Option<TimeMs>,
     width: usize,
     now: Vec<Peak>,
-    /// Only once there is a reservation.
-    later: Vec<Peak>,
 }
 
 impl View {
     pub fn new(table: &Table<'_>, slots: Vec<u32>) -> Self {
         let width = slots.len().next_power_of_two();
-        let mut view = Self { slots, reserved_from: None, width, now: Vec::new(), later: Vec::new() };
-        view.now = view.peaks(table, &table.free);
-        if let Some(later) = &table.later {
-            view.later = view.peaks(table, later);
+        let mut now = vec![Peak::default(); 2 * width];
+        for (place, slot) in slots.iter().enumerate() {
+            now[width + place] = Peak::now(table, *slot);
         }
-        view
-    }
-
-    fn peaks(&self, table: &Table<'_>, levels: &Levels) -> Vec<Peak> {
-        let mut tree = vec![Peak::default(); 2 * self.width];
-        for (place, slot) in self.slots.iter().enumerate() {
-            tree[self.width + place] = Peak::of(table, levels, *slot);
+        for at in (1..width).rev() {
+            now[at] = now[2 * at].join(now[2 * at + 1]);
         }
-        for at in (1..self.width).rev() {
-            tree[at] = tree[2 * at].join(tree[2 * at + 1]);
-        }
-        tree
+        Self { slots, width, now }
     }
 
     /// The place of a slot in this view.
@@ -97,33 +87,12 @@ impl View {
     /// Takes in that what is free on a slot changed.
     pub fn update(&mut self, table: &Table<'_>, slot: u32) {
         let Some(place) = self.place_of(slot) else { return };
-        set(&mut self.now, self.width + place, Peak::of(table, &table.free, slot));
-        if let (Some(later), false) = (&table.later, self.later.is_empty()) {
-            set(&mut self.later, self.width + place, Peak::of(table, later, slot));
-        }
-    }
-
-    /// Takes in that a reservation was made on these slots.
-    pub fn reserve(&mut self, table: &Table<'_>, slots: &[u32], start: TimeMs) {
-        if !slots.iter().any(|slot| self.place_of(*slot).is_some()) {
-            return;
-        }
-        self.reserved_from = Some(self.reserved_from.map_or(start, |from| from.min(start)));
-        if let (Some(later), true) = (&table.later, self.later.is_empty()) {
-            self.later = self.peaks(table, later);
-        }
-        slots.iter().for_each(|slot| self.update(table, *slot));
+        set(&mut self.now, self.width + place, Peak::now(table, slot));
     }
 
     /// The first place at or after `from` that may hold `bound` and that `test` takes, with what `test` said.
-    pub fn find<T>(
-        &self,
-        later: bool,
-        from: usize,
-        bound: &Bound,
-        mut test: impl FnMut(u32) -> Option<T>,
-    ) -> Option<(usize, T)> {
-        let tree = if later && !self.later.is_empty() { &self.later } else { &self.now };
+    pub fn find<T>(&self, from: usize, bound: &Bound, mut test: impl FnMut(u32) -> Option<T>) -> Option<(usize, T)> {
+        let tree = &self.now;
         if from >= self.slots.len() {
             return None;
         }

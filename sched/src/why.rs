@@ -6,12 +6,14 @@ use gpun_core::{JobId, NodeId, State, TimeMs, job::Job, need::Memory, partition:
 
 use crate::{
     Plan, Verdict,
-    level::Level,
+    level::Free,
+    queue::{Queue, Turn},
     request::Request,
     reserved::Reserved,
     shape::Shape,
     standing,
-    table::{Table, end_if_started},
+    table::Table,
+    timeline::{end_with, whole},
     view::View,
 };
 
@@ -89,30 +91,37 @@ pub fn why(state: &State, plan: &Plan, id: JobId) -> Option<Why> {
     let open = state.partitions_of(job).find(|partition| standing::of_partition(job, partition).is_none());
     let Some(partition) = open.or_else(|| state.partitions_of(job).next()) else { return Some(why) };
     why.partition = Some(partition.name.clone());
-    why.count_ahead(state, job, partition, plan.made_at);
+    why.count_ahead(state, plan, job, partition);
     why.look_at_nodes(state, plan, job, partition);
     Some(why)
 }
 
 impl Why {
-    fn count_ahead(&mut self, state: &State, job: &Job, partition: &Partition, now: TimeMs) {
+    fn count_ahead(&mut self, state: &State, plan: &Plan, job: &Job, partition: &Partition) {
         if !job.is_ready() {
             return;
         }
-        let before = state.queue().take_while(|other| other.id != job.id);
-        for other in before {
-            let waits = other.spec.begin.is_none_or(|begin| begin <= now);
-            if waits && state.partitions_of(other).any(|theirs| theirs.name == partition.name) {
-                self.ahead += 1;
-                if self.ahead_first.len() < AHEAD_FIRST {
-                    self.ahead_first.push(other.id);
-                }
-            }
-        }
+        let now = plan.made_at.max(state.now());
+        let ranking = crate::Ranking::new(state, now);
+        let is_here = |turn: &Turn<'_>| turn.only.is_none_or(|only| only.name == partition.name);
+        let waits = |other: &Job| {
+            let has_begun = other.id == job.id || other.spec.begin.is_none_or(|begin| begin <= now);
+            has_begun && state.partitions_of(other).any(|theirs| theirs.name == partition.name)
+        };
+        let turns: Vec<Turn<'_>> = Queue::new(state, &ranking, &ranking.tree, waits).filter(is_here).collect();
+        let Some(at) = turns.iter().position(|turn| turn.job.id == job.id) else { return };
+        // A promise moves a job before all that do not outrank it.
+        let is_promised = |turn: &Turn<'_>| plan.promises.contains_key(&turn.job.id);
+        let own = &turns[at];
+        let promised = turns[at + 1..].iter().filter(|other| is_promised(other) && !own.outranks(other));
+        let before = turns[..at].iter().filter(|other| !is_promised(own) || other.outranks(own));
+        let ahead: Vec<JobId> = promised.chain(before).map(|turn| turn.job.id).collect();
+        self.ahead = ahead.len() as u64;
+        self.ahead_first = ahead.into_iter().take(AHEAD_FIRST).collect();
     }
 
     fn look_at_nodes(&mut self, state: &State, plan: &Plan, job: &Job, partition: &Partition) {
-        let table = Table::new(state);
+        let table = Table::new(state, plan.made_at);
         let slots = table.slots_of(state, partition.named_nodes());
         let view = View::new(&table, slots);
         let reserved = Reserved::new(state, &table);
@@ -141,7 +150,7 @@ impl Why {
         } else {
             shape.request.nodes_min
         };
-        let end = end_if_started(job, plan.made_at);
+        let end = end_with(job, job.time_limit, plan.made_at);
         let before = plan
             .verdicts
             .iter()
@@ -155,9 +164,9 @@ impl Why {
             match shortage(table, shape, *slot).or(is_kept.then_some(Shortage::Kept)) {
                 None => self.nodes_fitting += 1,
                 Some(shortage) => {
-                    let (free, gres) = (table.free.nodes[*slot as usize], table.free.gres_of(*slot as usize));
+                    let Free { level: free, gres } = table.free.of(*slot);
                     let is_best = free.memory > self.memory.map_or(0, |(_, free, _)| free);
-                    if shortage == Shortage::Memory && is_best && light.tasks_on(node, &free, gres, false) > 0 {
+                    if shortage == Shortage::Memory && is_best && light.tasks_on(node, &free, &gres, false) > 0 {
                         self.memory = Some((node.id, free.memory, shape.request.memory_least(node)));
                     }
                     counts.entry(shortage).or_default().push(node.id);
@@ -205,16 +214,15 @@ fn shortage(table: &Table<'_>, shape: &Shape<'_>, slot: u32) -> Option<Shortage>
         return Some(Shortage::SavedGpus);
     }
     let lots = inventory.lots();
-    let whole = Level { cpus: inventory.cpus, jobs: 0, memory: inventory.memory.0 };
-    let all_gres: Vec<u32> = lots.iter().map(|lot| lot.count).collect();
-    if !request.admits(node) || request.tasks_on(node, &whole, &all_gres, false) == 0 {
+    let whole = whole(node);
+    if !request.admits(node) || request.tasks_on(node, &whole.level, &whole.gres, false) == 0 {
         return Some(Shortage::TooSmall);
     }
     if !table.slots[at].usable {
         return Some(if node.is_drained() { Shortage::Drained } else { Shortage::Down });
     }
-    let (free, gres) = (table.free.nodes[at], table.free.gres_of(at));
-    if request.tasks_on(node, &free, gres, false) > 0 {
+    let Free { level: free, gres } = table.free.of(slot);
+    if request.tasks_on(node, &free, &gres, false) > 0 {
         return None;
     }
     if request.exclusive && (free.jobs > 0 || free.cpus < inventory.cpus) {
@@ -232,7 +240,7 @@ fn shortage(table: &Table<'_>, shape: &Shape<'_>, slot: u32) -> Option<Shortage>
     let mut wanted = request.gres_of(least, &of_total).peekable();
     let first = wanted.peek().copied();
     let missing = wanted.find(|(name, kind, count)| {
-        let have = lots.iter().zip(gres).filter(|(lot, _)| lot.is(name, *kind));
+        let have = lots.iter().zip(gres.iter()).filter(|(lot, _)| lot.is(name, *kind));
         have.map(|(_, count)| u64::from(*count)).sum::<u64>() < u64::from(*count)
     });
     missing.or(first).map(|(name, _, _)| Shortage::Gres(name.to_owned()))

@@ -115,7 +115,7 @@ fn each_partition_has_its_own_first_job() {
         let verdict = verdict(&cluster, job);
         (verdict.reason, verdict.start_estimate.map(|time| time.since_s(START)))
     });
-    assert_eq!(got, [(Reason::Resources, Some(100)), (Reason::Resources, Some(200)), (Reason::Priority, None)]);
+    assert_eq!(got, [(Reason::Resources, Some(100)), (Reason::Resources, Some(200)), (Reason::Priority, Some(210))]);
 }
 
 #[test]

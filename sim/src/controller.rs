@@ -113,6 +113,8 @@ pub struct Controller {
     pub wake: Option<Ms>,
     /// The plan under way.
     pub planned: Option<Planned>,
+    /// The plan before, for its promises.
+    pub last_plan: gpun_sched::Plan,
     /// How far the wall clock is off, in milliseconds.
     pub clock_off: i64,
     /// What stamps entries.
@@ -170,6 +172,7 @@ impl Controller {
         self.up = false;
         self.life += 1;
         self.attached.clear();
+        self.last_plan = gpun_sched::Plan::default();
         (self.planned, self.wake) = (None, None);
     }
 

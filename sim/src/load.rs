@@ -2,6 +2,7 @@
 
 use gpun_core::{
     Digest, JobId, MemoryMib, NodeId, RequestId, TimeLimit,
+    accounting::PreemptMode,
     checkpoint::Wanted,
     client::Client,
     command::{Act, Blob, Identity, JobChange, JobRef, NodeChange, Submit},
@@ -11,6 +12,7 @@ use gpun_core::{
     mail::{self, Occasion},
     node::{GresInventory, Inventory},
     partition::Partition,
+    preempt::{By, Rules},
     reservation::{Flag, Reservation},
     settings::Settings,
     spec::{ArrayRequest, GresRequest, JobSpec, MemoryRequest},
@@ -25,6 +27,8 @@ pub const ROOT: Identity = Identity { uid: 0, gid: 0 };
 
 /// Settings with short times, so that much happens in a short run.
 pub fn settings(dice: &mut Dice) -> Settings {
+    let modes =
+        [PreemptMode::Off, PreemptMode::Cancel, PreemptMode::Requeue, PreemptMode::Suspend, PreemptMode::Checkpoint];
     Settings {
         mail: dice.percent(80),
         first_job_id: 1,
@@ -34,6 +38,7 @@ pub fn settings(dice: &mut Dice) -> Settings {
         def_mem_per_cpu: Some(MemoryMib(100)),
         request_memory_s: 3600,
         launch_faults_max: 5,
+        preempt: dice.choose(&modes).map(|mode| Rules { by: By::Partition, mode, exempt_s: 0 }),
         ..Settings::default()
     }
 }
@@ -44,10 +49,10 @@ pub fn partitions(nodes: usize, seed: u64) -> Vec<Partition> {
     let side = Partition {
         is_default: false,
         nodes: (0..nodes.div_ceil(2)).map(node_name).collect(),
-        priority_tier: dice.percent(30).then_some(2),
+        priority_tier: dice.percent(60).then_some(2),
         ..Partition::all_nodes("side")
     };
-    vec![Partition::all_nodes("batch"), side]
+    vec![Partition { grace_s: dice.percent(50).then_some(10), ..Partition::all_nodes("batch") }, side]
 }
 
 /// The name of a node.
@@ -140,7 +145,11 @@ fn spec(nodes: usize, number: u32, dice: &mut Dice) -> JobSpec {
             each_task: dice.percent(50),
             to: None,
         }),
-        checkpoint: dice.percent(30).then(|| Wanted { every_s: dice.range(10, 90), by_itself: dice.percent(20) }),
+        checkpoint: dice.percent(30).then(|| Wanted {
+            every_s: dice.range(10, 90),
+            by_itself: dice.percent(20),
+            timed: None,
+        }),
         ..JobSpec::default()
     }
 }

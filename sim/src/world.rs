@@ -642,11 +642,13 @@ impl World {
         let life = self.controller.life;
         let now = self.controller.wall(self.now);
         let state = &self.controller.state;
-        let mut plan = gpun_sched::plan_watched(state, now, &PlanLimits::default(), aside, &mut |_| true);
+        let last = &self.controller.last_plan;
+        let mut plan = gpun_sched::plan_after(last, state, now, &PlanLimits::default(), aside, &mut |_| true);
         if aside.is_empty() {
-            invariant::plans::same_again(state, now, &plan)?;
+            invariant::plans::same_after(last, state, now, &plan)?;
         }
-        let placements = std::mem::take(&mut plan.placements);
+        let placements = plan.take_commands();
+        self.controller.last_plan = plan.clone();
         self.controller.planned = Some(Planned { number, costly: plan.costly, unfinished: plan.unfinished });
         // Planning takes a while, and the placements reach the log one by one.
         let mut when = self.now + self.dice.range(1, 60);
@@ -657,7 +659,7 @@ impl World {
         for (number, placement) in placements.into_iter().enumerate() {
             let waits = if number == last { Waits::Planner } else { Waits::Nobody };
             when += self.dice.range(0, 2);
-            self.at(when, Event::Commit { life, command: Box::new(Command::Place(placement)), waits });
+            self.at(when, Event::Commit { life, command: Box::new(placement), waits });
         }
         Ok(())
     }

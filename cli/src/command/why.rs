@@ -28,7 +28,7 @@ use crate::{
 #[doc(hidden)]
 pub use crate::former::command::why::*;
 
-/// Say why a job waits and when it will start, or how it ended.
+/// Say why a job waits, when it will start and what would help; or how it ended.
 ///
 /// The answer comes from the scheduler's last plan.
 #[derive(Args)]
@@ -106,12 +106,15 @@ pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
                 out.push_str("\n  It is being ended.");
             }
             out.push_str(&causes(answer, zone));
+            if answer.checkpoint_every_s > 0 {
+                let _ = write!(out, "\n  It is saved every {}.", time::short(answer.checkpoint_every_s));
+            }
             if let Some(why) = &job.unsaved {
                 let _ = write!(out, "\n  When its machine is taken back it starts again elsewhere: {why}.");
             }
         }
         JobState::Suspended => {
-            let _ = write!(out, " is suspended on {nodes}.");
+            let _ = write!(out, " is suspended on {nodes}.{}", causes(answer, zone));
         }
         ended => out.push_str(&over(job, ended, zone)),
     }
@@ -187,6 +190,10 @@ fn waiting(answer: &WhyView, zone: &TimeZone) -> String {
     if answer.ahead > 0 {
         let stand = if answer.ahead == 1 { "job stands" } else { "jobs stand" };
         let _ = write!(out, "\n  {} {stand} before it in the queue.", answer.ahead);
+        let _ = write!(out, " Its own priority is {}.", view.job.priority);
+        for (job, user, priority) in answer.ahead_first.iter().take(NAMED_MAX) {
+            let _ = write!(out, "\n    job {job} of {}, priority {priority}", printable(user));
+        }
     }
     let soon = |start: &TimeMs| start.since_s(view.last_evaluated.unwrap_or(*start)) < FAR_S;
     if view.start_estimate.is_some_and(|start| !soon(&start)) {
@@ -195,7 +202,15 @@ fn waiting(answer: &WhyView, zone: &TimeZone) -> String {
     if let Some(start) = view.start_estimate.filter(soon) {
         let nodes = hostlist::compress(view.planned_nodes.iter().map(String::as_str));
         let place = if nodes.is_empty() { String::new() } else { format!(" on {}", printable(&nodes)) };
-        let _ = write!(out, "\n  Expected start: {} at the latest{place}.", clock(start, zone));
+        let _ = write!(out, "\n  Expected start: {} at the latest{place}", clock(start, zone));
+        out.push_str(if answer.is_promised {
+            ". That is promised."
+        } else {
+            ", unless a job of a higher priority comes."
+        });
+    }
+    for option in &answer.hints {
+        let _ = write!(out, "\n  With {} it would start now.", printable(option));
     }
     out
 }
@@ -261,6 +276,8 @@ fn upper(text: &str) -> String {
 
 fn as_json(answer: &WhyView) -> Value {
     let job = &answer.job.job;
+    let ahead =
+        |(job, user, priority): &(JobId, String, u32)| json!({ "job_id": job.0, "user": user, "priority": priority });
     let causes: Vec<Value> = answer
         .causes
         .iter()
@@ -283,7 +300,10 @@ fn as_json(answer: &WhyView) -> Value {
         .collect();
     json!({
         "job_id": job.id.0, "id": named::shown_id(job), "name": job.spec.name, "user": job.owner.user,
-        "state": format!("{:?}", job.state).to_uppercase(), "ahead": answer.ahead, "causes": causes,
+        "state": format!("{:?}", job.state).to_uppercase(), "ahead": answer.ahead,
+        "ahead_first": answer.ahead_first.iter().map(ahead).collect::<Vec<_>>(), "priority": job.priority,
+        "promised": answer.is_promised, "would_start_with": answer.hints, "checkpoint_every_s": answer.checkpoint_every_s,
+        "causes": causes,
         "start_estimate_ms": answer.job.start_estimate.map(|at| at.0),
         "planned_nodes": answer.job.planned_nodes, "nodes": answer.job.nodes,
         "last_move": job.moved.as_ref().map(|moved| {

@@ -6,12 +6,16 @@ use gpun_compat::text::{memory, time};
 use gpun_proto::core::{
     MemoryMib,
     lending::{Opening, Policy, Terms},
+    machine::is_name,
 };
 use serde::Deserialize;
 use toml::Spanned;
 
 /// What a machine that joins begins with.
 pub const TEMPLATE: &str = r#"# The terms on which this machine is lent. Every key may be left out.
+
+# The account of the lab that owns it. That lab's jobs displace guests here, and what it lends raises their priority.
+# lab = "physics"
 
 # When, by this machine's clock. Default: always.
 # hours = ["Mon-Fri 19:00-08:00", "Sat-Sun"]
@@ -49,6 +53,7 @@ type Text = Spanned<String>;
 #[serde(deny_unknown_fields, default)]
 struct Written {
     hours: Option<Spanned<Vec<Text>>>,
+    lab: Option<Text>,
     caps: Caps,
     users: Vec<String>,
     accounts: Vec<String>,
@@ -157,6 +162,13 @@ fn meaning(text: &str) -> Result<Policy, Mistake> {
         let seconds = |text: &str| time::Limit::parse(text).map_or_else(|_| time::span(text), time::Limit::seconds);
         read(text, |text| seconds(text).filter(|seconds| *seconds > 0), "write a time as for --time, such as 2-0")
     };
+    let account = |text: &Text| {
+        read(
+            text,
+            |name| is_name(name).then(|| name.to_lowercase()),
+            "write the name of an account, as `sshare` lists it",
+        )
+    };
     let mut all_hours = Vec::new();
     if let Some(list) = written.hours {
         for text in list.get_ref() {
@@ -172,6 +184,7 @@ fn meaning(text: &str) -> Result<Policy, Mistake> {
     let job_time_s = caps.job_time.as_ref().map(limit).transpose()?;
     Ok(Policy {
         text: text.to_owned(),
+        lab: written.lab.as_ref().map(account).transpose()?,
         hours: all_hours,
         terms: Terms { users, accounts, not_users, job_time_s, closes: None },
         gpus: caps.gpus.map(|gpus| gpus.into_iter().map(u32::from).collect()),

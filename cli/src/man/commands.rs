@@ -504,7 +504,13 @@ const SCONTROL: &[(&str, &str, &str)] = &[
         "Makes a reservation and prints its name. `starttime` and `duration` or `endtime`, \
         `nodes` or `nodecnt`, and `users` or `accounts` are what it needs.",
     ),
+    (
+        "create",
+        "partitionname=NAME KEY=VALUE...",
+        "Makes a partition, with the keys of `update`. It has no nodes unless they are given, and stays whatever gpunion.toml says.",
+    ),
     ("delete", "reservation NAME", "Removes a reservation."),
+    ("delete", "partition NAME", "Removes a partition that no job and no reservation uses."),
     ("errnumstr", "NUMBER", "Says what an error's number means."),
     ("exit", "", "Ends a conversation, as `quit` does."),
     ("help", "", "Shows the commands."),

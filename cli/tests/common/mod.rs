@@ -129,6 +129,7 @@ impl Held {
             partition: "debug".to_owned(),
             allocs: vec![alloc],
             time_limit: None,
+            priority: None,
         };
         let outcome = self.apply(Command::Place(placement));
         assert!(matches!(outcome, Outcome::Done { .. }), "{outcome:?}");
@@ -321,7 +322,15 @@ impl Controller for Service {
         let held = self.0.lock().unwrap();
         let wanted: JobRef = decode(&request.get_ref().job).unwrap();
         let meant = held.state.jobs().filter(|job| held.meant(&wanted, job));
-        let why = |job| WhyView { job: held.job_view(job), causes: vec![Cause::Behind { job: JobId(1) }], ahead: 1 };
+        let why = |job| WhyView {
+            job: held.job_view(job),
+            causes: vec![Cause::Behind { job: JobId(1) }],
+            ahead: 1,
+            ahead_first: Vec::new(),
+            is_promised: false,
+            hints: Vec::new(),
+            checkpoint_every_s: 0,
+        };
         Ok(Response::new(pb::WhyReply { answers: meant.map(|job| held.shown(&encode(&why(job)))).collect() }))
     }
 

@@ -34,6 +34,7 @@ pub const MODES: &[(&str, PreemptMode)] = &[
     ("suspend", PreemptMode::Suspend),
     ("gang", PreemptMode::Gang),
     ("within", PreemptMode::Within),
+    ("checkpoint", PreemptMode::Checkpoint),
 ];
 
 /// What a word was.

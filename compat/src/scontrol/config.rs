@@ -1,8 +1,11 @@
 //! `scontrol show config`: the settings that scripts ask for, under Slurm's names.
 
-use gpun_core::{IndexSet, view::ClusterView};
+use gpun_core::{IndexSet, preempt::By, view::ClusterView};
 
-use crate::{format::Shown, text::array};
+use crate::{
+    format::Shown,
+    text::{array, preempt, time, weights},
+};
 
 /// The whole listing.
 pub fn show(view: &ClusterView, shown: &Shown<'_>) -> String {
@@ -13,6 +16,12 @@ pub fn show(view: &ClusterView, shown: &Shown<'_>) -> String {
         (per_node, _) => ("DefMemPerNode", per_node.map_or_else(|| "UNLIMITED".to_owned(), |m| m.0.to_string())),
     };
     let codes = |codes: &IndexSet| if codes.is_empty() { "(null)".to_owned() } else { array::show(codes) };
+    let w = s.priority.clone().unwrap_or_default();
+    let preempt_type = match s.preempt.map(|rules| rules.by) {
+        None => "(null)",
+        Some(By::Qos) => "preempt/qos",
+        Some(By::Partition) => "preempt/partition_prio",
+    };
     let mut rows: Vec<(&str, String)> = vec![
         ("BOOT_TIME", shown.time(view.started)),
         ("ClusterName", s.cluster_name.clone()),
@@ -27,7 +36,21 @@ pub fn show(view: &ClusterView, shown: &Shown<'_>) -> String {
         ("MaxJobId", s.max_job_id.to_string()),
         ("MinJobAge", seconds(s.min_job_age_s)),
         ("NEXT_JOB_ID", view.next_job.to_string()),
-        ("PreemptMode", "OFF".to_owned()),
+        ("PreemptExemptTime", time::long(s.preempt.map_or(0, |rules| rules.exempt_s.into()))),
+        ("PreemptMode", preempt::show(s.preempt.map(|rules| rules.mode)).to_owned()),
+        ("PreemptType", preempt_type.to_owned()),
+        ("PriorityDecayHalfLife", time::long(w.half_life_s)),
+        ("PriorityFavorSmall", if w.favor_small { "yes" } else { "no" }.to_owned()),
+        ("PriorityMaxAge", time::long(w.max_age_s)),
+        ("PriorityType", "priority/multifactor".to_owned()),
+        ("PriorityWeightAge", w.age.to_string()),
+        ("PriorityWeightAssoc", w.association.to_string()),
+        ("PriorityWeightFairShare", w.fairshare.to_string()),
+        ("PriorityWeightJobSize", w.job_size.to_string()),
+        ("PriorityWeightLent", w.lent.to_string()),
+        ("PriorityWeightPartition", w.partition.to_string()),
+        ("PriorityWeightQOS", w.qos.to_string()),
+        ("PriorityWeightTRES", if w.tres.is_empty() { "(null)".to_owned() } else { weights::show(&w.tres) }),
         ("ProctrackType", "proctrack/cgroup".to_owned()),
         ("RequeueExit", codes(&s.requeue_exit)),
         ("RequeueExitHold", codes(&s.requeue_exit_hold)),

@@ -120,7 +120,8 @@ fn times(row: &JobRow<'_>, shown: &Shown<'_>) -> Vec<String> {
         ),
     ];
     if !waits && !job.is_requeuing() {
-        out.push(format!("PreemptEligibleTime={} PreemptTime=None", shown.time_or(row.start(), "Unknown")));
+        let preempted = shown.time_or(job.preempted.map(|one| one.since), "None");
+        out.push(format!("PreemptEligibleTime={} PreemptTime={preempted}", shown.time_or(row.start(), "Unknown")));
     }
     let seen = row.view.last_evaluated.or(Some(job.submitted));
     out.push(format!(

@@ -8,7 +8,7 @@ use gpun_core::{
 use super::job::Detail;
 use crate::{
     format::block,
-    text::{hostlist, printable::printable, time::Limit, tres::Tres},
+    text::{checkpoint, hostlist, preempt, printable::printable, time::Limit, tres::Tres, weights},
 };
 
 /// One partition's block with its blank line, or its line. `nodes` are all nodes, for what they have.
@@ -45,13 +45,16 @@ pub fn show(view: &PartitionView, nodes: &[NodeView], detail: Detail) -> String 
         PartitionState::Drain => "DRAIN",
         PartitionState::Inactive => "INACTIVE",
     };
-    let lines = [
+    let or_null = |text: String| if text.is_empty() { "(null)".to_owned() } else { text };
+    let mut lines = vec![
         format!("PartitionName={}", p.name),
         format!("AllowGroups={} {accounts} {qos}", names(&groups)),
-        format!("AllocNodes=ALL Default={} QoS=N/A", yes(p.is_default)),
+        format!("AllocNodes=ALL Default={} QoS={}", yes(p.is_default), p.qos.as_deref().unwrap_or("N/A")),
         format!(
-            "DefaultTime={} DisableRootJobs=NO ExclusiveUser=NO ExclusiveTopo=NO GraceTime=0 Hidden={}",
+            "DefaultTime={} DisableRootJobs={} ExclusiveUser=NO ExclusiveTopo=NO GraceTime={} Hidden={}",
             p.default_time.map_or_else(|| "NONE".to_owned(), |t| Limit::from(t).long()),
+            yes(p.no_root),
+            p.grace_s.unwrap_or(0),
             yes(p.hidden)
         ),
         format!(
@@ -60,20 +63,24 @@ pub fn show(view: &PartitionView, nodes: &[NodeView], detail: Detail) -> String 
             Limit::from(p.max_time).long(),
             p.min_nodes.unwrap_or(0)
         ),
-        format!("Nodes={}", hostlist::compress(&view.nodes)),
+        format!("Nodes={}", or_null(hostlist::compress(&view.nodes))),
         format!(
-            "PriorityJobFactor={} PriorityTier={} RootOnly={} ReqResv=NO OverSubscribe={}",
+            "PriorityJobFactor={} PriorityTier={} RootOnly={} ReqResv={} OverSubscribe={}",
             p.priority_job_factor.unwrap_or(1),
             p.priority_tier.unwrap_or(1),
             yes(p.root_only),
+            yes(p.needs_reservation),
             if p.exclusive { "EXCLUSIVE" } else { "NO" }
         ),
-        "OverTimeLimit=NONE PreemptMode=OFF".to_owned(),
+        format!("OverTimeLimit=NONE PreemptMode={}", preempt::show(p.preempt_mode)),
         format!("State={state} TotalCPUs={} TotalNodes={} SelectTypeParameters=NONE", view.cpus, view.nodes.len()),
         format!("JobDefaults={}", job_defaults(p.for_gpus)),
         memory,
-        format!("TRES={}", totals(view, nodes).show()),
+        format!("TRES={}", if view.nodes.is_empty() { "(null)".to_owned() } else { totals(view, nodes).show() }),
     ];
+    lines.extend(p.billing.as_ref().map(|billing| format!("TRESBillingWeights={}", weights::show_billing(billing))));
+    lines.extend(p.checkpoint.map(|wanted| format!("Checkpoint={}", checkpoint::show(wanted))));
+    lines.extend(p.seals.then(|| "Workspace=SYNC".to_owned()));
     if detail.one_line { block(&lines, " ", "\n") } else { block(&lines, "\n   ", "\n\n") }
 }
 

@@ -162,7 +162,7 @@ pub static FIELDS: &[Field] = &[
     field('P', "Partition", "PARTITION", Partition, |g, _| format!("{}{}", g.partition.partition.name, if g.partition.partition.is_default { "*" } else { "" })),
     field('R', "PartitionName", "PARTITION", Partition, |g, _| g.partition.partition.name.clone()),
     named("Port", "PORT", Sum, |_, _| "0".to_owned()),
-    field('M', "PreemptMode", "PREEMPT_MODE", Partition, |_, _| "OFF".to_owned()),
+    field('M', "PreemptMode", "PREEMPT_MODE", Partition, |g, _| crate::text::preempt::show(g.partition.partition.preempt_mode).to_owned()),
     field('I', "PriorityJobFactor", "PRIO_JOB_FACTOR", Partition, |g, _| g.partition.partition.priority_job_factor.unwrap_or(1).to_string()),
     field('p', "PriorityTier", "PRIO_TIER", Partition, |g, _| g.partition.partition.priority_tier.unwrap_or(1).to_string()),
     field('E', "Reason", "REASON", Node, |g, _| g.first(|n| node_state::mark(n).map_or_else(|| "none".to_owned(), |m| m.reason))),

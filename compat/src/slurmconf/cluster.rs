@@ -7,13 +7,17 @@ use super::{
     keys::{ANYWAY, Becomes, becomes},
     lines::Line,
     nodes::{DRAIN, Node},
-    partitions::Value,
+    partitions::{Value, preempt_mode},
     setting::{self, REPLACED, Setting},
 };
-use crate::text::{count, license};
+use crate::text::{count, license, time::Limit, weights};
 
 /// Nodes show themselves every 5 seconds: a shorter silence says nothing.
 const NODE_DOWN_MIN_S: u64 = 10;
+
+/// The weights that are 0 in Slurm unless they are given.
+const WEIGHTS: [&str; 6] =
+    ["weight_age", "weight_association", "weight_fairshare", "weight_job_size", "weight_partition", "weight_qos"];
 
 /// The table of `gpunion.toml` that has a key.
 pub(super) fn table(key: &str) -> &'static str {
@@ -21,6 +25,9 @@ pub(super) fn table(key: &str) -> &'static str {
         "enforce" => "accounting",
         "program" | "domain" => "mail",
         "exclusive" | "max_mem_per_node" => "partition",
+        "by" | "mode" | "exempt_time" => "preempt",
+        "favor_small" | "half_life" | "max_age" | "billing" => "priority",
+        _ if key.starts_with("weight_") => "priority",
         _ => "cluster",
     }
 }
@@ -51,6 +58,18 @@ pub(super) fn keys(conf: &[Line], nodes: &[(String, Node)], notes: &mut Vec<Note
         };
         notes.extend(note);
     }
+    let says = |key, words: &[&str]| last.get(key).is_some_and(|(_, setting)| setting.says(words));
+    let is_basic = says("weight_lent", &["priority/basic"]);
+    let preempts = says("by", &["preempt/qos", "preempt/partition_prio"]);
+    last.retain(|key, (_, setting)| {
+        let is_idle = match table(key) {
+            "priority" => is_basic && *key != "weight_lent",
+            "preempt" => !preempts && *key != "by",
+            _ => false,
+        };
+        notes.extend(is_idle.then(|| setting.note(Fate::NotNeeded, REPLACED)));
+        !is_idle
+    });
     let mut last: Vec<_> = last.into_iter().collect();
     last.sort_by_key(|(_, (at, _))| *at);
     let has_threads = nodes.iter().any(|(_, node)| node.threads > Some(1));
@@ -65,6 +84,12 @@ pub(super) fn keys(conf: &[Line], nodes: &[(String, Node)], notes: &mut Vec<Note
             }
         }
         notes.extend(differences.into_iter().map(|text| setting.note(Fate::NotCarried, text)));
+    }
+    // Where a site has chosen its order, Slurm's defaults hold for the rest.
+    if keys.iter().any(|(key, _)| key.starts_with("weight_")) {
+        let missing: Vec<_> = WEIGHTS.into_iter().filter(|weight| keys.iter().all(|(key, _)| key != weight)).collect();
+        keys.extend(missing.into_iter().map(|weight| (weight, Value::Count(0))));
+        keys.push(("billing", Value::Text("cpu=1".to_owned())));
     }
     keys
 }
@@ -91,7 +116,31 @@ fn value(
         }
         "def_cpus_per_gpu" | "first_job_id" => setting.amount()?.map(Value::Count),
         "requeue" => (!setting.flag()?).then_some(Value::Flag(false)),
-        "append_output" => setting.flag()?.then_some(Value::Flag(true)),
+        // Of PriorityType.
+        "weight_lent" if setting.says(&["priority/basic"]) => Some(Value::Count(0)),
+        "weight_lent" if setting.says(&["priority/multifactor"]) => None,
+        "weight_lent" => return Err("it has to be priority/multifactor or priority/basic".to_owned()),
+        "weight_tres" => weights::parse(setting.value).map(|_| text()).map_err(|error| error.to_string())?,
+        "exempt_time" if setting.says(&["-1"]) => None,
+        "half_life" | "max_age" | "exempt_time" => Limit::parse(setting.value)
+            .ok()
+            .and_then(Limit::seconds)
+            .map(|_| text())
+            .ok_or("it has to be a time, such as 7-0")?,
+        "by" if setting.says(&["preempt/none"]) => None,
+        "by" if setting.says(&["preempt/qos"]) => Some(Value::Text("qos".to_owned())),
+        "by" if setting.says(&["preempt/partition_prio"]) => Some(Value::Text("partition".to_owned())),
+        "by" => return Err("it has to be preempt/qos, preempt/partition_prio or preempt/none".to_owned()),
+        "mode" => {
+            let is_extra =
+                |word: &&str| ["gang", "within", "priority"].iter().any(|extra| word.eq_ignore_ascii_case(extra));
+            let (extras, modes): (Vec<&str>, Vec<&str>) = setting.list().partition(is_extra);
+            differences.extend(
+                (!extras.is_empty()).then_some("jobs of equal rank neither take turns on CPUs nor preempt each other"),
+            );
+            Some(preempt_mode(modes.first().unwrap_or(&"off"))?)
+        }
+        "append_output" | "favor_small" => setting.flag()?.then_some(Value::Flag(true)),
         "exclusive" => match () {
             () if setting.says(&["select/linear"]) => Some(Value::Flag(true)),
             () if setting.says(&["select/cons_tres", "select/cons_res"]) => None,

@@ -17,7 +17,7 @@ use crate::text::{hostlist, printable::printable};
 /// A cluster's shape, as read.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Imported {
-    /// Keys of `[cluster]`, `[accounting]` and `[mail]`, with their values as TOML writes them.
+    /// Keys of the tables of which there is one, such as `[cluster]`, with their values as TOML writes them.
     pub cluster: Vec<(&'static str, String)>,
     /// Partitions in order.
     pub partitions: Vec<Partition>,
@@ -81,7 +81,7 @@ impl Imported {
         if self.nodes.is_empty() {
             out.push_str("\n# No node runs on this machine.\nnode = []\n");
         }
-        for table in ["cluster", "accounting", "mail"] {
+        for table in ["cluster", "accounting", "priority", "preempt", "mail"] {
             let keys: Vec<_> = self.cluster.iter().filter(|(key, _)| cluster::table(key) == table).collect();
             if table == "cluster" || !keys.is_empty() {
                 let _ = writeln!(out, "\n[{table}]");
@@ -287,6 +287,15 @@ max_array_size = 1001
 node_down_s = 10
 licenses = "matlab:4,ansys:2"
 
+[priority]
+weight_age = 1000
+weight_association = 0
+weight_fairshare = 0
+weight_job_size = 0
+weight_partition = 0
+weight_qos = 0
+billing = "cpu=1"
+
 [[partition]]
 name = "debug"
 nodes = "n[1-4]"
@@ -357,10 +366,9 @@ weight = 10
         assert_eq!(made.to_toml("slurm.conf"), right);
         let report = made.report();
         for needle in [
-            "  jobs start in the order of their arrival, changed by priority_tier, --priority and --nice:\n    slurm.conf:11: PriorityWeightAge=1000\n",
             "  gpunctld and gpund have their own places for files, logs and ports:\n    slurm.conf:3: SlurmUser=root\n",
             "  CPUs are not shared between jobs:\n    slurm.conf:21: OverSubscribe=YES\n",
-            "5 nodes, 3 partitions and 8 settings carried over; 4 settings not carried over,",
+            "5 nodes, 3 partitions and 15 settings carried over; 2 settings not carried over,",
             "0 not understood",
         ] {
             assert!(report.contains(needle), "{needle}\n{report}");

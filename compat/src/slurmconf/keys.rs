@@ -18,10 +18,9 @@ const CONTAINERS: &str = "every job runs in a container of its own, which tracks
 const OWN_ACCOUNTING: &str = "history is kept in the controller's own state";
 const AUTHENTICATION: &str = "the kernel says who calls";
 const PLANNER: &str = "the planner has no such knobs: it plans at every change, with backfill";
-const NO_SHARES: &str = "jobs start in the order of their arrival, changed by priority_tier, --priority and --nice";
+const NO_SITE_FACTOR: &str = "there is no site factor; operators may change a job's nice value";
 const NO_HOOK: &str = "it is not run; each node has a prolog and an epilog in its gpund.toml";
 const HOOK_TIME: &str = "a node's prolog and epilog run with every job, and may take five minutes";
-pub(super) const NO_PREEMPTION: &str = "jobs do not preempt each other";
 pub(super) const NO_POWER_SAVING: &str = "nodes are not switched on and off";
 pub(super) const NO_TOPOLOGY: &str = "nodes are chosen without regard to the network";
 pub(super) const PER_CPU_LIMIT: &str =
@@ -94,7 +93,7 @@ pub const KEYS: &[(&str, Becomes)] = &[
     ("EpilogMsgTime", NotNeeded(MESSAGES)),
     ("EpilogSlurmctld", NotCarried(NO_HOOK)),
     ("EpilogTimeout", NotCarried(HOOK_TIME)),
-    ("FairShareDampeningFactor", NotCarried(NO_SHARES)),
+    ("FairShareDampeningFactor", NotNeeded("it has no effect on the fair tree")),
     ("FastSchedule", NotNeeded(REMOVED)),
     ("FederationParameters", NotCarried(FEDERATION)),
     ("FirstJobId", Key("first_job_id")),
@@ -164,29 +163,29 @@ pub const KEYS: &[(&str, Becomes)] = &[
     ("OverTimeLimit", NotCarried("a job is ended at its time limit")),
     ("PluginDir", NotNeeded("there are no plugins")),
     ("PlugStackConfig", NotCarried("SPANK plugins are not run")),
-    ("PreemptExemptTime", NotCarried(NO_PREEMPTION)),
-    ("PreemptMode", NotCarried(NO_PREEMPTION)),
-    ("PreemptParameters", NotCarried(NO_PREEMPTION)),
-    ("PreemptType", NotCarried(NO_PREEMPTION)),
+    ("PreemptExemptTime", Key("exempt_time")),
+    ("PreemptMode", Key("mode")),
+    ("PreemptParameters", NotCarried("jobs that lose no work give way first, then the youngest")),
+    ("PreemptType", Key("by")),
     ("PrEpParameters", NotCarried(NO_HOOK)),
     ("PrEpPlugins", NotCarried(NO_HOOK)),
-    ("PriorityCalcPeriod", NotCarried(NO_SHARES)),
-    ("PriorityDecayHalfLife", NotCarried(NO_SHARES)),
-    ("PriorityFavorSmall", NotCarried(NO_SHARES)),
-    ("PriorityFlags", NotCarried(NO_SHARES)),
-    ("PriorityMaxAge", NotCarried(NO_SHARES)),
-    ("PriorityParameters", NotCarried(NO_SHARES)),
-    ("PrioritySiteFactorParameters", NotCarried(NO_SHARES)),
-    ("PrioritySiteFactorPlugin", NotCarried(NO_SHARES)),
-    ("PriorityType", NotCarried(NO_SHARES)),
-    ("PriorityUsageResetPeriod", NotCarried(NO_SHARES)),
-    ("PriorityWeightAge", NotCarried(NO_SHARES)),
-    ("PriorityWeightAssoc", NotCarried(NO_SHARES)),
-    ("PriorityWeightFairshare", NotCarried(NO_SHARES)),
-    ("PriorityWeightJobSize", NotCarried(NO_SHARES)),
-    ("PriorityWeightPartition", NotCarried(NO_SHARES)),
-    ("PriorityWeightQOS", NotCarried(NO_SHARES)),
-    ("PriorityWeightTRES", NotCarried(NO_SHARES)),
+    ("PriorityCalcPeriod", NotNeeded("priorities are computed for every plan")),
+    ("PriorityDecayHalfLife", Key("half_life")),
+    ("PriorityFavorSmall", Key("favor_small")),
+    ("PriorityFlags", NotCarried("shares are always ranked by the fair tree, and every factor is normalised")),
+    ("PriorityMaxAge", Key("max_age")),
+    ("PriorityParameters", NotCarried(NO_SITE_FACTOR)),
+    ("PrioritySiteFactorParameters", NotCarried(NO_SITE_FACTOR)),
+    ("PrioritySiteFactorPlugin", NotCarried(NO_SITE_FACTOR)),
+    ("PriorityType", Key("weight_lent")),
+    ("PriorityUsageResetPeriod", NotCarried("usage only decays: set half_life in [priority]")),
+    ("PriorityWeightAge", Key("weight_age")),
+    ("PriorityWeightAssoc", Key("weight_association")),
+    ("PriorityWeightFairshare", Key("weight_fairshare")),
+    ("PriorityWeightJobSize", Key("weight_job_size")),
+    ("PriorityWeightPartition", Key("weight_partition")),
+    ("PriorityWeightQOS", Key("weight_qos")),
+    ("PriorityWeightTRES", Key("weight_tres")),
     ("PrivateData", NotCarried("everybody sees the queue")),
     ("ProctrackType", NotNeeded(CONTAINERS)),
     ("Prolog", NotCarried("set prolog in each node's gpund.toml, where it takes one program")),
@@ -278,7 +277,7 @@ pub const KEYS: &[(&str, Becomes)] = &[
 pub(super) const ANYWAY: &str = "gpunion does this anyway";
 
 /// Values with which a parameter that is not carried, of the cluster, a node or a partition, asks for nothing else.
-pub(super) const USUAL: &[(&str, &[&str])] = &[
+const USUAL: &[(&str, &[&str])] = &[
     ("AcctGatherEnergyType", &["acct_gather_energy/none"]),
     ("AcctGatherFilesystemType", &["acct_gather_filesystem/none"]),
     ("AcctGatherInterconnectType", &["acct_gather_interconnect/none"]),
@@ -286,21 +285,19 @@ pub(super) const USUAL: &[(&str, &[&str])] = &[
     ("AllocNodes", &["ALL"]),
     ("DisableRootJobs", &["NO"]),
     ("EnforcePartLimits", &["NO"]),
+    ("ExclusiveTopo", &["NO"]),
     ("ExclusiveUser", &["NO"]),
-    ("GraceTime", &["0"]),
     ("HealthCheckInterval", &["0"]),
     ("KillOnBadExit", &["0"]),
     ("LLN", &["NO"]),
     ("MaxCPUsPerNode", &["UNLIMITED"]),
+    ("MaxCPUsPerSocket", &["UNLIMITED"]),
     ("MaxMemPerCPU", &["0", "UNLIMITED"]),
     ("MpiDefault", &["none"]),
     ("OverSubscribe", &["NO"]),
     ("OverTimeLimit", &["0", "NONE"]),
-    ("PreemptMode", &["OFF"]),
-    ("PreemptType", &["preempt/none"]),
-    ("PriorityType", &["priority/basic"]),
+    ("PriorityUsageResetPeriod", &["NONE"]),
     ("PrivateData", &["none"]),
-    ("ReqResv", &["NO"]),
     ("ReturnToService", &["1", "2"]),
     ("SchedulerType", &["sched/backfill"]),
     ("Shared", &["NO"]),
@@ -313,6 +310,12 @@ pub(super) const USUAL: &[(&str, &[&str])] = &[
     ("VSizeFactor", &["0"]),
     ("WaitTime", &["0"]),
 ];
+
+/// True if a parameter that is not carried asks for what happens anyway.
+pub fn is_usual(key: &str, value: &str) -> bool {
+    let mut values = USUAL.iter().filter(|(name, _)| name.eq_ignore_ascii_case(key)).flat_map(|(_, values)| *values);
+    values.any(|usual| usual.eq_ignore_ascii_case(value))
+}
 
 /// What becomes of a parameter, in whatever case it is written.
 pub fn becomes(key: &str) -> Option<Becomes> {

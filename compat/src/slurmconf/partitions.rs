@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     Fate, Note,
-    keys::{ANYWAY, NO_POWER_SAVING, NO_PREEMPTION, NO_TOPOLOGY, PER_CPU_LIMIT},
+    keys::{ANYWAY, NO_POWER_SAVING, NO_TOPOLOGY, PER_CPU_LIMIT},
     lines::Line,
     nodes::{NODES_MAX, Node},
     setting::{self, REPLACED, Setting, records, row},
 };
-use crate::text::{hostlist, time::Limit};
+use crate::text::{hostlist, preempt, time::Limit, weights};
 
 /// Keys that are carried: Slurm's, ours, and how the value is written. In the order in which they are written.
 const CARRIED: &[(&str, (&str, Form))] = &[
@@ -37,6 +37,12 @@ const CARRIED: &[(&str, (&str, Form))] = &[
     ("OverSubscribe", ("exclusive", Form::Sharing)),
     ("Shared", ("exclusive", Form::Sharing)),
     ("Hidden", ("hidden", Form::Flag)),
+    ("DisableRootJobs", ("disable_root_jobs", Form::Flag)),
+    ("ReqResv", ("needs_reservation", Form::Flag)),
+    ("QOS", ("qos", Form::Name)),
+    ("PreemptMode", ("preempt_mode", Form::PreemptMode)),
+    ("GraceTime", ("grace_s", Form::Amount)),
+    ("TRESBillingWeights", ("billing", Form::Billing)),
 ];
 
 /// It stands for both `priority_job_factor` and `priority_tier`, and goes before them.
@@ -50,10 +56,8 @@ const NOT_CARRIED: &[(&str, &str)] = &[
     ("AllocNodes", "jobs may be submitted from everywhere"),
     ("Alternate", "name several partitions with --partition"),
     ("CpuBind", "jobs are bound to the CPUs that they were given"),
-    ("DisableRootJobs", "root may submit"),
     ("ExclusiveTopo", NO_TOPOLOGY),
     ("ExclusiveUser", "jobs of different users share nodes; `exclusive = true` gives each job whole nodes"),
-    ("GraceTime", NO_PREEMPTION),
     ("JobDefaults", "set def_cpus_per_gpu and def_mem_per_gpu"),
     ("LLN", "nodes are taken by weight, fullest first"),
     ("MaxCPUsPerNode", "its jobs may use all CPUs of a node"),
@@ -61,15 +65,11 @@ const NOT_CARRIED: &[(&str, &str)] = &[
     ("MaxMemPerCPU", PER_CPU_LIMIT),
     ("OverTimeLimit", "a job is ended at its time limit"),
     ("PowerDownOnIdle", NO_POWER_SAVING),
-    ("PreemptMode", NO_PREEMPTION),
-    ("QOS", "a partition has no quality of service of its own, so that one's limits do not hold here"),
-    ("ReqResv", "jobs need no reservation"),
     ("ResumeTimeout", NO_POWER_SAVING),
     ("SelectTypeParameters", "count_memory of [cluster] holds for all partitions, and jobs get single CPUs"),
     ("SuspendTime", NO_POWER_SAVING),
     ("SuspendTimeout", NO_POWER_SAVING),
     ("Topology", NO_TOPOLOGY),
-    ("TRESBillingWeights", "a job is billed for its CPUs alone"),
 ];
 
 /// How a value is written in ours.
@@ -82,6 +82,9 @@ enum Form {
     Amount,
     /// Of accounts or qualities of service, which are kept in lower case.
     Names,
+    Name,
+    PreemptMode,
+    Billing,
     Groups,
     Nodes,
     State,
@@ -141,12 +144,6 @@ pub fn partitions(lines: &[Line], sets: &dyn Fn(&str) -> Option<String>, notes: 
                         let all =
                             if *ours == PRIORITY { vec!["priority_job_factor", "priority_tier"] } else { vec![*ours] };
                         let value = setting.carry(&format!("partition.{}", all.join(" and ")), value, notes);
-                        if all.contains(&"priority_job_factor") && value.is_some() {
-                            notes.push(setting.note(
-                                Fate::NotCarried,
-                                "the job factor is kept and shown, but only the tier orders jobs",
-                            ));
-                        }
                         // Nodes that cannot be read must not become all nodes.
                         let value = value.or((*form == Form::Nodes).then(|| Value::List(Vec::new())));
                         keys.extend(all.into_iter().filter_map(|key| Some((key, value.clone()?))));
@@ -194,6 +191,12 @@ fn value_of(
         Form::Memory => setting.amount()?.map(|mib| Value::Text(format!("{mib}M"))),
         Form::Names | Form::Groups | Form::Nodes if setting.says(&["ALL"]) => None,
         Form::Names => list(str::to_lowercase),
+        Form::Name => Some(Value::Text(setting.value.to_lowercase())),
+        Form::PreemptMode => Some(preempt_mode(setting.value)?),
+        Form::Billing => {
+            weights::parse_billing(setting.value).map_err(|error| error.to_string())?;
+            Some(Value::Text(setting.value.to_owned()))
+        }
         Form::Groups => list(str::to_owned),
         Form::Nodes => {
             let (mut hosts, mut seen) = (Vec::new(), BTreeSet::new());
@@ -212,6 +215,11 @@ fn value_of(
             None => return Err("it has to be UP, DOWN, DRAIN or INACTIVE".to_owned()),
         },
     })
+}
+
+pub(super) fn preempt_mode(text: &str) -> Result<Value, String> {
+    let mode = preempt::parse(text).map_err(|error| error.to_string())?;
+    Ok(Value::Text(preempt::show(Some(mode)).to_lowercase()))
 }
 
 /// The nodes of each `NodeSet`, as a host list: those that it names, and those with its feature.

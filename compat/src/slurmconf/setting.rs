@@ -79,7 +79,7 @@ impl Setting<'_> {
 
     /// The note of a setting that has no counterpart: with this advice, unless its value asks for what happens anyway.
     pub fn left_out(&self, advice: &str) -> Note {
-        let is_usual = keys::USUAL.iter().any(|(key, values)| self.is(key) && self.says(values));
+        let is_usual = keys::is_usual(self.key, self.value);
         if is_usual { self.note(Fate::NotNeeded, keys::ANYWAY) } else { self.note(Fate::NotCarried, advice) }
     }
 }

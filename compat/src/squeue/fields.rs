@@ -129,7 +129,7 @@ pub static FIELDS: &[Field] = &[
     field('h', "OverSubscribe", "OVER_SUBSCRIBE", |r, _| r.over_subscribe().to_owned()),
     field('P', "Partition", "PARTITION", |r, _| r.partition()),
     named("PendingTime", "PENDING_TIME", |r, s| pending_s(r, s).to_string()),
-    fixed!("PreemptTime", "PREEMPT_TIME", "N/A"),
+    named("PreemptTime", "PREEMPT_TIME", |r, s| s.time_or(r.view.job.preempted.map(|one| one.since), "N/A")),
     named("Prefer", "PREFER", |r, _| or_null(Some(&r.view.job.spec.prefer.join("&")))),
     field('p', "Priority", "PRIORITY", |r, _| format!("{:.14}", f64::from(r.view.job.priority) / 4_294_967_296.0)),
     field('Q', "PriorityLong", "PRIORITY", |r, _| r.view.job.priority.to_string()),

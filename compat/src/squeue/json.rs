@@ -105,7 +105,7 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
         "node_count": number(Some(u64::from(row.node_count()))), "nodes": row.node_list(),
         "partition": row.partition(), "power": {"flags": []},
         "pre_sus_time": number(Some(job.suspension.map_or(0, |one| one.ran_s))),
-        "preempt_time": number(Some(0)), "preemptable_time": time(row.start()),
+        "preempt_time": time(job.preempted.map(|one| one.since)), "preemptable_time": time(row.start()),
         "prefer": words(&spec.prefer), "priority": number(Some(u64::from(job.priority))), "priority_by_partition": [],
         "profile": ["NOT_SET"], "qos": qos(&row), "reboot": false,
         "required_nodes": hostlist::compress(&spec.node_list), "required_switches": 0,

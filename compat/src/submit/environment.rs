@@ -296,6 +296,8 @@ mod tests {
             dismissed: false,
             last_busy: None,
             taken: Default::default(),
+            departures: Vec::new(),
+            watched_since: None,
         }
     }
 

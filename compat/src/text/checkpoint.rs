@@ -6,7 +6,7 @@ use super::time;
 
 /// It can't be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not auto, signal or every=TIME such as every=30m")]
+#[error("`{0}` is not auto, signal, every=auto, every=never or every=TIME such as every=30m")]
 pub struct BadCheckpoint(pub String);
 
 /// Reads it: words with commas between.
@@ -17,6 +17,8 @@ pub fn parse(text: &str) -> Result<Wanted, BadCheckpoint> {
     let mut wanted = Wanted::default();
     for word in text.split(',') {
         match (word, word.strip_prefix("every=").and_then(time::span)) {
+            ("every=auto", _) => (wanted.every_s, wanted.timed) = (0, Some(true)),
+            ("every=never", _) => (wanted.every_s, wanted.timed) = (0, Some(false)),
             (_, Some(every_s)) => wanted.every_s = every_s,
             ("auto" | "criu", _) => wanted.by_itself = false,
             ("signal" | "none", _) => wanted.by_itself = true,
@@ -24,6 +26,16 @@ pub fn parse(text: &str) -> Result<Wanted, BadCheckpoint> {
         }
     }
     Ok(wanted)
+}
+
+/// Writes it.
+pub fn show(wanted: Wanted) -> String {
+    match (wanted.by_itself, wanted.every_s, wanted.timed) {
+        (true, ..) => "signal".to_owned(),
+        (_, 0, None) => "auto".to_owned(),
+        (_, 0, Some(timed)) => format!("every={}", if timed { "auto" } else { "never" }),
+        (_, every_s, _) => format!("every={every_s}s"),
+    }
 }
 
 #[cfg(test)]
@@ -44,7 +56,7 @@ mod tests {
             ("auto,often", None),
         ];
         for (text, right) in rows {
-            let right = right.map(|(every_s, by_itself)| Wanted { every_s, by_itself });
+            let right = right.map(|(every_s, by_itself)| Wanted { every_s, by_itself, timed: None });
             assert_eq!(parse(text).ok(), right, "{text}");
         }
     }

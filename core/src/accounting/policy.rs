@@ -1,5 +1,5 @@
 //! What of accounting keeps a job from being taken or started. A limit of the quality of service stands before the same limit of
-//! the association.
+//! the association. Those of a partition's quality of service hold besides.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +49,7 @@ impl Tally {
     pub fn start(&mut self, state: &State, job: &Job) {
         let Some(charge) = job.charge.filter(|_| state.settings.enforce.limits) else { return };
         let own = by_starting(state, job);
-        for holder in state.book.holders(charge, job.owner.uid) {
+        for holder in state.holders(job, charge) {
             self.0.entry(holder).or_default().add(&own);
         }
     }
@@ -244,7 +244,13 @@ impl State {
         if !self.settings.enforce.limits {
             return Ok(());
         }
-        let bounds = Bounds::new(self, charge, owner.uid);
+        let by_default = self.default_partition().filter(|_| spec.partitions.is_empty());
+        let partitions = spec.partitions.iter().filter_map(|name| self.partition(name)).chain(by_default);
+        let mut charges = self.charges(charge, partitions.map(|one| &**one)).into_iter();
+        charges.try_for_each(|charge| self.admit_within(&Bounds::new(self, charge, owner.uid), spec))
+    }
+
+    fn admit_within(&self, bounds: &Bounds<'_>, spec: &JobSpec) -> Result<(), Refusal> {
         let count = spec.array.as_ref().map_or(1, |array| array.tasks.len());
         let more = Used { jobs: 0, submitted: count, tres: BTreeMap::new() };
         let over = bounds.jobs_over(&Ask { state: self, tally: None, more: &more }, true).or_else(|| {
@@ -264,12 +270,14 @@ impl State {
     /// The limit that keeps a job from starting now, with what a plan started before it.
     pub fn policy_of(&self, job: &Job, tally: Option<&Tally>) -> Option<Policy> {
         let charge = job.charge.filter(|_| self.settings.enforce.limits)?;
-        let bounds = Bounds::new(self, charge, job.owner.uid);
         let more = by_starting(self, job);
         let ask = Ask { state: self, tally, more: &more };
-        bounds
-            .jobs_over(&ask, false)
-            .or_else(|| bounds.job_over(&more.tres, u64::from(job.spec.nodes_min()), Some(job.time_limit)))
-            .or_else(|| bounds.tres_over(&ask))
+        self.charges(charge, self.used_by(job)).into_iter().find_map(|charge| {
+            let bounds = Bounds::new(self, charge, job.owner.uid);
+            bounds
+                .jobs_over(&ask, false)
+                .or_else(|| bounds.job_over(&more.tres, u64::from(job.spec.nodes_min()), Some(job.time_limit)))
+                .or_else(|| bounds.tres_over(&ask))
+        })
     }
 }

@@ -31,6 +31,9 @@ pub enum PreemptMode {
     /// It may give way to jobs of the same quality of service.
     #[n(6)]
     Within,
+    /// It is saved, and goes on from there when there is room for it again.
+    #[n(7)]
+    Checkpoint,
 }
 
 /// Flags.

@@ -1,6 +1,6 @@
 //! What jobs use of their limits, counted as they come and go: nothing is searched when a limit is looked at.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use minicbor::{Decode, Encode};
 
@@ -8,8 +8,9 @@ use super::{Book, Tres};
 use crate::{
     MemoryMib, Shared, State,
     id::{AssocId, QosId},
-    job::{ArrayRole, Job, JobState},
+    job::{ArrayRole, Job, JobState, NodeAlloc},
     layout::GPU,
+    partition::Partition,
     spec::{JobSpec, MemoryRequest},
 };
 
@@ -100,14 +101,14 @@ fn count_of(job: &Job) -> u64 {
 }
 
 /// What a job has on its nodes.
-fn held(job: &Job) -> BTreeMap<Tres, u64> {
+pub(crate) fn held(job: &Job, allocs: &[NodeAlloc]) -> BTreeMap<Tres, u64> {
     let mut tres = BTreeMap::new();
     let mut add = |what: Tres, count: u64| {
         if count > 0 {
             *tres.entry(what).or_insert(0) += count;
         }
     };
-    for alloc in job.run.iter().flat_map(|run| &run.allocs) {
+    for alloc in allocs {
         let cpus = alloc.cpus.len();
         add(Tres::Cpu, cpus);
         add(Tres::Billing, cpus);
@@ -127,7 +128,7 @@ fn held(job: &Job) -> BTreeMap<Tres, u64> {
 }
 
 /// What a request asks for, at least.
-pub(super) fn asked(state: &State, spec: &JobSpec) -> BTreeMap<Tres, u64> {
+pub fn asked(state: &State, spec: &JobSpec) -> BTreeMap<Tres, u64> {
     let nodes = u64::from(spec.nodes_min());
     let tasks = u64::from(spec.tasks());
     let cpus = (tasks * u64::from(spec.cpus_per_task())).max(nodes);
@@ -188,6 +189,33 @@ impl State {
         self.used(&Holder::Association(association)).map_or(0, |used| used.submitted)
     }
 
+    /// The partition in which a job runs, or those in which it waits.
+    pub(crate) fn used_by<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = &'a Partition> {
+        let waits_in = self.partitions_of(job).filter(|_| job.run.is_none());
+        job.run.iter().filter_map(|run| self.partition(&run.partition)).chain(waits_in).map(|one| &**one)
+    }
+
+    /// True if any partition has a quality of service.
+    pub(crate) fn has_partition_qos(&self) -> bool {
+        self.partitions().any(|partition| partition.qos.is_some())
+    }
+
+    /// A job's own charge, and the same with each other quality of service that these partitions have.
+    pub(super) fn charges<'a>(&self, own: Charge, partitions: impl Iterator<Item = &'a Partition>) -> Vec<Charge> {
+        let mut all = vec![own];
+        for qos in partitions.filter_map(|partition| self.book.qos_named(partition.qos.as_ref()?)) {
+            let charge = Charge { qos: Some(qos.id), ..own };
+            all.extend((!all.contains(&charge)).then_some(charge));
+        }
+        all
+    }
+
+    /// Everything that a job counts for, each once.
+    pub(super) fn holders(&self, job: &Job, own: Charge) -> BTreeSet<Holder> {
+        let charges = self.charges(own, self.used_by(job));
+        charges.into_iter().flat_map(|charge| self.book.holders(charge, job.owner.uid)).collect()
+    }
+
     /// Counts a job.
     pub(crate) fn charge(&mut self, job: &Job) {
         self.count(job, true);
@@ -204,9 +232,9 @@ impl State {
         let own = Used {
             jobs: u64::from(runs),
             submitted: count_of(job),
-            tres: if runs { held(job) } else { BTreeMap::new() },
+            tres: job.run.as_ref().filter(|_| runs).map(|run| held(job, &run.allocs)).unwrap_or_default(),
         };
-        for holder in self.book.holders(charge, job.owner.uid) {
+        for holder in self.holders(job, charge) {
             let mut used = self.derived.used.get(&holder).cloned().unwrap_or_default();
             let all: &mut Used = used.make_mut();
             if more {

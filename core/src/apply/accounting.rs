@@ -25,6 +25,7 @@ impl Applying<'_> {
             Change::ChangeAccount { parent, .. } => parent.is_some(),
             Change::RemoveAssociation { .. } | Change::RemoveUser { .. } | Change::RemoveAccount { .. } => true,
             Change::RemoveQos { .. } => true,
+            Change::AddQos { .. } | Change::Found => self.state.has_partition_qos(),
             _ => false,
         });
         let before = std::mem::replace(&mut self.state.book, book);

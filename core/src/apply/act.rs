@@ -20,6 +20,8 @@ impl Applying<'_> {
         match act {
             Act::UpdateNode { name, change } => self.update_node(who, act, name, change),
             Act::UpdatePartition { name, change } => self.update_partition(who, act, name, change),
+            Act::CreatePartition { name, change } => self.create_partition(who, act, name, change),
+            Act::DeletePartition { name } => self.delete_partition(who, act, name),
             Act::CreateReservation(wanted) => self.create_reservation(who, act, wanted).map(|_| 1),
             Act::UpdateReservation { name, change } => self.update_reservation(who, act, name, change),
             Act::DeleteReservation { name } => self.delete_reservation(who, act, name),
@@ -82,6 +84,8 @@ impl Applying<'_> {
             Act::UpdateJob { change, .. } => self.update_job(id, change, self.hold_by(who)),
             Act::UpdateNode { .. }
             | Act::UpdatePartition { .. }
+            | Act::CreatePartition { .. }
+            | Act::DeletePartition { .. }
             | Act::CreateReservation(_)
             | Act::UpdateReservation { .. }
             | Act::DeleteReservation { .. }

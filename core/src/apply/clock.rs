@@ -35,6 +35,7 @@ impl Back {
             changed: self.at(one.changed),
             ..one
         });
+        job.preempted.iter_mut().for_each(|one| one.since = self.at(one.since));
         if let Some(checkpoint) = &mut job.checkpoint {
             checkpoint.at = self.at(checkpoint.at);
         }
@@ -45,6 +46,7 @@ impl Back {
 
     fn run(self, run: &mut Run) {
         run.placed = self.at(run.placed);
+        run.bill.iter_mut().for_each(|bill| bill.since = self.at(bill.since));
         run.launched = self.perhaps(run.launched);
         for part in &mut run.parts {
             *part = match *part {
@@ -91,12 +93,18 @@ impl Applying<'_> {
         for id in nodes {
             if let Some(node) = self.state.nodes.get_mut(&id).map(Shared::make_mut) {
                 node.since = back.at(node.since);
+                node.departures.iter_mut().chain(&mut node.watched_since).for_each(|at| *at = back.at(*at));
                 node.last_busy = back.perhaps(node.last_busy);
                 for mark in [&mut node.down, &mut node.drain].into_iter().flatten() {
                     mark.since = back.at(mark.since);
                 }
             }
             self.dirty.nodes.insert(id);
+        }
+        for (payer, mut spent) in self.state.spent.clone() {
+            spent.at = back.at(spent.at);
+            self.state.spent.insert(payer.clone(), spent);
+            self.dirty.spent.insert(payer);
         }
         let requests: Vec<_> = self.state.requests.iter().map(|(id, record)| (*id, *record)).collect();
         self.state.derived.request_ends.clear();

@@ -27,7 +27,7 @@ impl Applying<'_> {
         for job in all.filter_map(|(_, id)| self.state.job(*id)) {
             let allocs = job.run.as_ref().map_or(&[][..], |run| run.allocs.as_slice());
             let [alloc] = allocs else { continue };
-            let has_gpus: u64 = alloc.gres.iter().filter(|gres| gres.name == GPU).map(|gres| gres.indexes.len()).sum();
+            let has_gpus = u64::from(alloc.gpus());
             let fits = alloc.cpus.len() <= cpus && alloc.memory <= memory && has_gpus <= gpus;
             if job.state == JobState::Running && job.end_order.is_none() && alloc.node != home && fits {
                 cpus -= alloc.cpus.len();
@@ -45,7 +45,11 @@ impl Applying<'_> {
 impl Job {
     /// Remembers from where its machine's owner sent it away.
     pub(super) fn leave_home(&mut self, node: NodeId) {
-        if self.spec.prefer_home && !self.returns && self.run.as_ref().is_some_and(has_one_node) {
+        if self.spec.prefer_home
+            && !self.returns
+            && self.preempted.is_none()
+            && self.run.as_ref().is_some_and(has_one_node)
+        {
             self.home.get_or_insert(node);
         }
     }

@@ -4,6 +4,7 @@ use super::Applying;
 use crate::{
     JobId, NodeId, Outcome, Refusal, Shared, TimeMs,
     job::{EndCause, EndOrder, Job},
+    machine::is_name,
     mirror::RequestRecord,
     node::{Inventory, Liveness, Mark, Node},
     partition::Partition,
@@ -21,6 +22,7 @@ const JUMP_MS: u64 = 600_000;
 impl Applying<'_> {
     pub(super) fn register_node(&mut self, name: String, mut inventory: Inventory) -> Result<NodeId, Refusal> {
         inventory.apart |= self.state.machines.is_apart(&name);
+        inventory.lab.take_if(|lab| !is_name(lab));
         if name.is_empty() || inventory.cpus == 0 {
             return Err(Refusal::Invalid { what: "a node's name or number of CPUs".to_owned() });
         }
@@ -48,17 +50,22 @@ impl Applying<'_> {
                     stated: None,
                     available_features: None,
                     dismissed: false,
+                    departures: Vec::new(),
+                    watched_since: None,
                 };
                 self.state.nodes.insert(id, Shared::new(node));
                 id
             }
         };
+        self.state.count_lab(self.state.node(id).and_then(|node| node.inventory.lab.clone()), -1);
+        self.state.count_lab(inventory.lab.clone(), 1);
         let mut is_lent = false;
         if let Some(node) = self.state.nodes.get_mut(&id) {
             let node = node.make_mut();
             is_lent = node.inventory.taken_back.is_some() && inventory.taken_back.is_none();
             node.register(inventory);
             node.dismissed = false;
+            node.watched_since = node.watched_since.or((self.version >= version::SHARES).then_some(now));
             if node.liveness != Liveness::Up {
                 node.since = now;
             }
@@ -79,6 +86,9 @@ impl Applying<'_> {
         let now = self.now;
         let node = self.state.nodes.get_mut(&id).ok_or(Refusal::UnknownNode)?.make_mut();
         node.silent |= mark.is_none();
+        if self.version >= version::SHARES && mark.is_none() && node.takes_jobs() {
+            node.note_departure(now);
+        }
         // A node that an operator set down keeps that reason when it also stops answering.
         let mark = mark.or_else(|| node.down.take().filter(|_| node.liveness == Liveness::Down));
         node.liveness = Liveness::Down;
@@ -193,6 +203,9 @@ impl Applying<'_> {
             self.dirty.settings = true;
         }
         let count = partitions.len() as u32;
+        if self.version >= version::SHARES && self.state.settings.config_digest.is_some() && count > 0 {
+            self.drop_unnamed(&partitions);
+        }
         for partition in partitions {
             self.put_partition(partition);
         }
@@ -200,6 +213,7 @@ impl Applying<'_> {
     }
 
     pub(super) fn put_partition(&mut self, partition: Partition) {
+        let had_qos = self.state.has_partition_qos();
         if partition.is_default {
             let others: Vec<String> =
                 self.state.partitions.keys().filter(|name| **name != partition.name).cloned().collect();
@@ -212,6 +226,9 @@ impl Applying<'_> {
         }
         self.dirty.partitions.insert(partition.name.clone());
         self.state.partitions.insert(partition.name.clone(), Shared::new(partition));
+        if had_qos || self.state.has_partition_qos() {
+            self.state.recount();
+        }
     }
 
     /// Request ids are remembered for a time that passed, not for one that a clock jumped over: else a client that asks again

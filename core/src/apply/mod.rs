@@ -18,6 +18,7 @@ mod mail;
 mod node;
 mod partition;
 mod place;
+mod preempt;
 mod report;
 mod reserve;
 mod shrink;
@@ -38,6 +39,7 @@ use crate::{
     mail::Standing as Heard,
     mirror::{MirrorSink, SINGLE, Table, encode, request_key},
     moves::Left,
+    share::{Payer, Spent},
     version,
 };
 
@@ -66,6 +68,8 @@ impl State {
             applying.remember_over_a_jump(before);
         }
         let outcomes = entry.commands.into_iter().map(|command| applying.command(command)).collect();
+        applying.follow_preemptions();
+        applying.settle();
         applying.flush();
         outcomes
     }
@@ -86,6 +90,7 @@ struct Dirty {
     steps: BTreeSet<(JobId, u32)>,
     step_counts: BTreeSet<JobId>,
     array_tallies: BTreeSet<JobId>,
+    spent: BTreeSet<Payer>,
 }
 
 /// An entry being applied.
@@ -114,6 +119,7 @@ impl Applying<'_> {
             Command::Act { who, act } => self.act(&who, &act).map(|count| Outcome::Done { count }),
             Command::Place(placement) => self.place(placement).map(|_| Outcome::Done { count: 1 }),
             Command::PlaceTogether(placements) => self.place_together(placements).map(|count| Outcome::Done { count }),
+            Command::Preempt(order) => self.preempt(&order).map(|count| Outcome::Done { count }),
             Command::Report { node, reports } => self.report(node, reports),
             Command::RegisterNode { name, inventory } => {
                 self.register_node(name, *inventory).map(|node| Outcome::Registered { node })
@@ -155,6 +161,9 @@ impl Applying<'_> {
         {
             moved.next_step = count.next;
         }
+        if let Some(ran) = ran.as_deref().filter(|_| !job.holds_resources()) {
+            self.pay(ran);
+        }
         self.record(&job, was_over, ran.as_deref());
         self.write_letters(&mut job, heard);
         if depend::Standing::of(&job) != before {
@@ -165,6 +174,16 @@ impl Applying<'_> {
             self.relieved.insert(uid);
         }
         Some(result)
+    }
+
+    /// Adds what a run has used to the records of its payers.
+    fn pay(&mut self, ran: &Job) {
+        let half_life_s = self.state.weights().half_life_s;
+        for (payer, used) in ran.open().map(|(payer, open)| (payer, open.at(self.now))).filter(|(_, used)| *used > 0) {
+            let spent = self.state.spent.entry(payer.clone()).or_default();
+            *spent = Spent { amount: spent.left_at(self.now, half_life_s).saturating_add(used), at: self.now };
+            self.dirty.spent.insert(payer);
+        }
     }
 
     /// Writes the history's record where a change ended the job, or an attempt of it.
@@ -185,7 +204,8 @@ impl Applying<'_> {
         let (Some(ran), None) = (attempt.as_deref().or(ran), &job.run) else { return };
         let by_request = ran.end_order.is_some_and(|order| matches!(order.cause, EndCause::Requeue { .. }));
         let moved = job.moved.as_ref().filter(|moved| moved.attempt == ran.attempt);
-        let (end, state) = match ran.state {
+        let own = if ran.ended_by_preemption().is_some() { JobState::Preempted } else { ran.state };
+        let (end, state) = match own {
             JobState::Preempted => (AttemptEnd::WithJob, JobState::Preempted),
             _ if by_request || moved.is_some_and(|moved| moved.why != NODE_LOST) => {
                 (AttemptEnd::Requeued, JobState::Cancelled)
@@ -195,7 +215,7 @@ impl Applying<'_> {
         let steps = self.end_steps(ran, state);
         let ended = ran.ended.unwrap_or(self.now);
         let reason_text = moved.map(|moved| moved.summary()).or_else(|| why_it_moved(job, ran, end, ended));
-        let told = Job { reason_text, ..ran.clone() };
+        let told = Job { reason_text, state: own, ended: ran.ended.or(own.is_final().then_some(ended)), ..ran.clone() };
         history::write(self.state, &told, end, ended, steps, self.mirror);
     }
 
@@ -267,6 +287,9 @@ impl Applying<'_> {
         for array in dirty.array_tallies {
             write(mirror, Table::ArrayTally, &array.key(), state.array_tallies.get(&array));
         }
+        for payer in dirty.spent {
+            write(mirror, Table::Spent, &encode(&payer), state.spent.get(&payer));
+        }
         for id in dirty.jobs {
             write(mirror, Table::Job, &id.key(), state.jobs.get(&id));
         }
@@ -311,7 +334,9 @@ fn note_order(job: &mut Job, ran: &Job, now: TimeMs) {
     if ran.end_order.is_some() || !(job.is_requeuing() || job.state == JobState::Pending) {
         return;
     }
+    let preempted = job.ended_by_preemption().map(|preemption| preemption.why());
     let why = match job.end_order.map(|order| order.cause) {
+        Some(EndCause::Requeue { .. }) if let Some(why) = &preempted => why,
         // As in Slurm, nothing is said to who asks for that.
         Some(EndCause::Requeue { .. }) if job.checkpoint.is_none() => return job.moved = None,
         Some(EndCause::Requeue { .. }) => "it was sent back with gpun restore",

@@ -55,6 +55,8 @@ impl Applying<'_> {
         };
         let now = self.now;
         self.state.meta.jobs.started += 1;
+        let billed = self.state.job(id).filter(|_| self.version >= version::SHARES);
+        let bill = billed.map(|job| self.state.bill(job, &placement.partition, &placement.allocs, placement.priority));
         self.change(id, |job| {
             job.state = JobState::Running;
             if let Some(lower) = placement.time_limit {
@@ -71,7 +73,11 @@ impl Applying<'_> {
             (job.saves, job.unsaved, job.post.told) = (0, None, None);
             job.arrive(placement.allocs.first().map(|alloc| alloc.node));
             let resumed_s = job.checkpoint.as_ref().map(|checkpoint| checkpoint.ran_s);
-            job.run = Some(Run { resumed_s, ..Run::new(placement.partition, placement.allocs, now) });
+            job.run = Some(Run {
+                resumed_s,
+                bill: bill.map(Box::new),
+                ..Run::new(placement.partition, placement.allocs, now)
+            });
         });
         self.resume_steps(id);
         Ok(id)

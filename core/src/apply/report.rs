@@ -41,6 +41,8 @@ impl Applying<'_> {
                             node.drain.get_or_insert(Mark { reason, uid: 0, since });
                         });
                     }
+                    self.note_departure(report.job, node, &ended);
+                    self.end_grace(report.job);
                     self.requeue_by_exit(report.job, node, &ended);
                     self.ended(report.job, node, ended);
                 }
@@ -55,11 +57,23 @@ impl Applying<'_> {
                 }
                 JobEvent::NotSaved { why } => {
                     self.change_part(report.job, |job| job.unsaved = Some(why.chars().take(WHY_MAX).collect()));
+                    // Its interval changes with that, and documents are made for the nodes that changed.
+                    self.on_node(node, |_| {});
                 }
                 JobEvent::StepEnded(ended) => self.step_ended(report.job, node, &ended),
             }
         }
         if count == 0 { Err(Refusal::StaleReport) } else { Ok(Outcome::Done { count }) }
+    }
+
+    /// Counts it against a node if a job that could be saved has ended there without that.
+    fn note_departure(&mut self, id: JobId, node: NodeId, ended: &Ended) {
+        let was_savable = self.state.job(id).is_some_and(|job| job.checkpoint.is_some() && job.unsaved.is_none());
+        let was_killed = ended.how == EndedHow::Released && ended.checkpoint.is_none() && was_savable;
+        if self.version >= version::SHARES && (ended.how == EndedHow::Lost || was_killed) {
+            let now = self.now;
+            self.on_node(node, |node| node.note_departure(now));
+        }
     }
 
     fn expects(&self, node: NodeId, report: &JobReport) -> bool {
@@ -127,7 +141,7 @@ impl Applying<'_> {
             attempt.run.iter().flat_map(Run::held).partition(|alloc| alloc.node == node);
         if attempt.end_order.is_some() && !speaks_for_all && !others.is_empty() {
             // The end was expected, and decides nothing as long as others are left.
-            mine.into_iter().for_each(|alloc| self.state.free_node(id, alloc));
+            mine.into_iter().for_each(|alloc| self.state.free_node(&attempt, alloc));
             drop(attempt);
             return self.change_part(id, |job| job.take_end(node, now, &ended));
         }
@@ -182,8 +196,9 @@ impl Job {
         let before_s = self.run.as_ref().and_then(|run| run.resumed_s).unwrap_or(0);
         let ran_s = new.ran_s.saturating_add(before_s);
         self.unsaved = None;
+        let took_ms = new.took_ms.or(self.checkpoint.as_ref().and_then(|old| old.took_ms));
         let before = self.checkpoint.take().map(|old| Box::new(Checkpoint { before: None, ..old }));
-        self.checkpoint = Some(Checkpoint { node: Some(node), ran_s, failed: 0, before, ..new.clone() });
+        self.checkpoint = Some(Checkpoint { node: Some(node), ran_s, failed: 0, before, took_ms, ..new.clone() });
     }
 
     /// Keeps the checkpoint of a part that the machine's owner ended, or counts one from which the job could not go on.
@@ -226,6 +241,7 @@ impl Job {
         let (left, why) = match self.meaning(node, ended.how) {
             EndedHow::RestoreFailed => (Left::NotRestored(node), format!("it could not be restored on {name}")),
             EndedHow::FilesChanged => (Left::Unsaved, "its checkpoint cannot be used".to_owned()),
+            EndedHow::Released if has_begun && let Some(one) = ran.ended_by_preemption() => (left, one.why()),
             EndedHow::Released if has_begun && ran.returns => (left, RETURNED.to_owned()),
             EndedHow::Released if has_begun => (left, TAKEN_BACK.to_owned()),
             EndedHow::GpuUnsavable => (left, "an attempt to save its GPU program ended it".to_owned()),
@@ -237,7 +253,7 @@ impl Job {
     }
 
     /// True if it has a checkpoint to go on from. A client outside has heard all that the job said, so it cannot go back.
-    fn may_resume(&self, is_latest: bool) -> bool {
+    pub(super) fn may_resume(&self, is_latest: bool) -> bool {
         self.checkpoint.is_some() && (self.spec.client.is_none() || is_latest)
     }
 
@@ -334,7 +350,7 @@ impl Job {
         self.end_order = None;
         self.cancelled_by = None;
         self.signals.clear();
-        self.suspension = None;
+        (self.suspension, self.preempted) = (None, None);
         self.exit = ExitStatus::default();
         self.restarts += u32::from(!was_refused);
         // One that was held while it ran stays so.

@@ -20,7 +20,7 @@ use crate::{
     version,
 };
 
-/// Priority of a job for which nothing says more. Far from both ends, so that `nice` has room.
+/// [`Job::priority`] in the state of a job for which none was set. Far from both ends, so that `nice` has room.
 pub const BASE_PRIORITY: u32 = 1_000_000_000;
 
 /// One component that was taken.
@@ -135,6 +135,8 @@ impl Applying<'_> {
             gpu_wait: None,
             special_exit: false,
             undelivered: None,
+            preempted: None,
+            priority_is_most: false,
         };
         job.refresh_queueing(self.now);
         self.state.use_blobs(&job);
@@ -260,7 +262,10 @@ fn admit_to(state: &State, owner: &Owner, spec: &JobSpec, partition: &Partition)
         return Err(Refusal::PartitionInactive);
     }
     let root = owner.uid == 0;
-    if partition.root_only && !root {
+    if (partition.root_only && !root) || (partition.no_root && root) {
+        return Err(Refusal::PartitionAccess);
+    }
+    if partition.needs_reservation && spec.reservation.is_none() {
         return Err(Refusal::PartitionAccess);
     }
     if !root && !partition.takes_groups(owner.gid, &owner.groups) {

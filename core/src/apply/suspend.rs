@@ -1,4 +1,4 @@
-//! Suspending and resuming running jobs: what they have stays theirs, and the time does not count.
+//! Suspending and resuming running jobs: the time does not count. What they have stays theirs, but for the CPUs of preempted ones.
 
 use super::Applying;
 use crate::{
@@ -35,8 +35,12 @@ impl Applying<'_> {
     /// Lets a stopped job go on.
     pub(super) fn resume(&mut self, id: JobId) -> Result<(), Refusal> {
         let now = self.now;
+        if self.state.job(id).is_some_and(|job| self.cpus_are_lent(job)) {
+            return Err(Refusal::RecordInUse { what: "a CPU of the preempted job".to_owned() });
+        }
         self.change(id, |job| {
             job.state = JobState::Running;
+            job.preempted = job.ended_by_preemption();
             let total_ms = job.suspended_ms(now);
             let ran_s = job.suspension.map_or(0, |before| before.ran_s);
             job.suspension = Some(Suspension { since: None, total_ms, changed: now, ran_s });

@@ -29,6 +29,9 @@ impl Applying<'_> {
         }
         let mut changed = job.clone();
         changed.make_mut().take_change(change, hold);
+        if change.priority.is_some() && self.version >= version::SHARES {
+            changed.make_mut().priority_is_most = hold == Hold::User;
+        }
         if shrinks {
             shrink(self.state, changed.make_mut(), change)?;
         }

@@ -184,6 +184,7 @@ impl World {
             partition: self.state.partitions_of(record).next().expect("partition").name.clone(),
             allocs: nodes.iter().map(alloc).collect(),
             time_limit: None,
+            priority: None,
         }
     }
 

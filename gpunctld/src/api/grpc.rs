@@ -9,7 +9,10 @@ use gpun_proto::{
     decode, encode,
     known::User,
     meter::weighed,
-    pb::{self, controller_server::Controller, create_step_reply, members_server::Members, submit_reply},
+    pb::{
+        self, controller_server::Controller, create_step_reply, members_server::Members, queue_server::Queue,
+        submit_reply,
+    },
 };
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
@@ -225,6 +228,20 @@ impl Members for Grpc {
 
     async fn fetch_backup(&self, request: Request<pb::BackupRequest>) -> Answer<Self::FetchBackupStream> {
         Ok(self.send(self.0.fetch_backup(&caller(&request)?).await?, connection(&request)))
+    }
+}
+
+#[tonic::async_trait]
+impl Queue for Grpc {
+    type ListPrioritiesStream = Chunks<pb::ListPrioritiesReply>;
+    type ListSharesStream = Chunks<pb::ListSharesReply>;
+
+    async fn list_priorities(&self, request: Request<pb::ListPrioritiesRequest>) -> Answer<Self::ListPrioritiesStream> {
+        Ok(self.send(self.0.priorities(&caller(&request)?).await?, connection(&request)))
+    }
+
+    async fn list_shares(&self, request: Request<pb::ListSharesRequest>) -> Answer<Self::ListSharesStream> {
+        Ok(self.send(self.0.shares(&caller(&request)?).await?, connection(&request)))
     }
 }
 

@@ -8,6 +8,7 @@ mod measure;
 pub mod members;
 pub mod metrics;
 mod names;
+mod queue;
 pub mod read;
 pub mod service;
 mod step;

@@ -9,7 +9,7 @@ pub fn are_in(act: &Act) -> bool {
     match act {
         Act::CreateReservation(_) | Act::Account(_) => true,
         Act::UpdateReservation { change, .. } => change.users.is_some(),
-        Act::UpdatePartition { change, .. } => change.allow_groups.is_some(),
+        Act::CreatePartition { change, .. } | Act::UpdatePartition { change, .. } => change.allow_groups.is_some(),
         _ => false,
     }
 }
@@ -27,7 +27,7 @@ pub fn fill_in(mut act: Act, users: &Users) -> Result<Act, Refusal> {
                 *number = uid(name)?;
             }
         }
-        Act::UpdatePartition { change, .. } => {
+        Act::CreatePartition { change, .. } | Act::UpdatePartition { change, .. } => {
             for (name, number) in change.allow_groups.iter_mut().flatten() {
                 // As with Slurm, one that is not known is kept, and nobody is in it.
                 *number = users.group(name).unwrap_or(u32::MAX);

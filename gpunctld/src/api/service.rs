@@ -100,6 +100,9 @@ impl Service {
                 return Ok(Outcome::Refused(Refusal::AccessDenied));
             }
         }
+        if super::queue::raises_priority(&self.view(), caller.identity(), &act) {
+            return Ok(Outcome::Refused(Refusal::AccessDenied));
+        }
         Ok(self.proposer.propose(Command::Act { who: caller.identity().clone(), act }).await?)
     }
 
@@ -303,7 +306,7 @@ impl Service {
     }
 
     /// A view that has everything acknowledged before this call.
-    async fn fresh_view(&self) -> Result<Arc<State>, Error> {
+    pub(super) async fn fresh_view(&self) -> Result<Arc<State>, Error> {
         Ok(Arc::new(self.store.linearizable_view().await?.view.clone()))
     }
 

@@ -55,8 +55,8 @@ impl Service {
         let (asked, ..) = self.understand(caller, submission).await?;
         // It plans for every job, which takes a thread for longer than a listing does.
         let _slot = self.listings.slot(asked.owner.uid).await?;
-        let state = self.view();
-        let tried = tokio::task::spawn_blocking(move || estimate(&state, asked, clock_now()));
+        let (state, last) = (self.view(), self.volatile.plan.load_full());
+        let tried = tokio::task::spawn_blocking(move || estimate(&state, &last, asked, clock_now()));
         Ok(tried.await.map_err(Error::internal)??)
     }
 

@@ -310,6 +310,7 @@ fn notices(job: &Job, node: &Node) -> pb::Notices {
             job.id
         ),
         requeued: line(" DUE TO JOB REQUEUE"),
+        preempted: line(" DUE TO PREEMPTION"),
         node_fail: line(" DUE TO NODE FAILURE, SEE SLURMCTLD LOG FOR DETAILS"),
     }
 }

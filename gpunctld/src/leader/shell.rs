@@ -312,7 +312,7 @@ impl Shell {
         let (looks, volatile) = (watched.clone(), self.volatile.clone());
         let thread = std::thread::Builder::new().name("planner".to_owned()).spawn(move || {
             let begun = Instant::now();
-            let plan = make_plan(&view, &aside, &looks);
+            let plan = make_plan(&volatile.plan.load_full(), &view, &aside, &looks);
             volatile.stats.planned(&plan, view.queue_len(), begun.elapsed());
             let _ = made.send(plan);
         });
@@ -324,9 +324,7 @@ impl Shell {
             let event = match plan.await {
                 Ok(mut plan) => {
                     let _ = events.send(Event::Leader(gpun_control::Event::PlanMade { number })).await;
-                    let together = std::mem::take(&mut plan.together).into_iter().map(Command::PlaceTogether);
-                    let alone = std::mem::take(&mut plan.placements).into_iter().map(Command::Place);
-                    place(&proposer, alone.chain(together).collect()).await;
+                    place(&proposer, plan.take_commands()).await;
                     Event::Planned { number, plan }
                 }
                 Err(_) => {
@@ -442,8 +440,8 @@ impl Shell {
 }
 
 /// Makes a plan, and says meanwhile which job it looks at.
-fn make_plan(view: &State, aside: &BTreeSet<JobId>, watched: &Watched) -> Plan {
-    gpun_sched::plan_watched(view, clock_now(), &PlanLimits::default(), aside, &mut |job| {
+fn make_plan(last: &Plan, view: &State, aside: &BTreeSet<JobId>, watched: &Watched) -> Plan {
+    gpun_sched::plan_after(last, view, clock_now(), &PlanLimits::default(), aside, &mut |job| {
         watched.job.store(job.0, Ordering::Relaxed);
         !watched.given_up.load(Ordering::Relaxed)
     })

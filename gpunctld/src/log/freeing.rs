@@ -32,6 +32,8 @@ pub fn frees_resources(command: &Command) -> bool {
             | Act::Restore { .. }
             | Act::UpdateJob { .. }
             | Act::UpdatePartition { .. }
+            | Act::CreatePartition { .. }
+            | Act::DeletePartition { .. }
             | Act::CreateReservation(_)
             | Act::UpdateReservation { .. }
             | Act::DeleteReservation { .. }
@@ -51,6 +53,7 @@ pub fn frees_resources(command: &Command) -> bool {
         | Command::SkipJobNumbers { .. }
         | Command::Place(_)
         | Command::PlaceTogether(_)
+        | Command::Preempt(_)
         | Command::Configure { .. }
         | Command::TakeLetters { .. }
         | Command::CreateStep { .. } => false,

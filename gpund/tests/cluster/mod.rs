@@ -417,6 +417,8 @@ impl Cluster {
             saves: 0,
             gpus: gpun_core::IndexSet::new(),
             returns: false,
+            is_preempted: false,
+            leaves_s: None,
         };
         let user =
             pb::User { uid: UID, gid: UID, groups: vec![UID], name: "alice".into(), home: work.clone().into_bytes() };
@@ -438,6 +440,7 @@ impl Cluster {
                 out_of_memory: "out of memory".into(),
                 requeued: line(" DUE TO JOB REQUEUE"),
                 node_fail: String::new(),
+                preempted: String::new(),
             }),
             ..pb::Launch::default()
         };

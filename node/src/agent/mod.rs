@@ -135,6 +135,12 @@ pub struct Instructions {
     /// Positions of its GPUs.
     #[serde(default)]
     pub gpus: BTreeSet<u32>,
+    /// See [`DesiredJob::leaves_s`].
+    #[serde(default)]
+    pub leaves_s: Option<u64>,
+    /// See [`DesiredJob::is_preempted`].
+    #[serde(default)]
+    pub is_preempted: bool,
 }
 
 /// GPUs of a job that are looked at: no machine has more.
@@ -153,6 +159,8 @@ impl Instructions {
             saves: job.saves,
             by_itself: job.checkpoint.by_itself,
             returns: job.returns,
+            leaves_s: job.leaves_s,
+            is_preempted: job.is_preempted,
             gpus: job.gpus.iter().take(GPUS_MAX).collect(),
         }
     }
@@ -170,6 +178,8 @@ impl Default for Instructions {
             saves: 0,
             by_itself: false,
             returns: false,
+            leaves_s: None,
+            is_preempted: false,
             gpus: BTreeSet::new(),
         }
     }
@@ -327,10 +337,11 @@ impl View {
         *newest = (*newest).max(key.attempt);
     }
 
-    /// What the machine's owner wants of an attempt.
+    /// What the machine's owner, or a job that preempts it, wants of an attempt.
     fn leave_of(&self, key: Key, wish: &Instructions) -> Option<Eviction> {
         let typed = self.leave.filter(|_| self.leave_gpus.is_empty() || !self.leave_gpus.is_disjoint(&wish.gpus));
-        typed.or(self.sent_away.contains(&key).then_some(Eviction::Saved { within_s: crate::policy::GRACE_S }))
+        let within_s = self.sent_away.contains(&key).then_some(crate::policy::GRACE_S).or(wish.leaves_s);
+        typed.or(within_s.map(|within_s| Eviction::Saved { within_s }))
     }
 
     fn launch_free(&self, key: Key) -> bool {

@@ -20,6 +20,8 @@ fn job(key: Key) -> DesiredJob {
         saves: 0,
         gpus: gpun_core::IndexSet::new(),
         returns: false,
+        is_preempted: false,
+        leaves_s: None,
     }
 }
 

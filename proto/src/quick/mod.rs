@@ -349,6 +349,22 @@ impl Quick {
         self.call("Members/FetchBackup", &pb::BackupRequest {}, Twice::Harmless, each)
     }
 
+    /// The priorities of waiting jobs, a chunk at a time.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub fn list_priorities(&mut self, each: impl FnMut(pb::ListPrioritiesReply)) -> Result<(), CallError> {
+        self.call("Queue/ListPriorities", &pb::ListPrioritiesRequest {}, Twice::Harmless, each)
+    }
+
+    /// The fair tree, a chunk at a time.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub fn list_shares(&mut self, each: impl FnMut(pb::ListSharesReply)) -> Result<(), CallError> {
+        self.call("Queue/ListShares", &pb::ListSharesRequest {}, Twice::Harmless, each)
+    }
+
     /// Holds an allocation for as long as this call lasts, and hands on what becomes of the job.
     ///
     /// # Errors

@@ -5,11 +5,12 @@
 
 use gpun_core::{
     Command, Digest, Entry, IndexSet, JobId, MemoryMib, Outcome, RequestId, State, TimeLimit, TimeMs,
+    accounting::{Change, Fairshare, QosChange, RuleChange, change::Place},
     checkpoint::Checkpoint,
     command::{
         Act, Blob, ENTRY_VERSION, Ended, EndedHow, Identity, JobEvent, JobReport, NodeChange, Placement, Submit,
     },
-    job::{ExitStatus, Owner, Usage},
+    job::{ExitStatus, Job, Owner, Usage},
     mirror::Discard,
     node::{GresInventory, Inventory},
     partition::Partition,
@@ -26,13 +27,17 @@ pub const ROOT: Identity = Identity { uid: 0, gid: 0 };
 pub struct Cluster {
     pub state: State,
     pub now: TimeMs,
+    /// Who submits.
+    pub uid: u32,
+    /// The last plan that was carried out.
+    last: Plan,
     requests: u128,
 }
 
 impl Cluster {
     /// Nodes in partitions, with 1 MiB of memory for each CPU of a job.
     pub fn new(nodes: Vec<(&str, Inventory)>, partitions: Vec<Partition>) -> Self {
-        let mut cluster = Self { state: State::default(), now: START, requests: 0 };
+        let mut cluster = Self { state: State::default(), now: START, uid: 1000, last: Plan::default(), requests: 0 };
         let settings = Settings { def_mem_per_cpu: Some(MemoryMib(1)), ..Settings::default() };
         cluster.done(Command::Configure { settings: Box::new(settings), partitions });
         for (name, inventory) in nodes {
@@ -78,7 +83,7 @@ impl Cluster {
         let digest = Digest([1; 32]);
         self.apply(Command::Submit(Box::new(Submit {
             request: RequestId(self.requests.to_be_bytes()),
-            owner: Owner { uid: 1000, gid: 1000, ..Owner::default() },
+            owner: Owner { uid: self.uid, gid: 1000, user: format!("u{}", self.uid), ..Owner::default() },
             spec: components[0].clone(),
             script: digest,
             environment: digest,
@@ -97,19 +102,60 @@ impl Cluster {
     }
 
     pub fn plan(&self) -> Plan {
-        gpun_sched::plan(&self.state, self.now, &PlanLimits::default())
+        let aside = std::collections::BTreeSet::new();
+        gpun_sched::plan_after(&self.last, &self.state, self.now, &PlanLimits::default(), &aside, &mut |_| true)
     }
 
     /// Plans, applies every placement, and returns the plan. Each must be taken.
     pub fn run_plan(&mut self) -> Plan {
         let plan = self.plan();
-        for placement in &plan.placements {
-            self.done(Command::Place(placement.clone()));
+        for command in plan.clone().take_commands() {
+            self.done(command);
         }
-        for placements in &plan.together {
-            self.done(Command::PlaceTogether(placements.clone()));
-        }
+        self.last = plan.clone();
         plan
+    }
+
+    pub fn submit_as(&mut self, uid: u32, spec: JobSpec) -> JobId {
+        self.uid = uid;
+        self.submit(spec)
+    }
+
+    pub fn act(&mut self, act: Act) {
+        self.done(Command::Act { who: ROOT, act });
+    }
+
+    pub fn configure(&mut self, how: impl FnOnce(&mut Settings)) {
+        let mut settings = Box::new(self.state.settings().clone());
+        how(&mut settings);
+        self.done(Command::Configure { settings, partitions: Vec::new() });
+    }
+
+    /// Makes an account with its shares, and its users with theirs.
+    pub fn account(&mut self, (name, shares): (&str, u32), parent: Option<&str>, users: &[(u32, u32)]) {
+        let (description, organization) = (String::new(), String::new());
+        let add = Change::AddAccount { name: name.into(), description, organization, parent: parent.map(Into::into) };
+        let shares_at = |user: Option<String>, shares| Change::ChangeAssociation {
+            place: Place { account: name.into(), user, partition: None },
+            change: Box::new(RuleChange { fairshare: Some(Fairshare::Shares(shares)), ..RuleChange::default() }),
+        };
+        let mut changes = vec![Change::Found, add, shares_at(None, shares)];
+        for (uid, shares) in users {
+            let user = format!("u{uid}");
+            let place = Place { account: name.into(), user: Some(user.clone()), partition: None };
+            changes.extend([Change::AddUser { name: user.clone(), uid: Some(*uid) }, Change::AddAssociation { place }]);
+            changes.push(shares_at(Some(user), *shares));
+        }
+        self.act(Act::Account(changes));
+    }
+
+    pub fn qos(&mut self, name: &str, change: QosChange) {
+        let change = Change::ChangeQos { name: name.into(), change: Box::new(change) };
+        self.act(Act::Account(vec![Change::Found, Change::AddQos { name: name.into() }, change]));
+    }
+
+    pub fn job(&self, id: JobId) -> &Job {
+        self.state.job(id).expect("job")
     }
 
     pub fn pass(&mut self, seconds: u64) {
@@ -141,6 +187,7 @@ impl Cluster {
             before: None,
             processor: processor.iter().map(|name| (*name).to_owned()).collect(),
             gpus: None,
+            took_ms: None,
         };
         self.end_as(job, EndedHow::Released, Some(checkpoint));
     }

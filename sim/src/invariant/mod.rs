@@ -60,6 +60,8 @@ pub struct Witness {
     given_up: BTreeMap<usize, Ms>,
     orphans: BTreeMap<(usize, Key), Ms>,
     ending: BTreeMap<(usize, Key), Ms>,
+    /// Attempts that a preemption has suspended.
+    lenders: BTreeSet<Key>,
     latest: TimeMs,
     entries: u64,
 }
@@ -113,6 +115,7 @@ pub fn after_each_event(world: &mut World) -> Result<(), Broken> {
 /// The first invariant that does not hold.
 pub fn after_each_entry(world: &mut World) -> Result<(), Broken> {
     soundness::holds(world)?;
+    resources::witness(world);
     apart::has_only_sealed_jobs(world)?;
     replicas::agree(world)?;
     acknowledged::ids_are_unique(world)

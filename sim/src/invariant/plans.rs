@@ -1,4 +1,6 @@
-//! A plan is a function of the state and the time.
+//! A plan is a function of the state, the time and the promises of the plan before.
+
+use std::collections::BTreeSet;
 
 use gpun_core::{State, TimeMs};
 use gpun_sched::{Plan, PlanLimits};
@@ -10,7 +12,16 @@ use super::Broken;
 /// # Errors
 /// It does not.
 pub fn same_again(state: &State, now: TimeMs, plan: &Plan) -> Result<(), Broken> {
-    let again = gpun_sched::plan(&state.clone(), now, &PlanLimits::default());
+    same_after(&Plan::default(), state, now, plan)
+}
+
+/// The same, with the promises of the plan before.
+///
+/// # Errors
+/// It does not.
+pub fn same_after(last: &Plan, state: &State, now: TimeMs, plan: &Plan) -> Result<(), Broken> {
+    let again =
+        gpun_sched::plan_after(last, &state.clone(), now, &PlanLimits::default(), &BTreeSet::new(), &mut |_| true);
     if again == *plan {
         Ok(())
     } else {

@@ -1,6 +1,7 @@
 //! No CPU of a node is given to two containers that live at the same time.
 
 use gpun_core::IndexSet;
+use gpun_node::agent::Key;
 
 use super::Broken;
 use crate::world::World;
@@ -12,7 +13,7 @@ use crate::world::World;
 pub fn once_on_each_node(world: &World) -> Result<(), Broken> {
     for node in &world.nodes {
         let mut taken = IndexSet::default();
-        for (key, process) in &node.processes {
+        for (key, process) in node.processes.iter().filter(|(key, _)| !world.witness.lenders.contains(key)) {
             if process.cpus.iter().any(|cpu| taken.contains(cpu)) {
                 let all: Vec<String> = node.processes.iter().map(|(k, p)| format!("{k} on {:?}", p.cpus)).collect();
                 let how = format!("{key} shares a CPU of {}: {all:?}", node.name);
@@ -22,4 +23,16 @@ pub fn once_on_each_node(world: &World) -> Result<(), Broken> {
         }
     }
     Ok(())
+}
+
+/// Notes the attempts whose CPUs the log has given to others by a preemption, until it has resumed them.
+pub fn witness(world: &mut World) {
+    for job in world.controller.state.jobs().filter(|job| job.holds_resources()) {
+        let key = Key { job: job.id, attempt: job.attempt };
+        if job.lends_cpus() {
+            world.witness.lenders.insert(key);
+        } else {
+            world.witness.lenders.remove(&key);
+        }
+    }
 }

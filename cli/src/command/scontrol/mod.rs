@@ -3,6 +3,7 @@
 mod act;
 mod admin;
 mod hosts;
+mod partition;
 mod reservation;
 mod resize;
 mod show;
@@ -124,7 +125,9 @@ fn one(asked: &Options, words: &[String], out: &mut Out) -> u8 {
         ("resume", jobs) => act::each(act::Kind::Resume, jobs),
         ("top", jobs) => top::run(jobs),
         ("update", changes) => act::update(changes, out),
-        ("create" | "delete", words) => reservation::run(keyword, words, out),
+        ("create" | "delete", words) => {
+            partition::run(keyword, words).unwrap_or_else(|| reservation::run(keyword, words, out))
+        }
         ("write", [what, rest @ ..]) => write_script(what, rest, out),
         ("wait_job", [job]) => wait_job(job),
         ("wait_job", _) => wrong(&message::too_many("wait_job")),

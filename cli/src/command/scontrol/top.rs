@@ -62,12 +62,15 @@ fn move_up(quick: &mut Quick, jobs: &JobRef) -> Result<Option<Refusal>, CallErro
     let all = pb::ListJobsRequest { users: vec![first.job.owner.uid.to_string()], ..Default::default() };
     let queue = controller::list_jobs(quick, &all)?;
     let waiting = queue.jobs.iter().filter(|view| view.job.state == JobState::Pending && beside(view, first));
-    let highest = waiting.map(|view| view.job.priority).max().unwrap_or(0);
-    if first.job.priority == highest {
-        return Ok(None);
-    }
-    let priority = Some(highest.saturating_add(1).min(u32::MAX - 2));
-    let change = Box::new(JobChange { priority, ..JobChange::default() });
+    let highest = waiting.filter(|view| view.job.id != first.job.id).map(|view| view.job.priority).max().unwrap_or(0);
+    let Some(behind) = highest.checked_sub(first.job.priority) else { return Ok(None) };
+    // By its nice value, so that it keeps its lead when the user's fair share changes.
+    let change = Box::new(match first.job.fixed_priority() {
+        None => {
+            JobChange { nice: Some(first.job.spec.nice.saturating_sub_unsigned(behind + 1)), ..JobChange::default() }
+        }
+        Some(_) => JobChange { priority: Some(highest.saturating_add(1).min(u32::MAX - 2)), ..JobChange::default() },
+    });
     match controller::act(quick, &Act::UpdateJob { jobs: jobs.clone(), change })? {
         Outcome::Refused(why) => Ok(Some(why)),
         _ => Ok(None),

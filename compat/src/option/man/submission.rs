@@ -17,7 +17,9 @@ pub const SUBMISSION: Texts = &[
     ("checkpoint", "With `auto` the node saves the job's processes when the machine's owner wants it back, and the job goes on elsewhere at the same \
         instruction. With `signal` or `none` the job gets the signal of `--signal` and then SIGTERM instead, and starts again elsewhere; only such a job has \
         io_uring. `every=30m` also saves it that \
-        often, so that it can go on after its node is lost. Slurm does not have it: write it as `#GPUN --checkpoint=every=30m`. Default: auto."),
+        often, so that it can go on after its node is lost. On a lent machine that is done by default, at an interval that follows from \
+        the cost of a checkpoint and from how often the machine leaves without notice; `every=auto` asks for this everywhere, and \
+        `every=never` nowhere. Slurm does not have it: write it as `#GPUN --checkpoint=every=30m`. Default: auto."),
     ("clusters", "Any other name is an error, as there is one cluster; `all` means it too. With it the answer names the cluster."),
     ("comment", "Changed later by `scontrol update`. Default: none."),
     ("constraint", "Names of features as `sinfo -o %f` shows them. `a&b`: both on every node. `a|b`: one of them on every node. Counts and \

@@ -9,6 +9,8 @@ use gpun_core::{
     command::{JobChange, NodeChange, PartitionChange},
 };
 
+pub use partition::create_partition;
+
 use super::reservation_keys;
 use crate::{
     option::Context,
@@ -281,7 +283,10 @@ mod tests {
                 "scontrol: error: Acceptable OverSubscribe values are NO, EXCLUSIVE, YES:#, and FORCE:#",
             ),
             ("partition=p oversubscribe=yes:2", "scontrol: error: OverSubscribe=YES and FORCE"),
-            ("partition=p gracetime=2", "scontrol: error: GraceTime"),
+            ("partition=p lln=yes", "scontrol: error: LLN"),
+            ("partition=p gracetime=x", "scontrol: error: Invalid GraceTime value: x"),
+            ("partition=p preemptmode=zz", "scontrol: error: Invalid input: preemptmode=zz"),
+            ("partition=p tresbillingweights=zz=1", "Invalid TRESBillingWeights specification"),
             ("partition=p nodes=", "scontrol: error: a partition needs nodes"),
             ("nodename=n1 foo=1", "Update of this parameter is not supported: foo=1"),
             ("partition=p state=foo", "Acceptable State values are UP, DOWN, DRAIN and INACTIVE"),

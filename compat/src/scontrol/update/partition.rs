@@ -1,30 +1,31 @@
 //! Keys of a partition.
 
-use gpun_core::MemoryMib;
-use gpun_core::command::PartitionChange;
-use gpun_core::partition::{MemoryLimit, PartitionState};
+use gpun_core::{
+    MemoryMib,
+    accounting::PreemptMode,
+    command::{Act, PartitionChange},
+    partition::{MemoryLimit, PartitionState},
+    settings::GpuDefaults,
+};
 
 use super::{Update, UpdateError, hosts, key_is, list, pair, refuse, time_limit, yes_or_no};
+use crate::{
+    slurmconf::keys::is_usual,
+    text::{checkpoint, preempt, weights},
+};
 
 /// Keys that Slurm knows and that cannot be changed, and why.
 const NOT_HERE: &[(&str, usize, &str)] = &[
     ("AllocNodes", 6, "jobs may be submitted from every host that reaches the controller"),
     ("Alternate", 3, "jobs name several partitions instead"),
     ("CpuBind", 7, "tasks are not bound by partition"),
-    ("DisableRootJobs", 7, "root's jobs are as others'"),
     ("ExclusiveTopo", 10, "nodes have no switches here"),
     ("ExclusiveUser", 10, "use OverSubscribe=EXCLUSIVE"),
-    ("GraceTime", 5, "preemption waits for kill_wait_s"),
-    ("JobDefaults", 4, "jobs name what they need"),
     ("LLN", 3, "nodes are filled one after the other"),
     ("MaxCPUsPerNode", 10, "use OverSubscribe or a reservation"),
     ("MaxCPUsPerSocket", 10, "use OverSubscribe or a reservation"),
     ("OverTimeLimit", 5, "a limit is a limit"),
     ("PowerDownOnIdle", 2, "nodes are not switched off"),
-    ("PreemptMode", 3, "a quality of service says it"),
-    ("QOS", 3, "jobs and associations name it"),
-    ("ReqResv", 4, "use a reservation of all its nodes"),
-    ("TRESBillingWeights", 5, "billing counts CPUs"),
 ];
 
 /// The highest that Slurm takes.
@@ -32,6 +33,34 @@ const PRIORITY_MAX: u32 = 0xffff - 2;
 
 /// Reads the words of a change of a partition.
 pub(super) fn parse(words: &[String]) -> Result<Update, UpdateError> {
+    match keys(words)? {
+        (_, change) if change == PartitionChange::default() => refuse("scontrol: error: No changes specified"),
+        (name, change) => Ok(Update::Partition { name, change: Box::new(change) }),
+    }
+}
+
+/// Reads the words behind `create`, if they are about a partition.
+///
+/// # Errors
+/// [`UpdateError`] in Slurm's words.
+pub fn create_partition(words: &[String]) -> Option<Result<Act, UpdateError>> {
+    let has =
+        |name, least| words.iter().filter_map(|word| word.split_once('=')).any(|(key, _)| key_is(key, name, least));
+    // A reservation may name a partition too.
+    let is_reservation =
+        has("ReservationName", 3) || has("StartTime", 5) || words.iter().any(|word| key_is(word, "ReservationName", 3));
+    (has("PartitionName", 4) && !is_reservation).then(|| match keys(words)? {
+        (name, _) if name.eq_ignore_ascii_case("default") => {
+            refuse("scontrol: error: PartitionName cannot be \"DEFAULT\".")
+        }
+        (name, change) => {
+            let change = PartitionChange { min_nodes: change.min_nodes.or(Some(1)), ..change };
+            Ok(Act::CreatePartition { name, change: Box::new(change) })
+        }
+    })
+}
+
+fn keys(words: &[String]) -> Result<(String, PartitionChange), UpdateError> {
     let (mut name, mut change) = (String::new(), PartitionChange::default());
     for word in words {
         let (key, value) = pair(word)?;
@@ -41,10 +70,7 @@ pub(super) fn parse(words: &[String]) -> Result<Update, UpdateError> {
             set(&mut change, key, value, word)?;
         }
     }
-    if change == PartitionChange::default() {
-        return refuse("scontrol: error: No changes specified");
-    }
-    Ok(Update::Partition { name, change: Box::new(change) })
+    Ok((name, change))
 }
 
 fn set(change: &mut PartitionChange, key: &str, value: &str, word: &str) -> Result<(), UpdateError> {
@@ -93,6 +119,29 @@ fn set(change: &mut PartitionChange, key: &str, value: &str, word: &str) -> Resu
             change.priority_tier = priority("Priority")?;
             change.priority_job_factor = change.priority_tier;
         }
+        _ if is("DisableRootJobs", 7) => change.no_root = flag("DisableRootJobs")?,
+        _ if is("ReqResv", 4) => change.needs_reservation = flag("ReqResv")?,
+        _ if is("GraceTime", 5) => change.grace_s = Some(value.parse().map_err(|_| wrong("GraceTime"))?),
+        _ if is("PreemptMode", 3) => {
+            let mode =
+                if value.eq_ignore_ascii_case("cluster") { Ok(PreemptMode::Cluster) } else { preempt::parse(value) };
+            change.preempt_mode = Some(mode.or_else(|_| refuse(format!("scontrol: error: Invalid input: {word}")))?);
+        }
+        _ if is("QOS", 3) => change.qos = Some(if value == "N/A" { "" } else { value }.to_owned()),
+        _ if is("TRESBillingWeights", 5) => {
+            let billing = weights::parse_billing(value);
+            change.billing =
+                Some(billing.or_else(|_| refuse("slurm_update error: Invalid TRESBillingWeights specification"))?);
+        }
+        _ if is("JobDefaults", 4) => change.for_gpus = Some(job_defaults(value).ok_or_else(|| wrong("JobDefaults"))?),
+        _ if is("Checkpoint", 5) => {
+            change.checkpoint = Some(checkpoint::parse(value).map_err(|_| wrong("Checkpoint"))?)
+        }
+        _ if is("Workspace", 5) => {
+            let seals =
+                [("sync", true), ("shared", false)].into_iter().find(|(name, _)| value.eq_ignore_ascii_case(name));
+            change.seals = Some(seals.ok_or_else(|| acceptable("Workspace", "SYNC and SHARED"))?.1);
+        }
         _ if is("Nodes", 1) => nodes(change, value)?,
         _ if is("AllowAccounts", 6) => change.allow_accounts = Some(names(value)),
         _ if is("AllowGroups", 6) => {
@@ -119,6 +168,8 @@ fn set(change: &mut PartitionChange, key: &str, value: &str, word: &str) -> Resu
             });
         }
         _ => match NOT_HERE.iter().find(|(name, least, _)| key_is(key, name, *least)) {
+            // It is so anyhow, as `scontrol show partition` says.
+            Some((name, ..)) if is_usual(name, value) => {}
             Some((name, _, why)) => {
                 return refuse(format!("scontrol: error: {name} of a partition cannot be changed: {why}"));
             }
@@ -130,6 +181,19 @@ fn set(change: &mut PartitionChange, key: &str, value: &str, word: &str) -> Resu
         },
     }
     Ok(())
+}
+
+/// `DefCpuPerGPU=2,DefMemPerGPU=1000`, or nothing.
+fn job_defaults(value: &str) -> Option<GpuDefaults> {
+    let mut defaults = GpuDefaults::default();
+    for part in list(value).iter().filter(|part| *part != "(null)") {
+        match part.to_ascii_lowercase().split_once('=')? {
+            ("defcpupergpu", count) => defaults.cpus = Some(count.parse().ok()?).filter(|count| *count > 0),
+            ("defmempergpu", mib) => defaults.memory = Some(MemoryMib(mib.parse().ok()?)).filter(|mib| mib.0 > 0),
+            _ => return None,
+        }
+    }
+    Some(defaults)
 }
 
 /// Names, of which `ALL` and nothing mean all of them.

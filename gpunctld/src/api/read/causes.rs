@@ -3,6 +3,7 @@
 use gpun_compat::{names::reason, submit::environment::gpus_of, text::hostlist};
 use gpun_core::{
     State,
+    accounting::PreemptMode,
     dependency::{Condition, Dependency, Kind},
     job::JobState,
     job::{Job, Reason},
@@ -64,6 +65,22 @@ fn free_apart(state: &State, job: &Job, why: &Why) -> Option<Cause> {
     let what = if job.spec.gpus_of_job() == 0 { "CPUs" } else { "GPUs" };
     (count > 0)
         .then(|| limit(format!("free {what} on machines without your home: {count}; --workspace=sync opens them")))
+}
+
+/// To whom a running job gives way, or who gives way to a waiting one.
+pub fn preemption(state: &State, job: &Job) -> Option<Cause> {
+    if let Some(own) = job.preempted.filter(|_| job.holds_resources()) {
+        let how = match own.mode {
+            PreemptMode::Suspend => "it goes on when its CPUs are free again",
+            PreemptMode::Checkpoint => "it is being saved, and goes on from there",
+            PreemptMode::Requeue => "it returns to the queue",
+            _ => "it is cancelled",
+        };
+        return Some(limit(format!("it is preempted by job {}: {how}", own.to)));
+    }
+    let victims = state.preempted().filter(|victim| victim.ended_by_preemption().is_some_and(|one| one.to == job.id));
+    let ids: Vec<String> = victims.take(CONDITIONS_MAX).map(|victim| victim.id.to_string()).collect();
+    (!ids.is_empty()).then(|| limit(format!("it preempts job {}, and starts when the room is free", ids.join(", "))))
 }
 
 /// What a job waits for of the depot.

@@ -1,5 +1,7 @@
 //! When a job would start, were it submitted now (`sbatch --test-only`): the queue is planned as it stands, with the job in it.
 
+use std::collections::BTreeSet;
+
 use gpun_core::{
     Command, Digest, Entry, JobId, Outcome, Refusal, RequestId, State, TimeMs,
     command::{Blob, ENTRY_VERSION, Submit},
@@ -7,7 +9,7 @@ use gpun_core::{
     mirror::Discard,
     spec::JobSpec,
 };
-use gpun_sched::PlanLimits;
+use gpun_sched::{Plan, PlanLimits};
 
 /// For so many waiting jobs of a partition room is kept before the job is placed behind them.
 const RESERVATIONS_MAX: usize = 500;
@@ -46,16 +48,16 @@ pub struct Estimate {
 ///
 /// # Errors
 /// The refusal of the submission, or of a job that the nodes in service could never run.
-pub fn estimate(state: &State, mut asked: Asked, now: TimeMs) -> Result<Option<Estimate>, Refusal> {
+pub fn estimate(state: &State, last: &Plan, mut asked: Asked, now: TimeMs) -> Result<Option<Estimate>, Refusal> {
     // What it would be were it released.
     asked.spec.hold = false;
     let begin = asked.spec.begin.filter(|begin| *begin > now);
     let mut trial = state.clone();
     let job = submit(&mut trial, asked, now)?;
     let at = begin.unwrap_or(now).max(trial.now());
-    let limits = PlanLimits { reservations_max: RESERVATIONS_MAX, ..PlanLimits::default() };
+    let limits = PlanLimits { reservations_max: RESERVATIONS_MAX, window_s: u64::MAX, ..PlanLimits::default() };
     for _ in 0..PLANS_MAX {
-        let plan = gpun_sched::plan(&trial, at, &limits);
+        let plan = gpun_sched::plan_after(last, &trial, at, &limits, &BTreeSet::new(), &mut |_| true);
         let placed = plan.placements.iter().chain(plan.together.iter().flatten()).find(|one| one.job == job);
         if let Some(placed) = placed {
             let nodes = placed.allocs.iter().filter_map(|alloc| trial.node(alloc.node)).map(|node| node.name.clone());
@@ -189,6 +191,7 @@ mod tests {
             partition: "main".to_owned(),
             allocs: vec![alloc],
             time_limit: None,
+            priority: None,
         });
         applied(&mut state, vec![place]);
         state
@@ -211,7 +214,7 @@ mod tests {
         for (what, spec, (start, cpus, nodes)) in rows {
             let state = cluster();
             let before = state.fingerprint();
-            let got = estimate(&state, asked(spec), NOW).expect("accepted").expect("an estimate");
+            let got = estimate(&state, &Plan::default(), asked(spec), NOW).expect("accepted").expect("an estimate");
             assert_eq!((got.start, got.cpus, got.partition.as_str()), (start, cpus, "main"), "{what}");
             assert_eq!(got.nodes, nodes, "{what}");
             assert_eq!(got.job, JobId(2));
@@ -223,7 +226,8 @@ mod tests {
     fn jobs_that_wait_come_first() {
         let mut state = cluster();
         submit(&mut state, asked(asks(2, 4, 300)), NOW).expect("accepted");
-        let got = estimate(&state, asked(asks(2, 1, 60)), NOW).expect("accepted").expect("an estimate");
+        let got =
+            estimate(&state, &Plan::default(), asked(asks(2, 1, 60)), NOW).expect("accepted").expect("an estimate");
         assert_eq!(got.start, NOW.plus_s(900));
     }
 
@@ -232,7 +236,7 @@ mod tests {
         let unknown = JobSpec { partitions: vec!["none".to_owned()], ..asks(1, 1, 60) };
         for (spec, refusal) in [(asks(3, 1, 60), Refusal::NodeConfigUnavailable), (unknown, Refusal::UnknownPartition)]
         {
-            assert_eq!(estimate(&cluster(), asked(spec), NOW), Err(refusal));
+            assert_eq!(estimate(&cluster(), &Plan::default(), asked(spec), NOW), Err(refusal));
         }
     }
 }

@@ -3,6 +3,7 @@
 pub mod causes;
 pub mod estimate;
 pub mod filter;
+mod hints;
 pub mod listing;
 pub mod records;
 mod selection;

@@ -16,7 +16,7 @@ use gpun_core::{
 };
 use gpun_sched::Plan;
 
-use super::causes;
+use super::{causes, hints};
 use crate::leader::volatile::{About, Volatile};
 
 /// A job as shown.
@@ -29,8 +29,12 @@ pub fn job_view(state: &State, plan: &Plan, job: &Shared<Job>) -> JobView {
         None => state.partitions_of(job).map(|partition| partition.name.clone()).collect(),
     };
     let planned = verdict.as_ref().map(|verdict| verdict.planned_nodes.iter().filter_map(|node| name(*node)).collect());
+    let mut shown = shown(job);
+    if run.is_none() && job.fixed_priority() != Some(0) {
+        shown.make_mut().priority = plan.ranking.priority(state, job);
+    }
     JobView {
-        job: shown(job),
+        job: shown,
         nodes: run.iter().flat_map(|run| &run.allocs).filter_map(|alloc| name(alloc.node)).collect(),
         reason: match (job.reason, &verdict) {
             (Reason::None, Some(verdict)) => verdict.reason,
@@ -109,8 +113,9 @@ fn gres_taken(node: &Node) -> Vec<GresAlloc> {
 /// A partition as shown.
 pub fn partition_view(state: &State, partition: &Partition) -> PartitionView {
     let nodes: Vec<&Shared<Node>> = state.nodes_of(partition).collect();
+    let preempt_mode = partition.preempt_mode.or(state.settings().preempt.map(|rules| rules.mode));
     PartitionView {
-        partition: partition.clone(),
+        partition: Partition { preempt_mode, ..partition.clone() },
         cpus: nodes.iter().map(|node| u64::from(node.inventory.cpus)).sum(),
         memory: MemoryMib(nodes.iter().map(|node| node.inventory.memory.0).sum()),
         nodes: nodes.iter().map(|node| node.name.clone()).collect(),
@@ -159,8 +164,11 @@ fn licenses(state: &State) -> Vec<LicenseView> {
 
 /// Why the records that a reference means wait.
 pub fn why(state: &State, plan: &Plan, wanted: &JobRef) -> Vec<WhyView> {
-    let meant = state.jobs_meant(std::slice::from_ref(wanted)).into_iter();
-    meant.map(|job| why_job(state, plan, job)).collect()
+    let meant = state.jobs_meant(std::slice::from_ref(wanted));
+    // Each hint costs plans, so of an array only the first record that waits gets any.
+    let first = meant.iter().find(|job| job.is_ready()).map(|job| job.id);
+    let hints = |job: &Job| if Some(job.id) == first { hints::of(state, plan, job) } else { Vec::new() };
+    meant.into_iter().map(|job| WhyView { hints: hints(job), ..why_job(state, plan, job) }).collect()
 }
 
 fn why_job(state: &State, plan: &Plan, job: &Shared<Job>) -> WhyView {
@@ -169,11 +177,22 @@ fn why_job(state: &State, plan: &Plan, job: &Shared<Job>) -> WhyView {
     let causes = why.iter().flat_map(|why| causes::of(state, job, why));
     let causes = causes
         .chain(causes::depot(job))
+        .chain(causes::preemption(state, job))
         .chain(causes::barred(state, job))
         .chain(causes::other_user(state, job))
         .chain(causes::gpus(state, job))
         .collect();
-    WhyView { ahead: why.map_or(0, |why| why.ahead.try_into().unwrap_or(u32::MAX)), causes, job: view }
+    let first = why.iter().flat_map(|why| &why.ahead_first).filter_map(|id| state.job(*id));
+    let node = job.run.as_ref().filter(|_| job.holds_resources()).and_then(|run| state.node(run.script_node()?));
+    WhyView {
+        ahead_first: first.map(|job| (job.id, job.owner.user.clone(), plan.ranking.priority(state, job))).collect(),
+        ahead: why.map_or(0, |why| why.ahead.try_into().unwrap_or(u32::MAX)),
+        is_promised: job.is_ready() && plan.promises.contains_key(&job.id),
+        checkpoint_every_s: node.map_or(0, |node| state.checkpoints_on(job, node).every_s),
+        hints: Vec::new(),
+        causes,
+        job: view,
+    }
 }
 
 /// Accounting, as it is shown to one caller.

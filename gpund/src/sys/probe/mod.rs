@@ -159,6 +159,7 @@ pub fn inventory(stated: &Stated) -> Result<Inventory, StatedError> {
         processor: processor::found(),
         gpu_problem: None,
         gpus: Vec::new(),
+        lab: None,
     })
 }
 
