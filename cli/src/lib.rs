@@ -11,6 +11,7 @@ pub mod controller;
 pub mod display;
 mod former;
 mod gpus;
+mod history;
 pub mod job;
 pub mod machine;
 mod man;

@@ -115,7 +115,7 @@ fn partitions_have_the_nodes_and_the_defaults_that_they_had() {
             "[preempt]\nby = \"partition\"\nmode = \"cancel\"\n",
             &[],
         ),
-        ("PreemptMode=OFF", "[cluster]\n\n[[partition]]", &[]),
+        ("PreemptMode=OFF", "\"\n\n[[partition]]", &[]),
         (
             "PartitionName=DEFAULT DefMemPerNode=9\nPartitionName=p Nodes=a DefMemPerCPU=5",
             "nodes = \"a\"\ndef_mem_per_cpu = \"5M\"\n\n",

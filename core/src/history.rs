@@ -380,7 +380,7 @@ pub(crate) fn forget(state: &State, forget: &Forget, mirror: &mut dyn MirrorSink
 }
 
 /// A job with the names that only the state knows.
-fn view(state: &State, job: &Job) -> JobView {
+pub fn view(state: &State, job: &Job) -> JobView {
     let run = job.run.as_ref();
     let allocs = run.map(|run| run.allocs.as_slice()).unwrap_or_default();
     // Of a job that never started, no plan has left a priority in the log.

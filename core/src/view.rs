@@ -392,6 +392,9 @@ pub fn shown(job: &Shared<Job>) -> Shared<Job> {
     {
         shown.make_mut().priority = priority;
     }
+    if job.moved.as_ref().is_some_and(|moved| moved.latest.is_some()) {
+        shown.make_mut().moved.iter_mut().for_each(|moved| moved.latest = None);
+    }
     if job.checkpoint.is_some() {
         let mut next = shown.make_mut().checkpoint.as_mut();
         while let Some(saved) = next {

@@ -27,3 +27,10 @@ pub fn slurmconf(data: &[u8]) {
     let toml = made.to_toml("slurm.conf");
     assert!(gpun_cli::machine::nodefile::names_nodes(&toml).is_ok(), "what was made is no TOML:\n{toml}");
 }
+
+/// A trace in either format, and a campus.
+pub fn trace(data: &[u8]) {
+    let text = gpun_compat::text::saved::decode(data);
+    let _ = gpun_study::trace::read(&text, false);
+    let _ = gpun_study::campus::Description::parse(&text);
+}

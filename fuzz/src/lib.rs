@@ -44,6 +44,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "state", run: record::state },
     Target { name: "step", run: wire::step },
     Target { name: "time", run: text::time },
+    Target { name: "trace", run: config::trace },
     Target { name: "tres", run: text::tres },
     Target { name: "update", run: text::update },
 ];

@@ -92,7 +92,7 @@ impl Pick<'_, '_> {
                 None => *from = view.slots.len(),
             }
         }
-        let bound = self.shape.request.bound(self.shape.request.tasks_least());
+        let bound = self.shape.least;
         let mut next = |pick: &mut Self, from: usize| {
             view.find(from, &bound, |slot| Some(pick.tasks_on(slot)).filter(|tasks| *tasks > 0))
         };

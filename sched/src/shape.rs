@@ -4,11 +4,18 @@ use std::collections::BTreeMap;
 
 use gpun_core::{State, TimeMs, node::Node};
 
-use crate::{request::Request, reserved::Reserved, table::Table, view::View};
+use crate::{
+    request::{Bound, Request},
+    reserved::Reserved,
+    table::Table,
+    view::View,
+};
 
 /// What the plan knows of all jobs with the same request.
 pub(crate) struct Shape<'a> {
     pub request: Request<'a>,
+    /// What each node that takes part has free at least.
+    pub least: Bound,
     /// Slots that must be among the allocated ones, ascending.
     pub required: Vec<u32>,
     /// Slots that must not be, ascending.
@@ -60,6 +67,7 @@ impl<'a> Shape<'a> {
         reserved.exclude(&request, table.slots.len() as u32, &mut excluded);
         Self {
             barred: reserved.barred_slots(&request),
+            least: request.bound(request.tasks_least()),
             request,
             required,
             excluded,

@@ -20,6 +20,7 @@ use crate::{
     request::{Request, most},
     shape::Shape,
     timeline::{Hold, NEVER, Release, Timeline, Window, whole},
+    view::Peak,
 };
 
 /// A node of the plan.
@@ -150,8 +151,8 @@ impl<'a> Table<'a> {
         if !self.takes_jobs(slot, window.from) || !shape.admits(slot, node) {
             return 0;
         }
-        let free = self.free_in(slot, window);
-        shape.request.tasks_on(node, &free.level, &free.gres, alone)
+        let free = self.free_while(slot, window, |free| Peak::of(node, free).may_hold(&shape.least));
+        free.map_or(0, |free| shape.request.tasks_on(node, &free.level, &free.gres, alone))
     }
 
     /// What a request takes of each node that was picked for it.

@@ -131,15 +131,21 @@ impl Table<'_> {
 
     /// The least that a node has free within a window.
     pub fn free_in(&self, slot: u32, window: Window<'_>) -> Free<'_> {
+        self.free_while(slot, window, |_| true).unwrap_or_default()
+    }
+
+    /// The same; none as soon as it is known not to be enough.
+    pub fn free_while(&self, slot: u32, window: Window<'_>, is_enough: impl Fn(&Free<'_>) -> bool) -> Option<Free<'_>> {
         if window.from <= self.now && window.gone.is_none() && self.slots[slot as usize].first_hold >= window.until {
-            return self.free.of(slot);
+            return Some(self.free.of(slot));
         }
         let mut free = self.free_at(slot, window.from, window.gone);
         let holds = self.holds.get(&slot).into_iter().flatten();
         for hold in holds.filter(|hold| window.from < hold.start && hold.start < window.until) {
+            is_enough(&free).then_some(())?;
             free.lower_to(&self.free_at(slot, hold.start, window.gone));
         }
-        free
+        Some(free)
     }
 
     fn free_at(&self, slot: u32, at: TimeMs, gone: Option<&Gone>) -> Free<'_> {

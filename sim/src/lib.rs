@@ -8,10 +8,12 @@
 //! | [`leave`] | jobs that are saved and go on elsewhere |
 //! | [`load`] | the cluster's shape, submissions and wishes, all from the seed |
 //! | [`message`] | what is said, and what can happen |
+//! | [`campus`] | weeks of a campus with a given load, without faults of the network or the controller |
 //! | [`invariant`] | what must hold, one to a file |
 //!
 //! A run is a function of its [`Plan`]: the same one gives the same trace, whose digest is part of the [`Report`].
 
+pub mod campus;
 pub mod controller;
 pub mod dice;
 pub mod invariant;

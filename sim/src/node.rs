@@ -632,7 +632,13 @@ impl SimNode {
     }
 }
 
-fn exit_record(key: Key, kind: ExitKind, (code, signal): (u8, u8), started: Option<TimeMs>, at: TimeMs) -> ExitRecord {
+pub(crate) fn exit_record(
+    key: Key,
+    kind: ExitKind,
+    (code, signal): (u8, u8),
+    started: Option<TimeMs>,
+    at: TimeMs,
+) -> ExitRecord {
     ExitRecord {
         code,
         signal,

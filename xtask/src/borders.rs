@@ -26,7 +26,22 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("gpund", &["gpun-core", "gpun-node", "gpun-proto", "gpun-depot", "gpun-init"]),
     ("gpun-init", &[]),
     ("gpun-preload", &[]),
-    ("gpun-cli", &["gpun-core", "gpun-compat", "gpun-proto", "gpun-depot"]),
+    ("gpun-study", &["gpun-core", "gpun-sched", "gpun-control", "gpun-node", "gpun-compat", "gpun-sim"]),
+    // The decisions come with the study, for `gpun sim`.
+    (
+        "gpun-cli",
+        &[
+            "gpun-core",
+            "gpun-compat",
+            "gpun-proto",
+            "gpun-depot",
+            "gpun-study",
+            "gpun-sim",
+            "gpun-sched",
+            "gpun-control",
+            "gpun-node",
+        ],
+    ),
     ("gpun-sim", &["gpun-core", "gpun-sched", "gpun-control", "gpun-node"]),
     (
         "gpun-bench",
@@ -50,7 +65,20 @@ const MAY_USE: &[(&str, &[&str])] = &[
     // Whatever reads what others wrote is a target of its own.
     (
         "gpun-fuzz",
-        &["gpun-core", "gpun-compat", "gpun-proto", "gpun-depot", "gpun-node", "gpund", "gpun-init", "gpun-cli"],
+        &[
+            "gpun-core",
+            "gpun-compat",
+            "gpun-proto",
+            "gpun-depot",
+            "gpun-node",
+            "gpund",
+            "gpun-init",
+            "gpun-cli",
+            "gpun-study",
+            "gpun-sim",
+            "gpun-sched",
+            "gpun-control",
+        ],
     ),
     ("xtask", &[]),
 ];
@@ -87,6 +115,7 @@ const NOT_STORE: &[&str] = &[
     "gpun-preload",
     "gpun-cli",
     "gpun-sim",
+    "gpun-study",
     "gpun-e2e",
     "gpun-fuzz",
     "xtask",
@@ -117,6 +146,7 @@ const ALL: &[&str] = &[
     "gpun-preload",
     "gpun-cli",
     "gpun-sim",
+    "gpun-study",
     "gpun-bench",
     "gpun-e2e",
     "gpun-fuzz",

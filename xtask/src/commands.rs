@@ -8,6 +8,7 @@ pub mod env;
 pub mod fuzz;
 pub mod man;
 pub mod package;
+pub mod plan_time;
 pub mod setup;
 pub mod soak;
 pub mod survive;

@@ -58,6 +58,8 @@ enum Task {
     Vm(commands::vm::Options),
     /// Take real programs through a drain, and measure a move beside bare runc; installs 7 GB of packages
     Survive(commands::survive::Options),
+    /// Measure the planner beside that of the last release
+    PlanTime(commands::plan_time::Options),
     /// Prove the invariants by absence: crate borders, tidiness, licences
     Ci(commands::ci::Options),
 }
@@ -87,6 +89,7 @@ fn run(task: Task) -> Result<()> {
         Task::Package(options) => commands::package::run(&mut context, &options),
         Task::Vm(options) => commands::vm::run(&mut context, &options),
         Task::Survive(options) => commands::survive::run(&mut context, &options),
+        Task::PlanTime(options) => commands::plan_time::run(&context, &options),
         Task::Ci(options) => commands::ci::run(&context, &options),
     }
 }

@@ -19,6 +19,7 @@ mod login;
 pub mod machines;
 pub mod man;
 mod policy;
+mod report;
 mod restore;
 mod resume;
 pub mod sacct;
@@ -30,6 +31,7 @@ pub mod sbcast;
 pub mod scancel;
 pub mod scontrol;
 pub mod sdiag;
+mod sim;
 pub mod sinfo;
 pub mod squeue;
 pub mod srun;
@@ -101,6 +103,8 @@ enum Own {
     Checkpoints(checkpoints::Options),
     Restore(restore::Options),
     Why(why::Options),
+    Report(report::Options),
+    Sim(sim::Options),
     Workspace(workspace::Options),
     Login(login::Options),
     Import(import::Options),
@@ -131,6 +135,8 @@ impl Own {
             Self::Take(options) => take::run(options, out),
             Self::Policy(options) => policy::run(options, out),
             Self::Why(options) => why::run(options, out),
+            Self::Report(options) => report::run(options, out),
+            Self::Sim(options) => sim::run(options, out),
             Self::Workspace(options) => workspace::run(options, out),
             Self::Login(options) => login::run(options, out),
             Self::Import(options) => import::run(options, out),

@@ -215,7 +215,7 @@ impl Applying<'_> {
         let steps = self.end_steps(ran, state);
         let ended = ran.ended.unwrap_or(self.now);
         let reason_text = moved.map(|moved| moved.summary()).or_else(|| why_it_moved(job, ran, end, ended));
-        let told = Job { reason_text, state: own, ended: ran.ended.or(own.is_final().then_some(ended)), ..ran.clone() };
+        let told = Job { reason_text, state: own, ended: Some(ended), ..ran.clone() };
         history::write(self.state, &told, end, ended, steps, self.mirror);
     }
 

@@ -23,7 +23,7 @@ const PROFILE: &str = "soak";
 const ALL: &str = "soak";
 
 /// The last release, from which an upgrade is tried.
-const RELEASED: &str = "04f654c";
+pub const RELEASED: &str = "04f654c";
 /// That proof.
 const UPGRADE: &str = "soak_daemons_are_upgraded_one_after_the_other";
 
@@ -75,13 +75,19 @@ fn soak(context: &Context, options: &Options, tally: &mut Tally) -> Result<()> {
     runner::run(&mut command, &context.target, limits, tally)
 }
 
-/// Builds the programs of the last release from the repository's history; gives their folder.
-fn build_released(context: &Context) -> Result<PathBuf> {
+/// Unpacks the last release from the repository's history; gives a folder for its builds, and its source.
+pub fn released_source(context: &Context) -> Result<(PathBuf, PathBuf)> {
     let folder = context.target.join(format!("released-{RELEASED}"));
     let (archive, source) = (folder.join("source.tar"), folder.join("source"));
     std::fs::create_dir_all(&source)?;
     context::run(Command::new("git").current_dir(&context.root).args(["archive", RELEASED, "-o"]).arg(&archive))?;
     context::run(Command::new("tar").current_dir(&source).arg("-xf").arg(&archive))?;
+    Ok((folder, source))
+}
+
+/// Builds the programs of the last release; gives their folder.
+fn build_released(context: &Context) -> Result<PathBuf> {
+    let (folder, source) = released_source(context)?;
     let mut cargo = context.cargo();
     cargo.current_dir(&source).env("CARGO_TARGET_DIR", &folder);
     context::run(cargo.args(["build", "--locked", "--bins", "-p", "gpun-cli", "-p", "gpunctld", "-p", "gpund"]))?;

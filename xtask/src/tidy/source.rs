@@ -39,6 +39,7 @@ const LIBRARIES: &[&str] = &[
     "proto/src/",
     "raft-store/src/",
     "sim/src/",
+    "study/src/",
     "gpunctld/src/",
     "gpund/src/",
 ];

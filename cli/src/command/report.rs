@@ -1,0 +1,57 @@
+//! `gpun report`: what the labs have lent and borrowed.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use gpun_compat::text::moment;
+use gpun_proto::core::TimeMs;
+use gpun_study::{figures::Sum, json, svg, text};
+use jiff::tz::TimeZone;
+
+use crate::{
+    catalog::examples,
+    history::{Period, put_picture},
+    out::Out,
+};
+
+/// Show what each lab lent and borrowed, the utilisation, the moves and the work that was lost.
+///
+/// A lab is an account. Its machines name it as `lab` in their policy (`gpun policy edit`). Utilisation is the part of the time in
+/// which the present machines' GPUs were given to jobs. A cluster without GPUs is counted in CPUs.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun report", "the last 30 days"),
+    ("gpun report --start 2026-01-01 --end 2026-04-01 --svg q1.svg", "a quarter, with a picture"),
+]))]
+pub struct Options {
+    /// The beginning of the period, such as 2026-01-31 or now-7days [default: 30 days before its end]
+    #[arg(long, value_name = "TIME")]
+    start: Option<String>,
+    /// Its end [default: now]
+    #[arg(long, value_name = "TIME")]
+    end: Option<String>,
+    /// Draw the figures into this file; - for standard output
+    #[arg(long, value_name = "FILE")]
+    svg: Option<PathBuf>,
+    /// Print JSON; fields are added, never changed
+    #[arg(long)]
+    json: bool,
+}
+
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let mut period = Period::new(args.start.as_deref(), args.end.as_deref())?;
+    let mut sum = Sum::new(&period.machines, period.from, period.until);
+    period.each(|record| sum.add(record))?;
+    let figures = sum.finish();
+    let clock = |at: TimeMs| moment::show(at.as_s() as i64, 0, &TimeZone::system(), &moment::Style::Standard);
+    let title = format!("From {} to {}", clock(figures.from), clock(figures.until));
+    if put_picture(args.svg.as_deref(), out, || svg::draw(&title, &[("", &figures)]))? {
+        return Ok(0);
+    }
+    if args.json {
+        out.line(&json::figures(&figures).to_string());
+    } else {
+        out.text(&format!("{title}\n\n{}", text::labs(&figures)));
+    }
+    Ok(0)
+}

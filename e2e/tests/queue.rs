@@ -1,0 +1,145 @@
+//! The order of the queue, preemption, and the figures of labs.
+
+#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
+
+use gpun_e2e::{COUNT, Cluster, User, assert_counted};
+
+const ALICE: User = User::Guest(61001);
+const BOB: User = User::Guest(61002);
+/// One whom every machine knows by name.
+const NOBODY: User = User::Guest(65_534);
+const WAIT: &str = "until [ -e $SLURM_JOB_ID.stop ]; do sleep 0.05; done";
+
+/// One node of so many CPUs.
+fn cluster(cpus: u32, more: &str) -> Cluster {
+    let node = format!("[[node]]\nname = \"n1\"\ncpus = {cpus}\nmem = 1000\n");
+    Cluster::up_on(&format!("[cluster]\ndef_mem_per_cpu = 100\n{more}\n{node}"), "writable = [\"/var/tmp\"]")
+}
+
+fn stop(cluster: &Cluster, job: u32) {
+    cluster.touch(&format!("{job}.stop"));
+    assert_eq!(cluster.wait_over(job), "COMPLETED");
+}
+
+fn finish_count(cluster: &Cluster, job: u32) {
+    let file = format!("slurm-{job}.out");
+    cluster.wait_state(job, "RUNNING");
+    cluster.wait_more_lines(&file, 5);
+    cluster.touch("stop");
+    assert_eq!(cluster.wait_over(job), "COMPLETED");
+    assert_counted(&cluster.read(&file).split_inclusive('\n').filter(|line| !line.contains("***")).collect::<String>());
+    cluster.sh(User::Root, "rm stop");
+}
+
+#[test]
+fn a_second_user_goes_before_the_rest_of_a_large_array() {
+    let cluster = cluster(1, "");
+    let array = cluster.sbatch(ALICE, &["-a", "1-10000", "-t", "60", "--wrap", WAIT]);
+    cluster.wait_state(array + 1, "RUNNING");
+    let single = cluster.sbatch(BOB, &["-t", "60", "--wrap", WAIT]);
+    assert_eq!(cluster.sh(BOB, "sprio -h -S -y -o %i"), format!("{single}\n{array}\n"));
+    let shares = cluster.sh(BOB, "sshare -a -n -P -o User,FairShare");
+    assert!(shares.contains("61001|0.500000") && shares.contains("61002|1.000000"), "{shares}");
+    assert_ne!(cluster.run(ALICE, "scontrol", &["update", &format!("jobid={array}"), "priority=99999"]).code, 0);
+    let why = cluster.sh(ALICE, &format!("gpun why {array}_2"));
+    assert!(why.contains(&format!("job {single} of 61002, priority 12000")), "{why}");
+    stop(&cluster, array + 1);
+    cluster.wait_state(single, "RUNNING");
+    cluster.sh(User::Root, "scancel -u 61001,61002");
+}
+
+#[test]
+fn waiting_jobs_have_start_times_and_why_names_the_limit_that_would_fit() {
+    let cluster = cluster(2, "");
+    let running = cluster.sbatch(ALICE, &["-t", "125", "--wrap", WAIT]);
+    cluster.wait_state(running, "RUNNING");
+    let large = cluster.sbatch(ALICE, &["-c", "2", "-t", "60", "--wrap", WAIT]);
+    let small = cluster.sbatch(ALICE, &["-t", "180", "--wrap", WAIT]);
+    let seconds = |job: u32, field: &str| {
+        cluster.sh(ALICE, &format!("SLURM_TIME_FORMAT=%s squeue -h -j {job} -o {field}")).trim().parse::<u64>().ok()
+    };
+    cluster.wait("both start times", || {
+        let end = seconds(running, "%e")?;
+        ((seconds(large, "%S")?, seconds(small, "%S")?) == (end, end + 3600)).then_some(())
+    });
+    let tried = cluster.run(ALICE, "sbatch", &["--test-only", "-t", "180", "--wrap", "true"]).err;
+    assert!(tried.contains(&format!("to start at {}", cluster.field(small, "%S").unwrap())), "{tried}");
+    let why = cluster.sh(ALICE, &format!("gpun why {small}"));
+    let limit = why.split("With --time=").nth(1).and_then(|rest| rest.strip_suffix(" it would start now.\n"));
+    cluster.sh(ALICE, &format!("scontrol update jobid={small} timelimit={}", limit.expect(&why)));
+    cluster.wait_state(small, "RUNNING");
+    assert_eq!(cluster.state(large), "PENDING");
+    cluster.sh(ALICE, "scancel -u 61001");
+}
+
+#[test]
+fn a_higher_tier_preempts_in_each_of_the_four_ways() {
+    let cluster = cluster(1, "[preempt]\nby = \"partition\"\n[[partition]]\nname = \"urgent\"\npriority_tier = 2");
+    for (mode, state) in
+        [("checkpoint", "PENDING"), ("suspend", "SUSPENDED"), ("requeue", "PENDING"), ("cancel", "PREEMPTED")]
+    {
+        cluster.sh(User::Root, &format!("scontrol create partitionname={mode} nodes=n1 preemptmode={mode}"));
+        let low = cluster.sbatch(ALICE, &["-p", mode, "--wrap", COUNT]);
+        cluster.wait_more_lines(&format!("slurm-{low}.out"), 5);
+        let refused = cluster.run(User::Root, "scontrol", &["delete", &format!("partition={mode}")]).err;
+        assert!(refused.ends_with("Partition is in use\n"), "{refused}");
+
+        let high = cluster.sbatch(BOB, &["--wrap", WAIT]);
+        cluster.wait_state(high, "RUNNING");
+        assert_eq!(cluster.state(low), state);
+        let is_ended = matches!(mode, "requeue" | "cancel");
+        assert_eq!(cluster.read(&format!("slurm-{low}.out")).contains("DUE TO PREEMPTION"), is_ended, "{mode}");
+        stop(&cluster, high);
+        match mode {
+            "cancel" => {}
+            "requeue" => {
+                cluster.wait_state(low, "RUNNING");
+                cluster.sh(ALICE, &format!("scancel {low}"));
+                cluster.wait_over(low);
+            }
+            _ => finish_count(&cluster, low),
+        }
+        let attempts = cluster.sh(ALICE, &format!("sacct -D -X -n -P -j {low} -o State"));
+        assert_eq!(attempts.starts_with("PREEMPTED\n"), mode != "suspend", "{attempts}");
+        cluster.sh(User::Root, &format!("scontrol delete partition={mode}"));
+    }
+    assert_eq!(cluster.sh(ALICE, "sinfo -h -o '%R %M'"), "urgent CHECKPOINT\n");
+}
+
+#[test]
+fn a_lab_takes_its_machine_from_a_guest_who_loses_nothing_and_the_report_says_so() {
+    let cluster = cluster(1, "");
+    cluster.sh(User::Root, "sacctmgr -i add account physics && sacctmgr -i add user nobody account=physics");
+    assert_eq!(cluster.run_with(User::Root, "gpun", &["policy", "edit", "-"], Some(b"lab = \"Physics\"")).code, 0);
+    let report = || {
+        serde_json::from_str::<serde_json::Value>(&cluster.sh(ALICE, "gpun report --start now-1hours --json")).unwrap()
+    };
+    cluster.wait("the lab", || (report()["labs"][0]["name"] == "physics").then_some(()));
+
+    let guest = cluster.sbatch(ALICE, &["--wrap", COUNT]);
+    cluster.wait_more_lines(&format!("slurm-{guest}.out"), 5);
+    let every_s = || {
+        serde_json::from_str::<serde_json::Value>(&cluster.sh(ALICE, &format!("gpun why --json {guest}"))).unwrap()["jobs"][0]["checkpoint_every_s"].as_u64()
+    };
+    assert_eq!(every_s(), Some(300), "on a lent machine it is saved without having asked");
+
+    let own = cluster.sbatch(NOBODY, &["--wrap", WAIT]);
+    cluster.wait_state(own, "RUNNING");
+    let why = cluster.sh(ALICE, &format!("gpun why {guest}"));
+    assert!(why.contains(&format!("it was preempted by job {own}. From there it continues where it was")), "{why}");
+    stop(&cluster, own);
+    finish_count(&cluster, guest);
+
+    let report = report();
+    let (others, physics) = (&report["labs"][0], &report["labs"][1]);
+    assert!(
+        physics["lent_hours"].as_f64() > Some(0.0) && physics["lent_hours"] == others["borrowed_hours"],
+        "{report}"
+    );
+    assert!(others["moves"]["continued"] == 1 && report["total"]["lost_hours"] == 0.0, "{report}");
+    assert!(cluster.sh(ALICE, "gpun report --svg -").contains(">physics</text>"));
+    let users = cluster.sh(ALICE, "sreport -n -P -t seconds user top start=now-1hours end=now+1hours format=Login");
+    assert!(users.contains("61001"), "{users}");
+    let simulated = cluster.sh(ALICE, "gpun sim --history");
+    assert!(simulated.starts_with("Simulation: 2 jobs on 1 machines"), "{simulated}");
+}

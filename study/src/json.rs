@@ -1,0 +1,58 @@
+//! Figures for programs. Fields are added, never changed.
+
+use serde_json::{Value, json};
+
+use crate::{
+    arms::Run,
+    figures::{Figures, Lab},
+    text::hours,
+};
+
+fn lab(figures: &Figures, name: Option<&str>, lab: &Lab) -> Value {
+    json!({
+        "name": name,
+        "owned": lab.owned,
+        "utilisation": figures.utilisation(lab),
+        "used_hours": hours(lab.used_ms),
+        "lent_hours": hours(lab.lent_ms),
+        "borrowed_hours": hours(lab.borrowed_ms),
+        "lost_hours": hours(lab.lost_ms),
+        "jobs": { "started": lab.waits_s.len(), "completed": lab.completed, "waiting": lab.waiting },
+        "wait_s": { "median": lab.wait_s(0.5), "p95": lab.wait_s(0.95), "max": lab.wait_s(1.0) },
+        "moves": {
+            "continued": lab.moves.continued,
+            "went_back": lab.moves.went_back,
+            "restarted": lab.moves.restarted,
+            "with_notice": lab.moves.with_notice,
+        },
+    })
+}
+
+/// Those of one campus.
+pub fn figures(figures: &Figures) -> Value {
+    json!({
+        "from_ms": figures.from.0,
+        "until_ms": figures.until.0,
+        "unit": figures.unit().to_lowercase(),
+        "total": lab(figures, None, &figures.total),
+        "labs": figures.labs.iter().map(|(name, one)| lab(figures, Some(name), one)).collect::<Vec<_>>(),
+        "measured_gpu_utilisation": figures.measured(),
+        "utilisation_over_time": figures.utilisation_over_time(),
+    })
+}
+
+/// Those of each arm of a simulation.
+pub fn arms(runs: &[Run]) -> Value {
+    let arm = |run: &Run| {
+        json!({
+            "arm": run.name,
+            "useful_utilisation": run.useful(),
+            "refused": run.outcome.refused,
+            "sessions": run.outcome.sessions,
+            "sessions_served": run.outcome.sessions_served,
+            "checkpoint_hours": hours(run.outcome.saving_ms),
+            "figures": figures(&run.figures),
+        })
+    };
+    json!({ "simulated": true, "arms": runs.iter().map(arm).collect::<Vec<_>>() })
+}
