@@ -5,8 +5,8 @@ use gpun_compat::option::Flag;
 /// One of Slurm's commands.
 pub struct SlurmCommand {
     pub name: &'static str,
-    /// Its option table; `None` if the command is not implemented.
-    pub flags: Option<fn() -> Vec<&'static Flag>>,
+    /// Its option table.
+    pub flags: fn() -> Vec<&'static Flag>,
     /// Takes the arguments behind the name, and returns the exit status.
     pub run: fn(&[String]) -> u8,
 }
@@ -23,9 +23,9 @@ impl Catalog {
         self.slurm.iter().map(|command| command.name).collect()
     }
 
-    /// The options of a Slurm command; `None` if it is not implemented.
+    /// The options of a Slurm command; `None` if there is no such command.
     pub fn flags(&self, name: &str) -> Option<Vec<&'static Flag>> {
-        self.slurm.iter().find(|command| command.name == name)?.flags.map(|flags| flags())
+        self.slurm.iter().find(|command| command.name == name).map(|command| (command.flags)())
     }
 }
 

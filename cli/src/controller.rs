@@ -13,7 +13,8 @@ use gpun_proto::{
         command::{Act, JobRef},
         history::Record,
         outcome::Outcome,
-        view::{JobView, NodeView, PartitionView, ReservationView},
+        priority::Weights,
+        view::{JobView, NodeView, PartitionView, PriorityView, ReservationView, ShareView},
     },
     decode, encode, pb,
     quick::{CallError, Code, Quick},
@@ -182,6 +183,14 @@ pub struct Records {
     pub unknown_groups: Vec<String>,
 }
 
+impl Records {
+    /// A message for each user and group that nobody knows.
+    pub(crate) fn unknown(&self) -> impl Iterator<Item = String> {
+        let users = self.unknown_users.iter().map(|name| format!("Invalid user id: {name}"));
+        users.chain(self.unknown_groups.iter().map(|name| format!("Invalid group id: {name}")))
+    }
+}
+
 /// Asks for records and hands them on as they come, some at a time.
 ///
 /// # Errors
@@ -233,6 +242,23 @@ pub fn list_reservations(quick: &mut Quick) -> Result<(Vec<ReservationView>, u64
     let reply = quick.list_reservations(&pb::ListReservationsRequest {})?;
     let all = reply.reservations.iter().map(|one| decode(one).map_err(unreadable)).collect::<Result<_, _>>()?;
     Ok((all, reply.now_ms))
+}
+
+/// Asks for the priorities of waiting jobs, with the weights of their factors.
+pub(crate) fn list_priorities(quick: &mut Quick) -> Result<(Vec<PriorityView>, Weights), CallError> {
+    let (mut views, mut weights) = (Vec::new(), None);
+    quick.list_priorities(|chunk| {
+        views.extend(chunk.priorities.iter().map(|view| decode(view).map_err(unreadable)));
+        weights.get_or_insert(chunk.weights);
+    })?;
+    Ok((views.into_iter().collect::<Result<_, _>>()?, decode(&weights.unwrap_or_default()).map_err(unreadable)?))
+}
+
+/// Asks for the fair tree.
+pub(crate) fn list_shares(quick: &mut Quick) -> Result<Vec<ShareView>, CallError> {
+    let mut views = Vec::new();
+    quick.list_shares(|chunk| views.extend(chunk.shares.iter().map(|view| decode(view).map_err(unreadable))))?;
+    views.into_iter().collect()
 }
 
 /// Asks for the cluster's settings.

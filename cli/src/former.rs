@@ -36,6 +36,12 @@ pub mod command {
         pub use crate::machine::membership::controllers;
     }
 
+    pub mod later {
+        pub fn run(name: &str, args: &[String]) -> u8 {
+            crate::command::run(["gpun", name].into_iter().chain(args.iter().map(String::as_str)).map(Into::into))
+        }
+    }
+
     pub mod links {
         use std::path::Path;
 

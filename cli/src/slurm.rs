@@ -63,6 +63,33 @@ pub fn check_clusters(quick: &mut Quick, program: &str, clusters: Option<&str>) 
     }
 }
 
+/// Prints a text; gives the exit status.
+pub(crate) fn print(text: &str) -> u8 {
+    let mut out = out::Out::default();
+    out.text(text);
+    out.finish(0)
+}
+
+/// Connects, checks `--clusters`, and lets `answer` ask and print; gives the exit status.
+pub(crate) fn ask(
+    program: &str,
+    clusters: Option<&str>,
+    answer: impl FnOnce(&mut Quick, &mut out::Out) -> Result<u8, CallError>,
+) -> u8 {
+    let mut out = out::Out::default();
+    let status = controller::connect().and_then(|mut quick| match check_clusters(&mut quick, program, clusters) {
+        Ok(()) => answer(&mut quick, &mut out),
+        Err(wrong) => {
+            out::complain(&wrong);
+            Ok(1)
+        }
+    });
+    match status {
+        Ok(status) => out.finish(status),
+        Err(error) => failed(&format!("{program}: error: "), &error),
+    }
+}
+
 /// Says that a call failed: Slurm's line, and on a terminal what to do.
 pub fn failed(prefix: &str, error: &CallError) -> u8 {
     out::complain(&format!("{prefix}{}", controller::words(error)));

@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | [`submit`], [`step`] | `sbatch` and `salloc`; `srun`, `sattach` and `sbcast` |
 //! | [`squeue`], [`sinfo`], [`sacct`], [`sstat`], [`sdiag`], [`scancel`], [`scontrol`], [`sacctmgr`] | one command each |
+//! | [`sprio`], [`sshare`], [`sreport`] | priorities, shares and usage |
 //! | [`slurmconf`] | `slurm.conf` and `gres.conf`, for `gpun import` |
 //! | [`option`] | what all option tables share: parser, help, environment, refusals |
 //! | [`mod@format`] | what all output shares: columns, templates, JSON |
@@ -39,7 +40,10 @@ pub mod scontrol;
 pub mod sdiag;
 pub mod sinfo;
 pub mod slurmconf;
+pub mod sprio;
 pub mod squeue;
+pub mod sreport;
+pub mod sshare;
 pub mod sstat;
 pub mod step;
 pub mod submit;

@@ -64,7 +64,7 @@ fn script(shell: Shell) -> String {
 
 /// A Slurm command's table in clap's terms, without the options that are refused. Nothing is parsed with it.
 fn describe(command: &SlurmCommand) -> Command {
-    let flags = command.flags.map(|flags| flags()).unwrap_or_default();
+    let flags = (command.flags)();
     let options = flags.into_iter().filter(|flag| !matches!(flag.support, Support::Refused(_))).map(|flag| {
         let action = if flag.takes == Takes::Nothing { ArgAction::SetTrue } else { ArgAction::Set };
         let values = match flag.takes {

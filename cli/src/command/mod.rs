@@ -13,7 +13,6 @@ pub mod import;
 mod install_links;
 mod invite;
 pub mod join;
-pub mod later;
 mod leave;
 mod login;
 pub mod machines;
@@ -33,8 +32,11 @@ pub mod scontrol;
 pub mod sdiag;
 mod sim;
 pub mod sinfo;
+mod sprio;
 pub mod squeue;
+mod sreport;
 pub mod srun;
+mod sshare;
 pub mod sstat;
 pub mod status;
 mod take;
@@ -58,22 +60,22 @@ pub use crate::former::command::*;
 
 /// Slurm's commands. Each name may be a link to this program.
 const SLURM: [SlurmCommand; 16] = [
-    SlurmCommand { name: "sbatch", flags: Some(|| compat::submit::sbatch::COMMAND.flags()), run: sbatch::run },
-    SlurmCommand { name: "squeue", flags: Some(|| compat::squeue::options::COMMAND.flags()), run: squeue::run },
-    SlurmCommand { name: "sinfo", flags: Some(|| compat::sinfo::options::COMMAND.flags()), run: sinfo::run },
-    SlurmCommand { name: "scancel", flags: Some(|| compat::scancel::COMMAND.flags()), run: scancel::run },
-    SlurmCommand { name: "scontrol", flags: Some(|| compat::scontrol::options::COMMAND.flags()), run: scontrol::run },
-    SlurmCommand { name: "srun", flags: Some(|| compat::step::srun::COMMAND.flags()), run: srun::run },
-    SlurmCommand { name: "salloc", flags: Some(|| compat::submit::salloc::COMMAND.flags()), run: salloc::run },
-    SlurmCommand { name: "sattach", flags: Some(|| compat::step::sattach::COMMAND.flags()), run: sattach::run },
-    SlurmCommand { name: "sbcast", flags: Some(|| compat::step::sbcast::COMMAND.flags()), run: sbcast::run },
-    SlurmCommand { name: "sacct", flags: Some(|| compat::sacct::options::COMMAND.flags()), run: sacct::run },
-    SlurmCommand { name: "sacctmgr", flags: Some(|| sacctmgr::FLAGS.iter().collect()), run: sacctmgr::run },
-    SlurmCommand { name: "sprio", flags: None, run: |args| later::run("sprio", args) },
-    SlurmCommand { name: "sshare", flags: None, run: |args| later::run("sshare", args) },
-    SlurmCommand { name: "sstat", flags: Some(|| compat::sstat::options::COMMAND.flags()), run: sstat::run },
-    SlurmCommand { name: "sdiag", flags: Some(|| compat::sdiag::options::COMMAND.flags()), run: sdiag::run },
-    SlurmCommand { name: "sreport", flags: None, run: |args| later::run("sreport", args) },
+    SlurmCommand { name: "sbatch", flags: || compat::submit::sbatch::COMMAND.flags(), run: sbatch::run },
+    SlurmCommand { name: "squeue", flags: || compat::squeue::options::COMMAND.flags(), run: squeue::run },
+    SlurmCommand { name: "sinfo", flags: || compat::sinfo::options::COMMAND.flags(), run: sinfo::run },
+    SlurmCommand { name: "scancel", flags: || compat::scancel::COMMAND.flags(), run: scancel::run },
+    SlurmCommand { name: "scontrol", flags: || compat::scontrol::options::COMMAND.flags(), run: scontrol::run },
+    SlurmCommand { name: "srun", flags: || compat::step::srun::COMMAND.flags(), run: srun::run },
+    SlurmCommand { name: "salloc", flags: || compat::submit::salloc::COMMAND.flags(), run: salloc::run },
+    SlurmCommand { name: "sattach", flags: || compat::step::sattach::COMMAND.flags(), run: sattach::run },
+    SlurmCommand { name: "sbcast", flags: || compat::step::sbcast::COMMAND.flags(), run: sbcast::run },
+    SlurmCommand { name: "sacct", flags: || compat::sacct::options::COMMAND.flags(), run: sacct::run },
+    SlurmCommand { name: "sacctmgr", flags: || sacctmgr::FLAGS.iter().collect(), run: sacctmgr::run },
+    SlurmCommand { name: "sprio", flags: || compat::sprio::options::COMMAND.flags(), run: sprio::run },
+    SlurmCommand { name: "sshare", flags: || compat::sshare::options::COMMAND.flags(), run: sshare::run },
+    SlurmCommand { name: "sstat", flags: || compat::sstat::options::COMMAND.flags(), run: sstat::run },
+    SlurmCommand { name: "sdiag", flags: || compat::sdiag::options::COMMAND.flags(), run: sdiag::run },
+    SlurmCommand { name: "sreport", flags: || compat::sreport::options::COMMAND.flags(), run: sreport::run },
 ];
 
 /// The names of Slurm's commands.

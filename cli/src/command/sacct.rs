@@ -117,8 +117,7 @@ fn show(
     if !elsewhere && !nothing {
         // All is read before anything is printed: the controller does not wait for whoever looks at it in a pager.
         controller::each_records(quick, &request(asked, window), |chunk| {
-            unknown.extend(chunk.unknown_users.iter().map(|name| format!("Invalid user id: {name}")));
-            unknown.extend(chunk.unknown_groups.iter().map(|name| format!("Invalid group id: {name}")));
+            unknown.extend(chunk.unknown());
             display.with(asked.noconvert, |shown| {
                 let has_all = |record: &&Record| {
                     let spec = &record.view.job.spec;

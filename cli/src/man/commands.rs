@@ -1,6 +1,6 @@
 //! Pages of Slurm's commands: the prose around their tables.
 
-use gpun_compat::{format::words, sacct, scontrol, sinfo, squeue, sstat::report};
+use gpun_compat::{format::words, sacct, scontrol, sinfo, sprio, squeue, sshare, sstat::report};
 
 use super::{Page, options, variables};
 use crate::catalog::Catalog;
@@ -295,6 +295,55 @@ pub const COMMANDS: &[Prose] = &[
         see_also: &["sinfo(1)", "squeue(1)", "gpunion.toml(5)"],
     },
     Prose {
+        name: "sprio",
+        about: "show the factors of the priorities of waiting jobs",
+        synopsis: &["sprio [OPTIONS]"],
+        description: "Shows a line for each waiting job in each of its partitions. Jobs that are held, or wait for a dependency or their \
+            begin time, are left out. The priority is the sum of the weighted factors, less the nice value. The factors of a job whose \
+            priority was set are 0.\n\n\
+            Slurm has no factor `LENT`, which grows with the GPU time that the job's lab has lent to others. It is the last column, also \
+            with `--long` and `--weights`, but only if it is above 0 for one of the selected jobs.",
+        variables: &[GPUN_DIR],
+        files: &[SOCKET],
+        status: ASKED,
+        examples: &[("sprio -S -y", "waiting jobs, the highest priority first"), ("sprio -w", "the weights")],
+        see_also: &["squeue(1)", "sshare(1)", "gpun-why(1)", "gpunion.toml(5)"],
+    },
+    Prose {
+        name: "sshare",
+        about: "show the shares and the usage of accounts and users",
+        synopsis: &["sshare [OPTIONS]"],
+        description: "Shows the fair tree: all accounts, and the caller's associations in them. Users without an association, as on a \
+            cluster without accounts, are below `root`. Usage decays with the half-life that gpunion.toml(5) sets.\n\n\
+            Slurm has no field `Lent`; it is shown only if `--format` names it. `GrpTRESRaw` and `TRESRunMins` are not measured, and are \
+            empty.",
+        variables: &[GPUN_DIR],
+        files: &[SOCKET],
+        status: ASKED,
+        examples: &[("sshare -a", "all users"), ("sshare -o account,rawusage,lent", "what each lab has used and lent")],
+        see_also: &["sprio(1)", "sreport(1)", "sacctmgr(1)", "gpunion.toml(5)"],
+    },
+    Prose {
+        name: "sreport",
+        about: "report the usage of a period",
+        synopsis: &["sreport [OPTIONS] TYPE REPORT [KEY=VALUE...]"],
+        description: "Adds up the records of jobs, so a report reaches back only as far as the history. Each attempt of a requeued or moved \
+            job counts, with the part of its run that is in the period. Running jobs count until now. Suspended time does not count; of a \
+            resumed job only its sum is known, which is spread evenly over the run.\n\n\
+            The history of nodes is not kept. `Reported`, of which percentages are taken, counts the present nodes for the whole period up \
+            to now. `Down`, `Planned` and `Overcommitted` are 0, and that time is part of `Idle`. `PlannedDown` is the time in reservations \
+            for maintenance that still exist; it is not part of `Idle`. Unused time in other reservations is idle. `Energy` is 0, and \
+            `Proper` is empty.",
+        variables: &[GPUN_DIR],
+        files: &[SOCKET],
+        status: ASKED,
+        examples: &[
+            ("sreport -t percent -T cpu,gres/gpu cluster utilization", "how busy the cluster was yesterday"),
+            ("sreport -t hours -T gres/gpu user top start=now-30days end=now", "who had the most GPU hours in 30 days"),
+        ],
+        see_also: &["sacct(1)", "sshare(1)", "sacctmgr(1)"],
+    },
+    Prose {
         name: "sstat",
         about: "show what the tasks of running jobs use at this moment",
         synopsis: &["sstat [OPTIONS] JOB[.STEP]..."],
@@ -402,6 +451,9 @@ pub fn page(prose: &Prose, catalog: &Catalog) -> Page {
     if prose.name == "scontrol" {
         scontrol_commands(&mut page);
     }
+    if prose.name == "sreport" {
+        sreport_commands(&mut page);
+    }
     let flags = catalog.flags(prose.name).unwrap_or_default();
     options(&mut page, &flags);
     fields(&mut page, prose.name);
@@ -456,6 +508,7 @@ pub fn see_also(page: &mut Page, others: &[&str]) {
 /// The columns that a command can show.
 fn fields(page: &mut Page, name: &str) {
     let letters = "The letter for `--format`, the name for `--Format`, and what it is:";
+    let names = "The name for `--format`, in any case, the usual width, and what it is:";
     let row = |letter: Option<char>, name: &str, what: &str| {
         let letter = letter.map_or_else(String::new, |letter| format!("%{letter}"));
         format!("{letter:4}{name:22}{what}\n")
@@ -485,14 +538,61 @@ fn fields(page: &mut Page, name: &str) {
                 };
                 format!("{name:22}{:>4}  {says}\n", width.abs())
             };
-            let says = "The name for `--format`, in any case, the usual width, and what it is:";
-            (says, report::widths().map(row).collect())
+            (names, report::widths().map(row).collect())
+        }
+        "sprio" => {
+            let rows = sprio::report::FIELDS.iter().map(|(letter, head, what)| row(Some(*letter), head, what));
+            ("The letter for `--format` and `--sort`, the heading, and what it is:", rows.collect())
+        }
+        "sshare" => {
+            let row = |((name, width), what): &((&str, i16), &str)| format!("{name:22}{:>4}  {what}\n", width.abs());
+            (names, sshare::report::FIELDS.iter().map(row).collect())
         }
         _ => return,
     };
     page.heading("FIELDS");
     page.text(says);
     page.code(&rows);
+}
+
+/// The reports of `sreport`, with the words and the fields of each.
+const SREPORT: &[(&str, &str)] = &[
+    (
+        "cluster Utilization",
+        "How much of the cluster was allocated. Fields: Allocated, Cluster, Count, Down, Idle, Overcommitted, Planned, PlannedDown, \
+        Reported, TresName.",
+    ),
+    (
+        "cluster AccountUtilizationByUser",
+        "The usage of each account, and of its users. `Tree` indents the accounts. Fields: Account, Cluster, Energy, Login, Proper, \
+        TresName, Used.",
+    ),
+    (
+        "cluster UserUtilizationByAccount",
+        "The usage of each user in each account, the greatest first. The same fields.",
+    ),
+    (
+        "user TopUsage",
+        "The first 10 of these lines, or as many as `TopCount=` says. `Group` adds up the accounts of each user. The same fields.",
+    ),
+    (
+        "job SizesByAccount",
+        "Usage by the size of jobs, in one line for `root` or for each of `Accounts=`. `AcctAsParent` shows the accounts directly below \
+        these, and `FlatView` each account that has jobs. `Grouping=` gives the sizes at which columns begin (default: 50,250,500,1000), \
+        or `individual`. `PrintJobCount` counts attempts instead of time. `Partitions=` and `GID=` select jobs. Fields: Account, Cluster.",
+    ),
+];
+
+fn sreport_commands(page: &mut Page) {
+    list(page, "COMMANDS", SREPORT);
+    page.text(
+        "All reports take `Start=` and `End=`, written as for sacct(1); the defaults are the start and the end of yesterday. Both are \
+         rounded to the nearest hour, and the period is at least an hour. Unlike in Slurm, an end that is not in the past is rounded up to \
+         the end of the current hour.\n\n\
+         `Format=` names fields, each with an optional `%WIDTH`. All reports but the first take `Users=`, and `Accounts=`, which includes \
+         the accounts below the named ones. Jobs without an account count for `root`.\n\n\
+         Slurm's other reports, its interactive mode, and `Jobs=`, `Nodes=`, `QOS=` and `Wckeys=` are refused.",
+    );
 }
 
 /// What `scontrol` can be told, with what each does.
@@ -576,7 +676,7 @@ mod tests {
     #[test]
     fn every_command_with_a_table_has_prose_and_scontrols_words_are_known() {
         for name in crate::command::SLURM_NAMES {
-            assert_eq!(catalog().flags(name).is_some(), COMMANDS.iter().any(|prose| prose.name == name), "{name}");
+            assert!(COMMANDS.iter().any(|prose| prose.name == name), "{name}");
         }
         for word in SCONTROL.iter().map(|(word, ..)| word).chain(AS_OPTIONS) {
             assert!(scontrol::options::KEYWORDS.iter().any(|(known, _)| known == word), "{word}");

@@ -159,7 +159,7 @@ mod tests {
         let pages = pages(&catalog());
         let has =
             |name: &str, section: u8| pages.iter().any(|(file, _)| *file == format!("man{section}/{name}.{section}"));
-        for name in crate::command::SLURM_NAMES.iter().filter(|name| catalog().flags(name).is_some()) {
+        for name in crate::command::SLURM_NAMES {
             assert!(has(name, 1), "{name}");
         }
         for command in catalog().gpun.get_subcommands() {

@@ -60,10 +60,7 @@ fn gpun(catalog: &Catalog) -> Page {
     for command in catalog.gpun.get_subcommands() {
         page.item(&format!("`gpun {command}`"), &format!("{}.", about(command)));
     }
-    page.item(
-        "Slurm's",
-        &format!("{}. Those that this version does not have yet say so.", catalog.slurm_names().join(", ")),
-    );
+    page.item("Slurm's", &format!("{}.", catalog.slurm_names().join(", ")));
     page.heading("OPTIONS");
     page.item("`-h`, `--help`", "Shows the first steps and all commands.");
     page.item("`-V`, `--version`", "Shows the version, and the Slurm whose options, output and messages are spoken.");

@@ -28,17 +28,7 @@ fn list(catalog: &Catalog) -> String {
     let mut out = String::new();
     for (command, names) in SUBMIT {
         let _ = write!(out, "\n### {command}\n\n");
-        match catalog.flags(command) {
-            Some(flags) => out.push_str(&of_command(&flags, names)),
-            None => {
-                let _ = write!(
-                    out,
-                    "The command is refused as a whole, and says so; with it {} options:\n\n{}.\n",
-                    names.len(),
-                    dashed(names.iter().copied())
-                );
-            }
-        }
+        out.push_str(&of_command(&catalog.flags(command).unwrap_or_default(), names));
     }
     out.push('\n');
     out
@@ -76,7 +66,7 @@ mod tests {
     fn every_option_of_slurm_is_in_our_tables() {
         for (command, names) in SUBMIT {
             assert!(names.len() > 90 && names.is_sorted(), "{command}");
-            let Some(flags) = catalog().flags(command) else { continue };
+            let flags = catalog().flags(command).unwrap();
             let missing: Vec<_> = names.iter().filter(|name| !flags.iter().any(|flag| flag.long == **name)).collect();
             assert!(missing.is_empty(), "{command} would take these for unknown options: {missing:?}");
         }

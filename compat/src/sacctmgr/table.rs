@@ -41,6 +41,9 @@ pub struct Chosen<K> {
     pub key: K,
 }
 
+/// The greatest width that `format!` accepts.
+const MAX_WIDTH: i32 = 65_535;
+
 /// The columns that a `format=` names.
 ///
 /// # Errors
@@ -50,7 +53,9 @@ pub fn choose<K: Copy>(columns: &[Column<K>], format: &str) -> Result<Vec<Chosen
     fields
         .map(|field| {
             let (name, width) = match field.split_once('%') {
-                Some((name, width)) => (name, width.parse::<i32>().ok()),
+                Some((name, width)) => {
+                    (name, width.parse::<i32>().ok().map(|width| width.clamp(-MAX_WIDTH, MAX_WIDTH)))
+                }
                 None => (field, None),
             };
             let name = name.to_lowercase();
@@ -84,6 +89,22 @@ pub fn print<K: Copy, R>(
     heads: bool,
     value: impl Fn(&R, K) -> String,
 ) -> String {
+    let named: Vec<_> = columns.iter().map(|column| (column.head, column.width)).collect();
+    let one = |row: &R, key| {
+        let text = value(row, key);
+        if style == Style::Columns { text } else { printable(&text).trim_start().to_owned() }
+    };
+    let rows = rows.into_iter().map(|row| columns.iter().map(|column| one(&row, column.key)).collect());
+    print_cells(&named, rows, style, heads)
+}
+
+/// Prints a table whose columns are given as headings and widths, and whose rows are texts.
+pub(crate) fn print_cells(
+    columns: &[(&str, i32)],
+    rows: impl Iterator<Item = Vec<String>>,
+    style: Style,
+    heads: bool,
+) -> String {
     let mut out = String::new();
     let line = |out: &mut String, cells: Vec<String>| {
         match style {
@@ -100,26 +121,22 @@ pub fn print<K: Copy, R>(
         out.push('\n');
     };
     if heads {
-        let head = |column: &Chosen<K>| match style {
-            Style::Columns => {
-                // Headings are cut without a sign.
-                let wide = column.width.unsigned_abs() as usize;
-                cell(&column.head.chars().take(wide).collect::<String>(), column.width)
-            }
-            _ => column.head.to_owned(),
+        let head = |&(head, width): &(&str, i32)| match style {
+            // Headings are cut without a sign.
+            Style::Columns => cell(&head.chars().take(width.unsigned_abs() as usize).collect::<String>(), width),
+            _ => head.to_owned(),
         };
         line(&mut out, columns.iter().map(head).collect());
         if style == Style::Columns {
-            line(&mut out, columns.iter().map(|column| "-".repeat(column.width.unsigned_abs() as usize)).collect());
+            line(&mut out, columns.iter().map(|(_, width)| "-".repeat(width.unsigned_abs() as usize)).collect());
         }
     }
     for row in rows {
-        let one = |column: &Chosen<K>| {
-            let text = value(&row, column.key);
-            let text = printable(&text);
-            if style == Style::Columns { cell(&text, column.width) } else { text.trim_start().to_owned() }
+        let one = |(text, (_, width)): (&String, &(&str, i32))| {
+            let text = printable(text);
+            if style == Style::Columns { cell(&text, *width) } else { text.into_owned() }
         };
-        line(&mut out, columns.iter().map(one).collect());
+        line(&mut out, row.iter().zip(columns).map(one).collect());
     }
     out
 }

@@ -6,12 +6,14 @@
 mod accounting;
 mod allocation;
 mod query;
+mod share;
 mod step;
 mod submission;
 
 pub use accounting::{SACCT, SACCTMGR};
 pub use allocation::ALLOCATION;
 pub use query::{SCANCEL, SCONTROL, SDIAG, SINFO, SQUEUE};
+pub use share::{SPRIO, SREPORT, SSHARE};
 pub use step::{SATTACH, SBCAST, SSTAT, STEP};
 pub use submission::SUBMISSION;
 
@@ -49,7 +51,7 @@ mod tests {
     use super::super::{Flag, Support};
     use super::*;
     use crate::{
-        sacct, scancel, scontrol, sdiag, sinfo, squeue, sstat,
+        sacct, scancel, scontrol, sdiag, sinfo, sprio, squeue, sreport, sshare, sstat,
         step::{sattach, sbcast, srun},
         submit::{salloc, sbatch},
     };
@@ -71,6 +73,9 @@ mod tests {
             ("salloc", salloc::COMMAND.flags(), ALLOCATION),
             ("sattach", sattach::COMMAND.flags(), SATTACH),
             ("sbcast", sbcast::COMMAND.flags(), SBCAST),
+            ("sprio", sprio::options::COMMAND.flags(), SPRIO),
+            ("sshare", sshare::options::COMMAND.flags(), SSHARE),
+            ("sreport", sreport::options::COMMAND.flags(), SREPORT),
             ("sstat", sstat::options::COMMAND.flags(), SSTAT),
         ] {
             let needs_words = |flag: &&&Flag| flag.support == Support::Done && !PLAIN.contains(&flag.long);
@@ -85,9 +90,10 @@ mod tests {
 
     #[test]
     fn words_are_whole_sentences() {
-        for texts in
-            [SUBMISSION, ALLOCATION, SATTACH, SBCAST, SSTAT, SQUEUE, SINFO, SCANCEL, SCONTROL, SDIAG, SACCT, SACCTMGR]
-        {
+        for texts in [
+            SUBMISSION, ALLOCATION, SATTACH, SBCAST, SSTAT, SQUEUE, SINFO, SCANCEL, SCONTROL, SDIAG, SACCT, SACCTMGR,
+            SPRIO, SSHARE, SREPORT,
+        ] {
             assert!(texts.is_sorted_by(|a, b| a.0 < b.0), "sorted, each once");
             for (name, text) in texts {
                 assert!(

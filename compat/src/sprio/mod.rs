@@ -1,0 +1,4 @@
+//! `sprio`: its options and its output.
+
+pub mod options;
+pub mod report;

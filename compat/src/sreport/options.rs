@@ -1,0 +1,144 @@
+//! `sreport`: options.
+
+use gpun_core::accounting::Tres;
+
+use crate::{
+    option::{
+        Bad, Command, Context, Given, OptionError, Row, Show, Source,
+        Support::{Done, Harmless},
+        Takes::{Nothing, Value},
+        list, man,
+        rows::{common, define_row},
+    },
+    sacctmgr::{limit, table::Style},
+};
+
+/// How times are printed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TimeFormat {
+    /// The unit's name and its seconds; none if only the percentage is printed.
+    pub unit: Option<(&'static str, u32)>,
+    /// With the percentage of the total.
+    pub percent: bool,
+}
+
+const SECONDS: Option<(&str, u32)> = Some(("Seconds", 1));
+const MINUTES: Option<(&str, u32)> = Some(("Minutes", 60));
+const HOURS: Option<(&str, u32)> = Some(("Hours", 3600));
+
+impl Default for TimeFormat {
+    fn default() -> Self {
+        Self { unit: MINUTES, percent: false }
+    }
+}
+
+/// Which resources are reported.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Resources {
+    /// CPUs, without a column for the resource's name.
+    #[default]
+    Usual,
+    /// All that the cluster counts.
+    All,
+    /// These.
+    Named(Vec<Tres>),
+}
+
+/// What was asked for.
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    /// The clusters that are meant.
+    pub clusters: Option<String>,
+    /// No title and no header lines.
+    pub no_header: bool,
+    /// The resources.
+    pub resources: Resources,
+    /// Columns or delimiters.
+    pub style: Style,
+    /// How times are printed.
+    pub time: TimeFormat,
+    /// The operands, for [`super::query::Query::read`].
+    pub words: Vec<String>,
+    /// Print something else and do nothing.
+    pub show: Option<Show>,
+}
+
+define_row!(Options, man::SREPORT);
+
+/// How `sreport` reads its command line.
+pub const COMMAND: Command<Options> =
+    Command { program: "sreport", rows: ROWS, bad_option_status: 1, options_first: false };
+
+/// The options, sorted by name.
+#[rustfmt::skip]
+pub static ROWS: &[Row<Options>] = &[
+    row("all_clusters", Some('a'), Nothing, &[], Harmless("there is one cluster"), |_, _| Ok(()), "all clusters"),
+    row("cluster", Some('M'), Value("names"), &[], Done, |o, g| { o.clusters = Some(g.value.to_owned()); Ok(()) }, "the cluster that is meant"),
+    common!(@usual "federation", "there is one cluster", "all clusters of the federation"),
+    common!(help, Some('h'), show),
+    common!(@usual "local", "there is one cluster", "this cluster only"),
+    row("noheader", Some('n'), Nothing, &[], Done, |o, _| { o.no_header = true; Ok(()) }, "no title and no header lines"),
+    row("parsable", Some('p'), Nothing, &[], Done, |o, _| { o.style = Style::Parsable; Ok(()) }, "a `|` behind each field"),
+    row("parsable2", Some('P'), Nothing, &[], Done, |o, _| { o.style = Style::Parsable2; Ok(()) }, "a `|` between fields"),
+    row("quiet", Some('Q'), Nothing, &[], Harmless("only reports and errors are printed"), |_, _| Ok(()), "no messages but errors"),
+    row("time", Some('t'), Value("format"), &[], Done, time, "Seconds, Minutes, Hours, Percent, SecPer, MinPer or HourPer"),
+    row("tres", Some('T'), Value("names"), &["SREPORT_TRES"], Done, resources, "resources, such as cpu,mem,gres/gpu, or ALL"),
+    common!(usage, None, show),
+    row("verbose", Some('v'), Nothing, &[], Harmless("there is nothing more to say"), |_, _| Ok(()), "say more"),
+    common!(version, show),
+];
+
+fn time(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+    let formats = [
+        ("minutes", MINUTES, false),
+        ("seconds", SECONDS, false),
+        ("hours", HOURS, false),
+        ("percent", None, true),
+        ("secper", SECONDS, true),
+        ("minper", MINUTES, true),
+        ("hourper", HOURS, true),
+    ];
+    let found = formats.into_iter().find(|(name, ..)| name.starts_with(&given.value.to_lowercase()));
+    let (_, unit, percent) = found.ok_or_else(|| Bad::Raw(format!("unknown time format {}\n", given.value)))?;
+    options.time = TimeFormat { unit, percent };
+    Ok(())
+}
+
+fn resources(options: &mut Options, given: &Given<'_>) -> Result<(), Bad> {
+    if given.value.eq_ignore_ascii_case("all") {
+        options.resources = Resources::All;
+        return Ok(());
+    }
+    let invalid = || Bad::Fatal("No valid TRES given".to_owned());
+    let one = |name: &String| match limit::tres(name).ok_or_else(invalid)? {
+        tres @ (Tres::Cpu | Tres::Memory | Tres::Node | Tres::Billing | Tres::Gres { .. }) => Ok(tres),
+        _ => Err(Bad::Plain(format!("{name} is not supported: reports have cpu, mem, node, billing and gres/NAME"))),
+    };
+    let named = list(given.value).iter().map(one).collect::<Result<Vec<_>, _>>()?;
+    if named.is_empty() {
+        return Err(invalid());
+    }
+    options.resources = Resources::Named(named);
+    Ok(())
+}
+
+/// Reads a command line; `env` gives the value of a variable.
+///
+/// # Errors
+/// What is refused, as `sreport` prints it.
+pub fn parse(
+    args: &[String],
+    env: &dyn Fn(&str) -> Option<String>,
+    context: &Context<'_>,
+) -> Result<Options, OptionError> {
+    let parsed = COMMAND.split(args)?;
+    let mut out = Options { words: parsed.operands, ..Options::default() };
+    COMMAND.apply_env(&mut out, env, context)?;
+    COMMAND.apply(&mut out, &parsed.options, Source::CommandLine, context)?;
+    match out.words.first().map(|word| word.to_lowercase()).as_deref() {
+        Some("help") => out.show = Some(Show::Help),
+        Some("version") => out.show = Some(Show::Version),
+        _ => {}
+    }
+    Ok(out)
+}

@@ -1,0 +1,4 @@
+//! `sshare`: its options and its output.
+
+pub mod options;
+pub mod report;

@@ -1,0 +1,86 @@
+//! `sshare`: options.
+
+use crate::{
+    format::{columns::Ending, json::Syntax},
+    option::{
+        Command, Context, OptionError, Row, Show, Source,
+        Support::{Done, Harmless},
+        Takes::{Nothing, Value},
+        list, man,
+        rows::{common, define_row},
+    },
+};
+
+/// What was asked for.
+#[derive(Debug, Clone, Default)]
+pub struct Options {
+    /// Only these accounts, in lower case; all if empty.
+    pub accounts: Vec<String>,
+    /// All users.
+    pub all: bool,
+    /// The clusters that are meant.
+    pub clusters: Option<String>,
+    /// JSON or YAML.
+    pub document: Option<Syntax>,
+    /// The fields.
+    pub format: Option<String>,
+    /// List the fields.
+    pub list: bool,
+    /// More fields.
+    pub long: bool,
+    /// No header lines.
+    pub no_header: bool,
+    /// No lines of accounts.
+    pub only_users: bool,
+    /// Delimiters instead of columns.
+    pub parsable: Option<Ending>,
+    /// With the partition of each association.
+    pub partition: bool,
+    /// These users; the caller if empty.
+    pub users: Vec<String>,
+    /// Print something else and do nothing.
+    pub show: Option<Show>,
+}
+
+define_row!(Options, man::SSHARE);
+
+/// How `sshare` reads its command line.
+pub const COMMAND: Command<Options> =
+    Command { program: "sshare", rows: ROWS, bad_option_status: 1, options_first: false };
+
+/// The options, sorted by name.
+#[rustfmt::skip]
+pub static ROWS: &[Row<Options>] = &[
+    row("accounts", Some('A'), Value("names"), &[], Done, |o, g| { o.accounts.extend(list(&g.value.to_lowercase())); Ok(()) }, "only these accounts"),
+    row("all", Some('a'), Nothing, &[], Done, |o, _| { o.all = true; Ok(()) }, "all users"),
+    row("clusters", Some('M'), Value("names"), &[], Done, |o, g| { o.clusters = Some(g.value.to_owned()); Ok(()) }, "the cluster that is meant"),
+    row("format", Some('o'), Value("fields"), &[], Done, |o, g| { o.format = Some(g.value.to_owned()); Ok(()) }, "fields, comma separated, each with %[-]width"),
+    common!(help, Some('h'), show),
+    row("helpformat", Some('e'), Nothing, &[], Done, |o, _| { o.list = true; Ok(()) }, "list the fields"),
+    common!(json, document),
+    row("long", Some('l'), Nothing, &[], Done, |o, _| { o.long = true; Ok(()) }, "more fields"),
+    row("noheader", Some('n'), Nothing, &[], Done, |o, _| { o.no_header = true; Ok(()) }, "no header lines"),
+    row("parsable", Some('p'), Nothing, &[], Done, |o, _| { o.parsable = Some(Ending::Delimiter); Ok(()) }, "a `|` behind each field"),
+    row("parsable2", Some('P'), Nothing, &[], Done, |o, _| { o.parsable = Some(Ending::Nothing); Ok(()) }, "a `|` between fields"),
+    row("partition", Some('m'), Nothing, &[], Done, |o, _| { o.partition = true; Ok(()) }, "the partition of each association"),
+    common!(usage, None, show),
+    row("users", Some('u'), Value("names"), &[], Done, |o, g| { o.users.extend(list(g.value)); Ok(()) }, "these users"),
+    row("Users", Some('U'), Nothing, &[], Done, |o, _| { o.only_users = true; Ok(()) }, "only the lines of users"),
+    row("verbose", Some('v'), Nothing, &[], Harmless("there is nothing more to say"), |_, _| Ok(()), "say more"),
+    common!(version, show),
+    common!(yaml, document),
+];
+
+/// Reads a command line.
+///
+/// # Errors
+/// What is refused, as `sshare` prints it. Slurm ignores operands; here they are refused.
+pub fn parse(args: &[String], context: &Context<'_>) -> Result<Options, OptionError> {
+    let parsed = COMMAND.split(args)?;
+    if let Some(word) = parsed.operands.first() {
+        return Err(OptionError::new("sshare", &format!("Unrecognized option: {word}"), 1));
+    }
+    let mut out = Options::default();
+    COMMAND.apply(&mut out, &parsed.options, Source::CommandLine, context)?;
+    Ok(out)
+}
