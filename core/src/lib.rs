@@ -13,6 +13,7 @@
 //! | [`client`] | allocations without a script |
 //! | [`accounting`] | accounts, users, associations, qualities of service |
 //! | [`priority`], [`share`], [`preempt`] | the site's weights, what users have used, and who gives way to whom |
+//! | [`queue`] | the index of waiting jobs |
 //! | [`interval`] | how often a job is saved |
 //! | [`command`], [`outcome`] | what may change it, and the answers |
 //! | [`state`], [`apply`] | the whole, and how an entry changes it |
@@ -63,6 +64,7 @@ pub mod outcome;
 pub mod partition;
 pub mod preempt;
 pub mod priority;
+pub mod queue;
 pub mod quota;
 pub mod reservation;
 pub mod run;

@@ -16,6 +16,7 @@ use crate::{
     need::Memory,
     node::{GresTaken, Liveness, Node},
     partition::Partition,
+    queue::{Kind, Waiting},
     reservation::Reservation,
     run::Run,
     settings::Settings,
@@ -94,8 +95,10 @@ pub(crate) struct Derived {
     pub(crate) letters_due: OrdSet<(TimeMs, JobId)>,
     /// What the checkpoints of each user's jobs hold, in bytes.
     pub(crate) saved_of: OrdMap<u32, u64>,
-    /// Waiting jobs in the order of the queue; the same values as in `jobs`, so that the planner's pass needs no look-ups.
-    pub(crate) queue: OrdMap<QueueKey, Shared<Job>>,
+    /// Waiting jobs, so that the planner's pass needs no look-ups.
+    pub(crate) queue: OrdMap<QueueKey, Waiting>,
+    /// How many of them are of each kind.
+    pub(crate) kinds: OrdMap<Kind, u32>,
     /// Jobs that are over, by end time.
     pub(crate) over: OrdSet<(TimeMs, JobId)>,
     /// Tasks of arrays that have a record of their own.
@@ -203,7 +206,7 @@ impl State {
 
     /// Waiting jobs, held ones too, by [`QueueKey`]. The planner has its own order.
     pub fn queue(&self) -> impl Iterator<Item = &Shared<Job>> {
-        self.derived.queue.values()
+        self.derived.queue.values().map(|waiting| &waiting.job)
     }
 
     /// How many records wait.
@@ -525,7 +528,7 @@ impl State {
         self.add_saved(job);
         self.count_open(job, 1);
         if job.state == JobState::Pending {
-            self.derived.queue.insert(queue_key(job), job.clone());
+            self.enqueue(job);
         }
         self.derived.change(job, Way::In);
     }
@@ -537,7 +540,7 @@ impl State {
         self.remove_saved(job);
         self.count_open(job, -1);
         if job.state == JobState::Pending {
-            self.derived.queue.remove(&queue_key(job));
+            self.dequeue(job);
         }
         self.derived.change(job, Way::Out);
     }

@@ -1,7 +1,7 @@
 //! The fair tree: accounts and users, ranked by their shares and their usage.
 //!
 //! Of two siblings, all users below the one that has used less of its share come first. A user's factor is the rank among all
-//! users. Running jobs count an hour ahead, and so do those that a plan starts: users with equal claims then take turns.
+//! users. Running jobs count some hours ahead, and so do those that a plan starts: users with equal claims then take turns.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -13,8 +13,9 @@ use gpun_core::{
     view::ShareView,
 };
 
-/// How far ahead a running job counts, in milliseconds.
-const AHEAD_MS: u64 = 3_600_000;
+/// How far ahead a running job counts, in milliseconds. With much less than jobs last, a user gets several in a row before the
+/// first has moved the rank.
+const AHEAD_MS: u64 = 8 * 3_600_000;
 
 /// `part` of `whole`, in millionths and at most one; 0 of nothing.
 pub(crate) fn fraction(part: u64, whole: u64) -> u64 {

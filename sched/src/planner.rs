@@ -45,6 +45,8 @@ pub(crate) enum Next {
     Job,
     /// A task has started, and the array has more: it is their turn unless that has changed the order.
     Task,
+    /// It does not fit, and no more room is kept: the same holds for all that are like it.
+    InVain,
     Stop,
 }
 
@@ -212,7 +214,11 @@ impl<'a> Planner<'a> {
             match (self.consider(turn.job, &open), promised) {
                 (Next::Stop, _) => return,
                 (Next::Task, _) => {}
-                (Next::Job, Some(promised)) => taken.push(promised),
+                (Next::Job | Next::InVain, Some(promised)) => taken.push(promised),
+                (Next::InVain, None) => {
+                    queue.note_in_vain(&turn);
+                    queue.next();
+                }
                 (Next::Job, None) => drop(queue.next()),
             }
             for placement in self.plan.placements.get(placed..).unwrap_or_default() {
@@ -306,7 +312,7 @@ impl<'a> Planner<'a> {
             return Next::Job;
         }
         if parts.iter().all(|part| self.parts[*part].closed) {
-            return Next::Job;
+            return Next::InVain;
         }
         let may = |part: &&usize| standing::of_partition(job, self.parts[**part].partition).is_none();
         let mut open = std::mem::take(&mut self.spare);
@@ -373,10 +379,12 @@ impl<'a> Planner<'a> {
         } else if self.displace(job, open) {
             self.count(job);
         } else {
+            let was_full = open.iter().all(|part| self.is_full(*part));
             if !open.iter().any(|part| self.fits_elsewhere(job, *part)) {
                 self.keep_room(job, open);
             }
-            return if open.iter().any(|part| self.is_preemptor(job, *part)) { Next::Job } else { self.close(open) };
+            let next = if open.iter().any(|part| self.is_preemptor(job, *part)) { Next::Job } else { self.close(open) };
+            return if next == Next::Job && was_full { Next::InVain } else { next };
         }
         self.started.insert(job.id, task);
         if let Some(array) = job.array_id() {

@@ -10,6 +10,7 @@ use gpun_core::{
     partition::Partition,
     preempt::By,
     priority::{ONE, Weights},
+    queue::Waiting,
     view::{Factors, PriorityView, ShareView},
 };
 
@@ -76,12 +77,22 @@ impl Ranking {
         }
     }
 
+    fn age(&self, weights: &Weights, eligible: TimeMs) -> u64 {
+        fraction(self.now.since_s(eligible), weights.max_age_s)
+    }
+
+    /// What a job's nice value and age add to `given` and to `own`.
+    pub(crate) fn personal(&self, weights: &Weights, job: &Waiting) -> (i64, i64) {
+        let nice = i64::from(job.nice);
+        (-nice, weighted([(weights.age, self.age(weights, job.eligible))]) - nice)
+    }
+
     fn factors(&self, state: &State, job: &Job, partition: &Partition, branch: Option<&Branch>) -> Factors {
         let weights = state.weights();
         let age = match job.eligible {
             // It had its turn, and lost it through no fault of its own.
             _ if job.moved.is_some() => ONE,
-            since => since.map_or(0, |since| fraction(self.now.since_s(since), weights.max_age_s)),
+            since => since.map_or(0, |since| self.age(weights, since)),
         };
         let size = || {
             let cpus = fraction(job.spec.cpus_of_job(), self.cpus);

@@ -19,7 +19,7 @@ fn print(name: &str, load: &Load) {
 }
 
 fn main() {
-    for (nodes, waiting) in [(10, 1_000), (1_000, 10_000), (10_000, 10_000), (10_000, 100_000), (10_000, 1_000_000)] {
+    for (nodes, waiting) in [(10, 1_000), (1_000, 10_000), (10_000, 10_000), (10_000, 100_000)] {
         print(&format!("{nodes} nodes, {waiting} waiting"), &Load::busy(nodes, waiting));
     }
 }
