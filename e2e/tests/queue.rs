@@ -42,7 +42,7 @@ fn a_second_user_goes_before_the_rest_of_a_large_array() {
     assert!(shares.contains("61001|0.500000") && shares.contains("61002|1.000000"), "{shares}");
     assert_ne!(cluster.run(ALICE, "scontrol", &["update", &format!("jobid={array}"), "priority=99999"]).code, 0);
     let why = cluster.sh(ALICE, &format!("gpun why {array}_2"));
-    assert!(why.contains(&format!("job {single} of 61002, priority 12000")), "{why}");
+    assert!(why.contains(&format!("job {single} of 61002, priority 11000")), "{why}");
     stop(&cluster, array + 1);
     cluster.wait_state(single, "RUNNING");
     cluster.sh(User::Root, "scancel -u 61001,61002");
