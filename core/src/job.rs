@@ -635,6 +635,11 @@ impl Job {
         self.state.is_final() && !self.holds_resources() && !self.is_returning()
     }
 
+    /// The association that it is charged to, where there are accounts.
+    pub fn association(&self) -> Option<crate::AssocId> {
+        self.charge?.association
+    }
+
     /// The array's id, for arrays and their tasks.
     pub fn array_id(&self) -> Option<JobId> {
         match self.array {

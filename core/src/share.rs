@@ -123,9 +123,7 @@ impl NodeAlloc {
 impl Job {
     /// To whom its usage counts.
     pub fn payer(&self) -> Payer {
-        self.charge
-            .and_then(|charge| charge.association)
-            .map_or_else(|| Payer::User(self.owner.uid), Payer::Association)
+        self.association().map_or_else(|| Payer::User(self.owner.uid), Payer::Association)
     }
 
     /// What it adds to its payer and to the labs that lend to it. Time in which it is suspended does not count.
@@ -216,7 +214,7 @@ impl State {
 
     /// The account of a job's association, and those above it. The name that a job gives is no proof.
     fn accounts_of<'a>(&'a self, job: &Job) -> impl Iterator<Item = &'a str> + use<'a> {
-        let association = job.charge.and_then(|charge| self.book.association(charge.association?));
+        let association = job.association().and_then(|id| self.book.association(id));
         association.into_iter().flat_map(|one| self.book.line(&one.account)).map(|account| account.name.as_str())
     }
 

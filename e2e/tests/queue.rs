@@ -45,7 +45,7 @@ fn a_second_user_goes_before_the_rest_of_a_large_array() {
     assert!(why.contains(&format!("job {single} of 61002, priority 11000")), "{why}");
     stop(&cluster, array + 1);
     cluster.wait_state(single, "RUNNING");
-    cluster.sh(User::Root, "scancel -u 61001,61002");
+    cluster.sh(User::Root, "scancel -u 61001 && scancel -u 61002");
 }
 
 #[test]
@@ -104,6 +104,19 @@ fn a_higher_tier_preempts_in_each_of_the_four_ways() {
         cluster.sh(User::Root, &format!("scontrol delete partition={mode}"));
     }
     assert_eq!(cluster.sh(ALICE, "sinfo -h -o '%R %M'"), "urgent CHECKPOINT\n");
+}
+
+#[test]
+fn srun_names_the_job_that_preempted_it() {
+    let partitions = "[[partition]]\nname = \"urgent\"\npriority_tier = 2\n[[partition]]\nname = \"low\"";
+    let cluster = cluster(1, &format!("[preempt]\nby = \"partition\"\nmode = \"cancel\"\n{partitions}"));
+    let said = std::thread::scope(|scope| {
+        let srun = scope.spawn(|| cluster.run(ALICE, "srun", &["-p", "low", "sh", "-c", "touch on; sleep 600"]).err);
+        cluster.wait("the task", || cluster.read_if("on"));
+        cluster.sbatch(BOB, &["-p", "urgent", "--wrap", "true"]);
+        srun.join().unwrap()
+    });
+    assert!(said.contains("srun: job 1 was preempted by job 2\n"), "{said}");
 }
 
 #[test]

@@ -30,16 +30,17 @@ fn raw(cluster: &Cluster) -> Quick {
 fn a_submission_takes_no_more_than_its_user_may_have() {
     let cluster = Cluster::up(&["--nodes", "1", "--cpus", "4", "--mem", "4000"], TOML);
 
-    let usual = cluster.sbatch(USER, &["-H", "--wrap", "true"]);
+    let usual = cluster.sbatch(USER, &["-H", "-b", "now+1hour", "--wrap", "true"]);
     cluster.run(User::Root, "scontrol", &["release", &usual.to_string()]);
     let usual = cluster.shown(usual, "Priority");
+    let above = (usual.parse::<u32>().expect("a number") + 1).to_string();
     let rows: [(User, &[&str], Result<&str, &str>); 6] = [
         (USER, &["--priority=4000000000"], Ok(&usual)),
         (USER, &["--priority=TOP"], Ok(&usual)),
         (USER, &["--nice=-1"], Err("Invalid --nice value")),
         (User::Root, &["--priority=4000000000"], Ok("4000000000")),
         (User::Root, &["--priority=4000000000", "--uid=61001"], Ok("4000000000")),
-        (User::Root, &["--nice=-1"], Ok("1000000001")),
+        (User::Root, &["--nice=-1"], Ok(&above)),
     ];
     for (user, asked, want) in rows {
         let args: Vec<&str> =

@@ -208,7 +208,7 @@ impl Allocation {
         self.latest().is_some_and(|view| view.job.state == JobState::Timeout)
     }
 
-    /// Says so if a machine's owner ended the job. Its tasks may have ended a moment before the controller knows why.
+    /// Says so if a machine's owner or another job ended the job. Its tasks may end before the controller knows why.
     pub fn say_taken_back(&mut self) {
         let begun = Instant::now();
         // Its node says first that it can't be saved. Most tasks that are killed are killed for other reasons.
@@ -223,6 +223,9 @@ impl Allocation {
             self.look();
         }
         let Some(view) = self.latest().filter(|view| view.job.state == JobState::Preempted) else { return };
+        if let Some(preemption) = view.job.ended_by_preemption() {
+            return complain(&format!("{}: job {} was preempted by job {}", self.program, self.job, preemption.to));
+        }
         let why = view.job.reason_text.as_ref().or(view.job.unsaved.as_ref()).map_or("the job ended", String::as_str);
         complain(&format!("{}: the owner of {} took the machine back: {why}", self.program, view.nodes.join(",")));
     }

@@ -302,7 +302,7 @@ pub static FIELDS: &[Field] = &[
     field("AllocCPUS", 10, |l, _| l.cpus().to_string()),
     field("AllocNodes", 10, |l, _| l.nodes().len().to_string()),
     field("AllocTRES", 10, alloc_tres),
-    field("AssocID", 7, none),
+    field("AssocID", 7, |l, _| l.record.view.job.association().map_or_else(String::new, |id| id.to_string())),
     field("AveCPU", 10, cpu_of_task),
     field("AveCPUFreq", 10, frequency),
     field("AveDiskRead", 14, none),

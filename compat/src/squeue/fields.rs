@@ -69,7 +69,7 @@ pub static FIELDS: &[Field] = &[
     named("AllocSID", "ALLOC_SID", |r, _| r.view.job.spec.submit_sid.unwrap_or(0).to_string()),
     field('F', "ArrayJobId", "ARRAY_JOB_ID", |r, _| r.view.job.array_id().unwrap_or(r.view.job.id).to_string()),
     field('K', "ArrayTaskId", "ARRAY_TASK_ID", |r, s| r.tasks_text(s).unwrap_or_else(|| "N/A".to_owned())),
-    fixed!("AssocId", "ASSOC_ID", "0"),
+    named("AssocId", "ASSOC_ID", |r, _| r.view.job.association().map_or(0, |id| id.0).to_string()),
     fixed!("BatchFlag", "BATCH_FLAG", "1"),
     field('B', "BatchHost", "EXEC_HOST", |r, _| r.view.nodes.first().filter(|_| r.has_run()).cloned().unwrap_or_else(|| "n/a".to_owned())),
     fixed!("BoardsPerNode", "BOARDS_PER_NODE", "0"),

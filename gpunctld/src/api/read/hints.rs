@@ -45,7 +45,7 @@ pub fn of(state: &State, plan: &Plan, job: &Job) -> Vec<String> {
         .find(|name| starts(JobChange { partitions: Some(vec![(*name).clone()]), ..JobChange::default() }))
         .map(|name| format!("--partition={name}"));
 
-    let association = job.charge.and_then(|charge| state.book().association(charge.association?));
+    let association = job.association().and_then(|id| state.book().association(id));
     let allowed = association.map(|one| state.book().qos_of(one)).unwrap_or_default();
     let names = allowed.into_iter().filter_map(|id| state.book().qos(id)).map(|qos| &qos.name);
     let qos = (names.filter(|name| Some(*name) != job.spec.qos.as_ref()).take(OTHERS_MAX))
