@@ -130,7 +130,8 @@ fn a_lab_takes_its_machine_from_a_guest_who_loses_nothing_and_the_report_says_so
     cluster.wait("the lab", || (report()["labs"][0]["name"] == "physics").then_some(()));
 
     let guest = cluster.sbatch(ALICE, &["--wrap", COUNT]);
-    cluster.wait_more_lines(&format!("slurm-{guest}.out"), 5);
+    // `sreport` counts whole seconds: these lines take more than two.
+    cluster.wait_more_lines(&format!("slurm-{guest}.out"), 110);
     let every_s = || {
         serde_json::from_str::<serde_json::Value>(&cluster.sh(ALICE, &format!("gpun why --json {guest}"))).unwrap()["jobs"][0]["checkpoint_every_s"].as_u64()
     };
