@@ -3,7 +3,7 @@
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     let files = protox::compile(
-        ["controller", "depot", "members", "node", "owner", "queue", "step"]
+        ["controller", "depot", "gate", "members", "node", "owner", "queue", "step"]
             .map(|name| format!("proto/gpunion/v1/{name}.proto")),
         ["proto"],
     )?;

@@ -143,7 +143,13 @@ pub fn check_spec(spec: &JobSpec) -> Result<(), Refusal> {
         workspace,
         needs_home: _,
         mail,
+        session,
     } = spec;
+    if *session
+        && (array.is_some() || spec.client.is_some() || spec.nodes_max.or(*nodes_min).is_some_and(|most| most > 1))
+    {
+        return Err(Refusal::Invalid { what: "a session that is not one batch job on one node".to_owned() });
+    }
     let names = [
         ("the job's name", Some(name)),
         ("the account", account.as_ref()),

@@ -25,7 +25,7 @@ use crate::{
 /// [`crate::version`] says what changed with each.
 ///
 /// Whatever an older build could not decode, or would apply otherwise, needs a new version: that is how the older build knows to stop.
-pub const ENTRY_VERSION: u16 = crate::version::SHARES;
+pub const ENTRY_VERSION: u16 = crate::version::SESSIONS;
 
 /// One entry of the replicated log: a batch of commands with the leader's time.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -183,7 +183,7 @@ impl JobReport {
             }
             JobEvent::StepEnded(ended) => set(&mut ended.at),
             JobEvent::Saved(saved) => set(&mut saved.at),
-            JobEvent::NotSaved { .. } => {}
+            JobEvent::NotSaved { .. } | JobEvent::Idle => {}
         }
     }
 }
@@ -221,6 +221,9 @@ pub enum JobEvent {
         #[n(0)]
         why: String,
     },
+    /// It is a session, and has had no step and done no work for as long as [`crate::desired::DesiredJob::idle_s`] says.
+    #[n(6)]
+    Idle,
 }
 
 /// How a step ended.

@@ -7,6 +7,7 @@ use crate::{
     accounting::PreemptMode,
     checkpoint::Wanted,
     job::{EndOrder, Job, JobState, Owner, SignalOrder},
+    session::Sleep,
 };
 
 /// One attempt that a node shall have.
@@ -40,7 +41,7 @@ pub struct DesiredJob {
     /// How many checkpoints were asked for.
     #[cbor(n(8), default)]
     pub saves: u32,
-    /// It is to be saved and to end, so that it can return to where it came from. It stays if it can't be saved.
+    /// It is to be saved and to end, so that it can return to where it came from, or sleep. It stays if it can't be saved.
     #[cbor(n(10), default, skip_if = "is_false")]
     pub returns: bool,
     /// Positions of its GPUs here.
@@ -52,6 +53,9 @@ pub struct DesiredJob {
     /// Its end was ordered by a preemption.
     #[cbor(n(12), default, skip_if = "is_false")]
     pub is_preempted: bool,
+    /// It is a session: the node is to report when it has been idle for so many seconds.
+    #[n(13)]
+    pub idle_s: Option<u64>,
 }
 
 /// A step that a node shall let its owner start.
@@ -159,7 +163,8 @@ pub fn desired(state: &State, node: NodeId) -> Desired {
             gpus: gpus(state, job, node),
             leaves_s: saved.map(|one| one.grace_s),
             is_preempted: preemption.is_some() && job.end_order.is_some(),
-            returns: job.returns,
+            returns: job.returns || job.sleep == Some(Sleep::Falling),
+            idle_s: state.idle_s(job),
         })
     });
     let settings = state.settings();

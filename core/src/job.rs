@@ -518,6 +518,9 @@ pub struct Job {
     /// Its user has set the priority, which therefore only lowers the computed one.
     #[cbor(n(55), default, skip_if = "std::ops::Not::not")]
     pub priority_is_most: bool,
+    /// Of a session that is idle.
+    #[n(56)]
+    pub sleep: Option<crate::session::Sleep>,
 }
 
 /// When and for how long a run was stopped.

@@ -68,6 +68,7 @@ pub mod queue;
 pub mod quota;
 pub mod reservation;
 pub mod run;
+pub mod session;
 pub mod settings;
 pub mod share;
 pub mod shared;

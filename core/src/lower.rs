@@ -20,6 +20,9 @@ impl Command {
     /// # Errors
     /// It asks for what that version does not have.
     pub fn lower_to(&mut self, version: u16) -> Result<(), Refusal> {
+        if version < version::SESSIONS && self.has_sessions() {
+            return Err(Refusal::Upgrading);
+        }
         if version < version::SHARES {
             self.without_shares()?;
         }
@@ -27,6 +30,15 @@ impl Command {
             self.without_sealing()?;
         }
         if version < version::CONTROLLERS { self.as_unsaid(version) } else { Ok(()) }
+    }
+
+    /// No node reports an idle session before there is one.
+    fn has_sessions(&self) -> bool {
+        match self {
+            Self::Submit(submit) => submit.components.iter().chain([&submit.spec]).any(|spec| spec.session),
+            Self::Configure { settings, .. } => settings.session_idle_s.is_some(),
+            _ => false,
+        }
     }
 
     fn without_shares(&mut self) -> Result<(), Refusal> {
@@ -169,7 +181,7 @@ impl JobReport {
             }
             JobEvent::StepEnded(ended) => (ended.usage.gpu, ended.timed_out) = (None, false),
             JobEvent::Saved(saved) => saved.gpus = None,
-            JobEvent::Launched { .. } | JobEvent::Launching { .. } | JobEvent::NotSaved { .. } => {}
+            JobEvent::Launched { .. } | JobEvent::Launching { .. } | JobEvent::NotSaved { .. } | JobEvent::Idle => {}
         }
     }
 }

@@ -93,6 +93,9 @@ pub struct Settings {
     /// If not given, only a lab's jobs preempt, on its machines.
     #[n(53)]
     pub preempt: Option<crate::preempt::Rules>,
+    /// After so many idle seconds a session sleeps; 0: never. If not given, [`crate::session::IDLE_S`].
+    #[n(54)]
+    pub session_idle_s: Option<u64>,
 }
 
 /// What a job gets for each of its GPUs unless it asks for something else.
@@ -178,6 +181,7 @@ impl Default for Settings {
             append_output: false,
             priority: None,
             preempt: None,
+            session_idle_s: None,
         }
     }
 }

@@ -331,6 +331,9 @@ pub struct JobSpec {
     /// It is not to be sealed, whatever its partition's default is.
     #[cbor(n(102), default, skip_if = "is_false")]
     pub needs_home: bool,
+    /// A person works in it: see [`crate::session`].
+    #[cbor(n(103), default, skip_if = "is_false")]
+    pub session: bool,
 }
 
 fn is_false(value: &bool) -> bool {

@@ -45,6 +45,7 @@ pub fn job() -> Job {
         undelivered: None,
         preempted: None,
         priority_is_most: false,
+        sleep: None,
         dependency: None,
         het: None,
         suspension: None,

@@ -52,6 +52,9 @@ pub const SEALED: u16 = 18;
 /// departures are counted. Partitions are created and deleted, and may have a quality of service.
 pub const SHARES: u16 = 19;
 
+/// There are sessions, which sleep when they are idle.
+pub const SESSIONS: u16 = 20;
+
 /// What a controller or a node reads that does not say so. Those of [`CONTROLLERS`] and later do.
 pub const UNSAID: u16 = HET_CONTAINERS;
 

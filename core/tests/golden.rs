@@ -48,7 +48,7 @@ use gpun_core::{
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 22] = [
+const FILES: [&str; 23] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -71,6 +71,7 @@ const FILES: [&str; 22] = [
     "entries_v20",
     "entries_v21",
     "entries_v22",
+    "entries_v23",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -589,7 +590,19 @@ fn entries() -> Vec<Entry> {
         entry(5002, vec![Command::UseControllerNumber { number: 4 }, Command::SkipJobNumbers { count: 1000 }]),
         entry(5002, sealing(inventory.clone(), &act, &submit)),
         entry(5002, shares::commands(inventory.clone(), &act, &submit)),
+        entry(5002, sessions(&submit)),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
+    ]
+}
+
+/// What came with sessions.
+fn sessions(submit: &dyn Fn(u8, JobSpec) -> Command) -> Vec<Command> {
+    let settings = Box::new(Settings { session_idle_s: Some(60), ..Settings::default() });
+    let reports = vec![JobReport { job: JobId(1), attempt: Attempt(1), event: JobEvent::Idle }];
+    vec![
+        Command::Configure { settings, partitions: Vec::new() },
+        submit(250, JobSpec { session: true, ..tasks(1) }),
+        Command::Report { node: NodeId(1), reports },
     ]
 }
 

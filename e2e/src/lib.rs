@@ -6,6 +6,7 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail.
 
+mod account;
 mod bucket;
 mod campus;
 mod clock;
@@ -28,6 +29,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+pub use account::Account;
 pub use bucket::Bucket;
 pub use campus::{Campus, Site};
 pub use clock::Clock;

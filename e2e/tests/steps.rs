@@ -209,6 +209,7 @@ fn input_beyond_its_window_ends_the_step() {
         request_id: vec![7; 16],
         spec: encode(&StepSpec::default()),
         token: token.clone(),
+        ssh: false,
     };
     let reply = Quick::connect(&cluster.dir().join(CONTROLLER_SOCKET)).unwrap().create_step(&request).unwrap();
     let Some(pb::create_step_reply::Result::Made(made)) = reply.result else { panic!("{reply:?}") };

@@ -66,6 +66,7 @@ struct Cluster {
     requeue_exit: Option<Spanned<Word>>,
     requeue_exit_hold: Option<Spanned<Word>>,
     append_output: bool,
+    session_idle_s: Option<u64>,
     operators: Vec<Spanned<String>>,
     /// Such as `matlab:10,ansys:2`.
     licenses: Option<Spanned<String>>,
@@ -373,6 +374,7 @@ fn settings(cluster: &Cluster, lines: Lines<'_>) -> anyhow::Result<Settings> {
             .read(&cluster.requeue_exit_hold, "cluster.requeue_exit_hold", exit_codes)?
             .unwrap_or_default(),
         append_output: cluster.append_output,
+        session_idle_s: cluster.session_idle_s,
         operators: operators.collect::<anyhow::Result<_>>()?,
         licenses: lines.read(&cluster.licenses, "cluster.licenses", licenses)?.unwrap_or_default(),
         ..plain

@@ -31,6 +31,7 @@ use crate::launch::spec::LaunchSpec;
 use crate::launcher::Site;
 use crate::policy::{Lender, Offer};
 use crate::porters::Porters;
+use crate::sessions::Sessions;
 use crate::shim::recover::{self, NodePlaces};
 use crate::step::keeper::{Keeper, World};
 use crate::sys::cgroup::Cgroups;
@@ -63,6 +64,7 @@ pub struct Daemon {
     news: UnboundedSender<Event>,
     clock_tick_ms: u64,
     steps: Keeper,
+    sessions: Sessions,
     /// Held by who measures a job.
     measuring: Arc<Mutex<()>>,
     /// The owner's order, while the machine is not lent.
@@ -104,6 +106,7 @@ impl Daemon {
             news,
             clock_tick_ms: 1000 / ticks as u64,
             steps: Keeper::default(),
+            sessions: Sessions::default(),
             measuring: Arc::default(),
             owner: None,
             taken_back: watch_channel::Sender::new(None),
@@ -160,10 +163,15 @@ impl Daemon {
             self.look_at_owner();
             let policy = self.look_at_policy();
             let asked = self.act();
+            let sessions = self.look_at_sessions();
             let steps = self.look_at_steps();
             let sent = self.flush();
-            let wake =
-                [policy, asked, steps, sent].into_iter().flatten().min().unwrap_or(ASK_AT_LEAST).min(ASK_AT_LEAST);
+            let wake = [policy, asked, sessions, steps, sent]
+                .into_iter()
+                .flatten()
+                .min()
+                .unwrap_or(ASK_AT_LEAST)
+                .min(ASK_AT_LEAST);
             tokio::select! {
                 _ = events.recv_many(&mut batch, TOGETHER) => {}
                 () = tokio::time::sleep(wake) => {}
@@ -378,6 +386,14 @@ impl Daemon {
             // The controller asks again if the stream is gone.
             let _ = link.send(FromNode { message: Some(from_node::Message::Measured(measured)) });
         });
+    }
+
+    fn look_at_sessions(&mut self) -> Option<Duration> {
+        let now = now();
+        self.sessions.tell_ends(&self.node, (&self.disk, &self.site.node_name), now);
+        let (readings, wake) = self.sessions.read(&self.node, (&self.disk, &self.cgroups), now.boot_ms);
+        readings.into_iter().for_each(|(key, work)| self.tell(gpun_node::Event::Worked(key, work)));
+        wake
     }
 
     fn look_at_steps(&mut self) -> Option<Duration> {

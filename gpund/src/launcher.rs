@@ -281,6 +281,7 @@ impl Site {
                 nodes: launch.nodes,
                 by_itself: false,
                 first_node: launch.first_node.clone(),
+                session: launch.session,
             },
             hosts: launch
                 .hosts

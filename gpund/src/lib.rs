@@ -33,6 +33,7 @@ pub mod porters;
 #[cfg(test)]
 mod released;
 pub mod scratch;
+mod sessions;
 pub mod shim;
 pub mod step;
 pub mod sys;

@@ -215,6 +215,8 @@ impl<L> Ledger<L> {
                 Some(held) => {
                     self.view.missing.remove(&key);
                     if held.wish != wish {
+                        // A session that could not be saved is tried again when it is idle once more.
+                        held.done.stays &= wish.returns;
                         held.wish = wish;
                         changed.push(key);
                     }

@@ -6,6 +6,7 @@
 
 pub mod agent;
 mod former;
+pub mod idle;
 pub mod ledger;
 pub mod phase;
 pub mod policy;
@@ -21,6 +22,7 @@ use gpun_core::desired::Desired;
 use gpun_core::job::SignalScope;
 
 use crate::agent::{Cause, Key, Stage};
+use crate::idle::{Idleness, Work};
 use crate::ledger::{Arrived, Ledger, Record, Saved};
 use crate::phase::{ExitKind, ExitRecord};
 use crate::reports::{Outbox, Said};
@@ -75,6 +77,8 @@ pub enum Event<L> {
     Paused(Key, u64),
     /// What is to be said of an attempt's last checkpoint.
     Kept(Key, JobEvent),
+    /// What a session has done so far: see [`Node::sessions`].
+    Worked(Key, Work),
     /// An attempt's supervisor is gone.
     Closed(Key),
     /// Reports that others make, such as those of steps.
@@ -118,6 +122,10 @@ pub struct Node<L> {
     creating: BTreeMap<Key, (Now, bool)>,
     /// Since when checkpoints are being taken, by the boot clock.
     saving: BTreeMap<Key, u64>,
+    /// When one was last finished or given up.
+    saved: BTreeMap<Key, u64>,
+    /// The sessions on the document, each with the seconds after which it sleeps.
+    sessions: BTreeMap<Key, (u64, Idleness)>,
 }
 
 impl<L> Node<L> {
@@ -133,6 +141,8 @@ impl<L> Node<L> {
             answered_ms: 0,
             creating: BTreeMap::new(),
             saving: BTreeMap::new(),
+            saved: BTreeMap::new(),
+            sessions: BTreeMap::new(),
         }
     }
 
@@ -144,6 +154,37 @@ impl<L> Node<L> {
     /// True if the attempt's script runs.
     pub fn runs(&self, key: Key) -> bool {
         self.ledger.view.held.get(&key).is_some_and(|held| matches!(held.stage, Stage::Running { .. }))
+    }
+
+    /// The sessions that run, each with the milliseconds after which [`Event::Worked`] is wanted of it again.
+    pub fn sessions(&self) -> impl Iterator<Item = (Key, u64)> {
+        let running = self.sessions.iter().filter(|(key, _)| self.runs(**key));
+        running.map(|(key, (idle_s, _))| (*key, idle::look_every_ms(*idle_s)))
+    }
+
+    /// Counts the sessions that have a step as in use.
+    fn note_steps(&mut self, now: Now) {
+        for job in self.desired.iter().flat_map(|desired| &desired.jobs).filter(|job| !job.steps.is_empty()) {
+            if let Some((_, idleness)) = self.sessions.get_mut(&Key { job: job.job, attempt: job.attempt }) {
+                idleness.in_use(now.boot_ms);
+            }
+        }
+    }
+
+    /// Reports a session that has been idle for long enough, and tells its user.
+    fn worked(&mut self, key: Key, work: Work, now: Now) -> Vec<Act<L>> {
+        self.note_steps(now);
+        let saved_ms = if self.saving.contains_key(&key) { Some(now.boot_ms) } else { self.saved.get(&key).copied() };
+        let Some((idle_s, idleness)) = self.sessions.get_mut(&key) else { return Vec::new() };
+        if !idleness.is_over(work, saved_ms, *idle_s, now.boot_ms) || !self.linked {
+            return Vec::new();
+        }
+        let (job, minutes) = (key.job, idle_s.div_ceil(60));
+        self.push(vec![JobReport { job, attempt: key.attempt, event: JobEvent::Idle }]);
+        let text = format!(
+            "{{time}}: session {job} has been idle for {minutes} min, and is saved to free its node. `ssh gpun-{job}` wakes it."
+        );
+        vec![Act::Order(key, ShimCommand::Notice { text })]
     }
 
     /// Takes an event in.
@@ -200,7 +241,9 @@ impl<L> Node<L> {
                 self.ledger.paused(key, since_ms);
                 return self.save(key).into_iter().collect();
             }
+            Event::Worked(key, work) => return self.worked(key, work, now),
             Event::Kept(key, mut event) => {
+                self.saved.extend(self.sessions.contains_key(&key).then_some((key, now.boot_ms)));
                 // One that was taken before this daemon started is told again, and is no measurement.
                 if let (JobEvent::Saved(saved), Some(begun_ms)) = (&mut event, self.saving.remove(&key)) {
                     saved.took_ms = Some(now.boot_ms.saturating_sub(begun_ms));
@@ -235,6 +278,13 @@ impl<L> Node<L> {
             self.ledger.accept(arrived);
         }
         let Some(changed) = self.ledger.desire(&desired, now.boot_ms) else { return Vec::new() };
+        self.note_steps(now);
+        let sessions = desired.jobs.iter().filter_map(|job| {
+            let key = Key { job: job.job, attempt: job.attempt };
+            Some((key, (job.idle_s?, self.sessions.get(&key).map(|(_, idleness)| *idleness).unwrap_or_default())))
+        });
+        self.sessions = sessions.collect();
+        self.saved.retain(|key, _| self.sessions.contains_key(key));
         self.desired = Some(desired);
         self.synced = true;
         self.ledger.view.answered_ms = self.answered_ms.max(self.ledger.view.answered_ms);

@@ -76,9 +76,11 @@ fn said(report: &JobReport) -> Said {
     match report.event {
         JobEvent::Launched { .. } => Said::Started(key),
         JobEvent::Ended(_) => Said::Ended(key),
-        JobEvent::Saved(_) | JobEvent::NotSaved { .. } | JobEvent::StepEnded(_) | JobEvent::Launching { .. } => {
-            Said::Other(key)
-        }
+        JobEvent::Saved(_)
+        | JobEvent::NotSaved { .. }
+        | JobEvent::StepEnded(_)
+        | JobEvent::Launching { .. }
+        | JobEvent::Idle => Said::Other(key),
     }
 }
 

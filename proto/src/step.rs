@@ -42,6 +42,12 @@ pub const BEING_SAVED: &str = "its job is being saved";
 /// The node's name, in the container of a job that was restored there.
 pub const HERE: &str = "/.gpun/node";
 
+/// In the cluster's folder: where the web proxy takes [`crate::pb::Publish`].
+pub const GATE_SOCKET: &str = "gate.sock";
+
+/// The exit status of `gpun ssh --stdio` for a job that has ended, or is not the caller's.
+pub const NO_SUCH_JOB: u8 = 3;
+
 /// The controller's socket for steps on nodes that can't be reached, in the cluster's folder.
 pub const RELAY_SOCKET: &str = "relay.sock";
 

@@ -18,9 +18,11 @@
 //! | `pick`, `timeline` | which nodes, and what is free on them later |
 //! | `backfill`, `preempt` | what is done for a job that does not fit |
 //! | `planner`, `het` | the pass over the queue, and jobs of several components in it |
+//! | [`extension`] | how much more time a running job can have |
 //! | [`why()`] | everything that a job waits for, for people |
 
 mod backfill;
+mod extend;
 mod fair;
 mod het;
 mod level;
@@ -46,6 +48,7 @@ use std::collections::BTreeSet;
 
 use gpun_core::{JobId, State, TimeMs};
 
+pub use extend::extension;
 pub use limits::PlanLimits;
 pub use plan::{Plan, Verdict};
 pub use priority::Ranking;

@@ -190,8 +190,7 @@ pub(crate) fn whole(node: &gpun_core::node::Node) -> Free<'static> {
 
 /// When a job that holds resources is expected to give them back.
 fn release_time(state: &State, job: &Job, now: TimeMs) -> TimeMs {
-    let (placed, resumed_s) = job.run.as_ref().map_or((now, 0), |run| (run.placed, run.resumed_s.unwrap_or(0)));
-    let limit = job.limit_end().map(|end| TimeMs(end.0.saturating_sub(resumed_s.saturating_mul(1000))));
+    let (placed, limit) = (job.run.as_ref().map_or(now, |run| run.placed), job.runs_until());
     let ending = job.end_order.map(|order| order.since.plus_s(state.settings().kill_wait_s));
     let preempted = job.ended_by_preemption().map(|one| one.since.plus_s(one.grace_s));
     let end = ending.or(preempted).or(limit).unwrap_or_else(|| placed.plus_s(ENDLESS_S));

@@ -26,6 +26,8 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("gpund", &["gpun-core", "gpun-node", "gpun-proto", "gpun-depot", "gpun-init"]),
     ("gpun-init", &[]),
     ("gpun-preload", &[]),
+    ("gpun-ssh", &["gpun-init"]),
+    ("gpun-gate", &["gpun-core", "gpun-proto", "gpun-ssh", "gpun-init"]),
     ("gpun-study", &["gpun-core", "gpun-sched", "gpun-control", "gpun-node", "gpun-compat", "gpun-sim"]),
     // The decisions come with the study, for `gpun sim`.
     (
@@ -113,6 +115,8 @@ const NOT_STORE: &[&str] = &[
     "gpund",
     "gpun-init",
     "gpun-preload",
+    "gpun-ssh",
+    "gpun-gate",
     "gpun-cli",
     "gpun-sim",
     "gpun-study",
@@ -129,6 +133,7 @@ const BELOW_WIRE: &[&str] = &[
     "gpun-raft-store",
     "gpun-init",
     "gpun-preload",
+    "gpun-ssh",
     "xtask",
 ];
 const ALL: &[&str] = &[
@@ -144,6 +149,8 @@ const ALL: &[&str] = &[
     "gpund",
     "gpun-init",
     "gpun-preload",
+    "gpun-ssh",
+    "gpun-gate",
     "gpun-cli",
     "gpun-sim",
     "gpun-study",

@@ -8,6 +8,7 @@ mod devices;
 pub mod doctor;
 pub mod down;
 pub mod drain;
+mod extend;
 pub mod help;
 pub mod import;
 mod install_links;
@@ -17,7 +18,9 @@ mod leave;
 mod login;
 pub mod machines;
 pub mod man;
+mod notebook;
 mod policy;
+mod publish;
 mod report;
 mod restore;
 mod resume;
@@ -30,12 +33,15 @@ pub mod sbcast;
 pub mod scancel;
 pub mod scontrol;
 pub mod sdiag;
+mod session;
 mod sim;
 pub mod sinfo;
 mod sprio;
 pub mod squeue;
 mod sreport;
 pub mod srun;
+mod ssh;
+mod ssh_config;
 mod sshare;
 pub mod sstat;
 pub mod status;
@@ -105,6 +111,12 @@ enum Own {
     Checkpoints(checkpoints::Options),
     Restore(restore::Options),
     Why(why::Options),
+    Session(session::Options),
+    Ssh(ssh::Options),
+    SshConfig(ssh_config::Options),
+    Notebook(notebook::Options),
+    Publish(publish::Options),
+    Extend(extend::Options),
     Report(report::Options),
     Sim(sim::Options),
     Workspace(workspace::Options),
@@ -137,6 +149,12 @@ impl Own {
             Self::Take(options) => take::run(options, out),
             Self::Policy(options) => policy::run(options, out),
             Self::Why(options) => why::run(options, out),
+            Self::Session(options) => session::run(options, out),
+            Self::Ssh(options) => ssh::run(options, out),
+            Self::SshConfig(options) => ssh_config::run(options, out),
+            Self::Notebook(options) => notebook::run(options, out),
+            Self::Publish(options) => publish::run(options, out),
+            Self::Extend(options) => extend::run(options, out),
             Self::Report(options) => report::run(options, out),
             Self::Sim(options) => sim::run(options, out),
             Self::Workspace(options) => workspace::run(options, out),

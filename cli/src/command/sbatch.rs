@@ -53,6 +53,28 @@ pub fn run(args: &[String]) -> u8 {
     }
 }
 
+/// What a session runs: nothing, in any image that has a shell.
+const STAY: &str = "while :; do sleep 86400; done";
+
+/// Submits a session with these options, and gives its number. Else the exit status: why was printed.
+pub(super) fn session(options: &[String]) -> Result<u32, u8> {
+    let own = ["--job-name=session", "--output=session-%j.out", "--open-mode=append"].map(str::to_owned);
+    // A word that is no option would be taken for a script, and what follows for its arguments.
+    let args = [&own[..], &[format!("--wrap={STAY}")], options].concat();
+    let mut job = match prepare(&args).map_err(|error| slurm::refuse(&error))? {
+        Prepared::Show(status) => return Err(status),
+        Prepared::Job(job) => job,
+    };
+    job.asked.spec.session = true;
+    if !job.components.is_empty() || job.asked.spec.array.is_some() || job.asked.spec.nodes_min() > 1 {
+        complain("gpun session: a session is one job on one node; `gpun ssh` enters other jobs too");
+        return Err(1);
+    }
+    // Several tasks could be spread over nodes, and such a job cannot be saved.
+    (job.asked.spec.nodes_min, job.asked.spec.nodes_max) = (Some(1), Some(1));
+    hand_in(&mut job)
+}
+
 /// A job, ready to be sent.
 struct Ready {
     asked: Submission,
@@ -253,49 +275,45 @@ fn find(named: &str, dir: &Path) -> PathBuf {
 }
 
 fn submit(job: &mut Ready) -> u8 {
-    if let Err(error) = job.complete() {
-        complain(&format!("sbatch: error: {error}"));
-        return 1;
+    let id = match hand_in(job) {
+        Ok(id) => id,
+        Err(status) => return status,
+    };
+    let text = sbatch::submitted(id, &job.asked);
+    let mut stdout = io::stdout().lock();
+    if stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).is_err() {
+        return out::GONE;
     }
+    if let Some(image) = job.asked.spec.image.as_ref().filter(|image| !image.is_there && !job.asked.quiet) {
+        let size = gpun_depot::size(image.bytes);
+        out::hint(&format!("it waits for its image, {size}: `gpun why {id}` shows how far that is"));
+    }
+    if job.asked.wait { wait(&cluster::dir(), id) } else { 0 }
+}
+
+/// Gives the job's number. If there is no job, that was said, and the error is the exit status.
+fn hand_in(job: &mut Ready) -> Result<u32, u8> {
+    let say = |text: &str, status: u8| {
+        complain(text);
+        status
+    };
+    job.complete().map_err(|error| say(&format!("sbatch: error: {error}"), 1))?;
     let specs = std::iter::once(&job.asked.spec).chain(&job.components);
-    if let Err(refusal) = check_submission(specs, &job.request.script, &job.request.environment) {
-        return refused(job, &refusal);
-    }
-    let dir = cluster::dir();
-    match request::submit(COMMAND.program, job.asked.clusters.as_deref(), &job.request, &dir) {
-        Ok(Reply::Estimate(estimate)) => {
-            complain(&request::would_start(COMMAND.program, &estimate));
-            0
-        }
+    check_submission(specs, &job.request.script, &job.request.environment).map_err(|refusal| refused(job, &refusal))?;
+    Err(match request::submit(COMMAND.program, job.asked.clusters.as_deref(), &job.request, &cluster::dir()) {
+        Ok(Reply::Estimate(estimate)) => say(&request::would_start(COMMAND.program, &estimate), 0),
         Ok(Reply::Job(_)) if job.asked.test_only => {
-            complain("sbatch: The job would be accepted; when it could start is not known");
-            0
+            say("sbatch: The job would be accepted; when it could start is not known", 0)
         }
-        Ok(Reply::Job(id)) => {
-            let text = sbatch::submitted(id, &job.asked);
-            let mut stdout = io::stdout().lock();
-            if stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).is_err() {
-                return out::GONE;
-            }
-            if let Some(image) = job.asked.spec.image.as_ref().filter(|image| !image.is_there && !job.asked.quiet) {
-                out::hint(&format!(
-                    "it waits for its image, {}: `gpun why {id}` shows how far that is",
-                    gpun_depot::size(image.bytes)
-                ));
-            }
-            if job.asked.wait { wait(&dir, id) } else { 0 }
-        }
+        Ok(Reply::Job(id)) => return Ok(id),
         Ok(Reply::Refused(Refusal::WorkspaceWanted)) if !job.asked.spec.is_sealed() => {
             job.asked.spec.workspace = Some(Box::default());
-            submit(job)
+            return hand_in(job);
         }
         Ok(Reply::Refused(refusal)) => refused(job, &refusal),
         Err(request::Failure::Call(error)) => slurm::failed("sbatch: error: Batch job submission failed: ", &error),
-        Err(request::Failure::Text(text)) => {
-            complain(&text);
-            1
-        }
-    }
+        Err(request::Failure::Text(text)) => say(&text, 1),
+    })
 }
 
 fn refused(job: &Ready, refusal: &Refusal) -> u8 {

@@ -93,10 +93,14 @@ pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
     let nodes = hostlist::compress(view.nodes.iter().map(String::as_str));
     let nodes = printable(&nodes);
     match job.state {
+        JobState::Pending if job.is_asleep() => {
+            let _ =
+                write!(out, " sleeps: it was idle, and is saved.\n  `gpun ssh {}` or its notebook wakes it.", job.id);
+        }
         JobState::Pending => out.push_str(&waiting(answer, zone)),
         JobState::Running => {
             let _ = write!(out, " runs since {started} on {nodes}.");
-            match job.limit_end() {
+            match job.runs_until() {
                 Some(end) => {
                     let _ = write!(out, "\n  It reaches its time limit at {}.", clock(end, zone));
                 }

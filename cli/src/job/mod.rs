@@ -7,3 +7,6 @@ pub mod environment;
 pub mod login;
 pub mod named;
 pub mod request;
+pub(crate) mod session;
+pub(crate) mod ssh;
+pub(crate) mod web;

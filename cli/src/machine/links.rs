@@ -10,7 +10,7 @@ use anyhow::{Context, bail};
 use gpun_proto::folders::earlier_gpun;
 
 /// The daemons, which `gpun up` looks for beside the program that it is.
-const DAEMONS: [&str; 3] = ["gpunctld", "gpund", "gpund-shim"];
+const DAEMONS: [&str; 4] = ["gpunctld", "gpund", "gpund-shim", "gpun-gate"];
 
 /// Makes those of the links that are missing or point elsewhere at a gpun; tells which. `gpun` itself is among the names.
 /// A program that others cannot reach (built below a private home) is copied there first.

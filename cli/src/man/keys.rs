@@ -92,6 +92,12 @@ const CLUSTER: &[Key] = &[
         "The same, but the job is held in the state SPECIAL_EXIT until it is released.",
     ),
     (
+        "session_idle_s",
+        "seconds",
+        "7200",
+        "A session to which nobody is connected and which computes nothing is saved after so long, and its node is freed. 0: never.",
+    ),
+    (
         "append_output",
         "true or false",
         "false",

@@ -5,6 +5,7 @@ use std::sync::mpsc::Sender;
 use std::thread;
 use std::time::Duration;
 
+use gpun_proto::core::session::{Whereabouts, whereabouts};
 use gpun_proto::core::{Attempt, JobId, Shared, job::Job, job_ref::JobRef};
 use gpun_proto::pb::{FindStepRequest, StepHello, StepNode, create_step_reply};
 use gpun_proto::step::AWAY;
@@ -37,17 +38,11 @@ fn job(id: u32) -> Option<Option<Shared<Job>>> {
 
 /// None: no controller answers.
 fn place(way: &Way) -> Option<Place> {
-    let (job_id, step) = (way.hello.job_id, way.hello.step);
-    let has_it = |job: &Job| job.checkpoint.as_ref().is_some_and(|saved| saved.steps.contains(&step));
-    let job = job(job_id)?;
-    if job.as_ref().is_some_and(|job| job.is_moving() && job.continues() && has_it(job)) {
-        return Some(Place::Waits);
+    match whereabouts(job(way.hello.job_id)?.as_deref(), way.hello.step) {
+        Whereabouts::Waits => Some(Place::Waits),
+        Whereabouts::Lost => Some(Place::Nowhere),
+        Whereabouts::AsListed => find(&way.hello),
     }
-    // From an earlier checkpoint the step would say again what this srun has heard.
-    if job.is_none_or(|job| job.moved.is_some() && !job.continues() && job.run.is_none()) {
-        return Some(Place::Nowhere);
-    }
-    find(&way.hello)
 }
 
 fn find(hello: &StepHello) -> Option<Place> {
@@ -71,16 +66,18 @@ pub fn is_still_there(hello: &StepHello) -> bool {
 
 /// Looks for as long as the step may come back, and tells what it finds.
 pub(super) fn step(mut way: Way, news: &Sender<Found>) {
-    let (mut pause, mut was_nowhere) = (PAUSE.0, false);
+    let (mut pause, mut was_nowhere, mut has_left) = (PAUSE.0, false, false);
     loop {
         match place(&way) {
             // The job may have left between the two questions.
             Some(Place::Nowhere) if std::mem::replace(&mut was_nowhere, true) => return,
             Some(Place::Nowhere) => {}
             Some(Place::Waits) => {
-                was_nowhere = false;
+                (was_nowhere, has_left) = (false, true);
                 let _ = news.send(Found::Waits);
             }
+            // The node that it has left would keep this waiting, while a controller may be back.
+            None if has_left => {}
             known => {
                 if let Some(Place::On(node)) = known {
                     (way.node, was_nowhere) = (node, false);

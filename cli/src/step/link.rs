@@ -31,6 +31,8 @@ pub struct Link {
     pub node: String,
     /// The step's tasks there.
     pub tasks: Vec<u32>,
+    /// A connection that breaks is not told of.
+    pub is_silent: bool,
     wire: Wire,
     outbox: Outbox,
     inbox: Inbox,
@@ -107,6 +109,7 @@ impl Link {
         Ok(Self {
             node: node.name.clone(),
             tasks: tasks.to_vec(),
+            is_silent: false,
             wire: Wire::knock(cluster, node, hello)?,
             outbox: Outbox::default(),
             inbox: Inbox::default(),
@@ -275,7 +278,7 @@ impl Link {
                     return self.resume(*found, Mended::Same);
                 }
                 Err(TryRecvError::Disconnected) => return Mended::Lost,
-                _ if !*told && since.elapsed() > TELL_AFTER => {
+                _ if !*told && !self.is_silent && since.elapsed() > TELL_AFTER => {
                     *told = true;
                     complain(&format!(
                         "srun: {}: the connection broke; the tasks keep running while srun reconnects",
@@ -291,6 +294,10 @@ impl Link {
     /// Says on a new connection what the node lacks.
     fn resume(&mut self, (wire, heard, node): (Wire, u64, StepNode), mended: Mended) -> Mended {
         (self.wire, self.state, self.node, self.way.node) = (wire, State::Open, node.name.clone(), node);
+        if self.way.hello.attach {
+            // For who looks on, each connection is a conversation of its own.
+            (self.outbox, self.inbox) = Default::default();
+        }
         let is_whole = self.outbox.begin(Vec::new(), heard, self.wire.seal()).is_ok() && self.flush().is_ok();
         if is_whole { mended } else { Mended::Lost }
     }

@@ -2,6 +2,7 @@
 
 pub mod around;
 pub mod components;
+pub(crate) mod connection;
 pub mod ends;
 pub mod follow;
 pub mod link;

@@ -223,7 +223,7 @@ fn tasks_of(options: &Options) -> u32 {
 }
 
 /// Goes in at every node of the step. A node daemon that is being restarted is waited for, as nothing was started yet.
-fn enter(
+pub(super) fn enter(
     nodes: &[pb::StepNode],
     places: &[(String, Vec<u32>)],
     hello: &StepHello,
@@ -445,6 +445,7 @@ impl Program {
             pty: options.pty,
             quiet: options.job.quiet,
             tells_ends: true,
+            is_connection: false,
             no_kill: options.job.spec.no_kill == Some(true),
             releases: is_own && !is_one,
             kill_wait: Duration::from_secs(made.kill_wait_s),
@@ -550,8 +551,13 @@ impl Wanted {
                 spec.memory = asked.memory;
             }
         }
-        let request =
-            pb::CreateStepRequest { request_id: id.to_vec(), job_id: job, spec: encode(&spec), token: token.to_vec() };
+        let request = pb::CreateStepRequest {
+            request_id: id.to_vec(),
+            job_id: job,
+            spec: encode(&spec),
+            token: token.to_vec(),
+            ssh: false,
+        };
         let failed = |words: &str| format!("srun: error: Unable to create step for job {job}: {words}");
         let mut quick = controller::connect().map_err(|error| failed(&controller::words(&error)))?;
         slurm::check_clusters(&mut quick, COMMAND.program, options.job.clusters.as_deref())?;
@@ -712,6 +718,7 @@ impl Wanted {
             }),
             container: self.container(),
             mpi: whole.mpi.cloned(),
+            ssh_key: Vec::new(),
         };
         let before = places.iter().flat_map(|(_, ranks)| ranks).min().copied().unwrap_or(0);
         let argv_of = |task: u32| {

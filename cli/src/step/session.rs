@@ -47,6 +47,9 @@ const ORDER_WAIT: Duration = Duration::from_millis(400);
 /// How soon a node that is away is looked for again.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
+/// An SSH connection says that its job waits for a node only after so long: the line may land in an editor's screen.
+const TELL_WAIT_AFTER: Duration = Duration::from_secs(5);
+
 /// What the session does on its own.
 #[derive(Debug, Clone, Default)]
 pub struct Rules {
@@ -76,6 +79,8 @@ pub struct Rules {
     pub releases: bool,
     /// How long the tasks may run; `None`: as long as the job.
     pub limit: Option<Duration>,
+    /// It carries an SSH connection: the terminal is another program's, and any signal ends it.
+    pub is_connection: bool,
 }
 
 /// Where the tasks' input comes from.
@@ -131,6 +136,7 @@ impl Session {
             allocation.say_taken_back();
         }
         let status = match result.and(finished) {
+            _ if self.rules.is_connection && live.forced => 0,
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => crate::out::GONE,
             Err(error) => {
                 complain(&format!("srun: error: the tasks' output can't be written: {error}"));
@@ -227,6 +233,16 @@ impl Session {
             return live.gone[at] = Some(Gone::Lost);
         }
         let (mended, step) = (link.mend(), &self.rules.step);
+        if self.rules.is_connection && mended != Mended::Lost {
+            live.waits_since =
+                (mended == Mended::Waits).then(Instant::now).or(live.waits_since.filter(|_| link.is_following()));
+            if live.waits_since.take_if(|since| since.elapsed() > TELL_WAIT_AFTER).is_some() {
+                eprint!(
+                    "\r\ngpun: {step} had to leave its node, and waits for another. This connection goes on then.\r\n"
+                );
+            }
+            return;
+        }
         let news = match mended {
             Mended::Same => return,
             Mended::Lost => return self.lose(at, live),
@@ -246,7 +262,9 @@ impl Session {
     /// A node closed before its tasks had ended.
     fn lose(&mut self, at: usize, live: &mut Live) {
         live.gone[at] = Some(Gone::Lost);
-        complain(&format!("srun: error: {}: the connection ended before the step did", self.links[at].node));
+        if !self.rules.is_connection {
+            complain(&format!("srun: error: {}: the connection ended before the step did", self.links[at].node));
+        }
         for task in &self.links[at].tasks {
             live.room.remove(task);
         }
@@ -392,6 +410,10 @@ impl Session {
 
     fn on_signal(&mut self, live: &mut Live, number: i32, sender: u32) {
         match Signal::try_from(number) {
+            _ if self.rules.is_connection => {
+                live.forced = true;
+                self.signal(nix::libc::SIGKILL);
+            }
             Ok(Signal::SIGWINCH) => {
                 if let Some((rows, columns)) = terminal::window_size().filter(|_| self.rules.pty) {
                     self.say_all(&Say::Resize(WindowSize { rows, columns }));
@@ -540,6 +562,8 @@ struct Live {
     fences: Vec<Option<Vec<u8>>>,
     /// An MPI program was ended for the sake of one of its tasks.
     aborted: bool,
+    /// Since when the job of an SSH connection waits for a node, until that is told.
+    waits_since: Option<Instant>,
 }
 
 impl Live {
@@ -564,6 +588,7 @@ impl Live {
             revoked: false,
             fences: vec![None; links],
             aborted: false,
+            waits_since: None,
         }
     }
 

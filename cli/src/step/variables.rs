@@ -214,6 +214,7 @@ mod tests {
             environment: ["SLURM_NTASKS=4", "SLURM_JOB_ID=7", "HOME=/job"]
                 .map(|entry| entry.as_bytes().to_vec())
                 .into(),
+            ssh_key: Vec::new(),
         };
         let own = [("HOME", "/mine"), ("SLURM_NTASKS", "9"), ("A", "x=y")];
         let own = own.map(|(name, value)| (name.as_bytes().to_vec(), value.as_bytes().to_vec()));

@@ -267,6 +267,14 @@ impl State {
         over.map_or(Ok(()), |policy| Err(Refusal::Policy(policy)))
     }
 
+    /// The limit for a single job that this one is over.
+    pub(crate) fn policy_of_one(&self, job: &Job) -> Option<Policy> {
+        let charge = job.charge.filter(|_| self.settings.enforce.limits)?;
+        let (tres, nodes) = (by_starting(self, job).tres, u64::from(job.spec.nodes_min()));
+        let over = |charge| Bounds::new(self, charge, job.owner.uid).job_over(&tres, nodes, Some(job.time_limit));
+        self.charges(charge, self.used_by(job)).into_iter().find_map(over)
+    }
+
     /// The limit that keeps a job from starting now, with what a plan started before it.
     pub fn policy_of(&self, job: &Job, tally: Option<&Tally>) -> Option<Policy> {
         let charge = job.charge.filter(|_| self.settings.enforce.limits)?;

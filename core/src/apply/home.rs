@@ -47,6 +47,7 @@ impl Job {
     pub(super) fn leave_home(&mut self, node: NodeId) {
         if self.spec.prefer_home
             && !self.returns
+            && self.sleep.is_none()
             && self.preempted.is_none()
             && self.run.as_ref().is_some_and(has_one_node)
         {

@@ -326,6 +326,7 @@ fn tasks_of(array: &ArrayRole) -> u64 {
 
 /// Why a job leaves its node.
 const RETURNED: &str = "it returned to the machine from which it came";
+const SLEPT: &str = "it was idle, and slept";
 const TAKEN_BACK: &str = "its machine was taken back by the owner";
 const NODE_LOST: &str = "its node was lost";
 

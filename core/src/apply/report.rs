@@ -1,6 +1,6 @@
 //! What nodes say of their jobs.
 
-use super::{Applying, NODE_LOST, RETURNED, TAKEN_BACK};
+use super::{Applying, NODE_LOST, RETURNED, SLEPT, TAKEN_BACK};
 use crate::{
     JobId, NodeId, Outcome, Refusal, TimeMs,
     checkpoint::{Checkpoint, RESTORES_MAX, WHY_MAX},
@@ -10,6 +10,7 @@ use crate::{
     node::Mark,
     quota,
     run::{Part, PartEnd, PartEvent, Run},
+    session::Sleep,
     version,
 };
 
@@ -56,14 +57,25 @@ impl Applying<'_> {
                     }
                 }
                 JobEvent::NotSaved { why } => {
-                    self.change_part(report.job, |job| job.unsaved = Some(why.chars().take(WHY_MAX).collect()));
+                    let why = why.chars().take(WHY_MAX).collect();
+                    self.change_part(report.job, |job| (job.unsaved, job.sleep) = (Some(why), None));
                     // Its interval changes with that, and documents are made for the nodes that changed.
                     self.on_node(node, |_| {});
                 }
+                JobEvent::Idle => self.fall_asleep(report.job, node),
                 JobEvent::StepEnded(ended) => self.step_ended(report.job, node, &ended),
             }
         }
         if count == 0 { Err(Refusal::StaleReport) } else { Ok(Outcome::Done { count }) }
+    }
+
+    /// Has an idle session saved, unless somebody has come meanwhile.
+    fn fall_asleep(&mut self, id: JobId, node: NodeId) {
+        let may = self.state.job(id).is_some_and(|job| self.state.idle_s(job).is_some() && job.preempted.is_none());
+        if may && self.state.steps_of(id).next().is_none() {
+            self.change_part(id, |job| job.sleep = Some(Sleep::Falling));
+            self.on_node(node, |_| {});
+        }
     }
 
     /// Counts it against a node if a job that could be saved has ended there without that.
@@ -242,6 +254,7 @@ impl Job {
             EndedHow::RestoreFailed => (Left::NotRestored(node), format!("it could not be restored on {name}")),
             EndedHow::FilesChanged => (Left::Unsaved, "its checkpoint cannot be used".to_owned()),
             EndedHow::Released if has_begun && let Some(one) = ran.ended_by_preemption() => (left, one.why()),
+            EndedHow::Released if ran.sleep.is_some() && left == Left::Saved => (left, SLEPT.to_owned()),
             EndedHow::Released if has_begun && ran.returns => (left, RETURNED.to_owned()),
             EndedHow::Released if has_begun => (left, TAKEN_BACK.to_owned()),
             EndedHow::GpuUnsavable => (left, "an attempt to save its GPU program ended it".to_owned()),
@@ -333,7 +346,7 @@ impl Job {
             (suspension.since, suspension.total_ms) = (None, suspended_ms);
         }
         self.end_order = None;
-        self.checkpoint = None;
+        (self.checkpoint, self.sleep) = (None, None);
         self.signals.clear();
         if let Some(run) = &mut self.run {
             run.released = true;
@@ -355,6 +368,10 @@ impl Job {
         self.restarts += u32::from(!was_refused);
         // One that was held while it ran stays so.
         self.hold = if hold == Hold::None { self.hold } else { hold };
+        self.sleep = self.sleep.filter(|_| self.continues()).map(|_| Sleep::Asleep);
+        if self.sleep.is_some() && self.hold == Hold::None {
+            self.hold = Hold::User;
+        }
         self.wait_for_gpus(now, false);
         self.refresh_queueing(now);
         if hold == Hold::User {

@@ -75,6 +75,9 @@ impl Applying<'_> {
             self.state.step_counts.insert(leader, of_all);
             self.dirty.step_counts.insert(leader);
         }
+        if job.sleep.is_some() {
+            self.change_part(new.job, |job| job.sleep = None);
+        }
         let outcome = made(&step);
         self.touch_steps(&step);
         self.state.add_bytes(job.owner.uid, step.footprint());

@@ -137,6 +137,7 @@ impl Applying<'_> {
             undelivered: None,
             preempted: None,
             priority_is_most: false,
+            sleep: None,
         };
         job.refresh_queueing(self.now);
         self.state.use_blobs(&job);
@@ -207,6 +208,7 @@ impl Job {
             Hold::Admin => (0, Reason::HeldAdmin),
         };
         self.special_exit &= self.hold != Hold::None;
+        self.sleep.take_if(|_| self.hold == Hold::None);
         self.eligible = match self.hold {
             Hold::None if self.dependency.is_none() => {
                 Some(self.spec.begin.filter(|begin| *begin > now).unwrap_or(now))

@@ -146,7 +146,8 @@ impl Controller for Grpc {
         let (job, id) = (JobId(request.job_id), request_id(&request.request_id)?);
         let spec = decode(&request.spec).map_err(Error::unreadable)?;
         let made = self.0.create_step(&caller, job, id, spec, &request.token).await;
-        let made = made.map(create_step_reply::Result::Made);
+        let ssh_key = if request.ssh { self.0.ssh_key(job) } else { Vec::new() };
+        let made = made.map(|made| create_step_reply::Result::Made(pb::StepMade { ssh_key, ..made }));
         let result = made.or_else(|error| refusal(error).map(create_step_reply::Result::Refusal))?;
         Ok(Response::new(pb::CreateStepReply { result: Some(result) }))
     }
@@ -242,6 +243,16 @@ impl Queue for Grpc {
 
     async fn list_shares(&self, request: Request<pb::ListSharesRequest>) -> Answer<Self::ListSharesStream> {
         Ok(self.send(self.0.shares(&caller(&request)?).await?, connection(&request)))
+    }
+
+    async fn extend(&self, request: Request<pb::ExtendRequest>) -> Answer<pb::ExtendReply> {
+        let pb::ExtendRequest { job_id, limit_s } = *request.get_ref();
+        Ok(Response::new(match self.0.extend(&caller_on_own_jobs(&request)?, JobId(job_id), limit_s).await {
+            Ok(obstacle) => {
+                pb::ExtendReply { obstacle: obstacle.as_ref().map(encode).unwrap_or_default(), ..Default::default() }
+            }
+            Err(error) => pb::ExtendReply { refusal: refusal(error)?, ..Default::default() },
+        }))
     }
 }
 

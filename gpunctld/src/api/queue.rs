@@ -1,12 +1,13 @@
-//! The order of the queue: priorities and the fair tree.
+//! The order of the queue: priorities, the fair tree, and more time for a job that runs.
 
 use std::cell::OnceCell;
 
 use gpun_core::{
-    State,
+    Command, JobId, Outcome, Refusal, State,
     authz::is_operator,
-    command::{Act, Identity},
+    command::{Act, Identity, JobChange, JobRef},
     job::{Job, JobState},
+    session::Obstacle,
 };
 use gpun_proto::{encode, pb};
 use gpun_sched::Ranking;
@@ -20,6 +21,9 @@ use crate::{log::propose::clock_now, network::identity::Caller};
 
 /// Jobs or branches in one chunk.
 const CHUNK: usize = 1000;
+
+/// The longest limit that an extension gives: a year, in seconds.
+const LIMIT_MAX_S: u64 = 365 * 86_400;
 
 impl Service {
     /// The priorities of the jobs that wait for their turn.
@@ -58,6 +62,47 @@ impl Service {
             let chunk = pb::ListSharesReply { shares: named.collect() };
             Ok(if all.len() == 0 { Chunk::Last(chunk) } else { Chunk::Part(chunk) })
         }))
+    }
+
+    /// Raises a job's limit towards `wanted_s`, and tells what stands against the rest.
+    ///
+    /// # Errors
+    /// It is another user's job or has ended, or the change was not written down.
+    pub async fn extend(&self, caller: &Caller, id: JobId, wanted_s: u64) -> Result<Option<Obstacle>, Error> {
+        /// Two extensions that each leave a waiting job one way to start could together leave it none.
+        static ONE_BY_ONE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+        self.may_speak_of(caller, id)?;
+        let _slot = self.listings.slot(caller.uid()).await?;
+        let _turn = ONE_BY_ONE.lock().await;
+        let (state, last) = (self.fresh_view().await?, self.volatile.plan.load_full());
+        let job = state.job(id).ok_or(Refusal::UnknownJob)?.clone();
+        if job.owner.uid != caller.uid() && !is_operator(&state, caller.identity()) {
+            return Err(Refusal::AccessDenied.into());
+        }
+        let what = match job.state {
+            _ if job.het.is_some() || job.array.is_some() => {
+                Some("more time for a part of an array or a heterogeneous job")
+            }
+            JobState::Suspended => Some("more time for a suspended job"),
+            _ => None,
+        };
+        what.map_or(Ok(()), |what| Err(Refusal::Invalid { what: what.to_owned() }))?;
+        if job.state.is_final() {
+            return Err(Refusal::AlreadyDone.into());
+        }
+        let (before, wanted_s) = (job.time_limit, wanted_s.min(LIMIT_MAX_S));
+        let found =
+            tokio::task::spawn_blocking(move || gpun_sched::extension(&state, &last, &job, wanted_s, clock_now()));
+        let (limit, obstacle) = found.await.map_err(Error::internal)?;
+        if limit != before {
+            // The log lets no user raise the limit of a running job: it does not know the plan.
+            let change = Box::new(JobChange { time_limit: Some(limit), ..JobChange::default() });
+            let act = Act::UpdateJob { jobs: JobRef { job: id, tasks: None, component: None }, change };
+            if let Outcome::Refused(refusal) = self.proposer.propose(Command::Act { who: Identity::ROOT, act }).await? {
+                return Err(refusal.into());
+            }
+        }
+        Ok(obstacle)
     }
 }
 

@@ -57,7 +57,12 @@ impl Service {
         Ok((self.made(job, step, &found.allocs), found.token))
     }
 
-    fn may_speak_of(&self, caller: &Caller, job: JobId) -> Result<(), Error> {
+    /// The host key of a job's SSH server; it is for those who may start a step in it.
+    pub(super) fn ssh_key(&self, job: JobId) -> Vec<u8> {
+        self.view().job(job).map(|job| self.keys.authority().ssh_key(job.owner.uid).to_vec()).unwrap_or_default()
+    }
+
+    pub(super) fn may_speak_of(&self, caller: &Caller, job: JobId) -> Result<(), Error> {
         let view = self.view();
         // What there is not is refused in its own words.
         let may = view.job(job).is_none_or(|job| caller.may_speak_of(&view, job));
@@ -96,6 +101,7 @@ impl Service {
             nodes: allocs.iter().map(node).collect(),
             kill_wait_s: view.settings().kill_wait_s,
             environment: launch::job_environment(&view, job, &self.about.cluster_dir),
+            ssh_key: Vec::new(),
         }
     }
 }

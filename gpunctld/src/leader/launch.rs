@@ -101,6 +101,7 @@ pub fn launch(
         mounts,
         nodes: nodes_of(state, job),
         gpu_unsavable: job.gpu_unsavable,
+        session: spec.session,
         ..pb::Launch::default()
     };
     let container = if node.id == first.id { restored(state, job, container) } else { container };
@@ -121,7 +122,7 @@ pub fn launch(
         std_err: paths.std_err.into_bytes(),
         append: spec.open_mode == Some(OpenMode::Append),
         script: blob(job.script)?,
-        course: course(job, node, paths_differ),
+        course: course(job, node, paths_differ || spec.session),
         notices: Some(notices(job, node)),
         warn,
         ..container
@@ -147,8 +148,8 @@ fn restored(state: &State, job: &Job, launch: pb::Launch) -> pb::Launch {
 }
 
 /// The line that tells a job's user how it goes on. The standard output of a job that has lost nothing stays that of an undisturbed run.
-fn course(job: &Job, node: &Node, has_own_errors: bool) -> String {
-    let Some(moved) = job.moved.as_ref().filter(|_| has_own_errors || !job.continues()) else { return String::new() };
+fn course(job: &Job, node: &Node, is_always_told: bool) -> String {
+    let Some(moved) = job.moved.as_ref().filter(|_| is_always_told || !job.continues()) else { return String::new() };
     let (by, outcome) =
         (signature(&node.name, &node.inventory.host_name), moved.outcome(&format!(" on {}", node.name)));
     format!("{by}: *** JOB {} AT {{time}} {outcome}: {} ***", job.id, moved.cause())

@@ -4,6 +4,7 @@
 //! They are hand-made so that the static binary carries no parser generator: it is mapped, dumped and restored with
 //! every job.
 
+pub mod door;
 mod end;
 mod order;
 mod task;

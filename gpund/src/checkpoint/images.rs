@@ -181,6 +181,12 @@ impl Message {
         Self::parse(Some(self.bytes(field)).filter(|bytes| !bytes.is_empty())?)
     }
 
+    /// Those of a repeated field.
+    pub fn parts(&self, field: u64) -> impl Iterator<Item = Self> {
+        let one = |entry: &(u64, Value)| Self(vec![entry.clone()]).part(entry.0);
+        self.0.iter().filter(move |(number, _)| *number == field).filter_map(one)
+    }
+
     /// How often it has that field. CRIU takes the last, and this module the first.
     pub fn count(&self, field: u64) -> usize {
         self.values(field).count()

@@ -12,8 +12,10 @@ mod held;
 mod images;
 mod notes;
 mod ports;
+mod unsavable;
 pub mod vault;
 mod view;
+mod watches;
 mod written;
 
 use std::ffi::OsString;
@@ -25,11 +27,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use gpun_init::Order;
+use gpun_init::{Order, door};
 use gpun_node::phase::Leaving;
 
 use crate::container::hosts::RESOLVER_COPY;
-use crate::container::{bundle, runtime_error};
+use crate::container::{bundle, editors, runtime_error};
 use crate::launch::folder::{JobDir, NOTICE, STREAMS, write_json};
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::{AWAY, LaunchSpec};
@@ -37,10 +39,12 @@ use crate::step::away::{self, Standing};
 use crate::sys::cgroup::Cgroups;
 use crate::sys::process::{hold_init, is_in_vfork};
 use crate::sys::{self, Held, Linux, Sys};
+use unsavable::Ending;
+pub(crate) use unsavable::ended;
 use vault::Vault;
 
 /// The job's own folders that belong to a checkpoint: what the dump refers to and no other node has.
-const PRIVATE: [&str; 6] = ["tmp", "vartmp", "upper", "workspace", "home", "run"];
+const PRIVATE: [&str; 7] = ["tmp", "vartmp", "upper", "workspace", "home", editors::FOLDER, "run"];
 
 /// CRIU's lists of the files that are open or mapped, and of those among them that have lost their name.
 const FILES: &str = "files.img";
@@ -90,11 +94,23 @@ pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing>
     let no_vault = |error: io::Error| obstacle(&format!("the vault {}: {error}", spec.means.vault.at));
     let vault = Vault::open(&spec.means.vault).map_err(no_vault)?;
     vault.expect(0, stays).map_err(no_vault)?;
-    let mut standing = Standing::begin(dir).map_err(|error| obstacle(&error.to_string()))?;
     let cgroups = Cgroups::detect(&Linux)?;
-    for left in (0..TRIES).rev() {
+    let mut ending = Ending::new(dir, &spec, &cgroups, !stays)?;
+    ending.strangers()?;
+    let standing = Standing::begin_or(dir, |step, files, error| ending.step(step, files, error));
+    let mut standing = standing.map_err(|error| obstacle(&error.to_string()))?;
+    let mut left = TRIES;
+    loop {
+        left -= 1;
         let off = match gpu::take_off(dir, &spec, &cgroups, until) {
-            Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(obstacle(&error.to_string())),
+            Err(error) if error.kind() != io::ErrorKind::Interrupted => {
+                let may_end = !gpu::is_off(dir) && Instant::now() < until;
+                if !(may_end && ending.end(&gpu::users(&spec, &cgroups), &error.to_string())?) {
+                    return Err(obstacle(&error.to_string()));
+                }
+                left = TRIES;
+                continue;
+            }
             other => other,
         };
         let dumped = off.and_then(|()| {
@@ -107,10 +123,13 @@ pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing>
         });
         match dumped {
             // A command in it may have been speaking with the controller, or have begun to use a GPU.
-            Err(_) if left > 0 && Instant::now() + TRY_AGAIN < until => {
+            Err(error) if left > 0 && Instant::now() + TRY_AGAIN < until => {
                 gpu::put_on(dir, until).map_err(|error| obstacle(&error.to_string()))?;
                 cgroups.freeze(&Linux, &spec.cgroup(), false)?;
                 std::thread::sleep(TRY_AGAIN);
+                if ending.culprits(&log(dir, "dump.log"), &error.to_string())? {
+                    left = TRIES;
+                }
             }
             Err(error) => return Err(obstacle(&error.to_string())),
             Ok(()) => {
@@ -120,7 +139,6 @@ pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing>
             }
         }
     }
-    Err(obstacle("it was not tried"))
 }
 
 /// Freezes a job. CRIU hangs on a process that is stopped and frozen. So one that is stopped, as by Ctrl-Z, is continued and told to
@@ -216,12 +234,9 @@ fn images(dir: &JobDir) -> Vec<String> {
 }
 
 /// CRIU's first error, which is the cause of the others. Without one, the runtime failed before or after CRIU.
-fn problem(dir: &JobDir, log: &str) -> String {
-    let text = fs::read(dir.checkpoint().join("work").join(log)).unwrap_or_default();
-    let text = String::from_utf8_lossy(&text);
-    // It says this also when all goes well.
-    let mut lines = text.lines().filter(|line| !line.contains("rlimit: Can't setup"));
-    let error = lines.find_map(|line| line.split_once("Error (").map(|(_, rest)| rest));
+fn problem(dir: &JobDir, name: &str) -> String {
+    let text = log(dir, name);
+    let error = text.lines().find(|line| is_error(line)).and_then(|line| Some(line.split_once("Error (")?.1));
     if let Some((_, said)) = error.and_then(|rest| rest.split_once("): ")) {
         let is_automounted = said.contains("has unreachable sharing");
         let cause = if is_automounted { "it sees a folder that an automounter has mounted; " } else { "" };
@@ -231,6 +246,16 @@ fn problem(dir: &JobDir, log: &str) -> String {
         said if said.is_empty() => "neither the OCI runtime nor CRIU said why".to_owned(),
         said => format!("the OCI runtime says `{said}`"),
     }
+}
+
+fn log(dir: &JobDir, name: &str) -> String {
+    String::from_utf8_lossy(&fs::read(dir.checkpoint().join("work").join(name)).unwrap_or_default()).into_owned()
+}
+
+/// Of a line of CRIU's log.
+fn is_error(line: &str) -> bool {
+    // It says the second also when all goes well.
+    line.contains("Error (") && !line.contains("rlimit: Can't setup")
 }
 
 fn make_readable(folder: &Path) -> io::Result<()> {
@@ -382,7 +407,11 @@ pub fn put_back(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<Ve
     let from = dir.checkpoint().join("from");
     // The folder itself is mounted already. Its `init` is the program with which the job started, whatever this node has.
     let run = dir.run();
-    for name in sys.list(&from.join("run"))?.into_iter().filter(|name| name != RESOLVER_COPY && name != NOTICE) {
+    for name in sys
+        .list(&from.join("run"))?
+        .into_iter()
+        .filter(|name| ![RESOLVER_COPY, NOTICE, door::STAY].contains(&name.as_str()))
+    {
         sys.remove_tree(&run.join(&name)).or_else(|_| sys.remove_file(&run.join(&name)))?;
         sys.rename(&from.join("run").join(&name), &run.join(&name))?;
     }

@@ -15,7 +15,7 @@ use super::held::Holdings;
 use super::images::{Image, file, plain};
 use super::view::View;
 use super::written::{self, Written};
-use super::{FILES, REMAPS, foreign, ports};
+use super::{FILES, REMAPS, foreign, ports, watches};
 use crate::container::bundle::{CRIU_OPTIONS, CRIU_OPTIONS_TEXT};
 use crate::launch::folder::{JobDir, write_json};
 use crate::launch::spec::LaunchSpec;
@@ -57,6 +57,7 @@ pub fn take(dir: &JobDir, spec: &LaunchSpec, pids: &[i32], stays: bool, until: I
         written: written.collect::<io::Result<_>>()?,
         carried: carried::take(&held, &view, &images)?,
     };
+    watches::rename(dir, &view)?;
     write_json(&images.join(NAME), &notes, false)
 }
 

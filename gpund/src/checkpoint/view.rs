@@ -9,6 +9,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
+use crate::container::editors;
 use crate::container::pin::named;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
@@ -38,7 +39,8 @@ impl View {
         }
         let Config { mounts } = serde_json::from_slice(&fs::read(dir.bundle().join("config.json"))?)?;
         let staged = mounts.iter().map(|mount| mount.source.clone());
-        let staged = staged.filter(|source| spec.sealed.is_some() && source.starts_with(named(spec)));
+        let is_staged = |source: &Path| spec.sealed.is_some() && source.starts_with(named(spec));
+        let staged = staged.filter(|source| is_staged(source) || editors::is_one(dir, source));
         let private = super::PRIVATE.into_iter().map(|name| dir.path().join(name)).chain(staged).collect();
         Ok(Self { mounts, private, who: spec.identity.clone() })
     }
@@ -46,6 +48,16 @@ impl View {
     /// Whether the container has a mount there, other than its root.
     pub fn has_mount(&self, at: &Path) -> bool {
         self.mounts.iter().any(|mount| mount.destination == at)
+    }
+
+    /// The container's path of a private file, from its path on the machine.
+    pub fn inside(&self, dir: &JobDir, outside: &Path) -> Option<PathBuf> {
+        let depth = if outside.strip_prefix(dir.path()).ok()?.starts_with(editors::FOLDER) { 2 } else { 1 };
+        // Only root can change these parts.
+        let top: PathBuf = outside.components().take(dir.path().components().count() + depth).collect();
+        let mut own = self.mounts.iter().filter(|mount| self.private.contains(&mount.source));
+        let mount = own.find(|mount| editors::is_same(&top, &mount.source))?;
+        Some(mount.destination.join(outside.strip_prefix(&top).ok()?))
     }
 
     /// A bind's source, and the way from there. None: it is the kernel's, the image's or the job's own.

@@ -3,6 +3,7 @@
 pub(crate) mod accounts;
 pub mod bundle;
 pub mod device;
+pub(crate) mod editors;
 pub mod embed;
 pub(crate) mod gpus;
 pub mod hostroot;
@@ -126,9 +127,8 @@ pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Resul
         let _ = sys.unmount(&dir.bundle().join("rootfs"));
         image::remove_remains(sys, spec)?;
     }
-    for name in
-        ["tmp", "vartmp", "workspace", "home", "doors", "upper", "work", OWNED_LAYERS, "run", "bundle", "checkpoint"]
-    {
+    let private = ["tmp", "vartmp", "workspace", "home", editors::FOLDER, "doors", "upper", "work", OWNED_LAYERS];
+    for name in private.into_iter().chain(["run", "bundle", "checkpoint"]) {
         sys.remove_tree(&dir.path().join(name))?;
     }
     // A supervisor that was killed may have been writing it under a longer name.
@@ -220,13 +220,15 @@ fn host_root(
     wanted.extend(accounts::for_host(sys, dir, spec)?);
     wanted.extend(commands(sys, dir, spec));
     wanted.extend(mounts);
+    wanted.extend(editors::binds(sys, dir, spec)?);
     let (mut binds, mut landings) = (vec![own], vec![Landing::Runtime]);
     for mount in wanted {
         let by_user = mount.pin;
         let kind = if by_user { sys.kind_as(&mount.source, &spec.identity) } else { sys.kind(&mount.source) };
         let is_dir = matches!(kind, Ok(Kind::Dir));
+        let lands_at_users = by_user || mount.source.starts_with(dir.path().join(editors::FOLDER));
         binds.push(mount);
-        let landing = if by_user {
+        let landing = if lands_at_users {
             let root = |at: &Path| plan.kind(at);
             let inside = Inside { sys, root: &root, private: dir.path() };
             inside.settle(&mut binds, &landings, landings.len())?
@@ -236,7 +238,7 @@ fn host_root(
         if let Some((last, before)) = binds.split_last()
             && !before.iter().any(|bind| last.target.starts_with(&bind.target))
         {
-            plan.reserve(&last.target, is_dir, by_user);
+            plan.reserve(&last.target, is_dir, lands_at_users);
         }
         landings.push(landing);
     }

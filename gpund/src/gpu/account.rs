@@ -47,6 +47,11 @@ pub struct Used {
 }
 
 impl Used {
+    /// A count that grows while the GPUs compute.
+    pub(crate) fn work(&self) -> u64 {
+        self.percent_sum
+    }
+
     /// Adds what it uses of each GPU now. True once in each idle time: when that has lasted `limit_s`, which 0 never does.
     pub(super) fn add(&mut self, shares: &[GpuUsage], may_run: bool, now_ms: u64, limit_s: u64) -> bool {
         let percent: Option<u32> = shares.iter().map(|share| share.percent).sum();

@@ -28,6 +28,7 @@ use super::spec::LaunchSpec;
 /// | `bundle/` | the OCI bundle |
 /// | `run/` | `/.gpun` of the container: `init`, `script`, `task`, `exit` |
 /// | `tmp/`, `vartmp/` | the container's `/tmp` and `/var/tmp` |
+/// | `editors/` | a session's own folders of editors |
 /// | `workspace/`, `home/`, `doors/` | a sealed job's folders, and its commands and sockets |
 /// | `phase.json` | [`Running`] |
 /// | `exit.json` | [`ExitRecord`] |

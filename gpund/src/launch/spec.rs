@@ -143,6 +143,8 @@ pub struct Moves {
     pub by_itself: bool,
     /// The host name that its processes know, if they started on another node.
     pub first_node: String,
+    /// It is a session: what cannot be saved of it is ended, and the rest moves.
+    pub session: bool,
 }
 
 /// The script's standard streams; opened inside the container, as the user.

@@ -56,6 +56,12 @@ pub struct Session {
     /// The number of its task's terminal in the container.
     #[serde(default)]
     pub terminal: Option<u32>,
+    /// It is an SSH connection.
+    #[serde(default)]
+    pub is_connection: bool,
+    /// What those who looked on have not heard; none: nobody did.
+    #[serde(default)]
+    pub watched: Option<Vec<Vec<u8>>>,
 }
 
 /// One task of it.
@@ -121,14 +127,32 @@ impl Standing {
     /// # Errors
     /// Which can't, and why. They go on.
     pub fn begin(dir: &JobDir) -> io::Result<Self> {
+        Self::begin_or(dir, |_, _, error| Err(error))
+    }
+
+    /// The same. Of a step that can't, `otherwise` decides: the job is saved without one that it has ended.
+    pub(crate) fn begin_or(
+        dir: &JobDir,
+        mut otherwise: impl FnMut(u32, &StepFiles, io::Error) -> io::Result<()>,
+    ) -> io::Result<Self> {
         fs::write(inside(dir, AWAY), b"")?;
         // Without a step there is no folder.
         let names = Linux.list(&dir.path().join("steps")).unwrap_or_default();
         let numbers = names.into_iter().filter_map(|name| name.strip_suffix(".lock")?.parse().ok());
         let mut standing = Self { dir: dir.clone(), steps: Vec::new() };
-        for step in numbers {
-            if let Some(stream) = stand(&StepFiles::new(dir.path(), step), step)? {
-                standing.steps.push((step, BufReader::new(stream)));
+        // All at once: each may take seconds, and the machine's owner waits.
+        let numbers: Vec<u32> = numbers.collect();
+        for some in numbers.chunks(gpun_core::checkpoint::STEPS_MAX) {
+            let ask = |step: u32| {
+                let files = StepFiles::new(dir.path(), step);
+                thread::Builder::new().spawn(move || stand(&files, step))
+            };
+            let asked: Vec<_> = some.iter().map(|step| ask(*step)).collect();
+            for (step, answer) in some.iter().zip(asked) {
+                match answer?.join().unwrap_or_else(|_| Err(io::Error::other("a step cannot be asked"))) {
+                    Ok(stream) => standing.steps.extend(stream.map(|stream| (*step, BufReader::new(stream)))),
+                    Err(error) => otherwise(*step, &StepFiles::new(dir.path(), *step), error)?,
+                }
             }
         }
         Ok(standing)

@@ -10,6 +10,7 @@
 //! | [`away`] | steps stand still while their job is saved, and go on elsewhere |
 //! | [`own_container`] | a container of a step's own |
 //! | [`pmi`] | what the tasks of an MPI program ask the node |
+//! | `ssh` | a step that is a connection to the job's SSH server |
 //! | [`talk`] | what goes between the tasks and srun |
 //! | [`task`] | one task: its pipes or its terminal |
 //! | `terminal` | a task's terminal, which is saved with its job |
@@ -30,6 +31,7 @@ pub mod pmi;
 pub mod record;
 pub mod returns;
 pub mod run;
+mod ssh;
 pub mod status;
 mod talk;
 pub mod task;

@@ -125,6 +125,23 @@ impl StepFiles {
         fs::read(self.tasks_path()).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
     }
 
+    fn connection_path(&self) -> PathBuf {
+        self.folder.join(format!("{}.ssh", self.step))
+    }
+
+    /// Notes that it is an SSH connection.
+    ///
+    /// # Errors
+    /// The folder can't be written.
+    pub fn set_connection(&self) -> io::Result<()> {
+        fs::write(self.connection_path(), b"")
+    }
+
+    /// Whether it is one.
+    pub fn is_connection(&self) -> bool {
+        self.connection_path().exists()
+    }
+
     fn left_path(&self) -> PathBuf {
         self.folder.join(format!("{}.left", self.step))
     }
@@ -149,7 +166,9 @@ impl StepFiles {
 
     /// Removes the files of a step that nobody asks about any more.
     pub fn remove(&self) {
-        for path in [self.end(), self.socket(), self.tasks_path(), self.left_path(), self.lock_path()] {
+        for path in
+            [self.end(), self.socket(), self.tasks_path(), self.left_path(), self.connection_path(), self.lock_path()]
+        {
             // What stays goes with the job's folder.
             let _ = fs::remove_file(path);
         }
@@ -160,6 +179,9 @@ impl StepFiles {
     /// # Errors
     /// The folder can't be written.
     pub fn write_end(&self, end: &StepEnd) -> io::Result<()> {
+        // A client that goes away is how a connection ends.
+        let is_hung_up = (end.cancelled || end.signal > 0) && self.is_connection();
+        let end = if is_hung_up { &StepEnd { code: 0, signal: 0, cancelled: false, ..end.clone() } } else { end };
         write_json(&self.end(), end, false)
     }
 }

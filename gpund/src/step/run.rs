@@ -34,6 +34,7 @@ use super::pmi::server::{Facts, Server};
 use super::pmi::{News, Pmi, helper};
 use super::record::{StepEnd, StepFiles};
 use super::returns::Returns;
+use super::ssh;
 use super::status::{Said, Status};
 use super::talk::{DRAIN_WAIT, Input, Talk, Valve, carry, converse, feed, finish};
 use super::task::{self, Common, Ends, Place};
@@ -123,6 +124,9 @@ fn say(line: &str) {
 async fn go_on(dir: &JobDir, step: u32, session: Session, files: &StepFiles) -> Result<StepEnd> {
     let spec = dir.read_launch().context("cannot read launch.json")?;
     let returns = Returns::open(&files.socket()).context("the step's socket can't be made")?;
+    if session.is_connection {
+        files.set_connection()?;
+    }
     let mut prepared = Prepared::again(dir, step, &spec, &session)?;
     // Whoever restores the job waits for this.
     say(away::READY);
@@ -144,7 +148,7 @@ async fn go_on(dir: &JobDir, step: u32, session: Session, files: &StepFiles) -> 
     }
     let place = Placed::new(dir, &cgroups, &spec, step, init, session.grant.clone());
     place.take_back(&session, files);
-    Ok(prepared.run(place, Line::again(&session, returns)).await)
+    Ok(prepared.run(place, Line::again(&session, returns), session.watched).await)
 }
 
 async fn serve(dir: &JobDir, step: u32, grant: Grant, files: &StepFiles, socket: OwnedFd) -> Result<StepEnd> {
@@ -173,6 +177,10 @@ async fn serve(dir: &JobDir, step: u32, grant: Grant, files: &StepFiles, socket:
     };
     if let Err(error) = dir.check_takes_steps() {
         return refuse(&mut line, &spec, &error).await;
+    }
+    if !launch.ssh_key.is_empty() {
+        files.set_connection()?;
+        ssh::fit(&mut launch);
     }
     let cgroups = Cgroups::detect(&Linux).context("cannot read the mounted cgroups")?;
     let mut own = None;
@@ -237,7 +245,7 @@ async fn start(
     let bind = launch.bind.filter(|_| spec.limits.cpu.as_ref().is_some_and(|cpu| cpu.list.is_some()));
     let mut place = Placed::new(dir, cgroups, spec, step, init, grant);
     place.bind = bind;
-    Ok(prepared.run(place, line).await)
+    Ok(prepared.run(place, line, None).await)
 }
 
 /// One task.
@@ -294,6 +302,9 @@ impl Prepared {
             return Err(io::Error::other("a terminal is for one task"));
         }
         let mut place = Place::make(&dir.run(), spec)?;
+        if !launch.ssh_key.is_empty() {
+            ssh::start_server((dir, spec), step, launch, init, &mut place)?;
+        }
         let (receiver, status) = place.status(&format!("s{step}"))?;
         let (go_path, go) = place.pipe(&format!("g{step}"))?;
         let go_file = open_both(go_path)?;
@@ -364,14 +375,14 @@ impl Prepared {
         Ok(Self { tasks, ends, status, go: None, place, pmi: None, end, obstacle: None, files })
     }
 
-    async fn run(mut self, placed: Placed<'_>, line: Line) -> StepEnd {
+    async fn run(mut self, placed: Placed<'_>, line: Line, missed: Option<Vec<Vec<u8>>>) -> StepEnd {
         let (data, data_out) = channel(4);
         let (words, words_out) = unbounded_channel();
         let (said, mut hear) = channel(4);
         let (watched, mut aside) = channel(4);
         let (ending, ended) = oneshot::channel();
         let (asks, mut asked) = channel(1);
-        let (watchers, valve) = (Watchers::new(watched), Valve::default());
+        let (watchers, valve) = (Watchers::new(watched).expecting(missed), Valve::default());
         let files = self.files.clone();
         let talk = Talk { line, watchers, data: data_out, words: words_out, said, asks, valve: valve.clone(), files };
         let mut talking = tokio::spawn(converse(talk, ended));

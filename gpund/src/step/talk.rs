@@ -158,7 +158,8 @@ async fn stand(talk: &mut Talk, mut dumper: Dumper) -> bool {
         dumper.answer(can).await;
         return true;
     }
-    let mut take = |line: &mut Line, rest: &[FromStep]| {
+    watchers.leave();
+    let mut take = |line: &mut Line, watchers: &mut Watchers, rest: &[FromStep]| {
         while let Ok(piece) = data.try_recv() {
             pass(line, watchers, &piece);
         }
@@ -172,10 +173,10 @@ async fn stand(talk: &mut Talk, mut dumper: Dumper) -> bool {
     let closed = loop {
         tokio::select! {
             closed = &mut closing => break closed,
-            () = sleep(LOOK_EVERY) => take(line, &[]),
+            () = sleep(LOOK_EVERY) => take(line, watchers, &[]),
         }
     };
-    take(line, &[]);
+    take(line, watchers, &[]);
     line.leave();
     let until = Instant::now() + LEAVE_WAIT;
     let has_left = loop {
@@ -188,7 +189,7 @@ async fn stand(talk: &mut Talk, mut dumper: Dumper) -> bool {
         }
     };
     while has_left.is_ok() && valve.inputs.load(Ordering::Relaxed) > 0 && Instant::now() < until {
-        take(line, &[]);
+        take(line, watchers, &[]);
         sleep(LOOK_EVERY).await;
     }
     let is_read =
@@ -199,8 +200,9 @@ async fn stand(talk: &mut Talk, mut dumper: Dumper) -> bool {
             let _ = asks.send(Ask::Tell(answer)).await;
             let Ok(mut session) = answered.await else { break };
             // CRIU leaves what is in the pipes to who reads them.
-            take(line, &valve.rest());
+            take(line, watchers, &valve.rest());
             line.save(&mut session);
+            (session.watched, session.is_connection) = (watchers.missed().cloned(), files.is_connection());
             dumper.tell(&session).await;
         }
     }
@@ -211,6 +213,7 @@ async fn stand(talk: &mut Talk, mut dumper: Dumper) -> bool {
     drop(closed);
     let _ = asks.send(Ask::GoOn).await;
     line.expect_back();
+    watchers.expect_back();
     true
 }
 

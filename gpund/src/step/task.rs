@@ -115,7 +115,7 @@ impl Place {
         }
     }
 
-    fn file(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
+    pub(super) fn file(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
         let path = self.free(name)?;
         let mut file = OpenOptions::new().create_new(true).write(true).mode(0o400).open(&path)?;
         self.made.push(path.clone());

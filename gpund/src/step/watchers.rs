@@ -1,6 +1,9 @@
-//! Who looks on at a step besides its srun: `sattach`. One that does not keep up is left behind.
+//! Who looks on at a step besides its srun: `sattach`. One that does not keep up is left behind. When the job is saved they
+//! leave as srun does, and what is said until they are back is kept for them.
 
-use gpun_proto::pb::{FromStep, StepReady, ToStep, from_step::Message as Say, to_step::Message as Heard};
+use std::time::{Duration, Instant};
+
+use gpun_proto::pb::{FromStep, StepLeave, StepReady, ToStep, from_step::Message as Say, to_step::Message as Heard};
 use gpun_proto::seal::{Seal, Session, Side};
 use gpun_proto::step::{Frames, PIECE_BYTES, frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -13,16 +16,46 @@ const WAITING_MAX: usize = 16;
 /// Most watchers of a step.
 const WATCHERS_MAX: usize = 16;
 
+/// For so long after a step goes on, and up to so many bytes, what it says is kept for watchers that come back.
+const MISSED_MAX: (Duration, usize) = (Duration::from_secs(30), 1 << 20);
+
 /// The watchers of a step.
 pub struct Watchers {
     list: Vec<Sender<Vec<u8>>>,
+    /// The frames since watchers were told to leave, and from when the step has gone on.
+    missed: Option<(Vec<Vec<u8>>, Option<Instant>)>,
     said: Sender<Heard>,
 }
 
 impl Watchers {
     /// None so far. What they say goes to `said`.
     pub fn new(said: Sender<Heard>) -> Self {
-        Self { list: Vec::new(), said }
+        Self { list: Vec::new(), missed: None, said }
+    }
+
+    /// Of a step that was restored, with what [`Watchers::missed`] gave.
+    #[must_use]
+    pub fn expecting(self, missed: Option<Vec<Vec<u8>>>) -> Self {
+        Self { missed: missed.map(|frames| (frames, Some(Instant::now()))), ..self }
+    }
+
+    /// Has them close, and look for the step again.
+    pub fn leave(&mut self) {
+        self.list.retain(|watcher| !watcher.is_closed());
+        let leave = frame(&FromStep { message: Some(Say::Leave(StepLeave {})) });
+        self.missed = (!self.list.is_empty()).then(|| (Vec::new(), None));
+        self.list.drain(..).for_each(|watcher| drop(watcher.try_send(leave.clone())));
+    }
+
+    /// The step goes on where it is.
+    pub fn expect_back(&mut self) {
+        self.missed.iter_mut().for_each(|(_, since)| *since = Some(Instant::now()));
+    }
+
+    /// What was said since they left; none: there were none.
+    pub fn missed(&mut self) -> Option<&mut Vec<Vec<u8>>> {
+        self.missed.take_if(|(_, since)| since.is_some_and(|since| since.elapsed() > MISSED_MAX.0));
+        self.missed.as_mut().map(|(frames, _)| frames)
     }
 
     /// One more. It hears what is said from now on.
@@ -31,16 +64,23 @@ impl Watchers {
         if self.list.len() >= WATCHERS_MAX {
             return;
         }
-        let (watcher, frames) = channel(WAITING_MAX);
+        let missed = self.missed().cloned().unwrap_or_default();
+        let (watcher, frames) = channel(WAITING_MAX + missed.len());
         let ready = FromStep { message: Some(Say::Ready(StepReady::default())) };
-        // There is room for the first.
-        let _ = watcher.try_send(frame(&ready));
+        // There is room for these.
+        [frame(&ready)].into_iter().chain(missed).for_each(|frame| drop(watcher.try_send(frame)));
         self.list.push(watcher);
         tokio::spawn(attend(stream, session, frames, self.said.clone()));
     }
 
     /// Tells all of them.
     pub fn tell(&mut self, message: &FromStep) {
+        if let Some(missed) = self.missed() {
+            missed.push(frame(message));
+            if missed.iter().map(|frame| frame.len().max(256)).sum::<usize>() > MISSED_MAX.1 {
+                self.missed = None;
+            }
+        }
         if !self.list.is_empty() {
             let bytes = frame(message);
             self.list.retain(|watcher| watcher.try_send(bytes.clone()).is_ok());

@@ -419,6 +419,7 @@ impl Cluster {
             returns: false,
             is_preempted: false,
             leaves_s: None,
+            idle_s: None,
         };
         let user =
             pb::User { uid: UID, gid: UID, groups: vec![UID], name: "alice".into(), home: work.clone().into_bytes() };

@@ -299,6 +299,12 @@ impl Held {
         }
     }
 
+    /// When it reaches the limit of these instructions, by the boot clock; none if it does not run, or has no limit.
+    pub fn end_ms(&self, wish: &Instructions) -> Option<u64> {
+        let Stage::Running { since_ms } = self.stage else { return None };
+        Some(after(since_ms, wish.limit_s?).saturating_add(self.done.was_cut_off_ms))
+    }
+
     fn is_live(&self) -> bool {
         matches!(self.stage, Stage::Creating | Stage::Found | Stage::Running { .. })
     }
@@ -685,8 +691,7 @@ fn running(step: &mut Step, key: Key, held: &Held, (wish, cut_off): (&Instructio
     if !frozen && !wish.by_itself && (is_due || wish.saves > held.done.saves) {
         step.acts.push(AgentAction::Save(key));
     }
-    let Some(limit_s) = wish.limit_s else { return };
-    let end_ms = after(since_ms, limit_s).saturating_add(held.done.was_cut_off_ms);
+    let Some(end_ms) = held.end_ms(wish) else { return };
     if step.due(end_ms, now_ms) {
         return step.acts.push(AgentAction::Term { key, cause: Cause::TimeLimit });
     }

@@ -22,6 +22,7 @@ fn job(key: Key) -> DesiredJob {
         returns: false,
         is_preempted: false,
         leaves_s: None,
+        idle_s: None,
     }
 }
 

@@ -365,6 +365,11 @@ impl Quick {
         self.call("Queue/ListShares", &pb::ListSharesRequest {}, Twice::Harmless, each)
     }
 
+    unary!(
+        /// Raises a job's time limit.
+        extend, "Queue/Extend", ExtendRequest, ExtendReply
+    );
+
     /// Holds an allocation for as long as this call lasts, and hands on what becomes of the job.
     ///
     /// # Errors

@@ -182,6 +182,12 @@ impl Authority {
         self.key.public
     }
 
+    /// The host key of the SSH servers in a user's jobs. It tells nothing of the cluster's key, or of another user's.
+    pub fn ssh_key(&self, uid: u32) -> [u8; 32] {
+        let material = [self.key.issuer.key().serialized_der(), &uid.to_be_bytes()].concat();
+        blake3::derive_key("gpunion 2026-12 SSH host key of a user", &material)
+    }
+
     /// True for a key that the cluster has had before.
     pub fn has_replaced(&self, key: PublicKey) -> bool {
         self.former.iter().any(|one| one.public == key)

@@ -26,6 +26,7 @@ const PROGRAMS: &str = "usr/lib/gpunion";
 /// What goes in as it is: from the clone, to the package, with these rights.
 const FILES: &[(&str, &str, u32)] = &[
     ("packaging/gpunion.service", "usr/lib/systemd/system/gpunion.service", 0o644),
+    ("packaging/gpunion-gate.service", "usr/lib/systemd/system/gpunion-gate.service", 0o644),
     ("packaging/install-criu", "usr/lib/gpunion/install-criu", 0o755),
     ("packaging/postinst", "DEBIAN/postinst", 0o755),
     ("packaging/preinst", "DEBIAN/preinst", 0o755),
@@ -53,7 +54,7 @@ pub fn build(context: &mut Context, profile: &str) -> Result<PathBuf> {
     let root = folder.join("root");
     let _ = fs::remove_dir_all(&root);
 
-    for program in ["gpun", "gpunctld", "gpund", "gpund-shim"] {
+    for program in ["gpun", "gpunctld", "gpund", "gpund-shim", "gpun-gate"] {
         let to = put(&built.join(program), &root.join(PROGRAMS).join(program), 0o755)?;
         context::run(Command::new("strip").arg("--strip-debug").arg(&to))?;
     }

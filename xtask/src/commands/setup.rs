@@ -55,6 +55,8 @@ const PACKAGES: &[Package] = &[
         presence: Presence::Program("docker-registry"),
         purpose: "the tests fetch images from it",
     },
+    Package { name: "openssh-client", presence: Presence::Program("ssh"), purpose: "`gpun ssh` runs it" },
+    Package { name: "curl", presence: Presence::Program("curl"), purpose: "the tests ask the web proxy with it" },
     Package { name: "rsync", presence: Presence::Program("rsync"), purpose: "a workspace's speed is compared with it" },
     Package {
         name: "iproute2",

@@ -121,6 +121,11 @@ pub(crate) fn take_off(dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups, until
     supervise(dir, "off", until.saturating_duration_since(Instant::now()) * 3 / 4)
 }
 
+/// The job's processes that have anything of its GPUs.
+pub(super) fn users(spec: &LaunchSpec, cgroups: &Cgroups) -> Vec<i32> {
+    spec.gpus.iter().flat_map(|given| holders(cgroups, spec, &given.found)).map(|holder| holder.pid).collect()
+}
+
 /// Has a mover do [`on`], if that is needed.
 pub(crate) fn put_on(dir: &JobDir, until: Instant) -> io::Result<()> {
     if is_off(dir) { supervise(dir, "on", until.saturating_duration_since(Instant::now())) } else { Ok(()) }

@@ -56,7 +56,9 @@ pub fn admit(entries: &mut [Entry], slot: Option<Slot>) -> io::Result<()> {
     for entry in entries {
         let (path, is_folder) = (entry.path.as_path(), matches!(entry.what, What::Folder));
         let parent = path.parent().filter(|parent| !["", "checkpoint"].iter().any(|top| parent == top));
-        let is_nodes = slot.is_some() && NODES_FOLDERS.iter().any(|folder| path.starts_with(folder));
+        // The node never looks into the folder of the job's SSH server.
+        let is_doors = path.starts_with(Path::new("run").join(gpun_init::door::FOLDER));
+        let is_nodes = slot.is_some() && !is_doors && NODES_FOLDERS.iter().any(|folder| path.starts_with(folder));
         let is_allowed = match &entry.what {
             What::Folder | What::File { .. } | What::Packed { .. } => true,
             What::Fifo => !is_nodes || path.starts_with("run/steps"),

@@ -35,6 +35,7 @@ fn document(as_of: u64, attempts: &[(u32, Option<u64>)]) -> Desired {
         returns: false,
         is_preempted: false,
         leaves_s: None,
+        idle_s: None,
     });
     Desired { as_of: TimeMs(as_of), kill_wait_s: 5, jobs: jobs.collect(), node_down_s: 0, porters: Vec::new() }
 }

@@ -617,6 +617,7 @@ impl<'a> Supervisor<'a> {
             self.sys.pause(Duration::from_millis(5));
         }
         record.reason = record.reason.take().or(self.unsaved.take().filter(|_| self.left_ms.is_none()));
+        record.reason = record.reason.take().or_else(|| self.left_ms.and_then(|_| checkpoint::ended(&self.dir)));
         record.leaving = match self.left_ms.take() {
             Some(at_ms) => Some(self.save(at_ms).unwrap_or_else(|why| {
                 record.reason = Some(format!("its checkpoint cannot be kept: {why}"));

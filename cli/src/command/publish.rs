@@ -1,0 +1,59 @@
+//! `gpun publish`: an address for a web app in a job.
+
+use anyhow::{Context, ensure};
+use clap::Args;
+use gpun_proto::pb::Publish;
+
+use crate::{
+    catalog::examples,
+    cluster,
+    job::{session, web},
+    out::Out,
+};
+
+/// Give a web app in one of your jobs an address, such as TensorBoard or a Gradio demo.
+///
+/// The app has to listen on the job's localhost, or on a Unix socket. Only browsers that have opened one of the printed links get
+/// in: send a colleague a link of their own. Requests wait while the job moves, and wake a session that sleeps.
+#[derive(Args)]
+#[command(after_help = examples(&[
+    ("gpun publish 7 6006", "TensorBoard in job 7"),
+    ("gpun publish 7 7860 --name demo", "as demo-USER, whatever its job is"),
+    ("gpun publish 7 7860 --name demo --stop", "withdraw it, and shut all browsers out"),
+]))]
+pub struct Options {
+    /// The job's number
+    job: String,
+    /// The app's port, or the absolute path of its socket
+    port: String,
+    /// The first part of the host name, in letters and digits (default: made of the job and the port)
+    #[arg(long)]
+    name: Option<String>,
+    /// Withdraw the address
+    #[arg(long, conflicts_with = "local")]
+    stop: bool,
+    #[command(flatten)]
+    way: web::Way,
+}
+
+/// Publishes it, or withdraws it.
+///
+/// # Errors
+/// The job is not the caller's, or the proxy refuses.
+pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
+    let (job_id, port) = (session::number(&args.job)?, args.port.parse::<u16>().ok().filter(|port| *port > 0));
+    ensure!(
+        port.is_some() || args.port.starts_with('/'),
+        "`{}` is neither a port nor the absolute path of a socket",
+        args.port
+    );
+    let by_default = || port.map_or(format!("job{job_id}"), |port| format!("job{job_id}port{port}"));
+    let name = args.name.as_deref().map_or_else(by_default, str::to_lowercase);
+    if args.stop {
+        let withdrawn = web::ask(&cluster::dir(), &Publish { name, job_id, target: String::new() })?;
+        out.line(&format!("{} is withdrawn.", withdrawn.context("no web proxy runs on this machine")?.address));
+        return Ok(0);
+    }
+    session::look_at_own(job_id)?;
+    args.way.publish(&Publish { name, job_id, target: args.port.clone() }, out)
+}

@@ -1,0 +1,92 @@
+//! Gives a web app in a job an address: by the machine's web proxy, or by one that runs for as long as the command does.
+
+use std::{
+    io::{self, BufRead, BufReader, IsTerminal, Read, Write},
+    os::unix::net::UnixStream,
+    path::Path,
+    process::{Command, Stdio},
+    thread,
+};
+
+use anyhow::{Context, bail};
+use clap::Args;
+use gpun_compat::text::printable::printable;
+use gpun_proto::{
+    host_name,
+    pb::{Publish, Published},
+    step::{Frames, GATE_SOCKET, by_folder, frame},
+};
+
+use crate::{cluster, machine::daemon, out::Out};
+
+/// How an app is reached.
+#[derive(Args)]
+pub struct Way {
+    /// Serve it from this command, on a port of this machine's loopback; the default where no web proxy runs
+    #[arg(long, value_name = "PORT", num_args = 0..=1, require_equals = true, default_missing_value = "0")]
+    local: Option<u16>,
+}
+
+/// Asks the proxy that listens in that folder; none: there is none.
+pub fn ask(folder: &Path, request: &Publish) -> anyhow::Result<Option<Published>> {
+    let Ok(mut gate) = by_folder(&folder.join(GATE_SOCKET), UnixStream::connect) else { return Ok(None) };
+    let (mut bytes, mut frames) = (Vec::new(), Frames::default());
+    gate.write_all(&frame(request))
+        .and_then(|()| gate.read_to_end(&mut bytes))
+        .context("the web proxy does not answer")?;
+    frames.push(&bytes);
+    let answer: Published = frames.next_message()?.context("the web proxy gave no answer")?;
+    if answer.refusal.is_empty() { Ok(Some(answer)) } else { bail!(answer.refusal) }
+}
+
+impl Way {
+    /// Prints a link to the app.
+    pub fn publish(&self, request: &Publish, out: &mut Out) -> anyhow::Result<u8> {
+        if self.local.is_none()
+            && let Some(published) = ask(&cluster::dir(), request)?
+        {
+            show(&published, out);
+            out.line("The same command prints another link.");
+            return Ok(0);
+        }
+        let folder = tempfile::tempdir().context("cannot make a temporary folder")?;
+        let mut gate = Command::new(daemon::program("gpun-gate")?);
+        gate.args(["--url=http://*.localhost", &format!("--listen=127.0.0.1:{}", self.local.unwrap_or(0))]);
+        gate.arg("--private").arg(folder.path()).env(cluster::DIR_VARIABLE, cluster::dir());
+        // It ends with its input, and so with this process.
+        let mut gate = gate.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().context("cannot start gpun-gate")?;
+        let _input = gate.stdin.take();
+        let ready = gate.stdout.take().and_then(|said| BufReader::new(said).lines().next()?.ok());
+        let port = ready.as_deref().and_then(|line| line.rsplit(':').next()).context("the web proxy did not start")?;
+        let ask = || ask(folder.path(), request)?.context("the web proxy has ended");
+        if std::env::var_os("SSH_CONNECTION").is_some() && self.local.is_none_or(|port| port == 0) {
+            out.line(&format!("On your own computer, first run:\n  ssh -N -L {port}:localhost:{port} {}", host_name()));
+        }
+        show(&ask()?, out);
+        out.line("Enter prints another link. Ctrl-C closes the address; the app keeps running.");
+        out.flush();
+        for _ in io::stdin().lines().map_while(Result::ok) {
+            show(&ask()?, out);
+        }
+        gate.wait()?;
+        Ok(1)
+    }
+}
+
+fn show(published: &Published, out: &mut Out) {
+    let Published { address, link, .. } = published;
+    out.line(&printable(&format!(
+        "Open this link within a minute. It works once, and then {address} stays open to that browser."
+    )));
+    out.line(&printable(&format!("  {link}")));
+    out.flush();
+    let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
+    let browser = std::env::var_os("BROWSER").or_else(|| has_desktop.then(|| "xdg-open".into()));
+    if let Some(browser) =
+        browser.filter(|_| io::stdout().is_terminal() && std::env::var_os("SSH_CONNECTION").is_none())
+    {
+        let mut browser = Command::new(browser);
+        browser.arg(link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        thread::spawn(move || browser.status());
+    }
+}

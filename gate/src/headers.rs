@@ -1,0 +1,92 @@
+//! Which requests may pass, and what is changed in them.
+
+use hyper::header::{CONNECTION, COOKIE, HeaderMap, HeaderValue, ORIGIN, UPGRADE};
+
+/// They concern one connection, or tell an app of proxies that the browser has made up.
+const NOT_PASSED: [&str; 9] = [
+    "keep-alive",
+    "proxy-authorization",
+    "proxy-connection",
+    "te",
+    "forwarded",
+    "x-forwarded-for",
+    "x-forwarded-host",
+    "x-real-ip",
+    "x-scheme",
+];
+
+fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name).map(|value| value.to_str().unwrap_or("?"))
+}
+
+/// True for a request that another page has made. All apps are one site to a browser, so it sends the cookie with those too. Only a
+/// link that the user follows may come from elsewhere.
+pub fn is_foreign(headers: &HeaderMap, is_get: bool, origin: &str) -> bool {
+    let is_followed = is_get && text(headers, "sec-fetch-dest") == Some("document");
+    let has_other_origin = headers.get(ORIGIN).is_some_and(|named| named != origin);
+    has_other_origin
+        || (!is_followed
+            && text(headers, "sec-fetch-site").is_some_and(|site| !["same-origin", "none"].contains(&site)))
+}
+
+/// Takes our cookie out, so that no app sees it. Gives its values: another host may have added one of that name.
+pub fn take_cookie(headers: &mut HeaderMap, name: &str) -> Vec<String> {
+    let all = headers
+        .get_all(COOKIE)
+        .iter()
+        .flat_map(|line| line.as_bytes().split(|byte| *byte == b';'))
+        .map(<[u8]>::trim_ascii);
+    let start = format!("{name}=");
+    let (ours, others): (Vec<_>, Vec<_>) = all.partition(|cookie| cookie.starts_with(start.as_bytes()));
+    let ours = ours.iter().map(|cookie| String::from_utf8_lossy(&cookie[start.len()..]).into_owned()).collect();
+    match HeaderValue::from_bytes(&others.join(&b"; "[..])) {
+        Ok(rest) if !rest.is_empty() => headers.insert(COOKIE, rest),
+        _ => headers.remove(COOKIE),
+    };
+    ours
+}
+
+/// Makes a browser's headers those of a request to the app.
+pub fn pass_on(headers: &mut HeaderMap, scheme: &'static str) {
+    NOT_PASSED.into_iter().for_each(|name| drop(headers.remove(name)));
+    let connection = if headers.contains_key(UPGRADE) { "upgrade" } else { "close" };
+    headers.insert(CONNECTION, HeaderValue::from_static(connection));
+    headers.insert("x-forwarded-proto", HeaderValue::from_static(scheme));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(lines: &[(&'static str, &str)]) -> HeaderMap {
+        lines.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
+    }
+
+    #[test]
+    fn another_page_may_only_link_to_an_app() {
+        let (site, to) = ("sec-fetch-site", "sec-fetch-dest");
+        let rows: [(&[_], bool, bool); 9] = [
+            (&[], true, false),
+            (&[("origin", "https://a"), (site, "same-origin")], false, false),
+            (&[(site, "none"), (to, "document")], true, false),
+            (&[(site, "cross-site"), (to, "document")], true, false),
+            (&[(site, "same-site"), (to, "document")], false, true),
+            (&[(site, "same-site"), (to, "iframe")], true, true),
+            (&[(site, "same-site"), (to, "script")], true, true),
+            (&[("origin", "https://b")], true, true),
+            (&[("origin", "null")], false, true),
+        ];
+        for (lines, is_get, right) in rows {
+            assert_eq!(is_foreign(&headers(lines), is_get, "https://a"), right, "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn the_app_gets_only_its_own_cookies() {
+        let mut all = headers(&[("cookie", "a=1; gpun=x;gpunx=2"), ("cookie", "gpun=y")]);
+        assert_eq!(take_cookie(&mut all, "gpun"), ["x", "y"]);
+        assert_eq!(all, headers(&[("cookie", "a=1; gpunx=2")]));
+        let mut all = headers(&[("cookie", "gpun=x")]);
+        assert_eq!((take_cookie(&mut all, "gpun").len(), all.len()), (1, 0));
+    }
+}
