@@ -2,12 +2,13 @@
 
 use std::io;
 use std::path::Path;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use gpun_init::Order;
 use gpun_node::phase::Running;
 use gpun_proto::pb::StepBind;
-use nix::sched::{CpuSet, sched_setaffinity};
+use nix::sched::{CloneFlags, CpuSet, sched_setaffinity, setns};
 use nix::unistd::Pid;
 
 use super::away::Session;
@@ -23,6 +24,9 @@ use crate::sys::{Held, Linux, Sys, probe};
 /// How long killed processes may resist.
 const KILL_PATIENCE: Duration = Duration::from_secs(10);
 
+/// Where a job's process numbers go on from: the first, and how many there are. They stay well below the 32768 that any next node allows.
+const FIRST_PIDS: (u16, u16) = (2000, 24_000);
+
 /// Process 1 of the job's container.
 pub(super) struct Init {
     pub(super) pid: i32,
@@ -37,6 +41,13 @@ impl Init {
     pub(super) fn order(&self, order: Order) {
         if let Err(error) = self.process.order(order) {
             eprintln!("gpund-shim step: process 1 takes no order: {error}");
+        }
+    }
+
+    /// See [`scatter_pids`]. A job does without it.
+    pub(super) fn scatter_pids(&self) {
+        if let Err(error) = scatter_pids(self) {
+            eprintln!("gpund-shim step: the job's process numbers stay as they are: {error}");
         }
     }
 
@@ -188,4 +199,22 @@ pub(super) fn note(files: &StepFiles, tasks: &[(u32, i32)]) {
 fn inside(pid: i32) -> Option<i32> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     status.lines().find_map(|line| line.strip_prefix("NSpid:"))?.split_whitespace().last()?.parse().ok()
+}
+
+/// Lets the job's process numbers go on from a random place. An editor that has noted its server's number in the home then finds no
+/// process of that number in another job. The kernel's setting is that of the namespace of who writes it.
+fn scatter_pids(init: &Init) -> io::Result<()> {
+    let space = std::fs::File::open(format!("/proc/{}/ns/pid", init.pid))?;
+    if !init.process.lives() {
+        return Err(io::Error::other("the job has ended"));
+    }
+    let first = FIRST_PIDS.0 + rand::random_range(0..FIRST_PIDS.1);
+    let write = move || {
+        setns(space, CloneFlags::CLONE_NEWPID)?;
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", &format!("echo {first} > /proc/sys/kernel/ns_last_pid")]).env_clear().stdin(Stdio::null());
+        shell.status()?.success().then_some(()).ok_or_else(|| io::Error::other("ns_last_pid cannot be written"))
+    };
+    // The namespace is that of this thread's children from then on.
+    std::thread::spawn(write).join().unwrap_or_else(|_| Err(io::Error::other("its thread has failed")))
 }

@@ -3,11 +3,9 @@
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, lchown};
-use std::process::{Command, Stdio};
 
 use gpun_init::{Order, RUN_DIR, Task, door};
 use gpun_proto::pb::{StepLaunch, StepTask};
-use nix::sched::{CloneFlags, setns};
 
 use super::placed::Init;
 use super::task::{self, Place};
@@ -17,9 +15,6 @@ use crate::sys::text::to_hex;
 use crate::sys::{Linux, Sys};
 
 static PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/gpun-ssh"));
-
-/// Where a job's process numbers go on from: the first, and how many there are. They stay well below the 32768 that any next node allows.
-const FIRST_PIDS: (u16, u16) = (2000, 24_000);
 
 fn role(name: &str) -> Vec<Vec<u8>> {
     vec![format!("{RUN_DIR}/{}", door::PROGRAM).into_bytes(), name.into()]
@@ -72,10 +67,8 @@ fn install(dir: &JobDir, spec: &LaunchSpec, init: &Init) -> io::Result<()> {
     one_by_one.lock()?;
     let (program, folder) = (dir.run().join(door::PROGRAM), dir.run().join(door::FOLDER));
     // A restore lets the numbers begin at 1 again.
-    if File::create_new(dir.path().join("scattered")).is_ok()
-        && let Err(error) = scatter_pids(init)
-    {
-        tracing::warn!(%error, "the job's process numbers stay as they are");
+    if File::create_new(dir.path().join("scattered")).is_ok() {
+        init.scatter_pids();
     }
     if fs::symlink_metadata(&folder).is_ok() {
         return Ok(());
@@ -83,22 +76,4 @@ fn install(dir: &JobDir, spec: &LaunchSpec, init: &Init) -> io::Result<()> {
     Linux.create(&program, PROGRAM, 0o555, spec.slot().map(|slot| slot.root()))?;
     DirBuilder::new().mode(0o700).create(&folder)?;
     lchown(&folder, Some(spec.identity.uid), Some(spec.identity.gid))
-}
-
-/// Lets the job's process numbers go on from a random place. An editor that has noted its server's number in the home then finds no
-/// process of that number in another job. The kernel's setting is that of the namespace of who writes it.
-fn scatter_pids(init: &Init) -> io::Result<()> {
-    let space = File::open(format!("/proc/{}/ns/pid", init.pid))?;
-    if !init.process.lives() {
-        return Err(io::Error::other("the job has ended"));
-    }
-    let first = FIRST_PIDS.0 + rand::random_range(0..FIRST_PIDS.1);
-    let write = move || {
-        setns(space, CloneFlags::CLONE_NEWPID)?;
-        let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", &format!("echo {first} > /proc/sys/kernel/ns_last_pid")]).env_clear().stdin(Stdio::null());
-        shell.status()?.success().then_some(()).ok_or_else(|| io::Error::other("ns_last_pid cannot be written"))
-    };
-    // The namespace is that of this thread's children from then on.
-    std::thread::spawn(write).join().unwrap_or_else(|_| Err(io::Error::other("its thread has failed")))
 }
