@@ -149,8 +149,9 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, out: &mut Out) -> 
                 JobState::Preempted => format!("has ended for good{}", set_back.map_or_else(String::new, cause)),
                 _ => "has ended".to_owned(),
             };
-            // What was ended so that the rest could be saved.
-            let but = moved.filter(|moved| set_back.is_none() && !moved.detail.is_empty());
+            // What was ended so that the rest could be saved. After a failed restore the detail is about that instead.
+            let but = moved.filter(|moved| set_back.is_none() && moved.failed_on.is_empty());
+            let but = but.filter(|moved| !moved.detail.is_empty());
             let but = but.map(|moved| format!(", but {}", moved.detail)).unwrap_or_default();
             out.line(&printable(&format!("Job {} of {} {what}{but}.", guest.job_id, guest.user)));
             out.flush();
