@@ -9,6 +9,7 @@
 //! | [`submit`], [`step`] | `sbatch` and `salloc`; `srun`, `sattach` and `sbcast` |
 //! | [`squeue`], [`sinfo`], [`sacct`], [`sstat`], [`sdiag`], [`scancel`], [`scontrol`], [`sacctmgr`] | one command each |
 //! | [`sprio`], [`sshare`], [`sreport`] | priorities, shares and usage |
+//! | [`rest`] | requests and answers of `slurmrestd` |
 //! | [`slurmconf`] | `slurm.conf` and `gres.conf`, for `gpun import` |
 //! | [`option`] | what all option tables share: parser, help, environment, refusals |
 //! | [`mod@format`] | what all output shares: columns, templates, JSON |
@@ -33,6 +34,7 @@ pub mod format;
 mod former;
 pub mod names;
 pub mod option;
+pub mod rest;
 pub mod sacct;
 pub mod sacctmgr;
 pub mod scancel;

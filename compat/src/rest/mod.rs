@@ -1,0 +1,27 @@
+//! Slurm's REST interface as values: what requests mean, and what answers hold. The controller has the connections.
+//!
+//! An answer is built once, with the fields of all versions.
+
+pub mod answer;
+pub mod fields;
+pub mod query;
+
+/// A version of the interface: the last number of `v0.0.42`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Version(pub u8);
+
+impl Version {
+    /// Those that are served, oldest first.
+    pub const ALL: [Self; 4] = [Self(42), Self(43), Self(44), Self(45)];
+
+    /// As it stands in a path.
+    pub fn parse(text: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|version| version.to_string() == text)
+    }
+}
+
+impl std::fmt::Display for Version {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "v0.0.{}", self.0)
+    }
+}
