@@ -5,6 +5,7 @@
 pub mod answer;
 pub mod fields;
 pub mod query;
+pub mod shapes;
 
 /// A version of the interface: the last number of `v0.0.42`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
