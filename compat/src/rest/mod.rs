@@ -3,6 +3,7 @@
 //! An answer is built once, with the fields of all versions.
 
 pub mod answer;
+pub mod book;
 pub mod fields;
 pub mod query;
 pub mod shapes;

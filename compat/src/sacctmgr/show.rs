@@ -412,7 +412,8 @@ fn cell(world: &World, asked: &Asked, row: &Row<'_>, key: Key) -> String {
     }
 }
 
-fn lineage(book: &Book, one: &Association) -> String {
+/// The accounts above an association as a path, such as `/physics/0-alice/`.
+pub(crate) fn lineage(book: &Book, one: &Association) -> String {
     let mut line: Vec<&str> = book.line(&one.account).map(|account| account.name.as_str()).collect();
     line.retain(|name| *name != ROOT);
     line.reverse();
@@ -453,8 +454,12 @@ fn qos_cell(book: &Book, one: &Qos, key: QosKey) -> String {
     }
 }
 
-/// Resources that are counted. Numbers below 1000 are fixed; generic resources follow.
 fn tres_rows(world: &World) -> Vec<Vec<String>> {
+    counted(world).into_iter().map(|(kind, name, id)| vec![kind.to_owned(), name, id.to_string()]).collect()
+}
+
+/// Resources that are counted: type, name and number. Numbers below 1000 are fixed; generic resources follow.
+pub(crate) fn counted(world: &World) -> Vec<(&'static str, String, u32)> {
     const FIXED: [(&str, &str); 8] = [
         ("cpu", ""),
         ("mem", ""),
@@ -475,7 +480,7 @@ fn tres_rows(world: &World) -> Vec<Vec<String>> {
     }
     let fixed = FIXED.iter().zip(1..).map(|((kind, name), id)| (*kind, (*name).to_owned(), id));
     let generic = gres.into_iter().zip(1001..).map(|(name, id)| ("gres", name, id));
-    fixed.chain(generic).map(|(kind, name, id)| vec![kind.to_owned(), name, id.to_string()]).collect()
+    fixed.chain(generic).collect()
 }
 
 fn problems(world: &World) -> Vec<Vec<String>> {

@@ -1,0 +1,265 @@
+//! What GET below `/slurmdb/VERSION/` says of the records of accounting.
+
+#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
+
+use gpun_compat::{
+    rest::{
+        answer::Answer,
+        book::{self, Site},
+        query::Query,
+    },
+    sacctmgr::{World, add::add, modify::modify, show::Controller},
+};
+use gpun_core::accounting::{Change, Tres};
+use serde_json::{Value, json};
+
+fn run(world: &mut World, line: &str) {
+    let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+    let proposal = if words[0] == "add" { add(world, &words[1..]) } else { modify(world, &words[1..]) };
+    proposal.expect(line).changes.iter().for_each(|change| world.book.change(change).expect(line));
+}
+
+fn world() -> World {
+    let mut world =
+        World { cluster: "site".to_owned(), is_operator: true, gres: vec!["gpu".to_owned()], ..World::default() };
+    world.book.change(&Change::Found).unwrap();
+    for line in [
+        "add qos fast Priority=7 Preempt=normal PreemptMode=cancel Flags=DenyOnLimit,NoReserve UsageFactor=0.5",
+        "add account lab Description=main Organization=uni MaxJobs=9 GrpJobs=20",
+        "add account ai parent=lab Fairshare=parent",
+        "add user ann Account=ai,lab DefaultAccount=lab",
+        "add user ben Account=ai Partition=gpu AdminLevel=operator",
+        "modify user ann set qos+=fast",
+        "modify user ann set DefaultQOS=fast",
+        "add coordinator account=lab names=ann",
+    ] {
+        run(&mut world, line);
+    }
+    world
+}
+
+fn query(text: &str) -> Query {
+    let pairs = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    Query(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+}
+
+fn get(world: &World, target: &str) -> Option<Answer> {
+    let (path, text) = target.split_once('?').unwrap_or((target, ""));
+    let site = Site {
+        controller: Controller { host: "head".to_owned(), port: 6817 },
+        nodes: "n[1-2]".to_owned(),
+        tres: vec![(Tres::Cpu, 16), (Tres::Gres { name: "gpu".to_owned(), kind: None }, 4)],
+    };
+    book::get(&path.split('/').collect::<Vec<_>>(), &query(text), world, &site)
+}
+
+fn at(world: &World, target: &str, pointer: &str) -> Value {
+    let document = Value::Object(get(world, target).expect(target).document(json!({})));
+    document.pointer(pointer).unwrap_or_else(|| panic!("{target}: no {pointer} in {document}")).clone()
+}
+
+fn set(number: u64) -> Value {
+    json!({"set": true, "infinite": false, "number": number})
+}
+
+#[test]
+fn filters_select_records() {
+    let world = world();
+    for (target, key, want) in [
+        ("accounts", "accounts", "ai lab root"),
+        ("accounts?description=Main", "accounts", "lab"),
+        ("accounts?UsersAreCoords", "accounts", ""),
+        ("account/LAB", "accounts", "lab"),
+        ("users", "users", "ann ben root"),
+        ("users?admin_level=Operator", "users", "ben"),
+        ("users?default_account=lab,root", "users", "ann root"),
+        ("users?default_wckey=k", "users", ""),
+        ("user/ben", "users", "ben"),
+        ("qos", "qos", "normal fast"),
+        ("qos/fast", "qos", "fast"),
+        ("qos?name=normal", "qos", "normal"),
+        ("qos?id=2", "qos", "fast"),
+        ("qos?preempt_mode=CANCEL", "qos", "fast"),
+        ("clusters", "clusters", "site"),
+        ("cluster/other", "clusters", ""),
+        ("cluster/site?federation=f", "clusters", ""),
+        ("config", "users", "ann ben root"),
+    ] {
+        let list = at(&world, target, &format!("/{key}"));
+        let names: Vec<_> = list.as_array().unwrap().iter().map(|one| one["name"].as_str().unwrap()).collect();
+        assert_eq!(names.join(" "), want, "{target}");
+    }
+}
+
+#[test]
+fn filters_select_associations() {
+    let world = world();
+    for (text, want) in [
+        ("", "root/ root/root lab/ lab/ann ai/ ai/ann ai/ben"),
+        ("user=ann", "lab/ann ai/ann"),
+        ("account=ai&user=ann&user=BEN&cluster=site", "ai/ann ai/ben"),
+        ("account=ai&user=", "ai/"),
+        ("account=ai&partition=", "ai/ ai/ann"),
+        ("partition=gpu", "ai/ben"),
+        ("account=", ""),
+        ("cluster=other", ""),
+        ("parent_account=lab", "ai/"),
+        ("id=1", "root/"),
+        ("id=x", ""),
+        ("qos=fast", "lab/ann ai/ann"),
+        ("default_qos=2&account=ai", "ai/ann"),
+        ("Filter to only defaults", "root/root lab/ann ai/ben"),
+        ("account=lab&user=ben&Include sub acct information", "ai/ben"),
+    ] {
+        let meant = book::associations(&query(text), &world);
+        let names: Vec<_> =
+            meant.iter().map(|one| format!("{}/{}", one.account, one.user.as_deref().unwrap_or(""))).collect();
+        assert_eq!(names.join(" "), want, "{text}");
+    }
+}
+
+#[test]
+fn records_have_their_values() {
+    let world = world();
+    let endless = json!({"set": false, "infinite": true, "number": 0});
+    let ann = "association?account=ai&user=ann";
+    let own = "association?account=ai&user=ann&Exclude limits from parents";
+    for (target, pointer, want) in [
+        ("account/lab", "/accounts/0/organization", json!("uni")),
+        ("account/lab", "/accounts/0/associations", json!([])),
+        ("account/lab", "/accounts/0/coordinators", json!([])),
+        ("account/ai?with_assocs", "/accounts/0/associations/2/partition", json!("gpu")),
+        ("account/ai?with_coords", "/accounts/0/coordinators", json!([{"name": "ann", "direct": false}])),
+        ("accounts?WithCoordinators", "/accounts/1/coordinators", json!([{"name": "ann", "direct": true}])),
+        ("accounts?WithAssociations", "/accounts/1/associations/1/user", json!("ann")),
+        ("user/ann", "/users/0/default", json!({"account": "", "wckey": "", "qos": 0})),
+        ("user/ann?with_assocs", "/users/0/default", json!({"account": "lab", "wckey": "", "qos": 2})),
+        ("user/ann?with_assocs", "/users/0/associations/1/account", json!("ai")),
+        ("user/ann?with_assocs=false", "/users/0/associations", json!([])),
+        ("users?with_assocs&without_defaults", "/users/0/default/account", json!("")),
+        ("users?with_coords", "/users/0/coordinators/0", json!({"name": "ai", "direct": false})),
+        ("users?with_coords", "/users/0/coordinators/1", json!({"name": "lab", "direct": true})),
+        ("user/ben", "/users/0/administrator_level", json!(["Operator"])),
+        (ann, "/associations/0/max/jobs/active", set(9)),
+        (ann, "/associations/0/max/jobs/per/count", endless.clone()),
+        (ann, "/associations/0/qos", json!(["normal", "fast"])),
+        (ann, "/associations/0/default/qos", json!("fast")),
+        (ann, "/associations/0/lineage", json!("/lab/ai/0-ann/")),
+        (ann, "/associations/0/is_default", json!(false)),
+        (ann, "/associations/0/parent_account", json!("")),
+        (own, "/associations/0/max/jobs/active", endless),
+        (own, "/associations/0/qos", json!(["+fast"])),
+        ("associations?account=ai", "/associations/0/shares_raw", json!(2_147_483_647)),
+        ("associations?account=ai", "/associations/0/parent_account", json!("lab")),
+        ("associations?account=ai&Exclude parent id/name", "/associations/0/parent_account", json!("")),
+        ("qos/fast", "/qos/0/flags", json!(["NO_RESERVE", "DENY_LIMIT"])),
+        ("qos/fast", "/qos/0/priority", set(7)),
+        ("qos/fast", "/qos/0/preempt/list", json!(["normal"])),
+        ("qos/fast", "/qos/0/usage_factor/number", json!(0.5)),
+        ("qos/fast", "/qos/0/usage_threshold", json!({"set": false, "infinite": true, "number": 0.0})),
+        ("tres", "/TRES/5", json!({"type": "fs", "name": "disk", "id": 6, "count": 0})),
+        ("tres", "/TRES/8/type", json!("dynamic_offset")),
+        ("cluster/site", "/clusters/0/controller", json!({"host": "head", "port": 6817})),
+        ("cluster/site", "/clusters/0/nodes", json!("n[1-2]")),
+        ("cluster/site", "/clusters/0/associations/root/id", json!(1)),
+        ("cluster/site", "/clusters/0/tres/8", json!({"type": "gres", "name": "gpu", "id": 1001, "count": 4})),
+        ("config", "/accounts/1/associations/1/user", json!("ann")),
+        ("config", "/users/0/default/account", json!("lab")),
+    ] {
+        assert_eq!(at(&world, target, pointer), want, "{target} {pointer}");
+    }
+}
+
+#[test]
+fn every_limit_stands_at_its_place() {
+    // The option of `sacctmgr`, and its field in an association and below `limits` in a quality of service.
+    let rows = [
+        ("GrpJobs", "max/jobs/per/count", "max/active_jobs/count"),
+        ("GrpJobsAccrue", "max/jobs/per/accruing", "max/active_jobs/accruing"),
+        ("GrpSubmitJobs", "max/jobs/per/submitted", "max/jobs/count"),
+        ("GrpWall", "max/per/account/wall_clock", "max/wall_clock/per/qos"),
+        ("GrpTRES", "max/tres/total", "max/tres/total"),
+        ("GrpTRESMins", "max/tres/group/minutes", "max/tres/minutes/total"),
+        ("GrpTRESRunMins", "max/tres/group/active", "max/tres/minutes/per/qos"),
+        ("MaxJobs", "max/jobs/active", ""),
+        ("MaxJobsAccrue", "max/jobs/accruing", ""),
+        ("MaxSubmitJobs", "max/jobs/total", ""),
+        ("MaxWall", "max/jobs/per/wall_clock", "max/wall_clock/per/job"),
+        ("MaxTRESPerJob", "max/tres/per/job", "max/tres/per/job"),
+        ("MaxTRESPerNode", "max/tres/per/node", "max/tres/per/node"),
+        ("MaxTRESMinsPerJob", "max/tres/minutes/per/job", "max/tres/minutes/per/job"),
+        ("MinPrioThresh", "min/priority_threshold", "min/priority_threshold"),
+        ("MinTRESPerJob", "", "min/tres/per/job"),
+        ("MaxJobsPU", "", "max/jobs/active_jobs/per/user"),
+        ("MaxJobsPA", "", "max/jobs/active_jobs/per/account"),
+        ("MaxJobsAccruePU", "", "max/accruing/per/user"),
+        ("MaxJobsAccruePA", "", "max/accruing/per/account"),
+        ("MaxSubmitPU", "", "max/jobs/per/user"),
+        ("MaxSubmitPA", "", "max/jobs/per/account"),
+        ("MaxTRESPU", "", "max/tres/per/user"),
+        ("MaxTRESPA", "", "max/tres/per/account"),
+        ("MaxTRESRunMinsPU", "", "max/tres/minutes/per/user"),
+        ("MaxTRESRunMinsPA", "", "max/tres/minutes/per/account"),
+    ];
+    let amounts = json!([
+        {"type": "mem", "name": "", "id": 2, "count": 2048},
+        {"type": "gres", "name": "gpu:a100", "id": 1004, "count": 3},
+    ]);
+    for (option, of_association, of_qos) in rows {
+        let (value, want) =
+            if option.contains("TRES") { ("mem=2G,gres/gpu:a100=3", amounts.clone()) } else { ("31", set(31)) };
+        for (record, target, start, field) in [
+            ("account ai", "associations?account=ai", "associations/0", of_association),
+            ("qos fast", "qos/fast", "qos/0/limits", of_qos),
+        ] {
+            if !field.is_empty() {
+                let mut world = world();
+                run(&mut world, &format!("modify {record} set {option}={value}"));
+                assert_eq!(at(&world, target, &format!("/{start}/{field}")), want, "{record} {option}");
+            }
+        }
+    }
+}
+
+#[test]
+fn what_is_odd_is_a_warning() {
+    let world = world();
+    for (target, want) in [
+        ("user/ann?with_assocs", None),
+        ("config", None),
+        ("account/none", Some(("slurmdb_accounts_get(0x0) found nothing", "_dump_accounts"))),
+        ("wckey/1", Some(("slurmdb_wckeys_get(0x0) found nothing", "_dump_wckeys"))),
+        ("instances", Some(("slurmdb_instances_get(0x0) found nothing", "_dump_instance_cond"))),
+        (
+            "accounts?x=1",
+            Some(("Ignoring unknown field \"x\" of type string in DATA_PARSER_ACCOUNT_CONDITION", "#/x/")),
+        ),
+        ("users?with_assocs=yes", Some(("(Slurm type=string): \"yes\"", "#/with_assocs/"))),
+    ] {
+        let answer = get(&world, target).unwrap();
+        assert_eq!((answer.status(), answer.warnings.len()), (200, usize::from(want.is_some())), "{target}");
+        if let Some((end, source)) = want {
+            assert!(answer.warnings[0].description.ends_with(end), "{:?}", answer.warnings);
+            assert_eq!(answer.warnings[0].source, source);
+        }
+    }
+}
+
+#[test]
+fn a_user_without_rights_reads_an_empty_book() {
+    let world = World { cluster: "site".to_owned(), ..World::default() };
+    for (target, want) in [
+        ("associations", Some(200)),
+        ("clusters", Some(200)),
+        ("wckeys", Some(500)),
+        ("config", Some(500)),
+        ("account", None),
+        ("accounts/lab", None),
+        ("qos/a/b", None),
+        ("jobs", None),
+    ] {
+        assert_eq!(get(&world, target).map(|answer| answer.status()), want, "{target}");
+    }
+    assert_eq!(at(&world, "config", "/errors/0/error"), "Access/permission denied");
+    assert_eq!(at(&world, "clusters", "/clusters/0/associations/root/account"), "root");
+}
