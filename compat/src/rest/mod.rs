@@ -2,6 +2,7 @@
 //!
 //! An answer is built once, with the fields of all versions.
 
+pub mod accounts;
 pub mod answer;
 pub mod book;
 pub mod fields;

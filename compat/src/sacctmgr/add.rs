@@ -298,7 +298,7 @@ fn user(world: &World, words: &[Word]) -> Result<Proposal, Stop> {
 }
 
 /// A user's association as changes print it.
-pub(super) fn place_line(cluster: &str, place: &Place) -> String {
+pub(crate) fn place_line(cluster: &str, place: &Place) -> String {
     let mut line = association_line(cluster, &place.account, place.user.as_deref());
     if let Some(partition) = &place.partition {
         line.truncate(line.len().saturating_sub(1));
