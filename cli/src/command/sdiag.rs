@@ -50,7 +50,7 @@ fn show(quick: &mut Quick, asked: &Options, zone: &TimeZone, out: &mut Out) -> R
     }
     let stats: StatsView = decode(&reply.stats).map_err(|error| CallError::Protocol(error.to_string()))?;
     let mut people = People::default();
-    let mut name = |uid| if uid == u32::MAX { "others".to_owned() } else { people.name(uid) };
+    let mut name = |uid| people.name(uid);
     match asked.document {
         Some(syntax) => {
             let meta = slurm::meta("sdiag", &controller::show_cluster(quick)?.settings.cluster_name);

@@ -111,6 +111,20 @@ pub(crate) fn words(list: &[String]) -> String {
     list.join(",")
 }
 
+/// An object with more fields. Objects that both have are joined in the same way.
+pub(crate) fn with(object: Value, more: Value) -> Value {
+    match (object, more) {
+        (Value::Object(mut all), Value::Object(more)) => {
+            for (name, value) in more {
+                let field = all.entry(name).or_insert(Value::Null);
+                *field = with(field.take(), value);
+            }
+            Value::Object(all)
+        }
+        (_, more) => more,
+    }
+}
+
 /// Who asked what of whom: the `meta` of a document.
 #[derive(Debug, Clone, Default)]
 pub struct Meta {

@@ -6,8 +6,10 @@ pub mod accounts;
 pub mod answer;
 pub mod book;
 pub mod fields;
+pub mod objects;
 pub mod query;
 pub mod shapes;
+pub mod reservation;
 
 /// A version of the interface: the last number of `v0.0.42`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

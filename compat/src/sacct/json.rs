@@ -12,8 +12,10 @@ use super::report::{Line, Part, lines_of};
 use crate::{
     format::{
         Shown,
-        json::{Meta, Syntax, exit_value, number},
+        job::JobRow,
+        json::{Meta, Syntax, exit_value, number, with},
     },
+    squeue::json::association_id,
     text::{array, hostlist, license, tres::Tres},
 };
 
@@ -26,13 +28,7 @@ pub struct Document {
 impl Document {
     /// Adds a record.
     pub fn add(&mut self, record: &Record, shown: &Shown<'_>) {
-        let mut asked = record.view.clone();
-        let job = asked.job.make_mut();
-        (job.run, job.state) = (None, JobState::Pending);
-        let lines = lines_of(record, &asked);
-        let (steps, jobs): (Vec<_>, Vec<_>) = lines.iter().partition(|line| !line.is_job());
-        let steps: Vec<Value> = steps.into_iter().map(|line| step(line, shown)).collect();
-        self.jobs.extend(jobs.into_iter().map(|line| job_value(line, &steps, shown)));
+        self.jobs.extend(values(record, shown, |_, value| value));
     }
 
     /// The whole text.
@@ -42,19 +38,34 @@ impl Document {
     }
 }
 
+/// The jobs of a record, with their steps. `finish` may add to each job and each step.
+pub(crate) fn values(record: &Record, shown: &Shown<'_>, finish: impl Fn(&Line<'_>, Value) -> Value) -> Vec<Value> {
+    let mut asked = record.view.clone();
+    let job = asked.job.make_mut();
+    (job.run, job.state) = (None, JobState::Pending);
+    let lines = lines_of(record, &asked);
+    let (steps, jobs): (Vec<_>, Vec<_>) = lines.iter().partition(|line| !line.is_job());
+    let steps: Vec<Value> = steps.into_iter().map(|line| finish(line, step(line, shown))).collect();
+    jobs.into_iter().map(|line| finish(line, job_value(line, &steps, shown))).collect()
+}
+
 fn processor_time(ms: u64) -> Value {
     json!({"seconds": ms / 1000, "microseconds": ms % 1000 * 1000})
 }
 
+fn one_tres(kind: &str, name: &str, id: u32, count: u64) -> Value {
+    json!({"type": kind, "name": name, "id": id, "count": count})
+}
+
 fn tres_value(tres: &Tres) -> Value {
-    let one =
-        |kind: &str, name: &str, id: u32, count: u64| json!({"type": kind, "name": name, "id": id, "count": count});
     let mut all = Vec::new();
     let fixed = [("cpu", 1, tres.cpus), ("mem", 2, tres.memory_mib), ("node", 4, tres.nodes)];
-    all.extend(fixed.into_iter().filter(|(_, _, count)| *count > 0).map(|(kind, id, count)| one(kind, "", id, count)));
-    all.extend(tres.billing.map(|count| one("billing", "", 5, count)));
+    all.extend(
+        fixed.into_iter().filter(|(_, _, count)| *count > 0).map(|(kind, id, count)| one_tres(kind, "", id, count)),
+    );
+    all.extend(tres.billing.map(|count| one_tres("billing", "", 5, count)));
     // Generic resources have numbers from 1001 on, in the order in which they are counted.
-    all.extend((1001..).zip(&tres.gres).map(|(id, (name, count))| one("gres", name, id, *count)));
+    all.extend((1001..).zip(&tres.gres).map(|(id, (name, count))| one_tres("gres", name, id, *count)));
     Value::Array(all)
 }
 
@@ -72,13 +83,6 @@ fn times(line: &Line<'_>, shown: &Shown<'_>) -> Value {
         "user": processor_time(usage.user_ms),
         "total": processor_time(usage.system_ms.saturating_add(usage.user_ms)),
     })
-}
-
-fn with(mut object: Value, more: Value) -> Value {
-    if let (Some(object), Value::Object(more)) = (object.as_object_mut(), more) {
-        object.extend(more);
-    }
-    object
 }
 
 fn killer(line: &Line<'_>, shown: &Shown<'_>) -> String {
@@ -120,49 +124,47 @@ fn job_value(line: &Line<'_>, steps: &[Value], shown: &Shown<'_>) -> Value {
         nodes => hostlist::compress(nodes),
     };
     let flags: &[&str] = if row.has_run() { &["STARTED_ON_SCHEDULE", "START_RECEIVED"] } else { &["START_RECEIVED"] };
-    let files = [Some(row.std_in()), Some(row.std_out()), row.std_err()].map(Option::unwrap_or_default);
-    let [stdin_expanded, stdout_expanded, stderr_expanded] = files.each_ref().map(|pattern| row.expanded(pattern));
-    let [stdin, stdout, stderr] = files;
     let allocated = if row.has_run() { tres_value(&row.tres(shown)) } else { json!([]) };
     let account = text(&spec.account);
     let het = job.het;
     let first = json!({
-        "account": account,
-        "comment": {"administrator": "", "job": text(&spec.comment), "system": ""},
-        "allocation_nodes": line.nodes().len(),
-        "array": {
-            "job_id": job.array_id().map_or(0, |id| id.0),
-            "limits": {"max": {"running": {"tasks": row.throttle().unwrap_or(0)}}},
-            "task_id": number(task),
-            "task": waiting,
-        },
-        "association": {"account": account, "cluster": shown.cluster, "partition": "", "user": owner.user, "id": 0},
-        "block": "",
-        "cluster": shown.cluster,
-        "constraints": spec.features_text.clone().unwrap_or_else(|| spec.features.join("&")),
-        "container": text(&spec.container_image),
-        "derived_exit_code": exit_value(line.derived_exit()),
-        "time": time,
-        "exit_code": exit_value(line.exit()),
-        "extra": text(&spec.extra),
-        "failed_node": "",
-        "flags": flags,
-        "group": owner.group,
-        "het": {
-            "job_id": het.map_or(0, |het| het.leader.0),
-            "job_offset": number(het.map(|het| u64::from(het.offset))),
-        },
-        "job_id": job.id.0,
-        "name": spec.name,
-        "licenses": license::text(&spec.licenses),
-        "mcs": {"label": ""},
-        "nodes": nodes,
-        "partition": row.partition(),
-        "hold": job.hold != gpun_core::job::Hold::None,
-        "priority": number(Some(u64::from(job.priority))),
-        "qos": spec.qos.clone().unwrap_or_else(|| "normal".to_owned()),
-        "qosreq": text(&spec.qos),
-    });
+           "account": account,
+           "comment": {"administrator": text(&spec.admin_comment), "job": text(&spec.comment), "system": ""},
+           "allocation_nodes": line.nodes().len(),
+           "array": {
+               "job_id": job.array_id().map_or(0, |id| id.0),
+               "limits": {"max": {"running": {"tasks": row.throttle().unwrap_or(0)}}},
+               "task_id": number(task),
+               "task": waiting,
+           },
+           "association": {"account": account, "cluster": shown.cluster, "partition": "", "user": owner.user,
+    "id": association_id(job)},
+           "block": "",
+           "cluster": shown.cluster,
+           "constraints": spec.features_text.clone().unwrap_or_else(|| spec.features.join("&")),
+           "container": text(&spec.container_image),
+           "derived_exit_code": exit_value(line.derived_exit()),
+           "time": time,
+           "exit_code": exit_value(line.exit()),
+           "extra": text(&spec.extra),
+           "failed_node": "",
+           "flags": flags,
+           "group": owner.group,
+           "het": {
+               "job_id": het.map_or(0, |het| het.leader.0),
+               "job_offset": number(het.map(|het| u64::from(het.offset))),
+           },
+           "job_id": job.id.0,
+           "name": spec.name,
+           "licenses": license::text(&spec.licenses),
+           "mcs": {"label": ""},
+           "nodes": nodes,
+           "partition": row.partition(),
+           "hold": job.hold != gpun_core::job::Hold::None,
+           "priority": number(Some(u64::from(job.priority))),
+           "qos": spec.qos.clone().unwrap_or_else(|| "normal".to_owned()),
+           "qosreq": text(&spec.qos),
+       });
     let second = json!({
         "required": {
             "CPUs": line.asked.cpu_count(),
@@ -173,12 +175,6 @@ fn job_value(line: &Line<'_>, steps: &[Value], shown: &Shown<'_>) -> Value {
         "restart_cnt": job.restarts,
         "reservation": {"id": 0, "name": text(&spec.reservation)},
         "script": "",
-        "stdin_expanded": stdin_expanded,
-        "stdout_expanded": stdout_expanded,
-        "stderr_expanded": stderr_expanded,
-        "stdout": stdout,
-        "stderr": stderr,
-        "stdin": stdin,
         "state": {"current": [state_word(line)], "reason": "None"},
         "steps": steps,
         "submit_line": text(&spec.submit_line),
@@ -188,7 +184,37 @@ fn job_value(line: &Line<'_>, steps: &[Value], shown: &Shown<'_>) -> Value {
         "wckey": {"wckey": text(&spec.wckey), "flags": []},
         "working_directory": spec.work_dir,
     });
-    with(first, second)
+    with(with(first, second), files(row))
+}
+
+/// A job's three files, as patterns and with these filled in.
+pub(crate) fn files(row: &JobRow<'_>) -> Value {
+    let files = [Some(row.std_in()), Some(row.std_out()), row.std_err()].map(Option::unwrap_or_default);
+    let [stdin_expanded, stdout_expanded, stderr_expanded] = files.each_ref().map(|pattern| row.expanded(pattern));
+    let [stdin, stdout, stderr] = files;
+    json!({
+        "stdin_expanded": stdin_expanded,
+        "stdout_expanded": stdout_expanded,
+        "stderr_expanded": stderr_expanded,
+        "stdout": stdout,
+        "stderr": stderr,
+        "stdin": stdin,
+    })
+}
+
+/// Processor time in milliseconds and memory in bytes. Tasks are not measured one by one, so all count as equal.
+fn used(line: &Line<'_>, shown: &Shown<'_>) -> Value {
+    let list = |tasks: u32| -> Vec<Value> {
+        let both = line.sampled(shown).map(|usage| {
+            let cpu_ms = usage.user_ms.saturating_add(usage.system_ms) / u64::from(tasks.max(1));
+            [one_tres("cpu", "", 1, cpu_ms), one_tres("mem", "", 2, usage.max_rss_kib.saturating_mul(1024))]
+        });
+        both.into_iter().flatten().collect()
+    };
+    let average = list(line.tasks().unwrap_or(1));
+    let place = json!({"task": 0, "node": line.nodes().first().map_or("", String::as_str)});
+    let placed: Vec<Value> = average.iter().map(|one| with(one.clone(), place.clone())).collect();
+    json!({"max": placed, "min": placed, "average": average, "total": list(1)})
 }
 
 fn step(line: &Line<'_>, shown: &Shown<'_>) -> Value {
@@ -211,7 +237,7 @@ fn step(line: &Line<'_>, shown: &Shown<'_>) -> Value {
         "step": {"id": line.raw_id(), "name": line.name()},
         "task": {"distribution": "Unknown"},
         "tres": {
-            "requested": {"max": [], "min": [], "average": [], "total": []},
+            "requested": used(line, shown),
             "consumed": {"max": [], "min": [], "average": [], "total": []},
             "allocated": tres_value(&line.allocated(shown)),
         },

@@ -9,6 +9,14 @@ use crate::{
 
 /// The whole listing.
 pub fn show(view: &ClusterView, shown: &Shown<'_>) -> String {
+    let mut out = format!("Configuration data as of {}\n", shown.time(view.now));
+    rows(view, shown).iter().for_each(|(name, value)| out.push_str(&format!("{name:<23} = {value}\n")));
+    out.push_str(&format!("\nSlurmctld(primary) at {} is UP\n", view.host));
+    out
+}
+
+/// Names and values, in the order of names.
+pub(crate) fn rows<'a>(view: &'a ClusterView, shown: &Shown<'_>) -> Vec<(&'a str, String)> {
     let s = &view.settings;
     let seconds = |n: u64| format!("{n} sec");
     let memory = match (s.def_mem_per_node, s.def_mem_per_cpu) {
@@ -64,8 +72,5 @@ pub fn show(view: &ClusterView, shown: &Shown<'_>) -> String {
     ];
     rows.extend(view.more.iter().map(|(name, value)| (name.as_str(), value.clone())));
     rows.sort_by_key(|(name, _)| name.to_ascii_lowercase());
-    let mut out = format!("Configuration data as of {}\n", shown.time(view.now));
-    rows.iter().for_each(|(name, value)| out.push_str(&format!("{name:<23} = {value}\n")));
-    out.push_str(&format!("\nSlurmctld(primary) at {} is UP\n", view.host));
-    out
+    rows
 }

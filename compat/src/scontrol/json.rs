@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use gpun_core::{
-    partition::{Partition, PartitionState},
+    partition::{MemoryLimit, Partition, PartitionState},
     view::{NodeView, PartitionView},
 };
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ use crate::{
         node::{gres, gres_used},
     },
     names::node_state,
-    text::hostlist,
+    text::{hostlist, weights},
 };
 
 pub(crate) fn state_flags(view: &NodeView, planned: &BTreeSet<String>) -> Vec<String> {
@@ -72,27 +72,35 @@ pub fn partition(view: &PartitionView, nodes: &[NodeView]) -> Value {
     let p = &view.partition;
     let groups: Vec<&str> = p.allow_groups.iter().map(|(name, _)| name.as_str()).collect();
     let or_endless = |value: Option<u32>| value.map_or_else(endless, |n| count(Some(n)));
+    let (most_per_cpu, most_per_node) = match p.max_mem {
+        Some(MemoryLimit::PerCpu(memory)) => (Some(memory.0), None),
+        Some(MemoryLimit::PerNode(memory)) => (None, Some(memory.0)),
+        None => (None, Some(0)),
+    };
+    let billing = p.billing.as_ref().map(weights::show_billing).unwrap_or_default();
     json!({
         "name": p.name, "partition": {"state": partition_states(p)}, "cluster": "", "alternate": "",
         "nodes": {"allowed_allocation": "", "configured": hostlist::compress(&view.nodes), "total": view.nodes.len()},
         "cpus": {"task_binding": 0, "total": view.cpus}, "node_sets": "",
-        "tres": {"billing_weights": "", "configured": partition::totals(view, nodes).show()},
+        "tres": {"billing_weights": billing, "configured": partition::totals(view, nodes).show()},
         "accounts": {"allowed": words(&p.allow_accounts), "deny": words(&p.deny_accounts)},
         "groups": {"allowed": groups.join(",")},
-        "qos": {"allowed": words(&p.allow_qos), "deny": words(&p.deny_qos), "assigned": ""},
+        "qos": {"allowed": words(&p.allow_qos), "deny": words(&p.deny_qos), "assigned": p.qos.as_deref().unwrap_or_default()},
         "defaults": {
             "memory_per_cpu": p.def_mem_per_cpu.unwrap_or_default().0,
             "partition_memory_per_cpu": number(p.def_mem_per_cpu.map(|memory| memory.0)),
             "partition_memory_per_node": number(p.def_mem_per_node.map(|memory| memory.0)),
-            "time": p.default_time.map_or_else(|| number(None), limit), "job": "",
+            "time": p.default_time.map_or_else(|| number(None), limit),
+            "job": bare(partition::job_defaults(p.for_gpus)),
         },
         "maximums": {
             "nodes": or_endless(p.max_nodes), "time": limit(p.max_time), "cpus_per_node": endless(),
-            "cpus_per_socket": endless(), "memory_per_cpu": 0, "partition_memory_per_cpu": number(None),
-            "partition_memory_per_node": number(Some(0)), "shares": u32::from(!p.exclusive),
+            "cpus_per_socket": endless(), "memory_per_cpu": most_per_cpu.unwrap_or(0),
+            "partition_memory_per_cpu": number(most_per_cpu),
+            "partition_memory_per_node": number(most_per_node), "shares": u32::from(!p.exclusive),
             "oversubscribe": {"jobs": u32::from(!p.exclusive), "flags": []}, "over_time_limit": number(None),
         },
-        "minimums": {"nodes": p.min_nodes.unwrap_or(0)}, "grace_time": 0,
+        "minimums": {"nodes": p.min_nodes.unwrap_or(0)}, "grace_time": p.grace_s.unwrap_or(0),
         "priority": {"job_factor": p.priority_job_factor.unwrap_or(1), "tier": p.priority_tier.unwrap_or(1)},
         "select_type": [], "suspend_time": number(None),
         "timeouts": {"resume": number(None), "suspend": number(None)},

@@ -4,7 +4,9 @@
 
 use gpun_core::{
     TimeMs,
+    command::Act,
     reservation::{Flag, Reservation, ReservationChange},
+    view::ReservationView,
 };
 
 use crate::{
@@ -48,6 +50,11 @@ pub fn flag_names(flags: &[Flag]) -> String {
     named.map(|(name, _)| *name).collect::<Vec<_>>().join(",")
 }
 
+/// The names of all flags, those that are refused too.
+pub(crate) fn known_flags() -> impl Iterator<Item = &'static str> {
+    FLAGS.iter().map(|(name, _)| *name)
+}
+
 /// What a list of users or accounts is changed to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListChange {
@@ -84,6 +91,19 @@ pub struct Change {
     pub users: Option<ListChange>,
     /// Accounts.
     pub accounts: Option<ListChange>,
+}
+
+impl Change {
+    /// What to ask of the controller. `views` are needed only if users or accounts change.
+    pub fn act(self, views: &[ReservationView]) -> Act {
+        let Self { name, mut change, users, accounts } = self;
+        if let Some(view) = views.iter().find(|view| view.reservation.name == name) {
+            let named = |users: Vec<String>| users.into_iter().map(|name| (name, 0)).collect();
+            change.users = users.map(|users| named(users.applied(&view.reservation.users)));
+            change.accounts = accounts.map(|accounts| accounts.applied(&view.reservation.accounts));
+        }
+        Act::UpdateReservation { name, change: Box::new(change) }
+    }
 }
 
 /// What was read of the words.

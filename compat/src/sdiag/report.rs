@@ -57,6 +57,8 @@ fn by_name(stats: &StatsView, order: Order) -> Vec<Line> {
 }
 
 fn by_user(stats: &StatsView, order: Order, name: &mut dyn FnMut(u32) -> String) -> Vec<Line> {
+    // The greatest number stands for all users who are not counted one by one.
+    let mut name = |uid| if uid == u32::MAX { "others".to_owned() } else { name(uid) };
     let line = |(uid, calls): &(u32, Calls)| Line { name: name(*uid), number: *uid, calls: *calls };
     sorted(stats.by_user.iter().map(line).collect(), order)
 }
@@ -146,8 +148,8 @@ pub fn value(stats: &StatsView, order: Order, name: &mut dyn FnMut(u32) -> Strin
     let calls: Vec<Value> = calls.collect();
     let users = by_user(stats, order, name).into_iter().map(|line| {
         json!({
-            "user_id": line.number, "user": line.name, "count": line.calls.count, "total_time": line.calls.sum_us,
-            "average_time": number(line.mean()),
+            "user_id": line.number.cast_signed(), "user": line.name, "count": line.calls.count,
+            "total_time": line.calls.sum_us, "average_time": number(line.mean()),
         })
     });
     let mut all = json!({

@@ -1,7 +1,7 @@
 //! A job for `--json` and `--yaml`, of `squeue` and of `scontrol show job`.
 
 use gpun_core::{
-    job::{ArrayRole, GresAlloc, Hold},
+    job::{ArrayRole, GresAlloc, Hold, Job},
     run::Run,
     spec::MemoryRequest,
     view::JobView,
@@ -46,11 +46,6 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
     ];
     let flags: Vec<&str> = flags.into_iter().filter_map(|(on, name)| on.then_some(name)).collect();
     let mail_types = spec.mail.as_ref().map(mail::show).unwrap_or_default();
-    let mut states = vec![job_state::base(job.state).long];
-    let now = job_state::of(job).long;
-    if !states.contains(&now) {
-        states.push(now);
-    }
     let value = |entries: Value| if let Value::Object(map) = entries { map } else { Map::new() };
     let mut all = value(json!({
         "account": spec.account.clone().unwrap_or_default(),
@@ -61,7 +56,7 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
         "array_task_id": count(job.array_task()),
         "array_max_tasks": number(Some(row.throttle().map_or(0, u64::from))),
         "array_task_string": array_tasks,
-        "association_id": 0,
+        "association_id": association_id(job),
         "batch_features": words(&spec.batch_features),
         "batch_flag": spec.client.is_none(),
         "batch_host": run.and_then(|_| view.nodes.first().cloned()).unwrap_or_default(),
@@ -89,12 +84,12 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
         "het_job_offset": number(Some(job.het.map_or(0, |het| u64::from(het.offset)))),
         "hold": job.hold != Hold::None, "job_id": job.id.0,
         "job_resources": run.map_or(Value::Null, |run| resources(run, view)),
-        "job_size_str": [], "job_state": states,
+        "job_size_str": [], "job_state": states(job),
     }));
     all.extend(value(json!({
         "last_sched_evaluation": time(view.last_evaluated),
         "licenses": bare(row.licenses()),
-        "mail_type": mail_types.split(',').filter(|word| !word.is_empty()).collect::<Vec<_>>(),
+        "mail_type": mail_types.split(',').filter(|word| !word.is_empty()).map(mail_word).collect::<Vec<_>>(),
         "mail_user": spec.mail.as_ref().and_then(|mail| mail.to.clone()).unwrap_or_else(|| job.owner.user.clone()),
         "max_cpus": number(Some(0)), "max_nodes": number(Some(spec.nodes_max.map_or(0, u64::from))),
         "maximum_switch_wait_time": 0, "mcs_label": "", "memory_per_tres": row.mem_per_tres().unwrap_or_default(),
@@ -134,6 +129,30 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
         "user_id": job.owner.uid, "user_name": job.owner.user, "wckey": spec.wckey.clone().unwrap_or_default(),
     })));
     Value::Object(all)
+}
+
+/// Its state, and a flag such as `COMPLETING` if it has one.
+pub(crate) fn states(job: &Job) -> Vec<&'static str> {
+    let mut states = vec![job_state::base(job.state).long, job_state::of(job).long];
+    states.dedup();
+    states
+}
+
+/// 0 if it has none.
+pub(crate) fn association_id(job: &Job) -> u32 {
+    job.charge.as_ref().and_then(|charge| charge.association).map_or(0, |id| id.0)
+}
+
+/// Documents have other words than `--mail-type` for some types.
+fn mail_word(word: &str) -> &str {
+    match word {
+        "INVALID_DEPEND" => "INVALID_DEPENDENCY",
+        "TIME_LIMIT" => "TIME=100%",
+        "TIME_LIMIT_90" => "TIME=90%",
+        "TIME_LIMIT_80" => "TIME=80%",
+        "TIME_LIMIT_50" => "TIME=50%",
+        same => same,
+    }
 }
 
 /// `gpu:a100:2(IDX:0-1)`, node by node.

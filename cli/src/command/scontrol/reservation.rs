@@ -79,19 +79,15 @@ fn delete(written: &str, name: &str) -> u8 {
 
 /// `update reservation=NAME ...`; gives the exit status.
 pub fn update(quick: &mut Quick, change: Change, out: &mut Out) -> u8 {
-    let Change { name, mut change, users, accounts } = change;
-    if users.is_some() || accounts.is_some() {
-        let views = match controller::list_reservations(quick) {
+    let views = if change.users.is_some() || change.accounts.is_some() {
+        match controller::list_reservations(quick) {
             Ok((views, _)) => views,
             Err(error) => return slurm::failed("slurm_update error: ", &error),
-        };
-        if let Some(view) = views.iter().find(|view| view.reservation.name == name) {
-            let named = |users: Vec<String>| users.into_iter().map(|name| (name, 0)).collect();
-            change.users = users.map(|users| named(users.applied(&view.reservation.users)));
-            change.accounts = accounts.map(|accounts| accounts.applied(&view.reservation.accounts));
         }
-    }
-    match controller::act(quick, &Act::UpdateReservation { name, change: Box::new(change) }) {
+    } else {
+        Vec::new()
+    };
+    match controller::act(quick, &change.act(&views)) {
         Ok(Outcome::Refused(why)) => wrong(&format!("slurm_update error: {}", error::of(&why, Doing::Change))),
         Ok(_) => {
             out.line("Reservation updated.");

@@ -1,0 +1,29 @@
+//! Counters of the controller, and the fair tree.
+
+use gpun_core::{accounting::book::BookView, stats::StatsView, view::ShareView};
+use serde_json::{Value, json};
+
+use crate::{
+    format::Shown,
+    sdiag::{self, options::Order},
+    sshare::{self, options::Options},
+};
+
+/// `shares`, with all accounts and users.
+pub fn shares(views: &[ShareView], accounting: &BookView) -> Value {
+    sshare::report::value(&Options { all: true, ..Options::default() }, views, accounting)
+}
+
+/// `statistics` below `/slurm`.
+pub fn diag(stats: &StatsView, shown: &Shown<'_>) -> Value {
+    sdiag::report::value(stats, Order::Count, &mut |uid| shown.user(uid))
+}
+
+/// `statistics` below `/slurmdb`. There is no database daemon, so it has no rollups and no calls.
+pub fn db_diag(stats: &StatsView) -> Value {
+    let none = json!({"count": 0, "last_run": 0, "duration": {"last": 0, "max": 0, "time": 0}});
+    json!({
+        "time_start": stats.since.as_s(), "rollups": {"hourly": none, "daily": none, "monthly": none},
+        "RPCs": [], "users": [],
+    })
+}
