@@ -1,0 +1,168 @@
+// Logs in, shows the page that the address names, and keeps it current.
+
+/** @import { Me } from "./api.d.ts" */
+/** @import { Page } from "./parts.js" */
+import { events, follow, get, isLoggedIn, logIn, logOut, outage, sleep, Unreachable, watched } from "./api.js";
+import { campusPage } from "./campus.js";
+import { fill, h } from "./dom.js";
+import { time } from "./format.js";
+import { jobPage } from "./job.js";
+import { jobsPage } from "./jobs.js";
+import { machinePage } from "./machine.js";
+import { button, card, code, failure, note, outcome } from "./parts.js";
+import { submitPage } from "./submit.js";
+
+const [skip, nav, account, banner, main] = ["skip", "nav", "account", "banner", "main"].map(
+  (id) => /** @type {HTMLElement} */ (document.getElementById(id)),
+);
+const heading = h("h1", { tabindex: -1 });
+
+/** @type {Me | null} */
+let me = null;
+let visit = new AbortController();
+let stream = new AbortController();
+
+/** Ends all work for the page that is shown. */
+function leave() {
+  visit.abort();
+  visit = new AbortController();
+  return visit.signal;
+}
+
+/** @param {Me | null} user */
+function setUser(user) {
+  me = user;
+  listen();
+  fill(nav);
+  account.replaceChildren();
+  if (!me) return;
+  const { status, action } = outcome();
+  account.append(note(`${me.user ?? "Owner"} on ${me.cluster}`), button("Log out", action(logOut)), status);
+}
+
+/** A hidden tab gives up its stream, because a browser opens only six connections to a server. */
+function listen() {
+  stream.abort();
+  stream = new AbortController();
+  if (me && !document.hidden) follow(stream.signal);
+}
+
+/** @param {Page} page */
+async function show({ title, content, refresh, poll }) {
+  // Only a refresh can end an outage of requests, and this page may have none.
+  if (!refresh) watched(Promise.resolve());
+  const left = leave();
+  const problem = h("div", { role: "status" });
+  const body = h("div", { class: "page", hidden: Boolean(refresh) }, ...content);
+  document.title = `${title} · gpunion`;
+  fill(heading, title);
+  main.replaceChildren(heading, problem, body);
+  scrollTo(0, 0);
+  heading.focus({ preventScroll: true });
+
+  let isStale = true;
+  let polled = 0;
+  const expire = () => {
+    isStale = true;
+  };
+  events.addEventListener("change", expire, { signal: left });
+  document.addEventListener("visibilitychange", expire, { signal: left });
+  for (; refresh && !left.aborted; await sleep(250)) {
+    if (document.hidden) continue;
+    try {
+      if (isStale) {
+        isStale = false;
+        await watched(refresh());
+        body.hidden = false;
+        fill(problem);
+      }
+      if (poll && Date.now() - polled >= 1000) {
+        polled = Date.now();
+        await poll();
+      }
+    } catch (error) {
+      if (error instanceof Unreachable) await sleep(1000).then(expire);
+      else fill(problem, failure(error));
+    }
+  }
+}
+
+/** @param {string} title @param {unknown} [error] */
+function showLogin(title, error) {
+  const how = h("p", {}, "Run ", code("gpun web"), " on a machine of the cluster, and open the link that it prints.");
+  const back = isLoggedIn() && h("p", {}, h("a", { href: "/" }, "Continue with your present login"));
+  show({
+    title,
+    content: [error ? failure(error) : null, card("To log in", how, note("Each link works once."), back)],
+  });
+}
+
+/** @param {Me} me @param {string} path @returns {Page} */
+function route(me, path) {
+  const job = path.match(/^jobs\/(\d+)$/);
+  if (job) return jobPage(job[1]);
+  if (path === "campus") return campusPage();
+  if (path === "machine") return machinePage(me);
+  if (path === "jobs" && me.user !== null) return jobsPage();
+  if (path === "submit" && me.user !== null) return submitPage(me);
+  return { title: "No such page", content: [note("Choose one of the pages above.")] };
+}
+
+/** Repeats `ask` until a controller answers. @template T @param {() => Promise<T>} ask @param {AbortSignal} left */
+async function insist(ask, left) {
+  for (; ; await sleep(1000)) {
+    left.throwIfAborted();
+    try {
+      return await watched(ask());
+    } catch (error) {
+      if (!(error instanceof Unreachable)) throw error;
+    }
+  }
+}
+
+async function navigate() {
+  const left = leave();
+  const link = location.hash.match(/^#login=(.*)/)?.[1];
+  try {
+    if (link !== undefined) {
+      history.replaceState(null, "", "/");
+      setUser(null);
+      main.replaceChildren(note("Logging in…"));
+      await insist(() => logIn(link), left);
+    }
+    if (!isLoggedIn()) return showLogin("You are not logged in");
+    if (!me) setUser(await insist(() => get("me"), left));
+  } catch (error) {
+    if (!left.aborted) showLogin(link === undefined ? "The login failed" : "This link is used or has expired", error);
+    return;
+  }
+  if (!me || left.aborted) return;
+  const path = location.hash.slice(2) || (me.user === null ? "machine" : "campus");
+  const section = path === "submit" ? "jobs" : path.split("/")[0];
+  /** @param {string} to @param {string} name */
+  const tab = (to, name) => h("a", { href: `#/${to}`, "aria-current": to === section && "page" }, name);
+  fill(nav, tab("campus", "Campus"), me.user !== null && tab("jobs", "My jobs"), tab("machine", "My machine"));
+  show(route(me, path));
+}
+
+function showOutage() {
+  const state = outage();
+  if (!state) return fill(banner);
+  const age = state.lastAnswer === null ? "" : ` The data shown is from ${time(state.lastAnswer)}.`;
+  const text = ` Jobs keep running.${age} This page reconnects by itself. To take a machine back, run `;
+  const title = h("strong", {}, "No controller answers.");
+  fill(banner, h("p", {}, title, text, code("gpun drain --now"), " on it: that works without a controller."));
+}
+
+events.addEventListener("reach", showOutage);
+events.addEventListener("logout", () => {
+  setUser(null);
+  showLogin("You are logged out");
+});
+skip.addEventListener("click", (event) => {
+  event.preventDefault();
+  heading.focus();
+});
+document.addEventListener("visibilitychange", listen);
+addEventListener("hashchange", navigate);
+navigate();
