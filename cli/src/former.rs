@@ -84,7 +84,7 @@ pub mod command {
     }
 
     pub mod why {
-        pub use crate::job::named::shown_id;
+        pub use gpun_compat::{text::jobid::shown_id, why::sentences};
     }
 }
 

@@ -110,8 +110,7 @@ pub fn meta(program: &str, cluster: &str) -> Meta {
     }
 }
 
-/// The Slurm whose options, output and messages are spoken.
-pub const SLURM_SPOKEN: &str = "24.11.5";
+pub use gpun_compat::SLURM_SPOKEN;
 
 /// The first line of Slurm's commands' `--version`; tools read its second word.
 pub fn slurm_version() -> String {

@@ -34,6 +34,7 @@ pub mod format;
 mod former;
 pub mod names;
 pub mod option;
+pub mod policy;
 pub mod rest;
 pub mod sacct;
 pub mod sacctmgr;
@@ -50,6 +51,10 @@ pub mod sstat;
 pub mod step;
 pub mod submit;
 pub mod text;
+pub mod why;
 
 #[doc(hidden)]
 pub use former::*;
+
+/// The Slurm whose options, output and messages are spoken.
+pub const SLURM_SPOKEN: &str = "24.11.5";

@@ -1,4 +1,10 @@
-//! `scancel`: options.
+//! `scancel`: its options, and what they do to a job.
+
+use gpun_core::{
+    command::{Act, JobRef},
+    job::{ArrayRole, Job, JobState, SignalScope},
+    view::JobView,
+};
 
 use crate::{
     names::job_state,
@@ -65,6 +71,60 @@ impl Options {
             || self.user.is_some()
             || self.me
             || self.wckey.is_some()
+    }
+
+    /// The states, as the controller's request has them.
+    pub fn state_numbers(&self) -> Vec<u32> {
+        self.states.iter().filter_map(job_state::named).map(JobState::number).collect()
+    }
+
+    /// The filters that the controller's request does not have.
+    pub fn lets_through(&self, view: &JobView) -> bool {
+        let spec = &view.job.spec;
+        // Jobs that named no partition are in the default one, which the view knows.
+        (self.partitions.is_empty() || self.partitions.iter().any(|name| view.partitions.contains(name)))
+            && (self.qos.is_empty() || self.qos.iter().any(|qos| qos == spec.qos.as_deref().unwrap_or(DEFAULT_QOS)))
+            && self.wckey.as_ref().is_none_or(|key| spec.wckey.as_ref() == Some(key))
+            && !view.job.state.is_final()
+    }
+
+    /// What is to be done to a job, or to a step of it.
+    pub fn act(&self, jobs: JobRef, step: Option<u32>) -> Act {
+        let signal = self.signal.unwrap_or(SIGKILL);
+        match step {
+            Some(step) => Act::SignalStep { jobs, step, signal },
+            None if self.batch => Act::Signal { jobs, signal, scope: SignalScope::Batch },
+            None if signal == SIGKILL => Act::Cancel(jobs),
+            None if self.full => Act::Signal { jobs, signal, scope: SignalScope::All },
+            None => Act::Signal { jobs, signal, scope: SignalScope::Steps },
+        }
+    }
+}
+
+/// What the quality of service of a job is called that asked for none.
+const DEFAULT_QOS: &str = "normal";
+
+const SIGKILL: i32 = 9;
+
+/// A reference to just this record of the queue, which was found by `refs`.
+pub fn meant(job: &Job, refs: &[JobRef]) -> JobRef {
+    match &job.array {
+        None => JobRef { job: job.id, tasks: None, component: None },
+        Some(ArrayRole::Task { array, task }) => {
+            JobRef { job: *array, tasks: Some([*task].into_iter().collect()), component: None }
+        }
+        // Of the tasks that still wait in one record only those that were named, if any were.
+        Some(ArrayRole::Waiting { tasks }) => {
+            let named: Vec<&JobRef> = refs.iter().filter(|one| one.job == job.id).collect();
+            let tasks = if named.iter().all(|one| one.tasks.is_some()) && !named.is_empty() {
+                let is_meant =
+                    |task: &u32| named.iter().any(|one| one.tasks.as_ref().is_some_and(|some| some.contains(*task)));
+                tasks.iter().filter(is_meant).collect()
+            } else {
+                tasks.clone()
+            };
+            JobRef { job: job.id, tasks: Some(tasks), component: None }
+        }
     }
 }
 

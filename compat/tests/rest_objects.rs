@@ -9,13 +9,13 @@ use gpun_compat::{
 };
 use gpun_core::{
     IndexSet, JobId, MemoryMib, NodeId, Shared, TimeMs,
+    accounting::PreemptMode,
     accounting::book::BookView,
     command::Act,
     history::{AttemptEnd, Record, StepId, StepRecord},
     job::{ArrayRole, ExitStatus, GresAlloc, HetRole, Job, JobState, NodeAlloc, Reason, Usage},
     node::{Inventory, Liveness, Node, Taken},
     partition::{MemoryLimit, Partition},
-    preempt::PreemptMode,
     reservation::{Flag, Reservation, ReservationChange},
     run::Run,
     settings::Settings,
@@ -208,7 +208,7 @@ fn nodes_and_partitions() {
         qos: Some("short".into()),
         max_mem: Some(MemoryLimit::PerNode(MemoryMib(900))),
         preempt_mode: Some(PreemptMode::Checkpoint),
-        ..Partition::default()
+        ..Partition::all_nodes("")
     };
     let view = PartitionView { partition, nodes: vec!["n1".into()], cpus: 8, memory: MemoryMib(1000) };
     let wanted = json!({

@@ -7,6 +7,7 @@
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail.
 
 mod account;
+pub mod browser;
 mod bucket;
 mod campus;
 mod clock;
@@ -15,6 +16,7 @@ mod controller;
 mod disk;
 pub mod gpus;
 mod history;
+pub mod http;
 mod image;
 mod leftovers;
 pub mod linear;

@@ -10,12 +10,12 @@ use std::{
     process::{Command, Stdio},
 };
 
-use gpun_e2e::{Cluster, User};
+use gpun_e2e::{Account, Cluster, User};
 
 /// Where `cargo xtask setup` installs the clients: jobs see `/opt`.
 const INSTALLED: &str = "/opt/gpunion-clients";
-const TOML: &str =
-    "[cluster]\nname = \"clients\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\nmax_time = \"1:00:00\"\n";
+const TOML: &str = "[cluster]\nname = \"clients\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\nmax_time = \"1:00:00\"\n\
+     [controller]\nrest_address = \"127.0.0.1:6820\"\n";
 const UID: u32 = 61001;
 
 /// A program of the clients, in the work folder of a cluster, where copies of the scripts lie.
@@ -102,5 +102,23 @@ fn snakemake_runs_rules() {
     args.extend(waits.into_iter().chain(slurm));
     let (cluster, _) = run("snakemake", &args);
     assert_eq!(cluster.read("snake/sum.txt"), "4+9+16\n");
+    cluster.wait_clean();
+}
+
+/// Its makers' own tests for a real `slurmrestd`.
+#[test]
+fn pyslurmutils_passes_its_own_tests() {
+    let tests = ["--pyargs", "pyslurmutils.tests.test_base", "pyslurmutils.tests.test_script", "-k", "production"];
+    let (cluster, mut pytest) = prepare("pytest", &tests);
+    let token = Account::new(&cluster, "alice", UID).sh("gpun token");
+    pytest.args(["-p", "no:cacheprovider", "--slurm-api-version=v0.0.42"]);
+    pytest.arg(format!("--slurm-root-directory={}", cluster.work().join("alice").display()));
+    pytest.env("SLURM_URL", "http://127.0.0.1:6820").env("SLURM_USER", "alice").env("SLURM_TOKEN", token.trim());
+    let out = String::from_utf8(pytest.output().expect("pytest starts").stdout).unwrap();
+    assert!(
+        out.contains("= 11 passed, ") && !out.contains("skipped") && !out.contains("error"),
+        "{out}\n{}",
+        cluster.logs()
+    );
     cluster.wait_clean();
 }

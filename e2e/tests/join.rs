@@ -5,8 +5,10 @@
 use std::{fs, path::PathBuf, process::Command};
 
 use gpun_e2e::{
-    CONTROLLER, COUNT, Cluster, Leftovers, Machine, Network, User, assert_counted, assert_safe, assert_safe_eq, program,
+    CONTROLLER, COUNT, Cluster, Leftovers, Machine, Network, User, assert_counted, assert_safe, assert_safe_eq,
+    http::request, program,
 };
+use serde_json::json;
 
 const ALICE: User = User::Guest(61001);
 
@@ -49,7 +51,9 @@ fn invitation(cluster: &Cluster, args: &[&str]) -> String {
 #[test]
 fn a_lab_lends_its_machine_and_takes_it_back() {
     let network = Network::new();
-    let toml = format!("[cluster]\nname = \"campus\"\n[controller]\nlink_address = \"{CONTROLLER}:6817\"\n");
+    let toml = format!(
+        "[cluster]\nname = \"campus\"\n[controller]\nlink_address = \"{CONTROLLER}:6817\"\nrest_address = \"127.0.0.1:6820\"\n"
+    );
     let cluster = Cluster::up(&["--nodes", "1", "--cpus", "2", "--mem", "2000"], &toml);
     let lab = Lab { machine: network.plug(1), dir: cluster.work().with_file_name("lab") };
     let refused = cluster.run(ALICE, "gpun", &["invite"]);
@@ -102,6 +106,19 @@ fn a_lab_lends_its_machine_and_takes_it_back() {
         }
         lab.shell(uid, &format!("scancel {other}"));
         lab.shell(uid, "gpun machines remove n1");
+        for line in ["scontrol token", "curl -sf --unix-socket $GPUN_DIR/rest.sock http://any/slurm/v0.0.42/jobs"] {
+            assert_safe!(!lab.shell(uid, line).0, "{line}");
+        }
+        let link = json!({"link": lab.shell(uid, "gpun web").1.split_once("#login=").unwrap().1.trim()});
+        let jar = cluster.work().join("jar").display().to_string();
+        let proof = request("POST http://127.0.0.1:6820/gpunion/v1/login", &["-c", &jar], Some(&link)).json;
+        let proof = format!("X-Gpunion-Proof: {}", proof["proof"].as_str().unwrap());
+        let get = |path: &str| {
+            request(&format!("GET http://127.0.0.1:6820/gpunion/v1/{path}"), &["-b", &jar, "-H", &proof], None)
+        };
+        assert_safe_eq!(get("campus").json["queue"]["total"], 0);
+        let statuses = ["jobs", &format!("jobs/{other}"), "machines/n1", "machines/lab"].map(|path| get(path).status);
+        assert_safe_eq!(statuses, [403, 403, 403, if uid == 0 { 200 } else { 403 }]);
         lab.shell(uid, "scontrol update nodename=n1 state=drain reason=x");
     }
     assert_safe_eq!(cluster.state(other), "RUNNING");

@@ -34,6 +34,8 @@ fn split_with_a_job(campus: &Campus) {
     let login = &campus.0[3];
     let (leader, other) = (campus.leader(login), campus.other_than(campus.leader(login)));
     let beat = "while :; do echo ${SLURM_RESTART_COUNT:-0} >> beats; sleep 0.05; done";
+    let ping = login.sh(User::Root, "curl -s --unix-socket $GPUN_DIR/rest.sock http://any/slurm/v0.0.42/ping");
+    assert!(ping.contains(r#""pinged":"UP""#), "a login node passes it on: {ping}");
     out(login, "scontrol", "update node=m[1-3] state=drain reason=test");
     let job = login.sbatch(ALICE, &["-o", "/dev/null", "--wrap", beat]);
     let beats = |run: &str| login.read("beats").lines().filter(|line| *line == run).count();

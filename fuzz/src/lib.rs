@@ -6,6 +6,7 @@
 mod config;
 mod image;
 mod record;
+mod rest;
 mod text;
 mod wire;
 
@@ -38,12 +39,14 @@ pub const TARGETS: &[Target] = &[
     Target { name: "nodefile", run: config::nodefile },
     Target { name: "pattern", run: text::pattern },
     Target { name: "quick", run: wire::quick },
+    Target { name: "rest", run: rest::request },
     Target { name: "sbatch", run: text::sbatch },
     Target { name: "shim", run: record::shim },
     Target { name: "slurmconf", run: config::slurmconf },
     Target { name: "state", run: record::state },
     Target { name: "step", run: wire::step },
     Target { name: "time", run: text::time },
+    Target { name: "token", run: rest::token },
     Target { name: "trace", run: config::trace },
     Target { name: "tres", run: text::tres },
     Target { name: "update", run: text::update },

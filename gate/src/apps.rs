@@ -91,6 +91,10 @@ impl Apps {
         Ok(())
     }
 
+    pub fn place(&self, label: &str) -> Option<Place> {
+        self.0.get(label).map(|app| app.place.clone())
+    }
+
     /// False: there is no such app.
     pub fn withdraw(&mut self, label: &str) -> bool {
         self.0.remove(label).is_some()

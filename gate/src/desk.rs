@@ -109,10 +109,26 @@ async fn attend(mut user: UnixStream, gate: Arc<Gate>) -> io::Result<()> {
 
 /// Whose job it is, the controller decides when a tunnel is made as this user.
 fn publish(gate: &Gate, (uid, gid): (u32, u32), request: Publish) -> Result<Published, String> {
+    let uid = match request.again {
+        Some(again) if uid == 0 => again.uid,
+        Some(_) => return Err("only root may ask for the app of another user".to_owned()),
+        None => uid,
+    };
     let user = User::from_uid(Uid::from_raw(uid)).ok().flatten();
     let label = apps::label(&request.name, uid, user.as_ref().map(|user| user.name.as_str()))?;
     let address = gate.site.origin(&label);
-    if request.target.is_empty() {
+    let place = match request.again {
+        None => Place { uid, gid, job: request.job_id, target: request.target },
+        Some(again) => {
+            let place = gate.apps.look().place(&label).filter(|place| (place.uid, place.job) == (uid, request.job_id));
+            let place = place.ok_or_else(|| format!("{address} is not published"))?;
+            if !again.wants_link {
+                return Ok(Published { address, ..Published::default() });
+            }
+            place
+        }
+    };
+    if place.target.is_empty() {
         let is_withdrawn = gate.apps.change(|apps| apps.withdraw(&label));
         return if is_withdrawn {
             Ok(Published { address, ..Published::default() })
@@ -120,7 +136,7 @@ fn publish(gate: &Gate, (uid, gid): (u32, u32), request: Publish) -> Result<Publ
             Err(format!("{address} is not published"))
         };
     }
-    let (place, link, mut done) = (Place { uid, gid, job: request.job_id, target: request.target }, secret(), Ok(()));
+    let (link, mut done) = (secret(), Ok(()));
     gate.apps.change(|apps| {
         done = apps.publish(&label, place, &link, now_s());
         done.is_ok()

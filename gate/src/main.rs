@@ -18,7 +18,7 @@ mod tunnel;
 
 use std::io::Read;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,10 +26,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use clap::Parser;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
-use tokio_rustls::TlsAcceptor;
 
 use crate::{desk::Desk, proxy::Gate, site::Site, tunnel::Tunnels};
 
@@ -72,7 +70,12 @@ fn main() -> ExitCode {
 }
 
 async fn serve(options: Options) -> anyhow::Result<std::convert::Infallible> {
-    let tls = options.certificate.as_deref().zip(options.key.as_deref()).map(acceptor).transpose()?;
+    let tls = options
+        .certificate
+        .as_deref()
+        .zip(options.key.as_deref())
+        .map(|(certificate, key)| gpun_proto::http::acceptor(certificate, key))
+        .transpose()?;
     ensure!(
         tls.is_some() || options.listen.ip().is_loopback(),
         "without --certificate anybody on the way could take over a notebook: give one, or --listen on 127.0.0.1 behind a web server"
@@ -125,15 +128,4 @@ async fn serve(options: Options) -> anyhow::Result<std::convert::Infallible> {
             drop(place);
         });
     }
-}
-
-fn acceptor((certificate, key): (&Path, &Path)) -> anyhow::Result<TlsAcceptor> {
-    let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);
-    let chain = chain.with_context(|| format!("cannot read certificates in {}", certificate.display()))?;
-    let key = PrivateKeyDer::from_pem_file(key).with_context(|| format!("cannot read a key in {}", key.display()))?;
-    #[expect(deprecated, reason = "the other one needs cmake")]
-    let provider = rustls::crypto::ring::default_provider();
-    let config = rustls::ServerConfig::builder_with_provider(provider.into());
-    let config = config.with_safe_default_protocol_versions()?.with_no_client_auth().with_single_cert(chain, key);
-    Ok(Arc::new(config.context("the certificate and the key cannot be used")?).into())
 }

@@ -1,6 +1,7 @@
 //! `gpunion.toml`: read once at the start; what the cluster's state needs of it is proposed to the log.
 
 mod order;
+pub mod rest;
 
 use std::{net::SocketAddr, num::NonZeroU32, path::Path, time::Duration};
 
@@ -78,6 +79,11 @@ struct Controller {
     link_address: Option<Spanned<SocketAddr>>,
     /// Metrics for Prometheus are served there; not without it.
     metrics_address: Option<SocketAddr>,
+    rest_address: Option<SocketAddr>,
+    rest_certificate: Option<std::path::PathBuf>,
+    rest_certificate_key: Option<std::path::PathBuf>,
+    rest_url: Option<String>,
+    rest_jwt_key: Option<std::path::PathBuf>,
     min_free_disk_mib: Option<u64>,
     log_batch_max: Option<usize>,
 }
@@ -225,6 +231,8 @@ pub struct Config {
     pub link_address: SocketAddr,
     /// Where metrics are served.
     pub metrics_address: Option<SocketAddr>,
+    /// Of the REST interface and the dashboard.
+    pub rest: rest::Rest,
     /// Writes are refused while less than this is free on the disk of the state, in MiB.
     pub min_free_disk_mib: u64,
     /// Most commands in one log entry.
@@ -322,6 +330,7 @@ impl Config {
             partitions,
             link_address,
             metrics_address: file.controller.metrics_address,
+            rest: rest::Rest::of(&file.controller)?,
             min_free_disk_mib: file.controller.min_free_disk_mib.unwrap_or(256),
             log_batch_max: file.controller.log_batch_max.unwrap_or(1024).max(1),
             beat: Duration::from_secs(5),

@@ -14,7 +14,7 @@ use gpun_proto::{
     meter::Metered,
     pb::{
         controller_server::ControllerServer, members_server::MembersServer, node_link_server::NodeLinkServer,
-        queue_server::QueueServer,
+        queue_server::QueueServer, web_server::WebServer,
     },
 };
 use gpun_raft_store::{Member, ProposeError, Role, Store};
@@ -26,7 +26,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Server;
 
 use crate::{
-    api::{grpc::Grpc, hold::Holds, metrics, read::listing::Listings, service::Service},
+    api::{access::Access, grpc::Grpc, hold::Holds, http, metrics, read::listing::Listings, service::Service},
     config::Config,
     keys::Keys,
     leader::{
@@ -68,6 +68,8 @@ pub struct Leadership {
     pub member: Member,
     /// This controller, as it is shown.
     pub about: About,
+    /// Of connections.
+    pub limits: gpun_proto::admission::Limits,
     /// Tells the listeners where to send connections while this member leads.
     pub services: watch::Sender<Option<LeaderServices>>,
 }
@@ -161,10 +163,13 @@ impl Leadership {
             users: Arc::new(Users::default()),
             listings: Listings::default(),
             about: about.clone(),
+            access: Access::new(config.rest.clone()),
             holds: Holds::new(events.clone(), stopping.clone()),
             events: events.clone(),
         };
-        let service = Grpc(Arc::new(service));
+        let (service, (http, visitors)) = (Grpc(Arc::new(service)), mpsc::channel(1));
+        tasks.spawn(http::serve(service.0.clone(), visitors, self.limits));
+        let web = WebServer::new(service.clone());
         let (members, queue) = (MembersServer::new(service.clone()), QueueServer::new(service.clone()));
         let rpc = ControllerServer::new(service)
             .max_decoding_message_size(MESSAGE_MAX_BYTES)
@@ -177,12 +182,13 @@ impl Leadership {
         let shutdown = stopped(stopping.clone());
         let serving = server(CLIENT_CALLS_MAX).add_service(Metered::new(rpc, volatile.clone()));
         let serving = serving.add_service(Metered::new(members, volatile.clone()));
+        let serving = serving.add_service(Metered::new(web, volatile.clone()));
         let serving = serving.add_service(Metered::new(queue, volatile));
         servers.spawn(serving.serve_with_incoming_shutdown(ReceiverStream::new(callers), shutdown));
         let serving = server(NODE_CALLS_MAX).add_service(link);
         servers.spawn(serving.serve_with_incoming_shutdown(ReceiverStream::new(dialling), stopped(stopping)));
         let relays = Arc::new(RelayService { store: store.clone(), events });
-        self.services.send_replace(Some(LeaderServices { users, nodes, relays, admission }));
+        self.services.send_replace(Some(LeaderServices { users, nodes, http, relays, admission }));
         tracing::info!(jobs = store.view().view.job_count(), "this controller leads");
         Ok(Some(LeaderTasks { stop, leader, tasks, servers }))
     }

@@ -11,7 +11,7 @@ use std::{
 use anyhow::Context;
 use gpun_core::Command;
 use gpun_proto::{
-    CONTROLLER_SOCKET, DEPOT_SOCKET, file,
+    CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET, file,
     folders::{self, LINK_FILE, RESTORED_FILE, controller_dir, has_several_controllers, is_joining, started_mark},
     host_name,
     step::RELAY_SOCKET,
@@ -35,7 +35,7 @@ use crate::{
         app::App,
         propose::{Proposer, clock_now},
     },
-    network::{listeners::Listeners, peers::Wire, ports},
+    network::{http, listeners::Listeners, peers::Wire, ports},
     standing,
 };
 
@@ -67,6 +67,9 @@ pub async fn run(start: &Start<'_>) -> anyhow::Result<()> {
 async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
     let (started, cluster) = (clock_now(), start.cluster);
     let config = Config::read(cluster)?;
+    let tls =
+        config.rest.tls.as_ref().map(|(certificate, key)| gpun_proto::http::acceptor(certificate, key)).transpose()?;
+    config.rest.jwt_key.as_deref().map(crate::api::access::read_key).transpose()?;
     let dir = &controller_dir(cluster, start.number);
     fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
     let _lock = lock(dir)?;
@@ -105,7 +108,8 @@ async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
     let keep_free = config.min_free_disk_mib.saturating_mul(2 << 20);
     let depot = Depot::new(store.clone(), cluster, member.clone(), config.depot.clone(), keep_free);
     let listeners = Listeners::new(start.number, keys.clone(), store.clone(), leads, depot.clone(), start.files);
-    let leadership = Leadership { store: store.clone(), config, keys, member, about, services };
+    let leadership =
+        Leadership { store: store.clone(), config, keys, member, about, limits: listeners.limits, services };
 
     // Before the socket: whoever finds it answering finds the address and the process too.
     file::replace(&dir.join(LINK_FILE), format!("{link_address}\n").as_bytes(), 0o644)?;
@@ -114,6 +118,10 @@ async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
     listening.spawn(listeners.clone().network(link));
     listening.spawn(depot.run());
     listening.spawn(listeners.clone().depot(listen_local(&dir.join(DEPOT_SOCKET))?));
+    listening.spawn(listeners.clone().rest(listen_local(&dir.join(REST_SOCKET))?));
+    if let Some(address) = leadership.config.rest.address {
+        listening.spawn(http::serve(listeners.clone(), address, tls));
+    }
     listening.spawn(listeners.clone().calls(listen_local(&dir.join(CONTROLLER_SOCKET))?));
     listening.spawn(listeners.relays(listen_local(&dir.join(RELAY_SOCKET))?));
     tracing::info!(dir = %dir.display(), nodes = link_address, "the controller serves");
@@ -136,10 +144,9 @@ async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
     stop.send_replace(true);
     turns.await?;
     store.shutdown().await;
-    let _ = fs::remove_file(dir.join(CONTROLLER_SOCKET));
-    let _ = fs::remove_file(dir.join(RELAY_SOCKET));
-    let _ = fs::remove_file(dir.join(DEPOT_SOCKET));
-    let _ = fs::remove_file(dir.join(PID_FILE));
+    for name in [CONTROLLER_SOCKET, RELAY_SOCKET, DEPOT_SOCKET, REST_SOCKET, PID_FILE] {
+        let _ = fs::remove_file(dir.join(name));
+    }
     if is_removed {
         folders::retire_controller(cluster, start.number).context("cannot put away what this controller had")?;
     }

@@ -48,7 +48,7 @@ export interface Job {
   end: number | null;
 }
 
-/** GET jobs: the caller's, newest first. POST jobs, with `{script, directory}`, submits as sbatch does and answers `{id}`. */
+/** GET jobs: the caller's, newest first; those that have ended, last. POST jobs, with `{script, directory}`, submits as sbatch does and answers `{id}`. */
 export interface Jobs {
   now: number;
   running: number;

@@ -46,7 +46,7 @@ export function jobsPage() {
   const submit = h("a", { class: "button primary", href: "#/submit" }, "New job");
   return {
     title: "My jobs",
-    content: [h("div", { class: "actions" }, submit), counts, card("Newest first", list)],
+    content: [h("div", { class: "actions" }, submit), counts, card("Current jobs, then those of the last week", list)],
     async refresh() {
       /** @type {Jobs} */
       const jobs = await get("jobs");

@@ -29,6 +29,7 @@ use crate::launch::attempts::Disk;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::launcher::Site;
+use crate::network::dashboard::Dashboard;
 use crate::policy::{Lender, Offer};
 use crate::porters::Porters;
 use crate::sessions::Sessions;
@@ -358,6 +359,7 @@ impl Daemon {
             event::LinkEvent::Answered(said_ms) => self.tell(gpun_node::Event::Answered(said_ms)),
             event::LinkEvent::Taken(number) => self.tell(gpun_node::Event::Taken(number)),
             event::LinkEvent::Measure(number, job) => self.measure(number, job),
+            event::LinkEvent::Asked(asked) => self.answer_dashboard(asked),
             event::LinkEvent::Sync(desired, launches) => {
                 let as_of = desired.as_of;
                 self.porters.send_if_modified(|have| std::mem::replace(have, desired.porters.clone()) != *have);
@@ -371,6 +373,15 @@ impl Daemon {
         if self.node.ledger.view.answered_ms != answered_ms {
             self.disk.write_answered(self.node.ledger.view.answered_ms);
         }
+    }
+
+    fn answer_dashboard(&self, asked: pb::NodeAsk) {
+        let Some(link) = self.link.clone() else { return };
+        let (cluster_dir, apart) = (self.site.cluster_dir.clone(), self.site.apart);
+        let answer = Dashboard { news: self.events(), shim: self.shim.clone(), cluster_dir, apart }.answer(asked);
+        tokio::spawn(
+            async move { link.send(FromNode { message: Some(from_node::Message::Answer(answer.await)) }).is_ok() },
+        );
     }
 
     /// Answers what a job uses. One job after the other is measured: whoever asks all the time takes one CPU at most.

@@ -46,6 +46,8 @@ pub enum LinkEvent {
     Answered(u64),
     /// What the processes of a job use is asked for, by this number.
     Measure(u64, JobId),
+    /// Something is asked for the dashboard.
+    Asked(pb::NodeAsk),
     /// The stream is gone.
     Down,
 }
@@ -74,6 +76,18 @@ pub struct OwnerRequest {
     pub ask: owner_ask::Ask,
     /// Where the answer goes.
     pub answer: oneshot::Sender<OwnerAnswer>,
+}
+
+impl OwnerRequest {
+    /// Asks the daemon, and waits for its answer.
+    ///
+    /// # Errors
+    /// The daemon stops.
+    pub async fn send(news: &UnboundedSender<Event>, uid: u32, ask: owner_ask::Ask) -> io::Result<OwnerAnswer> {
+        let (answer, answered) = oneshot::channel();
+        let _ = news.send(Event::Owner(Self { uid, ask, answer }));
+        answered.await.map_err(io::Error::other)
+    }
 }
 
 /// Somebody who asks for a step.

@@ -28,6 +28,7 @@ pub mod launcher;
 pub mod measure;
 pub mod network;
 pub mod notice;
+pub mod output;
 pub mod policy;
 pub mod porters;
 #[cfg(test)]

@@ -54,8 +54,7 @@ impl Porters {
         let mut last = Vec::new();
         while let Some(owner) = find() {
             let mut command = Command::new(&self.shim);
-            command.arg(ShimMode::Porter.word()).arg(&self.socket).args([&self.node, &owner.user]);
-            command.args([owner.uid, owner.gid].iter().chain(&owner.groups).map(u32::to_string));
+            command.arg(ShimMode::Porter.word()).arg(&self.socket).arg(&self.node).args(user_words(&owner));
             let said = match command.env_clear().current_dir("/").stdin(Stdio::null()).output().await {
                 Ok(ran) if ran.status.success() => continue,
                 Ok(ran) => ran.stderr,
@@ -69,17 +68,30 @@ impl Porters {
     }
 }
 
-/// Becomes the user with these numbers (the user's, then those of the groups), and works until there has been nothing to do for a while.
-///
-/// # Errors
-/// The number is another person's here, or the depot is away.
-pub fn run(socket: &Path, node: &str, name: &str, ids: &[u32]) -> io::Result<()> {
-    let (&[uid, gid, ..], daemon) = (ids, getppid()) else { return Err(io::ErrorKind::InvalidInput.into()) };
+/// `NAME UID GID [GROUP...]`, for [`become_user`] in a child.
+pub(crate) fn user_words(owner: &Owner) -> Vec<String> {
+    let ids = [&owner.uid, &owner.gid].into_iter().chain(&owner.groups).map(u32::to_string);
+    std::iter::once(owner.user.clone()).chain(ids).collect()
+}
+
+/// Becomes the user with these numbers: the user's, then those of the groups.
+pub(crate) fn become_user(name: &str, ids: &[u32]) -> io::Result<()> {
+    let &[uid, gid, ..] = ids else { return Err(io::ErrorKind::InvalidInput.into()) };
     if local_name(uid)?.is_some_and(|here| here != name) {
         return Err(io::Error::other(format!("user number {uid} belongs to somebody else on this machine")));
     }
     setgroups(&ids[1..].iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
     setgid(gid.into()).and_then(|()| setuid(uid.into()))?;
+    Ok(())
+}
+
+/// Becomes the user, and works until there has been nothing to do for a while.
+///
+/// # Errors
+/// The number is another person's here, or the depot is away.
+pub fn run(socket: &Path, node: &str, name: &str, ids: &[u32]) -> io::Result<()> {
+    let daemon = getppid();
+    become_user(name, ids)?;
     // Each task says which bits its files go without.
     nix::sys::stat::umask(nix::sys::stat::Mode::empty());
     // Only now: a change of user clears it.

@@ -39,6 +39,8 @@ pub enum Errand {
     Depot(User),
     /// The calls of a sealed job. On whichever machine it runs, it is believed only as a lent one is.
     SealedCalls(User),
+    /// HTTP: of a user whom the kernel names, or of somebody who has to show a token.
+    Http(Option<User>),
 }
 
 /// A user as a node passes it on. A controller knows from the certificate whether the node is lent, so the place of [`User::lent`]
@@ -73,6 +75,8 @@ impl Errand {
             Self::Terms => (6, None),
             Self::Depot(user) => (7, Some(user)),
             Self::SealedCalls(user) => (8, Some(user)),
+            Self::Http(Some(user)) => (9, Some(user)),
+            Self::Http(None) => (10, None),
         };
         let Some(User { who, lent }) = user else { return vec![kind] };
         let lent = lent.as_deref().unwrap_or_default();
@@ -87,6 +91,7 @@ impl Errand {
             2 => return Ok(Self::Snapshot),
             5 => return Ok(Self::Keys),
             6 => return Ok(Self::Terms),
+            10 => return Ok(Self::Http(None)),
             _ => {}
         }
         let who = Identity { uid: from.read_u32().await?, gid: from.read_u32().await? };
@@ -99,6 +104,7 @@ impl Errand {
             4 => Ok(Self::Relay(user)),
             7 => Ok(Self::Depot(user)),
             8 => Ok(Self::SealedCalls(user)),
+            9 => Ok(Self::Http(Some(user))),
             _ => Err(io::Error::other("it wants what this version does not know")),
         }
     }
@@ -156,10 +162,12 @@ mod tests {
             Errand::Terms,
             Errand::Depot(user(None)),
             Errand::SealedCalls(user(None)),
+            Errand::Http(Some(user(None))),
+            Errand::Http(None),
         ]) {
             assert_eq!(Errand::read(&mut &*errand.to_bytes()).await.unwrap(), errand);
         }
-        for wrong in [&[][..], &[9; 30], &[3, 0, 0, 0, 1, 0, 0, 0, 1, 9, b'a']] {
+        for wrong in [&[][..], &[29; 40], &[3, 0, 0, 0, 1, 0, 0, 0, 1, 9, b'a']] {
             Errand::read(&mut &*wrong).await.unwrap_err();
         }
     }

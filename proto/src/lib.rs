@@ -13,7 +13,9 @@ pub mod errand;
 pub mod file;
 pub mod folders;
 mod former;
+pub mod gate;
 pub mod gres;
+pub mod http;
 pub mod known;
 pub mod log;
 pub mod meter;
@@ -23,6 +25,7 @@ pub mod quick;
 pub mod relay;
 pub mod seal;
 pub mod step;
+pub mod token;
 pub mod trust;
 
 /// The messages and services, generated from the schema.
@@ -56,11 +59,17 @@ pub const WIRE_VERSION: u32 = 3;
 /// Largest message, in bytes: a submission's script and environment, or a chunk of a listing.
 pub const MESSAGE_MAX_BYTES: usize = 16 << 20;
 
+/// How long saving a job may take when its machine is taken back, unless the owner says otherwise; in seconds.
+pub const EVICTION_GRACE_S: u64 = 60;
+
 /// The Unix socket of a controller, below its cluster's folder.
 pub const CONTROLLER_SOCKET: &str = "ctl.sock";
 
 /// The Unix socket that leads to the depot, below a cluster's folder.
 pub const DEPOT_SOCKET: &str = "depot.sock";
+
+/// The Unix socket of the REST interface, below a cluster's folder.
+pub const REST_SOCKET: &str = "rest.sock";
 
 /// Where a sealed job has its commands and sockets, in the place of the cluster's folder.
 pub const SEALED_DIR: &str = "/opt/gpunion";

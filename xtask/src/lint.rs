@@ -1,5 +1,7 @@
-//! Linters for what is not Rust: shellcheck for shell scripts, ruff and mypy for Python, cppcheck for C.
+//! Linters for what is not Rust: shellcheck for shell scripts, ruff and mypy for Python, cppcheck for C, and Biome and
+//! TypeScript for the dashboard.
 
+use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -9,6 +11,8 @@ use crate::context::{self, Context};
 use crate::{clients, tidy};
 
 const PYTHON_TOOLS: [&str; 2] = ["ruff==0.17.8", "mypy==2.5.0"];
+
+const DASHBOARD: &str = "gpunctld/web";
 
 /// Test data, and scripts that are older than the linters. No new script belongs here.
 const EXEMPT: &[&str] = &[
@@ -52,6 +56,10 @@ pub fn check(context: &Context) -> Result<()> {
         run(tools.join("ruff"), &["check", "--no-cache"], &python)?;
         run(tools.join("mypy"), &["--strict", "--scripts-are-modules", "--cache-dir=/dev/null"], &python)?;
     }
+    let tools = dashboard_tools(context)?;
+    for (program, options) in [("biome", &["ci", "--error-on-warnings"][..]), ("tsc", &[])] {
+        context::run(Command::new(tools.join(program)).current_dir(context.root.join(DASHBOARD)).args(options))?;
+    }
     println!("scripts: {} in shell, {} in Python, {} in C", shell.len(), python.len(), c.len());
     Ok(())
 }
@@ -80,6 +88,26 @@ fn python_tools(context: &Context) -> Result<PathBuf> {
     }
     context::run(Command::new(bin.join("pip")).args(["install", "--quiet", "--no-input"]).args(PYTHON_TOOLS))?;
     Ok(bin)
+}
+
+/// The folder with Biome and TypeScript, installed into the cache whenever their pins have changed.
+fn dashboard_tools(context: &Context) -> Result<PathBuf> {
+    let (source, folder) = (context.root.join(DASHBOARD), context.cache.join("dashboard-linters"));
+    let (pins, stamp) = (fs::read(source.join("package-lock.json"))?, folder.join("installed"));
+    if fs::read(&stamp).ok().as_ref() != Some(&pins) {
+        fs::create_dir_all(&folder)?;
+        for name in ["package.json", "package-lock.json"] {
+            fs::copy(source.join(name), folder.join(name))?;
+        }
+        context::run(Command::new("npm").current_dir(&folder).args([
+            "ci",
+            "--ignore-scripts",
+            "--no-audit",
+            "--no-fund",
+        ]))?;
+        fs::write(stamp, pins)?;
+    }
+    Ok(folder.join("node_modules/.bin"))
 }
 
 #[cfg(test)]

@@ -3,13 +3,10 @@
 use anyhow::{Context, bail};
 use clap::Args;
 use gpun_compat::{
-    names::reason,
     text::{printable::printable, time},
+    why,
 };
-use gpun_proto::{
-    core::{Refusal, session::Obstacle},
-    decode, pb,
-};
+use gpun_proto::{core::Refusal, decode, pb};
 
 use crate::{catalog::examples, controller, job::session, out::Out};
 
@@ -57,17 +54,6 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         0 => "gets no more time".to_owned(),
         got_s => format!("gets only {} more", time::long(got_s)),
     };
-    out.line(&printable(&format!("Job {id} {got}, and {standing}: {}.", words(&decode(&reply.obstacle)?))));
+    out.line(&printable(&format!("Job {id} {got}, and {standing}: {}.", why::obstacle(&decode(&reply.obstacle)?))));
     Ok(1)
-}
-
-fn words(obstacle: &Obstacle) -> String {
-    match obstacle {
-        Obstacle::Partition(name) => format!("partition {name} allows no longer limit"),
-        Obstacle::Policy(policy) => format!("a longer limit is over {}", reason::limit(*policy)),
-        Obstacle::Reserved(node) => format!("then {node} is reserved"),
-        Obstacle::ReservationEnds => "then its reservation ends".to_owned(),
-        Obstacle::Owner(node) => format!("the owner of {node} lends it for no longer"),
-        Obstacle::Waiting(job) => format!("then job {job}, which waits, is to start"),
-    }
 }

@@ -30,7 +30,7 @@ use crate::{
         membership::{self, FOR_APART, FOR_CONTROLLER, Invitation},
         nodefile::{self, split_files},
         nodefile::{NodeSize, Wish},
-        policy, service, slurmconf, start, stop,
+        service, slurmconf, start, stop,
     },
     out::{Out, complain},
 };
@@ -160,7 +160,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     folder::write_programs(&dir, &name, &super::catalog())?;
     let status = start::start(&dir, None, &name, args.json, out)?;
     if !has_joined && number.is_none() {
-        let first = policy::parse(policy::TEMPLATE.as_bytes())?;
+        let first = gpun_compat::policy::parse(gpun_compat::policy::TEMPLATE.as_bytes())?;
         if let Err(error) = NodeSocket::open(&name).and_then(|mut node| node.set_policy(&first, false)) {
             complain(&format!("gpun join: it has no policy yet, and `gpun policy edit` sets one: {error:#}"));
         }

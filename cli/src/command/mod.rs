@@ -46,8 +46,10 @@ mod sshare;
 pub mod sstat;
 pub mod status;
 mod take;
+mod token;
 mod top;
 pub mod up;
+mod web;
 pub mod why;
 mod workspace;
 
@@ -117,6 +119,8 @@ enum Own {
     Notebook(notebook::Options),
     Publish(publish::Options),
     Extend(extend::Options),
+    Web(web::Options),
+    Token(token::Options),
     Report(report::Options),
     Sim(sim::Options),
     Workspace(workspace::Options),
@@ -155,6 +159,8 @@ impl Own {
             Self::Notebook(options) => notebook::run(options, out),
             Self::Publish(options) => publish::run(options, out),
             Self::Extend(options) => extend::run(options, out),
+            Self::Web(options) => web::run(options, out),
+            Self::Token(options) => token::run(options, out),
             Self::Report(options) => report::run(options, out),
             Self::Sim(options) => sim::run(options, out),
             Self::Workspace(options) => workspace::run(options, out),

@@ -53,5 +53,8 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     // The shell's own files may have printed before.
     let said = String::from_utf8_lossy(&ran.stdout);
     let Some(socket) = said.lines().last().filter(|_| ran.status.success()) else { return Ok(1) };
-    args.way.publish(&Publish { name: format!("lab{job_id}"), job_id, target: socket.to_owned() }, out)
+    args.way.publish(
+        &Publish { name: gpun_proto::gate::notebook_name(job_id), job_id, target: socket.to_owned(), again: None },
+        out,
+    )
 }

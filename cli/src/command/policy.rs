@@ -9,15 +9,13 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Subcommand};
+use gpun_compat::policy;
 use gpun_compat::text::printable::printable;
 use gpun_proto::pb::{OwnerAnswer, OwnerLook, owner_ask::Ask};
 
 use crate::{
     catalog::examples,
-    machine::{
-        eviction::{NodeSocket, WhichNode, in_force, policy_lines},
-        policy,
-    },
+    machine::eviction::{NodeSocket, WhichNode, in_force, policy_lines},
     out::{Out, complain},
 };
 
@@ -71,7 +69,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         input
             .and_then(|input| input.take(1 << 20).read_to_end(&mut bytes))
             .with_context(|| file.display().to_string())?;
-        let answer = policy::parse(&bytes).and_then(|policy| args.node.connect()?.set_policy(&policy, is_test));
+        let answer = policy::parse(&bytes)
+            .map_err(anyhow::Error::from)
+            .and_then(|policy| args.node.connect()?.set_policy(&policy, is_test));
         answer.with_context(|| format!("{} is refused, and the old policy stays", file.display()))
     };
     let (answer, head) = match &args.verb {

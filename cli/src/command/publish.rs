@@ -50,10 +50,10 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let by_default = || port.map_or(format!("job{job_id}"), |port| format!("job{job_id}port{port}"));
     let name = args.name.as_deref().map_or_else(by_default, str::to_lowercase);
     if args.stop {
-        let withdrawn = web::ask(&cluster::dir(), &Publish { name, job_id, target: String::new() })?;
+        let withdrawn = gpun_proto::gate::ask(&cluster::dir(), &Publish { name, job_id, ..Publish::default() })?;
         out.line(&format!("{} is withdrawn.", withdrawn.context("no web proxy runs on this machine")?.address));
         return Ok(0);
     }
     session::look_at_own(job_id)?;
-    args.way.publish(&Publish { name, job_id, target: args.port.clone() }, out)
+    args.way.publish(&Publish { name, job_id, target: args.port.clone(), again: None }, out)
 }

@@ -21,7 +21,7 @@ use gpun_compat::{
     text::{printable::printable_lines, saved},
 };
 use gpun_proto::{
-    core::{Outcome, Refusal, accounting::Book, command::Act},
+    core::{Outcome, Refusal, command::Act},
     quick::Quick,
 };
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -127,7 +127,7 @@ fn command(parsed: &Parsed, options: &Options) -> u8 {
         Ok(quick) => quick,
         Err(error) => return failed(&error),
     };
-    let world = match world(&mut quick) {
+    let world = match controller::show_accounting(&mut quick).map(World::from) {
         Ok(world) => world,
         Err(error) => return failed(&error),
     };
@@ -196,18 +196,6 @@ fn usage() -> String {
         "Usage: sacctmgr [OPTIONS] add|delete|modify|show|list ENTITY [NAMES] [KEY=VALUE...] [where ...] [set ...]\n                sacctmgr [OPTIONS] dump CLUSTER [file=FILE] | load FILE | ping | version\nEntities: account, association, cluster,          coordinator, problem, qos, runawayjobs, tres, user\nOptions:\n{}",
         lines.collect::<String>()
     )
-}
-
-fn world(quick: &mut Quick) -> Result<World, gpun_proto::quick::CallError> {
-    let view = controller::show_accounting(quick)?;
-    Ok(World {
-        book: Book::from_view(&view),
-        cluster: view.cluster,
-        is_operator: view.is_operator,
-        caller: view.caller.to_lowercase(),
-        gres: view.gres,
-        active: view.active.into_iter().map(|(id, _)| id).collect(),
-    })
 }
 
 fn controller_of(quick: &mut Quick) -> Result<Controller, gpun_proto::quick::CallError> {

@@ -3,15 +3,17 @@
 use std::io::{self, BufRead, Write};
 
 use gpun_compat::{
-    names::{error, job_state},
+    names::error,
     scancel::{self, COMMAND, Options},
-    text::{jobid::Selector, printable::printable},
+    text::{
+        jobid::{Selector, shown_id},
+        printable::printable,
+    },
 };
 use gpun_proto::{
     core::{
         Outcome, Refusal,
         command::{Act, JobRef},
-        job::{ArrayRole, JobState, SignalScope},
         view::JobView,
     },
     pb,
@@ -20,10 +22,7 @@ use gpun_proto::{
 use jiff::tz::TimeZone;
 use nix::libc::SIGKILL;
 
-use crate::{controller, job::named::shown_id, out::complain, slurm};
-
-/// What the quality of service of a job is called that asked for none.
-const DEFAULT_QOS: &str = "normal";
+use crate::{controller, out::complain, slurm};
 
 /// Runs the command; gives the exit status.
 pub fn run(args: &[String]) -> u8 {
@@ -45,7 +44,7 @@ pub fn run(args: &[String]) -> u8 {
         Err(error) => {
             let first = asked.jobs.first().filter(|_| !asked.has_filter());
             let prefix = match first {
-                Some(job) => format!("scancel: error: Kill job error on job id {}: ", shown(job)),
+                Some(job) => format!("scancel: error: Kill job error on job id {job}: "),
                 None => "slurm_load_jobs error: ".to_owned(),
             };
             return slurm::failed(&prefix, &error);
@@ -78,23 +77,15 @@ struct Target {
 fn named(job: &Selector) -> Result<Target, u8> {
     let target = |step: Option<u32>, id: String| Target { jobs: job.reference(), id, step, known: None };
     match job.step.as_deref() {
-        None | Some("batch") => Ok(target(None, shown(job))),
+        None | Some("batch") => Ok(target(None, job.to_string())),
         Some(name) => {
-            let id = format!("{}.{name}", shown(job));
+            let id = format!("{job}.{name}");
             let number = name.parse().map_err(|_| {
                 complain(&format!("scancel: error: Kill job error on job step id {id}: Invalid job id specified"));
                 1
             })?;
             Ok(target(Some(number), id))
         }
-    }
-}
-
-fn shown(job: &Selector) -> String {
-    match &job.tasks {
-        None => job.job.to_string(),
-        Some(tasks) if tasks.len() == 1 => format!("{}_{}", job.job, tasks.first().unwrap_or_default()),
-        Some(tasks) => format!("{}_[{}]", job.job, gpun_compat::text::array::show(tasks)),
     }
 }
 
@@ -109,7 +100,7 @@ fn targets(quick: &mut Quick, asked: &Options) -> Result<Vec<Target>, u8> {
         users: asked.user.iter().cloned().collect(),
         names: asked.names.clone(),
         accounts: asked.accounts.clone(),
-        states: asked.states.iter().filter_map(|name| base_state(*name)).map(JobState::number).collect(),
+        states: asked.state_numbers(),
         nodes: asked.nodes.clone(),
         mine: asked.me,
         ..Default::default()
@@ -120,50 +111,23 @@ fn targets(quick: &mut Quick, asked: &Options) -> Result<Vec<Target>, u8> {
         complain(&format!("scancel: error: Invalid user name: {user}"));
         return Err(1);
     }
-    let wanted = |view: &&JobView| {
-        let spec = &view.job.spec;
-        // Jobs that named no partition are in the default one, which the view knows.
-        (asked.partitions.is_empty() || asked.partitions.iter().any(|name| view.partitions.contains(name)))
-            && (asked.qos.is_empty() || asked.qos.iter().any(|qos| qos == spec.qos.as_deref().unwrap_or(DEFAULT_QOS)))
-            && asked.wckey.as_ref().is_none_or(|key| spec.wckey.as_ref() == Some(key))
-            && !view.job.state.is_final()
-    };
-    let targets: Vec<Target> = found.jobs.iter().filter(wanted).map(|view| target(view, &refs)).collect();
+    let targets: Vec<Target> =
+        found.jobs.iter().filter(|view| asked.lets_through(view)).map(|view| target(view, &refs)).collect();
     if targets.is_empty() && asked.verbose > 0 {
         complain(&format!("scancel: error: No active jobs match ALL job filters, including: {}", filters(asked)));
     }
     Ok(targets)
 }
 
-/// The controller's request can hold base states only, and scancel takes no others.
-fn base_state(name: job_state::Name) -> Option<JobState> {
-    [JobState::Pending, JobState::Running, JobState::Suspended]
-        .into_iter()
-        .find(|state| job_state::base(*state) == name)
-}
-
 fn target(view: &JobView, refs: &[JobRef]) -> Target {
     let job = &view.job;
-    let jobs = match &job.array {
-        None => JobRef { job: job.id, tasks: None, component: None },
-        Some(ArrayRole::Task { array, task }) => {
-            JobRef { job: *array, tasks: Some([*task].into_iter().collect()), component: None }
-        }
-        // Of the tasks that still wait in one record only those that were named, if any were.
-        Some(ArrayRole::Waiting { tasks }) => {
-            let named: Vec<&JobRef> = refs.iter().filter(|one| one.job == job.id).collect();
-            let tasks = if named.iter().all(|one| one.tasks.is_some()) && !named.is_empty() {
-                let is_meant =
-                    |task: &u32| named.iter().any(|one| one.tasks.as_ref().is_some_and(|some| some.contains(*task)));
-                tasks.iter().filter(is_meant).collect()
-            } else {
-                tasks.clone()
-            };
-            JobRef { job: job.id, tasks: Some(tasks), component: None }
-        }
-    };
     let partition = view.partitions.first().cloned().unwrap_or_default();
-    Target { jobs, id: shown_id(job), step: None, known: Some((job.id.0, job.spec.name.clone(), partition)) }
+    Target {
+        jobs: scancel::meant(job, refs),
+        id: shown_id(job),
+        step: None,
+        known: Some((job.id.0, job.spec.name.clone(), partition)),
+    }
 }
 
 fn filters(asked: &Options) -> String {
@@ -202,26 +166,11 @@ fn confirmed(target: &Target) -> bool {
     }
 }
 
-/// What is to be done to a job.
-fn act(asked: &Options, target: &Target) -> Act {
-    let jobs = target.jobs.clone();
-    if let Some(step) = target.step {
-        return Act::SignalStep { jobs, step, signal: asked.signal.unwrap_or(SIGKILL) };
-    }
-    let kills = asked.signal.is_none_or(|signal| signal == SIGKILL);
-    match (asked.batch, asked.full) {
-        (true, _) => Act::Signal { jobs, signal: asked.signal.unwrap_or(SIGKILL), scope: SignalScope::Batch },
-        (false, true) if !kills => {
-            Act::Signal { jobs, signal: asked.signal.unwrap_or(SIGKILL), scope: SignalScope::All }
-        }
-        _ if kills => Act::Cancel(jobs),
-        _ => Act::Signal { jobs, signal: asked.signal.unwrap_or(SIGKILL), scope: SignalScope::Steps },
-    }
-}
-
 fn end(quick: &mut Quick, asked: &Options, targets: &[Target]) -> u8 {
-    let acts: Vec<pb::ActRequest> =
-        targets.iter().map(|target| pb::ActRequest { act: gpun_proto::encode(&act(asked, target)) }).collect();
+    let acts: Vec<pb::ActRequest> = targets
+        .iter()
+        .map(|target| pb::ActRequest { act: gpun_proto::encode(&asked.act(target.jobs.clone(), target.step)) })
+        .collect();
     if asked.verbose > 0 {
         for target in targets {
             complain(&match (asked.batch, asked.signal) {
@@ -253,7 +202,8 @@ fn wrong(asked: &Options, target: &Target, answer: Result<pb::ActReply, CallErro
         .and_then(|reply| gpun_proto::decode(&reply.outcome).map_err(|error| CallError::Protocol(error.to_string())));
     match outcome {
         Ok(Outcome::Refused(why)) => {
-            let ends = matches!(act(asked, target), Act::Cancel(_)) || (asked.batch && asked.signal.is_none());
+            let ends = matches!(asked.act(target.jobs.clone(), target.step), Act::Cancel(_))
+                || (asked.batch && asked.signal.is_none());
             let harmless = ends && matches!(why, Refusal::UnknownJob | Refusal::AlreadyDone);
             if harmless && asked.verbose == 0 {
                 return None;

@@ -3,12 +3,12 @@
 use anyhow::{Context, anyhow, bail};
 use gpun_compat::{
     names::error::{self, Doing},
-    text::{array, jobid},
+    text::jobid,
 };
 use gpun_proto::core::{
     Outcome, Refusal, Shared,
     command::{Act, JobRef},
-    job::{ArrayRole, Job},
+    job::Job,
 };
 
 use crate::controller;
@@ -44,15 +44,4 @@ pub(crate) fn look(job: u32, jobs: &JobRef) -> anyhow::Result<Shared<Job>> {
     let mut quick = controller::connect().inspect_err(controller::hint)?;
     let found = controller::list_jobs(&mut quick, &controller::request_jobs([jobs]))?;
     Ok(found.jobs.into_iter().next().with_context(|| format!("there is no job {job}"))?.job)
-}
-
-/// A job as users write it: `17`, `17_3`, `17_[4-9]`.
-pub fn shown_id(job: &Job) -> String {
-    match &job.array {
-        None => job.id.to_string(),
-        Some(ArrayRole::Task { array, task }) => format!("{array}_{task}"),
-        Some(ArrayRole::Waiting { tasks }) => {
-            format!("{}_[{}]", job.id, array::show_short(tasks, array::DEFAULT_SHOWN_LEN))
-        }
-    }
 }

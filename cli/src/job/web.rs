@@ -1,20 +1,18 @@
 //! Gives a web app in a job an address: by the machine's web proxy, or by one that runs for as long as the command does.
 
 use std::{
-    io::{self, BufRead, BufReader, IsTerminal, Read, Write},
-    os::unix::net::UnixStream,
-    path::Path,
+    io::{self, BufRead, BufReader, IsTerminal},
     process::{Command, Stdio},
     thread,
 };
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use clap::Args;
 use gpun_compat::text::printable::printable;
 use gpun_proto::{
+    gate::ask,
     host_name,
     pb::{Publish, Published},
-    step::{Frames, GATE_SOCKET, by_folder, frame},
 };
 
 use crate::{cluster, machine::daemon, out::Out};
@@ -25,18 +23,6 @@ pub struct Way {
     /// Serve it from this command, on a port of this machine's loopback; the default where no web proxy runs
     #[arg(long, value_name = "PORT", num_args = 0..=1, require_equals = true, default_missing_value = "0")]
     local: Option<u16>,
-}
-
-/// Asks the proxy that listens in that folder; none: there is none.
-pub fn ask(folder: &Path, request: &Publish) -> anyhow::Result<Option<Published>> {
-    let Ok(mut gate) = by_folder(&folder.join(GATE_SOCKET), UnixStream::connect) else { return Ok(None) };
-    let (mut bytes, mut frames) = (Vec::new(), Frames::default());
-    gate.write_all(&frame(request))
-        .and_then(|()| gate.read_to_end(&mut bytes))
-        .context("the web proxy does not answer")?;
-    frames.push(&bytes);
-    let answer: Published = frames.next_message()?.context("the web proxy gave no answer")?;
-    if answer.refusal.is_empty() { Ok(Some(answer)) } else { bail!(answer.refusal) }
 }
 
 impl Way {

@@ -30,8 +30,7 @@ use crate::{
     out::{Out, complain},
 };
 
-/// How long saving a job may take.
-pub(crate) const GRACE_S: u64 = 60;
+pub(crate) use gpun_proto::EVICTION_GRACE_S as GRACE_S;
 
 /// Between two looks.
 pub(crate) const PAUSE: Duration = Duration::from_millis(50);

@@ -11,7 +11,6 @@ pub(crate) mod hostnames;
 pub mod links;
 pub mod membership;
 pub mod nodefile;
-pub(crate) mod policy;
 pub mod progress;
 pub(crate) mod service;
 pub mod slurmconf;

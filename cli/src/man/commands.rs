@@ -633,6 +633,11 @@ const SCONTROL: &[(&str, &str, &str)] = &[
         `hostnames`, `hostlist` and `hostlistsorted` turn lists of hosts into one name a line and back.",
     ),
     ("suspend", "JOBS", "Freezes running jobs; they keep their nodes."),
+    (
+        "token",
+        "[username=USER] [lifespan=SECONDS|infinite]",
+        "Prints SLURM_JWT= and a token for the REST interface, valid for 1,800 seconds by default. Only root may name another user.",
+    ),
     ("top", "JOBS", "Moves jobs before the owner's other waiting jobs."),
     ("uhold", "JOBS", "As `holdu`."),
     (

@@ -131,6 +131,26 @@ const CONTROLLER: &[Key] = &[
         "none",
         "Where the controller that leads answers Prometheus, at /metrics: such as 127.0.0.1:9341. Everybody who can dial it may read them.",
     ),
+    (
+        "rest_address",
+        "ADDRESS:PORT",
+        "none",
+        "Where Slurm's REST interface and the dashboard are served, such as 127.0.0.1:6820. Any address but loopback needs a certificate.",
+    ),
+    ("rest_certificate", "file", "none", "The certificate chain of rest_address, as PEM. With it, only TLS is served."),
+    ("rest_certificate_key", "file", "none", "The key of that certificate, as PEM."),
+    (
+        "rest_url",
+        "URL",
+        "from rest_address",
+        "What the links of `gpun web` begin with, such as https://gpunion.example.edu:6820.",
+    ),
+    (
+        "rest_jwt_key",
+        "file",
+        "from the cluster's key",
+        "The key that signs tokens, such as the jwt_key of a Slurm. To replace the file revokes all tokens.",
+    ),
     ("min_free_disk_mib", "MiB", "256", "Changes are refused while less than this is free on the disk of the state."),
     ("log_batch_max", "number", "1024", "Most commands that are written to the log in one go."),
 ];

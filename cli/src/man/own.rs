@@ -163,6 +163,7 @@ fn gpunctld() -> Page {
             ("DIR/gpunion.toml", "the configuration: gpunion.toml(5)"),
             ("DIR/state", "log and state"),
             ("DIR/ctl.sock", "where commands come in"),
+            ("DIR/rest.sock", "the REST interface, without tokens"),
             ("DIR/ctl.pid", "its process id"),
             ("DIR/link.addr", "the address that nodes dial"),
             ("DIR/number", "the first controller's number in the cluster, if it is not 1"),

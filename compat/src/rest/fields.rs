@@ -9,6 +9,34 @@ use super::answer::{Problem, Warning};
 /// Most warnings about one request.
 const WARNINGS_MAX: usize = 100;
 
+/// Most values in one body. Each takes many times its bytes in memory.
+const VALUES_MAX: usize = 200_000;
+
+/// Parses a body. An empty one is an object without fields.
+///
+/// # Errors
+/// It is not JSON, or has too many values; in words for people.
+pub fn parse(bytes: &[u8]) -> Result<Value, String> {
+    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
+    if bytes.trim_ascii().is_empty() {
+        return Ok(Map::new().into());
+    }
+    let (mut values, mut in_text, mut is_escaped) = (0, false, false);
+    for byte in bytes {
+        match byte {
+            _ if std::mem::take(&mut is_escaped) => {}
+            b'\\' => is_escaped = true,
+            b'"' => in_text = !in_text,
+            b',' | b'[' | b'{' if !in_text => values += 1,
+            _ => {}
+        }
+    }
+    if values > VALUES_MAX {
+        return Err(format!("the body has more than {VALUES_MAX} values: send several requests"));
+    }
+    serde_json::from_slice(bytes).map_err(|error| format!("the body is not JSON: {error}"))
+}
+
 /// What was odd in a body.
 #[derive(Debug, Default)]
 pub struct Warnings(RefCell<Vec<Warning>>);

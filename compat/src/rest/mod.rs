@@ -6,10 +6,13 @@ pub mod accounts;
 pub mod answer;
 pub mod book;
 pub mod fields;
+mod job_fields;
 pub mod objects;
 pub mod query;
-pub mod shapes;
 pub mod reservation;
+pub mod shapes;
+pub mod submit;
+pub mod update;
 
 /// A version of the interface: the last number of `v0.0.42`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

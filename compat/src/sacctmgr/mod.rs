@@ -43,6 +43,19 @@ pub struct World {
     pub active: Vec<gpun_core::AssocId>,
 }
 
+impl From<gpun_core::accounting::book::BookView> for World {
+    fn from(view: gpun_core::accounting::book::BookView) -> Self {
+        Self {
+            book: Book::from_view(&view),
+            cluster: view.cluster,
+            is_operator: view.is_operator,
+            caller: view.caller.to_lowercase(),
+            gres: view.gres,
+            active: view.active.into_iter().map(|(id, _)| id).collect(),
+        }
+    }
+}
+
 impl World {
     /// True if the caller coordinates an account.
     pub fn is_coordinator(&self) -> bool {

@@ -1,6 +1,10 @@
 //! Job ids as users write them: `17`, `17_3`, `17_[1-4,9]`, `17_*`, `17+1`, `17.0`, `17.batch`.
 
-use gpun_core::{IndexSet, JobId, command::JobRef};
+use gpun_core::{
+    IndexSet, JobId,
+    command::JobRef,
+    job::{ArrayRole, Job},
+};
 
 use super::array;
 
@@ -26,6 +30,28 @@ impl Selector {
     /// The same, if it means a task of an array or a component, whose own number only the controller knows.
     pub fn part(&self) -> Option<JobRef> {
         (self.tasks.is_some() || self.component.is_some_and(|offset| offset > 0)).then(|| self.reference())
+    }
+}
+
+/// Without its component and its step.
+impl std::fmt::Display for Selector {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.tasks {
+            None => write!(out, "{}", self.job),
+            Some(tasks) if tasks.len() == 1 => write!(out, "{}_{}", self.job, array::show(tasks)),
+            Some(tasks) => write!(out, "{}_[{}]", self.job, array::show(tasks)),
+        }
+    }
+}
+
+/// A job as users write it: `17`, `17_3`, `17_[4-9]`.
+pub fn shown_id(job: &Job) -> String {
+    match &job.array {
+        None => job.id.to_string(),
+        Some(ArrayRole::Task { array, task }) => format!("{array}_{task}"),
+        Some(ArrayRole::Waiting { tasks }) => {
+            format!("{}_[{}]", job.id, array::show_short(tasks, array::DEFAULT_SHOWN_LEN))
+        }
     }
 }
 

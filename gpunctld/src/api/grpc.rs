@@ -11,7 +11,7 @@ use gpun_proto::{
     meter::weighed,
     pb::{
         self, controller_server::Controller, create_step_reply, members_server::Members, queue_server::Queue,
-        submit_reply,
+        submit_reply, web_server::Web,
     },
 };
 use tokio_stream::{Stream, StreamExt};
@@ -253,6 +253,23 @@ impl Queue for Grpc {
             }
             Err(error) => pb::ExtendReply { refusal: refusal(error)?, ..Default::default() },
         }))
+    }
+}
+
+#[tonic::async_trait]
+impl Web for Grpc {
+    async fn make_token(&self, request: Request<pb::MakeTokenRequest>) -> Answer<pb::MakeTokenReply> {
+        Ok(Response::new(pb::MakeTokenReply {
+            token: self.0.make_token(&caller(&request)?, request.into_inner()).await?,
+        }))
+    }
+
+    async fn show_token_key(&self, request: Request<pb::ShowTokenKeyRequest>) -> Answer<pb::ShowTokenKeyReply> {
+        Ok(Response::new(pb::ShowTokenKeyReply { key: self.0.show_token_key(&caller(&request)?).await? }))
+    }
+
+    async fn make_link(&self, request: Request<pb::MakeLinkRequest>) -> Answer<pb::MakeLinkReply> {
+        Ok(Response::new(self.0.make_link(&caller_on_own_jobs(&request)?, request.into_inner())?))
     }
 }
 

@@ -1,11 +1,11 @@
-//! What running jobs use at this moment, asked of their nodes.
+//! Questions to nodes: what running jobs use at this moment, and what the dashboard needs.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use gpun_core::{JobId, NodeId, Refusal, authz::is_operator, command::JobRef};
+use gpun_core::{JobId, NodeId, Refusal, authz::is_operator, command::JobRef, node::Node};
 use gpun_proto::pb;
 use tokio::{
-    sync::mpsc,
+    sync::{mpsc, oneshot},
     time::{Instant, timeout_at},
 };
 
@@ -19,6 +19,21 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const PARTS_MAX: usize = 4096;
 
 impl Service {
+    /// Asks a node for the dashboard.
+    ///
+    /// # Errors
+    /// It refuses, or does not answer.
+    pub async fn ask_node(&self, node: &Node, ask: pb::node_ask::Ask) -> Result<pb::node_answer::Answer, Error> {
+        let (answer, answered) = oneshot::channel();
+        let asked = Event::Ask { node: node.id, ask, answer };
+        self.events.send(asked).await.map_err(|_| Error::Unavailable("the controller is stopping".to_owned()))?;
+        match timeout_at(Instant::now() + PATIENCE, answered).await {
+            Ok(Ok(pb::node_answer::Answer::Refused(why))) => Err(Error::Denied(format!("{}: {why:.500}.", node.name))),
+            Ok(Ok(answer)) => Ok(answer),
+            _ => Err(Error::NotFound(format!("{} does not answer the controller.", node.name))),
+        }
+    }
+
     /// Asks the nodes of the jobs that a reference means. Only who owns a job, and operators, may know.
     ///
     /// # Errors

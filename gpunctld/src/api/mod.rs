@@ -1,8 +1,10 @@
-//! What users may ask of the controller: [`service`] knows the caller and decides; [`grpc`] only translates.
+//! What users may ask of the controller: [`service`] knows the caller and decides; [`grpc`] and [`http`] only translate.
 
+pub mod access;
 mod copies;
 pub mod grpc;
 pub mod hold;
+pub mod http;
 mod machines;
 mod measure;
 pub mod members;
@@ -19,7 +21,7 @@ use gpun_raft_store::{MirrorError, ProposeError, ReadError};
 use thiserror::Error;
 
 /// Why there is no answer. Each text says what to do where that is not plain.
-#[derive(Debug, Error)]
+#[derive(Debug, Clone, Error)]
 pub enum Error {
     /// The cluster's rules are against it.
     #[error("{0}")]
@@ -60,6 +62,11 @@ impl Error {
     pub fn internal(error: impl std::fmt::Display) -> Self {
         Self::Internal(error.to_string())
     }
+}
+
+/// Does work that blocks or takes long off the runtime's threads.
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
+    tokio::task::spawn_blocking(work).await.map_err(Error::internal)
 }
 
 impl From<Refusal> for Error {

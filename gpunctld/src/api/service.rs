@@ -62,6 +62,8 @@ pub struct Service {
     pub holds: Holds,
     /// Gives machines their certificates.
     pub keys: Arc<Keys>,
+    /// Of tokens and logins.
+    pub access: super::access::Access,
     /// The loop.
     pub events: mpsc::Sender<Event>,
 }
@@ -324,6 +326,6 @@ impl Service {
         ask: impl FnOnce(&Users) -> T + Send + 'static,
     ) -> Result<T, Error> {
         let users = self.users.clone();
-        tokio::task::spawn_blocking(move || ask(&users)).await.map_err(Error::internal)
+        super::blocking(move || ask(&users)).await
     }
 }

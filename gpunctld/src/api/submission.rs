@@ -1,5 +1,6 @@
 //! Submissions: who may submit for whom, what a request may hold, and how it comes into the log.
 
+use gpun_compat::rest;
 use gpun_core::{
     Command, Digest, JobId, Outcome, Refusal, RequestId,
     bounds::check_submission,
@@ -14,7 +15,7 @@ use super::{
     read::estimate::{Asked, Estimate, estimate},
     service::Service,
 };
-use crate::{log::propose::clock_now, network::identity::Caller};
+use crate::{log::propose::clock_now, network::identity::Caller, users::Users};
 
 /// A job, or several that start together, as a caller asks for it.
 #[derive(Debug)]
@@ -45,6 +46,26 @@ impl Service {
             Outcome::Refused(refusal) => Err(refusal.into()),
             _ => Err(Error::internal("an unexpected outcome of a submission")),
         }
+    }
+
+    /// Takes a job that the controller itself has read from a request.
+    ///
+    /// # Errors
+    /// As [`Service::submit`].
+    pub async fn submit_read(&self, caller: &Caller, id: RequestId, job: rest::submit::Job) -> Result<JobId, Error> {
+        let rest::submit::Job { mut spec, mut components, script, environment, user, group } = job;
+        let numbers = move |users: &Users| (user.map(|name| users.uid(&name)), group.map(|name| users.group(&name)));
+        let ((user, group), own) = (self.ask_users(numbers).await?, caller.identity());
+        if user == Some(None) || group == Some(None) {
+            return Err(Error::Invalid("the controller does not know the job's user or group".to_owned()));
+        }
+        // Clients name the caller too.
+        let user = user.flatten().filter(|uid| *uid != own.uid);
+        let group = group.flatten().filter(|gid| user.is_some() || *gid != own.gid);
+        for spec in std::iter::once(&mut spec).chain(&mut components) {
+            spec.submit_host = Some(self.about.host.clone());
+        }
+        self.submit(caller, id, Submission { spec, components, script, environment, user, group }).await
     }
 
     /// When the job would start if it were submitted now; none where it waits for something that no time is known of.

@@ -83,6 +83,22 @@ pub enum Event {
         /// What it says.
         measured: pb::Measured,
     },
+    /// The dashboard asks a node.
+    Ask {
+        /// The node.
+        node: NodeId,
+        /// What.
+        ask: pb::node_ask::Ask,
+        /// Where its answer goes; dropped if it can't be asked.
+        answer: oneshot::Sender<pb::node_answer::Answer>,
+    },
+    /// A node answers that.
+    Answered {
+        /// The node.
+        node: NodeId,
+        /// What it says.
+        answer: pb::NodeAnswer,
+    },
     /// There are other controllers than before.
     OtherControllers {
         /// Where all are dialled.

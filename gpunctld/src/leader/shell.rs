@@ -62,6 +62,8 @@ pub struct Shell {
     controllers: Vec<String>,
     /// Questions that nodes have not answered yet.
     questions: Pending<NodeId, Answers>,
+    /// Questions of the dashboard.
+    asks: Pending<NodeId, oneshot::Sender<pb::node_answer::Answer>>,
     /// Relays that nodes, by name, have not opened yet.
     relays: Pending<String, oneshot::Sender<Ends>>,
     /// Takes letters to send; none: there is no way to.
@@ -103,6 +105,7 @@ impl Shell {
             recorders: BTreeMap::new(),
             controllers: Vec::new(),
             questions: Pending::new(Answers::is_closed),
+            asks: Pending::new(oneshot::Sender::is_closed),
             relays: Pending::new(oneshot::Sender::is_closed),
             mailer,
             watched: Arc::default(),
@@ -196,6 +199,19 @@ impl Shell {
                     let measure = to_node::Message::Measure(pb::Measure { number, job_id: job.0 });
                     // Who hears nothing in time says so.
                     let _ = to_node.try_send(pb::ToNode { message: Some(measure) });
+                }
+            }
+            Event::Ask { node, ask, answer } => {
+                // Half of a node's queue stays free for what its jobs need.
+                if let Some((_, way)) = self.ways.get(&node).filter(|(_, way)| way.capacity() > way.max_capacity() / 2)
+                {
+                    let ask = pb::NodeAsk { number: self.asks.ask(node, answer), ask: Some(ask) };
+                    let _ = way.try_send(pb::ToNode { message: Some(to_node::Message::Ask(ask)) });
+                }
+            }
+            Event::Answered { node, answer } => {
+                if let Some((waiter, answer)) = self.asks.answer(&node, answer.number).zip(answer.answer) {
+                    let _ = waiter.send(answer);
                 }
             }
             Event::OtherControllers { addresses, told } => {

@@ -1,4 +1,4 @@
-//! Who calls. A [`Caller`] can only be made here, from what the kernel says: nothing that a request holds is asked.
+//! Who calls. A [`Caller`] is made from what the kernel says, or from a signature of the cluster.
 
 use gpun_core::{State, command::Identity, job::Job};
 use gpun_proto::{admission::Peer, known::User};
@@ -31,6 +31,16 @@ impl Caller {
     pub fn on_own_jobs(connection: Option<&Peer<User>>) -> Result<Self, Error> {
         let peer = connection.ok_or_else(|| Error::Nobody("the kernel does not say who is calling".to_owned()))?;
         Ok(Self(peer.info.clone()))
+    }
+
+    /// The user that a token or a login names, once its signature is checked ([`crate::api::access`]).
+    pub(crate) fn signed(user: User) -> Self {
+        Self(user)
+    }
+
+    /// With the lent machine that says so, if any.
+    pub fn user(&self) -> &User {
+        &self.0
     }
 
     /// As the log knows it.

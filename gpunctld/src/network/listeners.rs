@@ -28,7 +28,7 @@ use super::{
     join::{self, Admission},
     peers, relay,
 };
-use crate::{depot::Depot, keys::Keys, log::app::App};
+use crate::{api::http::Visitor, depot::Depot, keys::Keys, log::app::App};
 
 /// Clients wait at most a minute for an answer, and nodes show themselves every few seconds.
 const PATIENCE: Patience = Patience { opening: Duration::from_secs(10), idle: Duration::from_secs(90) };
@@ -52,6 +52,8 @@ pub struct LeaderServices {
     pub users: mpsc::Sender<Accepted<UserStream>>,
     /// Nodes' streams.
     pub nodes: mpsc::Sender<Accepted<NodeStream>>,
+    /// Connections of HTTP.
+    pub http: mpsc::Sender<Visitor>,
     /// Users' ways to steps.
     pub relays: Arc<relay::RelayService>,
     /// Machines that want to belong to the cluster.
@@ -70,7 +72,12 @@ pub struct Listeners {
     calls: Gate,
     relays: Gate,
     to_depot: Gate,
+    http: Gate,
+    /// Counts HTTP from the network. The leader finds out whose it is.
+    strangers: Gate,
     network: Gate,
+    /// Of each gate.
+    pub limits: Limits,
     newcomers: Mutex<Newcomers>,
 }
 
@@ -104,6 +111,9 @@ impl Listeners {
             calls: Gate::new(limits),
             relays: Gate::new(limits),
             to_depot: Gate::new(limits),
+            http: Gate::new(limits),
+            strangers: Gate::new(network),
+            limits,
             depot,
             network: Gate::new(network),
             newcomers: Mutex::new(Newcomers::new(limits.total / 2)),
@@ -137,6 +147,23 @@ impl Listeners {
         loop {
             let (stream, pass) = self.to_depot.accept(&listener, gpun_depot::client::refusal).await;
             self.clone().let_in(stream, pass, Errand::Depot);
+        }
+    }
+
+    /// Lets in users of the REST interface on this machine.
+    pub async fn rest(self: Arc<Self>, listener: UnixListener) {
+        loop {
+            let (stream, pass) = self.http.accept(&listener, gpun_proto::http::refusal).await;
+            self.clone().let_in(stream, pass, |user| Errand::Http(Some(user)));
+        }
+    }
+
+    /// Lets in a connection to `rest_address`.
+    pub(super) async fn let_stranger_in(self: Arc<Self>, stream: UnixStream) {
+        let errand = Errand::Http(None);
+        match self.strangers.enter(0) {
+            Ok(pass) => self.route(Incoming { stream, errand, pass, is_passed_on: false }).await,
+            Err(refused) => refuse(stream, &errand, &refused.to_string()).await,
         }
     }
 
@@ -208,6 +235,9 @@ impl Listeners {
             (_, Errand::Calls(user)) => (Errand::Calls(self.admit_user(&who, &user)?), Some(Local::from(user))),
             (_, Errand::Relay(user)) => (Errand::Relay(self.admit_user(&who, &user)?), Some(Local::from(user))),
             (_, Errand::Depot(user)) => (Errand::Depot(self.admit_user(&who, &user)?), Some(Local::from(user))),
+            (_, Errand::Http(Some(user))) if !who.role.is_lent() => {
+                (Errand::Http(Some(self.admit_user(&who, &user)?)), Some(Local::from(user)))
+            }
             (_, Errand::SealedCalls(user)) => {
                 (Errand::Calls(User { lent: Some(who.name.clone()), ..self.admit_user(&who, &user)? }), None)
             }
@@ -217,6 +247,8 @@ impl Listeners {
             Errand::Relay(user) => self.relays.enter(user.who.uid),
             Errand::Calls(user) => self.calls.enter(user.who.uid),
             Errand::Depot(user) => self.to_depot.enter(user.who.uid),
+            Errand::Http(Some(user)) => self.http.enter(user.who.uid),
+            Errand::Http(None) => self.strangers.enter(0),
             _ => return Ok(()),
         };
         if let Some(local) = local
@@ -325,6 +357,12 @@ impl Listeners {
                             return;
                         }
                     }
+                    Errand::Http(user) => {
+                        if let Ok(place) = here.http.reserve().await {
+                            place.send((Connection::new(incoming.stream, incoming.pass, PATIENCE), user.clone()));
+                            return;
+                        }
+                    }
                     _ => return,
                 }
             } else if let Some(leader) = leader.filter(|_| !incoming.is_passed_on) {
@@ -398,6 +436,7 @@ fn refusal(errand: &Errand, why: &str) -> Vec<u8> {
     match errand {
         Errand::Relay(_) => relay::refusal(why),
         Errand::Depot(_) => gpun_depot::client::refusal(why),
+        Errand::Http(_) => gpun_proto::http::refusal(why),
         _ => quick::refusal(why),
     }
 }

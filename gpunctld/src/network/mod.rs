@@ -1,5 +1,6 @@
 //! Who comes in, and as whom: users, nodes, other controllers and machines that join.
 
+pub mod http;
 pub mod identity;
 pub mod join;
 pub mod listeners;

@@ -157,6 +157,9 @@ impl Conversation {
                 Ok(Some(pb::FromNode { message: Some(from_node::Message::Measured(measured)), .. })) => {
                     Event::Measured { node, measured }
                 }
+                Ok(Some(pb::FromNode { message: Some(from_node::Message::Answer(answer)), .. })) => {
+                    Event::Answered { node, answer }
+                }
                 Ok(Some(_)) => continue,
                 Ok(None) => break Ok(()),
                 Err(status) => break Err(status),

@@ -46,6 +46,9 @@ fn run() -> Result<()> {
     let mut next = || args.next().with_context(|| format!("gpund-shim {} lacks an argument", mode.word()));
     let number = |word: OsString| word.to_str().and_then(|word| word.parse::<u64>().ok()).context("not a number");
     // The last line of an error is what the job's user reads.
+    let ids = |rest: std::iter::Skip<std::env::ArgsOs>| -> Result<Vec<u32>> {
+        rest.map(|id| Ok(number(id)?.try_into()?)).collect()
+    };
     match mode {
         ShimMode::Step => run_step(&JobDir::new(next()?), number(next()?)?.try_into()?, &next()?)?,
         ShimMode::Steps => {
@@ -73,8 +76,11 @@ fn run() -> Result<()> {
         ShimMode::Return => workspace::give_back(&JobDir::new(next()?))?,
         ShimMode::Porter => {
             let (socket, node, name) = (next()?, next()?, next()?);
-            let ids = args.map(|id| Ok(number(id)?.try_into()?)).collect::<Result<Vec<u32>>>()?;
-            gpund::porters::run(socket.as_ref(), &node.to_string_lossy(), &name.to_string_lossy(), &ids)?;
+            gpund::porters::run(socket.as_ref(), &node.to_string_lossy(), &name.to_string_lossy(), &ids(args)?)?;
+        }
+        ShimMode::Output => {
+            let (path, from, name) = (next()?, number(next()?)?, next()?);
+            gpund::output::run(&path, from, &name.to_string_lossy(), &ids(args)?)?;
         }
         ShimMode::Restore => {
             let (code, error) = checkpoint::restore(&JobDir::new(next()?), args);

@@ -31,6 +31,8 @@ pub enum ShimMode {
     Return,
     /// `SOCKET NODE NAME UID GID [GROUP...]`: brings home what a user's sealed jobs have written.
     Porter,
+    /// `PATH FROM NAME UID GID [GROUP...]`: prints a part of a user's file.
+    Output,
     /// `FOLDER ARGUMENTS...`: restores the job by calling the runtime with these arguments.
     Restore,
 }

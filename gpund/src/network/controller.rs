@@ -264,6 +264,7 @@ impl Link {
             to_node::Message::ReportsTaken(number) => self.tell(LinkEvent::Taken(number)),
             to_node::Message::Beat(beat) => self.tell(LinkEvent::Answered(beat.said)),
             to_node::Message::Measure(asked) => self.tell(LinkEvent::Measure(asked.number, JobId(asked.job_id))),
+            to_node::Message::Ask(asked) => self.tell(LinkEvent::Asked(asked)),
             to_node::Message::Relay(asked) => {
                 if let Some(steps_at) = self.steps_at {
                     tokio::spawn(relay::carry(address.to_owned(), self.tls.clone(), asked, steps_at));

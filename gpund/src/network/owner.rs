@@ -13,7 +13,6 @@ use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedSender;
-use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use crate::event::{Event, OwnerRequest};
@@ -54,9 +53,7 @@ async fn talk(mut stream: UnixStream, owners: Option<&str>, news: &UnboundedSend
             let refused = |why: String| OwnerAnswer { refused: why, ..OwnerAnswer::default() };
             let answer = match ask {
                 Some(ask) if may(uid, owners) => {
-                    let (answer, answered) = oneshot::channel();
-                    let _ = news.send(Event::Owner(OwnerRequest { uid, ask, answer }));
-                    answered.await.map_err(io::Error::other)?
+                    OwnerAnswer { ticket: super::dashboard::ticket(uid), ..OwnerRequest::send(news, uid, ask).await? }
                 }
                 Some(_) => refused(match owners {
                     Some(group) => format!("only root and the group {group} may speak for this machine's owner"),

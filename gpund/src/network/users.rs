@@ -14,7 +14,7 @@ use gpun_proto::known::{User, local_name};
 use gpun_proto::pb::{FromStep, from_step};
 use gpun_proto::step::{RELAY_SOCKET, frame};
 use gpun_proto::trust::Tls;
-use gpun_proto::{CONTROLLER_SOCKET, DEPOT_SOCKET, quick};
+use gpun_proto::{CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET, quick};
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedSender;
@@ -71,7 +71,8 @@ pub fn serve(dir: &Path, gate: &Gate, way: &Way) -> io::Result<()> {
         (RELAY_SOCKET, Kind { caller: person, errand: Errand::Relay, refusal: no_step }),
         (DEPOT_SOCKET, Kind { caller: person, errand: Errand::Depot, refusal: gpun_depot::client::refusal }),
     ];
-    for (name, kind) in kinds {
+    let rest = Kind { caller: person, errand: |user| Errand::Http(Some(user)), refusal: gpun_proto::http::refusal };
+    for (name, kind) in kinds.into_iter().chain((!way.apart).then_some((REST_SOCKET, rest))) {
         tokio::spawn(let_in(steps::open(&dir.join(name))?, gate.clone(), way.clone(), kind));
     }
     Ok(())

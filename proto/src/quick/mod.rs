@@ -370,6 +370,19 @@ impl Quick {
         extend, "Queue/Extend", ExtendRequest, ExtendReply
     );
 
+    unary!(
+        /// A token for the REST interface.
+        make_token, "Web/MakeToken", MakeTokenRequest, MakeTokenReply
+    );
+    unary!(
+        /// The key that signs tokens.
+        show_token_key, "Web/ShowTokenKey", ShowTokenKeyRequest, ShowTokenKeyReply
+    );
+    unary!(
+        /// A link that logs a browser into the dashboard.
+        make_link, "Web/MakeLink", MakeLinkRequest, MakeLinkReply
+    );
+
     /// Holds an allocation for as long as this call lasts, and hands on what becomes of the job.
     ///
     /// # Errors

@@ -182,6 +182,18 @@ impl Authority {
         self.key.public
     }
 
+    /// The key of the REST interface's tokens. It is text, so that it can be kept wherever a service keeps its secrets.
+    pub fn token_key(&self) -> Vec<u8> {
+        let key =
+            blake3::derive_key("gpunion 2026-12 tokens of the REST interface", self.key.issuer.key().serialized_der());
+        blake3::Hash::from_bytes(key).to_string().into_bytes()
+    }
+
+    /// The key of the dashboard's logins.
+    pub fn login_key(&self) -> [u8; 32] {
+        blake3::derive_key("gpunion 2026-12 logins of the dashboard", self.key.issuer.key().serialized_der())
+    }
+
     /// The host key of the SSH servers in a user's jobs. It tells nothing of the cluster's key, or of another user's.
     pub fn ssh_key(&self, uid: u32) -> [u8; 32] {
         let material = [self.key.issuer.key().serialized_der(), &uid.to_be_bytes()].concat();

@@ -10,7 +10,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{WebPkiClientVerifier, danger::ClientCertVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, crypto::ring, version::TLS13};
-use tokio::io::copy_bidirectional;
+use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -219,7 +219,7 @@ fn patient(stream: TcpStream) -> io::Result<TcpStream> {
 ///
 /// # Errors
 /// There are no more file descriptors.
-pub fn carry(far: Far) -> io::Result<UnixStream> {
+pub fn carry(far: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> io::Result<UnixStream> {
     carry_until(far, std::future::pending())
 }
 
@@ -227,7 +227,10 @@ pub fn carry(far: Far) -> io::Result<UnixStream> {
 ///
 /// # Errors
 /// There are no more file descriptors.
-pub fn carry_until(mut far: Far, end: impl Future<Output = ()> + Send + 'static) -> io::Result<UnixStream> {
+pub fn carry_until(
+    mut far: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    end: impl Future<Output = ()> + Send + 'static,
+) -> io::Result<UnixStream> {
     let (mut near, ours) = UnixStream::pair()?;
     tokio::spawn(async move {
         // Whoever reads finds out that it broke.

@@ -56,7 +56,7 @@ const PACKAGES: &[Package] = &[
         purpose: "the tests fetch images from it",
     },
     Package { name: "openssh-client", presence: Presence::Program("ssh"), purpose: "`gpun ssh` runs it" },
-    Package { name: "curl", presence: Presence::Program("curl"), purpose: "the tests ask the web proxy with it" },
+    Package { name: "curl", presence: Presence::Program("curl"), purpose: "the tests send HTTP requests with it" },
     Package { name: "rsync", presence: Presence::Program("rsync"), purpose: "a workspace's speed is compared with it" },
     Package {
         name: "iproute2",
@@ -70,6 +70,12 @@ const PACKAGES: &[Package] = &[
     },
     Package { name: "openmpi-bin", presence: Presence::Program("mpirun.openmpi"), purpose: "the tests run its mpirun" },
     Package { name: "mpich", presence: Presence::Program("mpirun.mpich"), purpose: "the tests run its mpirun" },
+    Package {
+        name: "chromium-driver",
+        presence: Presence::Program("chromedriver"),
+        purpose: "the tests use the dashboard in Chromium",
+    },
+    Package { name: "npm", presence: Presence::Program("npm"), purpose: "installs the linters of the dashboard" },
     Package { name: "cppcheck", presence: Presence::Program("cppcheck"), purpose: "lints the tests' C" },
     Package { name: "shellcheck", presence: Presence::Program("shellcheck"), purpose: "lints shell scripts" },
     Package {

@@ -60,11 +60,6 @@ const VERBS: &[Verb] = &[
         "slurm_takeover error: there is no backup controller",
         "slurm_takeover error: there is no backup controller",
     ),
-    verb(
-        "token",
-        "scontrol: error: slurm_fetch_token: error with request: there are no tokens here",
-        "scontrol: error: slurm_fetch_token: error with request: there are no tokens here",
-    ),
 ];
 
 /// The levels that `setdebug` takes, besides their numbers.

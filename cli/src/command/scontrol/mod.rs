@@ -123,6 +123,7 @@ fn one(asked: &Options, words: &[String], out: &mut Out) -> u8 {
         ("requeue" | "requeuehold", words) => act::requeue(keyword == "requeuehold", words),
         ("suspend", jobs) => act::each(act::Kind::Suspend, jobs),
         ("resume", jobs) => act::each(act::Kind::Resume, jobs),
+        ("token", words) => super::token::scontrol(words, out),
         ("top", jobs) => top::run(jobs),
         ("update", changes) => act::update(changes, out),
         ("create" | "delete", words) => {

@@ -14,6 +14,7 @@ const OFFERED: &[(&str, &str)] = &[
     ("requeuehold [Incomplete] JOBS", "the same, and hold them there; State=SpecialExit before JOBS marks them SE"),
     ("suspend JOBS", "stop running jobs; what they have stays theirs, and the time does not count"),
     ("resume JOBS", "resume suspended jobs"),
+    ("token [username=U] [lifespan=S]", "print a token for the REST interface, as SLURM_JWT=TOKEN"),
     ("top JOBS", "put jobs before the others of the same user, account and partition"),
     ("update jobid=JOB ...", "change a job: TimeLimit, Partition, Name, Gres, Nice, NumNodes and others"),
     ("update jobid=JOB NumNodes=N", "make a running job give up nodes; NodeList=NODES names those that it keeps"),

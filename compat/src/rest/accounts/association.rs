@@ -2,7 +2,8 @@
 
 use gpun_core::accounting::{Edit, Fairshare, RuleChange, change::Place};
 
-use super::{draft::Draft, names, read, records::UserChange, unsupported};
+use super::{draft::Draft, read, records::UserChange, unsupported};
+use crate::rest::book::limit::ASSOCIATION;
 use crate::{
     rest::{answer::Problem, fields::Fields},
     sacctmgr::limit,
@@ -13,7 +14,7 @@ const PARENT: u32 = 0x7fff_ffff;
 
 /// Adds or changes each.
 pub fn all(draft: &mut Draft<'_>, all: Vec<Fields<'_>>) -> Result<(), Problem> {
-    let paths = read::paths(names::ASSOCIATION, &["max.tres.minutes.total"]);
+    let paths = read::paths(ASSOCIATION, &["max.tres.minutes.total"]);
     for mut one in all {
         let place = place(draft, &mut one, None)?;
         let mut rules = rules(&mut one, "shares_raw", "qos")?;

@@ -4,7 +4,7 @@
 //! | module | what it is |
 //! | --- | --- |
 //! | `draft` | the changes so far, and the bounds of a request |
-//! | `read`, `names` | names, numbers and limits in a body |
+//! | `read` | names, numbers and limits in a body |
 //! | `records` | accounts, users and clusters |
 //! | `association`, `qos` | what their names say |
 //! | `add` | `accounts_association` and `users_association` |
@@ -13,7 +13,6 @@
 mod add;
 mod association;
 mod draft;
-mod names;
 mod qos;
 mod read;
 mod records;

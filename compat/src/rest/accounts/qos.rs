@@ -3,7 +3,8 @@
 use gpun_core::accounting::{Book, Change, PreemptMode, QosChange};
 use serde_json::Value;
 
-use super::{draft::Draft, names, read};
+use super::{draft::Draft, read};
+use crate::rest::book::{QOS_FLAGS, limit};
 use crate::{
     rest::{answer::Problem, fields::Fields},
     sacctmgr::{
@@ -14,7 +15,7 @@ use crate::{
 
 /// Adds or changes each. All are added first, so that one may preempt a later one.
 pub fn all(draft: &mut Draft<'_>, all: Vec<Fields<'_>>) -> Result<(), Problem> {
-    let paths = read::paths(names::QOS, &["limits.grace_time", "limits.factor"]);
+    let paths = read::paths(limit::QOS, &["limits.grace_time", "limits.factor"]);
     let mut changes = Vec::new();
     for mut one in all {
         let name = read::required(&mut one, "name")?;
@@ -71,11 +72,11 @@ fn flags(one: &mut Fields<'_>, change: &mut QosChange) -> Result<(), Problem> {
     const OTHERS: [&str; 5] = ["ADD", "REMOVE", "NOT_SET", "DELETED", "PARTITION_QOS"];
     let Some(words) = one.list("flags")? else { return Ok(()) };
     let has = |name: &str| words.iter().any(|word| word.eq_ignore_ascii_case(name));
-    let known = || names::FLAGS.iter().map(|(name, _)| *name).chain(OTHERS);
+    let known = || QOS_FLAGS.iter().map(|(name, _)| *name).chain(OTHERS);
     if let Some(word) = words.iter().find(|word| !known().any(|name| word.eq_ignore_ascii_case(name))) {
         return Err(Problem::new(9207, format!("Unknown flag \"{word}\"")).at(one.source("flags")));
     }
-    let named = names::FLAGS.iter().filter(|(name, _)| has(name)).map(|(_, flag)| *flag).collect();
+    let named = QOS_FLAGS.iter().filter(|(name, _)| has(name)).map(|(_, flag)| *flag).collect();
     if has("REMOVE") {
         change.flags_remove = named;
     } else if has("ADD") {

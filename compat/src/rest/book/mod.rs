@@ -16,7 +16,9 @@ mod qos;
 mod tres;
 mod user;
 
-use gpun_core::accounting::Tres;
+use std::collections::BTreeMap;
+
+use gpun_core::{accounting::Tres, node::Node};
 use serde_json::{Value, json};
 
 pub use self::{association::associations, qos::FLAGS as QOS_FLAGS};
@@ -25,7 +27,10 @@ use super::{
     answer::{Answer, Problem, Warning},
     query::Query,
 };
-use crate::sacctmgr::{World, show::Controller};
+use crate::{
+    sacctmgr::{World, show::Controller},
+    text::hostlist,
+};
 
 /// Slurm's number for `Access/permission denied`.
 const DENIED: i32 = 2002;
@@ -51,6 +56,28 @@ pub struct Site {
     pub nodes: String,
     /// How much it has of each resource; 0 of those that are not named.
     pub tres: Vec<(Tres, u64)>,
+}
+
+impl Site {
+    /// Of a cluster with these nodes.
+    pub fn new(controller: Controller, nodes: &[&Node]) -> Self {
+        let mut tres = BTreeMap::new();
+        for inventory in nodes.iter().map(|node| &node.inventory) {
+            let cpus = u64::from(inventory.cpus);
+            let own = [(Tres::Cpu, cpus), (Tres::Billing, cpus), (Tres::Memory, inventory.memory.0), (Tres::Node, 1)];
+            let gres =
+                inventory.gres.iter().map(|one| (Tres::Gres { name: one.name.clone(), kind: None }, one.count.into()));
+            for (what, count) in own.into_iter().chain(gres) {
+                let sum: &mut u64 = tres.entry(what).or_default();
+                *sum = sum.saturating_add(count);
+            }
+        }
+        Self {
+            controller,
+            nodes: hostlist::compress(nodes.iter().map(|node| &node.name)),
+            tres: tres.into_iter().collect(),
+        }
+    }
 }
 
 /// The answer for the segments of a path after the version; none if there is no such path.

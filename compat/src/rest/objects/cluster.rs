@@ -1,7 +1,7 @@
 //! Nodes, partitions, reservations and licences.
 
 use gpun_core::{
-    preempt::PreemptMode,
+    accounting::PreemptMode,
     reservation::Reservation,
     view::{LicenseView, NodeView, PartitionView, ReservationView},
 };

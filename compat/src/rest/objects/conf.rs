@@ -1,6 +1,6 @@
 //! The configuration: what `scontrol show config` says, with types.
 
-use gpun_core::{preempt::PreemptMode, view::ClusterView};
+use gpun_core::{accounting::PreemptMode, view::ClusterView};
 use serde_json::{Map, Value, json};
 
 use super::cluster::{preempt_word, those_set};

@@ -11,7 +11,12 @@ use crate::{
 
 /// `shares`, with all accounts and users.
 pub fn shares(views: &[ShareView], accounting: &BookView) -> Value {
-    sshare::report::value(&Options { all: true, ..Options::default() }, views, accounting)
+    let mut all = sshare::report::value(&Options { all: true, ..Options::default() }, views, accounting);
+    // Strict clients refuse a field that Slurm does not have.
+    for share in all["shares"].as_array_mut().into_iter().flatten().filter_map(Value::as_object_mut) {
+        share.remove("lent");
+    }
+    all
 }
 
 /// `statistics` below `/slurm`.

@@ -21,7 +21,6 @@ use gpun_raft_store::{Status, Store};
 use hyper::{Request, Response, StatusCode, header::CONTENT_TYPE, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
-    net::TcpListener,
     sync::Semaphore,
     time::{sleep, timeout},
 };
@@ -37,17 +36,7 @@ const LISTEN_RETRY: Duration = Duration::from_millis(500);
 
 /// Answers at that address for as long as it lives.
 pub async fn serve(address: SocketAddr, store: Store<App>, volatile: Arc<Volatile>) {
-    let mut told = false;
-    let listener = loop {
-        match TcpListener::bind(address).await {
-            Ok(listener) => break listener,
-            Err(error) if !std::mem::replace(&mut told, true) => {
-                tracing::warn!(%address, %error, "metrics can't be served yet");
-            }
-            Err(_) => {}
-        }
-        sleep(LISTEN_RETRY).await;
-    };
+    let listener = crate::network::http::listen(address, "metrics").await;
     let visitors = Arc::new(Semaphore::new(VISITORS_MAX));
     loop {
         let Ok(place) = visitors.clone().acquire_owned().await else { return };

@@ -8,7 +8,9 @@ use std::{
     time::Duration,
 };
 
-use gpun_proto::admission::Handle;
+use gpun_core::{history::Record, view::JobView};
+use gpun_proto::{admission::Handle, decode, pb};
+use minicbor::Decode;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc},
     time::timeout,
@@ -67,6 +69,42 @@ impl<T> Listing<T> {
     /// `next` makes one chunk after the other, on a thread for work that blocks.
     pub fn new(slot: Slot, next: impl FnMut() -> Result<Chunk<T>, Error> + Send + 'static) -> Self {
         Self { slot, next: Box::new(next) }
+    }
+}
+
+impl<T: 'static> Listing<T> {
+    /// Its entries, for use in the controller itself; `split` takes them out of a chunk. The iterator blocks.
+    pub fn entries<E: for<'a> Decode<'a, ()>>(
+        self,
+        split: fn(T) -> Result<Vec<Vec<u8>>, Error>,
+    ) -> (Slot, impl Iterator<Item = Result<E, Error>> + Send + use<T, E>) {
+        let (Self { slot, mut next }, mut is_over) = (self, false);
+        let chunks = std::iter::from_fn(move || {
+            let chunk = (!is_over).then(&mut next)?;
+            is_over = !matches!(chunk, Ok(Chunk::Part(_)));
+            Some(chunk.and_then(|(Chunk::Part(chunk) | Chunk::Last(chunk))| split(chunk)))
+        });
+        let all = chunks
+            .flat_map(|chunk| chunk.map_or_else(|error| vec![Err(error)], |all| all.into_iter().map(Ok).collect()));
+        (slot, all.map(|bytes| decode(&bytes?).map_err(Error::internal)))
+    }
+}
+
+fn all_known(unknown: &[String]) -> Result<(), Error> {
+    unknown.first().map_or(Ok(()), |name| Err(Error::Invalid(format!("Unable to resolve user or group: {name}"))))
+}
+
+impl Listing<pb::ListJobsReply> {
+    /// As [`Listing::entries`].
+    pub fn views(self) -> (Slot, impl Iterator<Item = Result<JobView, Error>> + Send) {
+        self.entries(|chunk| all_known(&chunk.unknown_users).map(|()| chunk.jobs))
+    }
+}
+
+impl Listing<pb::ListRecordsReply> {
+    /// As [`Listing::entries`].
+    pub fn records(self) -> (Slot, impl Iterator<Item = Result<Record, Error>> + Send) {
+        self.entries(|chunk| all_known(&[chunk.unknown_users, chunk.unknown_groups].concat()).map(|()| chunk.records))
     }
 }
 

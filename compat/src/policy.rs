@@ -2,14 +2,15 @@
 
 use std::{collections::BTreeMap, net::Ipv4Addr};
 
-use gpun_compat::text::{memory, time};
-use gpun_proto::core::{
+use gpun_core::{
     MemoryMib,
     lending::{Opening, Policy, Terms},
     machine::is_name,
 };
 use serde::Deserialize;
 use toml::Spanned;
+
+use crate::text::{memory, time};
 
 /// What a machine that joins begins with.
 pub const TEMPLATE: &str = r#"# The terms on which this machine is lent. Every key may be left out.
@@ -45,6 +46,7 @@ quiet = "15m"
 const TEXT_MAX: usize = 8 << 10;
 
 const DAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
+const HOURS_ADVICE: &str = "write days, times or both, such as Mon-Fri 19:00-08:00";
 const DAY: u32 = 24 * 60;
 
 type Text = Spanned<String>;
@@ -172,7 +174,7 @@ fn meaning(text: &str) -> Result<Policy, Mistake> {
     let mut all_hours = Vec::new();
     if let Some(list) = written.hours {
         for text in list.get_ref() {
-            all_hours.extend(read(text, hours, "write days, times or both, such as Mon-Fri 19:00-08:00")?);
+            all_hours.extend(read(text, hours, HOURS_ADVICE)?);
         }
         all_hours.first().ok_or((list.span().start, "no hours: leave the key out to lend always".to_owned()))?;
     }
@@ -199,17 +201,52 @@ fn meaning(text: &str) -> Result<Policy, Mistake> {
     })
 }
 
+/// What is wrong with a policy, and in which line.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct PolicyError(String);
+
 /// Reads a policy.
 ///
 /// # Errors
-/// What is wrong, and in which line.
-pub fn parse(bytes: &[u8]) -> anyhow::Result<Policy> {
-    anyhow::ensure!(bytes.len() <= TEXT_MAX, "a policy has at most {TEXT_MAX} bytes");
-    let text = str::from_utf8(bytes).map_err(|_| anyhow::anyhow!("it is not UTF-8: save it as that"))?;
+/// [`PolicyError`].
+pub fn parse(bytes: &[u8]) -> Result<Policy, PolicyError> {
+    if bytes.len() > TEXT_MAX {
+        return Err(PolicyError(format!("a policy has at most {TEXT_MAX} bytes")));
+    }
+    let text = str::from_utf8(bytes).map_err(|_| PolicyError("it is not UTF-8: save it as that".to_owned()))?;
     let text = text.trim_start_matches('\u{feff}');
     meaning(text).map_err(|(at, what)| {
-        anyhow::anyhow!("line {}: {what}", 1 + text.bytes().take(at).filter(|byte| *byte == b'\n').count())
+        PolicyError(format!("line {}: {what}", 1 + text.bytes().take(at).filter(|byte| *byte == b'\n').count()))
     })
+}
+
+fn hours_written(text: &str) -> Option<Spanned<Vec<Text>>> {
+    toml::from_str::<Written>(text).ok()?.hours
+}
+
+/// The lending hours of a policy, as they are written.
+pub fn hours_of(policy: &Policy) -> Vec<String> {
+    hours_written(&policy.text).into_iter().flat_map(Spanned::into_inner).map(Spanned::into_inner).collect()
+}
+
+/// The same policy with other hours; none: always. The rest of its text stays as it is.
+///
+/// # Errors
+/// The hours cannot be read.
+pub fn with_hours(policy: &Policy, all: &[String]) -> Result<Policy, PolicyError> {
+    if let Some(wrong) = all.iter().find(|text| hours(text.trim()).is_none()) {
+        return Err(PolicyError(format!("{:?}: {HOURS_ADVICE}", format!("{wrong:.80}"))));
+    }
+    let mut text = policy.text.clone();
+    let key = if all.is_empty() { String::new() } else { format!("hours = {}", toml::Value::from(all.to_vec())) };
+    match hours_written(&text).map(|list| list.span()) {
+        Some(list) => text.replace_range(text[..list.start].rfind('\n').map_or(0, |at| at + 1)..list.end, &key),
+        None if key.is_empty() => {}
+        None => text.insert_str(0, &format!("{key}\n")),
+    }
+    let changed = parse(text.as_bytes())?;
+    Ok(Policy { text: changed.text, hours: changed.hours, ..policy.clone() })
 }
 
 #[cfg(test)]
@@ -225,6 +262,22 @@ mod tests {
         assert_eq!((policy.terms.job_time_s, policy.quiet_s, policy.promise_s), (Some(2 * 86_400), 900, 1800));
         assert_eq!((policy.opening.ranges, policy.opening.offers.len()), (vec![(0x0a01_0000, 16)], 1));
         assert_eq!(Policy { text: String::new(), ..parse(TEMPLATE.as_bytes()).unwrap() }, parse(b"").unwrap());
+    }
+
+    #[test]
+    fn other_hours_leave_the_rest_of_the_text() {
+        let rows: [(&str, &[&str], &str); 4] = [
+            ("", &["Sat"], "hours = [\"Sat\"]\n"),
+            ("[caps]\ncpus = 2\n", &["Sat", "Sun"], "hours = [\"Sat\", \"Sun\"]\n[caps]\ncpus = 2\n"),
+            ("# Ours\r\nhours = [\r\n'Mon',\r\n] # why\r\n", &["Tue"], "# Ours\r\nhours = [\"Tue\"] # why\r\n"),
+            ("lab = 'a'\nhours = ['Mon']\n", &[], "lab = 'a'\n\n"),
+        ];
+        for (before, hours, after) in rows {
+            let hours: Vec<String> = hours.iter().map(|one| (*one).to_owned()).collect();
+            let changed = with_hours(&parse(before.as_bytes()).unwrap(), &hours).unwrap();
+            assert_eq!((hours_of(&changed), &changed), (hours, &parse(after.as_bytes()).unwrap()));
+        }
+        with_hours(&parse(b"").unwrap(), &["Sat\"]\nusers = [\"x".to_owned()]).unwrap_err();
     }
 
     #[test]

@@ -1,0 +1,129 @@
+//! Bodies about jobs and nodes mean what the same words mean to the commands.
+
+#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
+
+use gpun_compat::{
+    option::Context,
+    rest::{
+        answer::Problem,
+        fields::{self, Warnings},
+        submit::{self, Job},
+        update,
+    },
+    scontrol::update::{Update, parse},
+    submit::{directive::Directives, sbatch},
+};
+use gpun_core::command::Act;
+use jiff::tz::TimeZone;
+use serde_json::{Value, json};
+
+static UTC: TimeZone = TimeZone::UTC;
+static CONTEXT: Context<'static> = Context { now_s: 1_800_000_000, zone: &UTC, is_root: false };
+
+fn words(line: &str) -> Vec<String> {
+    line.split_whitespace().map(str::to_owned).collect()
+}
+
+fn read(more: &Value) -> Result<Job, Problem> {
+    let mut job =
+        json!({"script": "#!/bin/sh\n#SBATCH -n9", "current_working_directory": "/w", "environment": ["A=1"]});
+    job.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    submit::read(json!({"job": job}), &CONTEXT, &Warnings::default())
+}
+
+#[test]
+fn fields_are_options_of_sbatch() {
+    let rows = [
+        (json!({}), ""),
+        (
+            json!({"tasks": 0, "begin_time": 0, "account": "", "hold": false, "time_limit": {"set": false, "number": 7}}),
+            "",
+        ),
+        (
+            json!({"time_limit": "7", "time_minimum": {"number": 2}, "begin_time": 2_000_000_000}),
+            "-t7 --time-min=2 -b uts2000000000",
+        ),
+        (json!({"time_limit": {"infinite": true}, "memory_per_node": 0, "nice": 5}), "-t UNLIMITED --mem=0 --nice=5"),
+        (
+            json!({"tres_per_node": "gres/gpu:a100=2", "cpus_per_tres": "gres/gpu:4"}),
+            "--gres=gpu:a100:2 --cpus-per-gpu=4",
+        ),
+        (json!({"tres_per_job": "gres:gpu:a100:2", "memory_per_tres": "gres/gpu=100"}), "-G a100:2 --mem-per-gpu=100"),
+        (json!({"minimum_nodes": 2, "maximum_nodes": 4, "excluded_nodes": "n[1,3]"}), "-N2-4 -x n1,n3"),
+        (
+            json!({"shared": ["none"], "requeue": false, "open_mode": ["append"]}),
+            "--exclusive --no-requeue --open-mode=append",
+        ),
+        (
+            json!({"kill_warning_signal": "USR1", "kill_warning_delay": 9, "kill_warning_flags": "BATCH_JOB"}),
+            "--signal=B:USR1@9",
+        ),
+        (json!({"name": "--wrap=x", "mail_type": ["END", "FAIL"]}), "--job-name=--wrap=x --mail-type=END,FAIL"),
+    ];
+    for (fields, options) in rows {
+        let line = sbatch::Line::parse(&words(&format!("-D /w {options}"))).unwrap();
+        let wanted = sbatch::resolve(&line, &Directives::default(), &|_| None, &CONTEXT).unwrap().submission.spec;
+        assert_eq!(read(&fields).unwrap().spec, wanted, "{fields}");
+    }
+}
+
+#[test]
+fn what_is_wrong_has_the_number_of_slurm() {
+    let rows = [
+        (json!({"script": null}), 9000),
+        (json!({"script": ""}), 2009),
+        (json!({"environment": []}), 2019),
+        (json!({"environment": ["A=\0"]}), 9000),
+        (json!({"current_working_directory": "here"}), 2063),
+        (json!({"tasks": "many"}), 9202),
+        (json!({"time_limit": "00:07:00"}), 9202),
+        (json!({"flags": ["NO_SUCH"]}), 9207),
+        (json!({"array": "5-1"}), 2081),
+    ];
+    for (fields, number) in rows {
+        assert_eq!(read(&fields).unwrap_err().number, number, "{fields}");
+    }
+}
+
+#[test]
+fn a_script_of_the_dashboard_has_its_directives() {
+    let read = |line: &str| {
+        submit::of_script(format!("#!/bin/sh\n#SBATCH {line}\n"), "/w/", vec![("A".into(), "1".into())], &CONTEXT)
+    };
+    let job = read("-n2 -D below --export=ALL,B=2").unwrap();
+    assert_eq!((job.spec.ntasks, job.spec.name.as_str(), job.spec.work_dir.as_str()), (Some(2), "sbatch", "/w/below"));
+    assert!(job.environment.starts_with(b"A=1\0B=2\0"));
+    for line in ["--workspace=sync", "--container-image=ubuntu", "--export-file=/etc/shadow", "-F /etc/shadow"] {
+        assert!(read(line).unwrap_err().ends_with("works only with the command sbatch"), "{line}");
+    }
+}
+
+#[test]
+fn changes_are_words_of_scontrol() {
+    let (warnings, jobs) = (Warnings::default(), update::selector("7_2").unwrap().reference());
+    let body = json!({"name": "x", "time_limit": {"set": true, "number": 3}, "comment": "", "hold": false});
+    let Ok(Update::Jobs { change, .. }) = parse(&words("job=7 name=x timelimit=3 comment="), &CONTEXT) else {
+        panic!()
+    };
+    let acts = update::job(&jobs, body, &CONTEXT, &warnings).unwrap();
+    assert_eq!(acts, [Act::UpdateJob { jobs: jobs.clone(), change }, Act::Release(jobs.clone())]);
+    assert_eq!(update::job(&jobs, json!({}), &CONTEXT, &warnings).unwrap(), []);
+
+    let body = json!({"name": ["n[1-2]"], "state": "drain", "reason": "fan"});
+    let Ok(Update::Nodes { changes, .. }) = parse(&words("node=n state=drain reason=fan"), &CONTEXT) else { panic!() };
+    let wanted = ["n1", "n2"].map(|name| Act::UpdateNode { name: name.to_owned(), change: changes[0].clone() });
+    assert_eq!(update::nodes(None, body, &CONTEXT, &warnings).unwrap(), wanted);
+    // Empty filters must not mean all jobs.
+    for body in [json!({}), json!({"jobs": [], "job_name": "", "user_id": ",", "account": [""], "partition": ["", ""]})]
+    {
+        assert_eq!(update::signal_many(body, &CONTEXT, &warnings).unwrap_err().number, 2173);
+    }
+}
+
+#[test]
+fn a_body_is_bounded_by_its_values_and_not_by_its_texts() {
+    let commas = ",".repeat(300_000);
+    assert_eq!(fields::parse(format!("\u{feff}[\"\\\"{commas}\"]\r\n").as_bytes()).unwrap()[0], format!("\"{commas}"));
+    assert!(fields::parse(format!("[\"\\\\\"{commas}]").as_bytes()).unwrap_err().contains("more than"));
+    assert_eq!(fields::parse(b" \n").unwrap(), json!({}));
+}

@@ -1,0 +1,146 @@
+//! Headless Chromium, driven by WebDriver.
+
+use std::{
+    fs,
+    os::unix::process::CommandExt,
+    path::Path,
+    process::{Child, Command, Stdio},
+};
+
+use base64::Engine;
+use nix::{
+    sys::signal::{Signal, killpg},
+    unistd::Pid,
+};
+use serde_json::{Value, json};
+
+use crate::{DEADLINE, http::request, poll, wait_until};
+
+/// WebDriver's code of the key Enter.
+pub const ENTER: &str = "\u{e007}";
+/// The same for Tab.
+pub const TAB: &str = "\u{e004}";
+
+/// A browser with one tab and a profile of its own.
+pub struct Browser {
+    driver: Child,
+    session: String,
+    _home: tempfile::TempDir,
+}
+
+impl Browser {
+    /// Its driver listens on that port.
+    pub fn start(port: u16) -> Self {
+        let home = tempfile::tempdir().unwrap();
+        let mut driver = Command::new("chromedriver");
+        driver.arg(format!("--port={port}")).env_clear().env("PATH", "/usr/bin:/bin").env("TZ", "UTC");
+        driver.env("HOME", home.path()).env("TMPDIR", home.path()).process_group(0);
+        let driver = driver.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("run `cargo xtask setup`");
+        let mut browser = Self { driver, session: format!("http://127.0.0.1:{port}"), _home: home };
+        wait_until("chromedriver", || {
+            (request(&format!("GET {}/status", browser.session), &[], None).status == 200).then_some(())
+        });
+        // Root has no sandbox.
+        let options = json!({"args": ["--headless", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--no-proxy-server"]});
+        let wanted = json!({"goog:chromeOptions": options, "goog:loggingPrefs": {"browser": "ALL"}});
+        let made = browser.post("session", json!({"capabilities": {"alwaysMatch": wanted}}));
+        browser.session += &format!("/session/{}", made["sessionId"].as_str().unwrap());
+        browser.resize(1280, 900);
+        browser
+    }
+
+    #[track_caller]
+    fn post(&self, path: &str, body: Value) -> Value {
+        let answered = request(&format!("POST {}/{path}", self.session), &[], Some(&body));
+        assert_eq!(answered.status, 200, "{path} {body}: {}", answered.text);
+        answered.json["value"].clone()
+    }
+
+    /// Sets the size of the page.
+    pub fn resize(&self, width: u32, height: u32) {
+        let params = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
+        self.post("goog/cdp/execute", json!({"cmd": "Emulation.setDeviceMetricsOverride", "params": params}));
+    }
+
+    /// Goes to an address.
+    pub fn open(&self, url: &str) {
+        self.post("url", json!({"url": url}));
+    }
+
+    /// The value of an expression in the page; a promise is awaited.
+    #[track_caller]
+    pub fn eval(&self, expression: &str) -> Value {
+        self.post("execute/sync", json!({"script": format!("return ({expression})"), "args": []}))
+    }
+
+    /// The text that is shown.
+    pub fn text(&self) -> String {
+        self.eval("document.body.innerText").as_str().unwrap_or_default().to_owned()
+    }
+
+    /// Waits until the page shows all these texts.
+    #[track_caller]
+    pub fn until(&self, texts: &[&str]) {
+        let shown = poll(DEADLINE, || Some(self.text()).filter(|all| texts.iter().all(|text| all.contains(text))));
+        assert!(shown.is_some(), "not {texts:?} in:\n{}\n{:?}", self.text(), self.errors());
+    }
+
+    /// Presses and releases keys, one after the other.
+    pub fn press(&self, keys: &str) {
+        let both = |key: char| ["keyDown", "keyUp"].map(|kind| json!({"type": kind, "value": key.to_string()}));
+        let actions = Value::from_iter(keys.chars().flat_map(both));
+        self.post("actions", json!({"actions": [{"type": "key", "id": "keyboard", "actions": actions}]}));
+    }
+
+    /// Presses Tab until the control of that name has the focus.
+    #[track_caller]
+    pub fn tab_to(&self, name: &str) {
+        let focused = || self.eval("(document.activeElement.labels?.[0] ?? document.activeElement).innerText");
+        let found = poll(DEADLINE, || {
+            (focused() == name).then_some(()).or_else(|| {
+                self.press(TAB);
+                None
+            })
+        });
+        assert!(found.is_some(), "the keyboard does not reach {name:?} in:\n{}", self.text());
+    }
+
+    /// Uses a link or a button, by keyboard.
+    #[track_caller]
+    pub fn activate(&self, name: &str) {
+        self.tab_to(name);
+        self.press(ENTER);
+    }
+
+    /// Replaces the text of a field, by keyboard.
+    #[track_caller]
+    pub fn fill(&self, name: &str, text: &str) {
+        self.tab_to(name);
+        self.eval("document.activeElement.select()");
+        self.press(text);
+    }
+
+    /// Errors of scripts and of the content security policy since the last call. Failed requests are not among them.
+    pub fn errors(&self) -> Vec<String> {
+        let log = self.post("se/log", json!({"type": "browser"}));
+        let errors =
+            log.as_array().into_iter().flatten().filter(|one| one["level"] == "SEVERE" && one["source"] != "network");
+        errors.map(|one| one["message"].to_string()).collect()
+    }
+
+    /// Writes `NAME.png` into the folder that `GPUN_SCREENSHOTS` names, if any.
+    pub fn screenshot(&self, name: &str) {
+        let Some(folder) = std::env::var_os("GPUN_SCREENSHOTS") else { return };
+        let answered = request(&format!("GET {}/screenshot", self.session), &[], None);
+        let png = base64::engine::general_purpose::STANDARD.decode(answered.json["value"].as_str().unwrap()).unwrap();
+        fs::write(Path::new(&folder).join(format!("{name}.png")), png).unwrap();
+    }
+}
+
+impl Drop for Browser {
+    fn drop(&mut self) {
+        request(&format!("DELETE {}", self.session), &[], None);
+        let _ = killpg(Pid::from_raw(self.driver.id().cast_signed()), Signal::SIGKILL);
+        let _ = self.driver.wait();
+    }
+}

@@ -1,0 +1,44 @@
+//! What clients of the REST interface send.
+
+use gpun_compat::{
+    option::Context,
+    rest::{
+        Version,
+        fields::{self, Warnings},
+        query::Query,
+        reservation, shapes, submit, update,
+    },
+};
+use gpun_proto::token;
+use jiff::tz::TimeZone;
+
+/// As a path with its query, and as a body.
+pub fn request(data: &[u8]) {
+    let (text, warnings) = (String::from_utf8_lossy(data), Warnings::default());
+    let context = Context { now_s: 1_796_097_884, zone: &TimeZone::UTC, is_root: true };
+    let (path, query) = text.split_once('?').unwrap_or((&text, ""));
+    let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+    let query = Query(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect());
+    let path: Vec<&str> = path.split('/').collect();
+    let _ = shapes::operation(Version(45), "GET", &path);
+    let _ = query.time("update_time", context.now_s, context.zone);
+    let _ = update::selector(path[path.len() - 1]).map(|job| update::signal_one(job, &query));
+    let Ok(body) = fields::parse(data) else { return };
+    if let Ok(job) = submit::read(body.clone(), &context, &warnings) {
+        assert!(job.spec.work_dir.starts_with('/') && !job.script.is_empty());
+    }
+    let _ = update::selector("7").map(|job| update::job(&job.reference(), body.clone(), &context, &warnings));
+    let _ = update::nodes(None, body.clone(), &context, &warnings);
+    if let Ok(asked) = update::signal_many(body.clone(), &context, &warnings) {
+        assert!(asked.has_filter() || !asked.jobs.is_empty());
+    }
+    let _ = reservation::acts(body, &[], &context, &warnings);
+}
+
+/// As a token of somebody without the key, and as the claims of somebody with it.
+pub fn token(data: &[u8]) {
+    assert_eq!(token::verify(b"key", &String::from_utf8_lossy(data), 10), Err(token::Invalid::Signature));
+    if let Ok(claims) = serde_json::from_slice(data) {
+        assert_ne!(token::verify(b"key", &token::sign(b"key", &claims), 10), Err(token::Invalid::Signature));
+    }
+}

@@ -1,0 +1,38 @@
+//! Asks the web proxy of this machine.
+
+use std::{
+    io::{self, Read, Write},
+    os::unix::net::UnixStream,
+    path::Path,
+    time::Duration,
+};
+
+use crate::{
+    pb::{Publish, Published},
+    step::{Frames, GATE_SOCKET, by_folder, frame},
+};
+
+const ANSWER_WAIT: Duration = Duration::from_secs(10);
+
+/// The name under which a job's notebook is published.
+pub fn notebook_name(job_id: u32) -> String {
+    format!("lab{job_id}")
+}
+
+/// Asks the proxy that listens in that folder; none: there is none.
+///
+/// # Errors
+/// It does not answer, or its refusal.
+pub fn ask(folder: &Path, request: &Publish) -> io::Result<Option<Published>> {
+    let Ok(mut gate) = by_folder(&folder.join(GATE_SOCKET), UnixStream::connect) else { return Ok(None) };
+    let (mut bytes, mut frames) = (Vec::new(), Frames::default());
+    gate.set_read_timeout(Some(ANSWER_WAIT))?;
+    let asked = gate.write_all(&frame(request)).and_then(|()| gate.read_to_end(&mut bytes));
+    asked.map_err(|error| io::Error::other(format!("the web proxy does not answer: {error}")))?;
+    frames.push(&bytes);
+    match frames.next_message::<Published>().map_err(io::Error::other)? {
+        Some(answer) if answer.refusal.is_empty() => Ok(Some(answer)),
+        Some(answer) => Err(io::Error::other(answer.refusal)),
+        None => Err(io::Error::other("the web proxy gave no answer")),
+    }
+}
