@@ -10,10 +10,10 @@ use gpun_e2e::{
     browser::Browser,
     gpus::{World, gpu},
     http::request,
-    program, rounds, submit,
+    program, rounds, small_image, submit,
 };
 use gpun_proto::{CONTROLLER_SOCKET, quick::Quick};
-use serde_json::json;
+use serde_json::{Value, json};
 
 const ORIGIN: &str = "http://127.0.0.1:6820";
 const SERVED: &str = "[controller]\nrest_address = \"127.0.0.1:6820\"\n";
@@ -23,11 +23,19 @@ fn link(said: &str) -> String {
     said.lines().find(|line| line.contains("#login=")).expect(said).trim().to_owned()
 }
 
-/// The status of a request that the page sends by itself, past its buttons.
-fn status(browser: &Browser, method: &str, path: &str) -> u64 {
+/// A request that the page sends by itself, past its buttons; `part` is what is wanted of its answer.
+fn fetch(browser: &Browser, method: &str, path: &str, part: &str) -> Value {
     let options =
         format!("{{method: '{method}', headers: {{'X-Gpunion-Proof': localStorage.getItem('gpunion-proof')}}}}");
-    browser.eval(&format!("fetch('/gpunion/v1/{path}', {options}).then(answer => answer.status)")).as_u64().unwrap()
+    browser.eval(&format!("fetch('/gpunion/v1/{path}', {options}).then(answer => answer.{part})"))
+}
+
+fn status(browser: &Browser, method: &str, path: &str) -> Value {
+    fetch(browser, method, path, "status")
+}
+
+fn get(browser: &Browser, path: &str) -> Value {
+    fetch(browser, "GET", path, "json()")
 }
 
 #[track_caller]
@@ -67,8 +75,10 @@ fn a_job_is_submitted_watched_moved_and_cancelled() {
     assert_eq!(cluster.shown(1, "TimeLimit"), "02:00:00");
 
     // Another user's job is shown, and nothing can be done to it.
-    let secret = "echo secret; sleep 600";
-    bob.sh(&format!("sbatch -J train -w n3 --gres=gpu:3 --comment=\"{MARKUP}\" --wrap '{secret}'; sbatch -J sweep --gres=gpu:h100:2 --wrap true"));
+    cluster.sh(User::Root, "sacctmgr -iQ add account physics; echo \"lab = 'physics'\" > policy");
+    cluster.sh(User::Root, "gpun policy --node n1 edit policy && gpun policy --node n3 edit policy");
+    let program = world.path("program").display().to_string();
+    bob.sh(&format!("sbatch -J train -w n3 --gres=gpu:3 --comment=\"{MARKUP}\" --wrap '{program} 3'; sbatch -J sweep --gres=gpu:h100:2 --wrap true"));
     guest.open(&format!("{ORIGIN}/#/jobs/2"));
     guest.until(&["train", "RUNNING", "GPU use"]);
     assert_only_text(&guest);
@@ -87,7 +97,6 @@ fn a_job_is_submitted_watched_moved_and_cancelled() {
 
     // The first machine of the page is the job's.
     assert_eq!(cluster.shown(1, "BatchHost"), "n1");
-    cluster.sh(User::Root, "echo \"lab = 'physics'\" > policy && gpun policy --node n1 edit policy");
     owner.open(&link(&cluster.sh(User::Root, "gpun web")));
     owner.activate("My machine");
     owner.until(&["alice", "Running", "physics"]);
@@ -102,8 +111,10 @@ fn a_job_is_submitted_watched_moved_and_cancelled() {
         json!(["n1", "n2"])
     );
     guest.screenshot("job");
+    world.xid("n2", 7, 79);
     guest.activate("Campus");
-    guest.until(&["Taken back", "to bob", "sweep", "Utilisation"]);
+    guest.until(&["Taken back", "Lent · 90%", "to bob", "GPU 3: ", "sweep", "Utilisation"]);
+    assert_eq!(guest.eval("document.querySelectorAll('.tile.ill').length"), 1);
     assert_only_text(&guest);
     guest.screenshot("campus");
 
@@ -118,7 +129,11 @@ fn a_job_is_submitted_watched_moved_and_cancelled() {
     assert!(policy.contains("hours = [\"Mon-Sun\"]\nlab = 'physics'"), "{policy}");
     owner.eval("document.querySelector('h1').focus()");
     owner.activate("Lend again");
-    guest.until(&["9 of 12"]);
+    guest.until(&["8 of 12"]);
+
+    cluster.wait("lending has earned", || (get(&owner, "machines/n3")["earned"]["priority"] == 2500).then_some(()));
+    owner.open(&format!("{ORIGIN}/#/jobs/2"));
+    owner.until(&["90%", "GiB"]);
 
     guest.resize(360, 740);
     for (page, text) in [("campus", "Utilisation"), ("jobs", "RUNNING"), ("submit", "Script"), ("jobs/1", "step ")] {
@@ -177,6 +192,24 @@ fn a_notebook_is_opened_and_output_is_read_only_from_the_users_own_files() {
     cluster.wait_clean();
 }
 
+#[test]
+fn a_sealed_job_that_has_left_the_queue_is_still_shown_with_its_output() {
+    let toml = format!("[cluster]\nmin_job_age_s = 1\n{SERVED}");
+    let cluster = Cluster::up(&["--nodes", "1", "--cpus", "2", "--mem", "2000"], &toml);
+    let (alice, image) = (Account::new(&cluster, "alice", 61001), small_image(&cluster));
+    alice.sh(&format!(
+        "mkdir p; cd p; sbatch -W -J past --workspace=sync --container-image={image} --wrap 'sleep 1; echo result'"
+    ));
+    cluster.wait("it has left the queue", || alice.sh("squeue -h -t all").is_empty().then_some(()));
+    let browser = Browser::start(9515);
+    browser.open(&link(&alice.sh("gpun web")));
+    browser.activate("My jobs");
+    browser.until(&["past", "COMPLETED"]);
+    browser.activate("1");
+    browser.until(&["of alice completed at", "result"]);
+    assert!(get(&browser, "usage")["cpus"][95].as_f64().unwrap() > 0.0);
+}
+
 /// The controller's peak of memory since this was last called, and what it has now; in MiB.
 fn memory_mib(cluster: &Cluster) -> [u64; 2] {
     let folder = format!("/proc/{}", cluster.pid("ctl.pid"));
@@ -229,9 +262,6 @@ fn soak_a_long_queue_in_the_browser_and_by_rest() {
         );
         let bytes = fs::read(file).unwrap();
         println!("soak: MiB of that answer, with {jobs} = {}", bytes.len() >> 20);
-        assert_eq!(
-            serde_json::from_slice::<serde_json::Value>(&bytes).unwrap()["jobs"].as_array().unwrap().len(),
-            jobs
-        );
+        assert_eq!(serde_json::from_slice::<Value>(&bytes).unwrap()["jobs"].as_array().unwrap().len(), jobs);
     }
 }

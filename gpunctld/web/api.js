@@ -1,6 +1,6 @@
 // Requests to the controller, the login, and whether a controller answers.
 
-/** @import { Failure, Login } from "./api.d.ts" */
+/** @import { Failure, Login } from "./types.d.ts" */
 
 const PROOF = "gpunion-proof";
 const SILENCE_MS = 15_000;

@@ -1,6 +1,6 @@
 // The page of all nodes, their GPUs and the queue.
 
-/** @import { Campus, Gpu, Node } from "./api.d.ts" */
+/** @import { Campus, Gpu, Node } from "./types.d.ts" */
 /** @import { Page } from "./parts.js" */
 import { get } from "./api.js";
 import { chart } from "./chart.js";

@@ -1,6 +1,6 @@
 // The chart of utilisation. Its coordinates are percentages, so its text has the same size at every width.
 
-/** @import { Usage } from "./api.d.ts" */
+/** @import { Usage } from "./types.d.ts" */
 import { h, svg } from "./dom.js";
 import { clock, count, number } from "./format.js";
 import { note } from "./parts.js";

@@ -1,6 +1,6 @@
 // The page of one job.
 
-/** @import { JobDetail } from "./api.d.ts" */
+/** @import { JobDetail } from "./types.d.ts" */
 /** @import { Page } from "./parts.js" */
 import { get, post } from "./api.js";
 import { fill, h } from "./dom.js";

@@ -1,6 +1,6 @@
 // Lists of jobs, and the page of the user's own.
 
-/** @import { Job, Jobs } from "./api.d.ts" */
+/** @import { Job, Jobs } from "./types.d.ts" */
 /** @import { Page } from "./parts.js" */
 import { get } from "./api.js";
 import { fill, h } from "./dom.js";

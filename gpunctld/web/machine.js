@@ -1,6 +1,6 @@
 // The page of the machines that the user owns.
 
-/** @import { Machine, Me } from "./api.d.ts" */
+/** @import { Machine, Me } from "./types.d.ts" */
 /** @import { Page } from "./parts.js" */
 import { get, post, watched } from "./api.js";
 import { fill, h } from "./dom.js";

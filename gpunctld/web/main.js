@@ -1,6 +1,6 @@
 // Logs in, shows the page that the address names, and keeps it current.
 
-/** @import { Me } from "./api.d.ts" */
+/** @import { Me } from "./types.d.ts" */
 /** @import { Page } from "./parts.js" */
 import { events, follow, get, isLoggedIn, logIn, logOut, outage, sleep, Unreachable, watched } from "./api.js";
 import { campusPage } from "./campus.js";

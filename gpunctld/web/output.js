@@ -1,6 +1,6 @@
 // A job's output, as a terminal would show it.
 
-/** @import { Output } from "./api.d.ts" */
+/** @import { Output } from "./types.d.ts" */
 import { get } from "./api.js";
 import { fill, h } from "./dom.js";
 import { failure, note } from "./parts.js";

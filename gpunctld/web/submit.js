@@ -1,6 +1,6 @@
 // The form that makes a batch script and submits it.
 
-/** @import { Me } from "./api.d.ts" */
+/** @import { Me } from "./types.d.ts" */
 /** @import { Page } from "./parts.js" */
 import { post } from "./api.js";
 import { fill, h } from "./dom.js";

@@ -111,6 +111,11 @@ pub(crate) fn words(list: &[String]) -> String {
     list.join(",")
 }
 
+/// The number of a job's association; 0 if it has none.
+pub(crate) fn association_id(job: &gpun_core::job::Job) -> u32 {
+    job.charge.as_ref().and_then(|charge| charge.association).map_or(0, |id| id.0)
+}
+
 /// An object with more fields. Objects that both have are joined in the same way.
 pub(crate) fn with(object: Value, more: Value) -> Value {
     match (object, more) {

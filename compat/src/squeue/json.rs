@@ -56,7 +56,7 @@ pub fn job(view: &JobView, shown: &Shown<'_>) -> Value {
         "array_task_id": count(job.array_task()),
         "array_max_tasks": number(Some(row.throttle().map_or(0, u64::from))),
         "array_task_string": array_tasks,
-        "association_id": association_id(job),
+        "association_id": crate::format::json::association_id(job),
         "batch_features": words(&spec.batch_features),
         "batch_flag": spec.client.is_none(),
         "batch_host": run.and_then(|_| view.nodes.first().cloned()).unwrap_or_default(),
@@ -136,11 +136,6 @@ pub(crate) fn states(job: &Job) -> Vec<&'static str> {
     let mut states = vec![job_state::base(job.state).long, job_state::of(job).long];
     states.dedup();
     states
-}
-
-/// 0 if it has none.
-pub(crate) fn association_id(job: &Job) -> u32 {
-    job.charge.as_ref().and_then(|charge| charge.association).map_or(0, |id| id.0)
 }
 
 /// Documents have other words than `--mail-type` for some types.

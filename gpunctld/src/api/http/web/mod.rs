@@ -1,4 +1,4 @@
-//! The dashboard: its files, and what it asks below `/gpunion/v1/`. `web/api.d.ts` has the types.
+//! The dashboard: its files, and what it asks below `/gpunion/v1/`. `web/types.d.ts` has the types.
 
 mod cache;
 mod campus;
