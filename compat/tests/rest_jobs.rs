@@ -12,6 +12,7 @@ use gpun_compat::{
     },
     scontrol::update::{Update, parse},
     submit::{directive::Directives, sbatch},
+    text::hostlist::MAX_HOSTS,
 };
 use gpun_core::command::Act;
 use jiff::tz::TimeZone;
@@ -79,6 +80,11 @@ fn what_is_wrong_has_the_number_of_slurm() {
         (json!({"time_limit": "00:07:00"}), 9202),
         (json!({"flags": ["NO_SUCH"]}), 9207),
         (json!({"array": "5-1"}), 2081),
+        (json!({"comment": "x".repeat(5 << 20)}), 2012),
+        (
+            json!({"required_nodes": (0..4).map(|row| format!("r{row}n[1-{}]", MAX_HOSTS / 4)).collect::<Vec<_>>(), "excluded_nodes": "b"}),
+            2012,
+        ),
     ];
     for (fields, number) in rows {
         assert_eq!(read(&fields).unwrap_err().number, number, "{fields}");
@@ -93,7 +99,14 @@ fn a_script_of_the_dashboard_has_its_directives() {
     let job = read("-n2 -D below --export=ALL,B=2").unwrap();
     assert_eq!((job.spec.ntasks, job.spec.name.as_str(), job.spec.work_dir.as_str()), (Some(2), "sbatch", "/w/below"));
     assert!(job.environment.starts_with(b"A=1\0B=2\0"));
-    for line in ["--workspace=sync", "--container-image=ubuntu", "--export-file=/etc/shadow", "-F /etc/shadow"] {
+    for line in [
+        "--workspace=sync",
+        "--container-image=ubuntu",
+        "--export-file=/etc/shadow",
+        "-F /etc/shadow",
+        "hetjob",
+        &"-n1 ".repeat(101),
+    ] {
         assert!(read(line).unwrap_err().ends_with("works only with the command sbatch"), "{line}");
     }
 }

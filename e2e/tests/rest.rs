@@ -268,6 +268,9 @@ fn requests_that_are_too_large_or_too_slow_are_refused_and_keep_nobody_out() {
     let with = |body: String| head(&format!("Content-Length: {}", body.len())) + &body;
     let rows = [
         (head("Content-Length: 16777217"), "HTTP/1.1 413"),
+        // These are refused while they are still being sent.
+        (with(" ".repeat(17 << 20)), "HTTP/1.1 413"),
+        (with(" ".repeat(8 << 20)).replacen(&root.0, "forged", 1), "HTTP/1.1 401"),
         (head(&format!("Long: {}", "x".repeat(17_000))), "HTTP/1.1 431"),
         (with("[".repeat(100_000)), "HTTP/1.1 400"),
         (with(format!("[{}0]", "0,".repeat(300_000))), "HTTP/1.1 400"),

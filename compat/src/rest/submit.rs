@@ -14,7 +14,14 @@ use crate::{
         directive::{self, Directives},
         sbatch::{self, Line, Resolved},
     },
+    text::hostlist::{Hostlist, MAX_HOSTS},
 };
+
+/// Of all components together.
+const OPTIONS_MAX_BYTES: usize = 4 << 20;
+
+/// Most words in the directives of a script.
+const DIRECTIVES_MAX: usize = 100;
 
 /// Words of `flags`, with their options.
 const FLAGS: [(&str, &str); 6] = [
@@ -89,13 +96,14 @@ pub fn read(body: Value, context: &Context<'_>, warnings: &Warnings) -> Result<J
         Some(_) if !all.is_empty() => return Err(Problem::invalid("Specify only one of \"job\" and \"jobs\"")),
         one => all.extend(one),
     }
-    let (mut args, mut first) = (Vec::new(), None);
+    let (count, mut args, mut first) = (all.len(), Vec::new(), None);
     for mut fields in all {
         args.extend(first.is_some().then(|| ":".to_owned()));
         options(&mut fields, &mut args)?;
         first.get_or_insert(shared(&mut fields)?);
     }
     let Shared { script, variables, argv, limits, user, group } = first.unwrap_or_default();
+    check_size(count, &args, &argv)?;
     let script = script.filter(|script| !script.is_empty() || beside.is_none()).or(beside);
     let script = script.ok_or_else(|| Problem::invalid("Populated \"script\" field is required for job submission"))?;
     if script.is_empty() {
@@ -121,6 +129,20 @@ pub fn read(body: Value, context: &Context<'_>, warnings: &Warnings) -> Result<J
     Ok(Job { user, group, ..job })
 }
 
+/// Refuses what would take the controller far more memory than its body: each component gets a copy of most options, and lists of
+/// hosts are spelled out.
+fn check_size(components: usize, args: &[String], argv: &[String]) -> Result<(), Problem> {
+    let bytes: usize = args.iter().chain(argv).map(|word| word.len() + size_of::<String>()).sum();
+    let lists = args.iter().filter_map(|arg| arg.strip_prefix("--exclude=").or(arg.strip_prefix("--nodelist=")));
+    let hosts = || lists.filter_map(|list| Hostlist::parse(list).ok()).map(|hosts| hosts.len()).sum::<u64>();
+    if bytes.saturating_mul(components) > OPTIONS_MAX_BYTES || hosts() > MAX_HOSTS {
+        let why =
+            format!("A job may have {OPTIONS_MAX_BYTES} bytes of options and arguments, and name {MAX_HOSTS} hosts");
+        return Err(Problem::new(2012, why));
+    }
+    Ok(())
+}
+
 /// Reads a script with its `#SBATCH` lines, as `sbatch` does in `directory` with these variables.
 ///
 /// # Errors
@@ -135,10 +157,15 @@ pub fn of_script(
         return Err("the folder must be an absolute path, such as /home/alice/project".to_owned());
     }
     let directives = directive::extract(script.as_bytes(), "script", false).map_err(|error| error.to_string())?;
+    if !directives.further.is_empty() || directives.args.len() + directives.foreign.len() > DIRECTIVES_MAX {
+        return Err(format!(
+            "a heterogeneous job, or more than {DIRECTIVES_MAX} options, works only with the command sbatch"
+        ));
+    }
     let resolved = Line::parse(&[]).and_then(|line| sbatch::resolve(&line, &directives, &|_| None, context));
     let mut job = finish(resolved.map_err(|error| plain(&error.text))?, script, directory, variables)?;
-    for spec in std::iter::once(&mut job.spec).chain(&mut job.components).filter(|spec| spec.name.is_empty()) {
-        sbatch::COMMAND.program.clone_into(&mut spec.name);
+    if job.spec.name.is_empty() {
+        sbatch::COMMAND.program.clone_into(&mut job.spec.name);
     }
     Ok(job)
 }

@@ -28,7 +28,12 @@ use super::{
     join::{self, Admission},
     peers, relay,
 };
-use crate::{api::http::Visitor, depot::Depot, keys::Keys, log::app::App};
+use crate::{
+    api::http::{self, Visitor},
+    depot::Depot,
+    keys::Keys,
+    log::app::App,
+};
 
 /// Clients wait at most a minute for an answer, and nodes show themselves every few seconds.
 const PATIENCE: Patience = Patience { opening: Duration::from_secs(10), idle: Duration::from_secs(90) };
@@ -159,11 +164,12 @@ impl Listeners {
     }
 
     /// Lets in a connection to `rest_address`.
-    pub(super) async fn let_stranger_in(self: Arc<Self>, stream: UnixStream) {
+    pub(super) async fn let_stranger_in(self: Arc<Self>, mut stream: UnixStream) {
         let errand = Errand::Http(None);
         match self.strangers.enter(0) {
             Ok(pass) => self.route(Incoming { stream, errand, pass, is_passed_on: false }).await,
-            Err(refused) => refuse(stream, &errand, &refused.to_string()).await,
+            // Nothing counts this connection, so it is closed at once.
+            Err(refused) => drop(stream.write_all(&refusal(&errand, &refused.to_string())).await),
         }
     }
 
@@ -444,4 +450,7 @@ fn refusal(errand: &Errand, why: &str) -> Vec<u8> {
 async fn refuse(mut stream: UnixStream, errand: &Errand, why: &str) {
     // Whoever is gone needs no answer.
     let _ = stream.write_all(&refusal(errand, why)).await;
+    if matches!(errand, Errand::Http(_)) {
+        http::close(stream).await;
+    }
 }

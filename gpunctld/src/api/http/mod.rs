@@ -25,6 +25,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use jiff::tz::TimeZone;
 use serde_json::Value;
 use tokio::{
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     net::UnixStream,
     sync::{Semaphore, SemaphorePermit, mpsc},
     task::JoinSet,
@@ -95,7 +96,7 @@ pub async fn serve(service: Arc<Service>, mut visitors: mpsc::Receiver<Visitor>,
     };
     let router = web::routes().fallback(rest::answer).with_state(Arc::new(http));
     let (mut visits, mut strangers) = (JoinSet::new(), Newcomers::new(limits.total / 4));
-    while let Some((stream, user)) = visitors.recv().await {
+    while let Some((mut stream, user)) = visitors.recv().await {
         let connection = stream.handle();
         if user.is_none() {
             strangers.add(connection.clone());
@@ -113,9 +114,20 @@ pub async fn serve(service: Arc<Service>, mut visitors: mpsc::Receiver<Visitor>,
         });
         let mut server = http1::Builder::new();
         server.timer(TokioTimer::new()).header_read_timeout(SEND_WAIT).max_buf_size(HEAD_MAX_BYTES);
-        visits.spawn(server.serve_connection(TokioIo::new(stream), answer));
+        visits.spawn(async move {
+            // A client that breaks the protocol is told so, and is no news for the log.
+            let _ = server.serve_connection(TokioIo::new(&mut stream), answer).await;
+            close(stream).await;
+        });
         while visits.try_join_next().is_some() {}
     }
+}
+
+/// Ends a connection, and waits for the client to do so too. To close it with a request unread would reset it, and the answer
+/// could be lost.
+pub async fn close(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+    let rest = async { stream.shutdown().await.and(tokio::io::copy(&mut stream, &mut tokio::io::sink()).await) };
+    let _ = timeout(SEND_WAIT, rest).await;
 }
 
 /// Why a body is refused.

@@ -206,7 +206,10 @@ impl Call<'_> {
             ("GET", ["slurm", "conf"]) => self.conf().await,
             ("GET", [root, "ping"]) => Ok(self.ping(root).into()),
             ("GET", [root, "diag"]) => self.diag(root).await,
-            ("GET", ["slurmdb", "jobs" | "job", id @ ..]) => self.records(id.first().copied()).await,
+            ("GET", ["slurmdb", "jobs" | "job", id @ ..]) => {
+                let failed = |problem| Answer::of(json!({"jobs": []})).failed(problem).into();
+                Ok(self.records(id.first().copied()).await.unwrap_or_else(failed))
+            }
             ("GET", ["slurmdb", rest @ ..]) => self.read_book(rest).await,
             (_, ["slurmdb", rest @ ..]) => self.change_book(rest, (method == "POST").then_some(body)).await,
             _ => Err(Problem::new(UNSUPPORTED, "This operation is not served")),
