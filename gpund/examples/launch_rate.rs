@@ -30,13 +30,14 @@ fn main() -> Result<()> {
     let bench = Bench::new(root.path())?;
     println!("{jobs} jobs, {parallel} in parallel, {rounds} rounds; CPU is user + system of all processes, a job");
     if std::env::args().any(|a| a == "--shim") {
-        measure("gpund-shim", jobs, parallel, |n| bench.shim(n))?;
+        measure("gpund-shim, directly", jobs, parallel, |_| bench.shim(true))?;
         return Ok(gpund::shim::recover::remove_node_cgroup(&Linux, &bench.cgroup)?);
     }
     for _ in 0..rounds {
         let bare = measure("runc create, start, delete (`runc spec`)", jobs, parallel, |n| bench.bare("bare", n))?;
         let ours = measure("runc create, start, delete (our config)", jobs, parallel, |n| bench.bare("lean", n))?;
-        let shim = measure("gpund-shim", jobs, parallel, |n| bench.shim(n))?;
+        let shim = measure("gpund-shim, with runc", jobs, parallel, |_| bench.shim(false))?;
+        measure("gpund-shim, directly", jobs, parallel, |_| bench.shim(true))?;
         println!("gpund-shim / bare: {:.0} %; with our config: {:.0} %", 100.0 * shim / bare, 100.0 * shim / ours);
     }
     gpund::shim::recover::remove_node_cgroup(&Linux, &bench.cgroup)?;
@@ -206,8 +207,8 @@ impl Bench {
         }
     }
 
-    fn shim(&self, _: u32) -> Result<()> {
-        let spec = self.spec(self.next.fetch_add(1, Ordering::Relaxed));
+    fn shim(&self, direct_start: bool) -> Result<()> {
+        let spec = LaunchSpec { direct_start, ..self.spec(self.next.fetch_add(1, Ordering::Relaxed)) };
         let dir = JobDir::prepare(self.root.join("jobs").join(spec.container_id()), &spec, b"#!/bin/true\n")?;
         let mut shim = dir.shim_command(&self.shim)?.spawn()?;
         let mut client = ShimClient::connect(dir.path())?;

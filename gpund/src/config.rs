@@ -110,6 +110,8 @@ pub struct Machine {
     pub apart: bool,
     /// The OCI runtime; none: `runc` from the usual folders.
     pub runc: Option<PathBuf>,
+    /// Jobs without an image or a device start without the runtime; none: unless `runc` names one.
+    pub direct_start: Option<bool>,
     /// CRIU, which saves running jobs; none: `/opt/gpunion/criu/criu`, else `criu` from the usual folders.
     pub criu: Option<PathBuf>,
     /// Where checkpoints are kept: a folder that all nodes share, or `s3://BUCKET/PREFIX`; none: `vault` in the cluster's folder.
@@ -153,6 +155,7 @@ impl Default for Machine {
         Self {
             apart: false,
             runc: None,
+            direct_start: None,
             criu: None,
             vault: None,
             vault_options: BTreeMap::new(),

@@ -39,6 +39,8 @@ pub struct Site {
     pub node_dir: PathBuf,
     /// The OCI runtime.
     pub runc: PathBuf,
+    /// See [`LaunchSpec::direct_start`].
+    pub direct_start: bool,
     /// The installed `gpun-init`.
     pub init: PathBuf,
     /// Host folders that are writable inside.
@@ -141,6 +143,7 @@ impl Site {
             init: embed::install_init(&node_dir)
                 .with_context(|| format!("gpun-init can't be installed in {}", node_dir.display()))?,
             runc: machine.runtime()?,
+            direct_start: machine.direct_start.unwrap_or(machine.runc.is_none()),
             writable: machine.shared_folders(),
             pids_max: machine.pids_max,
             machine_pids: probe::machine_pids(),
@@ -262,6 +265,7 @@ impl Site {
             mounts: launch.mounts.iter().map(|mount| self.mount(mount)).collect::<Result<_, _>>()?,
             cgroup_parent: self.cgroup_parent(),
             runc: self.runc.clone(),
+            direct_start: self.direct_start,
             runc_root: self.runc_root(),
             share: self.share(),
             init: self.init.clone(),
@@ -388,6 +392,7 @@ mod tests {
             cluster_dir: "/srv/c1".into(),
             node_dir: "/srv/c1/nodes/n1".into(),
             runc: "/usr/sbin/runc".into(),
+            direct_start: true,
             init: "/srv/c1/nodes/n1/gpun-init-0".into(),
             writable: vec!["/".into(), "/not/here".into()],
             pids_max: 5000,

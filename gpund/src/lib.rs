@@ -9,7 +9,7 @@
 //! | [`shim`] | the supervisor of one job |
 //! | [`checkpoint`] | saving and restoring a job |
 //! | [`step`] | the tasks of `srun` |
-//! | [`container`] | from a launch to a bundle for runc |
+//! | [`container`] | from a launch to a bundle, and its start |
 //! | [`gpu`] | finding and watching GPUs |
 //! | [`launch`], [`event`], [`eviction`], [`notice`] | data that those share |
 //! | [`sys`] | the machine |

@@ -44,8 +44,9 @@ fn wait_for(time: Duration) {
 fn the_supervisor_killed_at_any_moment_leaves_nothing() {
     let node = Node::new();
     let mut phases = std::collections::BTreeMap::new();
-    for round in 0..40 {
+    for round in 0..80 {
         let mut spec = node.spec();
+        spec.direct_start = round >= 40;
         let marker = format!("{}", 100_000 + spec.job_id);
         spec.args = vec![marker.as_str().into()];
         let mut job = node.launch(&spec, "#!/bin/sh\nexec sleep $1\n");
@@ -91,6 +92,7 @@ fn the_runtime_killed_at_any_moment_is_a_failed_launch() {
             break;
         }
         let mut spec = node.spec();
+        spec.direct_start = false;
         let marker = format!("{}", 200_000 + spec.job_id);
         spec.args = vec![marker.as_str().into()];
         let mut job = node.launch(&spec, "#!/bin/sh\nexec sleep $1\n");
@@ -176,8 +178,13 @@ fn killed_while_it_is_made() {
 
 #[test]
 fn a_sweep_takes_what_has_no_folder_and_keeps_the_rest() {
+    sweep(false);
+    sweep(true);
+}
+
+fn sweep(direct_start: bool) {
     let node = Node::new();
-    let (lost, kept) = (node.spec(), node.spec());
+    let [lost, kept] = [(); 2].map(|()| gpund::launch::spec::LaunchSpec { direct_start, ..node.spec() });
     let mut gone = node.launch(&lost, "#!/bin/sh\nsleep 1000\n");
     gone.until_running();
     let mut stays = node.launch(&kept, "#!/bin/sh\nsleep 1000\n");
@@ -187,7 +194,8 @@ fn a_sweep_takes_what_has_no_folder_and_keeps_the_rest() {
     fs::remove_dir_all(gone.dir.path()).unwrap();
     let keep = [kept.container_id()].into();
     let taken = recover::sweep(&Linux, &node.places, &keep).unwrap();
-    assert_eq!(taken, [format!("cgroup {}", lost.cgroup()), format!("container {}", lost.container_id())]);
+    let of_runtime = (!direct_start).then(|| format!("container {}", lost.container_id()));
+    assert_eq!(taken, Vec::from_iter([format!("cgroup {}", lost.cgroup())].into_iter().chain(of_runtime)));
     assert_eq!(recover::sweep(&Linux, &node.places, &keep).unwrap(), Vec::<String>::new());
     stays.client.send(ShimCommand::Kill).unwrap();
     assert_eq!(stays.wait().signal, 9);
@@ -201,7 +209,7 @@ fn a_mount_that_a_killed_runtime_left_is_removed() {
     let state = spec.runc_root.join(spec.container_id()).display().to_string();
     let runtime =
         format!("#!/bin/sh\nmkdir -p {state} && : > {state}/runc && mount --bind $0 {state}/runc && kill -9 $$\n");
-    spec.runc = node.root.path().join("runtime");
+    (spec.runc, spec.direct_start) = (node.root.path().join("runtime"), false);
     fs::write(&spec.runc, runtime).unwrap();
     fs::set_permissions(&spec.runc, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     let (exit, _) = node.run(&spec, "#!/bin/sh\n");

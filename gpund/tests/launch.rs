@@ -365,7 +365,11 @@ fn what_cannot_be_launched_says_why() {
     type Change = fn(&mut gpund::launch::spec::LaunchSpec);
     let rows: [(Change, ExitKind, &str); 5] = [
         (|s| s.limits.devices.push("/dev/none".into()), ExitKind::NodeFailed, "cannot give the job /dev/none"),
-        (|s| s.runc = "/no/such/runc".into(), ExitKind::NodeFailed, "cannot start the OCI runtime /no/such/runc"),
+        (
+            |s| (s.runc, s.direct_start) = ("/no/such/runc".into(), false),
+            ExitKind::NodeFailed,
+            "cannot start the OCI runtime /no/such/runc",
+        ),
         (|s| s.init = "/no/such/init".into(), ExitKind::NodeFailed, "cannot fill"),
         (|s| s.mounts.push(bind("/no/such", "/mnt/x")), ExitKind::LaunchFailed, "cannot mount /no/such"),
         (|s| s.mounts.push(bind("/opt", "/proc/x")), ExitKind::LaunchFailed, "cannot mount /opt:/proc/x"),
@@ -493,7 +497,7 @@ fn an_exchanged_folder_opens_no_door() {
         .unwrap();
         fs::set_permissions(&runc, fs::Permissions::from_mode(0o755)).unwrap();
         fs::write(target.join("mine"), "").unwrap();
-        spec.runc = runc;
+        (spec.runc, spec.direct_start) = (runc, false);
         let see = if by_mount { "/mnt/data".to_owned() } else { target.display().to_string() };
         let job = node
             .launch(&spec, &format!("#!/bin/sh\nls {see} > /var/tmp/seen; cat /var/tmp/seen; cat {see}/key\nexit 3\n"));
@@ -532,7 +536,7 @@ fn an_exchanged_link_makes_nothing_in_other_folders() {
     let text = format!("#!/bin/sh\nln -sfn {} {}\nexec {real} \"$@\"\n", to.display(), at.display());
     fs::write(&runc, text).unwrap();
     fs::set_permissions(&runc, fs::Permissions::from_mode(0o755)).unwrap();
-    spec.runc = runc;
+    (spec.runc, spec.direct_start) = (runc, false);
     let job = node.launch(&spec, "#!/bin/sh\ntrue\n");
     job.wait();
     node.assert_clean(&spec);

@@ -6,7 +6,6 @@ mod wait;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::process::Command;
 
 use gpun_node::phase::Leaving;
 use gpun_node::shimlink::{ShimCommand, Target};
@@ -17,29 +16,21 @@ use nix::sys::signal::{Signal, kill};
 
 use common::{Node, SHIM, UID, out, until};
 
-/// Leaves only cgroup v2 mounted, in the test's own mount namespace. Where version 1 has the controllers, it has none.
-const ONLY_V2: &str = r#"set -e
-    v2=$(findmnt -n -f -t cgroup2 -o TARGET || true)
-    [ "$v2" != /sys/fs/cgroup ] || exit 0
-    if [ "$v2" ]; then mount --bind "$v2" /mnt; else mount -t cgroup2 none /mnt; fi
-    umount -R -l /sys/fs/cgroup
-    mount --bind /mnt /sys/fs/cgroup
-    umount /mnt
-    findmnt -n -l -t cgroup -o TARGET | xargs -r umount -l"#;
-
 /// Says its number when it gets SIGUSR1, and ends.
 const WAITS: &str = "#!/bin/sh\nnumber=$$$PPID\ntrap 'echo $number; exit 0' USR1 TERM\necho $number\n\
                      mkdir /sys/fs/cgroup/x 2>/dev/null && echo it may write to the groups\nwhile :; do sleep 0.05; done\n";
 
 #[test]
 fn with_cgroup_v2_a_job_moves_into_the_next_nodes_group() {
-    assert!(Command::new("sh").args(["-c", ONLY_V2]).status().unwrap().success());
+    common::only_cgroup_v2();
     let (from, to) = (Node::new(), Node::new());
     let machine = Machine::default();
     let means = Means { criu: machine.criu(), vault: machine.place(from.root.path(), from.root.path()) };
-    for uid in [UID, 0] {
-        let mut spec = LaunchSpec { limits: Limits::default(), means: means.clone(), ..from.spec() };
+    for (uid, direct_start) in [(UID, true), (0, true), (UID, false), (0, false)] {
+        let mut spec = LaunchSpec { direct_start, limits: Limits::default(), means: means.clone(), ..from.spec() };
         (spec.identity.uid, spec.identity.gid) = (uid, uid);
+        // CRIU's command line could not name such a mount.
+        spec.work_dir = from.user_dir("at 12:00 [1]").as_path().into();
         let mut job = from.launch(&spec, WAITS);
         job.until_running();
         until("it has begun", || !out(&spec).is_empty());

@@ -375,6 +375,12 @@ const MACHINE: &[Key] = &[
     ),
     ("runc", "path", "runc from the usual folders", "The OCI runtime."),
     (
+        "direct_start",
+        "true or false",
+        "true, unless runc is given",
+        "A job without an image or a device starts without the OCI runtime, in the same container and much sooner.",
+    ),
+    (
         "criu",
         "path",
         "/opt/gpunion/criu/criu, else criu from the usual folders",

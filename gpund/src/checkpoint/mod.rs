@@ -12,6 +12,7 @@ mod held;
 mod images;
 mod notes;
 mod ports;
+mod swrk;
 mod unsavable;
 pub mod vault;
 mod view;
@@ -31,7 +32,7 @@ use gpun_init::{Order, door};
 use gpun_node::phase::Leaving;
 
 use crate::container::hosts::RESOLVER_COPY;
-use crate::container::{bundle, editors, runtime_error};
+use crate::container::{bundle, direct, editors, runtime_error};
 use crate::launch::folder::{JobDir, NOTICE, STREAMS, write_json};
 use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::{AWAY, LaunchSpec};
@@ -214,10 +215,15 @@ fn dump_frozen(
     criu::provide(&Linux, dir, criu, &spec.identity)?;
     // Without what a restore has added.
     fs::write(dir.bundle().join(bundle::CRIU_OPTIONS), bundle::CRIU_OPTIONS_TEXT)?;
-    let mut command = Command::new(&spec.runc);
-    command.stdin(Stdio::null()).arg("--root").arg(&spec.runc_root);
-    command.arg("checkpoint").args(images(dir)).args(["--leave-running", "--tcp-established", "--file-locks"]);
-    let mut runtime = command.arg(spec.container_id()).process_group(0).spawn()?;
+    let (mut command, _open) = if direct::was_used(spec) {
+        swrk::dump(dir, spec).map(|(command, open)| (command, Some(open)))?
+    } else {
+        let mut command = Command::new(&spec.runc);
+        command.stdin(Stdio::null()).arg("--root").arg(&spec.runc_root).arg("checkpoint").args(images(dir));
+        command.args(["--leave-running", "--tcp-established", "--file-locks"]).arg(spec.container_id());
+        (command, None)
+    };
+    let mut runtime = command.process_group(0).spawn()?;
     let Some(status) = sys::wait_until(&mut runtime, until)? else {
         // With CRIU, which would go on for a while.
         let _ = nix::sys::signal::killpg(nix::unistd::Pid::from_raw(runtime.id() as i32), nix::sys::signal::SIGKILL);

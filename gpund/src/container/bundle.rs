@@ -234,12 +234,12 @@ fn text(path: &Path) -> Result<&str, NotUtf8> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::container::tests::spec;
     use crate::launch::spec::CpuLimit;
 
-    fn made(spec: &LaunchSpec, binds: &[Bind], limit_swap: bool, cgroup_v2: bool) -> Value {
+    pub fn made(spec: &LaunchSpec, binds: &[Bind], limit_swap: bool, cgroup_v2: bool) -> Value {
         let rootfs = Path::new("/share/roots/x");
         let parts = Parts { binds, limit_swap, cgroup_v2, ..parts(rootfs) };
         serde_json::from_slice(&config(spec, &parts).unwrap()).unwrap()

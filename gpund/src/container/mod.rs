@@ -3,6 +3,7 @@
 pub(crate) mod accounts;
 pub mod bundle;
 pub mod device;
+pub(crate) mod direct;
 pub(crate) mod editors;
 pub mod embed;
 pub(crate) mod gpus;

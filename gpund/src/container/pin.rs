@@ -18,7 +18,7 @@ use super::hostroot::{Bind, automounts, mount_points};
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
-use crate::sys::device::Device;
+use crate::sys::device::{Device, LINKS};
 use crate::sys::identity::Identity;
 use crate::sys::{Kind, Sys, ensure_dirs};
 
@@ -195,24 +195,10 @@ impl<'a> Places<'a> {
     /// It cannot be made.
     pub fn whole_dev(&self, devices: &[Device]) -> Result<Vec<Bind>, PrepareError> {
         let at = self.next(false, true)?.join("dev");
-        let usual =
-            [("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0)];
-        let usual = usual.map(|(name, major, minor)| Device {
-            path: Path::new("/dev").join(name),
-            is_block: false,
-            major,
-            minor,
-        });
-        let links = [
-            ("ptmx", "pts/ptmx"),
-            ("fd", "/proc/self/fd"),
-            ("stdin", "/proc/self/fd/0"),
-            ("stdout", "/proc/self/fd/1"),
-            ("stderr", "/proc/self/fd/2"),
-        ];
+        let usual = Device::usual();
         let fill = || {
             ["pts", "shm"].iter().try_for_each(|name| ensure_dirs(self.sys, &at.join(name)))?;
-            links.iter().try_for_each(|(name, to)| self.sys.symlink(Path::new(to), &at.join(name)))?;
+            LINKS.iter().try_for_each(|(name, to)| self.sys.symlink(Path::new(to), &at.join(name)))?;
             for device in usual.iter().chain(devices.iter().filter(|device| !usual.contains(device))) {
                 let file = at.join(device.path.strip_prefix("/dev").map_err(std::io::Error::other)?);
                 ensure_dirs(self.sys, file.parent().unwrap_or(&at))?;

@@ -57,7 +57,8 @@ pub(super) fn apart<T>(
         tree::remove(&dir)
     };
     clean().and_then(|()| DirBuilder::new().mode(0o700).create(&dir))?;
-    let own = Machine { runc: machine.runc.clone(), criu: machine.criu.clone(), ..Machine::default() };
+    let (runc, criu, direct_start) = (machine.runc.clone(), machine.criu.clone(), machine.direct_start);
+    let own = Machine { runc, criu, direct_start, ..Machine::default() };
     let moved = work(&Machine { writable: machine.writable.clone(), ..own }, &dir);
     let cleaned = clean().with_context(|| format!("cannot remove {}", dir.display()));
     if is_new {

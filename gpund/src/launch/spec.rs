@@ -51,6 +51,9 @@ pub struct LaunchSpec {
     pub cgroup_parent: String,
     /// The OCI runtime.
     pub runc: PathBuf,
+    /// The supervisor starts a plain container itself, without the runtime.
+    #[serde(default)]
+    pub direct_start: bool,
     /// `runc --root`: a folder of the node's own.
     pub runc_root: PathBuf,
     /// The node's folder for what its jobs share: unpacked images, root skeletons. Made when missing.

@@ -34,6 +34,7 @@ pub fn spec() -> LaunchSpec {
         mounts: vec![],
         cgroup_parent: "/n1".into(),
         runc: "/usr/sbin/runc".into(),
+        direct_start: false,
         runc_root: "/node/runc".into(),
         share: "/node/share".into(),
         init: "/node/gpun-init".into(),

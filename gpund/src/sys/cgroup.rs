@@ -1,6 +1,6 @@
 //! Control groups, version 1 (each controller mounted apart) and version 2, as found at run time.
 //!
-//! The runtime makes a job's groups and sets the limits; here they are read, killed and removed.
+//! A job's groups and limits are made at its start; here they are read, killed and removed.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -241,7 +241,11 @@ impl Cgroups {
     /// # Errors
     /// The group or the process is gone.
     pub fn adopt(&self, sys: &dyn Sys, job: &str, pid: u32) -> io::Result<()> {
-        self.folders(job).iter().try_for_each(|folder| {
+        let mut folders = self.folders(job);
+        // A job that was started directly is not in every hierarchy.
+        let memory = self.folder("memory", job);
+        folders.retain(|folder| Some(folder) == memory.as_ref() || sys.kind(folder).is_ok());
+        folders.iter().try_for_each(|folder| {
             let beside = folder.join(BESIDE);
             let folder = if sys.kind(&beside).is_ok() { &beside } else { folder };
             sys.write(&folder.join("cgroup.procs"), pid.to_string().as_bytes())

@@ -17,7 +17,25 @@ pub struct Device {
     pub minor: u32,
 }
 
+/// The character devices of every container, by their names in `/dev` and their numbers.
+pub(crate) const USUAL: [(&str, u32, u32); 6] =
+    [("null", 1, 3), ("zero", 1, 5), ("full", 1, 7), ("random", 1, 8), ("urandom", 1, 9), ("tty", 5, 0)];
+
+/// The links beside them.
+pub(crate) const LINKS: [(&str, &str); 5] = [
+    ("ptmx", "pts/ptmx"),
+    ("fd", "/proc/self/fd"),
+    ("stdin", "/proc/self/fd/0"),
+    ("stdout", "/proc/self/fd/1"),
+    ("stderr", "/proc/self/fd/2"),
+];
+
 impl Device {
+    /// See [`USUAL`].
+    pub(crate) fn usual() -> [Self; 6] {
+        USUAL.map(|(name, major, minor)| Self { path: Path::new("/dev").join(name), is_block: false, major, minor })
+    }
+
     /// Looks at a device file; a link is followed.
     ///
     /// # Errors

@@ -4,6 +4,7 @@
 pub mod budget;
 pub mod cgroup;
 pub mod clock;
+pub(crate) mod confine;
 pub mod cuda;
 pub mod device;
 pub mod firewall;

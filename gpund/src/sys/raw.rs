@@ -378,22 +378,25 @@ pub fn die_with_parent(command: &mut Command) {
             if libc::getppid() as u32 != parent {
                 libc::_exit(1);
             }
-            for number in [libc::SIGPIPE, libc::SIGHUP, libc::SIGINT, libc::SIGTERM] {
-                libc::signal(number, libc::SIG_DFL);
-            }
-            let mut none = std::mem::zeroed();
-            libc::sigemptyset(&mut none);
-            check(libc::sigprocmask(libc::SIG_SETMASK, &none, ptr::null_mut()))?;
-            Ok(())
+            default_signals()
         });
     }
+}
+
+/// Undoes [`child_signal_fd`] in a child.
+pub(super) fn default_signals() -> io::Result<()> {
+    for number in [libc::SIGPIPE, libc::SIGHUP, libc::SIGINT, libc::SIGTERM] {
+        // SAFETY: no handler is installed.
+        unsafe { libc::signal(number, libc::SIG_DFL) };
+    }
+    Ok(nix::sys::signal::SigSet::empty().thread_set_mask()?)
 }
 
 /// Capabilities as the kernel reads them (version 3): effective, permitted and inheritable, in two halves.
 type Capabilities = [[u32; 3]; 2];
 
 /// Reads (`capget`) or sets (`capset`) this thread's capabilities.
-fn capabilities(call: libc::c_long, sets: &mut Capabilities) -> io::Result<()> {
+pub(super) fn capabilities(call: libc::c_long, sets: &mut Capabilities) -> io::Result<()> {
     const VERSION_3: u32 = 0x2008_0522;
     let mut header = [VERSION_3, 0];
     // SAFETY: the header's second number is this thread; both arrays have the kernel's layout and live through the call.
@@ -523,10 +526,17 @@ pub fn open_or_make(base: &File, path: &Path, is_dir: bool, umask: u32) -> io::R
     Ok(folder)
 }
 
-/// Opens a file below `root` as if `root` were `/`: no link leads out of it.
+/// The folder where the path starts is its `/`: no link leads out of it.
+const IN_ROOT: u64 = libc::RESOLVE_IN_ROOT | libc::RESOLVE_NO_MAGICLINKS;
+
+/// Opens a file below `root` as if `root` were `/`.
 pub fn open_in_root(root: &Path, path: &Path) -> io::Result<File> {
-    let resolve = libc::RESOLVE_IN_ROOT | libc::RESOLVE_NO_MAGICLINKS;
-    open_at(&File::open(root)?, path, libc::O_RDONLY | libc::O_NONBLOCK | libc::O_NOCTTY, resolve)
+    open_at(&File::open(root)?, path, libc::O_RDONLY | libc::O_NONBLOCK | libc::O_NOCTTY, IN_ROOT)
+}
+
+/// The same, only to name it in other calls.
+pub fn open_inside(root: &File, path: &Path) -> io::Result<File> {
+    open_at(root, path, libc::O_PATH, IN_ROOT)
 }
 
 #[cfg(test)]

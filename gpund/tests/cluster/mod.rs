@@ -456,6 +456,7 @@ impl Cluster {
             cluster_dir: fs::canonicalize(self.root.path()).unwrap(),
             node_dir: self.node_dir(),
             runc: PathBuf::new(),
+            direct_start: true,
             init: PathBuf::new(),
             writable: Vec::new(),
             pids_max: 0,

@@ -80,6 +80,7 @@ impl Node {
             runc_root: self.places.runc_root.clone(),
             share: self.root.path().join("share"),
             init: self.init.clone(),
+            direct_start: true,
             ..gpund::launch::testing::spec()
         }
     }
@@ -181,4 +182,17 @@ impl Job {
 
 pub fn out(spec: &LaunchSpec) -> String {
     fs::read_to_string(spec.stdio.stdout.as_path()).unwrap_or_default()
+}
+
+/// Leaves only cgroup v2 mounted, in the test's own mount namespace. Where version 1 has the controllers, it has none.
+pub fn only_cgroup_v2() {
+    const ONLY_V2: &str = r#"set -e
+        v2=$(findmnt -n -f -t cgroup2 -o TARGET || true)
+        [ "$v2" != /sys/fs/cgroup ] || exit 0
+        if [ "$v2" ]; then mount --bind "$v2" /mnt; else mount -t cgroup2 none /mnt; fi
+        umount -R -l /sys/fs/cgroup
+        mount --bind /mnt /sys/fs/cgroup
+        umount /mnt
+        findmnt -n -l -t cgroup -o TARGET | xargs -r umount -l"#;
+    assert!(Command::new("sh").args(["-c", ONLY_V2]).status().unwrap().success());
 }

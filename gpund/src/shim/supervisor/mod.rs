@@ -19,7 +19,7 @@ use gpun_node::shimlink::{Event, ShimCommand, Target};
 use super::hooks;
 use crate::checkpoint::{self, gpu};
 use crate::container::runtime_error::{self, last_line};
-use crate::container::{self, image};
+use crate::container::{self, direct, image};
 use crate::launch::error::{PrepareError, on_node};
 use crate::launch::folder::{JobDir, write_json};
 use crate::launch::shim_mode::ShimMode;
@@ -379,6 +379,12 @@ impl<'a> Supervisor<'a> {
             Some(_) => checkpoint::put_back(self.sys, &self.dir, &self.spec).map_err(on_files()),
         });
         self.begun_ms = self.sys.now_ms();
+        if arguments.is_ok() && direct::suits(&self.spec) {
+            match direct::start(&self.dir, &self.cgroups) {
+                Ok(pid) => return self.begin_running(self.running(pid)),
+                Err(error) => eprintln!("no direct start, so the OCI runtime is used: {error}"),
+            }
+        }
         let start = |arguments: &[String]| match self.spec.resume {
             None => {
                 let spawned = self.sys.spawn(&self.spec.runc, arguments);
@@ -469,14 +475,17 @@ impl<'a> Supervisor<'a> {
 
     fn read_running(&self) -> io::Result<Running> {
         let text = self.sys.read(&self.dir.pid_file())?;
-        let pid = String::from_utf8_lossy(&text).trim().parse().map_err(io::Error::other)?;
+        Ok(self.running(String::from_utf8_lossy(&text).trim().parse().map_err(io::Error::other)?))
+    }
+
+    fn running(&self, pid: i32) -> Running {
         let stat = self.sys.read(Path::new(&format!("/proc/{pid}/stat"))).unwrap_or_default();
-        Ok(Running {
+        Running {
             init_pid: pid,
             init_start_ticks: start_ticks(&String::from_utf8_lossy(&stat)).unwrap_or(0),
             // What runs there may have begun well before the runtime says so: no job is to look shorter than it was.
             started_ms: self.begun_ms,
-        })
+        }
     }
 
     fn runtime_problem(&self, child: &Reaped) -> PrepareError {
