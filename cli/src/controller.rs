@@ -137,6 +137,8 @@ pub struct Jobs {
     pub now_ms: u64,
     /// Users that were named and that nobody knows.
     pub unknown_users: Vec<String>,
+    /// Instead of the jobs, where [`each_jobs`] was asked for them.
+    pub lines: Option<pb::JobLines>,
 }
 
 /// Asks for jobs.
@@ -166,7 +168,7 @@ pub fn each_jobs(
 ) -> Result<(), CallError> {
     let mut bad = None;
     quick.list_jobs(request, |chunk| match chunk.jobs.iter().map(|job| decode(job)).collect() {
-        Ok(jobs) => each(Jobs { jobs, now_ms: chunk.now_ms, unknown_users: chunk.unknown_users }),
+        Ok(jobs) => each(Jobs { jobs, now_ms: chunk.now_ms, unknown_users: chunk.unknown_users, lines: chunk.lines }),
         Err(error) => bad = Some(unreadable(error)),
     })?;
     bad.map_or(Ok(()), Err)

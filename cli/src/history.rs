@@ -9,7 +9,6 @@ use gpun_proto::{
     pb,
     quick::Quick,
 };
-use jiff::tz::TimeZone;
 
 use crate::{controller, out::Out};
 
@@ -30,7 +29,7 @@ impl Period {
         let mut quick = controller::connect()?;
         let (nodes, now_ms) = controller::list_nodes(&mut quick, Vec::new())?;
         let read = |option: &str, text: &str| {
-            let seconds = moment::parse_past(text, (now_ms / 1000) as i64, &TimeZone::system());
+            let seconds = moment::parse_past(text, (now_ms / 1000) as i64, &crate::zone::local());
             let seconds = seconds
                 .ok()
                 .with_context(|| format!("--{option} is `{text}`: write a moment such as 2026-01-31 or now-7days"))?;

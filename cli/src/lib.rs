@@ -21,6 +21,7 @@ mod random;
 pub mod slurm;
 mod step;
 mod steps;
+mod zone;
 
 pub use command::run;
 

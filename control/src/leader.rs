@@ -24,7 +24,7 @@ impl Leader {
     /// A leader that starts now.
     pub fn new(now: Now) -> Self {
         let mut planning = Planning::default();
-        planning.want(now.ms);
+        planning.want();
         Self { nodes: Nodes::new(now.ms), clients: Clients::default(), planning, ahead_s: 0 }
     }
 
@@ -49,7 +49,7 @@ impl Leader {
         let mut acts = Vec::new();
         match event {
             Event::Applied => {
-                self.planning.want(now.ms);
+                self.planning.want();
                 acts.extend(self.nodes.dispatch_changed(state));
             }
             Event::Second => {
@@ -65,7 +65,7 @@ impl Leader {
                 acts.extend(self.clients.look_after(state, now.ms));
                 if state.queue_len() > 0 {
                     // Begin times come without an entry.
-                    self.planning.want(now.ms);
+                    self.planning.want();
                 }
             }
             Event::Wake => {}
@@ -78,7 +78,7 @@ impl Leader {
             Event::Detached { node, stream } => self.nodes.detach(node, stream),
             Event::Held { job, call } => self.clients.hold(job, call),
             Event::Released { job, call } => self.clients.release(job, call, now.ms),
-            Event::PlanMade { number } => self.planning.made(number),
+            Event::PlanMade { number } => self.planning.made(number, now.ms),
             Event::Planned { number, costly, unfinished } => {
                 self.planning.planned(number, costly, unfinished, now.ms);
             }

@@ -484,13 +484,17 @@ impl State {
         Ok(())
     }
 
-    /// Tasks of an array have one request in memory, as before the restart. Their records come one after the other.
-    fn share_request(&self, job: &mut Shared<Job>) {
-        let Some(array) = job.array_id() else { return };
-        let others = [self.jobs.get(&array), self.jobs.get_max().map(|(_, last)| last)];
-        let same = |other: &&Shared<Job>| other.array_id() == Some(array) && other.spec == job.spec;
-        if let Some(spec) = others.into_iter().flatten().find(same).map(|other| other.spec.clone()) {
-            job.make_mut().spec = spec;
+    /// Equal requests and owners are in memory once: those of an array's tasks, and of jobs that came shortly after one another.
+    pub(crate) fn share_request(&self, job: &mut Shared<Job>) {
+        const LOOKED_AT: usize = 8;
+        let array = job.array_id().and_then(|array| self.jobs.get(&array));
+        let others = || array.into_iter().chain(self.jobs.values().rev().take(LOOKED_AT));
+        let job = job.make_mut();
+        if let Some(same) = others().find(|other| other.owner == job.owner) {
+            job.owner = same.owner.clone();
+        }
+        if let Some(same) = others().find(|other| other.spec == job.spec) {
+            job.spec = same.spec.clone();
         }
     }
 

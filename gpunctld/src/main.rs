@@ -49,6 +49,10 @@ struct Args {
 /// The usual soft limit of open files, which holds where it can't be raised.
 const FILES_AT_LEAST: u64 = 1024;
 
+/// It keeps records of one size together, so a listing reads the queue in order instead of all over the heap.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let args = Args::parse();
     gpun_proto::log::start(args.log_json);

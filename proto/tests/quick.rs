@@ -63,7 +63,7 @@ impl Controller for Echo {
             if now_ms == 999_999 {
                 return Err(Status::internal("in the middle"));
             }
-            Ok(pb::ListJobsReply { jobs: vec![vec![7; size]], now_ms, unknown_users: vec![] })
+            Ok(pb::ListJobsReply { jobs: vec![vec![7; size]], now_ms, ..Default::default() })
         });
         Ok(Response::new(Box::pin(stream)))
     }

@@ -6,6 +6,7 @@ pub mod ci;
 pub mod demo;
 pub mod env;
 pub mod fuzz;
+pub mod load;
 pub mod man;
 pub mod package;
 pub mod plan_time;

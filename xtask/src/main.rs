@@ -58,6 +58,10 @@ enum Task {
     Vm(commands::vm::Options),
     /// Take real programs through a drain, and measure a move beside bare runc; installs 7 GB of packages
     Survive(commands::survive::Options),
+    /// Run one load through gpunion and through a Slurm, in turns, and print the ratios; `-- --help` lists the options
+    Compare(commands::load::Options),
+    /// Measure a controller with 100,000 pending jobs, and one with 1,000 simulated nodes
+    Scale,
     /// Measure the planner beside that of the last release
     PlanTime(commands::plan_time::Options),
     /// Prove the invariants by absence: crate borders, tidiness, licences
@@ -89,6 +93,8 @@ fn run(task: Task) -> Result<()> {
         Task::Package(options) => commands::package::run(&mut context, &options),
         Task::Vm(options) => commands::vm::run(&mut context, &options),
         Task::Survive(options) => commands::survive::run(&mut context, &options),
+        Task::Compare(options) => commands::load::compare(&mut context, &options),
+        Task::Scale => commands::load::scale(&mut context),
         Task::PlanTime(options) => commands::plan_time::run(&context, &options),
         Task::Ci(options) => commands::ci::run(&context, &options),
     }

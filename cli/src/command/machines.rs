@@ -4,7 +4,6 @@ use anyhow::bail;
 use clap::Args;
 use gpun_compat::text::moment;
 use gpun_proto::{core::command::Act, pb};
-use jiff::tz::TimeZone;
 
 use crate::{catalog::examples, controller, machine::membership, out::Out};
 
@@ -39,7 +38,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
             out.line(&format!("{:<widest$} {:<10} {:<19} VERSION", "NAME", "ROLE", "SINCE"));
             // A leader of an earlier version does not say.
             let nodes = quick.show_contact(&pb::ShowContactRequest {}).unwrap_or_default().nodes;
-            let zone = TimeZone::system();
+            let zone = crate::zone::local();
             for one in machines {
                 let since = moment::show((one.since_ms / 1000) as i64, 0, &zone, &moment::Style::Standard);
                 let version = nodes.get(&one.name).map_or("-".to_owned(), |node| node.version.to_string());

@@ -6,7 +6,6 @@ use clap::Args;
 use gpun_compat::text::moment;
 use gpun_proto::core::TimeMs;
 use gpun_study::{figures::Sum, json, svg, text};
-use jiff::tz::TimeZone;
 
 use crate::{
     catalog::examples,
@@ -43,7 +42,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let mut sum = Sum::new(&period.machines, period.from, period.until);
     period.each(|record| sum.add(record))?;
     let figures = sum.finish();
-    let clock = |at: TimeMs| moment::show(at.as_s() as i64, 0, &TimeZone::system(), &moment::Style::Standard);
+    let clock = |at: TimeMs| moment::show(at.as_s() as i64, 0, &crate::zone::local(), &moment::Style::Standard);
     let title = format!("From {} to {}", clock(figures.from), clock(figures.until));
     if put_picture(args.svg.as_deref(), out, || svg::draw(&title, &[("", &figures)]))? {
         return Ok(0);

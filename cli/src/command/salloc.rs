@@ -17,7 +17,6 @@ use gpun_compat::{
     text::hostlist,
 };
 use gpun_proto::core::{client::Client, job::ExitStatus, spec::JobSpec};
-use jiff::tz::TimeZone;
 use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
     sys::{
@@ -71,7 +70,7 @@ struct Wanted {
 }
 
 fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
-    let zone = TimeZone::system();
+    let zone = crate::zone::local();
     let (mut all, mut argv) = (Vec::new(), Vec::new());
     for part in COMMAND.components(args, false)? {
         let line = salloc::parse(&part, &slurm::variable, &slurm::context(&zone));

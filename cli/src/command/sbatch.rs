@@ -152,7 +152,7 @@ fn prepare(args: &[String]) -> Result<Prepared, OptionError> {
     let mut resolved = sbatch::resolve(&line, &directives, &slurm::variable, &context)?;
     let spec = &resolved.submission.spec;
     if spec.begin.is_some() || spec.deadline.is_some() {
-        let zone = TimeZone::system();
+        let zone = crate::zone::local();
         resolved = sbatch::resolve(&line, &directives, &slurm::variable, &slurm::context(&zone))?;
     }
     let Resolved { submission: mut asked, mut components, warning } = resolved;

@@ -30,7 +30,7 @@ pub use crate::former::command::sinfo::*;
 
 /// Runs the command; gives the exit status.
 pub fn run(args: &[String]) -> u8 {
-    let zone = TimeZone::system();
+    let zone = crate::zone::local();
     let asked = match parse(args, &slurm::variable, &slurm::context(&zone)) {
         Ok(asked) => asked,
         Err(error) => return slurm::refuse(&error),

@@ -10,7 +10,7 @@ use gpun_compat::{
     squeue::{
         self,
         options::{COMMAND, Options, USAGE, parse},
-        report::{Caller, Listing, list, matches},
+        report::{Caller, Lines, Listing, list, matches},
     },
     text::{jobid::Selector, moment},
 };
@@ -30,7 +30,7 @@ use crate::{
 
 /// Runs the command; gives the exit status.
 pub fn run(args: &[String]) -> u8 {
-    let zone = TimeZone::system();
+    let zone = crate::zone::local();
     let mut asked = match parse(args, &slurm::variable, &slurm::context(&zone)) {
         Ok(asked) => asked,
         Err(mut error) => {
@@ -158,6 +158,9 @@ fn show(quick: &mut Quick, asked: &Options, users: &[String], zone: &TimeZone, o
                     chunk.jobs.iter().for_each(|job| listing.add(job, shown));
                 }
             });
+            if let Some(pb::JobLines { text, keys, ends }) = chunk.lines {
+                listing.give(Lines { text, keys, ends });
+            }
             found += chunk.jobs.len();
             unknown_users.extend(chunk.unknown_users);
         })?;
@@ -204,6 +207,10 @@ fn request(asked: &Options, users: &[String]) -> pb::ListJobsRequest {
         no_hidden: !asked.all && asked.partitions.is_empty() && named.is_empty(),
         // The usual columns have nothing of them.
         long: asked.format.is_some() || asked.long_format.is_some(),
+        // The controller adds the caller to the users, where the options mean both at once.
+        lines: asked.has_plain_lines()
+            && (users.is_empty() || !asked.me)
+            && slurm::variable("SLURM_BITSTR_LEN").is_none(),
         ..Default::default()
     }
 }

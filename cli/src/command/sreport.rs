@@ -21,7 +21,7 @@ use crate::{
 
 /// Runs the command; gives the exit status.
 pub fn run(args: &[String]) -> u8 {
-    let zone = TimeZone::system();
+    let zone = crate::zone::local();
     let context = slurm::context(&zone);
     let asked = match parse(args, &slurm::variable, &context) {
         Ok(asked) => asked,

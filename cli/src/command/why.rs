@@ -56,7 +56,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         out.line(&json!({ "jobs": list }).to_string());
         return Ok(0);
     }
-    let zone = TimeZone::system();
+    let zone = crate::zone::local();
     for answer in &answers {
         out.text(&why::sentences(answer, &zone));
         if let Some(Ok(progress)) = answer.job.job.awaited_image().map(depot::progress) {

@@ -14,7 +14,6 @@ use gpun_proto::{
     pb::{self, submit_reply},
     quick::{CallError, Quick},
 };
-use jiff::tz::TimeZone;
 use nix::sys::resource::{Resource, getrlimit};
 
 use crate::{cluster, controller, slurm};
@@ -71,7 +70,7 @@ pub fn own_limits() -> impl Iterator<Item = (u32, u64)> {
 /// The line of `--test-only`.
 pub fn would_start(program: &str, estimate: &pb::StartEstimate) -> String {
     let seconds = i64::try_from(estimate.start_ms / 1000).unwrap_or(i64::MAX);
-    let start = moment::show(seconds, seconds, &TimeZone::system(), &moment::Style::Standard);
+    let start = moment::show(seconds, seconds, &crate::zone::local(), &moment::Style::Standard);
     let place = match hostlist::compress(&estimate.nodes) {
         none if none.is_empty() => String::new(),
         nodes => format!(" on nodes {nodes}"),

@@ -16,7 +16,7 @@ use gpun_proto::{
     pb,
     quick::CallError,
 };
-use jiff::{Timestamp, tz::TimeZone};
+use jiff::Timestamp;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use super::named;
@@ -120,7 +120,7 @@ pub fn wait_until_it_runs(id: u32) -> anyhow::Result<JobView> {
 
 /// Such as `17:12`; with the day if that is not today.
 pub fn clock(at: TimeMs) -> String {
-    let local = |at: Timestamp| at.to_zoned_datetime(TimeZone::system());
+    let local = |at: Timestamp| at.to_zoned_datetime(crate::zone::local());
     let at = local(Timestamp::from_millisecond(at.0.try_into().unwrap_or(i64::MAX)).unwrap_or(Timestamp::MAX));
     at.strftime(if at.date() == local(Timestamp::now()).date() { "%H:%M" } else { "%a %d %b %H:%M" }).to_string()
 }

@@ -185,8 +185,7 @@ pub(crate) fn policy_lines(answer: &OwnerAnswer) -> Vec<String> {
     let mut lines =
         Vec::from_iter((!answer.withheld.is_empty()).then(|| format!("The policy keeps back {}.", answer.withheld)));
     let change = jiff::Timestamp::from_millisecond(answer.hours_change_ms as i64).ok();
-    if let Some(at) =
-        change.filter(|_| answer.hours_change_ms > 0).map(|at| at.to_zoned_datetime(jiff::tz::TimeZone::system()))
+    if let Some(at) = change.filter(|_| answer.hours_change_ms > 0).map(|at| at.to_zoned_datetime(crate::zone::local()))
     {
         lines.push(format!("Its hours begin or end next on {}.", at.strftime("%A at %H:%M %Z")));
     }

@@ -14,7 +14,6 @@ use gpun_proto::{
     pb::{StepLaunch, StepSignal, TaskBytes, WindowSize, from_step::Message as Heard, to_step::Message as Say},
     step::{INPUT_WINDOW, PIECE_BYTES},
 };
-use jiff::tz::TimeZone;
 use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
     sys::{
@@ -487,7 +486,7 @@ impl Session {
     /// What Slurm's nodes write into the output of a step that is ended from outside.
     fn say_cancelled(&self, why: &str) {
         let now = slurm::now_s();
-        let at = moment::show(now, now, &TimeZone::system(), &moment::Style::Standard);
+        let at = moment::show(now, now, &crate::zone::local(), &moment::Style::Standard);
         let step = self.rules.step.trim_start_matches("StepId=");
         for link in &self.links {
             let (by, node) = (link.signature(), &link.node);

@@ -129,19 +129,22 @@ fn fill(out: &mut String, value: &str, column: &Column) {
         out.push_str(value);
         return;
     };
-    let length = value.chars().count();
-    if length >= width {
+    let length = if value.is_ascii() { value.len() } else { value.chars().count() };
+    if length > width {
         out.extend(value.chars().take(width));
-        return;
-    }
-    let blanks = std::iter::repeat_n(' ', width - length);
-    if column.right {
-        out.extend(blanks);
+    } else if column.right {
+        pad(out, width - length);
         out.push_str(value);
     } else {
         out.push_str(value);
-        out.extend(blanks);
+        pad(out, width - length);
     }
+}
+
+fn pad(out: &mut String, blanks: usize) {
+    const SOME: &str = "                                ";
+    (0..blanks / SOME.len()).for_each(|_| out.push_str(SOME));
+    out.push_str(&SOME[..blanks % SOME.len()]);
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// What was asked for.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Options {
     /// Only jobs of these accounts; empty: all. So for the other lists.
     pub accounts: Vec<String>,
@@ -74,6 +74,14 @@ pub struct Options {
     pub show: Option<Show>,
     /// `--helpstate`, `--helpformat` or `--helpFormat`.
     pub list: Option<List>,
+}
+
+impl Options {
+    /// True if a job that is listed has the line that it has without any option.
+    pub fn has_plain_lines(&self) -> bool {
+        let Self { all, me, no_header, iterate_s, .. } = *self;
+        *self == Self { all, me, no_header, iterate_s, ..Self::default() }
+    }
 }
 
 define_row!(Options, man::SQUEUE);

@@ -1,7 +1,5 @@
 //! `squeue`: which jobs, in which order, in which columns.
 
-use std::ops::Range;
-
 use gpun_core::{
     job::{ArrayRole, Job},
     view::JobView,
@@ -12,10 +10,7 @@ use super::{
     options::Options,
 };
 use crate::{
-    format::{
-        Key, Report, Shown, SortField, compare_keys, job::JobRow, letter_list, name_list, sort_fields,
-        template::Template,
-    },
+    format::{Key, Report, Shown, SortField, job::JobRow, letter_list, name_list, sort_fields, template::Template},
     names::job_state,
     option::List,
     text::{jobid::Selector, moment},
@@ -132,15 +127,45 @@ pub struct Listing<'a> {
     fields: Vec<SortField>,
     /// A letter that cannot be sorted by: nothing is listed then.
     unsortable: Option<char>,
-    lines: String,
-    rows: Vec<Row>,
+    lines: Lines,
+    /// Those that another listing has made.
+    given: Vec<Lines>,
 }
 
-/// What a line is sorted by, and where it stands in the text.
-struct Row {
-    keys: Vec<Key>,
-    id: (i64, i64),
-    line: Range<usize>,
+/// Lines that are not sorted yet.
+#[derive(Debug, Default)]
+pub struct Lines {
+    /// One after the other.
+    pub text: String,
+    /// For each of them, bytes whose order is that of the listing.
+    pub keys: Vec<u8>,
+    /// For each of them, where its key ends and where its text does.
+    pub ends: Vec<u64>,
+}
+
+impl Lines {
+    fn add_key(&mut self, key: &Key, reverse: bool) {
+        let start = self.keys.len();
+        let bytes = |number: &i64| (number ^ i64::MIN).to_be_bytes();
+        match key {
+            Key::Number(number) => self.keys.extend(bytes(number)),
+            Key::Pair(first, second) => self.keys.extend([bytes(first), bytes(second)].as_flattened()),
+            // UTF-8 has no byte 255. The 0 puts a text before those that begin with it.
+            Key::Text(text) => self.keys.extend(text.bytes().map(|byte| byte + 1).chain([0])),
+        }
+        if reverse {
+            self.keys.iter_mut().skip(start).for_each(|byte| *byte = !*byte);
+        }
+    }
+
+    /// Each key with its line.
+    fn rows(&self) -> impl Iterator<Item = (&[u8], &str)> {
+        self.ends.as_chunks().0.iter().scan([0, 0], |starts, ends: &[u64; 2]| {
+            let ends = ends.map(|end| usize::try_from(end).unwrap_or(usize::MAX));
+            let [key, line] = std::mem::replace(starts, ends);
+            self.keys.get(key..ends[0]).zip(self.text.get(line..ends[1]))
+        })
+    }
 }
 
 impl<'a> Listing<'a> {
@@ -149,7 +174,7 @@ impl<'a> Listing<'a> {
         let fields = sort_fields(options.sort.as_deref().unwrap_or(if options.start { SORT_START } else { SORT }));
         let unsortable = fields.iter().map(|f| f.letter).find(|c| matches!(c, 'o' | 'E') || by_letter(*c).is_none());
         let template = template(options);
-        Self { options, caller, template, fields, unsortable, lines: String::new(), rows: Vec::new() }
+        Self { options, caller, template, fields, unsortable, lines: Lines::default(), given: Vec::new() }
     }
 
     /// Adds a record, if the options let it through.
@@ -158,15 +183,34 @@ impl<'a> Listing<'a> {
             return;
         }
         for row in lines(view, self.options) {
-            let start = self.lines.len();
-            self.template.line(&mut self.lines, |i| FIELDS.get(i).map_or_else(String::new, |f| (f.value)(&row, shown)));
-            let keys = self.fields.iter().filter_map(|f| key(f.letter, &row, shown)).collect();
-            self.rows.push(Row { keys, id: row.id_key(), line: start..self.lines.len() });
+            let lines = &mut self.lines;
+            self.template.line(&mut lines.text, |i| FIELDS.get(i).map_or_else(String::new, |f| (f.value)(&row, shown)));
+            for field in &self.fields {
+                key(field.letter, &row, shown).iter().for_each(|key| lines.add_key(key, field.reverse));
+            }
+            let (id, task) = row.id_key();
+            lines.add_key(&Key::Pair(id, task), false);
+            lines.ends.extend([lines.keys.len() as u64, lines.text.len() as u64]);
         }
     }
 
+    /// The size of what [`Listing::take`] would return.
+    pub fn bytes(&self) -> usize {
+        self.lines.text.len() + self.lines.keys.len()
+    }
+
+    /// Takes out the lines of the records that were added.
+    pub fn take(&mut self) -> Lines {
+        std::mem::take(&mut self.lines)
+    }
+
+    /// Adds what was taken out of a listing with the same columns and order.
+    pub fn give(&mut self, lines: Lines) {
+        self.given.push(lines);
+    }
+
     /// Everything that `squeue` prints, sorted by the fields, then by id.
-    pub fn finish(mut self, shown: &Shown<'_>) -> Report {
+    pub fn finish(self, shown: &Shown<'_>) -> Report {
         let mut out = Report::default();
         if self.options.long {
             out.stdout.push_str(&format!("{}\n", moment::headline(shown.now_s, shown.zone)));
@@ -182,9 +226,10 @@ impl<'a> Listing<'a> {
             out.status = 1;
             return out;
         }
-        self.rows.sort_by(|a, b| compare_keys(&a.keys, &b.keys, &self.fields).then_with(|| a.id.cmp(&b.id)));
-        out.stdout.reserve(self.lines.len());
-        self.rows.iter().for_each(|row| out.stdout.push_str(self.lines.get(row.line.clone()).unwrap_or("")));
+        let mut rows: Vec<_> = self.given.iter().chain([&self.lines]).flat_map(Lines::rows).collect();
+        rows.sort_by_key(|(key, _)| *key);
+        out.stdout.reserve(rows.iter().map(|(_, line)| line.len()).sum());
+        out.stdout.extend(rows.into_iter().map(|(_, line)| line));
         out
     }
 }
@@ -195,5 +240,44 @@ pub fn list(what: List) -> String {
         List::States => job_state::ALL.iter().map(|n| n.long.to_ascii_lowercase() + "\n").collect(),
         List::Letters => letter_list(FIELDS.iter().filter_map(|f| f.letter)),
         List::Names => name_list(FIELDS.iter().map(|f| f.name)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::compare_keys;
+
+    #[test]
+    fn bytes_are_in_the_order_of_their_keys() {
+        let texts = ["", "\0", "a", "a\0", "a\u{1}", "ab", "b", "\u{10ffff}"].map(|text| Key::Text(text.into()));
+        let numbers = [i64::MIN, -256, -1, 0, 1, 255, 256, i64::MAX];
+        let rows = |first: &[Key]| -> Vec<[Key; 2]> {
+            first.iter().flat_map(|key| numbers.map(|number| [key.clone(), Key::Pair(number / 256, number)])).collect()
+        };
+        for (rows, order) in [rows(&texts), rows(&numbers.map(Key::Number))]
+            .iter()
+            .flat_map(|rows| ["a,b", "-a,b", "a,-b"].map(|order| (rows, order)))
+        {
+            let fields = sort_fields(order);
+            let bytes = |row: &[Key; 2]| {
+                let mut lines = Lines::default();
+                row.iter().zip(&fields).for_each(|(key, field)| lines.add_key(key, field.reverse));
+                lines.keys
+            };
+            for (a, b) in rows.iter().flat_map(|a| rows.iter().map(move |b| (a, b))) {
+                assert_eq!(bytes(a).cmp(&bytes(b)), compare_keys(a, b, &fields), "{order}: {a:?} {b:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn ends_that_do_not_fit_end_the_lines() {
+        let lines = |ends: &[u64]| Lines { text: "a\né\n".into(), keys: vec![1, 2], ends: ends.to_vec() };
+        for (ends, count) in
+            [(&[1, 2, 2, 5][..], 2), (&[1, 2, 2], 1), (&[1, 2, 2, 3], 1), (&[1, 2, 0, 5], 1), (&[9, 2], 0)]
+        {
+            assert_eq!(lines(ends).rows().count(), count, "{ends:?}");
+        }
     }
 }

@@ -141,7 +141,9 @@ impl Applying<'_> {
         };
         job.refresh_queueing(self.now);
         self.state.use_blobs(&job);
-        self.enter(Shared::new(job));
+        let mut job = Shared::new(job);
+        self.state.share_request(&mut job);
+        self.enter(job);
     }
 
     /// Decides on the components behind the first. None of them may be an array.

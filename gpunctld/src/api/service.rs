@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use gpun_core::{
-    Command, JobId, Outcome, Refusal, State,
+    Command, JobId, Outcome, Refusal, Shared, State,
     accounting::book::BookView,
     authz::{is_operator, may_read_script},
     command::{Act, Identity, JobRef},
-    job::Owner,
+    job::{Job, Owner},
     mirror::Table,
     node::Node,
     stats::StatsView,
@@ -24,6 +24,7 @@ use super::{
     names,
     read::{
         filter::Filter,
+        lines,
         listing::{CHUNK_BYTES, Chunk, Listing, Listings},
         records, views,
     },
@@ -120,22 +121,26 @@ impl Service {
         let slot = self.listings.slot(caller.uid()).await?;
         let (state, plan, users) = (self.fresh_view().await?, self.volatile.plan.load_full(), self.users.clone());
         let (who, mirror, caller) = (caller.identity().clone(), self.store.mirror(), caller.clone());
-        let mut found: Option<std::vec::IntoIter<JobId>> = None;
+        let (mut found, now) = (None::<std::vec::IntoIter<Shared<Job>>>, clock_now());
         let next = move || {
             let mut chunk = pb::ListJobsReply::default();
             let jobs = match &mut found {
                 Some(jobs) => jobs,
                 none => {
                     let (filter, unknown_users) = Filter::new(&request, &who, &users, &state)?;
-                    (chunk.now_ms, chunk.unknown_users) = (clock_now().0, unknown_users);
+                    (chunk.now_ms, chunk.unknown_users) = (now.0, unknown_users);
                     let wanted = filter.candidates(&state).filter(|job| filter.matches(job));
-                    let wanted = wanted.filter(|job| caller.may_see(&state, job)).map(|job| job.id);
+                    let wanted = wanted.filter(|job| caller.may_see(&state, job)).cloned();
                     none.insert(wanted.collect::<Vec<_>>().into_iter())
                 }
             };
+            let views = jobs.by_ref().map(|job| views::job_view(&state, &plan, &job));
+            if request.lines {
+                chunk.lines = Some(lines::chunk(views, now));
+                return Ok(if jobs.len() > 0 { Chunk::Part(chunk) } else { Chunk::Last(chunk) });
+            }
             let mut bytes = 0;
-            for job in jobs.filter_map(|id| state.job(id)) {
-                let mut view = views::job_view(&state, &plan, job);
+            for mut view in views {
                 if request.long {
                     long::put_back(&*mirror, &mut view.job)?;
                 }

@@ -1,5 +1,7 @@
 //! `cargo xtask build`: every crate and every target.
 
+use std::path::PathBuf;
+
 use anyhow::Result;
 use clap::Args;
 
@@ -30,4 +32,15 @@ pub fn everything(context: &Context, profile: &str) -> Result<()> {
     let mut command = context.cargo();
     command.arg("build").args(EVERYTHING).args(context.locked()).args(["--profile", profile]);
     context::run(&mut command)
+}
+
+/// What a cluster consists of.
+pub const PROGRAMS: [&str; 5] = ["gpun", "gpunctld", "gpund", "gpund-shim", "gpun-gate"];
+
+/// Builds [`PROGRAMS`] and these others, and nothing else. Returns their folder.
+pub fn programs(context: &Context, profile: &str, others: &[&str]) -> Result<PathBuf> {
+    let mut command = context.cargo();
+    command.args(["build", "--workspace", "--profile", profile]).args(context.locked());
+    context::run(command.args(PROGRAMS.iter().chain(others).flat_map(|name| ["--bin", name])))?;
+    Ok(context.binaries(if profile == "dev" { "debug" } else { profile }))
 }

@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result};
 use clap::Args;
 
-use super::setup;
+use super::{build, setup};
 use crate::context::{self, Context};
 use crate::rocksdb::Archive;
 
@@ -46,15 +46,12 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
 pub fn build(context: &mut Context, profile: &str) -> Result<PathBuf> {
     let is_release = profile == "release";
     setup::prepare(context, Archive::of(is_release))?;
-    let mut command = context.cargo();
-    command.args(["build", "--workspace", "--bins"]).args(context.locked()).args(["--profile", profile]);
-    context::run(&mut command)?;
-    let built = context.binaries(if profile == "dev" { "debug" } else { profile });
+    let built = build::programs(context, profile, &[])?;
     let folder = context.target.join("package");
     let root = folder.join("root");
     let _ = fs::remove_dir_all(&root);
 
-    for program in ["gpun", "gpunctld", "gpund", "gpund-shim", "gpun-gate"] {
+    for program in build::PROGRAMS {
         let to = put(&built.join(program), &root.join(PROGRAMS).join(program), 0o755)?;
         context::run(Command::new("strip").arg("--strip-debug").arg(&to))?;
     }

@@ -33,6 +33,7 @@ struct Package {
 /// Where `packaging/install-criu` puts it, and the node daemon looks for it.
 pub const CRIU: &str = "/opt/gpunion/criu/criu";
 
+/// What the build and a cluster need.
 const PACKAGES: &[Package] = &[
     Package { name: "libclang-dev", presence: Presence::Libclang, purpose: "bindgen reads RocksDB's header with it" },
     Package {
@@ -50,6 +51,10 @@ const PACKAGES: &[Package] = &[
     },
     Package { name: "passt", presence: Presence::Program("pasta"), purpose: "gives a sealed job its network" },
     Package { name: "nftables", presence: Presence::Program("nft"), purpose: "closes the lab to sealed jobs" },
+];
+
+/// What only the tests and the linters need: most of the download.
+const FOR_TESTS: &[Package] = &[
     Package {
         name: "docker-registry",
         presence: Presence::Program("docker-registry"),
@@ -128,8 +133,9 @@ fn has_current_criu() -> bool {
     said.is_ok_and(|said| said.status.success() && !said.stdout.starts_with(b"Version: 3."))
 }
 
-/// [`prepare`], and the test runner.
+/// [`prepare`], the tests' packages and their runner.
 pub fn for_tests(context: &mut Context, archive: Archive) -> Result<()> {
+    provide(FOR_TESTS)?;
     prepare(context, archive)?;
     runner::prepare(context)
 }
@@ -225,6 +231,8 @@ mod tests {
 
     #[test]
     fn every_package_is_said_to_be_for_something() {
-        assert!(PACKAGES.iter().all(|package| !package.purpose.is_empty() && !package.name.contains(' ')));
+        assert!(
+            PACKAGES.iter().chain(FOR_TESTS).all(|package| !package.purpose.is_empty() && !package.name.contains(' '))
+        );
     }
 }

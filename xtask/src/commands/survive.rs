@@ -113,7 +113,7 @@ struct Site {
 /// Runs the command.
 pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     ensure!(is_root(), "this starts containers and makes cgroups: run it as root, e.g. in `sudo -E bash`");
-    setup::prepare(context, Archive::Quick)?;
+    setup::for_tests(context, Archive::Quick)?;
     setup::real_programs()?;
     let cluster = Cluster::build(context, &options.profile, &options.dir.join("cluster"))?;
     let site = Site { cluster, packages: options.dir.join("packages"), work: options.dir.join("work") };

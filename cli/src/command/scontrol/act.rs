@@ -16,7 +16,6 @@ use gpun_proto::{
     pb,
     quick::Quick,
 };
-use jiff::tz::TimeZone;
 
 use crate::{
     controller,
@@ -192,7 +191,7 @@ fn tasks_of(quick: &mut Quick, jobs: &JobRef) -> Option<String> {
 
 /// `scontrol update`; gives the exit status.
 pub fn update(words: &[String], out: &mut Out) -> u8 {
-    let zone = TimeZone::system();
+    let zone = crate::zone::local();
     let update = match update::parse(words, &slurm::context(&zone)) {
         Ok(update) => update,
         Err(error) => {

@@ -8,7 +8,6 @@ use gpun_proto::{
     core::{Outcome, Refusal, command::Act},
     quick::Quick,
 };
-use jiff::tz::TimeZone;
 
 use super::wrong;
 use crate::{controller, out::Out, slurm};
@@ -40,7 +39,7 @@ pub fn run(keyword: &str, words: &[String], out: &mut Out) -> u8 {
 }
 
 fn create(words: &[String], out: &mut Out) -> u8 {
-    let zone = TimeZone::system();
+    let zone = crate::zone::local();
     let wanted = match reservation_keys::create(words, &slurm::context(&zone)) {
         Ok(wanted) => wanted,
         Err(text) => return wrong(&text),

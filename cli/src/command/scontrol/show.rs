@@ -20,7 +20,6 @@ use gpun_proto::{
     pb,
     quick::{CallError, Quick},
 };
-use jiff::tz::TimeZone;
 
 use super::{hosts, wrong};
 use crate::{
@@ -84,7 +83,7 @@ fn running_steps(asked: &Options, name: Option<&str>, out: &mut Out) -> u8 {
         return wrong(&format!("Job step {name} not found"));
     }
     let now_ms = u64::try_from(slurm::now_s()).unwrap_or(0).saturating_mul(1000);
-    let display = Display::plain(now_ms, &TimeZone::system());
+    let display = Display::plain(now_ms, &crate::zone::local());
     display.with(false, |shown| found.iter().for_each(|one| out.text(&step::block(one, asked.one_line, shown))));
     0
 }
@@ -139,7 +138,7 @@ fn load_jobs(quick: &mut Quick, wanted: Option<&JobRef>, all: bool) -> Result<(V
         None => pb::ListJobsRequest { all_states: true, no_hidden: !all, long: true, ..Default::default() },
     };
     let jobs = controller::list_jobs(quick, &request)?;
-    Ok((jobs.jobs, Display::new(&cluster, jobs.now_ms, &TimeZone::system())))
+    Ok((jobs.jobs, Display::new(&cluster, jobs.now_ms, &crate::zone::local())))
 }
 
 fn nodes(asked: &Options, name: Option<&str>, out: &mut Out) -> u8 {
@@ -159,7 +158,7 @@ fn nodes(asked: &Options, name: Option<&str>, out: &mut Out) -> u8 {
         out.line("No nodes in the system");
     }
     let planned = planned(&views);
-    let display = Display::new(&cluster, now_ms, &TimeZone::system());
+    let display = Display::new(&cluster, now_ms, &crate::zone::local());
     display.with(false, |shown| {
         if let Some(syntax) = asked.document {
             let meant = views.iter().filter(|view| wanted.contains(&view.node.name));
@@ -197,7 +196,7 @@ fn partitions(asked: &Options, name: Option<&str>, out: &mut Out) -> u8 {
     if let Some(syntax) = asked.document {
         let list = shown.map(|view| scontrol::json::partition(view, &nodes)).collect();
         let now_ms = u64::try_from(slurm::now_s()).unwrap_or(0).saturating_mul(1000);
-        return Display::plain(now_ms, &TimeZone::system())
+        return Display::plain(now_ms, &crate::zone::local())
             .with(false, |shown| written(out, "partitions", list, shown, syntax));
     }
     let texts: Vec<String> = shown.map(|view| partition::show(view, &nodes, detail(asked))).collect();
@@ -227,7 +226,7 @@ fn reservations(asked: &Options, name: Option<&str>, out: &mut Out) -> u8 {
         out.text(&reservation::not_found(name));
         return 1;
     }
-    Display::new(&cluster, now_ms, &TimeZone::system()).with(false, |shown| {
+    Display::new(&cluster, now_ms, &crate::zone::local()).with(false, |shown| {
         meant.iter().for_each(|view| out.text(&reservation::show(view, asked.one_line, shown)));
     });
     0
@@ -251,7 +250,7 @@ fn licenses(asked: &Options, name: Option<&str>, out: &mut Out) -> u8 {
 fn cluster_config(out: &mut Out) -> u8 {
     match controller::connect().and_then(|mut quick| controller::show_cluster(&mut quick)) {
         Ok(cluster) => {
-            let display = Display::new(&cluster, cluster.now.0, &TimeZone::system());
+            let display = Display::new(&cluster, cluster.now.0, &crate::zone::local());
             out.text(&display.with(false, |shown| config::show(&cluster, shown)));
             0
         }

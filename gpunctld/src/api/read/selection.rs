@@ -46,8 +46,10 @@ impl Selection {
     /// Checks user, name and account.
     pub fn matches(&self, job: &Job) -> bool {
         self.uids.as_ref().is_none_or(|uids| uids.contains(&job.owner.uid))
-            && is_listed(&self.names, &job.spec.name)
-            && is_listed(&self.accounts, job.spec.account.as_deref().unwrap_or_default())
+            // Reading each job's request is most of the cost of a long queue.
+            && (self.names.is_empty() && self.accounts.is_empty()
+                || is_listed(&self.names, &job.spec.name)
+                    && is_listed(&self.accounts, job.spec.account.as_deref().unwrap_or_default()))
     }
 }
 

@@ -1,0 +1,35 @@
+//! Loads on real daemons, for `cargo xtask compare` and `cargo xtask scale`. Results go to standard output as Markdown, progress to
+//! standard error.
+
+mod cluster;
+mod compare;
+mod nodes;
+mod queue;
+mod report;
+mod rows;
+
+use anyhow::Result;
+use clap::Parser;
+
+/// Measures the programs that lie beside this one. Needs root.
+#[derive(Parser)]
+enum Load {
+    /// Run one load through gpunion and through a Slurm, in turns, and print the ratios
+    Compare(compare::Options),
+    /// Fill the queue with pending jobs, list them and cancel them
+    Queue(queue::Options),
+    /// Attach simulated nodes to a real controller, and run jobs through them
+    Nodes(nodes::Options),
+    /// Do one row of `compare` on one side
+    #[command(hide = true)]
+    Row(rows::Options),
+}
+
+fn main() -> Result<()> {
+    match Load::parse() {
+        Load::Compare(options) => compare::run(&options),
+        Load::Queue(options) => queue::run(&options),
+        Load::Nodes(options) => nodes::run(&options),
+        Load::Row(options) => rows::run(&options),
+    }
+}

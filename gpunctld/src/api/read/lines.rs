@@ -1,0 +1,40 @@
+//! The lines of a plain `squeue`. Writing one costs the controller less than encoding its job, and the client nothing.
+
+use gpun_compat::{
+    format::Shown,
+    squeue::{
+        options::Options,
+        report::{Caller, Lines, Listing},
+    },
+    text::moment::Style,
+};
+use gpun_core::{TimeMs, view::JobView};
+use gpun_proto::pb;
+use jiff::tz::TimeZone;
+
+use super::listing::CHUNK_BYTES;
+
+/// The lines of as many jobs as fit into a chunk.
+pub fn chunk(views: impl Iterator<Item = JobView>, now: TimeMs) -> pb::JobLines {
+    // These columns depend on the time only.
+    let shown = Shown {
+        now_s: i64::try_from(now.0 / 1000).unwrap_or(i64::MAX),
+        zone: &TimeZone::UTC,
+        style: Style::Standard,
+        cluster: "",
+        user_name: &|_| None,
+        def_mem_per_cpu_mib: None,
+        bitstr_len: None,
+        noconvert: false,
+    };
+    let options = Options::default();
+    let mut listing = Listing::new(&options, Caller { uid: 0, users: &[] });
+    for view in views {
+        listing.add(&view, &shown);
+        if listing.bytes() >= CHUNK_BYTES {
+            break;
+        }
+    }
+    let Lines { text, keys, ends } = listing.take();
+    pb::JobLines { text, keys, ends }
+}
