@@ -20,7 +20,8 @@ hostname; id
 grep -hE '^(Umask|Uid|Gid|Groups|Cap|NoNew|Seccomp|Cpus_allowed)' /proc/1/status /proc/$$/status
 grep ^NS /proc/1/status; grep -E '^Sig(Blk|Ign)' /proc/self/status
 cat /proc/1/limits /proc/1/oom_score_adj /proc/self/uid_map /proc/self/gid_map /proc/self/setgroups
-cut -d' ' -f4- /proc/self/mountinfo | sed -E 's/master:[0-9]+/slave/; s/ - / /; s/,(nr_)?inodes?[=0-9]*//' | sort
+# runc 1.1.5 leaves the root a slave of the machine's mount, and later versions do not.
+cut -d' ' -f4- /proc/self/mountinfo | sed -E '1s/ master:[0-9]+//; s/master:[0-9]+/slave/; s/ - / /; s/,(nr_)?inodes?[=0-9]*//' | sort
 stat -c '%N %A %u:%g %t:%T' /dev/* | grep -v /dev/core
 ls /proc/$$/fd
 for file in /dev/null /dev/zero /dev/full /dev/random /dev/urandom /dev/ptmx character block; do

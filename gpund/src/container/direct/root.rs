@@ -24,6 +24,8 @@ pub fn enter(config: &Config) -> io::Result<()> {
     let rootfs = &config.root.path;
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
     mount(Some(rootfs), rootfs, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?;
+    // As runc 1.1.15 has it: a checkpoint then refers to no mount of the machine's.
+    mount(NONE, rootfs, NONE, MsFlags::MS_PRIVATE, NONE)?;
     let root = File::open(rootfs)?;
     config.mounts.iter().try_for_each(|one| attach(&root, one).map_err(about(&one.destination)))?;
     fchdir(&open_inside(&root, Path::new("/dev"))?)?;
