@@ -10,6 +10,7 @@ pub mod command;
 pub mod controller;
 pub mod display;
 mod former;
+mod getent;
 mod gpus;
 mod history;
 pub mod job;

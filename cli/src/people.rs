@@ -1,8 +1,8 @@
-//! Names of users, for the few places where only a number is known.
-//!
-//! The program may be linked statically, and then the system's directory can't be asked from inside: `getent` is.
+//! Users and groups by name or number.
 
-use std::{collections::BTreeMap, fs, process::Command};
+use std::{collections::BTreeMap, fs};
+
+use crate::getent;
 
 /// What is known of a user.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,12 +35,25 @@ impl People {
 
 fn look_up(uid: u32) -> Option<Person> {
     let number = uid.to_string();
-    let local = fs::read_to_string("/etc/passwd").unwrap_or_default();
-    if let Some(person) = local.lines().find_map(|line| person(line, &number)) {
-        return Some(person);
-    }
-    let asked = Command::new("getent").args(["passwd", &number]).output().ok()?;
-    person(String::from_utf8_lossy(&asked.stdout).lines().next()?, &number)
+    search("passwd", &number, |line| person(line, &number))
+}
+
+/// Reads the lines of the table's file, and then what the system's directory has under the key.
+fn search<T>(table: &str, key: &str, read: impl Fn(&str) -> Option<T>) -> Option<T> {
+    let local = fs::read_to_string(format!("/etc/{table}")).unwrap_or_default();
+    local.lines().find_map(&read).or_else(|| getent::entries(table, key).lines().find_map(&read))
+}
+
+/// The fields of a line of passwd(5) or group(5), if the one at this place has this value.
+fn entry(table: &str, place: usize, value: &str) -> Option<Vec<String>> {
+    let fields = |line: &str| line.split(':').map(str::to_owned).collect::<Vec<_>>();
+    search(table, value, |line| Some(fields(line)).filter(|all| all.get(place).is_some_and(|have| have == value)))
+}
+
+/// The name of a user's primary group, if it is named after them and has no other members.
+pub(crate) fn own_group(user: &str) -> Option<String> {
+    let [name, _, _, members] = <[String; 4]>::try_from(entry("group", 2, entry("passwd", 0, user)?.get(3)?)?).ok()?;
+    (name == user && members.is_empty()).then_some(name)
 }
 
 /// The number of a user named by name or number.
@@ -55,19 +68,7 @@ pub fn gid_of(name: &str) -> Option<u32> {
 
 /// The third field of the line with this name, of passwd(5) or group(5). A number stands for itself.
 fn number_of(table: &str, name: &str) -> Option<u32> {
-    if let Ok(number) = name.parse() {
-        return Some(number);
-    }
-    let of_line = |line: &str| {
-        let mut fields = line.split(':');
-        fields.next().filter(|have| *have == name)?;
-        fields.nth(1)?.parse().ok()
-    };
-    let local = fs::read_to_string(format!("/etc/{table}")).unwrap_or_default();
-    local.lines().find_map(of_line).or_else(|| {
-        let asked = Command::new("getent").args([table, name]).output().ok()?;
-        of_line(String::from_utf8_lossy(&asked.stdout).lines().next()?)
-    })
+    name.parse().ok().or_else(|| entry(table, 0, name)?.get(2)?.parse().ok())
 }
 
 /// Reads a line of passwd(5) if it is of this number.
@@ -106,5 +107,6 @@ mod tests {
         assert_eq!(people.name(4_000_000_111), "4000000111");
         assert_eq!((uid_of("root"), gid_of("root"), uid_of("17")), (Some(0), Some(0), Some(17)));
         assert_eq!((uid_of("no-such-user"), gid_of("no-such-group")), (None, None));
+        assert_eq!(["root", "nobody", "0", "--help"].map(own_group), [Some("root".to_owned()), None, None, None]);
     }
 }

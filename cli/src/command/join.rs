@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::{Read, Write},
-    net::{SocketAddr, TcpListener, ToSocketAddrs},
+    net::{SocketAddr, TcpListener},
     path::Path,
     time::Duration,
 };
@@ -22,7 +22,7 @@ use gpun_proto::{
 
 use crate::{
     catalog::examples,
-    cluster,
+    cluster, getent,
     machine::{
         checks, controllers, daemon,
         eviction::NodeSocket,
@@ -185,9 +185,8 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
 
 /// The group that the caller of `sudo` has alone.
 fn callers_group() -> Option<String> {
-    let user = nix::unistd::User::from_name(&std::env::var("SUDO_USER").ok()?).ok()??;
-    let group = nix::unistd::Group::from_gid(user.gid).ok()??;
-    (group.name == user.name && group.mem.is_empty() && !user.uid.is_root()).then_some(group.name)
+    let user = std::env::var("SUDO_USER").ok()?;
+    crate::people::own_group(&user).filter(|_| crate::people::uid_of(&user) != Some(0))
 }
 
 fn join_as_node(invitation: &Invitation, (name, node): (&str, &str), dir: &Path, apart: bool) -> anyhow::Result<()> {
@@ -269,7 +268,7 @@ fn join_as_controller(
 
 /// This machine's address towards the controllers, and their port.
 fn usual_address(invitation: &Invitation) -> anyhow::Result<SocketAddr> {
-    let mut others = invitation.controllers.iter().filter_map(|one| one.to_socket_addrs().ok()).flatten();
+    let mut others = invitation.controllers.iter().flat_map(|one| getent::addresses(one));
     let own = others.find_map(|other| Some(SocketAddr::new(own_address(other).ok()?, other.port())));
     own.context("this machine has no route to the cluster's controllers")
 }
@@ -290,7 +289,11 @@ fn ask(invitation: &Invitation, name: &str, key: PublicKey, apart: bool) -> anyh
 }
 
 fn ask_one(invitation: &Invitation, address: &str, join: &pb::Join) -> anyhow::Result<pb::Joined> {
-    let mut stream = reach(invitation.cluster, address, CONNECT_WAIT).context("is not reached")?;
+    let mut reached = Err(std::io::Error::other("this machine finds no address for that name"));
+    for one in getent::addresses(address) {
+        reached = reached.or_else(|_| reach(invitation.cluster, &one.to_string(), CONNECT_WAIT));
+    }
+    let mut stream = reached.context("is not reached")?;
     stream.set_read_timeout(Some(ANSWER_WAIT))?;
     stream.write_all(&frame(join))?;
     let (mut frames, mut buffer) = (Frames::default(), [0; 4096]);

@@ -190,7 +190,8 @@ fn ask<T>(dir: &Path, mut call: impl FnMut(&mut Quick) -> Result<T, CallError>) 
     }
     let members = folders::controllers(dir).into_iter().filter(|number| !is_joining(dir, *number));
     addresses.extend(members.filter_map(|number| link_address(dir, number)));
-    peers::ask(dir, &addresses, patiently)
+    let numeric = addresses.iter().flat_map(|one| crate::getent::addresses(one)).map(|one| one.to_string());
+    peers::ask(dir, &numeric.collect::<Vec<_>>(), patiently)
 }
 
 /// How many controllers the cluster has.

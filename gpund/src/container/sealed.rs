@@ -82,31 +82,14 @@ pub fn binds(
     Ok(binds)
 }
 
-/// The loader and the libraries of this program. `gpun` needs no others, and with them it runs in any image.
-fn libraries() -> io::Result<Vec<(PathBuf, String)>> {
-    let maps = fs::read_to_string("/proc/self/maps")?;
-    let mut all: Vec<&str> = maps.lines().filter_map(|line| line.split_whitespace().nth(5)).collect();
-    all.sort_unstable();
-    all.dedup();
-    let named = all.into_iter().filter_map(|path| {
-        let name = path.rsplit('/').next()?;
-        let known = [("ld-", "ld.so"), ("libc.", "libc.so.6"), ("libm.", "libm.so.6"), ("libgcc_s.", "libgcc_s.so.1")];
-        Some((path.into(), known.into_iter().find(|(start, _)| name.starts_with(start))?.1.to_owned()))
-    });
-    Ok(named.collect())
-}
-
 fn fill_doors(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, sealed: &Sealed) -> io::Result<()> {
     let doors = dir.doors();
     sys.remove_tree(&doors)?;
     ["bin", "lib", SOCKET_FOLDER].iter().try_for_each(|name| ensure_dirs(sys, &doors.join(name)))?;
-    // Links, and no binds: an upgrade of the machine must not take away what a checkpoint refers to.
-    for (file, name) in libraries()?.into_iter().chain([(fs::canonicalize(&sealed.gpun)?, "gpun".to_owned())]) {
-        sys.link(&file, &doors.join("lib").join(name))?;
-    }
+    // A link, and no bind: an upgrade of the machine must not take away what a checkpoint refers to.
+    sys.link(&fs::canonicalize(&sealed.gpun)?, &doors.join("lib/gpun"))?;
     for (name, command) in COMMANDS.into_iter().map(|name| (name, name)).chain([("gpun", "")]) {
-        let lib = format!("{SEALED_DIR}/lib");
-        let script = format!("#!/bin/sh\nexec {lib}/ld.so --library-path {lib} {lib}/gpun {command} \"$@\"\n");
+        let script = format!("#!/bin/sh\nexec {SEALED_DIR}/lib/gpun {command} \"$@\"\n");
         sys.create(&doors.join("bin").join(name), script.as_bytes(), 0o755, None)?;
     }
     // By this file the commands know a cluster's folder.
