@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 fn main() -> ExitCode {
+    // With the unwinder inside, the start of each job's supervisor does not load libgcc_s.
+    println!("cargo::rustc-link-lib=static:-bundle,+whole-archive=gcc_eh");
     const STATIC: &str = "-Ctarget-feature=+crt-static -Crelocation-model=static";
     let all = [("init", "gpun-init", STATIC), ("ssh", "gpun-ssh", STATIC), ("preload", "libgpun_preload.so", "")];
     match all.into_iter().try_for_each(|(folder, file, flags)| build(folder, file, flags)) {

@@ -6,7 +6,7 @@ use std::{
     collections::BTreeSet,
     fs::{self, File},
     net::TcpStream,
-    os::fd::FromRawFd,
+    os::{fd::FromRawFd, unix::fs::PermissionsExt},
     process::Stdio,
 };
 
@@ -222,5 +222,34 @@ fn a_step_survives_or_ends_whatever_is_killed() {
         for file in ["begun-0", "begun-1", "go"] {
             let _ = fs::remove_file(cluster.work().join(file));
         }
+    }
+}
+
+/// A step's process waits for its job's container. Whatever happens meanwhile, its task runs once or never, and nothing is left.
+#[test]
+fn a_step_that_waits_for_its_container_runs_at_most_once() {
+    let hooks = tempfile::tempdir().unwrap();
+    let (prolog, open) = (hooks.path().join("prolog"), hooks.path().join("open"));
+    fs::write(&prolog, format!("#!/bin/sh\nuntil rm {} 2>/dev/null; do sleep 0.02; done\n", open.display())).unwrap();
+    fs::set_permissions(&prolog, fs::Permissions::from_mode(0o755)).unwrap();
+    let cluster = Cluster::up_on(&format!("{TOML}[[node]]\nname = \"n1\"\n"), &format!("prolog = {prolog:?}\n"));
+    let waiting = || of_node(&cluster, "n1", "gpund-shim step ");
+    for what in ["nothing", "step", "gpund", "job"] {
+        let line = format!("exec srun sh -c 'echo ran >> {what}'");
+        let mut srun = cluster.shell(ALICE, &line).stderr(Stdio::null()).spawn().expect("a shell");
+        let step = cluster.wait("the step's process is there", || waiting().pop());
+        match what {
+            "step" => kill(Pid::from_raw(step), Signal::SIGKILL).expect("killed"),
+            "gpund" => cluster.kill("run/gpund-n1.pid"),
+            "job" => assert_eq!(cluster.run(ALICE, "scancel", &["--me"]).code, 0),
+            _ => {}
+        }
+        cluster.wait("it is gone", || (what == "nothing" || !waiting().contains(&step)).then_some(()));
+        cluster.start();
+        fs::write(&open, "").unwrap();
+        let ended = cluster.wait(&format!("srun ends after {what}"), || srun.try_wait().unwrap());
+        cluster.wait_clean();
+        let ran = (what != "job").then_some("ran\n");
+        assert_eq!((ended.success(), cluster.read_if(what).as_deref()), (ran.is_some(), ran), "{what}");
     }
 }

@@ -106,8 +106,13 @@ pub struct StepRequest {
 impl StepRequest {
     /// Makes the key of this connection, of the step's secret. Nobody needs one within a machine.
     pub fn agree(&mut self, secret: &Digest) {
-        let session = self.nonce.take().map(|nonce| Session::new(secret, &nonce, &self.hello));
-        self.hello.random = session.map(|key| key.bytes().to_vec()).unwrap_or_default();
+        self.hello.random = self.key(secret).map(|key| key.bytes().to_vec()).unwrap_or_default();
+        self.nonce = None;
+    }
+
+    /// The key that [`StepRequest::agree`] will make.
+    pub(crate) fn key(&self, secret: &Digest) -> Option<Session> {
+        self.nonce.map(|nonce| Session::new(secret, &nonce, &self.hello))
     }
 
     /// Takes the connection apart: one end for the step's process, and one to hold until the step is over.

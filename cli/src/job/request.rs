@@ -57,7 +57,10 @@ pub fn describe(spec: &mut JobSpec, program: &str, args: &[String], dir: &Path, 
 
 /// This process's umask. The system call could only tell it by changing it, also for other threads.
 pub(crate) fn umask() -> u32 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    // It is the second line.
+    let mut start = [0; 256];
+    let read = std::fs::File::open("/proc/self/status").and_then(|mut file| std::io::Read::read(&mut file, &mut start));
+    let status = String::from_utf8_lossy(&start[..read.unwrap_or(0)]);
     let mask = status.lines().find_map(|line| u32::from_str_radix(line.strip_prefix("Umask:")?.trim(), 8).ok());
     mask.unwrap_or(0o022)
 }

@@ -4,6 +4,7 @@ pub mod event;
 pub mod launch;
 pub mod mail;
 mod pending;
+mod planner;
 mod reports;
 pub mod retention;
 pub mod shell;

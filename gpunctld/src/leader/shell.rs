@@ -28,6 +28,7 @@ use super::{
     launch::launch,
     mail::{self, Mail},
     pending::Pending,
+    planner::Planner,
     reports,
     volatile::{Health, Volatile},
 };
@@ -68,6 +69,7 @@ pub struct Shell {
     relays: Pending<String, oneshot::Sender<Ends>>,
     /// Takes letters to send; none: there is no way to.
     mailer: Option<mpsc::Sender<Mail>>,
+    planner: Planner,
     /// The plan that is being made.
     watched: Arc<Watched>,
     started: Instant,
@@ -108,6 +110,7 @@ impl Shell {
             asks: Pending::new(oneshot::Sender::is_closed),
             relays: Pending::new(oneshot::Sender::is_closed),
             mailer,
+            planner: Planner::default(),
             watched: Arc::default(),
             started,
         }
@@ -259,6 +262,10 @@ impl Shell {
         if matches!(event, gpun_control::Event::Second) && view.now() <= now.wall {
             self.proposer.follow_machine();
         }
+        if matches!(event, gpun_control::Event::PlanFailed { .. }) {
+            // Its thread is stuck or gone.
+            self.planner = Planner::default();
+        }
         let step = self.leader.step(&view, event, now);
         self.wake = step.wake_ms.map(|ms| self.started + Duration::from_millis(ms));
         step.acts.into_iter().for_each(|act| self.carry_out(&view, act));
@@ -319,21 +326,20 @@ impl Shell {
 
     // Planning
 
-    /// Plans on a view and proposes what comes out. Not among the runtime's threads for blocking work: whatever clients ask may
-    /// keep those busy.
+    /// Plans on a view and proposes what comes out.
     fn plan(&mut self, view: State, number: u64, aside: BTreeSet<JobId>) {
         let watched = Arc::new(Watched::default());
         self.watched = watched.clone();
         let (made, plan) = oneshot::channel();
         let (looks, volatile) = (watched.clone(), self.volatile.clone());
-        let thread = std::thread::Builder::new().name("planner".to_owned()).spawn(move || {
+        let started = self.planner.run(move || {
             let begun = Instant::now();
             let plan = make_plan(&volatile.plan.load_full(), &view, &aside, &looks);
             volatile.stats.planned(&plan, view.queue_len(), begun.elapsed());
             let _ = made.send(plan);
         });
-        if let Err(error) = thread {
-            tracing::error!(%error, "cannot start a thread for planning");
+        if let Err(error) = started {
+            tracing::error!(%error, "cannot start a plan");
         }
         let (proposer, events) = (self.proposer.clone(), self.events.clone());
         tokio::spawn(async move {

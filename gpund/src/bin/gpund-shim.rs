@@ -17,7 +17,7 @@ use gpund::launch::folder::JobDir;
 use gpund::launch::shim_mode::ShimMode;
 use gpund::shim::supervisor::{self, Supervisor};
 use gpund::shim::{socket, workspace};
-use gpund::step::{away, pmi, run};
+use gpund::step::{ahead, away, pmi, run};
 use gpund::sys::cgroup::Cgroups;
 use gpund::sys::{self, Linux};
 use gpund::{checkpoint, gpu};
@@ -50,7 +50,11 @@ fn run() -> Result<()> {
         rest.map(|id| Ok(number(id)?.try_into()?)).collect()
     };
     match mode {
-        ShimMode::Step => run_step(&JobDir::new(next()?), number(next()?)?.try_into()?, &next()?)?,
+        ShimMode::Step => {
+            let (dir, step, grant) = (JobDir::new(next()?), number(next()?)?.try_into()?, next()?);
+            // The daemon of before an upgrade does not say it.
+            run_step(&dir, step, &grant, next().is_ok_and(|word| word == ahead::WAITS))?;
+        }
         ShimMode::Steps => {
             let dir = JobDir::new(next()?);
             away::start_again(&dir, &dir.images())?;
@@ -114,7 +118,7 @@ fn supervise(dir: JobDir) -> Result<()> {
     Ok(())
 }
 
-fn run_step(dir: &JobDir, step: u32, grant: &OsString) -> Result<()> {
+fn run_step(dir: &JobDir, step: u32, grant: &OsString, waits: bool) -> Result<()> {
     let grant = serde_json::from_str(&grant.to_string_lossy()).context("cannot read the step's grant")?;
     sys::become_session_leader();
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
@@ -122,6 +126,9 @@ fn run_step(dir: &JobDir, step: u32, grant: &OsString) -> Result<()> {
     let cgroups = Cgroups::detect(&Linux).context("cannot read the mounted cgroups")?;
     if let Err(e) = cgroups.leave_service(&Linux, &spec.cgroup_parent) {
         eprintln!("gpund-shim: cannot leave the service's cgroup: {e}");
+    }
+    if waits && !ahead::is_released()? {
+        return Ok(());
     }
     let socket: OwnedFd = std::io::stdin().as_fd().try_clone_to_owned()?;
     run::run(dir, step, grant, socket)

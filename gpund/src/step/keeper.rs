@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::process::Stdio;
 use std::time::Duration;
 
 use gpun_core::TimeMs;
@@ -12,20 +11,16 @@ use gpun_core::desired::{Desired, DesiredStep};
 use gpun_core::job::{ExitStatus, Usage};
 use gpun_node::agent::Key;
 use gpun_node::told::{StepKey, Told};
-use gpun_proto::seal::Session;
 use gpun_proto::step::{BEING_SAVED, opens};
-use tokio::process::Command;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::Instant;
 
-use super::grant::{Grant, SESSION};
+use super::ahead::Ahead;
 use super::record::{StepEnd, StepFiles};
 use super::returns;
 use crate::event::{Event, StepConnection, StepRequest};
 use crate::launch::folder::JobDir;
-use crate::launch::shim_mode::ShimMode;
 use crate::sys::probe;
-use crate::sys::text::to_hex;
 
 /// How long somebody who asks may be ahead of the document that names the step.
 const DOCUMENT_WAIT: Duration = Duration::from_secs(10);
@@ -39,7 +34,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// What is known of steps.
 #[derive(Default)]
 pub struct Keeper {
-    asked: Vec<(Instant, StepRequest)>,
+    /// Who waits, since when, and the process that was started for them in that attempt.
+    asked: Vec<(Instant, StepRequest, Option<(Key, Ahead)>)>,
     /// Since when a step is on the document.
     seen: BTreeMap<StepKey, Instant>,
     /// Steps whose processes are this one's children, with another hold on srun's connection.
@@ -58,7 +54,7 @@ pub struct Keeper {
 impl Keeper {
     /// Somebody asks.
     pub fn ask(&mut self, asked: StepRequest) {
-        self.asked.push((Instant::now(), asked));
+        self.asked.push((Instant::now(), asked, None));
     }
 
     /// The process of a step is gone.
@@ -113,9 +109,10 @@ impl Keeper {
     }
 
     fn let_in(&mut self, wanted: &BTreeMap<StepKey, &DesiredStep>, world: &World<'_>, news: &UnboundedSender<Event>) {
-        for (since, mut asked) in std::mem::take(&mut self.asked) {
+        for (since, mut asked, ahead) in std::mem::take(&mut self.asked) {
             let (job, number, attach) = (asked.hello.job_id, asked.hello.step, asked.hello.attach);
             let found = wanted.iter().find(|((key, step), _)| key.job.0 == job && *step == number);
+            let ahead = ahead.filter(|(of, _)| found.is_some_and(|((key, _), _)| key == of));
             match found {
                 Some((_, step))
                     if !opens(&step.token, &asked.hello, asked.nonce.as_ref().map(|nonce| &nonce[..]), world.node) =>
@@ -123,7 +120,6 @@ impl Keeper {
                     asked.refuse("the step is another's");
                 }
                 Some(((key, _), step)) if (world.runs)(*key) => {
-                    asked.agree(&step.token);
                     let (key, number) = (*key, step.step);
                     let files = StepFiles::new((world.dir)(key).path(), number);
                     if attach && !files.is_begun() {
@@ -136,20 +132,25 @@ impl Keeper {
                             asked.refuse(&error.to_string());
                             continue;
                         }
+                        asked.agree(&step.token);
                         self.let_back((key, number), &files, asked);
                         continue;
                     }
-                    match start(world, key, step, asked, news) {
+                    match start(world, key, step, asked, ahead.map(|(_, ahead)| ahead), news) {
                         Ok(stream) => drop(self.children.insert((key, number), stream)),
                         Err(error) => tracing::warn!(job = %key, step = number, %error, "a step can't be started"),
                     }
                 }
                 // Its container is being made, which takes as long as its image is large.
-                Some(_) => self.asked.push((since, asked)),
+                Some(((key, _), step)) => {
+                    let start = || Some((*key, Ahead::start(world.shim, &(world.dir)(*key), step, &asked).ok()?));
+                    let ahead = if attach { None } else { ahead.or_else(start) };
+                    self.asked.push((since, asked, ahead));
+                }
                 // Its srun finds out from the controller where it is, and does not wait here meanwhile.
                 None if !attach && self.departed.contains_key(&job) => asked.put_off(BEING_SAVED),
                 None if since.elapsed() > DOCUMENT_WAIT => asked.refuse("this node knows no such step"),
-                None => self.asked.push((since, asked)),
+                None => self.asked.push((since, asked, None)),
             }
         }
     }
@@ -213,27 +214,15 @@ fn start(
     key: Key,
     step: &DesiredStep,
     asked: StepRequest,
+    ahead: Option<Ahead>,
     news: &UnboundedSender<Event>,
 ) -> std::io::Result<StepConnection> {
-    let dir = (world.dir)(key);
-    let log = std::fs::OpenOptions::new().create(true).append(true).open(dir.path().join("shim.log"))?;
-    let asked_key = Session::read(&asked.hello.random).map(|key| (SESSION, to_hex(key.bytes())));
-    let (stream, held) = asked.hold()?;
-    let socket: std::os::fd::OwnedFd = stream.into();
-    let mut command = Command::new(world.shim);
-    command
-        .arg(ShimMode::Step.word())
-        .arg(dir.path())
-        .arg(step.step.to_string())
-        .arg(serde_json::to_string(&Grant::from(step))?);
-    command
-        .env_clear()
-        .envs(asked_key)
-        .current_dir("/")
-        .stdin(Stdio::from(socket))
-        .stdout(Stdio::null())
-        .stderr(Stdio::from(log));
-    let mut child = command.spawn()?;
+    let ahead = match ahead.and_then(Ahead::if_alive) {
+        Some(ahead) => ahead,
+        None => Ahead::start(world.shim, &(world.dir)(key), step, &asked)?,
+    };
+    let (_, held) = asked.hold()?;
+    let mut child = ahead.release()?;
     let (news, number) = (news.clone(), step.step);
     tokio::spawn(async move {
         if let Err(error) = child.wait().await {

@@ -3,6 +3,7 @@
 //! | module | noun |
 //! | --- | --- |
 //! | [`keeper`] | which steps may be started, run, or have ended |
+//! | [`ahead`] | a step's process until it may begin |
 //! | [`run`] | the process that runs one step: its tasks, their streams, srun at the other end |
 //! | [`grant`] | what a step may use of the node |
 //! | [`line`] | the conversation with srun, which outlives its connections |
@@ -20,6 +21,7 @@
 //! | [`watchers`] | who looks on at a step |
 //! | [`record`] | how a step ended, as a file |
 
+pub mod ahead;
 pub mod away;
 pub mod grant;
 pub mod keeper;

@@ -30,7 +30,8 @@ pub struct Linux;
 impl Sys for Linux {
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?;
-        let mut bytes = Vec::new();
+        // An empty buffer would begin with reads of 32 bytes.
+        let mut bytes = Vec::with_capacity(8192);
         file.take(READ_MAX).read_to_end(&mut bytes)?;
         Ok(bytes)
     }
