@@ -49,7 +49,8 @@ fn build(folder: &str, file: &str, flags: &str) -> Result<(), String> {
             cargo.env_remove(&name);
         }
     }
-    cargo.env("RUSTFLAGS", flags);
+    // ring's build script watches `OUT_DIR`: with ours, `gpun-ssh` would be built again for each profile.
+    cargo.env("RUSTFLAGS", flags).env_remove("OUT_DIR");
     let status = cargo.status().map_err(|e| format!("{cargo:?}: {e}"))?;
     if !status.success() {
         return Err(format!("{cargo:?}: {status}"));

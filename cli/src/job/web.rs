@@ -1,9 +1,8 @@
 //! Gives a web app in a job an address: by the machine's web proxy, or by one that runs for as long as the command does.
 
 use std::{
-    io::{self, BufRead, BufReader, IsTerminal},
+    io::{self, BufRead, BufReader},
     process::{Command, Stdio},
-    thread,
 };
 
 use anyhow::Context;
@@ -59,6 +58,7 @@ impl Way {
     }
 }
 
+/// No browser is started: other users could read the link in its command line, and use it first.
 fn show(published: &Published, out: &mut Out) {
     let Published { address, link, .. } = published;
     out.line(&printable(&format!(
@@ -66,13 +66,4 @@ fn show(published: &Published, out: &mut Out) {
     )));
     out.line(&printable(&format!("  {link}")));
     out.flush();
-    let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
-    let browser = std::env::var_os("BROWSER").or_else(|| has_desktop.then(|| "xdg-open".into()));
-    if let Some(browser) =
-        browser.filter(|_| io::stdout().is_terminal() && std::env::var_os("SSH_CONNECTION").is_none())
-    {
-        let mut browser = Command::new(browser);
-        browser.arg(link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        thread::spawn(move || browser.status());
-    }
 }
