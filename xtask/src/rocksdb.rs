@@ -7,7 +7,7 @@
 //!
 //! Most of those ten minutes go into reading the same headers 343 times. So the crate is copied, and its list of
 //! sources replaced by a few units that include the same files: its own build script then compiles them with the
-//! same flags in under four minutes.
+//! same flags in about half the time.
 //!
 //! Debug builds are content with an archive that is not optimised: clang makes one in less than half the time, and
 //! what runs in these builds waits for other things.
@@ -133,7 +133,7 @@ fn build_once(context: &Context, key: &Key, source: &Path, folder: &Path) -> Res
 }
 
 fn compile(context: &Context, key: &Key, source: &Path, work: &Path) -> Result<PathBuf> {
-    let takes = if key.archive == Archive::Quick { "about 3 minutes" } else { "about 4 minutes" };
+    let takes = if key.archive == Archive::Quick { "about 2 minutes" } else { "about 6 minutes" };
     eprintln!("rocksdb: building {} once into {}, {} on 2 cores", key.version, context.cache.display(), takes);
     fs::create_dir_all(work.join("src")).with_context(|| format!("cannot make {}", work.display()))?;
     fs::write(work.join("Cargo.toml"), key.manifest())?;

@@ -1,7 +1,7 @@
 //! Which steps may be started, run, or have ended. What is wanted comes with the desired document; what was is in the steps'
 //! files, so that nothing is lost when this process ends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
@@ -109,6 +109,8 @@ impl Keeper {
     }
 
     fn let_in(&mut self, wanted: &BTreeMap<StepKey, &DesiredStep>, world: &World<'_>, news: &UnboundedSender<Event>) {
+        // However many connections ask for a step, only the first gets a process ahead.
+        let mut prepared = BTreeSet::new();
         for (since, mut asked, ahead) in std::mem::take(&mut self.asked) {
             let (job, number, attach) = (asked.hello.job_id, asked.hello.step, asked.hello.attach);
             let found = wanted.iter().find(|((key, step), _)| key.job.0 == job && *step == number);
@@ -144,7 +146,7 @@ impl Keeper {
                 // Its container is being made, which takes as long as its image is large.
                 Some(((key, _), step)) => {
                     let start = || Some((*key, Ahead::start(world.shim, &(world.dir)(*key), step, &asked).ok()?));
-                    let ahead = if attach { None } else { ahead.or_else(start) };
+                    let ahead = if !attach && prepared.insert((*key, number)) { ahead.or_else(start) } else { None };
                     self.asked.push((since, asked, ahead));
                 }
                 // Its srun finds out from the controller where it is, and does not wait here meanwhile.
