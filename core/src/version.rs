@@ -55,6 +55,10 @@ pub const SHARES: u16 = 19;
 /// There are sessions, which sleep when they are idle.
 pub const SESSIONS: u16 = 20;
 
+/// Once a part of a job is told to leave its node, any end of that attempt is a requeue. Saved progress resets the count of a job's
+/// lost nodes, and a job that reaches the limit is held and keeps its checkpoints.
+pub const DEPARTURES: u16 = 21;
+
 /// What a controller or a node reads that does not say so. Those of [`CONTROLLERS`] and later do.
 pub const UNSAID: u16 = HET_CONTAINERS;
 
