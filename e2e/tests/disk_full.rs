@@ -122,3 +122,21 @@ fn a_job_that_fills_its_tmp_is_ended_and_others_go_on() {
     assert_eq!(ran.code, 0, "{ran:?}");
     cluster.wait_clean();
 }
+
+#[test]
+fn a_dump_is_not_the_jobs_own_writing_and_is_skipped_without_room() {
+    let user = User::Guest(61301);
+    let disk = SmallDisk::new(1536);
+    let cluster = Cluster::up_in(disk.path(), &["--cpus", "4"], "[controller]\nmin_free_disk_mib = 16\n");
+    // More memory than the quarter of the disk that a job may write.
+    let holds = "python3 -c \"import time; held = b'x' * (420 << 20); open('ready', 'w'); time.sleep(1000)\"";
+    let job = cluster.sbatch(user, &["--mem=1000", "-o", "out", "--wrap", holds]);
+    cluster.wait("the job has its memory", || cluster.read_if("ready"));
+    let save = ["checkpoint", "--wait", &job.to_string()];
+    let saved = cluster.run(user, "gpun", &save);
+    assert_eq!(saved.code, 0, "{saved:?}\n{}", cluster.logs());
+    disk.fill_to(470);
+    let skipped = cluster.run(user, "gpun", &save);
+    assert!(skipped.code == 1 && skipped.err.contains("the node's disk has room for"), "{skipped:?}");
+    assert_safe_eq!(cluster.state(job), "RUNNING");
+}

@@ -56,6 +56,16 @@ fn finish(cluster: &Cluster, jobs: &[u32]) {
 }
 
 #[test]
+fn the_disk_cap_holds_for_a_job_that_was_never_measured() {
+    let cluster = cluster();
+    set(&cluster, "caps = { disk = \"5M\" }");
+    let writes = "dd if=/dev/zero of=/tmp/x bs=1M count=20 status=none; sleep 1000";
+    let job = cluster.sbatch(ALICE, &["-w", "n1", "--wrap", writes]);
+    assert_eq!(cluster.wait_over(job), "FAILED");
+    assert!(cluster.shown(job, "Reason").contains("5_MiB"), "{}", cluster.shown(job, "Reason"));
+}
+
+#[test]
 fn lowered_caps_move_the_latest_job_and_a_mistake_changes_nothing() {
     let cluster = cluster();
     let [first, second] = [(); 2].map(|()| counter(&cluster, &["-c", "2"]));

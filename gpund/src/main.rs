@@ -242,9 +242,9 @@ fn run(args: &Args, files: u64) -> Result<()> {
             tokio::time::sleep(COLLECT_EVERY).await;
         }
     });
-    scratch::start(node_dir.join("jobs"), machine.tmp_percent).context("cannot watch what jobs write")?;
     let doors = Doors { local: &door, owner: &owner_door, owners: machine.owners.clone(), network, desk, users };
-    runtime.block_on(serve(site, &shim, launches_max, link, doors, Gate::new(Limits::for_files(files))))?;
+    let gate = Gate::new(Limits::for_files(files));
+    runtime.block_on(serve(site, &shim, launches_max, machine.tmp_percent, link, doors, gate))?;
     let _ = fs::remove_file(&door);
     let _ = fs::remove_file(&owner_door);
     // Nothing waits for blocking work that is still under way: what it had to do is found again at the next start.
@@ -294,12 +294,16 @@ async fn serve(
     site: Site,
     shim: &Path,
     launches_max: usize,
+    tmp_percent: u32,
     link: impl FnOnce(&Daemon) -> Link,
     doors: Doors<'_>,
     gate: Gate,
 ) -> Result<()> {
     let node_dir = site.node_dir.clone();
     let (daemon, events) = Daemon::start(site, shim.to_owned(), launches_max).context("the ledger can't be read")?;
+    let offer = daemon.offer();
+    scratch::start_capped(node_dir.join("jobs"), tmp_percent, move || offer.borrow().0.disk)
+        .context("cannot watch what jobs write")?;
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let mut hangup = signal(SignalKind::hangup())?;
     let stop = daemon.events();

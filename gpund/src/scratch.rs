@@ -3,15 +3,18 @@
 //!
 //! Works on any file system. Asking for the free space of a disk costs microseconds; only when so much was written that a job
 //! may have reached its limit are the folders measured. A job over its limit is ended by its supervisor. When the disk is
-//! nearly full though nobody is over a limit, the job that takes most beyond what it asked for is ended.
+//! nearly full though nobody is over a limit, the job that takes most beyond what it asked for is ended. A job's dump is not its own
+//! writing: it counts neither against its limit nor, while it is being made, as filling the disk.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use gpun_core::MemoryMib;
 use gpun_node::shimlink::{Event, ShimCommand};
 
-use crate::launch::folder::JobDir;
+use crate::checkpoint::room;
+use crate::launch::folder::{CHECKPOINT, JobDir};
 use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
 use crate::notice;
@@ -23,8 +26,6 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long a supervisor may take to end its job.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
-/// Most of a disk that is kept free of what jobs did not ask for.
-const KEEP_FREE_MAX: u64 = 2 << 30;
 
 /// What a file system has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +56,7 @@ impl Disk {
 
     /// So many bytes are to stay free.
     fn keep(&self) -> u64 {
-        (self.size.bytes / 20).min(KEEP_FREE_MAX)
+        room::kept_free(self.size.bytes)
     }
 }
 
@@ -83,6 +84,11 @@ impl Meter {
         (self.written, self.slack) = (Amount::default(), slack);
     }
 
+    /// Has the next measurement come before a job that starts now can be over the owner's cap.
+    fn expect_cap(&mut self, cap_bytes: u64) {
+        self.slack.bytes = self.slack.bytes.min(cap_bytes.max(1));
+    }
+
     /// How long nothing can happen.
     fn pause(&self) -> Duration {
         let bytes = self.slack.bytes.saturating_sub(self.written.bytes);
@@ -107,10 +113,16 @@ impl Use {
     }
 }
 
+fn size_text(bytes: u64) -> String {
+    if bytes < 1 << 30 {
+        return format!("{} MiB", bytes >> 20);
+    }
+    format!("{}.{} GiB", bytes >> 30, ((bytes % (1 << 30)) * 10) >> 30)
+}
+
 /// Which jobs are to end, and why.
 fn to_end(disk: &Disk, jobs: &[Use]) -> Vec<(usize, String)> {
     const ADVICE: &str = "ask for more with sbatch --tmp, or write to a shared folder";
-    let gib = |bytes: u64| format!("{}.{} GiB", bytes >> 30, ((bytes % (1 << 30)) * 10) >> 30);
     let over = jobs.iter().enumerate().filter(|(_, job)| job.is_over());
     let mut list: Vec<(usize, String)> = over
         .map(|(at, job)| {
@@ -119,7 +131,7 @@ fn to_end(disk: &Disk, jobs: &[Use]) -> Vec<(usize, String)> {
             } else if job.used.files > job.limit.files {
                 format!("it has more than {} files in its private folders (/tmp, /var/tmp)", job.limit.files)
             } else {
-                let limit = gib(job.limit.bytes);
+                let limit = size_text(job.limit.bytes);
                 format!("it wrote more than the {limit} that it may to its private folders (/tmp, /var/tmp): {ADVICE}")
             };
             (at, why)
@@ -130,7 +142,7 @@ fn to_end(disk: &Disk, jobs: &[Use]) -> Vec<(usize, String)> {
         let most = jobs.iter().enumerate().max_by_key(|(_, job)| beyond(job));
         // Others than jobs may have filled the disk: ending a job that has little there would not help.
         if let Some((at, job)) = most.filter(|(_, job)| beyond(job) >= disk.keep() / 8) {
-            let used = gib(job.used.bytes);
+            let used = size_text(job.used.bytes);
             list.push((
                 at,
                 format!("the node's disk is full, and it has most there, {used} in its private folders: {ADVICE}"),
@@ -148,7 +160,7 @@ fn slack(disk: &Disk, percent: u32, jobs: &[Use]) -> Amount {
         slack.files = slack.files.min(job.limit.files.saturating_sub(job.used.files));
     }
     // Not at every look, where nothing can be done about it.
-    let least = disk.keep() / 16;
+    let least = jobs.iter().map(|job| job.limit.bytes).fold(disk.keep(), u64::min) / 16;
     slack.bytes = slack.bytes.min(disk.free.bytes.saturating_sub(disk.keep())).max(least).max(1);
     slack.files = slack.files.max(disk.size.files / 1000).max(1);
     slack
@@ -156,6 +168,10 @@ fn slack(disk: &Disk, percent: u32, jobs: &[Use]) -> Amount {
 
 /// Watches the jobs' folders below `jobs`, for ever. A job may take `percent` of the disk, or what it asked for.
 pub fn watch(jobs: &Path, percent: u32) {
+    watch_capped(jobs, percent, &|| None);
+}
+
+fn watch_capped(jobs: &Path, percent: u32, cap: &dyn Fn() -> Option<MemoryMib>) {
     let mut meter = Meter::default();
     loop {
         match look(jobs, percent, &mut meter) {
@@ -167,16 +183,20 @@ pub fn watch(jobs: &Path, percent: u32) {
             }
             Ok(()) => {}
         }
+        if let Some(cap) = cap() {
+            meter.expect_cap(cap.0.saturating_mul(1 << 20));
+        }
         std::thread::sleep(meter.pause());
     }
 }
 
 fn look(jobs: &Path, percent: u32, meter: &mut Meter) -> io::Result<()> {
-    let disk = Disk::of(jobs)?;
+    let mut disk = Disk::of(jobs)?;
     if !meter.is_due(disk.free) {
         return Ok(());
     }
     let (mut found, mut uses) = (Vec::new(), Vec::new());
+    let mut dump_bytes = 0;
     for entry in fs::read_dir(jobs)? {
         let dir = JobDir::new(entry?.path());
         // Without it nothing was started, or it is gone.
@@ -184,7 +204,8 @@ fn look(jobs: &Path, percent: u32, meter: &mut Meter) -> io::Result<()> {
         let asked = spec.limits.tmp_mib.saturating_mul(1 << 20);
         let mut limit = disk.limit(percent, asked);
         limit.bytes = limit.bytes.min(spec.limits.disk_max.unwrap_or(u64::MAX));
-        match tree::measure(dir.path(), limit) {
+        dump_bytes += room::in_use(&dir);
+        match tree::measure_without(dir.path(), Some(CHECKPOINT), limit) {
             Ok(used) => {
                 uses.push(Use { used: used.unwrap_or_default(), limit, asked, too_deep: used.is_none() });
                 found.push((dir, spec));
@@ -192,7 +213,10 @@ fn look(jobs: &Path, percent: u32, meter: &mut Meter) -> io::Result<()> {
             Err(error) => tracing::debug!(path = %dir.path().display(), %error, "a job's folder is gone"),
         }
     }
-    let ending = to_end(&disk, &uses);
+    // A dump may have been removed meanwhile.
+    disk.free.bytes = disk.free.bytes.max(Disk::of(jobs)?.free.bytes);
+    let free_after_dumps = Amount { bytes: disk.free.bytes.saturating_add(dump_bytes), ..disk.free };
+    let ending = to_end(&Disk { free: free_after_dumps, ..disk }, &uses);
     // Until they are gone each look measures: on a full disk nothing more is written that would call for it.
     meter.measured(if ending.is_empty() { slack(&disk, percent, &uses) } else { Amount::default() });
     for (at, reason) in ending {
@@ -235,7 +259,16 @@ fn end(dir: &JobDir, spec: &LaunchSpec, reason: String) {
 /// # Errors
 /// The system has no thread for it.
 pub fn start(jobs: PathBuf, percent: u32) -> io::Result<()> {
-    std::thread::Builder::new().name("gpun-scratch".into()).spawn(move || watch(&jobs, percent)).map(drop)
+    start_capped(jobs, percent, || None)
+}
+
+/// Starts [`watch`] in a thread of its own. `cap` returns the owner's `caps.disk`, which jobs get that start from now on.
+pub fn start_capped(
+    jobs: PathBuf,
+    percent: u32,
+    cap: impl Fn() -> Option<MemoryMib> + Send + 'static,
+) -> io::Result<()> {
+    std::thread::Builder::new().name("gpun-scratch".into()).spawn(move || watch_capped(&jobs, percent, &cap)).map(drop)
 }
 
 #[cfg(test)]
@@ -287,6 +320,23 @@ mod tests {
         meter.measured(Amount { bytes: GIB, files: 10 });
         assert!(!meter.is_due(free(48 * GIB)));
         assert!(meter.is_due(Amount { bytes: 48 * GIB, files: 990 }));
+    }
+
+    #[test]
+    fn a_small_cap_is_noticed_whether_or_not_its_job_was_measured_before() {
+        const CAP: u64 = 50 << 20;
+        let capped = Use { limit: Amount { bytes: CAP, files: 2_500 }, ..job(0, 0) };
+        for (known, cap_of_policy) in [(vec![], Some(CAP)), (vec![capped], None)] {
+            let mut meter = Meter::default();
+            meter.is_due(disk(50).free);
+            meter.measured(slack(&disk(50), 25, &known));
+            if let Some(cap) = cap_of_policy {
+                meter.expect_cap(cap);
+            }
+            assert_eq!(meter.pause(), PAUSE_MIN);
+            assert!(!meter.is_due(Amount { bytes: 50 * GIB - CAP / 2, ..disk(50).free }));
+            assert!(meter.is_due(Amount { bytes: 50 * GIB - CAP, ..disk(50).free }), "{known:?}");
+        }
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod held;
 mod images;
 mod notes;
 mod ports;
+pub(crate) mod room;
 mod swrk;
 mod unsavable;
 pub mod vault;
@@ -40,6 +41,7 @@ use crate::step::away::{self, Standing};
 use crate::sys::cgroup::Cgroups;
 use crate::sys::process::{hold_init, is_in_vfork};
 use crate::sys::{self, Held, Linux, Sys};
+use room::Reservation;
 use unsavable::Ending;
 pub(crate) use unsavable::ended;
 use vault::Vault;
@@ -78,6 +80,18 @@ fn result(dir: &JobDir) -> PathBuf {
 /// # Errors
 /// Why it cannot be saved, for its user. [`go_on`] lets it go on then.
 pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing> {
+    dump_into(&Reservation::open(dir)?, dir, within, stays).inspect_err(|_| discard(dir))
+}
+
+/// Frees the disk of a dump that has failed. CRIU's log stays.
+fn discard(dir: &JobDir) {
+    for folder in [dir.images(), dir.checkpoint().join("all")] {
+        // The next dump removes what stays.
+        let _ = sys::tree::remove(&folder);
+    }
+}
+
+fn dump_into(room: &Reservation<'_>, dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing> {
     let until = Instant::now() + within;
     let spec = dir.read_launch()?;
     let obstacle = |why: &str| io::Error::other(format!("the job cannot be saved: {why}"));
@@ -94,8 +108,11 @@ pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing>
     }
     let no_vault = |error: io::Error| obstacle(&format!("the vault {}: {error}", spec.means.vault.at));
     let vault = Vault::open(&spec.means.vault).map_err(no_vault)?;
-    vault.expect(0, stays).map_err(no_vault)?;
     let cgroups = Cgroups::detect(&Linux)?;
+    let memory_bytes = cgroups.anonymous_bytes(&Linux, &spec.cgroup());
+    let copy_bytes = if stays { room::copy_bytes(dir, &PRIVATE) } else { 0 };
+    room.reserve(memory_bytes.saturating_add(copy_bytes)).map_err(|error| obstacle(&error.to_string()))?;
+    vault.expect(memory_bytes, stays).map_err(no_vault)?;
     let mut ending = Ending::new(dir, &spec, &cgroups, !stays)?;
     ending.strangers()?;
     let standing = Standing::begin_or(dir, |step, files, error| ending.step(step, files, error));
@@ -114,6 +131,11 @@ pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing>
             }
             other => other,
         };
+        if off.is_ok() && gpu::is_off(dir) {
+            // The job's GPU memory is in the host's memory now.
+            let bytes = cgroups.anonymous_bytes(&Linux, &spec.cgroup()).saturating_add(copy_bytes);
+            room.reserve(bytes).map_err(|error| obstacle(&error.to_string()))?;
+        }
         let dumped = off.and_then(|()| {
             freeze(&cgroups, &spec.cgroup())?;
             dump_frozen(dir, &spec, criu, &mut standing, until)?;
@@ -302,9 +324,13 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64) -> io::Result<()> {
 /// # Errors
 /// Why it cannot be saved, for its user.
 pub fn keep(dir: &JobDir, within: Duration) -> io::Result<()> {
+    keep_in(&Reservation::open(dir)?, dir, within).inspect_err(|_| discard(dir))
+}
+
+fn keep_in(room: &Reservation<'_>, dir: &JobDir, within: Duration) -> io::Result<()> {
     let spec = dir.read_launch()?;
     let at_ms = Linux.now_ms();
-    let copied = dump(dir, within, true).and_then(|standing| copy_private(dir).map(|()| standing));
+    let copied = dump_into(room, dir, within, true).and_then(|standing| copy_private(dir).map(|()| standing));
     // After an error its supervisor lets it go on.
     let standing = copied?;
     gpu::put_on(dir, Instant::now() + within)?;

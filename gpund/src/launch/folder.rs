@@ -30,6 +30,7 @@ use super::spec::LaunchSpec;
 /// | `tmp/`, `vartmp/` | the container's `/tmp` and `/var/tmp` |
 /// | `editors/` | a session's own folders of editors |
 /// | `workspace/`, `home/`, `doors/` | a sealed job's folders, and its commands and sockets |
+/// | `checkpoint/`, `dump.room` | a dump, and the disk space that is reserved for it |
 /// | `phase.json` | [`Running`] |
 /// | `exit.json` | [`ExitRecord`] |
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -200,7 +201,7 @@ impl JobDir {
 
     /// The checkpoint that is being made or restored.
     pub(crate) fn checkpoint(&self) -> PathBuf {
-        self.path.join("checkpoint")
+        self.path.join(CHECKPOINT)
     }
 
     /// CRIU's images, and the saved state of the steps.
@@ -253,6 +254,9 @@ impl JobDir {
         self.path.join("run/script")
     }
 }
+
+/// The name of [`JobDir::checkpoint`].
+pub(crate) const CHECKPOINT: &str = "checkpoint";
 
 /// The name of [`JobDir::notice`].
 pub(crate) const NOTICE: &str = "notice";

@@ -275,11 +275,25 @@ impl Cgroups {
         }
     }
 
+    /// The bytes of a group's memory that no file on a disk holds, and a dump therefore has to. Files that are not there count as 0.
+    pub(crate) fn anonymous_bytes(&self, sys: &dyn Sys, group: &str) -> u64 {
+        let stat = self.memory_file(sys, group, "memory.stat");
+        if self.is_v2() {
+            field(&stat, "anon") + field(&stat, "shmem") + number(&self.memory_file(sys, group, "memory.swap.current"))
+        } else {
+            field(&stat, "total_rss") + field(&stat, "total_shmem") + field(&stat, "total_swap")
+        }
+    }
+
+    fn memory_file(&self, sys: &dyn Sys, group: &str, file: &str) -> String {
+        let text = self.folder("memory", group).and_then(|folder| sys.read(&folder.join(file)).ok());
+        String::from_utf8_lossy(&text.unwrap_or_default()).into_owned()
+    }
+
     /// How many processes of a group the kernel killed for want of memory.
     pub fn oom_kills(&self, sys: &dyn Sys, group: &str) -> u64 {
         let file = if self.is_v2() { "memory.events" } else { "memory.oom_control" };
-        let text = self.folder("memory", group).and_then(|f| sys.read(&f.join(file)).ok()).unwrap_or_default();
-        field(&String::from_utf8_lossy(&text), "oom_kill")
+        field(&self.memory_file(sys, group, file), "oom_kill")
     }
 
     /// Stops every process of a group and of those below it, or lets them go on.

@@ -118,6 +118,11 @@ const LATER_MAX: usize = 10_000;
 /// # Errors
 /// The folder itself cannot be read. What vanishes below it meanwhile is not counted.
 pub fn measure(path: &Path, most: Amount) -> io::Result<Option<Amount>> {
+    measure_without(path, None, most)
+}
+
+/// Measures as [`measure`] does, without the entry of the folder itself that has the name `left_out`.
+pub(crate) fn measure_without(path: &Path, left_out: Option<&str>, most: Amount) -> io::Result<Option<Amount>> {
     let top = Folder::open(path)?;
     let device = top.0.metadata()?.dev();
     let mut sum = Amount::default();
@@ -139,6 +144,9 @@ pub fn measure(path: &Path, most: Amount) -> io::Result<Option<Amount>> {
             else {
                 continue;
             };
+            if left_out.is_some_and(|name| at == Path::new(".") && entry.file_name() == name) {
+                continue;
+            }
             if meta.dev() != device || (!meta.is_dir() && meta.nlink() > 1 && !linked.insert(meta.ino())) {
                 continue;
             }
