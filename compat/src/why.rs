@@ -52,6 +52,8 @@ pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
             }
             if job.end_order.is_some() {
                 out.push_str("\n  It is being ended.");
+            } else if job.is_departing() {
+                out.push_str("\n  It has to leave one of its nodes, and is being ended on all of them.");
             }
             out.push_str(&causes(answer, zone));
             if answer.checkpoint_every_s > 0 {

@@ -183,7 +183,7 @@ impl JobReport {
             }
             JobEvent::StepEnded(ended) => set(&mut ended.at),
             JobEvent::Saved(saved) => set(&mut saved.at),
-            JobEvent::NotSaved { .. } | JobEvent::Idle => {}
+            JobEvent::NotSaved { .. } | JobEvent::Idle | JobEvent::Leaving { .. } => {}
         }
     }
 }
@@ -224,6 +224,13 @@ pub enum JobEvent {
     /// It is a session, and has had no step and done no work for as long as [`crate::desired::DesiredJob::idle_s`] says.
     #[n(6)]
     Idle,
+    /// This node sends away a job that has other parts. See [`crate::desired::DesiredJob::departs_after_s`].
+    #[n(7)]
+    Leaving {
+        /// The time that this node can leave between the job's warning and SIGTERM, in seconds.
+        #[n(0)]
+        warning_s: u64,
+    },
 }
 
 /// How a step ended.

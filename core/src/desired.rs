@@ -56,6 +56,15 @@ pub struct DesiredJob {
     /// It is a session: the node is to report when it has been idle for so many seconds.
     #[n(13)]
     pub idle_s: Option<u64>,
+    /// The job has other parts. A node that sends it away reports [`crate::command::JobEvent::Leaving`] first.
+    #[cbor(n(14), default, skip_if = "is_false")]
+    pub relays_departure: bool,
+    /// Set if a node sends the job away: this part gets the warning now, and SIGTERM after this many seconds.
+    #[n(15)]
+    pub departs_after_s: Option<u64>,
+    /// The time limit that the job's first node keeps, in seconds. This part only sends the job's warning before it.
+    #[n(16)]
+    pub script_limit_s: Option<u64>,
 }
 
 /// A step that a node shall let its owner start.
@@ -165,6 +174,9 @@ pub fn desired(state: &State, node: NodeId) -> Desired {
             is_preempted: preemption.is_some() && job.end_order.is_some(),
             returns: job.returns || job.sleep == Some(Sleep::Falling),
             idle_s: state.idle_s(job),
+            relays_departure: state.relays_departure(job),
+            departs_after_s: job.run.as_ref()?.departs_after_s,
+            script_limit_s: if is_first || job.spec.warn.is_none() { None } else { limit(job).seconds() },
         })
     });
     let settings = state.settings();

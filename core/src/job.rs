@@ -458,7 +458,7 @@ pub struct Job {
     /// Signals sent to the run, counted up, so that a node gives each once.
     #[cbor(n(22), default, skip_if = "Vec::is_empty")]
     pub signals: Vec<SignalOrder>,
-    /// Runs lost in a row to faults of ours; ends the retries.
+    /// Runs lost to faults of their nodes since its last new checkpoint or release. See [`crate::settings::Settings::launch_faults_max`].
     #[cbor(n(23), default)]
     pub launch_faults: u32,
     /// What it still waits for of other jobs.

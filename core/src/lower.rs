@@ -20,6 +20,11 @@ impl Command {
     /// # Errors
     /// It asks for what that version does not have.
     pub fn lower_to(&mut self, version: u16) -> Result<(), Refusal> {
+        if let Self::Report { reports, .. } = self {
+            for report in reports {
+                report.lower_departure(version);
+            }
+        }
         if version < version::SESSIONS && self.has_sessions() {
             return Err(Refusal::Upgrading);
         }
@@ -163,8 +168,16 @@ impl JobReport {
         }
     }
 
+    /// An earlier version relays no departure, and learns only why the job is not saved.
+    fn lower_departure(&mut self, version: u16) {
+        if version < version::DEPARTURES && matches!(self.event, JobEvent::Leaving { .. }) {
+            self.event = JobEvent::NotSaved { why: "it runs on several nodes".to_owned() };
+        }
+    }
+
     /// Makes it a report that a controller of that version reads.
     pub fn lower_to(&mut self, version: u16) {
+        self.lower_departure(version);
         if version >= version::CONTROLLERS {
             return;
         }
@@ -181,7 +194,11 @@ impl JobReport {
             }
             JobEvent::StepEnded(ended) => (ended.usage.gpu, ended.timed_out) = (None, false),
             JobEvent::Saved(saved) => saved.gpus = None,
-            JobEvent::Launched { .. } | JobEvent::Launching { .. } | JobEvent::NotSaved { .. } | JobEvent::Idle => {}
+            JobEvent::Launched { .. }
+            | JobEvent::Launching { .. }
+            | JobEvent::NotSaved { .. }
+            | JobEvent::Idle
+            | JobEvent::Leaving { .. } => {}
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use minicbor::{Decode, Encode};
 
-use crate::{Attempt, Digest, NodeId, TimeMs, job::Job};
+use crate::{Attempt, Digest, NodeId, State, TimeMs, job::Job};
 
 /// Most characters of what a node says.
 const DETAIL_MAX: usize = 512;
@@ -21,6 +21,28 @@ pub enum Course {
     /// Where it was.
     #[n(2)]
     Continues,
+}
+
+/// Says how well the loss of a job that starts again is known. The cluster does not see what a program saves in its own files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
+#[cbor(index_only)]
+pub enum Loss {
+    /// Entries before [`crate::version::DEPARTURES`] count all of [`Move::lost_s`] as lost.
+    #[n(0)]
+    #[default]
+    Whole,
+    /// [`Move::lost_s`] is an upper bound.
+    #[n(1)]
+    AtMost,
+    /// The job has turned checkpoints off or asks for a warning, as one does that saves its work itself. No figure is reported.
+    #[n(2)]
+    Unknown,
+}
+
+impl Loss {
+    fn is_whole(&self) -> bool {
+        *self == Self::Whole
+    }
 }
 
 /// The last time that a job had to leave its node, or could not be restored on one.
@@ -57,6 +79,9 @@ pub struct Move {
     /// The number of its next step: files are named by these.
     #[n(9)]
     pub next_step: u32,
+    /// The meaning of `lost_s` if the job starts again.
+    #[cbor(n(10), default, skip_if = "Loss::is_whole")]
+    pub loss: Loss,
 }
 
 impl Move {
@@ -68,10 +93,20 @@ impl Move {
     /// What the job does, as in "Job 7 starts again on n2"; `place` is ` on n2`, or empty.
     pub fn outcome(&self, place: &str) -> String {
         let lost_s = self.lost_s;
-        match self.course {
-            Course::Continues => format!("continues{place} where it was"),
-            Course::GoesBack => format!("goes back {lost_s} s to a checkpoint{place}"),
-            Course::StartsAgain => format!("starts again{place} from its beginning, {lost_s} s of its work lost"),
+        match (self.course, self.lost_work()) {
+            (Course::Continues, _) => format!("continues{place} where it was"),
+            (Course::GoesBack, _) => format!("goes back {lost_s} s to a checkpoint{place}"),
+            (Course::StartsAgain, Some(lost)) => format!("starts again{place} from its beginning, {lost}"),
+            (Course::StartsAgain, None) => format!("starts again{place}"),
+        }
+    }
+
+    /// The work that is lost, in words; `None` if that is not known.
+    fn lost_work(&self) -> Option<String> {
+        match (self.course, self.loss) {
+            (Course::StartsAgain, Loss::Unknown) => None,
+            (Course::StartsAgain, Loss::AtMost) => Some(format!("up to {} s of its work lost", self.lost_s)),
+            _ => Some(format!("{} s of its work lost", self.lost_s)),
         }
     }
 
@@ -83,7 +118,10 @@ impl Move {
             Course::StartsAgain => "it starts again from its beginning",
         };
         let detail = if self.detail.is_empty() { String::new() } else { format!(": {}", self.detail) };
-        format!("{}; {} s of its work lost; {next}{detail}", self.why, self.lost_s)
+        match self.lost_work() {
+            Some(lost) => format!("{}; {lost}; {next}{detail}", self.why),
+            None => format!("{}; it starts again{detail}", self.why),
+        }
     }
 }
 
@@ -96,6 +134,15 @@ pub(crate) enum Left {
     Unsaved,
     /// It could not be restored on this node.
     NotRestored(NodeId),
+}
+
+impl State {
+    /// Returns how well the loss of a running job is known if it starts again.
+    pub(crate) fn loss_of(&self, job: &Job) -> Loss {
+        let of_partition = job.run.as_ref().and_then(|run| self.partition(&run.partition)?.checkpoint);
+        let saves_itself = job.spec.checkpoint.or(of_partition).is_some_and(|wanted| wanted.by_itself);
+        if saves_itself || job.spec.warn.is_some() { Loss::Unknown } else { Loss::AtMost }
+    }
 }
 
 impl Job {

@@ -44,6 +44,9 @@ pub struct Run {
     /// What it is billed for.
     #[n(9)]
     pub bill: Option<Box<crate::share::Bill>>,
+    /// Set once one of several nodes has sent the job away: the seconds between its warning and SIGTERM.
+    #[n(10)]
+    pub departs_after_s: Option<u64>,
 }
 
 /// How far one node is with its part of a run.

@@ -41,7 +41,7 @@ pub struct Settings {
     /// Users, besides root, who may do everything.
     #[cbor(n(10), default)]
     pub operators: Vec<u32>,
-    /// Runs lost in a row to faults of ours before a job is given up.
+    /// A job is held once this many of its runs were lost to faults of their nodes, with no new checkpoint in between.
     #[n(11)]
     pub launch_faults_max: u32,
     /// Digest of the configuration that was last proposed: partitions that a command changed stay changed over a restart, until

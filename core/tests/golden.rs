@@ -9,6 +9,8 @@
 mod build;
 #[path = "golden/changes.rs"]
 mod changes;
+#[path = "golden/departures.rs"]
+mod departures;
 #[path = "golden/shares.rs"]
 mod shares;
 
@@ -48,7 +50,7 @@ use gpun_core::{
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 23] = [
+const FILES: [&str; 24] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -72,6 +74,7 @@ const FILES: [&str; 23] = [
     "entries_v21",
     "entries_v22",
     "entries_v23",
+    "entries_v24",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -591,6 +594,7 @@ fn entries() -> Vec<Entry> {
         entry(5002, sealing(inventory.clone(), &act, &submit)),
         entry(5002, shares::commands(inventory.clone(), &act, &submit)),
         entry(5002, sessions(&submit)),
+        entry(5002, departures::commands()),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
 }
@@ -780,7 +784,7 @@ fn a_command_for_an_earlier_member_holds_nothing_later() {
     }
     let mut known: std::collections::BTreeSet<String> = earlier.iter().flat_map(used_by).collect();
     // That version has them, and its files do not.
-    known.extend(["RestoreFailed", "Saved"].map(str::to_owned));
+    known.extend(["RestoreFailed", "Saved", "NotSaved", "why:"].map(str::to_owned));
     for mut command in entries().into_iter().flat_map(|entry| entry.commands) {
         if command.lower_to(UNSAID).is_ok() {
             let later: Vec<_> = used_by(&command).into_iter().filter(|word| !known.contains(word)).collect();

@@ -231,3 +231,20 @@ fn steps_are_counted_over_all_components() {
     end(&mut world, "n2", OTHER, 1);
     assert_eq!(step(&mut world, OTHER, None), Ok(2));
 }
+
+#[test]
+fn a_drain_of_one_component_requeues_all() {
+    for order in [[("n1", LEADER), ("n2", OTHER)], [("n2", OTHER), ("n1", LEADER)]] {
+        let mut world = running();
+        world.launch("n1", LEADER, 1);
+        world.launch("n2", OTHER, 1);
+        world.report("n2", OTHER, 1, JobEvent::Leaving { warning_s: 25 });
+        assert!(world.job(LEADER).is_departing());
+        for (node, job) in order {
+            world.end(node, job, 1, EndedHow::Exited, (0, 0));
+        }
+        assert_eq!(states(&world), [JobState::Pending; 2], "{order:?}");
+        let why = world.job(LEADER).moved.as_ref().map(|moved| moved.why.as_str());
+        assert_eq!(why, Some("its machine was taken back by the owner"), "{order:?}");
+    }
+}

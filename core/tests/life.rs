@@ -13,7 +13,8 @@ use gpun_core::{
     node::Inventory,
     partition::Partition,
     settings::Settings,
-    spec::JobSpec,
+    spec::{JobSpec, WarnSignal},
+    version,
 };
 
 use build::*;
@@ -264,13 +265,89 @@ fn faults_of_ours_are_tried_again_and_not_for_ever() {
     for attempt in 1..=3 {
         world.place(job, &["n1"]);
         world.end("n1", job, attempt, EndedHow::Lost, (0, 0));
-        let want = if attempt < 3 { JobState::Pending } else { JobState::NodeFail };
-        assert_eq!((world.job_state(job), world.job(job).launch_faults), (want, attempt));
+        let hold = if attempt < 3 { Hold::None } else { Hold::User };
+        let record = world.job(job);
+        assert_eq!((record.state, record.hold, record.launch_faults), (JobState::Pending, hold, attempt));
     }
     let job = world.submit(JobSpec { requeue: Some(false), ..tasks(1) });
     world.place(job, &["n1"]);
     world.end("n1", job, 1, EndedHow::Lost, (0, 0));
     assert_eq!(world.job_state(job), JobState::NodeFail, "not where its user wants no second run");
+}
+
+#[test]
+fn a_new_checkpoint_resets_the_count_of_crashes_and_the_limit_keeps_it() {
+    // Each letter is a run. s: it is saved and crashes; r: the last checkpoint is reported again, and it crashes; c: it crashes;
+    // d: a drain saves it.
+    let rows = [
+        ("sssss", version::DEPARTURES, JobState::Pending, Hold::None),
+        ("sccs", version::DEPARTURES, JobState::Pending, Hold::User),
+        ("srr", version::DEPARTURES, JobState::Pending, Hold::User),
+        ("ccdcc", version::DEPARTURES, JobState::Pending, Hold::None),
+        ("sss", version::SESSIONS, JobState::NodeFail, Hold::None),
+    ];
+    for (runs, version, state, hold) in rows {
+        let mut world = World::new();
+        let job = world.submit(tasks(1));
+        let mut saved = checkpoint();
+        for (number, run) in (1..).zip(runs.chars()) {
+            if world.job(job).hold != Hold::None {
+                break;
+            }
+            world.place(job, &["n1"]);
+            if "sd".contains(run) {
+                saved.manifest = digest(number);
+            }
+            if "sr".contains(run) {
+                world.report_as_of(version, "n1", job, JobEvent::Saved(saved.clone()));
+            }
+            let end = match run {
+                'd' => Ended { checkpoint: Some(saved.clone()), ..ended(world.now, EndedHow::Released, (0, 9)) },
+                _ => ended(world.now, EndedHow::Lost, (0, 0)),
+            };
+            world.report_as_of(version, "n1", job, JobEvent::Ended(end));
+        }
+        let record = world.job(job);
+        assert_eq!((record.state, record.hold), (state, hold), "{runs}");
+        assert_eq!(record.checkpoint.is_some(), state == JobState::Pending, "{runs}");
+        if hold == Hold::User {
+            assert_eq!(record.reason_text.as_deref(), Some("held after 3 node failures without a new checkpoint"));
+            world.act(&ALICE, Act::Release(one(job))).expect("released");
+            let record = world.job(job);
+            assert!(record.is_ready() && record.checkpoint.is_some() && record.reason_text.is_none(), "{runs}");
+        }
+    }
+}
+
+#[test]
+fn a_job_that_starts_again_is_told_only_what_is_known_of_its_loss() {
+    let by_itself = JobSpec { checkpoint: Some(Wanted { by_itself: true, ..Wanted::default() }), ..tasks(1) };
+    let warned = JobSpec { warn: Some(WarnSignal { signal: 10, before_s: 60, batch_only: false }), ..tasks(1) };
+    let rows = [
+        (by_itself.clone(), version::DEPARTURES, "starts again", "; it starts again"),
+        (warned, version::DEPARTURES, "starts again", "; it starts again"),
+        (
+            tasks(1),
+            version::DEPARTURES,
+            "starts again from its beginning, up to 7 s of its work lost",
+            "; up to 7 s of its work lost; it starts again from its beginning",
+        ),
+        (
+            by_itself,
+            version::SESSIONS,
+            "starts again from its beginning, 7 s of its work lost",
+            "; 7 s of its work lost; it starts again from its beginning",
+        ),
+    ];
+    for (spec, version, outcome, summary) in rows {
+        let mut world = World::new();
+        let job = running(&mut world, spec);
+        world.pass(7);
+        world.report_as_of(version, "n1", job, JobEvent::Ended(ended(world.now, EndedHow::Released, (0, 15))));
+        let moved = world.job(job).moved.as_ref().expect("it has moved");
+        assert_eq!(moved.outcome(""), outcome);
+        assert_eq!(moved.summary(), format!("its machine was taken back by the owner{summary}"));
+    }
 }
 
 #[test]

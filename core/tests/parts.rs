@@ -7,12 +7,14 @@ mod build;
 use build::*;
 use gpun_core::{
     Attempt, Command, Entry, JobId, NodeId, Outcome, Refusal,
+    client::Client,
     command::{Act, EndedHow, JobEvent, JobReport, NodeChange},
     desired::{DesiredJob, desired},
     history::{AttemptEnd, Record},
-    job::{EndCause, JobState, Reason, SignalScope},
+    job::{EndCause, ExitStatus, JobState, Reason, SignalScope},
     mirror::{Table, decode},
-    spec::JobSpec,
+    spec::{JobSpec, WarnSignal},
+    version,
 };
 
 /// A job whose script runs on n1, with containers on `n2` and `n3`.
@@ -181,6 +183,84 @@ fn no_kill_goes_on_with_the_other_nodes() {
     world.end("n3", job, 1, EndedHow::Ordered, (0, 0));
     let nodes = world.job(job).run.as_ref().map(|run| run.allocs.len());
     assert_eq!((world.job_state(job), world.job(job).is_over(), nodes), (JobState::Completed, true, Some(3)));
+}
+
+const LEAVING: JobEvent = JobEvent::Leaving { warning_s: 25 };
+
+/// The drained node is n2. Its announcement is left out by `gpun drain --kill`, and may come late if no controller was in reach.
+#[test]
+fn a_drain_of_one_part_requeues_the_job_whatever_ends_first_and_however() {
+    // a: n2 announces; 1, 2, 3: that node's part ends.
+    let orders = ["a123", "a132", "a213", "a231", "a312", "a321", "1a23", "13a2", "1a32", "123", "132", "213"];
+    for order in orders {
+        for exit in [(0, 0), (3, 0), (0, 15)] {
+            for (requeue, state) in [(true, JobState::Pending), (false, JobState::Preempted)] {
+                let (mut world, job) = three(JobSpec { requeue: Some(requeue), ..tasks(3) });
+                for report in order.chars() {
+                    assert!(!world.job(job).is_over(), "{order}");
+                    match report {
+                        'a' => world.report("n2", job, 1, LEAVING),
+                        '1' => world.end("n1", job, 1, EndedHow::Exited, exit),
+                        '2' => world.end("n2", job, 1, EndedHow::Released, (0, 0)),
+                        _ => world.end("n3", job, 1, EndedHow::Ordered, (0, 0)),
+                    };
+                }
+                let record = world.job(job);
+                assert_eq!((record.state, record.launch_faults), (state, 0), "{order} {exit:?}");
+                let why = record.moved.as_ref().map(|moved| moved.why.as_str());
+                assert_eq!(why, Some("its machine was taken back by the owner"), "{order} {exit:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_departure_changes_no_end_that_somebody_ordered_or_an_older_entry_made() {
+    let (mut world, job) = three(tasks(3));
+    world.report("n2", job, 1, LEAVING);
+    world.act(&ALICE, Act::Cancel(one(job))).expect("cancelled");
+    for node in ["n1", "n2", "n3"] {
+        world.end(node, job, 1, EndedHow::Released, (0, 15));
+    }
+    assert_eq!(world.job_state(job), JobState::Cancelled);
+
+    let (mut world, job) = three(tasks(3));
+    for (node, how) in [("n1", EndedHow::Exited), ("n2", EndedHow::Released), ("n3", EndedHow::Ordered)] {
+        world.report_as_of(version::SESSIONS, node, job, JobEvent::Ended(ended(world.now, how, (0, 0))));
+    }
+    assert_eq!(world.job_state(job), JobState::Completed);
+}
+
+#[test]
+fn an_allocation_that_has_to_leave_does_not_complete() {
+    let (mut world, job) = three(JobSpec { client: Some(Client::Salloc), ..tasks(3) });
+    world.report("n2", job, 1, LEAVING);
+    world.act(&ALICE, Act::Finish { jobs: one(job), exit: ExitStatus::default() }).expect("finished");
+    assert_eq!(world.job_state(job), JobState::Preempted);
+}
+
+#[test]
+fn every_part_knows_when_to_warn_of_the_time_limit() {
+    let warn = Some(WarnSignal { signal: 10, before_s: 60, batch_only: false });
+    let (world, _) = three(JobSpec { warn, ..tasks(3) });
+    let limit_s = wanted(&world, "n1").expect("a part").time_limit.seconds();
+    let limits = ["n1", "n2", "n3"].map(|node| wanted(&world, node).expect("a part").script_limit_s);
+    assert!(limit_s.is_some());
+    assert_eq!(limits, [None, limit_s, limit_s]);
+}
+
+#[test]
+fn every_part_hears_of_a_departure() {
+    let warn = Some(WarnSignal { signal: 10, before_s: 60, batch_only: false });
+    for (warn, asked_s, after_s) in [(warn, 25, 25), (warn, u64::MAX, 3600), (None, 25, 0)] {
+        let (mut world, job) = three(JobSpec { warn, ..tasks(3) });
+        world.report("n2", job, 1, JobEvent::Leaving { warning_s: asked_s });
+        world.report("n3", job, 1, JobEvent::Leaving { warning_s: 1 });
+        for node in ["n1", "n2", "n3"] {
+            let part = wanted(&world, node).expect("a part");
+            assert_eq!((part.relays_departure, part.departs_after_s, part.end), (true, Some(after_s), None));
+        }
+    }
 }
 
 /// Before version 10 the first node of a job spoke for all of them.

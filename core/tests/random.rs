@@ -56,6 +56,7 @@ enum ActKind {
 #[derive(Debug, Clone, Copy)]
 enum EventKind {
     Launched,
+    Leaving,
     Ended(EndedHow, u8, u8),
     StepEnded(u32, u8, bool),
 }
@@ -219,9 +220,10 @@ fn act() -> impl Strategy<Value = ActKind> {
 
 fn event() -> impl Strategy<Value = EventKind> {
     use EndedHow::*;
-    let how = prop::sample::select(vec![Exited, TimeLimit, OutOfMemory, LaunchFailed, Lost, Ordered]);
+    let how = prop::sample::select(vec![Exited, TimeLimit, OutOfMemory, LaunchFailed, Lost, Ordered, Released]);
     prop_oneof![
         Just(EventKind::Launched),
+        Just(EventKind::Leaving),
         (0..4_u32, 0..2_u8, any::<bool>())
             .prop_map(|(step, code, cancelled)| EventKind::StepEnded(step, code, cancelled)),
         (how, 0..2_u8, prop_oneof![3 => Just(0), 1 => Just(9)])
@@ -472,6 +474,7 @@ fn random_report(
     let at = TimeMs(world.now.0.saturating_add_signed(i64::from(pick) * 1000 - 100_000));
     let event = match event {
         EventKind::Launched => JobEvent::Launched { at },
+        EventKind::Leaving => JobEvent::Leaving { warning_s: 25 },
         EventKind::StepEnded(step, code, cancelled) => JobEvent::StepEnded(StepEnded {
             step,
             at,

@@ -217,6 +217,90 @@ fn a_job_that_cannot_be_saved_saves_itself_and_starts_again() {
     assert_eq!(cluster.read("log"), "start\nsaved\nstart 1\n");
 }
 
+/// A task that notes its signals. All tasks exit with 0 once one has had SIGTERM, as ranks do whose collective fails.
+const RANK: &str = r"#!/bin/bash
+trap 'echo warned >> $SLURM_PROCID.log' USR1
+trap 'touch broken' TERM
+touch $SLURM_PROCID.ready
+until [ -e broken ]; do sleep 0.05; done
+";
+
+/// Starts a job on two of three nodes whose first attempt runs [`RANK`], and returns its number.
+fn start_ranks(cluster: &Cluster, options: &[&str]) -> u32 {
+    let script = format!(
+        "#!/bin/bash\n[ -n \"$SLURM_RESTART_COUNT\" ] && exit 0\ncat > rank <<'END'\n{RANK}END\n\
+         srun bash rank\ntouch next-line\n"
+    );
+    let job = cluster.sbatch_script(ALICE, &[&["-N2", "--mem=200", "-o", "out"], options].concat(), script.as_bytes());
+    cluster.wait("both tasks run", || cluster.read_if("0.ready").and(cluster.read_if("1.ready")));
+    assert_eq!(place(cluster, job), "n[1-2]");
+    job
+}
+
+#[track_caller]
+fn assert_started_again(cluster: &Cluster, job: u32) {
+    assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.logs());
+    assert_safe_eq!(cluster.shown(job, "Restarts"), "1");
+    assert_safe!(cluster.read_if("next-line").is_none(), "the script went on with half-done work");
+}
+
+#[test]
+fn a_drain_of_a_jobs_second_node_warns_all_its_tasks_and_requeues_it() {
+    let cluster = Cluster::up(&["--nodes", "3", "--cpus", "4", "--mem", "4000"], TOML);
+    let job = start_ranks(&cluster, &["--signal=USR1"]);
+    let said = gpun(&cluster, &["drain", "--now", "--grace", "8s", "--node", "n2"]);
+    assert!(!said.contains("work lost") && !said.contains("continues"), "{said}");
+    assert_started_again(&cluster, job);
+    assert_eq!([cluster.read("0.log"), cluster.read("1.log")], ["warned\n"; 2]);
+}
+
+#[test]
+fn a_drain_of_a_jobs_second_node_without_a_controller_leaves_nothing_half_done() {
+    for how in [&["--now", "--grace", "4s"][..], &["--kill"]] {
+        let cluster = Cluster::up(&["--nodes", "3", "--cpus", "4", "--mem", "4000"], TOML);
+        let job = start_ranks(&cluster, &[]);
+        cluster.kill("ctl.pid");
+        gpun(&cluster, &[&["drain", "--node", "n2"], how].concat());
+        // A task that is killed breaks the others too.
+        cluster.touch("broken");
+        cluster
+            .wait("all tasks have ended", || gpun_e2e::processes(&["bash", "rank"]).iter().all(is_srun).then_some(()));
+        cluster.start();
+        assert_started_again(&cluster, job);
+    }
+}
+
+fn is_srun(pid: &i32) -> bool {
+    std::fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "srun\n")
+}
+
+#[test]
+fn a_program_under_bash_has_time_to_save_itself() {
+    let toml = TOML.replace("kill_wait_s = 2", "kill_wait_s = 600");
+    let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], &toml);
+    // The program saves only once the script's shell, its parent, is gone.
+    let program = "trap 'while kill -0 $PPID; do sleep 0.05; done; sleep 0.2; touch saved; exit' TERM; touch ready; \
+                   while :; do sleep 0.05; done";
+    let script =
+        format!("#!/bin/bash\n[ -e saved ] && exec sleep 1000\nbash <<'END'\n{program}\nEND\ntouch next-line\n");
+    let job = cluster.sbatch_script(ALICE, &["--checkpoint=signal", "--mem=200", "-o", "out"], script.as_bytes());
+    cluster.wait("the program runs", || cluster.read_if("ready"));
+    let said = gpun(&cluster, &["drain", "--now", "--grace", "10m", "--node", &place(&cluster, job)]);
+    assert_safe!(cluster.read_if("saved").is_some() && cluster.read_if("next-line").is_none(), "{said}");
+    assert!(said.contains("checkpoints are turned off for it") && !said.contains("work lost"), "{said}");
+}
+
+#[test]
+fn a_job_that_requeues_itself_is_not_said_to_continue() {
+    let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], TOML);
+    let script = "#!/bin/bash\ntrap 'scontrol requeue $SLURM_JOB_ID' USR1\ntouch ready\nwhile :; do sleep 0.05; done\n";
+    let options = ["--checkpoint=signal", "--signal=B:USR1", "--mem=200", "-o", "out"];
+    let job = cluster.sbatch_script(ALICE, &options, script.as_bytes());
+    cluster.wait("the script runs", || cluster.read_if("ready"));
+    let said = gpun(&cluster, &["drain", "--now", "--node", &place(&cluster, job)]);
+    assert!(said.contains(" starts again on n"), "{said}");
+}
+
 #[test]
 fn an_owner_needs_no_controller() {
     let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], TOML);

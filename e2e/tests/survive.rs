@@ -90,9 +90,12 @@ fn everybody_is_told_that_a_job_starts_again_and_why() {
     let refused = cluster.run(ALICE, "gpun", &["checkpoint", "--wait", &spread.to_string()]);
     assert!(refused.code == 1 && refused.err.contains("it runs on several nodes"), "{refused:?}");
     let said = gpun(&cluster, "drain --now --node n1");
-    for (job, kind, why) in [(own, "ring", "it saves its work itself"), (spread, "wait", "it runs on several nodes")] {
+    for (job, kind, why) in
+        [(own, "ring", "checkpoints are turned off for it"), (spread, "wait", "it runs on several nodes")]
+    {
         let line = said.lines().find(|line| line.starts_with(&format!("Job {job} "))).expect(&said);
-        assert_says(line, &["starts again on n", "s of its work lost", "taken back by the owner", why]);
+        assert_says(line, &["starts again on n", "taken back by the owner", why]);
+        assert_eq!(line.contains("s of its work lost"), job == spread, "{line}");
         cluster.wait("it has begun again", || (cluster.read(&format!("{kind}.begun")) == "..").then_some(()));
         assert_says(&cluster.read(kind), &["*** JOB", "starts again on n", why]);
         assert_says(&gpun(&cluster, &format!("why {job}")), &["taken back by the owner", why, "starts again"]);
@@ -244,7 +247,7 @@ fn nobody_waits_for_a_shell_that_cannot_move() {
     let (mut unsaved, mut waiting) = (start("--checkpoint=none"), start(""));
     let mut drain = cluster.command(User::Root, "gpun");
     let drain = drain.args(["drain", "--now", "--grace", "10m"]).stdout(Stdio::piped()).spawn().unwrap();
-    unsaved.until("took the machine back: it saves its work itself");
+    unsaved.until("took the machine back: checkpoints are turned off for it");
     assert_eq!(unsaved.wait(), 129);
     assert_says(
         &String::from_utf8(drain.wait_with_output().unwrap().stdout).unwrap(),

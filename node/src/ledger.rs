@@ -381,7 +381,11 @@ impl<L> Ledger<L> {
         let exit = entry.exit.as_ref().filter(|_| !entry.exit_taken);
         let ended = exit.map(|exit| JobEvent::Ended(ended(exit, &held.done, &self.processor)));
         let kept = entry.kept.iter().filter(|_| !entry.exit_taken).cloned();
-        let events = started.into_iter().chain(kept).chain(ended);
+        let leaving = match held.done.announced_s {
+            Some(warning_s) if !entry.exit_taken => Some(JobEvent::Leaving { warning_s }),
+            _ => None,
+        };
+        let events = started.into_iter().chain(kept).chain(leaving).chain(ended);
         let mut reports: Vec<_> = events.map(|event| JobReport { job: key.job, attempt: key.attempt, event }).collect();
         reports.iter_mut().for_each(shorten);
         reports

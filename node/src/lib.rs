@@ -365,6 +365,9 @@ impl<L> Node<L> {
             self.saving.entry(key).or_insert(now.boot_ms);
         }
         let changed = self.ledger.record(act, now.boot_ms);
+        if let crate::agent::AgentAction::Announce { warning_s, .. } = *act {
+            self.push(vec![JobReport { job: key.job, attempt: key.attempt, event: JobEvent::Leaving { warning_s } }]);
+        }
         if let crate::agent::AgentAction::Launch(_) = act {
             let (launch, record) = (self.ledger.take_launch(key), self.ledger.saved(key));
             return launch.zip(record).map(|(launch, record)| Act::Launch(key, launch, record)).into_iter().collect();
@@ -387,6 +390,12 @@ impl<L> Node<L> {
 
     fn orders(&self, act: &crate::agent::AgentAction) -> Vec<ShimCommand> {
         match *act {
+            // An srun on another node outlives this part.
+            crate::agent::AgentAction::Kill { key, cause: Cause::Released }
+                if self.ledger.view.held.get(&key).is_some_and(|held| held.wish.relays_departure) =>
+            {
+                vec![ShimCommand::SendAway, ShimCommand::Kill]
+            }
             crate::agent::AgentAction::Kill { .. } => vec![ShimCommand::Kill],
             crate::agent::AgentAction::Term { key, cause } => {
                 let is_preempted = self.ledger.view.held.get(&key).is_some_and(|held| held.wish.is_preempted);
@@ -396,7 +405,8 @@ impl<L> Node<L> {
                 });
                 let notice = text.map(|text| ShimCommand::Notice { text: text.to_owned() });
                 let signals = [SIGCONT, SIGTERM].map(|signal| ShimCommand::Signal { signal, to: Target::All });
-                notice.into_iter().chain(signals).collect()
+                let send_away = (cause == Cause::Released).then_some(ShimCommand::SendAway);
+                notice.into_iter().chain(send_away).chain(signals).collect()
             }
             crate::agent::AgentAction::Freeze { on, .. } => vec![ShimCommand::Freeze { on }],
             crate::agent::AgentAction::Release { within_s, .. } => vec![ShimCommand::Release { within_s }],
@@ -412,7 +422,10 @@ impl<L> Node<L> {
                 SignalScope::Batch => ShimCommand::Signal { signal, to: Target::Script },
                 SignalScope::Steps => ShimCommand::Signal { signal, to: Target::Steps },
             }],
-            crate::agent::AgentAction::Launch(_) | crate::agent::AgentAction::Forget(_) => Vec::new(),
+            crate::agent::AgentAction::Launch(_)
+            | crate::agent::AgentAction::Forget(_)
+            | crate::agent::AgentAction::Announce { .. }
+            | crate::agent::AgentAction::Depart(_) => Vec::new(),
         }
     }
 

@@ -80,6 +80,7 @@ fn said(report: &JobReport) -> Said {
         | JobEvent::NotSaved { .. }
         | JobEvent::StepEnded(_)
         | JobEvent::Launching { .. }
+        | JobEvent::Leaving { .. }
         | JobEvent::Idle => Said::Other(key),
     }
 }

@@ -56,6 +56,8 @@ pub enum ShimCommand {
         /// How long that may take, in seconds.
         within_s: u64,
     },
+    /// The next signal ends the job because it has to leave. Process 1 then waits for all its processes, and its steps tell srun.
+    SendAway,
     /// Take a checkpoint of it; it runs on.
     Save,
     /// Let it go on after all, if it has not been ended yet.

@@ -57,11 +57,13 @@ pub enum Break {
     GoesOnAlone,
     /// A node does not do what its owner says.
     IgnoresOwner,
+    /// A node does not tell the controller that it has sent a part of a job away.
+    HidesDrain,
 }
 
 impl Break {
     /// All of them.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::AnswersBeforeCommit,
         Self::ForgetsLedger,
         Self::LaunchesAgain,
@@ -75,6 +77,7 @@ impl Break {
         Self::MissesDeaths,
         Self::GoesOnAlone,
         Self::IgnoresOwner,
+        Self::HidesDrain,
     ];
 }
 

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gpun_core::{
     IndexSet, NodeId, TimeMs,
     checkpoint::EvictionNotice,
-    command::{JobEvent, JobReport, StepEnded},
+    command::{EndedHow, JobEvent, JobReport, StepEnded},
     job::{ExitStatus, Usage},
     node::Inventory,
 };
@@ -146,6 +146,8 @@ pub struct SimNode {
     pub launched: Vec<(Key, Option<NodeId>)>,
     /// What ended on it since it was last asked, and how in truth.
     pub ended: Vec<(Key, ExitKind, (u8, u8), Ms)>,
+    /// The parts without a script that it has sent away since it was last asked.
+    pub(crate) sent_away: Vec<Key>,
     broken: Option<Break>,
     /// The run's, from which scripts are made.
     seed: u64,
@@ -181,6 +183,7 @@ impl SimNode {
             moves: 0,
             launched: Vec::new(),
             ended: Vec::new(),
+            sent_away: Vec::new(),
             broken,
             seed,
         }
@@ -503,6 +506,11 @@ impl SimNode {
                     process.freeze(false, now);
                 }
             }
+            Act::Order(key, ShimCommand::SendAway) => {
+                if self.processes.get(&key).is_some_and(|process| process.script.held) {
+                    self.sent_away.push(key);
+                }
+            }
             Act::Order(key, ShimCommand::Save) => self.keep(key, now),
             // No load of the simulation waits for other signals.
             Act::Order(..) => {}
@@ -589,6 +597,15 @@ impl SimNode {
         );
     }
 
+    /// Has a script exit with 0 at once, as one does whose tasks all stop when one of them is told to. Returns false if none runs here.
+    pub(crate) fn cut_script_short(&mut self, key: Key, now: Ms) -> bool {
+        let runs = self.processes.get(&key).is_some_and(|process| process.is_live(now));
+        if runs {
+            self.end_process(key, now + 1, (0, 0));
+        }
+        runs
+    }
+
     fn end_process(&mut self, key: Key, at: Ms, exit: (u8, u8)) {
         if let Some(process) = self.processes.get_mut(&key)
             && (at < process.ends || process.frozen.is_some())
@@ -618,6 +635,9 @@ impl SimNode {
         while let Some((number, mut reports)) = self.node.next_message() {
             reports
                 .retain(|report: &JobReport| !self.silent.contains(&Key { job: report.job, attempt: report.attempt }));
+            if self.broken == Some(Break::HidesDrain) {
+                hide_drain(&mut reports);
+            }
             self.says.push(FromNode::Reports(number, self.wall(now), reports));
         }
         if now >= self.next_beat {
@@ -629,6 +649,19 @@ impl SimNode {
     /// Until when the controller has answered.
     pub fn answered(&mut self, at: Ms) {
         self.answered = self.answered.max(at);
+    }
+}
+
+/// See [`Break::HidesDrain`].
+fn hide_drain(reports: &mut Vec<JobReport>) {
+    reports.retain(|report| !matches!(report.event, JobEvent::Leaving { .. }));
+    for report in reports {
+        if let JobEvent::Ended(ended) = &mut report.event
+            && ended.how == EndedHow::Released
+            && ended.checkpoint.is_none()
+        {
+            ended.how = EndedHow::Lost;
+        }
     }
 }
 

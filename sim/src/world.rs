@@ -560,6 +560,20 @@ impl World {
             self.at(when, Event::FromNode(at, session, message));
         }
         self.turn_at(at, next.max(self.now + 1));
+        self.cut_scripts_short(at);
+    }
+
+    /// Ends the scripts of the jobs whose part a node has just sent away.
+    fn cut_scripts_short(&mut self, drained: usize) {
+        let Some(node) = self.nodes.get_mut(drained).filter(|node| !node.sent_away.is_empty()) else { return };
+        let name = node.name.clone();
+        let now = self.now;
+        for key in std::mem::take(&mut node.sent_away) {
+            if let Some(at) = self.nodes.iter_mut().position(|node| node.cut_script_short(key, now)) {
+                self.witness.cut_short(key, &name);
+                self.turn_at(at, now + 1);
+            }
+        }
     }
 
     fn node_back(&mut self, at: usize) {

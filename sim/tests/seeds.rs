@@ -93,7 +93,7 @@ fn rules_that_are_broken_on_purpose_are_noticed() {
         "what is not wanted ends",
         "no CPU is given twice",
     ];
-    let rows: [(Break, &[&str]); 13] = [
+    let rows: [(Break, &[&str]); 14] = [
         (Break::AnswersBeforeCommit, &["no acknowledged job is lost", "acknowledged once"]),
         (Break::ForgetsLedger, runs),
         (Break::LaunchesAgain, runs),
@@ -107,6 +107,7 @@ fn rules_that_are_broken_on_purpose_are_noticed() {
         (Break::MissesDeaths, &["an allocation ends with its client"]),
         (Break::GoesOnAlone, &["never two live runs"]),
         (Break::IgnoresOwner, &["the owner has his machine"]),
+        (Break::HidesDrain, &["a drain ends no job half done"]),
     ];
     assert_eq!(rows.len(), Break::ALL.len());
     for (broken, names) in rows {

@@ -62,7 +62,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         }
         let why = match &now.unsaved {
             Some(why) => why,
-            None if now.spec.checkpoint.is_some_and(|wanted| wanted.by_itself) => "it saves its work itself",
+            None if now.spec.checkpoint.is_some_and(|wanted| wanted.by_itself) => "checkpoints are turned off for it",
             None if now.state != JobState::Running || now.attempt != before.attempt => "it does not run any more",
             None if begun.elapsed() > SAVE_WAIT => {
                 "its node has not answered; `gpun checkpoints` shows if it still does"

@@ -104,7 +104,8 @@ fn as_json(answer: &WhyView) -> Value {
                 Course::GoesBack => "goes_back",
                 Course::StartsAgain => "starts_again",
             };
-            json!({ "course": course, "lost_s": moved.lost_s, "cause": moved.cause() })
+            let is_bound = moved.course == Course::StartsAgain;
+            json!({ "course": course, "lost_s": moved.lost_s, "lost_s_is_upper_bound": is_bound, "cause": moved.cause() })
         }),
         "text": why::sentences(answer, &TimeZone::UTC),
     })

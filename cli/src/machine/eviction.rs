@@ -13,7 +13,7 @@ use gpun_compat::text::{array, memory, printable::printable, time};
 use gpun_proto::{
     core::{
         JobId,
-        job::JobState,
+        job::{Job, JobState},
         job_ref::JobRef,
         lending::{InForce, Policy},
         moves::{Course, Move},
@@ -132,6 +132,8 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, out: &mut Out) -> 
                     let nodes = view.nodes.join(",");
                     match set_back {
                         Some(moved) => format!("{}: {}", moved.outcome(&format!(" on {nodes}")), moved.cause()),
+                        // Such as one that has called `scontrol requeue`.
+                        None if has_restarted(&view.job, guest) => format!("starts again on {nodes}"),
                         None => format!("continues on {nodes}"),
                     }
                 }
@@ -162,6 +164,11 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, out: &mut Out) -> 
         out.line(&printable(&format!("Job {} of {} is still being moved.", guest.job_id, guest.user)));
     }
     Ok(())
+}
+
+/// True if a job runs in a later attempt than the guest's, and that did not begin from a checkpoint.
+fn has_restarted(job: &Job, guest: &Guest) -> bool {
+    job.attempt.0 > guest.attempt && job.run.as_ref().is_some_and(|run| run.resumed_s.is_none())
 }
 
 /// Who is on this machine: a table for each of its nodes, empty where nobody may ask or nothing runs.

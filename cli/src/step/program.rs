@@ -140,6 +140,11 @@ pub fn prepare(args: &[String], variable: &dyn Fn(&str) -> Option<String>) -> Re
     Ok(Prepared::Step(Program { parts }))
 }
 
+/// True if this process runs in a container of that job. A shell of `salloc` has the job's variables, and is outside.
+fn is_in_job(job: u32) -> bool {
+    std::env::var("SLURM_JOB_ID").is_ok_and(|id| id == job.to_string()) && std::path::Path::new("/.gpun/task").exists()
+}
+
 /// What the environment says for one component of a heterogeneous job.
 fn of_component(variable: &dyn Fn(&str) -> Option<String>, component: u32, name: &str) -> Option<String> {
     let own = variable(&format!("{name}_HET_GROUP_{component}")).filter(|_| name != "SLURM_JOB_ID");
@@ -446,6 +451,7 @@ impl Program {
             quiet: options.job.quiet,
             tells_ends: true,
             is_connection: false,
+            is_in_its_job: is_in_job(job),
             no_kill: options.job.spec.no_kill == Some(true),
             releases: is_own && !is_one,
             kill_wait: Duration::from_secs(made.kill_wait_s),

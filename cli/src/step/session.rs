@@ -49,6 +49,9 @@ const LOOK_AGAIN: Duration = Duration::from_millis(20);
 /// An SSH connection says that its job waits for a node only after so long: the line may land in an editor's screen.
 const TELL_WAIT_AFTER: Duration = Duration::from_secs(5);
 
+/// The exit status of a step that a drain has ended, if its tasks exit with 0: as after SIGTERM.
+const TERMINATED: u8 = 143;
+
 /// What the session does on its own.
 #[derive(Debug, Clone, Default)]
 pub struct Rules {
@@ -80,6 +83,8 @@ pub struct Rules {
     pub limit: Option<Duration>,
     /// It carries an SSH connection: the terminal is another program's, and any signal ends it.
     pub is_connection: bool,
+    /// This process runs in a container of the step's job, and gets SIGTERM when that ends.
+    pub is_in_its_job: bool,
 }
 
 /// Where the tasks' input comes from.
@@ -130,9 +135,12 @@ impl Session {
             complain(&format!("srun: Force Terminated {}", self.rules.step));
         }
         if let Some(allocation) = self.allocation.as_mut().filter(|_| !self.rules.quiet && !live.forced)
-            && (live.ends.any_signalled() || lost || allocation.is_unsaved())
+            && (live.ends.any_signalled() || live.sent_away || lost || allocation.is_unsaved())
         {
             allocation.say_taken_back();
+        }
+        if live.sent_away && !live.forced && self.rules.is_in_its_job {
+            wait_for_job_end(signals);
         }
         let status = match result.and(finished) {
             _ if self.rules.is_connection && live.forced => 0,
@@ -143,6 +151,7 @@ impl Session {
             }
             Ok(()) if live.aborted => live.ends.own_fault().max(1),
             Ok(()) if lost => live.ends.status().max(1),
+            Ok(()) if live.sent_away && live.ends.status() == 0 && !self.rules.is_connection => TERMINATED,
             Ok(()) => live.ends.status(),
         };
         if let Some(allocation) = self.allocation.filter(|allocation| self.rules.releases && !allocation.is_over()) {
@@ -303,6 +312,7 @@ impl Session {
                 let byte = |n: u32| u8::try_from(n).unwrap_or(u8::MAX);
                 let end = End { code: byte(ended.code), signal: byte(ended.signal), oom: ended.out_of_memory };
                 live.ends.add(ended.task, end);
+                live.sent_away |= ended.sent_away;
                 live.room.remove(&ended.task);
                 live.untold_since.get_or_insert_with(Instant::now);
                 live.first_end.get_or_insert_with(Instant::now);
@@ -561,6 +571,8 @@ struct Live {
     fences: Vec<Option<Vec<u8>>>,
     /// An MPI program was ended for the sake of one of its tasks.
     aborted: bool,
+    /// A task ended because the job had to leave its node.
+    sent_away: bool,
     /// Since when the job of an SSH connection waits for a node, until that is told.
     waits_since: Option<Instant>,
 }
@@ -587,6 +599,7 @@ impl Live {
             revoked: false,
             fences: vec![None; links],
             aborted: false,
+            sent_away: false,
             waits_since: None,
         }
     }
@@ -604,6 +617,12 @@ impl Live {
         let late = rules.limit.filter(|_| self.terminated.is_none()).map(|limit| self.begun + limit);
         [told, waited, killed, late, self.job_ends].into_iter().flatten().filter(|due| *due >= now).min()
     }
+}
+
+/// Keeps a batch script from going on to its next line after a drain has ended a step. The script's own SIGTERM follows, and process 1
+/// sends one here too; without a controller that may take long.
+fn wait_for_job_end(signals: &SignalFd) {
+    while sleep_unless_ended(signals, Duration::MAX).is_none() {}
 }
 
 /// Sleeps, unless a signal arrives that asks this process to end. That signal is returned, and stays pending.

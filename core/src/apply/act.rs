@@ -206,7 +206,13 @@ impl Applying<'_> {
 
     fn finish_allocation(&mut self, id: JobId, exit: ExitStatus) -> Result<(), Refusal> {
         let now = self.now;
-        let state = if exit == ExitStatus::default() { JobState::Completed } else { JobState::Failed };
+        let state = if self.state.job(id).is_some_and(|job| job.is_departing()) {
+            JobState::Preempted
+        } else if exit == ExitStatus::default() {
+            JobState::Completed
+        } else {
+            JobState::Failed
+        };
         self.change(id, |job| job.end_for_client(now, state, exit)).ok_or(Refusal::UnknownJob)
     }
 
@@ -227,7 +233,11 @@ impl Applying<'_> {
 
     fn release(&mut self, id: JobId) -> Result<(), Refusal> {
         let now = self.now;
+        let limit = self.fault_limit();
         self.change(id, |job| {
+            if limit.holds(job) {
+                job.reason_text = None;
+            }
             job.hold = Hold::None;
             job.launch_faults = 0;
             if job.spec.priority == Some(0) {

@@ -7,6 +7,7 @@ mod accounting;
 mod act;
 mod clock;
 mod deadline;
+mod departure;
 mod depend;
 mod depot;
 mod het;
@@ -155,6 +156,13 @@ impl Applying<'_> {
         // What a node reports says more.
         if let Some(ran) = ran.as_deref().filter(|_| self.version >= version::MOVES && self.ended_attempt.is_none()) {
             note_order(job.make_mut(), ran, self.now);
+        }
+        if let Some(ran) = &ran
+            && self.version >= version::DEPARTURES
+            && let Some(moved) = &mut job.make_mut().moved
+            && moved.attempt == ran.attempt
+        {
+            moved.loss = self.state.loss_of(ran);
         }
         if let Some(count) = self.state.step_counts.get(&id).filter(|_| job.run.is_none())
             && let Some(moved) = &mut job.make_mut().moved
@@ -341,6 +349,8 @@ fn note_order(job: &mut Job, ran: &Job, now: TimeMs) {
         // As in Slurm, nothing is said to who asks for that.
         Some(EndCause::Requeue { .. }) if job.checkpoint.is_none() => return job.moved = None,
         Some(EndCause::Requeue { .. }) => "it was sent back with gpun restore",
+        // Another component of a heterogeneous job was the first to end.
+        _ if ran.is_departing() => TAKEN_BACK,
         _ => NODE_LOST,
     };
     job.note_move(ran, Left::Unsaved, (why, ""), now);

@@ -17,6 +17,22 @@ use crate::{
 /// A job that its exit code requeues waits as long as in Slurm. Otherwise one that always ends so would restart without a pause.
 const REQUEUE_DELAY_S: u64 = 120;
 
+/// How many runs of a job may be lost to faults of their nodes, and what becomes of the job then.
+#[derive(Clone, Copy)]
+pub(super) enum FaultLimit {
+    /// Before [`version::DEPARTURES`], the job fails.
+    Fails(u32),
+    /// The job is held, and keeps its checkpoints.
+    Holds(u32),
+}
+
+impl FaultLimit {
+    /// True if the job has reached a limit that holds it.
+    pub(super) fn holds(self, job: &Job) -> bool {
+        matches!(self, Self::Holds(max) if job.launch_faults >= max.max(1))
+    }
+}
+
 impl Applying<'_> {
     pub(super) fn report(&mut self, node: NodeId, reports: Vec<JobReport>) -> Result<Outcome, Refusal> {
         let mut count = 0;
@@ -43,6 +59,8 @@ impl Applying<'_> {
                         });
                     }
                     self.note_departure(report.job, node, &ended);
+                    self.note_progress(report.job, ended.checkpoint.as_ref());
+                    self.end_by_departure(report.job, &mut ended);
                     self.end_grace(report.job);
                     self.requeue_by_exit(report.job, node, &ended);
                     self.ended(report.job, node, ended);
@@ -50,6 +68,7 @@ impl Applying<'_> {
                 JobEvent::Saved(mut saved) => {
                     let is_ending = self.state.job(report.job).is_none_or(|job| job.end_order.is_some());
                     if !is_ending && self.keep_steps(report.job, &mut saved) {
+                        self.note_progress(report.job, Some(&saved));
                         self.change(report.job, |job| job.keep_checkpoint(node, &saved));
                         if self.state.job(report.job).is_some_and(|job| self.state.is_vault_full(job.owner.uid)) {
                             self.change_part(report.job, |job| job.unsaved = Some(quota::FULL.to_owned()));
@@ -63,10 +82,25 @@ impl Applying<'_> {
                     self.on_node(node, |_| {});
                 }
                 JobEvent::Idle => self.fall_asleep(report.job, node),
+                JobEvent::Leaving { warning_s } => self.begin_departure(report.job, warning_s),
                 JobEvent::StepEnded(ended) => self.step_ended(report.job, node, &ended),
             }
         }
         if count == 0 { Err(Refusal::StaleReport) } else { Ok(Outcome::Done { count }) }
+    }
+
+    pub(super) fn fault_limit(&self) -> FaultLimit {
+        let max = self.state.settings.launch_faults_max;
+        if self.version >= version::DEPARTURES { FaultLimit::Holds(max) } else { FaultLimit::Fails(max) }
+    }
+
+    /// Forgets a job's lost runs if it has a new checkpoint. A node repeats its report of the last one on each new stream.
+    fn note_progress(&mut self, id: JobId, saved: Option<&Checkpoint>) {
+        let Some(saved) = saved else { return };
+        let last = self.state.job(id).and_then(|job| job.checkpoint.as_ref());
+        if self.version >= version::DEPARTURES && last.is_none_or(|last| last.manifest != saved.manifest) {
+            self.change_part(id, |job| job.launch_faults = 0);
+        }
     }
 
     /// Has an idle session saved, unless somebody has come meanwhile.
@@ -137,7 +171,7 @@ impl Applying<'_> {
 
     fn ended(&mut self, id: JobId, node: NodeId, ended: Ended) {
         let now = self.now;
-        let faults_max = self.state.settings.launch_faults_max;
+        let fault_limit = self.fault_limit();
         let speaks_for_all = !self.has_parts();
         let Some(mut attempt) = self.state.jobs.get(&id).cloned() else { return };
         if ended.how == EndedHow::OtherUser {
@@ -172,7 +206,7 @@ impl Applying<'_> {
                 if notes_moves {
                     job.note_end(&attempt, (node, &name), &ended, now);
                 }
-                job.conclude((node, is_lent), now, &ended, faults_max);
+                job.conclude((node, is_lent), now, &ended, fault_limit);
             }
             if speaks_for_all || !job.has_parts_left() {
                 job.end(now);
@@ -271,7 +305,7 @@ impl Job {
     }
 
     /// Decides what becomes of a job one of whose parts ended by itself, and orders the others to end.
-    fn conclude(&mut self, (node, is_lent): (NodeId, bool), now: TimeMs, ended: &Ended, faults_max: u32) {
+    fn conclude(&mut self, (node, is_lent): (NodeId, bool), now: TimeMs, ended: &Ended, fault_limit: FaultLimit) {
         let (how, has_script) = (self.meaning(node, ended.how), self.is_first(node) && self.has_batch_script());
         self.reason_text.clone_from(&ended.text);
         let (state, reason) = match how {
@@ -292,10 +326,7 @@ impl Job {
                 return;
             }
             EndedHow::OtherUser => return self.order_end(now, true),
-            EndedHow::Lost | EndedHow::GpuFailed => {
-                self.launch_faults += 1;
-                return self.order_end(now, self.launch_faults < faults_max);
-            }
+            EndedHow::Lost | EndedHow::GpuFailed => return self.count_fault(now, fault_limit),
             EndedHow::Exited | EndedHow::Ordered => match ended.exit {
                 ExitStatus { code: 0, signal: 0 } => (JobState::Completed, Reason::None),
                 ExitStatus { signal: 0, .. } => (JobState::Failed, Reason::NonZeroExitCode),
@@ -309,6 +340,23 @@ impl Job {
         };
         self.ended = Some(end);
         self.end_order = Some(EndOrder { cause: EndCause::Finished, since: now });
+    }
+
+    /// Ends a run that was lost to a fault of its node. The job may be what causes the fault, so it is not retried for ever.
+    fn count_fault(&mut self, now: TimeMs, limit: FaultLimit) {
+        self.launch_faults += 1;
+        if let FaultLimit::Fails(max) = limit {
+            return self.order_end(now, self.launch_faults < max);
+        }
+        self.order_end(now, true);
+        if limit.holds(self) && !self.state.is_final() {
+            if self.hold == Hold::None {
+                self.hold = Hold::User;
+            }
+            let count = self.launch_faults;
+            let last = self.reason_text.take().map(|text| format!("; the last time: {text}")).unwrap_or_default();
+            self.reason_text = Some(format!("held after {count} node failures without a new checkpoint{last}"));
+        }
     }
 
     /// Orders a run to end that lost a part: the job returns to the queue if it may, and fails if not.

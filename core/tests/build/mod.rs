@@ -122,6 +122,15 @@ impl World {
         outcomes
     }
 
+    /// Applies a node's report by the rules of an earlier version.
+    pub fn report_as_of(&mut self, version: u16, node: &str, job: JobId, event: JobEvent) {
+        let node = self.state.node_named(node).expect("node").id;
+        let reports = vec![JobReport { job, attempt: self.job(job).attempt, event }];
+        let entry = Entry { version, stamp: self.now, commands: vec![Command::Report { node, reports }] };
+        self.replica.apply(entry.clone(), &mut Mirror::default());
+        self.state.apply(entry, &mut self.mirror);
+    }
+
     pub fn apply(&mut self, command: Command) -> Outcome {
         self.entry(self.now, vec![command]).remove(0)
     }

@@ -111,7 +111,6 @@ pub fn launch(
     if node.id != first.id || !job.has_batch_script() {
         // The job's output files belong to the script, and steps bring an environment of their own.
         let [std_in, std_out, std_err] = [(); 3].map(|()| b"/dev/null".to_vec());
-        let warn = warn.filter(|_| node.id == first.id);
         return Ok(pb::Launch { hold: true, std_in, std_out, std_err, warn, ..container });
     }
     Ok(pb::Launch {

@@ -203,7 +203,7 @@ fn supervise(script: Option<i32>, stderr: RawFd, steps: &mut Steps) -> i32 {
 }
 
 /// Steps that outlast the script are told to end, and have time to save their work. What their tasks write, here or on other nodes,
-/// reaches the job's output through srun, so each srun is waited for too.
+/// reaches the job's output through srun, so each srun is waited for too. After [`Order::AwaitAll`] every process is.
 fn let_steps_end(steps: &mut Steps, within: Duration, stderr: RawFd) {
     if collect(None, steps).nothing_left {
         return;
@@ -214,7 +214,7 @@ fn let_steps_end(steps: &mut Steps, within: Duration, stderr: RawFd) {
         sruns().for_each(|srun| _ = raw::kill(srun, libc::SIGCONT as u8) && raw::kill(srun, libc::SIGTERM as u8));
     }
     let (begun, longest) = (Instant::now(), within + LAST_WORDS);
-    while (steps.run() || sruns().next().is_some()) && begun.elapsed() < longest {
+    while (steps.awaits_all || steps.run() || sruns().next().is_some()) && begun.elapsed() < longest {
         if begun.elapsed() >= within {
             steps.signal(None, libc::SIGKILL as u8);
         }
@@ -223,7 +223,9 @@ fn let_steps_end(steps: &mut Steps, within: Duration, stderr: RawFd) {
         if let Some(order) = order.and_then(|order| order.value).and_then(Order::decode) {
             obey(order, None, stderr, steps);
         }
-        collect(None, steps);
+        if collect(None, steps).nothing_left {
+            return;
+        }
     }
 }
 
@@ -279,6 +281,7 @@ fn obey(order: Order, script: Option<i32>, stderr: RawFd, steps: &mut Steps) {
                 steps.note_ending();
             }
         }
+        Order::AwaitAll => steps.awaits_all = true,
         Order::Notice => write_notice(stderr),
     }
 }

@@ -16,6 +16,8 @@ pub enum Order {
     Notice,
     /// Let others look into this process, or nobody but root: the kernel wants the first when a job that was restored is saved again.
     Open(bool),
+    /// When the script ends, wait for all other processes too: they may be saving their work.
+    AwaitAll,
     /// Signal the tasks of all steps.
     Steps(u8),
     /// Signal the tasks of one step, by its number modulo [`STEPS`]. See also [`Order::TERMINATE`].
@@ -51,6 +53,7 @@ impl Order {
             Self::Notice => 0x400,
             Self::Steps(n) => 0x500 | i32::from(n),
             Self::Open(open) => 0x600 | i32::from(open),
+            Self::AwaitAll => 0x700,
             Self::Step(step, n) => Self::STEP | ((step % STEPS) << 8) as i32 | i32::from(n),
             Self::Start(n) => Self::START | (n % Self::START_MAX) as i32,
         }
@@ -73,6 +76,7 @@ impl Order {
             0x400 => Some(Self::Notice),
             0x500 => Some(Self::Steps(number)),
             0x600 => Some(Self::Open(number > 0)),
+            0x700 => Some(Self::AwaitAll),
             _ => None,
         }
     }
@@ -89,6 +93,7 @@ mod tests {
             Order::Group(15),
             Order::All(64),
             Order::Notice,
+            Order::AwaitAll,
             Order::Steps(12),
             Order::Open(true),
             Order::Open(false),
@@ -100,7 +105,7 @@ mod tests {
             assert_eq!(Order::decode(order.encode()), Some(order));
         }
         assert_eq!(Order::decode(Order::Step(STEPS + 3, 9).encode()), Some(Order::Step(3, 9)));
-        for bad in [0, 0x700, -1, 0x1100, i32::MIN, 1 << 29 | 1 << 26] {
+        for bad in [0, 0x800, -1, 0x1100, i32::MIN, 1 << 29 | 1 << 26] {
             assert_eq!(Order::decode(bad), None, "{bad}");
         }
     }

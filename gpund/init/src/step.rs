@@ -19,6 +19,8 @@ pub struct Steps {
     live: Vec<Live>,
     /// All processes of the job have had SIGTERM.
     is_ending: bool,
+    /// See [`Order::AwaitAll`].
+    pub awaits_all: bool,
 }
 
 struct Live {

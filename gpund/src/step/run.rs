@@ -417,6 +417,7 @@ impl Prepared {
             go: self.go,
             gone: None,
             words: words.clone(),
+            began_after_sending_away: placed.dir.sent_away().exists(),
             placed,
             started: Instant::now(),
             end: self.end,
@@ -474,6 +475,8 @@ struct Live<'a> {
     words: UnboundedSender<FromStep>,
     placed: Placed<'a>,
     started: Instant,
+    /// The job started the step in answer to its SIGTERM, such as in a trap.
+    began_after_sending_away: bool,
     end: StepEnd,
     terminal: Option<Terminal>,
     pmi: Option<Pmi>,
@@ -650,7 +653,9 @@ impl Live<'_> {
         let Some(task) = self.tasks.iter_mut().find(|task| task.sequence == sequence) else { return };
         task.end = Some(end);
         task.input = None;
-        let ended = TaskEnded { task: task.number, code: end.0.into(), signal: end.1.into(), out_of_memory: oom };
+        let sent_away = !self.began_after_sending_away && self.placed.dir.sent_away().exists();
+        let ended =
+            TaskEnded { task: task.number, code: end.0.into(), signal: end.1.into(), out_of_memory: oom, sent_away };
         let _ = self.words.send(FromStep { message: Some(Say::Ended(ended)) });
         if let Some(pmi) = &self.pmi {
             pmi.ended(task.number);

@@ -420,6 +420,9 @@ impl Cluster {
             is_preempted: false,
             leaves_s: None,
             idle_s: None,
+            relays_departure: false,
+            departs_after_s: None,
+            script_limit_s: None,
         };
         let user =
             pb::User { uid: UID, gid: UID, groups: vec![UID], name: "alice".into(), home: work.clone().into_bytes() };

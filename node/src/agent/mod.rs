@@ -4,6 +4,8 @@
 //! nothing to do. It is level-triggered, so it never matters which message or restart came between. Time is the
 //! machine's boot clock in milliseconds: setting the machine's date ends no job.
 
+mod departure;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -11,6 +13,8 @@ use gpun_core::desired::{Desired, DesiredJob};
 use gpun_core::job::{EndCause, SignalScope};
 use gpun_core::{Attempt, JobId, TimeLimit};
 use serde::{Deserialize, Serialize};
+
+use departure::{Farewell, Grace};
 
 /// How long a SIGKILL may take before it is sent again, in milliseconds.
 pub const KILL_AGAIN_MS: u64 = 5_000;
@@ -141,6 +145,15 @@ pub struct Instructions {
     /// See [`DesiredJob::is_preempted`].
     #[serde(default)]
     pub is_preempted: bool,
+    /// See [`DesiredJob::relays_departure`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub relays_departure: bool,
+    /// See [`DesiredJob::departs_after_s`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub departs_after_s: Option<u64>,
+    /// See [`DesiredJob::script_limit_s`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub script_limit_s: Option<u64>,
 }
 
 /// GPUs of a job that are looked at: no machine has more.
@@ -161,6 +174,9 @@ impl Instructions {
             returns: job.returns,
             leaves_s: job.leaves_s,
             is_preempted: job.is_preempted,
+            relays_departure: job.relays_departure,
+            departs_after_s: job.departs_after_s,
+            script_limit_s: job.script_limit_s,
             gpus: job.gpus.iter().take(GPUS_MAX).collect(),
         }
     }
@@ -180,6 +196,9 @@ impl Default for Instructions {
             returns: false,
             leaves_s: None,
             is_preempted: false,
+            relays_departure: false,
+            departs_after_s: None,
+            script_limit_s: None,
             gpus: BTreeSet::new(),
         }
     }
@@ -246,6 +265,12 @@ pub struct Sent {
     /// It could not be saved to return.
     #[serde(default)]
     pub stays: bool,
+    /// The seconds of warning in this node's [`AgentAction::Announce`], if it made one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub announced_s: Option<u64>,
+    /// When this part began to leave together with the job's other parts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub departure_ms: Option<u64>,
 }
 
 /// What the node has of one attempt.
@@ -284,8 +309,12 @@ impl Held {
             }
             // Its supervisor lets it go on, whatever it did before.
             AgentAction::Stay(_) => {
+                // Unless the job was warned, it has noticed nothing, and its end will be its own.
+                self.done.unsaved &= self.done.warned_ms >= self.done.released_ms;
                 (self.done.released_ms, self.done.stays, self.done.frozen) = (None, self.wish.returns, false);
             }
+            AgentAction::Announce { warning_s, .. } => self.done.announced_s = Some(warning_s),
+            AgentAction::Depart(_) => self.done.departure_ms = Some(now_ms),
             AgentAction::Save(_) => (self.done.saved_ms, self.done.saves) = (Some(now_ms), self.wish.saves),
             AgentAction::Term { cause, .. } => {
                 self.done.term_ms = Some(now_ms);
@@ -301,8 +330,12 @@ impl Held {
 
     /// When it reaches the limit of these instructions, by the boot clock; none if it does not run, or has no limit.
     pub fn end_ms(&self, wish: &Instructions) -> Option<u64> {
+        self.limit_ms(wish.limit_s?)
+    }
+
+    fn limit_ms(&self, limit_s: u64) -> Option<u64> {
         let Stage::Running { since_ms } = self.stage else { return None };
-        Some(after(since_ms, wish.limit_s?).saturating_add(self.done.was_cut_off_ms))
+        Some(after(since_ms, limit_s).saturating_add(self.done.was_cut_off_ms))
     }
 
     fn is_live(&self) -> bool {
@@ -398,6 +431,15 @@ pub enum AgentAction {
         /// How long saving may take, in seconds; 0: it saves its work itself.
         within_s: u64,
     },
+    /// Tell the controller that the job has to leave, so that its other parts hear of it.
+    Announce {
+        /// Which attempt.
+        key: Key,
+        /// The time that this node can leave between the warning and SIGTERM, in seconds.
+        warning_s: u64,
+    },
+    /// Begin to count the time until SIGTERM, as the job's other parts do.
+    Depart(Key),
     /// Take a checkpoint; it runs on.
     Save(Key),
     /// The owner does not need the machine after all: it stays, unless it has ended already.
@@ -424,11 +466,12 @@ impl AgentAction {
     /// The attempt that it is about.
     pub fn key(&self) -> Key {
         match *self {
-            Self::Launch(key) | Self::Forget(key) | Self::Stay(key) | Self::Save(key) => key,
+            Self::Launch(key) | Self::Forget(key) | Self::Stay(key) | Self::Save(key) | Self::Depart(key) => key,
             Self::Signal { key, .. }
             | Self::Warn { key, .. }
             | Self::Freeze { key, .. }
             | Self::Release { key, .. }
+            | Self::Announce { key, .. }
             | Self::Term { key, .. }
             | Self::Kill { key, .. } => key,
         }
@@ -502,8 +545,11 @@ pub fn step(desired: Option<&Desired>, view: &View, now_ms: u64) -> Step {
         let cut_off = wish.node_down_s > 0
             && matches!(held.stage, Stage::Running { .. })
             && step.due(view.answered_ms.saturating_add(lease_ms(wish.node_down_s)), now_ms);
-        let leaves = view.leave_of(key, &wish).filter(|_| !matches!(want, Want::Nothing));
-        let left = leaves.is_some_and(|leave| leaving(&mut step, key, held, leave, (&wish, cut_off), now_ms));
+        let left = match (want, view.leave_of(key, &wish)) {
+            (Want::Nothing, _) => false,
+            (_, Some(leave)) => leaving(&mut step, key, held, leave, (&wish, cut_off), now_ms),
+            (_, None) => leaving_with_other_parts(&mut step, key, held, (&wish, cut_off), now_ms),
+        };
         if !left && !returning(&mut step, key, held, &wish, now_ms) {
             advance(&mut step, key, held, want, (&wish, cut_off), now_ms);
         }
@@ -528,29 +574,46 @@ fn leaving(
     now_ms: u64,
 ) -> bool {
     let cause = wish.end.or(held.done.cause).unwrap_or(Cause::Released);
+    let may_save = !wish.ends_without_saving();
     match (held.stage, leave, held.done.released_ms) {
         (Stage::Ended { .. } | Stage::Found, ..) => return false,
         (Stage::Ready, ..) => step.acts.push(AgentAction::Kill { key, cause }),
         // Another node may have it by now: nobody would take what is saved here.
         (Stage::Running { .. }, ..) if cut_off => kill(step, key, held, cause, now_ms),
-        (Stage::Running { .. }, Eviction::Saved { within_s }, None)
-            if wish.end.is_none() && held.done.kill_ms.is_none() =>
-        {
+        (Stage::Running { .. }, Eviction::Saved { within_s }, None) if may_save && held.done.kill_ms.is_none() => {
             let within_s = if wish.by_itself { 0 } else { within_s };
             step.acts.push(AgentAction::Release { key, within_s });
         }
-        (Stage::Running { .. }, Eviction::Saved { within_s }, Some(since_ms))
-            if wish.end.is_none() && held.done.unsaved =>
-        {
-            farewell(step, key, held, wish, (since_ms, within_s), now_ms);
+        (Stage::Running { .. }, Eviction::Saved { within_s }, Some(since_ms)) if may_save && held.done.unsaved => {
+            Farewell { key, held, wish, grace: Some(Grace { since_ms, within_s }), now_ms }.advance(step);
         }
-        (Stage::Running { .. }, Eviction::Saved { within_s }, Some(since_ms)) if wish.end.is_none() => {
+        (Stage::Running { .. }, Eviction::Saved { within_s }, Some(since_ms)) if may_save => {
             if step.due(after(since_ms, within_s.saturating_add(RELEASE_PATIENCE_S)), now_ms) {
                 kill(step, key, held, cause, now_ms);
             }
         }
         // Nobody waits for what ends anyway.
         _ => kill(step, key, held, cause, now_ms),
+    }
+    true
+}
+
+/// Lets a part go because its job leaves another node. Returns false if the job does not, or the part has ended or is not known yet.
+fn leaving_with_other_parts(
+    step: &mut Step,
+    key: Key,
+    held: &Held,
+    (wish, cut_off): (&Instructions, bool),
+    now_ms: u64,
+) -> bool {
+    let farewell = Farewell { key, held, wish, grace: None, now_ms };
+    if !farewell.is_common() || wish.ends_without_saving() || matches!(held.stage, Stage::Ended { .. } | Stage::Found) {
+        return false;
+    }
+    if cut_off {
+        kill(step, key, held, Cause::Released, now_ms);
+    } else {
+        farewell.advance(step);
     }
     true
 }
@@ -574,39 +637,6 @@ fn returning(step: &mut Step, key: Key, held: &Held, wish: &Instructions, now_ms
         }
     }
     true
-}
-
-/// Ends a job that cannot be saved, so that it can save itself: its own warning first, as before its time limit, then SIGTERM. It will
-/// start again elsewhere. All of that within what the owner allows.
-fn farewell(
-    step: &mut Step,
-    key: Key,
-    held: &Held,
-    wish: &Instructions,
-    (since_ms, within_s): (u64, u64),
-    now_ms: u64,
-) {
-    let end_ms = after(since_ms, within_s);
-    if held.done.kill_ms.is_some() {
-        return kill(step, key, held, Cause::Released, now_ms);
-    }
-    if let Some(term_ms) = held.done.term_ms {
-        if step.due(after(term_ms, wish.kill_wait_s).min(end_ms), now_ms) {
-            kill(step, key, held, Cause::Released, now_ms);
-        }
-        return;
-    }
-    if let Some(warning) = held.warning {
-        if held.done.warned_ms.is_none_or(|warned_ms| warned_ms < since_ms) {
-            let scope = if warning.batch_only { SignalScope::Batch } else { SignalScope::Steps };
-            return step.acts.push(AgentAction::Warn { key, signal: warning.signal, scope });
-        }
-        let last_words_ms = wish.kill_wait_s.min(within_s / 2).saturating_mul(1000);
-        if !step.due(end_ms.saturating_sub(last_words_ms), now_ms) {
-            return;
-        }
-    }
-    step.acts.push(AgentAction::Term { key, cause: Cause::Released });
 }
 
 fn advance(
@@ -691,11 +721,11 @@ fn running(step: &mut Step, key: Key, held: &Held, (wish, cut_off): (&Instructio
     if !frozen && !wish.by_itself && (is_due || wish.saves > held.done.saves) {
         step.acts.push(AgentAction::Save(key));
     }
-    let Some(end_ms) = held.end_ms(wish) else { return };
-    if step.due(end_ms, now_ms) {
+    if held.end_ms(wish).is_some_and(|end_ms| step.due(end_ms, now_ms)) {
         return step.acts.push(AgentAction::Term { key, cause: Cause::TimeLimit });
     }
     let Some(warning) = held.warning else { return };
+    let Some(end_ms) = wish.limit_s.or(wish.script_limit_s).and_then(|limit_s| held.limit_ms(limit_s)) else { return };
     // A limit that was raised after the warning is warned of again.
     let due_ms = end_ms.saturating_sub(u64::from(warning.before_s) * 1000).max(since_ms);
     if held.done.warned_ms.is_none_or(|warned_ms| warned_ms < due_ms) && step.due(due_ms, now_ms) {
@@ -733,7 +763,7 @@ fn launches(step: &mut Step, wanted: &BTreeMap<Key, &DesiredJob>, view: &View) {
         let is_sent_away = view.leave_of(**key, &held.wish).is_some();
         held.stage == Stage::Ready
             && !is_sent_away
-            && wanted.get(key).is_some_and(|job| job.end.is_none())
+            && wanted.get(key).is_some_and(|job| job.end.is_none() && job.departs_after_s.is_none())
             && view.launch_free(**key)
     });
     let free = view.launches_max.saturating_sub(making);

@@ -23,6 +23,9 @@ fn job(key: Key) -> DesiredJob {
         is_preempted: false,
         leaves_s: None,
         idle_s: None,
+        relays_departure: false,
+        departs_after_s: None,
+        script_limit_s: None,
     }
 }
 
@@ -619,4 +622,99 @@ fn a_job_is_saved_to_return_or_stays() {
     let mut held = done(|done| done.unsaved = true);
     held.record(&AgentAction::Stay(KEY), NOW_MS);
     assert!(held.done.stays && held.done.released_ms.is_none());
+}
+
+/// Returns what a part of a job on several nodes is sent, and in which second. `leave` and `document_at` take the second.
+fn departure_of(
+    warning: Option<Warning>,
+    leave: fn(u64) -> Option<Eviction>,
+    document_at: fn(u64, DesiredJob) -> DesiredJob,
+) -> Vec<String> {
+    let mut held = Held { warning, ..at(Stage::Running { since_ms: 0 }) };
+    let mut sent = Vec::new();
+    for second in 0..100 {
+        let wanted = document(vec![document_at(second, DesiredJob { relays_departure: true, ..job(KEY) })]);
+        loop {
+            let view = View { leave: leave(second), ..view([(KEY, held.clone())]) };
+            let Some(act) = step(Some(&wanted), &view, second * 1000).acts.pop() else { break };
+            held.record(&act, second * 1000);
+            match act {
+                // The supervisor refuses to save a job on several nodes.
+                AgentAction::Release { .. } => held.done.unsaved = true,
+                AgentAction::Announce { warning_s, .. } => sent.push(format!("{second} announce {warning_s}")),
+                AgentAction::Warn { .. } => sent.push(format!("{second} warn")),
+                AgentAction::Term { .. } => sent.push(format!("{second} term")),
+                AgentAction::Kill { .. } => return [sent, vec![format!("{second} kill")]].concat(),
+                _ => {}
+            }
+        }
+    }
+    sent
+}
+
+#[test]
+fn the_parts_of_a_job_leave_together_and_the_owner_waits_for_no_controller() {
+    fn relayed(second: u64, job: DesiredJob) -> DesiredJob {
+        DesiredJob { departs_after_s: (second >= 2).then_some(25), ..job }
+    }
+    fn ended_elsewhere(second: u64, job: DesiredJob) -> DesiredJob {
+        if second >= 9 { requeue(relayed(second, job)) } else { relayed(second, job) }
+    }
+    fn cancelled(second: u64, job: DesiredJob) -> DesiredJob {
+        if second >= 9 { cancel(relayed(second, job)) } else { relayed(second, job) }
+    }
+    type Owner = fn(u64) -> Option<Eviction>;
+    type Controller = fn(u64, DesiredJob) -> DesiredJob;
+    let drained: Owner = |_| Some(Eviction::Saved { within_s: 60 });
+    let hurried: Owner = |second| (second >= 4).then_some(Eviction::Saved { within_s: 10 });
+    let resumed: Owner = |second| (second < 1).then_some(Eviction::Saved { within_s: 60 });
+    let lent: Owner = |_| None;
+    let silent: Controller = |_, job| job;
+    let older: Controller = |_, job| DesiredJob { relays_departure: false, ..job };
+    let warning = Some(Warning { signal: 10, before_s: 60, batch_only: false });
+    let rows: [(&str, Option<Warning>, Owner, Controller, &str); 11] = [
+        ("the drained part", warning, drained, relayed, "0 announce 25, 2 warn, 27 term, 57 kill"),
+        ("another part", warning, lent, relayed, "2 warn, 27 term, 57 kill"),
+        ("another component, with no warning of its own", None, lent, relayed, "27 term, 57 kill"),
+        ("another part with a shorter drain", warning, hurried, relayed, "2 warn, 9 term, 14 kill"),
+        ("no controller", warning, drained, silent, "0 announce 25, 5 warn, 30 term, 60 kill"),
+        ("no controller and no warning", None, drained, silent, "0 announce 25, 5 term, 35 kill"),
+        ("a controller that relays nothing", warning, drained, older, "0 warn, 30 term, 60 kill"),
+        ("a part has ended", warning, drained, ended_elsewhere, "0 announce 25, 2 warn, 9 term, 39 kill"),
+        ("cancelled", warning, drained, cancelled, "0 announce 25, 2 warn, 9 kill"),
+        ("cancelled, on another node", warning, lent, cancelled, "2 warn, 9 term, 39 kill"),
+        ("lent again", warning, resumed, relayed, "0 announce 25, 1 warn, 26 term, 56 kill"),
+    ];
+    for (what, warning, owner, controller, sent) in rows {
+        assert_eq!(departure_of(warning, owner, controller).join(", "), sent, "{what}");
+    }
+}
+
+#[test]
+fn a_job_that_stays_ends_by_itself_unless_it_was_warned() {
+    use gpun_core::command::EndedHow;
+
+    use crate::phase::{ExitKind, ExitRecord};
+
+    for (warned_ms, how) in
+        [(None, EndedHow::Exited), (Some(80_000), EndedHow::Exited), (Some(91_000), EndedHow::Released)]
+    {
+        let mut held = at(RUNNING);
+        held.done = Sent { released_ms: Some(90_000), unsaved: true, warned_ms, ..Sent::default() };
+        held.record(&AgentAction::Stay(KEY), NOW_MS);
+        let exit = ExitRecord { started_ms: 1, ..ExitRecord::unstarted(KEY, ExitKind::Exited, String::new(), 2) };
+        assert_eq!(crate::ledger::ended(&exit, &held.done, &[]).how, how, "{warned_ms:?}");
+    }
+}
+
+#[test]
+fn a_part_without_the_script_warns_of_the_time_limit_and_does_not_enforce_it() {
+    let held = Held { warning: Some(Warning { signal: 10, before_s: 60, batch_only: false }), ..at(RUNNING) };
+    let warn = AgentAction::Warn { key: KEY, signal: 10, scope: SignalScope::Steps };
+    let rows: [(u64, &[AgentAction], Option<u64>); 3] =
+        [(200, &[], Some(150_000)), (150, &[warn], None), (10, &[warn], None)];
+    for (limit_s, acts, wake_ms) in rows {
+        let wanted = DesiredJob { script_limit_s: Some(limit_s), ..job(KEY) };
+        check_one(&format!("{limit_s} s"), Some(vec![wanted]), held.clone(), acts, wake_ms);
+    }
 }

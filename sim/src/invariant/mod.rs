@@ -3,6 +3,7 @@
 pub mod acknowledged;
 pub mod apart;
 pub mod clients;
+mod departures;
 pub mod ends;
 pub mod launches;
 pub mod limits;
@@ -64,6 +65,8 @@ pub struct Witness {
     ending: BTreeMap<(usize, Key), Ms>,
     /// Attempts that a preemption has suspended.
     lenders: BTreeSet<Key>,
+    /// Attempts whose script exited because a node had sent its part away, with that node's name.
+    cut_short: BTreeMap<Key, String>,
     latest: TimeMs,
     entries: u64,
 }
@@ -88,6 +91,11 @@ impl Witness {
     /// The controller has given a node up.
     pub fn given_up(&mut self, node: usize, now: Ms) {
         self.given_up.insert(node, now);
+    }
+
+    /// A script exits because this node has sent its part away.
+    pub(crate) fn cut_short(&mut self, key: Key, node: &str) {
+        self.cut_short.entry(key).or_insert_with(|| node.to_owned());
     }
 
     /// How many containers were started.
@@ -131,6 +139,7 @@ pub fn at_the_end(world: &mut World) -> Result<(), Broken> {
     replicas::mirror_holds_the_state(world)?;
     acknowledged::all_exist(world)?;
     ends::are_true(world)?;
+    departures::leave_nothing_half_done(world)?;
     clients::steps_are_remembered(world)?;
     progress::nothing_is_left(world)
 }

@@ -36,6 +36,9 @@ fn document(as_of: u64, attempts: &[(u32, Option<u64>)]) -> Desired {
         is_preempted: false,
         leaves_s: None,
         idle_s: None,
+        relays_departure: false,
+        departs_after_s: None,
+        script_limit_s: None,
     });
     Desired { as_of: TimeMs(as_of), kill_wait_s: 5, jobs: jobs.collect(), node_down_s: 0, porters: Vec::new() }
 }
@@ -155,6 +158,8 @@ fn what_was_asked_and_done_survives_a_restart() {
         saved_ms: None,
         saves: 0,
         stays: false,
+        announced_s: None,
+        departure_ms: None,
     };
     assert_eq!(held.done, done);
     assert_eq!(again.ledger.entry(key(1)).unwrap().notices.of(Cause::Cancelled), Some("cancelled {time}"));

@@ -230,7 +230,7 @@ impl<'a> Supervisor<'a> {
             Phase::Creating => Err("it has not started".into()),
             Phase::Running(_) if self.left_ms.is_some() || self.work() == Some(Work::Dump { keep: false }) => Ok(()),
             Phase::Running(_) if within_s == 0 => {
-                self.unsaved = Some("it saves its work itself".to_owned());
+                self.unsaved = Some("checkpoints are turned off for it".to_owned());
                 Ok(())
             }
             Phase::Running(_) => {
@@ -520,6 +520,10 @@ impl<'a> Supervisor<'a> {
                 self.stays = true;
                 Ok(None)
             }
+            ShimCommand::SendAway => {
+                self.mark_sent_away();
+                self.order(Order::AwaitAll)
+            }
             ShimCommand::Fail { .. } if matches!(self.phase, Phase::Ended(_)) || self.killed => {
                 Err("it was ended before".into())
             }
@@ -539,8 +543,9 @@ impl<'a> Supervisor<'a> {
             ShimCommand::Signal { signal, to } => {
                 let number = u8::try_from(signal).ok().filter(|n| (1..=64).contains(n));
                 let number = number.ok_or_else(|| format!("there is no signal {signal}"))?;
-                if signal == libc::SIGTERM && self.unsaved.is_some() {
-                    let _ = self.sys.create(&self.dir.sent_away(), b"", 0o600, None);
+                // An earlier gpund sends no `SendAway`.
+                if signal == libc::SIGTERM && to == Target::All && self.unsaved.is_some() && !self.stays {
+                    self.mark_sent_away();
                 }
                 self.order(match to {
                     Target::Script => Order::Script(number),
@@ -555,6 +560,11 @@ impl<'a> Supervisor<'a> {
                 self.order(Order::Notice)
             }
         }
+    }
+
+    /// Leaves the file by which the job's steps know why they end. A full disk must not keep the job from its signal.
+    fn mark_sent_away(&self) {
+        let _ = self.sys.create(&self.dir.sent_away(), b"", 0o600, None);
     }
 
     fn order(&mut self, order: Order) -> Result<Option<Usage>, String> {
@@ -625,7 +635,7 @@ impl<'a> Supervisor<'a> {
         while looks.next().is_some() && StepFiles::any_alive(self.dir.path()) {
             self.sys.pause(Duration::from_millis(5));
         }
-        record.reason = record.reason.take().or(self.unsaved.take().filter(|_| self.left_ms.is_none()));
+        let unsaved = if self.left_ms.is_some() || self.stays { None } else { self.unsaved.take() };
         record.reason = record.reason.take().or_else(|| self.left_ms.and_then(|_| checkpoint::ended(&self.dir)));
         record.leaving = match self.left_ms.take() {
             Some(at_ms) => Some(self.save(at_ms).unwrap_or_else(|why| {
@@ -644,6 +654,8 @@ impl<'a> Supervisor<'a> {
             None => None,
         };
         self.give_back(&mut record);
+        // Only now: it is no error of the job's, and does not belong in its output as one.
+        record.reason = record.reason.take().or(unsaved);
         if let Some(program) = &self.spec.hooks.epilog {
             let arguments = hooks::arguments(program, "epilog_slurmd", &self.spec);
             let succeeded = self.sys.run(Path::new(hooks::RUNNER), &arguments).is_ok_and(|(succeeded, _)| succeeded);

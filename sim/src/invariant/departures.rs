@@ -1,0 +1,28 @@
+//! Invariant: a job whose work a drain has cut short is not recorded as completed.
+
+use gpun_core::{
+    job::{Job, JobState},
+    run::Part,
+};
+use gpun_node::agent::Key;
+
+use super::Broken;
+use crate::world::World;
+
+/// Checks the scripts that exited with 0 only because another node had ended its part. A node that was given up before it could report
+/// that does not count, and neither does a heterogeneous job.
+pub(crate) fn leave_nothing_half_done(world: &World) -> Result<(), Broken> {
+    let name = "a drain ends no job half done";
+    let state = &world.controller.state;
+    let history = world.controller.mirror.history().map_err(|how| Broken::new(name, how))?;
+    let jobs: Vec<Job> = state.jobs().map(|job| (**job).clone()).chain(history).collect();
+    for job in jobs.iter().filter(|job| job.state == JobState::Completed && job.het.is_none()) {
+        let key = Key { job: job.id, attempt: job.attempt };
+        let Some(drained) = world.witness.cut_short.get(&key) else { continue };
+        let part = state.node_named(drained).and_then(|node| job.run.as_ref()?.part_on(node.id));
+        if matches!(part, Some(Part::Ended(_))) {
+            return Err(Broken::new(name, format!("{key} has completed, though {drained} ended its part first")));
+        }
+    }
+    Ok(())
+}
