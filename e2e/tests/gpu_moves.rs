@@ -163,7 +163,7 @@ fn a_program_moves_between_minor_numbers_with_every_word_of_its_memory() {
     job.cancel();
 
     let ([image, mounts], loader) = world.image();
-    let job = Job::start(&world, &["--gpus=1", &image, &mounts], &format!("{loader} program 1"));
+    let job = Job::start(&world, &["--gpus=1", &image, &mounts], &format!(": > /dev/shm/x && {loader} program 1"));
     job.drain("60");
     job.computes_on(&uuid(2));
     job.has_lost_no_step();

@@ -197,7 +197,9 @@ impl<'a> Places<'a> {
         let at = self.next(false, true)?.join("dev");
         let usual = Device::usual();
         let fill = || {
-            ["pts", "shm"].iter().try_for_each(|name| ensure_dirs(self.sys, &at.join(name)))?;
+            ensure_dirs(self.sys, &at.join("pts"))?;
+            // runc before 1.1.8 gives a tmpfs the mode of its mount point, whatever its options say.
+            self.sys.make_dir(&at.join("shm"), 0o1777, None)?;
             LINKS.iter().try_for_each(|(name, to)| self.sys.symlink(Path::new(to), &at.join(name)))?;
             for device in usual.iter().chain(devices.iter().filter(|device| !usual.contains(device))) {
                 let file = at.join(device.path.strip_prefix("/dev").map_err(std::io::Error::other)?);

@@ -15,6 +15,9 @@ pub(crate) const UUID: &str = "/tmp/uuid";
 /// It writes why it cannot go on.
 pub(crate) const PROBLEM: &str = "/tmp/problem";
 
+/// The program writes this file at each step: data loaders and NCCL need its folder.
+const SHARED_MEMORY: &str = "/dev/shm/trial";
+
 const KERNEL: &str = concat!(include_str!("step.ptx"), "\0");
 const FACTOR: u32 = 1_664_525;
 const ADDEND: u32 = 1_013_904_223;
@@ -65,6 +68,8 @@ fn compute(words: u64, forks: bool) -> io::Result<std::convert::Infallible> {
                 at += 1;
             }
         }
+        fs::write(SHARED_MEMORY, factor.to_ne_bytes())
+            .map_err(|error| io::Error::other(format!("the job cannot write {SHARED_MEMORY}: {error}")))?;
         File::options().create(true).append(true).open(STEPS)?.write_all(b".")?;
         std::thread::sleep(Duration::from_millis(20));
     }
