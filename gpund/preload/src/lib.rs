@@ -3,6 +3,8 @@
 //! CRIU looks at a job's files, and opens them again, as root. To an NFS server with `root_squash`, the default, root is nobody: it
 //! can enter no private home and write to no output file. So a call that fails with `EACCES` is made once more with the file system
 //! identity in `GPUN_JOB_USER` (`UID GID [GROUP...]`). A file that is opened so keeps that identity towards the server.
+//!
+//! At a restore it also gives the job's pipes to the job's user: see [`pipe`].
 
 #![allow(unsafe_code)] // It stands in for functions of the C library.
 
@@ -25,8 +27,8 @@ unsafe extern "C" fn keep_from_children(count: c_int, arguments: *const *const c
     }
 }
 
-fn job_user() -> Option<Vec<u32>> {
-    std::env::var("GPUN_JOB_USER").ok()?.split(' ').map(|number| number.parse().ok()).collect()
+fn numbers_in(variable: &str) -> Option<Vec<u32>> {
+    std::env::var(variable).ok()?.split(' ').map(|number| number.parse().ok()).collect()
 }
 
 /// Makes a system call, and again as the job's user if it is refused.
@@ -42,7 +44,7 @@ fn or_as_user(call: impl Fn() -> c_long) -> c_int {
         let mut own_groups = vec![0; usize::try_from(libc::getgroups(0, ptr::null_mut())).unwrap_or(0)];
         libc::getgroups(own_groups.len() as c_int, own_groups.as_mut_ptr());
         let set_groups = |groups: &[u32]| libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) == 0;
-        if let Some([uid, gid, groups @ ..]) = job_user().as_deref()
+        if let Some([uid, gid, groups @ ..]) = numbers_in("GPUN_JOB_USER").as_deref()
             && set_groups(groups)
         {
             // The kernel resets both when the identity changes, and CRIU's processes rely on them.
@@ -97,6 +99,29 @@ pub unsafe extern "C" fn fstatat64(folder: c_int, path: *const c_char, found: *m
 pub extern "C" fn fchdir(folder: c_int) -> c_int {
     // SAFETY: it takes an integer.
     or_as_user(|| unsafe { libc::syscall(libc::SYS_fchdir, folder) })
+}
+
+/// `pipe(2)`. CRIU 4.2 makes a job's pipes anew as root, and the job could then not open them as `/dev/stdout` or `/dev/fd/N`.
+/// `GPUN_PIPE_OWNER` (`UID GID`) is set for a restore, and names the job's user as the job's user namespace counts.
+///
+/// # Safety
+/// As for the C function.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn pipe(ends: *mut c_int) -> c_int {
+    // SAFETY: the caller has room for two descriptors, and the first is read only after the kernel has written it.
+    unsafe {
+        if libc::syscall(libc::SYS_pipe2, ends, 0) < 0 {
+            return -1;
+        }
+        // A failure is no reason to lose the checkpoint: most jobs never open a pipe by its name.
+        match numbers_in("GPUN_PIPE_OWNER").as_deref() {
+            // Root's job may have processes of any user. Only who may trace a pipe's holder reaches the pipe at all.
+            Some([0, _]) => libc::fchmod(*ends, 0o666),
+            Some([uid, gid]) => libc::fchown(*ends, *uid, *gid),
+            _ => 0,
+        };
+    }
+    0
 }
 
 /// `linkat(2)`. CRIU gives a deleted file that has a second name a third one, which is of use only in `/dev/shm`: a checkpoint holds

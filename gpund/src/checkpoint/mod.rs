@@ -10,6 +10,7 @@ mod foreign;
 pub mod gpu;
 mod held;
 mod images;
+mod labels;
 mod notes;
 mod ports;
 pub(crate) mod room;
@@ -469,8 +470,13 @@ pub fn put_back(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<Ve
 /// Fits a checkpoint to this machine, and becomes the runtime with these arguments. Comes back only if that fails: with
 /// [`NOT_HERE`] or [`NOWHERE`], and why.
 pub fn restore(dir: &JobDir, arguments: impl Iterator<Item = OsString>) -> (i32, io::Error) {
-    let error = match dir.read_launch().and_then(|spec| notes::apply(dir, &spec).map(|()| spec.runc)) {
-        Ok(runtime) => Command::new(runtime).args(arguments).env("CRIU_CONFIG_FILE", notes::inherited(dir)).exec(),
+    let error = match dir.read_launch().and_then(|spec| notes::apply(dir, &spec).map(|()| spec)) {
+        Ok(spec) => {
+            let (uid, gid) = spec.user();
+            let mut runtime = Command::new(&spec.runc);
+            runtime.args(arguments).env("CRIU_CONFIG_FILE", notes::inherited(dir));
+            runtime.env("GPUN_PIPE_OWNER", format!("{uid} {gid}")).exec()
+        }
         Err(error) => error,
     };
     (if error.get_ref().is_some_and(|cause| cause.is::<written::Changed>()) { NOWHERE } else { NOT_HERE }, error)

@@ -15,7 +15,7 @@ use super::held::Holdings;
 use super::images::{Image, file, plain};
 use super::view::View;
 use super::written::{self, Written};
-use super::{FILES, REMAPS, foreign, ports, watches};
+use super::{FILES, REMAPS, foreign, labels, ports, watches};
 use crate::container::bundle::{CRIU_OPTIONS, CRIU_OPTIONS_TEXT};
 use crate::launch::folder::{JobDir, write_json};
 use crate::launch::spec::LaunchSpec;
@@ -71,6 +71,7 @@ pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     if let Some(slot) = spec.slot() {
         foreign::fit(&images, &slot, &view)?;
     }
+    labels::remove(&images)?;
     let (mut files, mut remaps) = (Image::read(&images.join(FILES))?, Image::read(&images.join(REMAPS))?);
     let notes = match fs::read(images.join(NAME)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
