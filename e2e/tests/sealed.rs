@@ -8,13 +8,21 @@ use std::{
     net::{TcpListener, UdpSocket},
     os::{
         linux::net::SocketAddrExt,
-        unix::net::{SocketAddr, UnixListener},
+        unix::{
+            fs::{PermissionsExt, symlink},
+            net::{SocketAddr, UnixListener},
+        },
     },
+    process::Command,
     thread,
     time::{Instant, SystemTime},
 };
 
-use gpun_e2e::{COUNT, Campus, Site, User, assert_counted, rounds, small_image};
+use gpun_e2e::{COUNT, Campus, Site, User, assert_counted, processes, rounds, small_image};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 
 const TOML: &str = "[cluster]\nkill_wait_s = 2\ndef_mem_per_cpu = 200\n";
 const ALICE: User = User::Guest(61001);
@@ -134,7 +142,7 @@ fn a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_files()
     second.gpun("drain");
     let script = format!(
         "echo start >> starts; nc -l -p 5000 -e sh -c 'cat > received' & until grep -q :1388 /proc/net/tcp*; do sleep 0.02; done\n\
-         ({COUNT}) | while read -r line; do echo $line; echo $line >&2; echo $line >&3; done 3> written | nc 127.0.0.1 5000; wait"
+         ({COUNT}) | while read -r line; do echo $line > /dev/stdout; echo $line >&2; echo $line >&3; done 3> written | nc 127.0.0.1 5000; wait"
     );
     let job = submit(home, ALICE, "", &script);
     let counts_on = |site: &Site| {
@@ -162,6 +170,71 @@ fn a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_files()
     let out: String = home.read("p/out").split_inclusive('\n').filter(|line| !line.contains(':')).collect();
     assert_eq!([out, home.read("p/received")], [home.read("p/written"), home.read("p/written")]);
     assert_eq!(home.read("p/starts"), "start\n");
+}
+
+/// Nodes find this file before the machine's pasta.
+const OWN_PASTA: &str = "/usr/local/sbin/pasta";
+
+fn mount_empty(folder: &str) {
+    assert!(Command::new("mount").args(["-t", "tmpfs", "-o", "mode=755", "empty", folder]).status().unwrap().success());
+}
+
+fn replace_pasta(script: &str) {
+    mount_empty("/usr/local/sbin");
+    let new = format!("{OWN_PASTA}.new");
+    fs::write(&new, format!("#!/bin/sh\n{script}\n")).unwrap();
+    fs::set_permissions(&new, fs::Permissions::from_mode(0o755)).unwrap();
+    fs::rename(new, OWN_PASTA).unwrap();
+}
+
+#[test]
+fn a_node_offers_sealed_jobs_only_while_one_starts() {
+    replace_pasta("echo no way out >&2; exit 1");
+    let campus = campus(0);
+    let home = &campus.0[0];
+    let is_offered = || {
+        let line = "cd p; sbatch --workspace=sync --container-image=../e.tar -o /dev/null --wrap true";
+        let ran = home.shell(ALICE, line).output().unwrap();
+        assert!(ran.status.success() || String::from_utf8_lossy(&ran.stderr).contains("`gpun doctor`"), "{ran:?}");
+        ran.status.success()
+    };
+    assert!(!is_offered());
+    let ill = home.try_gpun("doctor");
+    assert!(ill.code == 1 && ill.out.contains("pasta does not start: no way out"), "{ill:?}");
+    assert!(ill.out.ends_with("cannot run jobs with --workspace=sync.\nThis machine can save jobs.\n"), "{ill:?}");
+
+    // This one fails for a reason outside of its file, as after a change of its profile.
+    replace_pasta("[ ! -e /etc/refused ] && exec /usr/bin/pasta \"$@\"");
+    home.wait("it is offered", || is_offered().then_some(()));
+    assert_eq!(home.wait_over(submit(home, ALICE, "", "true")), "COMPLETED");
+    fs::write("/etc/refused", "").unwrap();
+    let warned = home.try_gpun("doctor").out;
+    assert!(warned.contains("pasta does not start: exit status: 1"), "{warned}");
+    home.wait("the offer is withdrawn", || (!is_offered()).then_some(()));
+}
+
+/// The script refuses what AppArmor's profile for pasta refuses, and clears the parent-death signal as AppArmor does.
+#[test]
+fn a_confined_pasta_starts_and_ends_with_its_supervisor() {
+    mount_empty("/run");
+    fs::write("/run/stub-resolv.conf", "nameserver 127.0.0.53\n").unwrap();
+    let _ = fs::remove_file("/etc/resolv.conf");
+    symlink("../run/stub-resolv.conf", "/etc/resolv.conf").unwrap();
+    replace_pasta(
+        "set -e; [ -p /dev/stderr ]; [ ! -L /etc/resolv.conf ]; grep -q 127.0.0.53 /etc/resolv.conf\n\
+         case $* in *'--netns /run/user/0/netns/'*) exec setpriv --pdeathsig clear /usr/bin/pasta \"$@\";; esac",
+    );
+    let campus = campus(0);
+    let home = &campus.0[0];
+    submit(home, ALICE, "", "echo runs; sleep 1000");
+    home.wait("it runs", || home.read("p/out").contains("runs").then_some(()));
+    let [pasta] = processes(&["pasta", "--netns"])[..] else { panic!("the job has one pasta") };
+    let status = fs::read_to_string(format!("/proc/{pasta}/status")).unwrap();
+    let supervisor = status.lines().find_map(|line| line.strip_prefix("PPid:")?.trim().parse().ok()).unwrap();
+    // Nobody is left to clean up.
+    home.kill("nodes/m1/gpund.pid");
+    kill(Pid::from_raw(supervisor), Signal::SIGKILL).unwrap();
+    home.wait("pasta has ended", || processes(&["pasta", "--netns"]).is_empty().then_some(()));
 }
 
 /// Prints how long a sealed job's start, its workspace and its network take, beside what they are compared with.

@@ -97,6 +97,20 @@ fn jobs_of_users_and_of_root_move_and_keep_their_limits() {
 }
 
 #[test]
+fn a_job_opens_its_pipes_by_name_after_a_move() {
+    let cluster = cluster();
+    gpun(&cluster, &["drain", "--node", "n2"]);
+    let count = COUNT.replace("echo $i;", "echo $i > /dev/stdout;");
+    let job =
+        cluster.sbatch(ALICE, &["--mem=200", "-o", "out", "--wrap", &format!("echo >> out.begun; ({count}) | cat")]);
+    cluster.wait_more_lines("out", 5);
+    gpun(&cluster, &["resume", "--node", "n2"]);
+    gpun(&cluster, &["drain", "--now", "--node", "n1"]);
+    cluster.wait_more_lines("out", 5);
+    assert_whole(&cluster, job, "out");
+}
+
+#[test]
 fn jobs_with_steps_move_after_an_upgrade_whether_they_ran_or_were_saved() {
     let cluster = cluster();
     // The jobs' `srun` is of an earlier version: another file than the one that `gpun up` puts there.
@@ -159,6 +173,7 @@ fn the_doctor_tries_the_machines_runc_and_criu() {
     let doctor = || cluster.run(User::Root, "gpun", &["doctor"]);
     let well = doctor();
     assert!(well.code == 0 && well.out.ends_with("This machine can save jobs.\n"), "{well:?}");
+    assert!(well.out.contains("sealed move: a sealed job was saved, and continued"), "{well:?}");
     let at = |check: &str| well.out.lines().find(|line| line.contains(check)).unwrap().rsplit(' ').next().unwrap();
     let (runc, criu) = (at("runc: "), at("CRIU: "));
 
@@ -190,8 +205,9 @@ fn the_doctor_tries_the_machines_runc_and_criu() {
     let old = program(&cluster, "old", "#!/bin/sh\necho Version: 3.17.1\n");
     let warned = configure(&cluster, &format!("criu = {old:?}\n"));
     assert!(["cannot save jobs", "3.17.1", "install-criu"].iter().all(|words| warned.contains(words)), "{warned}");
-    let trial = cluster.dir().join("doctor");
-    assert_eq!((trial.exists(), Leftovers::node_cgroups(&trial)), (false, Vec::new()));
+    for trial in ["doctor", "doctor-sealed"].map(|name| cluster.dir().join(name)) {
+        assert_eq!((trial.exists(), Leftovers::node_cgroups(&trial)), (false, Vec::new()));
+    }
 }
 
 #[test]

@@ -213,7 +213,7 @@ impl Site {
     }
 
     /// Whatever the node does as the job's user, it does under a number of the slot.
-    fn in_slot(&self, mut spec: LaunchSpec, slot: Slot) -> LaunchSpec {
+    pub(crate) fn in_slot(&self, mut spec: LaunchSpec, slot: Slot) -> LaunchSpec {
         let stage = self.cluster_dir.join(gpun_proto::step::SOCKET_FOLDER).join("stage");
         let gpun = std::env::current_exe().unwrap_or_default().with_file_name("gpun");
         ((spec.identity.uid, spec.identity.gid), spec.identity.groups) = (slot.user(), Vec::new());

@@ -18,7 +18,7 @@ use gpun_proto::trust::Badge;
 use gpund::checkpoint::vault::Vault;
 use gpund::checkpoint::vault::direct::Desk;
 use gpund::config::{Args, Machine};
-use gpund::container::{image, network};
+use gpund::container::image;
 use gpund::daemon::Daemon;
 use gpund::event::Event;
 use gpund::gpu::{Gpus, monitor};
@@ -63,6 +63,11 @@ enum Chore {
         #[arg(long, default_value_t = 60)]
         settle: u64,
     },
+    /// For the daemon: start a sealed job unless one has started here under the same conditions, and fail if it does not
+    TrySealing {
+        /// The cluster's folder
+        dir: PathBuf,
+    },
     /// For `gpun leave`: kill what is left of a node's jobs, and remove its control groups and firewall rules
     Clean {
         /// The cluster's folder
@@ -81,6 +86,7 @@ impl Chore {
                 let mut findings = doctor::examine(&machine);
                 if trial {
                     findings.push(doctor::try_move(&machine, &dir, &shim()?));
+                    findings.extend(doctor::try_sealed(&machine, &dir, &shim()?));
                 }
                 Ok(serde_json::to_writer(std::io::stdout(), &findings)?)
             }
@@ -89,6 +95,9 @@ impl Chore {
                 let machine = Machine::read(&dir.join("gpund.toml"))?;
                 let report = doctor::gpus::run(&machine, &dir, &shim()?, node.as_deref(), Duration::from_secs(settle))?;
                 Ok(serde_json::to_writer(std::io::stdout(), &report)?)
+            }
+            Self::TrySealing { dir } => {
+                doctor::sealing::prove(&Machine::read(&dir.join("gpund.toml"))?, &dir, &shim()?)
             }
             Self::Clean { dir, node } => {
                 let dir = fs::canonicalize(dir)?;
@@ -170,15 +179,15 @@ fn run(args: &Args, files: u64) -> Result<()> {
     let gpus = Arc::new(gpus);
     let mut inventory = Inventory { gpu_problem: gpus.found.problem.clone(), ..probe::inventory(&stated)? };
     inventory.gres.splice(..0, offered);
-    let lacking =
-        network::lacking().inspect(|what| tracing::warn!("jobs with --workspace=sync do not run here: {what}"));
-    (inventory.has_depot, inventory.seals, inventory.apart) = (true, lacking.is_none(), machine.apart);
+    inventory.has_depot = true;
+    inventory.apart = machine.apart;
     lift_hard_limits();
     if let Err(error) = cgroup::favor_moves(&Linux) {
         tracing::info!(%error, "the kernel moves processes between control groups slowly; jobs start about 0.1 s later");
     }
     let doors = dir.join(gpun_proto::step::SOCKET_FOLDER);
     DirBuilder::new().recursive(true).mode(0o755).create(&doors).with_context(|| at(&doors))?;
+    let seals = doctor::sealing::watch(&machine, &dir).context("cannot try sealed jobs")?;
     let door = doors.join(gpun_proto::step::socket_name(&args.node));
     let owner_door = doors.join(gpun_proto::step::owner_socket_name(&args.node));
     let site = Site { gpus: gpus.clone(), ..Site::new(&machine, &dir, &args.node, &inventory)? };
@@ -242,9 +251,9 @@ fn run(args: &Args, files: u64) -> Result<()> {
             tokio::time::sleep(COLLECT_EVERY).await;
         }
     });
-    let doors = Doors { local: &door, owner: &owner_door, owners: machine.owners.clone(), network, desk, users };
     let gate = Gate::new(Limits::for_files(files));
-    runtime.block_on(serve(site, &shim, launches_max, machine.tmp_percent, link, doors, gate))?;
+    let doors = Doors { local: &door, owner: &owner_door, owners: machine.owners.clone(), network, desk, users, gate };
+    runtime.block_on(serve(site, &shim, launches_max, machine.tmp_percent, link, seals, doors))?;
     let _ = fs::remove_file(&door);
     let _ = fs::remove_file(&owner_door);
     // Nothing waits for blocking work that is still under way: what it had to do is found again at the next start.
@@ -268,6 +277,8 @@ struct Doors<'a> {
     desk: Option<Desk>,
     /// For users of a machine without a controller: the cluster's folder, and the way to one.
     users: (PathBuf, Way),
+    /// Limits the connections of each user.
+    gate: Gate,
 }
 
 async fn sweep(vault: Place) {
@@ -296,9 +307,10 @@ async fn serve(
     launches_max: usize,
     tmp_percent: u32,
     link: impl FnOnce(&Daemon) -> Link,
+    seals: watch::Receiver<bool>,
     doors: Doors<'_>,
-    gate: Gate,
 ) -> Result<()> {
+    let gate = doors.gate;
     let node_dir = site.node_dir.clone();
     let (daemon, events) = Daemon::start(site, shim.to_owned(), launches_max).context("the ledger can't be read")?;
     let offer = daemon.offer();
@@ -336,7 +348,7 @@ async fn serve(
         let listener = tokio::net::TcpListener::from_std(listener)?;
         tokio::spawn(steps::serve_network(listener, gate, daemon.events(), doors.desk));
     }
-    tokio::spawn(link(&daemon).run());
+    tokio::spawn(link(&daemon).run_with_sealing(seals));
     daemon.run(events).await;
     Ok(())
 }

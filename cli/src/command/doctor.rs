@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::{
     catalog::examples,
     machine::{
-        checks::{advice, examine, found, is_of_names},
+        checks::{advice, examine, found, is_of_names, is_of_sealing},
         daemon,
         folder::Folder,
     },
@@ -23,7 +23,8 @@ use crate::{
 /// Check whether this machine can run and save jobs, and say what to do if not.
 ///
 /// Examines the kernel, control groups, runc and CRIU. Then it saves a small job of an ordinary user and restores it as
-/// another node would. It has to run as root, needs no cluster and disturbs none. The exit status is 1 if a check fails.
+/// another node would, and does the same with a sealed job. It has to run as root, needs no cluster and disturbs no job.
+/// The exit status is 1 if a check fails.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun doctor", "before lending a machine, and after a kernel update"),
@@ -55,8 +56,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let (dir, of_gpus) = (args.dir.path()?, args.gpu);
     let mut report = if of_gpus { try_gpus(&dir, args)? } else { json!({ "checks": examine(&dir, true)? }) };
     let findings = report["checks"].as_array().cloned().unwrap_or_default();
-    let is_well = findings.iter().all(|finding| advice(finding).is_none());
-    let can_save = findings.iter().all(|finding| advice(finding).is_none() || is_of_names(finding));
+    let faults: Vec<&Value> = findings.iter().filter(|finding| advice(finding).is_some()).collect();
+    let is_well = faults.is_empty();
+    let can_save = faults.iter().all(|fault| is_of_names(fault) || is_of_sealing(fault));
     if args.json {
         report["ok"] = is_well.into();
         out.line(&report.to_string());
@@ -66,6 +68,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         let verdict = if advice(finding).is_none() { "ok" } else { "FAILED" };
         out.line(&format!("{verdict:7}{}", found(finding)));
         advice(finding).into_iter().for_each(|advice| out.line(&format!("{:7}What to do: {advice}.", "")));
+    }
+    if faults.iter().any(|fault| is_of_sealing(fault)) {
+        out.line("This machine cannot run jobs with --workspace=sync.");
     }
     out.line(match (of_gpus, can_save) {
         (false, true) => "This machine can save jobs.",

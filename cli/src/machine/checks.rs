@@ -9,21 +9,26 @@ use serde_json::Value;
 use super::{daemon, progress::Progress};
 use crate::out::complain;
 
-/// Tells the user of `command` if this machine cannot save jobs, or lacks what `gpund.toml` names. The trial takes a second or two.
+/// Tells the user of `command` if this machine cannot save jobs or run sealed ones, or lacks what `gpund.toml` names. The trial takes a second or two.
 pub fn warn(command: &str, dir: &Path, trial: bool) {
     match examine(dir, trial) {
         Ok(findings) => {
             let (names, findings): (Vec<_>, Vec<_>) = findings.into_iter().partition(is_of_names);
             names.iter().for_each(|name| complain(&format!("{command}: {}", found(name))));
-            if let Some((finding, advice)) = findings.iter().find_map(|one| Some((one, advice(one)?))) {
-                complain(&format!(
-                    "{command}: this machine cannot save jobs, so a drain starts them again from their beginning.\n  {}\n  What to \
-                     do: {advice}. `gpun doctor` checks again.",
-                    found(finding)
-                ));
-            }
+            let (of_sealing, of_saving): (Vec<_>, Vec<_>) = findings.into_iter().partition(is_of_sealing);
+            warn_of_first(command, "cannot save jobs, so a drain starts them again from their beginning", &of_saving);
+            warn_of_first(command, "cannot run jobs with --workspace=sync", &of_sealing);
         }
         Err(error) => complain(&format!("{command}: cannot tell whether this machine can save jobs: {error:#}")),
+    }
+}
+
+fn warn_of_first(command: &str, consequence: &str, findings: &[Value]) {
+    if let Some((finding, advice)) = findings.iter().find_map(|one| Some((one, advice(one)?))) {
+        let found = found(finding);
+        complain(&format!(
+            "{command}: this machine {consequence}.\n  {found}\n  What to do: {advice}. `gpun doctor` checks again."
+        ));
     }
 }
 
@@ -41,6 +46,11 @@ pub(crate) fn found(finding: &Value) -> String {
 
 pub(crate) fn advice(finding: &Value) -> Option<&str> {
     finding["advice"].as_str()
+}
+
+/// True for a check of whether sealed jobs start. Other jobs are saved whatever its result.
+pub(crate) fn is_of_sealing(finding: &Value) -> bool {
+    finding["check"] == "sealed jobs" || finding["check"] == "sealed start"
 }
 
 /// True for something that `gpund.toml` names and the machine lacks. It does not keep jobs from being saved.

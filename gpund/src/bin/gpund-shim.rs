@@ -73,7 +73,7 @@ fn run() -> Result<()> {
         ShimMode::Dump => drop(checkpoint::dump(&JobDir::new(next()?), Duration::from_secs(number(next()?)?), false)?),
         ShimMode::Keep => checkpoint::keep(&JobDir::new(next()?), Duration::from_secs(number(next()?)?))?,
         ShimMode::Save => checkpoint::save(&JobDir::new(next()?), number(next()?)?)?,
-        ShimMode::Fetch => workspace::fetch(&JobDir::new(next()?))?,
+        ShimMode::Fetch => fetch(&JobDir::new(next()?))?,
         ShimMode::Courier => {
             workspace::courier(&JobDir::new(next()?), |why| eprintln!("the job's output waits: {why}"))?
         }
@@ -132,6 +132,15 @@ fn run_step(dir: &JobDir, step: u32, grant: &OsString, waits: bool) -> Result<()
     }
     let socket: OwnedFd = std::io::stdin().as_fd().try_clone_to_owned()?;
     run::run(dir, step, grant, socket)
+}
+
+fn fetch(dir: &JobDir) -> Result<()> {
+    if dir.read_launch()?.has_depot() {
+        workspace::fetch(dir)?;
+    } else {
+        checkpoint::fetch(dir)?;
+    }
+    Ok(())
 }
 
 fn unpack(dir: &JobDir) -> Result<()> {

@@ -69,7 +69,7 @@ pub fn run(machine: &Machine, cluster_dir: &Path, shim: &Path, node: Option<&str
             }
             let [mut proofs, before] = [(); 2].map(|()| Proofs::read(node_dir, machine.criu().as_deref()));
             proofs.note(&model.chip, Outcome::Begun)?;
-            let outcome = trial::apart(machine, cluster_dir, |machine, dir| {
+            let outcome = trial::apart(machine, cluster_dir, trial::FOLDER, |machine, dir| {
                 let (attempts, calls) = (Cell::new(0), RefCell::default());
                 let trial = Trial { machine, dir, shim, found: &found, settle, attempts, calls };
                 let outcome = trial.all(&gpus, &mut report.checks);

@@ -1,6 +1,8 @@
 //! Whether this machine can run and save jobs, and what to do where it cannot. `gpun doctor` prints it.
 
 pub mod gpus;
+mod sealed_trial;
+pub mod sealing;
 mod trial;
 
 use std::path::{Path, PathBuf};
@@ -9,7 +11,7 @@ use std::process::{Command, Stdio};
 use serde::Serialize;
 
 use crate::config::Machine;
-use crate::container::allows_user_namespaces;
+use crate::container::{allows_user_namespaces, network};
 use crate::sys::Linux;
 use crate::sys::cgroup::Cgroups;
 
@@ -63,7 +65,7 @@ pub fn examine(machine: &Machine) -> Vec<Finding> {
         runc: machine.runtime().ok().map(with_version),
         criu: machine.criu().map(with_version),
     });
-    findings.push(match crate::container::network::lacking() {
+    findings.push(match network::lacking() {
         None => Finding::new("sealed jobs", "pasta and nftables are there", true, ""),
         // Other machines are of use without.
         Some(what) => Finding::new(
@@ -84,15 +86,37 @@ pub fn try_move(machine: &Machine, cluster_dir: &Path, shim: &Path) -> Finding {
     if !nix::unistd::geteuid().is_root() {
         return Finding::new(CHECK, "only root can start containers", false, "run this as root");
     }
-    match trial::run(machine, cluster_dir, shim) {
-        Ok(()) => Finding::new(CHECK, "a user's job was saved, and continued under its memory limit", true, ""),
-        Err(error) => {
-            let advice = format!(
-                "mend what else `gpun doctor` names; if CRIU fails, a newer one may know this kernel: {INSTALL_CRIU}"
-            );
-            Finding::new(CHECK, format!("{error:#}"), false, &advice)
-        }
+    let moved = trial::run(machine, cluster_dir, shim);
+    move_finding(CHECK, "a user's job was saved, and continued under its memory limit", moved)
+}
+
+/// Starts a sealed job, and then moves one. The machine's nodes offer or refuse sealed jobs by the first result. Nothing is tried where
+/// [`examine`] or [`try_move`] names what is missing.
+pub fn try_sealed(machine: &Machine, cluster_dir: &Path, shim: &Path) -> Vec<Finding> {
+    const START: &str = "sealed start";
+    const MOVE: &str = "sealed move";
+    if !nix::unistd::geteuid().is_root() || network::lacking().is_some() {
+        return Vec::new();
     }
+    if let Err(error) = sealing::try_start(machine, cluster_dir, shim, sealing::Repeat::Always) {
+        let advice = "mend the cause; `journalctl -k -g DENIED` shows what AppArmor has refused";
+        return vec![Finding::new(START, format!("{error:#}"), false, advice)];
+    }
+    let started = match network::way_out() {
+        Some(_) => "a sealed job ran, and had a network",
+        None => "a sealed job ran; pasta was not tried, because this machine has no default route",
+    };
+    let moved = trial::apart(machine, cluster_dir, sealed_trial::FOLDER, |machine, dir| {
+        sealed_trial::move_job(machine, dir, shim)
+    });
+    vec![Finding::new(START, started, true, ""), move_finding(MOVE, "a sealed job was saved, and continued", moved)]
+}
+
+fn move_finding(check: &'static str, success: &str, moved: anyhow::Result<()>) -> Finding {
+    let Err(error) = moved else { return Finding::new(check, success, true, "") };
+    let advice =
+        format!("mend what else `gpun doctor` names; if CRIU fails, a newer one may know this kernel: {INSTALL_CRIU}");
+    Finding::new(check, format!("{error:#}"), false, &advice)
 }
 
 fn with_version(program: PathBuf) -> (PathBuf, String) {

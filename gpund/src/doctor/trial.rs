@@ -1,9 +1,9 @@
 //! Moves a small job between two nodes that exist only for that, by the supervisor that real jobs have.
 
-use std::fs::{self, DirBuilder, File};
-use std::os::unix::fs::DirBuilderExt;
+use std::fs::{self, DirBuilder, Permissions};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::os::unix::process::parent_id;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -21,9 +21,11 @@ use crate::launch::spec::LaunchSpec;
 use crate::launcher::{Site, cgroup_parent};
 use crate::shim::recover;
 use crate::sys::cgroup::Cgroups;
-use crate::sys::{Linux, tree};
+use crate::sys::{Linux, Sys, firewall, slot, tree};
 
 pub(super) const NODES: [&str; 2] = ["from", "to"];
+/// The folder, in the cluster's, of the trials of plain jobs and of GPUs.
+pub(super) const FOLDER: &str = "doctor";
 const NOBODY: u32 = 65_534;
 const MEMORY_MIB: u64 = 256;
 /// For each thing that is waited for. It only ends a hang.
@@ -38,40 +40,70 @@ const SCRIPT: &str = "#!/bin/sh\nanswer=42\ntrap 'exit $answer' USR1\n: >/tmp/re
 /// # Errors
 /// What failed, as a job's user would be told.
 pub fn run(machine: &Machine, cluster_dir: &Path, shim: &Path) -> Result<()> {
-    apart(machine, cluster_dir, |machine, dir| move_job(machine, dir, shim))
+    apart(machine, cluster_dir, FOLDER, |machine, dir| {
+        let [from, to] = NODES.map(|node| spec(machine, dir, node));
+        move_job(dir, shim, &from?, to?)?.answer()
+    })
 }
 
-/// Gives `work` a machine without hooks and a folder for its nodes, and removes what it leaves.
+/// Calls `work` with a machine without hooks and a folder for its nodes, and removes what it leaves. Trials with the same `folder`
+/// take turns.
 pub(super) fn apart<T>(
     machine: &Machine,
     cluster_dir: &Path,
+    folder: &str,
     work: impl FnOnce(&Machine, &Path) -> Result<T>,
 ) -> Result<T> {
     let is_new = !cluster_dir.exists();
-    DirBuilder::new().recursive(true).mode(0o755).create(cluster_dir)?;
-    let one_at_a_time = File::open(cluster_dir)?;
-    one_at_a_time.lock()?;
-    let dir = fs::canonicalize(cluster_dir)?.join("doctor");
-    let clean = || {
-        NODES.iter().try_for_each(|node| recover::end_node_cgroup(&Linux, &cgroup_parent(&dir, node)))?;
-        tree::remove(&dir)
+    if is_new {
+        DirBuilder::new().recursive(true).mode(0o755).create(cluster_dir)?;
+        fs::set_permissions(cluster_dir, Permissions::from_mode(0o755))?;
+    }
+    let dir = fs::canonicalize(cluster_dir)?.join(folder);
+    let lock_path = dir.with_extension("lock");
+    let _one_at_a_time = Linux.lock_file(&lock_path)?;
+    clean(&dir)?;
+    DirBuilder::new().mode(0o700).create(&dir)?;
+    let own = Machine {
+        runc: machine.runc.clone(),
+        criu: machine.criu.clone(),
+        direct_start: machine.direct_start,
+        writable: machine.writable.clone(),
+        ..Machine::default()
     };
-    clean().and_then(|()| DirBuilder::new().mode(0o700).create(&dir))?;
-    let (runc, criu, direct_start) = (machine.runc.clone(), machine.criu.clone(), machine.direct_start);
-    let own = Machine { runc, criu, direct_start, ..Machine::default() };
-    let moved = work(&Machine { writable: machine.writable.clone(), ..own }, &dir);
-    let cleaned = clean().with_context(|| format!("cannot remove {}", dir.display()));
+    let result = work(&own, &dir);
+    let cleaned = clean(&dir).with_context(|| format!("cannot remove {}", dir.display()));
+    let _ = fs::remove_file(lock_path);
     if is_new {
         let _ = fs::remove_dir(cluster_dir);
     }
-    moved.and_then(|result| cleaned.map(|()| result))
+    result.and_then(|result| cleaned.map(|()| result))
+}
+
+fn clean(dir: &Path) -> std::io::Result<()> {
+    for node in NODES {
+        recover::end_node_cgroup(&Linux, &cgroup_parent(dir, node))?;
+        firewall::remove(&dir.join("nodes").join(node))?;
+    }
+    slot::release(|folder| folder.starts_with(dir));
+    tree::remove(dir)
+}
+
+/// One of [`NODES`].
+pub(super) fn site(machine: &Machine, dir: &Path, node: &str) -> Result<Site> {
+    let inventory = Inventory { cpus: 1, stated: true, ..Inventory::default() };
+    // The trial is the owner's own job.
+    Ok(Site { apart: false, ..Site::new(machine, dir, node, &inventory)? })
 }
 
 /// The launch on one of [`NODES`].
 pub(super) fn spec(machine: &Machine, dir: &Path, node: &str) -> Result<LaunchSpec> {
-    let inventory = Inventory { cpus: 1, stated: true, ..Inventory::default() };
-    // The trial is the owner's own job.
-    Ok(Site { apart: false, ..Site::new(machine, dir, node, &inventory)? }.spec(&launch())?)
+    Ok(site(machine, dir, node)?.spec(&launch())?)
+}
+
+/// The folder of a launch.
+pub(super) fn job_folder(dir: &Path, spec: &LaunchSpec) -> PathBuf {
+    dir.join(&spec.node_name).join(spec.attempt.to_string())
 }
 
 /// True once the process that asked for the trial is gone, as seen since the first call.
@@ -91,32 +123,48 @@ pub(super) fn wait(dir: &JobDir, or_else: &'static str, is_done: impl Fn() -> bo
     Ok(())
 }
 
-fn move_job(machine: &Machine, dir: &Path, shim: &Path) -> Result<()> {
-    let [from, to] = NODES.map(|node| spec(machine, dir, node));
-    let mut job = Job::start(dir, &from?, shim, SCRIPT)?;
-    job.until_running().context("a user's job does not start")?;
-    wait(&job.dir, "a user's job starts, and its script does not run", || job.dir.path().join("tmp/ready").exists())?;
-    let exit = job.end_by(ShimCommand::Release { within_s: PATIENCE.as_secs() / 2 })?;
+/// A job that runs [`SCRIPT`].
+pub(super) struct ScriptJob {
+    job: Job,
+    /// The container's process 1.
+    pub init: i32,
+}
+
+impl ScriptJob {
+    /// Starts it, and waits until its script runs.
+    pub fn start(dir: &Path, shim: &Path, spec: &LaunchSpec) -> Result<Self> {
+        let mut job = Job::start(dir, spec, shim, SCRIPT)?;
+        let init = job.until_running().context("a user's job does not start")?;
+        let ready = PathBuf::from(format!("/proc/{init}/root/tmp/ready"));
+        wait(&job.dir, "a user's job starts, and its script does not run", || ready.exists())?;
+        Ok(Self { job, init })
+    }
+
+    /// Ends it, and checks the number in its memory.
+    pub fn answer(self) -> Result<()> {
+        let exit = self.job.end_by(ShimCommand::Signal { signal: libc::SIGUSR1, to: Target::Script })?;
+        ensure!(exit.code == 42, "the job ended with {}:{} instead of continuing", exit.code, exit.signal);
+        Ok(())
+    }
+}
+
+/// Starts a job as `from`, saves it, and returns it once it continues as `to`.
+pub(super) fn move_job(dir: &Path, shim: &Path, from: &LaunchSpec, to: LaunchSpec) -> Result<ScriptJob> {
+    let exit =
+        ScriptJob::start(dir, shim, from)?.job.end_by(ShimCommand::Release { within_s: PATIENCE.as_secs() / 2 })?;
     let Some(Leaving::Saved { manifest, .. }) = exit.leaving else {
         bail!("the job was not saved: {}", exit.reason.unwrap_or_default())
     };
 
-    let spec = LaunchSpec { resume: Some(manifest), ..to? };
+    let spec = LaunchSpec { resume: Some(manifest), ..to };
     let mut job = Job::start(dir, &spec, shim, SCRIPT)?;
     let init = job.until_running().context("the job was saved, and cannot continue here")?;
     let limit = Cgroups::detect(&Linux)?.memory_limit_of(&Linux, &spec.cgroup(), init);
     ensure!(limit == Some(MEMORY_MIB << 20), "the job was restored without its memory limit");
-    let exit = job.end_by(ShimCommand::Signal { signal: libc::SIGUSR1, to: Target::Script })?;
-    ensure!(
-        exit.code == 42,
-        "the job was restored, and ended with {}:{} instead of continuing",
-        exit.code,
-        exit.signal
-    );
-    Ok(())
+    Ok(ScriptJob { job, init })
 }
 
-fn launch() -> pb::Launch {
+pub(super) fn launch() -> pb::Launch {
     let (root, null) = (|| b"/".to_vec(), || b"/dev/null".to_vec());
     pb::Launch {
         job_id: 1,
@@ -142,7 +190,7 @@ pub(super) struct Job {
 
 impl Job {
     pub fn start(dir: &Path, spec: &LaunchSpec, shim: &Path, script: &str) -> Result<Self> {
-        let dir = JobDir::prepare(dir.join(&spec.node_name).join(spec.attempt.to_string()), spec, script.as_bytes())?;
+        let dir = JobDir::prepare(job_folder(dir, spec), spec, script.as_bytes())?;
         let mut command = dir.shim_command(shim)?;
         let client = ShimClient::connect(dir.path())?;
         client.set_timeout(PATIENCE)?;

@@ -93,7 +93,7 @@ pub struct LaunchSpec {
     /// Its GPUs, where the node has found them.
     #[serde(default)]
     pub gpus: Option<Given>,
-    /// The way to the depot.
+    /// The way to the depot. It is empty for the doctor's sealed job, whose files stay on the node.
     #[serde(default)]
     pub depot: PathBuf,
     /// Given: it has nothing of this machine. `identity` then has the numbers that its user has here, outside of the container.
@@ -314,6 +314,11 @@ impl LaunchSpec {
     /// The node's folder.
     pub(crate) fn node_dir(&self) -> &Path {
         self.share.parent().unwrap_or(&self.share)
+    }
+
+    /// Whether the launch has a [way to the depot](Self::depot).
+    pub fn has_depot(&self) -> bool {
+        !self.depot.as_os_str().is_empty()
     }
 
     /// Connects to the depot for this attempt.

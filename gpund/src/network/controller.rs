@@ -104,7 +104,13 @@ pub struct Link {
 
 impl Link {
     /// Keeps one stream up until the daemon ends.
-    pub async fn run(mut self) {
+    pub async fn run(self) {
+        let (_, unchanging) = watch::channel(self.inventory.seals);
+        self.run_with_sealing(unchanging).await;
+    }
+
+    /// The same for a node whose [`Inventory::seals`] may change. The controller hears of a change by a new stream.
+    pub async fn run_with_sealing(mut self, mut seals: watch::Receiver<bool>) {
         let mut backoff = BACKOFF_MIN;
         let mut leader = leaders::follow(self.controllers.subscribe(), self.tls.clone());
         write_dialled(self.node_dir(), &self.controllers.borrow());
@@ -116,7 +122,7 @@ impl Link {
             for address in &controllers {
                 let before = Instant::now();
                 let ended = tokio::select! {
-                    ended = self.stream(address) => ended,
+                    ended = self.stream(address, &mut seals) => ended,
                     () = leaders::other_than(&mut leader, address) => self.tell(LinkEvent::Down).and(Err(LinkError::Changed)),
                 };
                 let error = match ended {
@@ -187,7 +193,11 @@ impl Link {
     }
 
     /// One stream, from the dial to its end.
-    async fn stream(&mut self, address: &str) -> Result<std::convert::Infallible, LinkError> {
+    async fn stream(
+        &mut self,
+        address: &str,
+        seals: &mut watch::Receiver<bool>,
+    ) -> Result<std::convert::Infallible, LinkError> {
         let mut client = client::connect_link(address, &self.tls).await?;
         let (out, outbound) = unbounded_channel();
         let attached = in_time(client.attach(UnboundedReceiverStream::new(outbound))).await?;
@@ -196,6 +206,7 @@ impl Link {
         let (policy, closes) = self.offer.borrow_and_update().clone();
         let inventory = Inventory {
             gpus: gpus.borrow_and_update().clone(),
+            seals: *seals.borrow_and_update(),
             taken_back: self.taken_back.borrow_and_update().clone().map(Box::new),
             ..policy.offered(&self.inventory, closes)
         };
@@ -225,6 +236,7 @@ impl Link {
         let end = tokio::select! {
             end = self.talk(address, inbound, &out, Duration::from_millis(u64::from(welcome.beat_ms.max(100)))) => end,
             _ = gpus.changed() => Err(LinkError::Changed),
+            Ok(()) = seals.changed() => Err(LinkError::Changed),
         };
         self.tell(LinkEvent::Down)?;
         end

@@ -383,6 +383,38 @@ pub fn die_with_parent(command: &mut Command) {
     }
 }
 
+/// Has the kernel kill a child when this is dropped, or when this process ends in any way.
+///
+/// It is for a child with a profile of AppArmor, which clears the signal of [`die_with_parent`] at `exec`. It holds both ends of a
+/// pipe, and the kernel signals the owner of one end when the other is closed.
+pub(crate) struct Lifeline([OwnedFd; 2]);
+
+impl Lifeline {
+    pub(crate) fn new() -> io::Result<Self> {
+        let (reader, writer) = io::pipe()?;
+        Ok(Self([reader.into(), writer.into()]))
+    }
+
+    /// Ties the child to it in the place of any earlier one. The child starts with default signals and an empty mask.
+    ///
+    /// Call it before [`as_root_of`], so that the signal is sent with root's rights.
+    pub(crate) fn tie(&self, command: &mut Command) {
+        const F_SETSIG: libc::c_int = 10;
+        let ends = self.0.each_ref().map(AsRawFd::as_raw_fd);
+        // SAFETY: the closure calls only async-signal-safe functions, which take integers, and allocates nothing.
+        unsafe {
+            command.pre_exec(move || {
+                for end in ends {
+                    check(libc::fcntl(end, libc::F_SETOWN, libc::getpid()))?;
+                    check(libc::fcntl(end, F_SETSIG, libc::SIGKILL))?;
+                    check(libc::fcntl(end, libc::F_SETFL, libc::O_ASYNC))?;
+                }
+                default_signals()
+            });
+        }
+    }
+}
+
 /// Undoes [`child_signal_fd`] in a child.
 pub(super) fn default_signals() -> io::Result<()> {
     for number in [libc::SIGPIPE, libc::SIGHUP, libc::SIGINT, libc::SIGTERM] {
@@ -542,6 +574,22 @@ pub fn open_inside(root: &File, path: &Path) -> io::Result<File> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_child_that_has_lost_its_death_signal_ends_with_its_lifeline() {
+        use std::os::unix::process::ExitStatusExt;
+
+        let lifeline = Lifeline::new().unwrap();
+        let mut earlier = Command::new("true");
+        lifeline.tie(&mut earlier);
+        assert!(earlier.status().unwrap().success());
+        let mut command = Command::new("setpriv");
+        command.args(["--pdeathsig", "clear", "sleep", "120"]);
+        lifeline.tie(&mut command);
+        let mut child = command.spawn().unwrap();
+        drop(lifeline);
+        assert_eq!(child.wait().unwrap().signal(), Some(libc::SIGKILL));
+    }
 
     #[test]
     fn a_user_comes_no_further_through_other_processes() {

@@ -25,7 +25,7 @@ struct Answered {
 }
 
 /// Tells this run of the machine from others.
-fn boot_id() -> String {
+pub(crate) fn boot_id() -> String {
     fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }
 

@@ -653,7 +653,9 @@ impl<'a> Supervisor<'a> {
             None if self.spec.resume.is_some() && record.kind == ExitKind::NodeFailed => self.unrestored.take(),
             None => None,
         };
-        self.give_back(&mut record);
+        if self.spec.has_depot() {
+            self.give_back(&mut record);
+        }
         // Only now: it is no error of the job's, and does not belong in its output as one.
         record.reason = record.reason.take().or(unsaved);
         if let Some(program) = &self.spec.hooks.epilog {

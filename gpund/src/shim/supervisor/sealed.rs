@@ -34,15 +34,17 @@ impl Beside {
     }
 }
 
+fn no_network(error: std::io::Error) -> PrepareError {
+    PrepareError::node(format!("cannot give the job a network: {error}"))
+}
+
 impl Supervisor<'_> {
     /// Makes a sealed job's network, once its container is prepared.
     pub(super) fn open_network(&mut self) -> Result<(), PrepareError> {
         let Some(sealed) = &self.spec.sealed else { return Ok(()) };
-        let made = Network::new(&self.spec, sealed).and_then(|network| Ok((network.connect()?, network)));
-        let failed =
-            |error| PrepareError::node(format!("cannot give the job a network: {error} {}", self.last_words()));
-        let (pasta, network) = made.map_err(failed)?;
-        (self.beside.pasta, self.beside.network) = (pasta, Some(network));
+        let network = Network::new(&self.spec, sealed).map_err(no_network)?;
+        self.beside.pasta = network.connect().map_err(no_network)?;
+        self.beside.network = Some(network);
         Ok(())
     }
 
@@ -64,7 +66,16 @@ impl Supervisor<'_> {
         }
         self.beside.looks += 1;
         if self.beside.looks.is_multiple_of(START_AGAIN) && self.beside.pasta.is_none() {
-            self.beside.pasta = network.connect().unwrap_or_default();
+            if let Some(message) = network.last_message() {
+                super::log(&format!("pasta has ended; it last said: {message}"));
+            }
+            match network.connect() {
+                Ok(pasta) => self.beside.pasta = pasta,
+                Err(error) => super::log(&no_network(error).reason),
+            }
+        }
+        if !self.spec.has_depot() {
+            return LOOK_EVERY;
         }
         // A short job needs none: its end sends all.
         if self.beside.looks % START_AGAIN == 4 && self.beside.courier.is_none() && self.child.is_none() {

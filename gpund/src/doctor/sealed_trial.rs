@@ -1,0 +1,149 @@
+//! Starts and moves a sealed job without a cluster. It has user numbers of its own, an image, the firewall and pasta, but no depot.
+//!
+//! Its image has nothing but links to the machine's programs and libraries, which the job gets as offered folders.
+
+use std::fs::{self, File, Permissions};
+use std::net::{Ipv4Addr, UdpSocket};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use gpun_proto::pb;
+use nix::sched::{CloneFlags, setns};
+use serde_json::json;
+use sha2::{Digest, Sha256};
+
+use super::trial::{self, NODES, ScriptJob};
+use crate::config::Machine;
+use crate::container::network::{GATEWAY, way_out};
+use crate::container::sealed::SOCKETS;
+use crate::launch::folder::JobDir;
+use crate::launch::spec::LaunchSpec;
+use crate::sys::slot::Slot;
+use crate::sys::text::to_hex;
+
+/// The trial's folder in the cluster's. It is not that of the GPUs' trial, for which a node that starts would wait minutes.
+pub(super) const FOLDER: &str = "doctor-sealed";
+
+/// The folders of the machine that a shell needs.
+const OFFERED: [&str; 4] = ["usr", "bin", "lib", "lib64"];
+
+/// How long pasta may take to answer. It only ends a hang.
+const ANSWER_WAIT: Duration = Duration::from_secs(30);
+
+/// Starts a job in the trial's folder, and checks its network.
+pub(super) fn start(machine: &Machine, dir: &Path, shim: &Path) -> Result<()> {
+    let job = ScriptJob::start(dir, shim, &prepare(machine, dir, NODES[0])?)?;
+    check_network(job.init)?;
+    job.answer()
+}
+
+/// Moves a job in the trial's folder to other user numbers, and checks its network there.
+pub(super) fn move_job(machine: &Machine, dir: &Path, shim: &Path) -> Result<()> {
+    let [from, to] = NODES.map(|node| prepare(machine, dir, node));
+    let job = trial::move_job(dir, shim, &from?, to?)?;
+    check_network(job.init)?;
+    job.answer()
+}
+
+/// Makes what a node and the depot would provide, and returns the launch.
+fn prepare(machine: &Machine, dir: &Path, node: &str) -> Result<LaunchSpec> {
+    // The runtime and the unpacker work under the job's numbers.
+    fs::set_permissions(dir, Permissions::from_mode(0o711))?;
+    let image = dir.join(format!("{node}.tar"));
+    fs::write(&image, image_archive()?)?;
+    fs::set_permissions(&image, Permissions::from_mode(0o644))?;
+    let launch = pb::Launch {
+        image: Some(pb::Image { path: image.to_string_lossy().into_owned(), ..pb::Image::default() }),
+        work_dir: b"/workspace".to_vec(),
+        mounts: Vec::new(),
+        ..trial::launch()
+    };
+    let site = trial::site(machine, dir, node)?;
+    for socket in SOCKETS {
+        File::create(site.node_dir.join(socket))?;
+    }
+    let plain = LaunchSpec { depot: PathBuf::new(), ..site.spec(&launch)? };
+    let job_dir = JobDir::new(trial::job_folder(dir, &plain));
+    fs::create_dir_all(job_dir.workspace())?;
+    let slot = Slot::take(job_dir.path(), plain.identity.uid, plain.identity.gid)?;
+    let mut spec = site.in_slot(plain, slot);
+    if let Some(sealed) = &mut spec.sealed {
+        // The script calls no command, and `gpun` may have to be copied from another disk.
+        sealed.gpun.clone_from(&site.init);
+        for name in OFFERED {
+            if let Ok(folder) = fs::canonicalize(Path::new("/").join(name)) {
+                sealed.offers.push((name.to_owned(), folder.to_string_lossy().into_owned()));
+            }
+        }
+    }
+    Ok(spec)
+}
+
+/// Returns the image in the format of `docker save`.
+fn image_archive() -> Result<Vec<u8>> {
+    let mut layer = tar::Builder::new(Vec::new());
+    for name in OFFERED {
+        layer.append_link(&mut header(tar::EntryType::Symlink, 0), name, format!("offers/{name}"))?;
+    }
+    let layer = layer.into_inner()?;
+    let config = json!({"rootfs": {"type": "layers", "diff_ids": [format!("sha256:{}", sha256(&layer))]}}).to_string();
+    let config_name = format!("{}.json", sha256(config.as_bytes()));
+    let manifest = json!([{"Config": config_name, "Layers": ["layer.tar"]}]).to_string();
+    let mut archive = tar::Builder::new(Vec::new());
+    let members =
+        [("layer.tar", &layer[..]), (&config_name, config.as_bytes()), ("manifest.json", manifest.as_bytes())];
+    for (name, bytes) in members {
+        archive.append_data(&mut header(tar::EntryType::Regular, bytes.len()), name, bytes)?;
+    }
+    Ok(archive.into_inner()?)
+}
+
+fn header(kind: tar::EntryType, size: usize) -> tar::Header {
+    let mut header = tar::Header::new_gnu();
+    header.set_entry_type(kind);
+    header.set_size(size as u64);
+    header.set_mode(0o644);
+    header.set_uid(0);
+    header.set_gid(0);
+    header
+}
+
+fn sha256(bytes: &[u8]) -> String {
+    to_hex(&Sha256::digest(bytes))
+}
+
+/// Checks that pasta serves the job with that process 1. It sets the route first and confines itself afterwards, which may still fail.
+fn check_network(init: i32) -> Result<()> {
+    // Without a route of the machine's no pasta is started.
+    if way_out().is_none() {
+        return Ok(());
+    }
+    let network = File::open(format!("/proc/{init}/ns/net"))?;
+    let inside = std::thread::Builder::new().spawn(move || {
+        setns(network, CloneFlags::CLONE_NEWNET)?;
+        wait_for_gateway()
+    })?;
+    let answered = inside.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    answered.context("the job starts, and has no network")
+}
+
+/// Has the kernel ask for the gateway's hardware address, and waits for pasta's answer. The firewall refuses the datagram itself.
+fn wait_for_gateway() -> Result<()> {
+    const DISCARD_PORT: u16 = 9;
+    /// The flags of a complete entry in the ARP table.
+    const COMPLETE: &str = "0x2";
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+    let begun = Instant::now();
+    loop {
+        socket.send_to(b"trial", (GATEWAY, DISCARD_PORT)).context("pasta has ended")?;
+        std::thread::sleep(Duration::from_millis(5));
+        for line in fs::read_to_string("/proc/thread-self/net/arp")?.lines() {
+            if let [GATEWAY, _, COMPLETE, ..] = line.split_whitespace().collect::<Vec<_>>()[..] {
+                return Ok(());
+            }
+        }
+        ensure!(begun.elapsed() < ANSWER_WAIT, "pasta does not answer");
+    }
+}

@@ -1,0 +1,151 @@
+//! Decides whether a node offers to run sealed jobs: only if such a job has started on its machine.
+//!
+//! A trial that passes leaves a proof in the cluster's folder, which names its conditions: the boot, the programs, and whether the
+//! machine had a route. All nodes of the machine share it, so neither a second node nor a restart costs a trial. A node tries again
+//! when the conditions change, when `gpun doctor` comes to another result, and some minutes after a failure.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
+
+use anyhow::{Result, bail, ensure};
+use gpun_proto::file::{gone_is_fine, replace_unsynced};
+use gpun_proto::step::SOCKET_FOLDER;
+use tokio::sync::watch;
+
+use super::{sealed_trial, trial};
+use crate::config::Machine;
+use crate::container::network;
+use crate::launch::attempts::boot_id;
+use crate::sys::program;
+
+/// How long a node that starts waits for the first trial. It goes on without the offer then, so that its other jobs keep their lease.
+const FIRST_TRIAL_WAIT: Duration = Duration::from_secs(15);
+
+/// The time between two comparisons of the conditions.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The time after which a failed trial is repeated under the same conditions.
+const RETRY_INTERVAL: Duration = Duration::from_secs(300);
+
+fn proof_file(cluster_dir: &Path) -> PathBuf {
+    cluster_dir.join(SOCKET_FOLDER).join("sealing.proof")
+}
+
+/// The conditions of a trial now, and those of the last one that has passed.
+#[derive(PartialEq, Eq)]
+struct Evidence {
+    conditions: String,
+    proof: Option<String>,
+}
+
+impl Evidence {
+    fn read(machine: &Machine, cluster_dir: &Path) -> Self {
+        let has_route = network::way_out().is_some();
+        let mut conditions = format!("version {}\nboot {}\nroute {has_route}\n", env!("CARGO_PKG_VERSION"), boot_id());
+        for path in [machine.runtime().ok(), program("pasta"), program("nft")].into_iter().flatten() {
+            if let Ok(file) = fs::metadata(&path) {
+                conditions += &format!("{} {} {}.{}\n", path.display(), file.ino(), file.ctime(), file.ctime_nsec());
+            }
+        }
+        Self { conditions, proof: fs::read_to_string(proof_file(cluster_dir)).ok() }
+    }
+
+    fn is_proven(&self) -> bool {
+        self.proof.as_ref() == Some(&self.conditions)
+    }
+}
+
+/// Whether a proof spares the trial.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Repeat {
+    Always,
+    UnlessProven,
+}
+
+/// Starts a sealed job, and writes or removes the proof.
+pub(super) fn try_start(machine: &Machine, cluster_dir: &Path, shim: &Path, repeat: Repeat) -> Result<()> {
+    trial::apart(machine, cluster_dir, sealed_trial::FOLDER, |machine, dir| {
+        let evidence = Evidence::read(machine, cluster_dir);
+        if repeat == Repeat::UnlessProven && evidence.is_proven() {
+            return Ok(());
+        }
+        let started = sealed_trial::start(machine, dir, shim);
+        let proof = proof_file(cluster_dir);
+        // Where no node has run, the proof's folder is missing and nobody reads it.
+        gone_is_fine(match started {
+            Ok(()) => replace_unsynced(&proof, evidence.conditions.as_bytes(), 0o644),
+            Err(_) => fs::remove_file(&proof),
+        })?;
+        started
+    })
+}
+
+/// Starts a sealed job unless one has started under the same conditions. `gpund try-sealing` calls it.
+///
+/// # Errors
+/// Why the job does not start.
+pub fn prove(machine: &Machine, cluster_dir: &Path, shim: &Path) -> Result<()> {
+    try_start(machine, cluster_dir, shim, Repeat::UnlessProven)
+}
+
+/// Starts a thread that keeps the returned value true while sealed jobs start here. It waits for the first result.
+pub fn watch(machine: &Machine, cluster_dir: &Path) -> io::Result<watch::Receiver<bool>> {
+    let watcher = SealingWatcher {
+        machine: machine.clone(),
+        cluster_dir: cluster_dir.to_owned(),
+        gpund: std::env::current_exe()?,
+    };
+    let (offer, receiver) = watch::channel(false);
+    let (tried, first_trial) = mpsc::channel();
+    thread::Builder::new().name("sealing".to_owned()).spawn(move || {
+        loop {
+            let conditions = watcher.evidence().conditions;
+            let checked = watcher.check();
+            let can_seal = checked.is_ok();
+            if let Err(error) = checked {
+                tracing::warn!("jobs with --workspace=sync do not run here: {error:#}");
+            }
+            // Conditions that have changed during the trial lead to another.
+            let evidence = Evidence { conditions, ..watcher.evidence() };
+            if *offer.borrow() != can_seal {
+                offer.send_replace(can_seal);
+            }
+            let _ = tried.send(());
+            let begun = Instant::now();
+            while watcher.evidence() == evidence && (can_seal || begun.elapsed() < RETRY_INTERVAL) {
+                thread::sleep(CHECK_INTERVAL);
+            }
+        }
+    })?;
+    let _ = first_trial.recv_timeout(FIRST_TRIAL_WAIT);
+    Ok(receiver)
+}
+
+struct SealingWatcher {
+    machine: Machine,
+    cluster_dir: PathBuf,
+    gpund: PathBuf,
+}
+
+impl SealingWatcher {
+    fn evidence(&self) -> Evidence {
+        Evidence::read(&self.machine, &self.cluster_dir)
+    }
+
+    /// Returns why no sealed job starts. The trial has a process of its own, which cleans up also if the daemon ends.
+    fn check(&self) -> Result<()> {
+        if let Some(lacking) = network::lacking() {
+            bail!(lacking);
+        }
+        if self.evidence().is_proven() {
+            return Ok(());
+        }
+        let ran = Command::new(&self.gpund).arg("try-sealing").arg(&self.cluster_dir).stdin(Stdio::null()).output()?;
+        ensure!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr).trim());
+        Ok(())
+    }
+}
