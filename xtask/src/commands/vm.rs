@@ -95,6 +95,7 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
 fn campus(n1: &Machine, n2: &Machine) -> Result<()> {
     n1.run(FILE_SERVER)?;
     for machine in [n1, n2] {
+        machine.run("grep -x 'pasta (enforce)' /sys/kernel/security/apparmor/profiles")?;
         for script in [CAMPUS, IMAGE, &format!("cat > /opt/count <<'END'\n{COUNT}\nEND\nchmod +x /opt/count")] {
             machine.run(script)?;
         }
@@ -217,10 +218,17 @@ fn apart(n1: &Machine, n2: &Machine) -> Result<()> {
     )?;
     let grows = "cd /var/tmp/bobs; before=$(wc -l < out); sleep 3; test $(wc -l < out) -gt $before";
     n1.until(grows)?;
+    n2.run("grep -x 'pasta (enforce)' /proc/$(pgrep -f '^[/a-z]*pasta')/attr/current")?;
+    // The job's label names a profile that n1 then lacks, as Debian 12 does.
+    n2.run("grep runc /proc/$(pgrep -f '^/.gpun/init')/attr/current")?;
+    n1.run("apparmor_parser --remove /etc/apparmor.d/runc")?;
     n2.run("test -z \"$(pgrep -u carol)\"; test ! -e /var/tmp/bobs; gpun drain --now")?;
     n1.until("test \"$(squeue -h -o '%N %t')\" = 'n1 R'").and_then(|()| n1.until(grows))?;
-    n1.run("cd /var/tmp/bobs; runuser -u bob -- srun --overlap --jobid $(squeue -h -o %i) sh -c ': > /tmp/stop'")?;
-    n1.until("test -z \"$(squeue -h)\"")?;
+    n1.run(
+        "cd /var/tmp/bobs; runuser -u bob -- srun --overlap --jobid $(squeue -h -o %i) \\\n\
+         sh -c 'nslookup -type=a localhost && : > /tmp/stop'",
+    )?;
+    n1.until("test -z \"$(squeue -h)$(pgrep pasta)\"")?;
     let said = n1.run(
         "cd /var/tmp/bobs; head -n 1 out; stat -c %U result; cat result; grep -v : out | awk 'NR > 1 && $0 != NR - 1'",
     )?;

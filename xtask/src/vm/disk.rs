@@ -11,10 +11,12 @@ use crate::context::{self, Context, on_path};
 /// Debian 13.
 const SUITE: &str = "trixie";
 
+/// As Debian's installer does: the standard system utilities, and whatever a package recommends. The kernel recommends AppArmor.
+const AS_INSTALLED: [&str; 2] = ["--variant=standard", "--aptopt=APT::Install-Recommends \"true\""];
+
 /// A server, what the package depends on and recommends, a file server, an automounter, and a source of users that jobs cannot read.
-const PACKAGES: &str = "linux-image-cloud-amd64,systemd-sysv,systemd-resolved,udev,dbus,libpam-systemd,openssh-server,kmod,procps,\
-                        iproute2,xz-utils,busybox-static,runc,criu,iptables,nfs-kernel-server,autofs,libnss-extrausers,\
-                        python3-joblib,python3-numpy,nftables,passt,ca-certificates";
+const PACKAGES: &str = "linux-image-cloud-amd64,systemd-resolved,openssh-server,busybox-static,runc,criu,iptables,nfs-kernel-server,\
+                        autofs,libnss-extrausers,python3-joblib,python3-numpy,nftables,passt,ca-certificates";
 
 /// Runs in the new system. Unpacked modules spare the emulated processor seconds at each boot.
 const PREPARE: &str = "set -e
@@ -23,7 +25,7 @@ const PREPARE: &str = "set -e
     rm /etc/hostname /boot/initrd.img-*
     : > /etc/machine-id
     systemctl --quiet enable systemd-networkd systemd-network-generator
-    systemctl --quiet mask apt-daily.timer apt-daily-upgrade.timer serial-getty@ttyS0.service
+    systemctl --quiet mask apt-daily.timer apt-daily-upgrade.timer man-db.timer serial-getty@ttyS0.service
     find /usr/lib/modules -name '*.ko.xz' -exec unxz {} +
     depmod $(ls /usr/lib/modules)
     mkdir -p -m 700 /root/.ssh";
@@ -57,9 +59,10 @@ pub fn prepare(context: &Context) -> Result<Disk> {
     );
     let folder = context.cache.join(format!("vm-{SUITE}"));
     let disk = Disk { image: folder.join("disk"), kernel: folder.join("vmlinuz"), key: folder.join("key") };
-    let (recipe, made_by) = ([PACKAGES, PREPARE].concat(), folder.join("recipe"));
+    let recipe = [&AS_INSTALLED.join(" "), PACKAGES, PREPARE].join("\n");
+    let made_by = folder.join("recipe");
     if fs::read_to_string(&made_by).ok().as_ref() != Some(&recipe) {
-        println!("==> a disk with Debian {SUITE} in {} (once, about 2 minutes)", folder.display());
+        println!("==> a disk with Debian {SUITE} in {} (once, about 5 minutes)", folder.display());
         if folder.exists() {
             // Not into what an mmdebstrap that was killed has left mounted.
             context::run(Command::new("rm").args(["-rf", "--one-file-system"]).arg(&folder))?;
@@ -77,7 +80,7 @@ fn make(disk: &Disk, root: &Path) -> Result<()> {
     let mirror = sources.lines().find(|source| !source.contains("security"));
     let mirror = mirror.context("apt knows no Debian mirror here: run this on Debian, after `apt-get update`")?;
     let mut install = Command::new("mmdebstrap");
-    install.args(["--quiet", "--mode=root", "--variant=minbase", "--include", PACKAGES]);
+    install.args(["--quiet", "--mode=root", "--include", PACKAGES]).args(AS_INSTALLED);
     install.args(["--customize-hook", r#"chroot "$1" sh -c "$PREPARE""#]).env("PREPARE", PREPARE);
     context::run(install.arg(SUITE).arg(root).arg(mirror))?;
     context::run(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&disk.key))?;
