@@ -242,6 +242,10 @@ fn a_confined_pasta_starts_and_ends_with_its_supervisor() {
 fn soak_a_sealed_job_beside_a_plain_one() {
     let campus = campus(0);
     let home = &campus.0[0];
+    // A sealed job always starts with runc, so the plain job must too.
+    fs::write(home.dir().join("gpund.toml"), "direct_start = false\n").unwrap();
+    home.gpun("down");
+    home.gpun("up");
     let seconds = |line: &str| {
         let begun = Instant::now();
         home.sh(ALICE, &format!("set -e; {line}"));
