@@ -115,7 +115,7 @@ fn over(job: &Job, state: JobState, zone: &TimeZone) -> String {
         _ if job.is_completing() => "\n  Its nodes are still cleaning up.".to_owned(),
         Some(Undelivered::Kept(why)) => {
             format!(
-                "\n  Its files wait in the depot: {}.\n  `gpun workspace pull {}` brings them.",
+                "\n  Not all of its files are at home: {}.\n  `gpun workspace pull {}` brings what can come, and names the rest.",
                 printable(why),
                 job.id
             )

@@ -50,7 +50,8 @@ pub enum Undelivered {
     /// The porter brings it. The job is completing meanwhile.
     #[n(0)]
     Due,
-    /// It waits for `gpun workspace pull`, for this reason. The job is over, but those that depend on it still wait.
+    /// Some of it waits, for this reason. The job is over, but those that depend on it still wait. The porter brings what needs no
+    /// `gpun workspace pull`.
     #[n(1)]
     Kept(#[n(0)] String),
 }
@@ -73,6 +74,9 @@ pub enum News {
     /// What a job waits for will never come, or its files were never fetched: it has failed, and why.
     #[n(4)]
     Failed(#[n(0)] JobId, #[n(1)] String),
+    /// The workspace of a job that is starting is lost, for this reason. The job is held, and takes a new copy when it is released.
+    #[n(5)]
+    Held(#[n(0)] JobId, #[n(1)] String),
 }
 
 impl JobSpec {
@@ -94,6 +98,19 @@ impl Job {
         is_next && self.spec.workspace.as_ref().is_some_and(|workspace| workspace.list.is_none())
     }
 
+    /// True for a sealed array that runs one task at a time. Each task takes its own copy of the workspace, and so finds the
+    /// results of those before it.
+    pub fn is_chained_array(&self) -> bool {
+        self.spec.is_sealed() && self.array_shape.is_some_and(|shape| shape.max_running == Some(1))
+    }
+
+    /// Has the porter take a new copy of the workspace before the job starts.
+    pub(crate) fn forget_copy(&mut self) {
+        if let Some(workspace) = &mut self.spec.make_mut().workspace {
+            workspace.list = None;
+        }
+    }
+
     /// True while it cannot start for something that the depot lacks.
     pub fn awaits_depot(&self) -> bool {
         self.awaited_image().is_some() || self.awaits_copy()
@@ -111,7 +128,7 @@ impl Job {
 
     /// The node whose porter has work for it.
     pub(crate) fn porter(&self) -> Option<&str> {
-        let has_work = self.undelivered == Some(Undelivered::Due) || self.awaits_copy();
+        let has_work = self.undelivered.is_some() || self.awaits_copy();
         self.spec.workspace.as_ref().filter(|_| has_work).map(|workspace| workspace.porter.as_str())
     }
 }

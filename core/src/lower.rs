@@ -8,6 +8,7 @@ use crate::{
     accounting::{Change, PreemptMode},
     checkpoint::Wanted,
     command::{Act, Ended, EndedHow, JobEvent, JobReport, PartitionChange},
+    depot::News,
     machine::Role,
     partition::Partition,
     settings::Settings,
@@ -24,6 +25,9 @@ impl Command {
             for report in reports {
                 report.lower_departure(version);
             }
+        }
+        if version < version::DEPARTURES && matches!(self, Self::Act { act: Act::Depot(News::Held(..)), .. }) {
+            return Err(Refusal::Upgrading);
         }
         if version < version::SESSIONS && self.has_sessions() {
             return Err(Refusal::Upgrading);

@@ -56,7 +56,8 @@ pub const SHARES: u16 = 19;
 pub const SESSIONS: u16 = 20;
 
 /// Once a part of a job is told to leave its node, any end of that attempt is a requeue. Saved progress resets the count of a job's
-/// lost nodes, and a job that reaches the limit is held and keeps its checkpoints.
+/// lost nodes, and a job that reaches the limit is held and keeps its checkpoints. Each task of a chained array takes a new copy of
+/// its workspace, a job whose copy is lost is held, and the reason why a job's files wait can change.
 pub const DEPARTURES: u16 = 21;
 
 /// What a controller or a node reads that does not say so. Those of [`CONTROLLERS`] and later do.

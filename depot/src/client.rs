@@ -1,6 +1,6 @@
-//! The connection to the depot. It blocks.
+//! The connection to the depot. All calls block.
 //!
-//! An error for which [`is_passing`] holds is worth another try with a new connection.
+//! The functions that return `io::Result` carry a [`DepotError`] inside the error, and `?` or `DepotError::from` takes it out.
 
 use std::{
     io::{self, BufReader, BufWriter, ErrorKind, Read, Write},
@@ -17,7 +17,9 @@ use gpun_proto::{
 };
 use prost::Message;
 
-/// How long the depot may be silent. It flushes a disk, or asks a registry, meanwhile.
+use crate::{error::DepotError, list};
+
+/// How long the depot may be silent. It may be flushing a disk or asking a registry.
 const ANSWER_WAIT: Duration = Duration::from_secs(300);
 
 /// The size of the buffers at both ends.
@@ -26,40 +28,36 @@ pub const BUFFER: usize = 256 << 10;
 /// The most names in one request.
 pub const NAMES_MAX: usize = 50_000;
 
-/// Between two tries.
-const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Where files are fetched.
+/// A store from which files are fetched by the names of their contents.
 pub trait Source {
-    /// Calls `each` with the place in `names`, the size and the contents of one file after the other.
-    ///
-    /// # Errors
-    /// One is missing, or the first error of `each`.
+    /// Calls `each` for one file after the other. Stops at the first missing file, or at the first error of `each`.
     fn get(&mut self, names: &[Digest], each: &mut Each<'_>) -> io::Result<()>;
 }
 
-/// See [`Source::get`].
+/// Receives a file's index among the requested names, its size and its contents.
 pub type Each<'a> = dyn FnMut(usize, u64, &mut dyn Read) -> io::Result<()> + 'a;
 
-/// A connection.
+/// A connection to the depot.
 #[derive(Debug)]
 pub struct Depot {
-    from: BufReader<Wire>,
-    to: BufWriter<Wire>,
+    reader: BufReader<DepotSocket>,
+    writer: BufWriter<DepotSocket>,
 }
 
-/// The socket. Whatever goes wrong with it is passing, also where it ends.
+/// A socket that reports each failure, and its end, as [`DepotError::Unavailable`].
 #[derive(Debug)]
-struct Wire(UnixStream);
+struct DepotSocket(UnixStream);
 
 fn broken(error: io::Error) -> io::Error {
     match error.kind() {
         ErrorKind::Interrupted => error,
-        _ => io::Error::new(ErrorKind::TimedOut, format!("the connection to the depot broke: {error}")),
+        _ => DepotError::Unavailable(format!("the connection to the depot broke: {error}")).into(),
     }
 }
 
-impl Read for Wire {
+impl Read for DepotSocket {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self.0.read(buffer) {
             Ok(0) if !buffer.is_empty() => Err(broken(ErrorKind::UnexpectedEof.into())),
@@ -68,7 +66,7 @@ impl Read for Wire {
     }
 }
 
-impl Write for Wire {
+impl Write for DepotSocket {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.write(bytes).map_err(broken)
     }
@@ -78,177 +76,168 @@ impl Write for Wire {
     }
 }
 
-/// True if the depot was away or busy.
+/// True for [`DepotError::Unavailable`].
 pub fn is_passing(error: &io::Error) -> bool {
     error.kind() == ErrorKind::TimedOut
 }
 
-/// Does something again for as long as it fails for a passing reason, up to `patience`.
-///
-/// # Errors
-/// The last one.
+/// Repeats `act` while the depot is unavailable, for at most `patience`.
 pub fn patiently<T>(patience: Duration, mut act: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let begun = Instant::now();
     loop {
         match act() {
-            Err(error) if is_passing(&error) && begun.elapsed() < patience => thread::sleep(PAUSE),
+            Err(error) if is_passing(&error) && begun.elapsed() < patience => thread::sleep(RETRY_INTERVAL),
             done => return done,
         }
     }
 }
 
-/// Reads one frame.
-///
-/// # Errors
-/// The connection broke, or the frame is none.
+/// Reads one message that is preceded by its length.
 pub fn read_frame<M: Message + Default>(from: &mut impl Read) -> io::Result<M> {
-    let (mut length, mut body) = ([0; 4], Vec::new());
+    let mut length = [0; 4];
     from.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length);
     if length as usize > FRAME_MAX_BYTES {
-        return Err(io::Error::other("a frame is too long"));
+        return Err(DepotError::Invalid("a frame is too long".to_owned()).into());
     }
+    let mut body = Vec::new();
     if from.take(length.into()).read_to_end(&mut body)? < length as usize {
         return Err(ErrorKind::UnexpectedEof.into());
     }
-    M::decode(&*body).map_err(io::Error::other)
+    Ok(decode(&body)?)
 }
 
-/// The frame with which a connection is turned away for now.
+fn decode<M: Message + Default>(bytes: &[u8]) -> Result<M, DepotError> {
+    M::decode(bytes).map_err(|error| DepotError::Invalid(error.to_string()))
+}
+
+/// Returns the frame that turns a connection away for now.
 pub fn refusal(why: &str) -> Vec<u8> {
-    frame(&DepotAnswer { refusal: why.to_owned(), passing: true, ..DepotAnswer::default() })
+    frame(&DepotError::Unavailable(why.to_owned()).to_answer())
 }
 
-/// A name as it comes over the wire.
-///
-/// # Errors
-/// It has not 32 bytes.
+/// Reads the name of a file's contents, which has 32 bytes.
 pub fn name(bytes: &[u8]) -> io::Result<Digest> {
-    bytes.try_into().map(Digest).map_err(|_| io::Error::other("a name in the depot has 32 bytes"))
+    match bytes.try_into() {
+        Ok(bytes) => Ok(Digest(bytes)),
+        Err(_) => Err(DepotError::Invalid("a name in the depot has 32 bytes".to_owned()).into()),
+    }
 }
 
-/// Names that stand one after the other.
+/// Splits concatenated names.
 pub fn names(bytes: &[u8]) -> impl Iterator<Item = Digest> {
     bytes.as_chunks().0.iter().copied().map(Digest)
 }
 
 impl Depot {
-    /// Connects by a cluster's [`gpun_proto::DEPOT_SOCKET`].
-    ///
-    /// # Errors
-    /// No daemon listens there.
+    /// Connects to a cluster's [`gpun_proto::DEPOT_SOCKET`].
     pub fn connect(socket: &Path) -> io::Result<Self> {
         let stream = by_folder(socket, UnixStream::connect).map_err(|error| {
-            io::Error::new(ErrorKind::TimedOut, format!("the depot does not answer at {}: {error}", socket.display()))
+            DepotError::Unavailable(format!("the depot does not answer at {}: {error}", socket.display()))
         })?;
         stream.set_read_timeout(Some(ANSWER_WAIT))?;
         stream.set_write_timeout(Some(ANSWER_WAIT))?;
-        let to = BufWriter::with_capacity(BUFFER, Wire(stream.try_clone()?));
-        Ok(Self { from: BufReader::with_capacity(BUFFER, Wire(stream)), to })
+        let writer = BufWriter::with_capacity(BUFFER, DepotSocket(stream.try_clone()?));
+        Ok(Self { reader: BufReader::with_capacity(BUFFER, DepotSocket(stream)), writer })
     }
 
-    /// Connects for a job; `attempt` is 0 if its user asks.
-    ///
-    /// # Errors
-    /// The job is another's, or does not run on this machine.
+    /// Connects as the node that runs this attempt of a job, or with attempt 0 as the job's user.
     pub fn for_job(socket: &Path, job_id: u32, attempt: u32) -> io::Result<Self> {
         let mut depot = Self::connect(socket)?;
-        depot.ask(Ask::Job(DepotJob { job_id, attempt })).map(|_| depot)
+        depot.ask(Ask::Job(DepotJob { job_id, attempt }))?;
+        Ok(depot)
     }
 
-    /// Asks, and waits for the answer.
-    ///
-    /// # Errors
-    /// The depot's refusal, in its words.
+    /// Sends a request and waits for its answer. A refusal is an error.
     pub fn ask(&mut self, ask: Ask) -> io::Result<DepotAnswer> {
         self.ask_with(ask, &[])
     }
 
-    /// The same for a request that bytes follow.
-    ///
-    /// # Errors
-    /// See [`Depot::ask`].
+    /// Like [`Depot::ask`], for a request that is followed by bytes.
     pub fn ask_with(&mut self, ask: Ask, bytes: &[u8]) -> io::Result<DepotAnswer> {
-        let sent = self.say(ask).and_then(|()| self.to.write_all(bytes)).and_then(|()| self.to.flush());
-        // Who turns a connection away says why, and closes it.
-        self.answer().and_then(|answer| sent.map(|()| answer))
+        let sent = self.write_request(ask, bytes).and_then(|()| self.writer.flush());
+        // A daemon that turns the connection away says why before it closes, so its answer counts more than the failed write.
+        let answer = self.read_answer()?;
+        sent?;
+        Ok(answer)
     }
 
-    fn say(&mut self, ask: Ask) -> io::Result<()> {
-        self.to.write_all(&frame(&DepotAsk { ask: Some(ask) }))
+    /// Sends a request whose answer is followed by a message, and returns that message.
+    pub fn call<M: Message + Default>(&mut self, ask: Ask) -> Result<M, DepotError> {
+        let answer = self.ask(ask)?;
+        decode(&self.body(&answer, list::BYTES_MAX)?)
     }
 
-    fn answer(&mut self) -> io::Result<DepotAnswer> {
-        let answer: DepotAnswer = read_frame(&mut self.from)?;
-        let kind = match (answer.passing, answer.missing) {
-            _ if answer.refusal.is_empty() => return Ok(answer),
-            (true, _) => ErrorKind::TimedOut,
-            (_, true) => ErrorKind::NotFound,
-            _ => ErrorKind::Other,
-        };
-        Err(io::Error::new(kind, answer.refusal))
+    fn write_request(&mut self, ask: Ask, bytes: &[u8]) -> io::Result<()> {
+        self.writer.write_all(&frame(&DepotAsk { ask: Some(ask) }))?;
+        self.writer.write_all(bytes)
     }
 
-    /// The bytes that follow an answer.
-    ///
-    /// # Errors
-    /// They are more than `longest`.
+    fn read_answer(&mut self) -> io::Result<DepotAnswer> {
+        let answer: DepotAnswer = read_frame(&mut self.reader)?;
+        match DepotError::of_answer(&answer) {
+            Some(error) => Err(error.into()),
+            None => Ok(answer),
+        }
+    }
+
+    /// Reads the bytes that follow an answer, unless they are more than `longest`.
     pub fn body(&mut self, answer: &DepotAnswer, longest: u64) -> io::Result<Vec<u8>> {
-        read_whole(&mut self.from, answer.size, longest)
+        read_whole(&mut self.reader, answer.size, longest)
     }
 
-    /// The site's limits and default image.
-    ///
-    /// # Errors
-    /// See [`Depot::ask`].
+    /// Returns the site's limits and default image.
     pub fn terms(&mut self) -> io::Result<DepotTerms> {
         Ok(self.ask(Ask::Terms(DepotNothing {}))?.terms.unwrap_or_default())
     }
 
-    /// Sends a file of that size, without waiting: [`Depot::settle`] names it.
+    /// Sends a file of that size without waiting. [`Depot::settle`] returns its name, or the refusal.
     ///
     /// # Errors
-    /// It cannot be read, or has become shorter. The connection is of no use then.
+    /// After an error, as when the file has become shorter, the caller must open a new connection.
     pub fn put(&mut self, size: u64, contents: impl Read) -> io::Result<()> {
-        self.say(Ask::Put(DepotSize { size }))?;
-        if io::copy(&mut contents.take(size), &mut self.to)? < size {
-            return Err(io::Error::other("it has changed while it was sent"));
+        self.write_request(Ask::Put(DepotSize { size }), &[])?;
+        if io::copy(&mut contents.take(size), &mut self.writer)? < size {
+            return Err(io::Error::new(ErrorKind::UnexpectedEof, "it has changed while it was sent"));
         }
         Ok(())
     }
 
-    /// The names of the files that were sent since the last call, at most [`NAMES_MAX`]. They are on disk then.
-    ///
-    /// # Errors
-    /// There was no room for one.
+    /// Like [`Depot::put`], for an encoded list of a job's files, which the depot takes beyond the quota.
+    pub(crate) fn put_list(&mut self, list: &[u8]) -> io::Result<()> {
+        self.write_request(Ask::PutList(DepotSize { size: list.len() as u64 }), list)
+    }
+
+    /// Waits until the files that were sent since the last call are on the depot's disk, and returns their names. At most
+    /// [`NAMES_MAX`] may be sent between two calls.
     pub fn settle(&mut self) -> io::Result<Vec<Digest>> {
         Ok(names(&self.ask(Ask::Settle(DepotNothing {}))?.names).collect())
     }
 }
 
-/// Reads contents of that size into memory.
-///
-/// # Errors
-/// They are more than `longest`.
+/// Reads `size` bytes into memory, unless they are more than `longest`.
 pub(crate) fn read_whole(from: &mut dyn Read, size: u64, longest: u64) -> io::Result<Vec<u8>> {
     if size > longest {
-        return Err(io::Error::new(ErrorKind::InvalidData, "what the depot has is longer than it can be"));
+        return Err(DepotError::Invalid("what the depot has is longer than it can be".to_owned()).into());
     }
     let mut bytes = Vec::new();
-    from.take(size).read_to_end(&mut bytes).map(|_| bytes)
+    from.take(size).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 impl Source for Depot {
-    /// After an error the connection is of no use.
+    /// After an error the caller must open a new connection.
     fn get(&mut self, names: &[Digest], each: &mut Each<'_>) -> io::Result<()> {
-        for (part, first) in names.chunks(NAMES_MAX).zip((0..).step_by(NAMES_MAX)) {
-            self.say(Ask::Get(part.iter().flat_map(|name| name.0).collect()))?;
-            self.to.flush()?;
-            for at in first..first + part.len() {
-                let size = self.answer()?.size;
-                let mut contents = (&mut self.from).take(size);
-                each(at, size, &mut contents)?;
+        let mut index = 0;
+        for batch in names.chunks(NAMES_MAX) {
+            self.write_request(Ask::Get(batch.iter().flat_map(|name| name.0).collect()), &[])?;
+            self.writer.flush()?;
+            for _ in batch {
+                let size = self.read_answer()?.size;
+                let mut contents = (&mut self.reader).take(size);
+                each(index, size, &mut contents)?;
                 io::copy(&mut contents, &mut io::sink())?;
+                index += 1;
             }
         }
         Ok(())

@@ -1,29 +1,47 @@
-//! The depot as its clients see it. The depot itself is a part of `gpunctld`.
+//! The clients of the depot: `sbatch`, a sealed job's node, and the porter that brings its files home. The depot itself is a part of
+//! `gpunctld`.
 //!
-//! | module | noun |
+//! | module | subject |
 //! | --- | --- |
-//! | [`client`] | the connection |
+//! | [`client`], [`error`] | the connection, and why a request fails |
 //! | [`name`] | names of images in registries |
-//! | [`list`] | lists of files, and what makes one sound |
-//! | [`walk`] | which files of a folder travel |
-//! | [`send`] | a folder goes into the depot |
-//! | [`unpack`] | a folder comes out of it, on a node |
-//! | [`merge`] | a job's results come into its user's folder |
-//! | [`porter`] | what is done at home for a user's sealed jobs |
+//! | [`list`] | lists of files, and what makes one valid |
+//! | [`outgoing`], [`walk`] | which files of a user's folder are sent |
+//! | [`send`] | sends a user's folder to the depot |
+//! | [`attempt`], [`unpack`] | a node fetches a job's files, and deposits what the job has made of them |
+//! | [`porter`], [`merge`] | a job's output and files arrive in its user's folder |
 
-#![warn(missing_docs)]
-
+pub mod attempt;
 pub mod client;
+pub mod error;
+mod folder;
+mod ignore_rules;
 pub mod list;
 pub mod merge;
 pub mod name;
+pub mod outgoing;
 pub mod porter;
 pub mod send;
 pub mod unpack;
 pub mod walk;
 
-/// A size for people, such as `1.5 GiB`.
+/// How long files are kept that a job has replaced, deleted or left undelivered.
+pub const KEPT_DAYS: u64 = 14;
+
+/// [`KEPT_DAYS`] as a duration.
+pub const KEPT_FOR: std::time::Duration = std::time::Duration::from_secs(KEPT_DAYS * 86_400);
+
+/// Formats a size for people, such as `1.5 GiB`.
 pub fn size(bytes: u64) -> String {
-    let unit = [(30, "GiB"), (20, "MiB"), (10, "KiB")].into_iter().find(|(shift, _)| bytes >> shift > 0);
-    unit.map_or(format!("{bytes} bytes"), |(shift, name)| format!("{:.1} {name}", bytes as f64 / f64::from(1 << shift)))
+    for (shift, unit) in [(30, "GiB"), (20, "MiB"), (10, "KiB")] {
+        if bytes >> shift > 0 {
+            return format!("{:.1} {unit}", bytes as f64 / f64::from(1 << shift));
+        }
+    }
+    format!("{bytes} bytes")
+}
+
+/// Formats a number of files for people: `1 file`, `3 files`.
+pub fn file_count(count: u64) -> String {
+    if count == 1 { "1 file".to_owned() } else { format!("{count} files") }
 }

@@ -1,11 +1,11 @@
-//! Lists of files. Users and other labs make them, so none is used before [`check`] has passed it.
+//! Lists of files. Users and other labs make them, so no list is used before [`check`] has passed it.
 
 use std::{
     collections::{BTreeMap, HashSet},
     ffi::OsStr,
     io,
     os::unix::ffi::OsStrExt,
-    path::Path,
+    path::{Component, Path},
     time::{Duration, SystemTime},
 };
 
@@ -13,7 +13,11 @@ use gpun_core::Digest;
 use gpun_proto::pb::{FileEntry, FileList, file_entry::Kind};
 use prost::Message;
 
-use crate::client::{Source, name, read_whole};
+use crate::{
+    client::{Source, name, read_whole},
+    error::DepotError,
+    walk::is_protected,
+};
 
 /// The longest list, in bytes.
 pub const BYTES_MAX: u64 = 128 << 20;
@@ -21,105 +25,191 @@ pub const BYTES_MAX: u64 = 128 << 20;
 /// The most entries of a list.
 pub const ENTRIES_MAX: usize = 1_000_000;
 
-/// The longest path and the longest link, in bytes. The workspace's own path comes before it.
-const PATH_MAX: usize = 3072;
+/// The longest path and the longest link, in bytes. It leaves room for the workspace's own path.
+pub const PATH_MAX: usize = 3072;
 
-/// An entry's path.
+/// The longest name in a folder, in bytes.
+pub const NAME_MAX: usize = 255;
+
 pub fn path(entry: &FileEntry) -> &Path {
-    Path::new(OsStr::from_bytes(&entry.path))
+    as_path(&entry.path)
 }
 
-/// When an entry was changed.
+pub fn as_path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}
+
+/// Splits a path of a list into its folder, which is empty at the top, and its last name.
+pub fn split_path(path: &[u8]) -> (&[u8], &[u8]) {
+    match path.iter().rposition(|byte| *byte == b'/') {
+        Some(slash) => (&path[..slash], &path[slash + 1..]),
+        None => (&[], path),
+    }
+}
+
+/// The reverse of [`split_path`].
+pub fn join_path(folder: &[u8], name: &[u8]) -> Vec<u8> {
+    if folder.is_empty() { name.to_vec() } else { [folder, name].join(&b'/') }
+}
+
+/// Returns the paths of the folders that lead to a path, the outermost first.
+pub fn ancestors(path: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
+    (0..path.len()).filter(|index| path[*index] == b'/').map(|slash| &path[..slash])
+}
+
+/// Returns a short path for a file whose own does not fit into a list: a folder named after that path, and the file's name.
+pub fn shortened(path: &[u8]) -> Vec<u8> {
+    let hash = blake3::hash(path).to_hex();
+    join_path(&hash.as_bytes()[..12], split_path(path).1)
+}
+
 pub fn modified(entry: &FileEntry) -> SystemTime {
-    SystemTime::UNIX_EPOCH + Duration::from_nanos(entry.modified_ns.try_into().unwrap_or(0))
+    let distance = Duration::from_nanos(entry.modified_ns.unsigned_abs());
+    if entry.modified_ns < 0 { SystemTime::UNIX_EPOCH - distance } else { SystemTime::UNIX_EPOCH + distance }
 }
 
-/// The entries by their paths.
 pub fn by_path(list: &FileList) -> BTreeMap<&[u8], &FileEntry> {
     list.entries.iter().map(|entry| (entry.path.as_slice(), entry)).collect()
 }
 
-/// The plain files.
+/// Returns the plain files, without folders and links.
 pub fn files(list: &FileList) -> impl Iterator<Item = &FileEntry> {
     list.entries.iter().filter(|entry| entry.kind() == Kind::File)
 }
 
-/// The names of the plain files' contents, of a list that is sound.
+/// Returns the names of the plain files' contents.
 pub fn contents(list: &FileList) -> impl Iterator<Item = Digest> {
     files(list).filter_map(|entry| name(&entry.content).ok())
 }
 
-/// What the plain files hold.
+/// Returns the sum of the plain files' sizes.
 pub fn bytes(list: &FileList) -> u64 {
     files(list).fold(0, |sum, entry| sum.saturating_add(entry.size))
 }
 
-/// Checks that each path lies below the folder, stands once, and leads through nothing but folders of the list.
-///
-/// # Errors
-/// The first entry that does not.
-pub fn check(list: &FileList) -> io::Result<()> {
-    let (mut folders, mut all) = (HashSet::from([&[][..]]), HashSet::new());
-    for entry in &list.entries {
-        let mut parts = entry.path.rsplitn(2, |byte| *byte == b'/');
-        let (last, parent) = (parts.next().unwrap_or_default(), parts.next());
-        let has_content = match Kind::try_from(entry.kind) {
-            Ok(Kind::File) => name(&entry.content).is_ok(),
-            Ok(Kind::Link) => (1..=PATH_MAX).contains(&entry.content.len()) && !entry.content.contains(&0),
-            Ok(Kind::Folder) => entry.content.is_empty(),
-            Err(_) => false,
-        };
-        let is_named = !matches!(last, b"" | b"." | b"..") && !last.contains(&0) && entry.path.len() <= PATH_MAX;
-        let is_inside = parent.is_none_or(|parent| !parent.is_empty() && folders.contains(parent));
-        if !(has_content && is_named && is_inside && all.insert(&entry.path)) {
-            let why = format!("a list of files is not sound at {:?}", path(entry));
-            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+/// True if both are folders, links to the same place, or files with the same bytes.
+pub fn has_same_contents(one: &FileEntry, other: &FileEntry) -> bool {
+    one.kind == other.kind && one.content == other.content
+}
+
+/// Returns the entries of `after` that `before` lacks, or has with other contents. Modes and times do not count.
+pub fn with_new_contents<'a>(before: &FileList, after: &'a FileList) -> Vec<&'a FileEntry> {
+    let before = by_path(before);
+    let mut changed = Vec::new();
+    for entry in &after.entries {
+        if before.get(entry.path.as_slice()).is_none_or(|old| !has_same_contents(old, entry)) {
+            changed.push(entry);
         }
-        folders.extend((entry.kind() == Kind::Folder).then_some(entry.path.as_slice()));
+    }
+    changed
+}
+
+/// Returns an entry for a folder that a list needs only because of what is in it.
+pub fn folder_entry(path: &[u8]) -> FileEntry {
+    FileEntry { path: path.to_vec(), kind: Kind::Folder.into(), mode: 0o700, ..FileEntry::default() }
+}
+
+/// Checks that each path is below the top, occurs once, and leads only through folders that the list has before it.
+pub fn check(list: &FileList) -> io::Result<()> {
+    let mut folders: HashSet<&[u8]> = HashSet::new();
+    let mut seen = HashSet::new();
+    for entry in &list.entries {
+        let (parent, _) = split_path(&entry.path);
+        let is_inside = parent.is_empty() || folders.contains(parent);
+        if !(is_inside && has_valid_path(entry) && has_valid_content(entry) && seen.insert(&entry.path)) {
+            return Err(DepotError::Invalid(format!("a list of files is not valid at {:?}", path(entry))).into());
+        }
+        if entry.kind() == Kind::Folder {
+            folders.insert(&entry.path);
+        }
     }
     Ok(())
 }
 
-/// Reads a list, and checks it.
-///
-/// # Errors
-/// It is none, or not sound.
+fn has_valid_path(entry: &FileEntry) -> bool {
+    let (_, name) = split_path(&entry.path);
+    let is_name = !matches!(name, b"" | b"." | b"..") && !name.contains(&0);
+    is_name && !entry.path.starts_with(b"/") && entry.path.len() <= PATH_MAX
+}
+
+fn has_valid_content(entry: &FileEntry) -> bool {
+    match Kind::try_from(entry.kind) {
+        Ok(Kind::File) => name(&entry.content).is_ok(),
+        Ok(Kind::Link) => (1..=PATH_MAX).contains(&entry.content.len()) && !entry.content.contains(&0),
+        Ok(Kind::Folder) => entry.content.is_empty(),
+        Err(_) => false,
+    }
+}
+
+/// Decodes a list and checks it.
 pub fn decode(mut bytes: &[u8]) -> io::Result<FileList> {
-    let damaged = || io::Error::new(io::ErrorKind::InvalidData, "a list of files is damaged, or has too many entries");
     let mut list = FileList::default();
-    // One entry after the other: two bytes make one, which takes fifty times as much memory.
-    while let Some(rest) = bytes.strip_prefix(b"\x0a").filter(|_| list.entries.len() < ENTRIES_MAX) {
-        bytes = rest;
+    // Two bytes encode an entry that takes fifty times as much memory, so entries are counted while they are decoded.
+    while !bytes.is_empty() {
+        bytes = bytes.strip_prefix(b"\x0a").ok_or_else(damaged)?;
+        if list.entries.len() >= ENTRIES_MAX {
+            return Err(damaged());
+        }
         list.entries.push(FileEntry::decode_length_delimited(&mut bytes).map_err(|_| damaged())?);
     }
-    if bytes.is_empty() { check(&list).map(|()| list) } else { Err(damaged()) }
+    check(&list)?;
+    Ok(list)
 }
 
-/// Fetches a list.
-///
-/// # Errors
-/// It is not there, or not sound.
+fn damaged() -> io::Error {
+    DepotError::Invalid("a list of files is damaged, or has too many entries".to_owned()).into()
+}
+
+/// Fetches a list and checks it.
 pub fn fetch(source: &mut dyn Source, name: Digest) -> io::Result<FileList> {
+    decode(&fetch_encoded(source, name)?)
+}
+
+pub(crate) fn fetch_encoded(source: &mut dyn Source, name: Digest) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    source.get(&[name], &mut |_, size, from| read_whole(from, size, BYTES_MAX).map(|whole| bytes = whole))?;
-    decode(&bytes)
+    source.get(&[name], &mut |_, size, from| {
+        bytes = read_whole(from, size, BYTES_MAX)?;
+        Ok(())
+    })?;
+    Ok(bytes)
 }
 
-/// True if a link leads to something inside of the folder, whatever other such links there are on its way.
+/// True if a relative link leads to something inside the folder, whatever other such links are on its way.
 pub fn stays_inside(link: &FileEntry) -> bool {
-    let depth = link.path.iter().filter(|byte| **byte == b'/').count();
-    let parts = || link.content.split(|byte| *byte == b'/').filter(|part| *part != b".");
-    let up = parts().take_while(|part| *part == b"..").count();
-    !link.content.starts_with(b"/") && up <= depth && parts().skip(up).all(|part| part != b"..")
+    let depth = ancestors(&link.path).count();
+    let parts: Vec<&[u8]> = link.content.split(|byte| *byte == b'/').filter(|part| *part != b".").collect();
+    let up = parts.iter().take_while(|part| **part == b"..").count();
+    !link.content.starts_with(b"/") && up <= depth && parts[up..].iter().all(|part| *part != b"..")
 }
 
-/// The links of a workspace that lead to nothing that a job has: out of it, and not into an image's own folders.
+/// True if a link leads into the workspace at `root`, by a relative path or by the workspace's own.
+fn leads_into(link: &FileEntry, root: &Path) -> bool {
+    match as_path(&link.content).strip_prefix(root) {
+        Ok(inside) if root.is_absolute() => inside.components().all(|part| part != Component::ParentDir),
+        _ => stays_inside(link),
+    }
+}
+
+/// True if any part of a path is [protected](is_protected).
+pub fn has_protected_part(path: &[u8]) -> bool {
+    path.split(|byte| *byte == b'/').any(is_protected)
+}
+
+/// True if a job's entry may be created in the workspace at `root`. Another lab wrote the list, so a link must not lead out, and
+/// nothing may be in or lead into `.git` or `.ssh`.
+pub fn is_safe_at_home(entry: &FileEntry, root: &Path) -> bool {
+    let is_unsafe_link = entry.kind() == Kind::Link && (!leads_into(entry, root) || has_protected_part(&entry.content));
+    !is_unsafe_link && !has_protected_part(&entry.path)
+}
+
+/// Returns the links of a workspace whose targets a job lacks: they are outside of it, and not in an image's own folders.
 pub fn leading_out<'a>(list: &'a FileList, root: &'a Path) -> impl Iterator<Item = &'a Path> {
-    let leads_out = move |link: &&FileEntry| {
-        let to = Path::new(OsStr::from_bytes(&link.content));
-        !stays_inside(link) && !to.starts_with(root) && !to.starts_with("/usr") && !to.starts_with("/dev")
-    };
-    list.entries.iter().filter(|entry| entry.kind() == Kind::Link).filter(leads_out).map(path)
+    list.entries.iter().filter(move |entry| entry.kind() == Kind::Link && dangles_in_a_job(entry, root)).map(path)
+}
+
+fn dangles_in_a_job(link: &FileEntry, root: &Path) -> bool {
+    let target = as_path(&link.content);
+    !leads_into(link, root) && !target.starts_with("/usr") && !target.starts_with("/dev")
 }
 
 #[cfg(test)]
@@ -186,6 +276,21 @@ pub(crate) mod tests {
         ];
         for (link, right) in rows {
             assert_eq!(stays_inside(&list(link).entries[0]), right, "{link}");
+        }
+    }
+
+    #[test]
+    fn a_link_by_the_workspaces_own_path_may_come_home() {
+        let rows = [
+            ("a>/w/r/e3.pt", true),
+            ("a>/w", true),
+            ("a>/w/../x", false),
+            ("a>/work/x", false),
+            ("a>/w/.git/config", false),
+            ("a>b", true),
+        ];
+        for (link, right) in rows {
+            assert_eq!(is_safe_at_home(&list(link).entries[0], Path::new("/w")), right, "{link}");
         }
     }
 }

@@ -1,10 +1,11 @@
-//! A folder goes into the depot. Only the files that have changed since its last list travel.
+//! Sends a folder to the depot. Only the files that have changed since its last list travel.
 
 use std::{
-    fs,
+    collections::BTreeSet,
+    fs::{self, File},
     io::{self, ErrorKind},
-    os::unix::ffi::OsStrExt,
-    path::Path,
+    os::unix::{ffi::OsStrExt, fs::MetadataExt},
+    path::{Path, PathBuf},
 };
 
 use gpun_core::Digest;
@@ -13,83 +14,149 @@ use prost::Message;
 
 use crate::{
     client::{self, Depot, NAMES_MAX},
+    error::{DepotError, if_present, with_path},
+    folder::{OpenFolder, is_unchanged},
     list,
-    walk::{self, Way, at},
+    walk::{self, Way},
 };
 
-/// Is told how many bytes have gone, of how many.
+/// A file has no stamp if it changed in the last seconds before its list was made. This many different seconds are tried for it.
+const UNSTAMPED_SECONDS_MAX: usize = 3;
+
+/// Receives how many bytes have been sent, and how many are to be sent in all.
 pub type Progress<'a> = dyn FnMut(u64, u64) + 'a;
 
-/// Sends what [`walk::walk`] has found in a user's folder, and gives the name of its list.
-///
-/// # Errors
-/// A file cannot be read, or the depot refuses.
+/// Sends what [`walk::walk`] has found in a user's folder, and returns the name of its list.
 pub fn for_user(depot: &mut Depot, root: &Path, found: FileList, progress: &mut Progress<'_>) -> io::Result<Digest> {
-    let folder = root.as_os_str().as_bytes().to_vec();
-    let before = match client::names(&depot.ask(Ask::Latest(folder.clone()))?.names).next() {
-        Some(name) => list::fetch(depot, name)?,
-        None => FileList::default(),
+    Ok(send_for_user(depot, root, &found, None, progress)?)
+}
+
+/// Like [`for_user`]. If the folder is unchanged since the list `expected` was made of it, that name is returned.
+pub(crate) fn send_for_user(
+    depot: &mut Depot,
+    root: &Path,
+    found: &FileList,
+    expected: Option<Digest>,
+    progress: &mut Progress<'_>,
+) -> Result<Digest, DepotError> {
+    let folder = root.as_os_str().as_bytes();
+    let mut before = latest_list(depot, folder)?;
+    loop {
+        let mut list = send_changed(depot, root, found.clone(), &before, progress)?;
+        if let Some(expected) = expected {
+            restore_stamps(root, &mut list, expected);
+        }
+        match enter(depot, &list, folder) {
+            // The depot has removed files of the last list to make room.
+            Err(DepotError::Missing(_)) if !before.entries.is_empty() => before = FileList::default(),
+            entered => return entered,
+        }
+    }
+}
+
+fn latest_list(depot: &mut Depot, folder: &[u8]) -> io::Result<FileList> {
+    let Some(name) = client::names(&depot.ask(Ask::Latest(folder.to_vec()))?.names).next() else {
+        return Ok(FileList::default());
     };
-    let list = send(depot, root, found, &before, |old, new| old.stamp == new.stamp, progress)?;
-    enter(depot, &list, folder)
+    Ok(if_present(list::fetch(depot, name))?.unwrap_or_default())
 }
 
-/// Sends a job's folder as its result. `before` is the list with which it began, or its last result.
-///
-/// # Errors
-/// As [`for_user`].
+/// Sends a running job's results in the way of version 20, which keeps nothing else of the job. `before` is the list with which the
+/// job began, or its last result. [`crate::attempt`] has the present way.
 pub fn for_job(depot: &mut Depot, root: &Path, before: &FileList) -> io::Result<()> {
-    // The stamps of that list may be another machine's.
-    let list = send(depot, root, walk::walk(root, Way::Back(before))?, before, |_, _| true, &mut |_, _| {})?;
-    enter(depot, &list, Vec::new()).map(drop)
+    let list = send_changed(depot, root, walk::walk(root, Way::Back(before))?, before, &mut |_, _| {})?;
+    enter(depot, &list, &[])?;
+    Ok(())
 }
 
-fn send(
+/// The files of a list on disk.
+enum LocalFiles {
+    /// An image that is one file.
+    Single(PathBuf),
+    Folder(OpenFolder),
+}
+
+impl LocalFiles {
+    fn new(root: &Path) -> io::Result<Self> {
+        Ok(if root.is_file() { Self::Single(fs::canonicalize(root)?) } else { Self::Folder(OpenFolder::open(root)?) })
+    }
+
+    fn open(&self, entry: &FileEntry) -> io::Result<File> {
+        match self {
+            Self::Single(path) => walk::open_plain(path),
+            Self::Folder(folder) => folder.open_file(&entry.path),
+        }
+    }
+}
+
+/// Sends the files that `before` does not have, and returns the list with the names of all contents.
+fn send_changed(
     depot: &mut Depot,
     root: &Path,
     mut list: FileList,
     before: &FileList,
-    is_same: fn(&FileEntry, &FileEntry) -> bool,
     progress: &mut Progress<'_>,
 ) -> io::Result<FileList> {
     let before = list::by_path(before);
     let mut changed = Vec::new();
-    for new in list.entries.iter_mut().filter(|entry| entry.kind() == Kind::File) {
-        let looks = |entry: &FileEntry| (entry.kind(), entry.size, entry.modified_ns);
-        match before
-            .get(new.path.as_slice())
-            .filter(|old| old.stamp != 0 && looks(old) == looks(new) && is_same(old, new))
-        {
-            Some(old) => (new.content, new.stamp) = (old.content.clone(), old.stamp),
-            None => changed.push(new),
+    for entry in list.entries.iter_mut().filter(|entry| entry.kind() == Kind::File) {
+        match before.get(entry.path.as_slice()) {
+            Some(old) if is_unchanged(old, entry) => entry.content = old.content.clone(),
+            _ => changed.push(entry),
         }
     }
-    let (mut gone, all) = (0, changed.iter().map(|entry| entry.size).sum());
-    let is_single = root.is_file();
-    for part in changed.chunks_mut(NAMES_MAX) {
+    let local = LocalFiles::new(root)?;
+    let total_bytes = changed.iter().map(|entry| entry.size).sum();
+    let mut sent_bytes = 0;
+    for batch in changed.chunks_mut(NAMES_MAX) {
         let mut sent = Vec::new();
-        for entry in part {
-            let path = if is_single { fs::canonicalize(root)? } else { root.join(list::path(entry)) };
-            let file = match walk::open_plain(&path) {
-                Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                file => file.map_err(at(&path))?,
-            };
+        for entry in batch {
+            let path = root.join(list::path(entry));
+            let Some(file) = if_present(local.open(entry)).map_err(with_path(&path))? else { continue };
             entry.size = entry.size.min(file.metadata()?.len());
-            depot.put(entry.size, file).map_err(at(&path))?;
-            gone += entry.size;
-            progress(gone, all);
+            depot.put(entry.size, file).map_err(with_path(&path))?;
+            sent_bytes += entry.size;
+            progress(sent_bytes, total_bytes);
             sent.push(entry);
         }
-        sent.into_iter().zip(depot.settle()?).for_each(|(entry, name)| entry.content = name.0.to_vec());
+        for (entry, name) in sent.into_iter().zip(depot.settle()?) {
+            entry.content = name.0.to_vec();
+        }
     }
-    // Those that were deleted meanwhile.
+    // A file without a name was deleted meanwhile.
     list.entries.retain(|entry| entry.kind() != Kind::File || !entry.content.is_empty());
     Ok(list)
 }
 
-fn enter(depot: &mut Depot, list: &FileList, folder: Vec<u8>) -> io::Result<Digest> {
+/// Makes the list of an unchanged folder equal to an earlier one, of which only the name is known. The two differ in the stamps of
+/// the files that were new then.
+fn restore_stamps(root: &Path, list: &mut FileList, expected: Digest) {
+    let changed_s: Vec<Option<i64>> = list.entries.iter().map(|entry| change_time_s(root, entry)).collect();
+    let seconds: BTreeSet<i64> = changed_s.iter().flatten().copied().collect();
+    for newest_s in seconds.into_iter().rev().take(UNSTAMPED_SECONDS_MAX) {
+        if blake3::hash(&list.encode_to_vec()) == expected.0 {
+            return;
+        }
+        for (entry, changed_s) in list.entries.iter_mut().zip(&changed_s) {
+            if *changed_s == Some(newest_s) {
+                entry.stamp = 0;
+            }
+        }
+    }
+}
+
+fn change_time_s(root: &Path, entry: &FileEntry) -> Option<i64> {
+    if entry.kind() != Kind::File {
+        return None;
+    }
+    let path = if root.is_file() { root.to_owned() } else { root.join(list::path(entry)) };
+    Some(fs::metadata(path).ok()?.ctime())
+}
+
+fn enter(depot: &mut Depot, list: &FileList, folder: &[u8]) -> Result<Digest, DepotError> {
     let bytes = list.encode_to_vec();
     depot.put(bytes.len() as u64, &*bytes)?;
-    let name = depot.settle()?.pop().ok_or_else(|| io::Error::other("the depot has not named the list"))?;
-    depot.ask(Ask::Enter(DepotEnter { list: name.0.to_vec(), folder })).map(|_| name)
+    let name = depot.settle()?.pop().ok_or_else(|| io::Error::from(ErrorKind::InvalidData))?;
+    depot.ask(Ask::Enter(DepotEnter { list: name.0.to_vec(), folder: folder.to_vec() }))?;
+    Ok(name)
 }

@@ -1,194 +1,121 @@
-//! Which files of a folder travel. Nothing is read here but ignore files.
+//! Lists a folder for one of three purposes, and checks a workspace against the site's limits.
 
 use std::{
-    collections::BTreeMap,
-    ffi::OsStr,
-    fs::{self, File, Metadata},
-    io::{self, ErrorKind, Read},
-    os::unix::{
-        ffi::OsStrExt,
-        fs::{MetadataExt, OpenOptionsExt},
-    },
-    path::{Path, PathBuf},
-    rc::Rc,
-    time::SystemTime,
+    fs::{self, File},
+    io::{self, ErrorKind},
+    os::unix::fs::OpenOptionsExt,
+    path::Path,
 };
 
-use gpun_proto::pb::{DepotTerms, FileEntry, FileList, file_entry::Kind};
-use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use gpun_proto::pb::{DepotTerms, FileEntry, FileList};
 use nix::libc;
 
-use crate::{list, size};
+use crate::{
+    attempt,
+    error::with_path,
+    folder::{OpenFolder, ScannedEntry, unix_time_s},
+    list, merge, outgoing, size,
+};
 
-/// Has the syntax of `.gitignore`, and takes its place.
+/// Names what is neither sent nor returned, in the syntax of `.gitignore`.
 pub const IGNORE_FILE: &str = ".gpunignore";
 
-/// What is read of an ignore file, in bytes.
-const IGNORE_MAX: u64 = 256 << 10;
+/// The path of an image that is one file, in its list.
+pub const SINGLE: &str = "image";
 
-/// A file that was changed less long ago, in seconds, may change again without a new time.
-const SETTLED_S: i64 = 2;
+/// The top folder, in a list of a job's files, of those whose own paths are too long for a list.
+pub const LONG_PATHS_FOLDER: &str = ".gpun-long-paths";
 
 /// How many files a refusal names.
-const LARGEST: usize = 5;
+const LARGEST_NAMED: usize = 5;
 
-/// Why a folder is looked through.
+/// Why a folder is listed.
 #[derive(Debug, Clone, Copy)]
 pub enum Way<'a> {
-    /// It is a workspace on its way to a job.
+    /// The folder is a workspace on its way to a job. See [`outgoing`].
     Out,
-    /// It is a job's, which began with these files. Results are what `.gitignore` names, so that does not count.
+    /// The folder belongs to a job that began with these files. Its results are listed, to which git's rules do not apply.
     Back(&'a FileList),
-    /// It is an image, or the file of one: all of it travels.
+    /// The folder or file is an image, which is sent whole.
     Whole,
 }
 
-/// True for the names that travel in neither direction.
+/// True for the names that travel in neither direction: `.git`, `.ssh` and gpunion's own.
 pub fn is_protected(name: &[u8]) -> bool {
-    [&b".git"[..], b".ssh"].iter().any(|one| name.eq_ignore_ascii_case(one))
+    let is_own = merge::is_own_folder(name) || name == LONG_PATHS_FOLDER.as_bytes();
+    is_own || name.eq_ignore_ascii_case(b".git") || name.eq_ignore_ascii_case(b".ssh")
 }
 
-/// Opens a plain file: no link, and no pipe, which would wait.
-///
-/// # Errors
-/// It is something else, or cannot be read.
+/// Opens a plain file. Refuses a link, and a pipe, which would block.
 pub fn open_plain(path: &Path) -> io::Result<File> {
     let file = File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?;
-    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("it is no plain file")) }
+    check_plain(file)
 }
 
-/// The ignore files that hold in a folder, the nearest first.
-struct Rules(Gitignore, Option<Rc<Rules>>);
-
-impl Rules {
-    fn of(folder: &Path, file: &str, above: Option<Rc<Self>>) -> Option<Rc<Self>> {
-        let mut bytes = Vec::new();
-        if open_plain(&folder.join(file)).and_then(|file| file.take(IGNORE_MAX).read_to_end(&mut bytes)).is_err() {
-            return above;
-        }
-        let mut rules = GitignoreBuilder::new(folder);
-        for line in String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').lines() {
-            // As in git, a pattern that is none matches nothing.
-            let _ = rules.add_line(None, line);
-        }
-        Some(Rc::new(Self(rules.build().unwrap_or_else(|_| Gitignore::empty()), above)))
+pub(crate) fn check_plain(file: File) -> io::Result<File> {
+    if !file.metadata()?.is_file() {
+        return Err(io::Error::new(ErrorKind::InvalidInput, "it is not a plain file"));
     }
-
-    /// None: no line is about it.
-    fn ignores(&self, path: &Path, is_dir: bool) -> Option<bool> {
-        let all = std::iter::successors(Some(self), |rules| rules.1.as_deref());
-        all.map(|rules| rules.0.matched(path, is_dir)).find(|found| !found.is_none()).map(|found| found.is_ignore())
-    }
+    Ok(file)
 }
 
-/// What stays without being asked, unless a line with `!` names it.
-fn stays_by_itself(path: &Path, is_dir: bool, is_out: bool) -> bool {
-    let name = path.file_name().unwrap_or_default().as_bytes();
-    let is_environment = || ["pyvenv.cfg", "conda-meta"].iter().any(|mark| path.join(mark).exists());
-    let is_output = name.starts_with(b"slurm-") && name.ends_with(b".out");
-    (is_dir && (name == b"__pycache__" || is_environment())) || (is_out && (name == b".env" || is_output))
-}
-
-/// Lists a folder, without the contents of its files. For [`Way::Whole`] it may be a file, which is listed as `image`.
-///
-/// # Errors
-/// Something cannot be read, or there is more than a list may hold.
+/// Lists a folder without reading its files. For [`Way::Whole`] the root may be a file, which is listed as [`SINGLE`].
 pub fn walk(root: &Path, way: Way<'_>) -> io::Result<FileList> {
-    let now_s = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs() as i64);
-    let meta = fs::metadata(root).map_err(at(root))?;
-    if meta.is_file() && matches!(way, Way::Whole) {
-        return Ok(FileList { entries: entry(Path::new(SINGLE), root, &meta, now_s)?.into_iter().collect() });
+    match way {
+        Way::Out => Ok(outgoing::scan(root, &FileList::default())?.list),
+        Way::Back(before) => attempt::list_results(root, before),
+        Way::Whole => list_whole(root),
     }
-    let is_out = matches!(way, Way::Out);
-    let known = if let Way::Back(before) = way { list::by_path(before) } else { BTreeMap::new() };
-    let file = if is_out && !root.join(IGNORE_FILE).exists() { ".gitignore" } else { IGNORE_FILE };
-    let (mut entries, mut left) = (Vec::new(), vec![(PathBuf::new(), None)]);
-    while let Some((inside, above)) = left.pop() {
-        let folder = root.join(&inside);
-        let rules = Rules::of(&folder, file, above);
-        let mut found: Vec<_> = match fs::read_dir(&folder).and_then(Iterator::collect) {
-            Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            found => found.map_err(at(&folder))?,
-        };
-        found.sort_by_cached_key(fs::DirEntry::file_name);
-        for one in found {
-            let (path, inside) = (one.path(), inside.join(one.file_name()));
-            let meta = match one.metadata() {
-                Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                meta => meta.map_err(at(&path))?,
-            };
-            let is_ignored = || {
-                let said = rules.as_ref().and_then(|rules| rules.ignores(&path, meta.is_dir()));
-                is_protected(one.file_name().as_bytes())
-                    || said.unwrap_or_else(|| stays_by_itself(&path, meta.is_dir(), is_out))
-            };
-            // What was sent and is missing on the way back counts as deleted.
-            if matches!(way, Way::Whole) || known.contains_key(inside.as_os_str().as_bytes()) || !is_ignored() {
-                entries.extend(entry(&inside, &path, &meta, now_s)?);
-                left.extend(meta.is_dir().then(|| (inside, rules.clone())));
+}
+
+fn list_whole(root: &Path) -> io::Result<FileList> {
+    let now_s = unix_time_s();
+    let metadata = fs::metadata(root).map_err(with_path(root))?;
+    let mut found = FileList::default();
+    if metadata.is_file() {
+        let single = ScannedEntry::new(SINGLE.into(), root, &metadata)?;
+        found.entries.extend(single.map(|scanned| scanned.into_entry(now_s)));
+        return Ok(found);
+    }
+    let top = OpenFolder::open(root)?;
+    let mut pending = vec![Vec::new()];
+    while let Some(folder) = pending.pop() {
+        for scanned in top.scan(&folder).map_err(with_path(&root.join(list::as_path(&folder))))? {
+            if scanned.is_folder() {
+                pending.push(scanned.entry.path.clone());
             }
-        }
-        if entries.len() > list::ENTRIES_MAX {
-            return Err(io::Error::other(format!("the folder has more than {} files", list::ENTRIES_MAX)));
+            outgoing::add_entry(&mut found, scanned.into_entry(now_s))?;
         }
     }
-    Ok(FileList { entries })
+    Ok(found)
 }
 
-/// The name of an image that is one file, in its list.
-pub const SINGLE: &str = "image";
-
-/// Adds the path to an error.
-pub(crate) fn at(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
-    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
-}
-
-/// None: it is a pipe, a socket or a device.
-fn entry(inside: &Path, path: &Path, meta: &Metadata, now_s: i64) -> io::Result<Option<FileEntry>> {
-    let mut entry =
-        FileEntry { path: inside.as_os_str().as_bytes().to_vec(), mode: meta.mode() & 0o777, ..FileEntry::default() };
-    if meta.is_dir() {
-        entry.set_kind(Kind::Folder);
-    } else if meta.is_symlink() {
-        entry.set_kind(Kind::Link);
-        entry.content = fs::read_link(path).map_err(at(path))?.as_os_str().as_bytes().to_vec();
-    } else if meta.is_file() {
-        entry.size = meta.len();
-        entry.modified_ns = meta.mtime().saturating_mul(1_000_000_000).saturating_add(meta.mtime_nsec());
-        let stamp = meta.ino().rotate_left(40) ^ (meta.ctime() as u64) << 30 ^ meta.ctime_nsec() as u64;
-        entry.stamp = if now_s - meta.ctime() < SETTLED_S { 0 } else { stamp.max(1) };
-    } else {
-        return Ok(None);
-    }
-    Ok(Some(entry))
-}
-
-/// The largest files, each in a line.
+/// Returns the largest files, each on a new line.
 pub fn largest(list: &FileList) -> String {
     let mut files: Vec<&FileEntry> = list::files(list).collect();
     files.sort_by_key(|entry| std::cmp::Reverse(entry.size));
-    let line =
-        |entry: &FileEntry| format!("\n  {:>10}  {}", size(entry.size), OsStr::from_bytes(&entry.path).display());
-    files.into_iter().take(LARGEST).map(line).collect()
+    files.truncate(LARGEST_NAMED);
+    files.iter().map(|entry| format!("\n  {:>10}  {}", size(entry.size), list::path(entry).display())).collect()
 }
 
-/// Refuses a workspace that is over the site's limits.
-///
-/// # Errors
-/// By how much, its largest files, and what to do.
+/// Refuses a workspace that is over the site's limits, and names its largest files.
 pub fn check_size(root: &Path, list: &FileList, terms: &DepotTerms) -> io::Result<()> {
-    let (bytes, files) = (list::bytes(list), list.entries.len() as u64);
-    let (has, most) = match () {
-        () if bytes > terms.bytes_max => (size(bytes), size(terms.bytes_max)),
-        () if files > terms.files_max => (format!("{files} files"), terms.files_max.to_string()),
-        () => return Ok(()),
+    let bytes = list::bytes(list);
+    let files = list.entries.len() as u64;
+    let excess = if bytes > terms.bytes_max {
+        format!("{}, and at most {}", size(bytes), size(terms.bytes_max))
+    } else if files > terms.files_max {
+        format!("{files} files, and at most {}", terms.files_max)
+    } else {
+        return Ok(());
     };
-    Err(io::Error::other(format!(
-        "the workspace {} has {has}, and at most {most} may travel. Name what the job does not need in {IGNORE_FILE}, and let it \
-         fetch large data itself. The largest files:{}",
+    let problem = format!(
+        "the workspace {} has {excess} may travel. Name what the job does not need in .gitignore, and let it fetch large data \
+         itself. {IGNORE_FILE} works too, but also holds back what the job writes there. The largest files:{}",
         root.display(),
         largest(list)
-    )))
+    );
+    Err(io::Error::new(ErrorKind::FileTooLarge, problem))
 }
 
 #[cfg(test)]
@@ -218,7 +145,8 @@ pub(crate) mod tests {
             (usual, Way::Back(&sent), ".env a l slurm-7.out"),
             (".gitignore=\u{feff}*.pt\r||[|!b.pt a.pt=1 b.pt=1 d/ d/c.pt=1", Way::Out, ".gitignore b.pt d"),
             (".gitignore=*.pt a.pt=1", Way::Back(&sent), ".gitignore a.pt"),
-            (".gitignore=a .gpunignore=b|!.env|!.git .git/ .env=1 a=1 b=1", Way::Out, ".env .gitignore .gpunignore a"),
+            (".gitignore=a .gpunignore=b|!.env|!.git .git/ .env=1 a=1 b=1", Way::Out, ".env .gitignore .gpunignore"),
+            (".gitignore=a .gpunignore=!a a=1", Way::Out, ".gitignore .gpunignore a"),
             ("a=1 d/ d/.gitignore=/a d/a=1 d/e/ d/e/a=1", Way::Out, "a d d/.gitignore d/e d/e/a"),
             (".gpunignore=data|a|b data/ data/a=1 data/b=1", Way::Back(&sent), ".gpunignore data data/a"),
             (".gpunignore=a .git/ a=1", Way::Whole, ".git .gpunignore a"),

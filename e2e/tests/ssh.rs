@@ -285,4 +285,9 @@ fn a_sealed_session_is_entered_and_moves_between_labs() {
     alice.sh("gpun ssh 1 touch /tmp/stop");
     ends_well(home, ssh);
     assert_counted(&home.read("alice/count"));
+
+    // A login starts in the workspace, so what it writes comes home.
+    alice.sh("gpun ssh 1 'echo x > thesis.tex'; gpun session stop 1");
+    home.wait_over(1);
+    assert_eq!(home.read("alice/p/thesis.tex"), "x\n");
 }

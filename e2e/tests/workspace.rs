@@ -2,6 +2,8 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
+use std::fs;
+
 use gpun_e2e::{COUNT, Cluster, User, assert_counted, processes, small_image};
 use nix::{
     sys::signal::{Signal, kill},
@@ -63,13 +65,21 @@ fn results_come_home_and_overwrite_nothing_that_was_changed_there() {
     project.sh("for f in both me kept; do echo mine > $f; done");
     project.go_on(job);
     assert_eq!(project.cluster.wait_over(job), "FAILED");
-    let files = project.sh("grep -R . . | sort | xargs; find . ! -user 61001");
-    let right = "./.env:old ./.git/a:old ./.gitignore:results ./both.job-1:job ./both:mine ./d/a:old ./d/new:job ./job:job \
-                 ./kept:mine ./me:mine ./near:job ./results.job-1:job ./results:old\n";
+    let files = project.sh("grep -R --exclude-dir=.gpun-kept . . | sort | xargs; find . ! -user 61001");
+    let right = "./.env:old ./.git/a:old ./.gitignore:results ./both.job-1:job ./both:mine ./d/a:old ./d/new:job ./gone:old \
+                 ./job:job ./kept:mine ./me:mine ./near:job ./results:job\n";
     assert_eq!(files, right);
     let out = project.cluster.read("out");
     assert!(out.starts_with("./.gitignore ./both ./d/a ./gone ./job ./kept ./me\nwaits\n"), "{out}");
-    assert!(["both.job-1", "\"kept\"", "\"link\" was left out"].iter().all(|words| out.contains(words)), "{out}");
+    let told =
+        ["both.job-1", "\"link\" was left out", "\".git/a\" (4 bytes) did not come home", "nothing is deleted here"];
+    assert!(told.iter().all(|words| out.contains(words)), "{out}");
+    let kept = out.split_once("is kept for 14 days in ").expect(&out).1.lines().next().unwrap();
+    assert_eq!(project.sh(&format!("cat {kept}/job {kept}/results")), "old\nold\n");
+
+    let pulled = project.sh("gpun workspace pull --all 1");
+    assert!(pulled.contains("1 file (4 bytes) came home") && pulled.contains("\"kept\" stays"), "{pulled}");
+    assert_eq!(project.sh("test ! -e gone; cat .git/a job-1.git/a kept"), "old\njob\nmine\n");
     project.cluster.wait_clean();
 }
 
@@ -107,10 +117,99 @@ fn what_is_over_a_limit_is_refused_or_waits_for_a_pull() {
     assert_eq!(project.cluster.wait_over(next), "COMPLETED");
 
     project.sh("rm result");
-    let job = project.submit("", "head -c 30000000 /dev/urandom > result");
-    assert_eq!(project.cluster.wait_over(job), "FAILED");
-    let why = project.sh(&format!("gpun why {job}"));
-    assert!(why.contains("user_gib"), "{why}");
+    let job = project.submit("-o out", "head -c 30000000 /dev/urandom > result; echo 1 > metrics");
+    assert_eq!(project.cluster.wait_over(job), "COMPLETED");
+    let why = project.sh(&format!("test -s metrics; gpun why {job}; cat out"));
+    assert!(why.contains("user_gib") && why.contains("\"result\" (28.6 MiB) is still on n"), "{why}");
+    assert!(project.sh("gpun workspace list").contains("1 file, 28.6 MiB"));
+
+    // The result has waited on the node, and comes once the operators have made room.
+    let toml = project.cluster.dir().join("gpunion.toml");
+    let raised = fs::read_to_string(&toml).unwrap().replace("results_gib = 0.001\nuser_gib = 0.02", "user_gib = 1");
+    fs::write(toml, raised).unwrap();
+    project.cluster.kill("ctl.pid");
+    project.cluster.start();
+    project.wait_for("out", "all of its files are at home now");
+    assert_eq!(project.sh("wc -c < result"), "30000000\n");
+}
+
+#[test]
+fn a_chain_continues_from_what_git_ignores_and_tasks_append_to_one_file() {
+    let project = Project::new("");
+    project.sh("echo checkpoints/ > .gitignore; echo task > rows.csv");
+    let train = "mkdir -p checkpoints; echo epoch >> checkpoints/last";
+    let first = project.submit("-a 1-2%1", train);
+    let last = project.submit(&format!("-d afterok:{first}"), train);
+    let tasks = project.submit("-a 1-3", "echo $SLURM_ARRAY_TASK_ID >> rows.csv");
+    assert_eq!(project.cluster.wait_over(last), "COMPLETED");
+    project.cluster.wait_clean();
+    assert_eq!(project.sh("cat checkpoints/last; sort rows.csv"), "epoch\nepoch\nepoch\n1\n2\n3\ntask\n");
+    assert!(project.sh(&format!("gpun workspace pull {tasks}_2")).contains("no new files came"));
+}
+
+#[test]
+fn a_job_frees_its_cpus_at_its_end_and_its_results_outlast_the_depots_disk() {
+    let project = Project::new("");
+    let cluster = &project.cluster;
+    project.sh("echo data > raw");
+    let job = project.submit("-w n2 -o out", &format!("{WAIT}; mkdir done; mv raw done/; echo over"));
+    project.wait_for("out", "waits");
+    // A file in the place of the depot's folder makes it refuse everything.
+    let depot = cluster.dir().join("depot");
+    cluster.kill("ctl.pid");
+    fs::remove_dir_all(&depot).and_then(|()| fs::write(&depot, "")).unwrap();
+    cluster.start();
+    cluster.wait("the step starts", || {
+        let go = ["-Q", "--overlap", "--jobid", &job.to_string(), "sh", "-c", ": > /tmp/go"];
+        (cluster.run(ALICE, "srun", &go).code == 0 || cluster.state(job) == "COMPLETING").then_some(())
+    });
+    cluster.wait("its CPUs are free", || (project.sh("sinfo -h -n n2 -o %C") == "0/4/0/4\n").then_some(()));
+    assert_eq!(cluster.state(job), "COMPLETING");
+
+    fs::remove_file(&depot).unwrap();
+    assert_eq!(cluster.wait_over(job), "COMPLETED");
+    assert_eq!(project.sh("test ! -e raw; cat done/raw; head -n 2 out"), "data\nwaits\nover\n");
+    cluster.wait("the node keeps nothing", || {
+        fs::read_dir(cluster.dir().join("nodes/n2/outbox")).ok()?.next().is_none().then_some(())
+    });
+}
+
+#[test]
+fn a_power_cut_costs_neither_the_checkpoints_files_nor_those_on_the_machine() {
+    let project = Project::new("");
+    let cluster = &project.cluster;
+    let job = project.submit("-w n2 -o out", &format!("echo 1 > early; {WAIT}; echo 2 > late; echo later; sleep 1000"));
+    project.wait_for("out", "waits");
+    project.sh(&format!("gpun checkpoint --wait {job}; scontrol hold {job}"));
+    project.go_on(job);
+    project.wait_for("out", "later");
+    cluster.power_off();
+    cluster.start();
+    cluster.wait_state(job, "PENDING");
+    project.sh(&format!("scancel {job}"));
+    assert_eq!(cluster.wait_over(job), "CANCELLED");
+    assert_eq!(project.sh("test ! -e late; cat early"), "1\n");
+    assert!(cluster.read("p/out").contains("\"late\" (2 bytes) did not come home"), "{}", cluster.read("p/out"));
+    assert_eq!(project.sh(&format!("gpun workspace pull --all {job} > /dev/null; cat job-1.attempt-1/late")), "2\n");
+}
+
+#[test]
+fn checkpoints_leave_room_for_results() {
+    let project = Project::new("[depot]\nuser_gib = 0.02\n");
+    let job = project.submit("-o out", &format!("{WAIT}; head -c 12000000 /dev/urandom > result"));
+    project.wait_for("out", "waits");
+    let change =
+        |bytes: u32| format!("srun -Q --overlap --jobid {job} sh -c 'head -c {bytes} /dev/urandom > /tmp/state'");
+    for _ in 0..3 {
+        project.sh(&format!("{}; gpun checkpoint --wait {job}", change(4_000_000)));
+    }
+    let lists = format!("ls {}/depot/users/*/jobs/*/vault/lists | wc -l", project.cluster.dir().display());
+    project.cluster.wait("two stay", || (project.cluster.sh(User::Root, &lists) == "2\n").then_some(()));
+    let refused = project.sh(&format!("{}; ! gpun checkpoint --wait {job} 2>&1", change(16_000_000)));
+    assert!(refused.contains("is not kept for results"), "{refused}");
+    project.go_on(job);
+    assert_eq!(project.cluster.wait_over(job), "COMPLETED");
+    assert_eq!(project.sh("wc -c < result"), "12000000\n");
 }
 
 #[test]

@@ -18,6 +18,7 @@ use gpun_node::phase::{ExitKind, Leaving, Phase, Running};
 use gpun_node::{self, Act, Node, Now, shimlink};
 use gpun_proto::pb::{self, FromNode, Guest, OwnerAnswer, from_node, owner_ask};
 use nix::unistd::{SysconfVar, sysconf};
+use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch as watch_channel;
 use tokio::task::spawn_blocking;
@@ -77,6 +78,7 @@ pub struct Daemon {
     offer: watch_channel::Sender<Offer>,
     /// The users for whom a porter is to run.
     porters: watch_channel::Sender<Vec<Owner>>,
+    job_ended: Arc<Notify>,
 }
 
 impl Daemon {
@@ -112,6 +114,7 @@ impl Daemon {
             owner: None,
             taken_back: watch_channel::Sender::new(None),
             porters: watch_channel::Sender::default(),
+            job_ended: Arc::default(),
         };
         daemon.node.ledger.processor = processor::found();
         daemon.node.ledger.view.answered_ms = daemon.disk.answered().unwrap_or_else(clock::boot_ms);
@@ -148,6 +151,11 @@ impl Daemon {
     /// A sender of events for this daemon.
     pub fn events(&self) -> UnboundedSender<Event> {
         self.news.clone()
+    }
+
+    /// Returns what is notified when a job has ended, and may have left files in the [outbox](crate::outbox).
+    pub fn job_ended(&self) -> Arc<Notify> {
+        self.job_ended.clone()
     }
 
     /// Runs until it is asked to stop. Jobs are not touched by that.
@@ -433,6 +441,7 @@ impl Daemon {
             event::ShimEvent::Phase(Phase::Ended(exit)) => {
                 tracing::info!(job = %key, kind = ?exit.kind, code = exit.code, signal = exit.signal, reason = exit.reason, "ended");
                 self.lender.dismiss(key);
+                self.job_ended.notify_one();
                 // The controller takes no step's end after its job's.
                 self.look_at_steps();
                 gpun_node::Event::Ended(key, exit)

@@ -4,7 +4,7 @@
 //!
 //! | module | duty |
 //! | --- | --- |
-//! | [`daemon`], [`doctor`], [`launcher`], [`config`], [`watch`], [`measure`], [`scratch`], [`porters`] | the daemon itself |
+//! | [`daemon`], [`doctor`], [`launcher`], [`config`], [`watch`], [`measure`], [`scratch`], [`porters`], [`outbox`] | the daemon itself |
 //! | [`network`] | connections to controllers, users, `srun` and the owner |
 //! | [`shim`] | the supervisor of one job |
 //! | [`checkpoint`] | saving and restoring a job |
@@ -28,6 +28,7 @@ pub mod launcher;
 pub mod measure;
 pub mod network;
 pub mod notice;
+pub mod outbox;
 pub mod output;
 pub mod policy;
 pub mod porters;

@@ -27,6 +27,7 @@ use gpund::launcher::{Site, cgroup_parent};
 use gpund::network::controller::{Link, remembered};
 use gpund::network::users::{self, Way};
 use gpund::network::{owner, steps};
+use gpund::outbox::Outbox;
 use gpund::shim::recover;
 use gpund::sys::{Linux, cgroup, firewall, probe, slot};
 use gpund::{doctor, scratch};
@@ -316,6 +317,14 @@ async fn serve(
     let offer = daemon.offer();
     scratch::start_capped(node_dir.join("jobs"), tmp_percent, move || offer.borrow().0.disk)
         .context("cannot watch what jobs write")?;
+    let outbox = Outbox {
+        node_dir: node_dir.clone(),
+        shim: shim.to_owned(),
+        disk_percent: tmp_percent,
+        job_ended: daemon.job_ended(),
+    };
+    let offer = daemon.offer();
+    tokio::spawn(outbox.keep_sending(move || offer.borrow().0.disk));
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let mut hangup = signal(SignalKind::hangup())?;
     let stop = daemon.events();

@@ -16,7 +16,7 @@ use crate::{
         daemon::{self, Daemon},
         eviction,
         membership::{self, controllers},
-        nodefile, service, stop,
+        nodefile, outbox, service, stop,
     },
     out::{Out, complain},
 };
@@ -29,7 +29,7 @@ use crate::{
     ("gpun leave", "return the machine to its lab"),
 ]))]
 pub struct Options {
-    /// Leave even if jobs cannot be saved or no controller answers
+    /// Leave even if jobs cannot be saved, their results are not sent, or no controller answers
     #[arg(long)]
     force: bool,
 }
@@ -61,6 +61,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let nodes = nodefile::read(&dir, &gpun_proto::host_name())?;
     if nodes.iter().any(|node| Daemon::node(&dir, &node.name).pid().is_some()) {
         forgive("jobs can't be sent elsewhere", eviction::send_all_away("the machine leaves the cluster", out))?;
+    }
+    for node in &nodes {
+        forgive("results of jobs would be lost", outbox::check_empty(&dir, &node.name))?;
     }
     for node in &nodes {
         let dismiss = || {

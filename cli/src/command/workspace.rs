@@ -1,28 +1,42 @@
-//! `gpun workspace`: what `sbatch --workspace=sync` would send, and a job's files before they come by themselves.
+//! `gpun workspace`: what `sbatch --workspace=sync` would send, and the files of sealed jobs that are not at home.
 
-use std::path::PathBuf;
+use std::{
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
 
-use anyhow::Context;
+use anyhow::{bail, ensure};
 use clap::{Args, Subcommand};
 use gpun_compat::text::printable::printable;
-use gpun_depot::{client::Depot, list, porter, size, walk};
-use gpun_proto::pb::{DepotDue, file_entry::Kind};
+use gpun_depot::{
+    client::Depot,
+    error::DepotError,
+    file_count, list,
+    porter::{Porter, PullReport, PullScope},
+    size, walk,
+};
+use gpun_proto::pb::{DepotJobStatus, DepotJobStatuses, FileEntry, depot_ask::Ask, file_entry::Kind};
 
 use crate::{
     catalog::examples,
     job::depot::{self, with_depot},
-    out::Out,
+    out::{Out, complain},
 };
+
+/// A pull says what it is waiting for after this long.
+const QUIET_FOR: Duration = Duration::from_secs(2);
 
 /// Show what a job with --workspace=sync would get of a folder, or fetch its files.
 ///
-/// `show [FOLDER]` lists what would travel. A file `.gpunignore`, else `.gitignore`, names what stays; so do .git, .ssh,
-/// .env, virtual environments and slurm-*.out. `pull JOB` brings a job's new and changed files into its folder now: of one
-/// that runs, or one whose files wait in the depot. A file that you have changed stays, and the job's becomes NAME.job-JOB.
+/// A sealed job gets a copy of its folder, without what git ignores, what `.gpunignore` names, .git, .ssh, .env files, Python
+/// environments and slurm-*.out. Its new and changed files come home when it ends. A file that you have changed meanwhile stays,
+/// and the job's becomes NAME.job-JOB. What does not come home is named in the job's last lines, and is kept for 14 days.
 #[derive(Args)]
 #[command(after_help = examples(&[
-    ("gpun workspace show", "what would go of this folder"),
-    ("gpun workspace pull 17", "the files of job 17 as they are now"),
+    ("gpun workspace show", "what would be sent of this folder, and what stays"),
+    ("gpun workspace pull 17", "the results of job 17 as they are now"),
+    ("gpun workspace list", "your jobs with files that are not at home"),
+    ("gpun workspace pull --all 17", "also what did not come home by itself"),
 ]))]
 pub struct Options {
     #[command(subcommand)]
@@ -31,43 +45,182 @@ pub struct Options {
 
 #[derive(Subcommand)]
 enum Verb {
-    /// List what would travel of a folder
+    /// List what would be sent of a folder; what stays is listed on standard error, with its rule
     Show {
         /// Which (default: this one)
         folder: Option<PathBuf>,
     },
     /// Bring a job's files into its folder now
+    ///
+    /// The exit status is 1 if some are still on the job's node.
     Pull {
-        /// The job's number, as `squeue -o %A` shows it
+        /// Also what .gpunignore names, what the job wrote into its home, and what lost attempts left
+        #[arg(long)]
+        all: bool,
+        /// The job as squeue names it: 17, 17_2 for a task, or an array's number for all its tasks
+        job: String,
+    },
+    /// List your ended jobs with files that are not at home, or the files of one job
+    List {
+        /// The job as squeue names it
+        job: Option<String>,
+    },
+    /// Give up the files of an ended job that are not at home, to free your quota in the depot
+    Discard {
+        /// The job as squeue names it
         job: String,
     },
 }
 
-/// Shows or pulls.
-///
-/// # Errors
-/// The folder is over the limits, or the job's files cannot be fetched.
+/// Runs the command, and returns its exit status.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     match &args.verb {
-        Verb::Show { folder } => {
-            let folder = std::path::absolute(folder.as_deref().unwrap_or(".".as_ref()))?;
-            let found = depot::look(&folder)?;
-            for entry in found.entries.iter().filter(|entry| entry.kind() != Kind::Folder) {
-                let what = if entry.kind() == Kind::Link { "link".to_owned() } else { size(entry.size) };
-                out.line(&printable(&format!("{what:>10}  {}", list::path(entry).display())));
-            }
-            out.line(&format!("{} in {} files", size(list::bytes(&found)), list::files(&found).count()));
-            walk::check_size(&folder, &found, &with_depot(Depot::terms)?)?;
-        }
-        Verb::Pull { job } => {
-            let pull = job.parse().ok().filter(|id| *id > 0);
-            let pull = pull.with_context(|| {
-                format!("`{job}` is not a job's number: `squeue -o %A` shows that of an array's task")
-            })?;
-            let notes = with_depot(|_| porter::work(&depot::socket(), &DepotDue { node: String::new(), pull }))?;
-            notes.iter().for_each(|note| out.line(&printable(note)));
-            out.line(&format!("The files of job {pull} are in its folder."));
-        }
+        Verb::Show { folder } => show(folder.as_deref().unwrap_or(".".as_ref()), out)?,
+        Verb::Pull { all, job } => return pull(job, if *all { PullScope::All } else { PullScope::Results }, out),
+        Verb::List { job: None } => list_jobs(out)?,
+        Verb::List { job: Some(job) } => list_files(job, out)?,
+        Verb::Discard { job } => discard(job, out)?,
     }
     Ok(0)
+}
+
+fn file_line(entry: &FileEntry) -> String {
+    let what = if entry.kind() == Kind::Link { "link".to_owned() } else { size(entry.size) };
+    printable(&format!("{what:>10}  {}", list::path(entry).display())).into()
+}
+
+fn show(folder: &Path, out: &mut Out) -> anyhow::Result<()> {
+    let folder = std::path::absolute(folder)?;
+    let found = depot::scan(&folder)?;
+    for entry in found.list.entries.iter().filter(|entry| entry.kind() != Kind::Folder) {
+        out.line(&file_line(entry));
+    }
+    out.line(&format!("{} in {} files", size(list::bytes(&found.list)), list::files(&found.list).count()));
+    out.flush();
+    for (path, reason) in &found.left_behind {
+        complain(&printable(&format!("not sent: {} ({reason})", path.display())));
+    }
+    for path in &found.sent_despite_git {
+        complain(&printable(&format!("sent although git ignores it: {}", path.display())));
+    }
+    Ok(walk::check_size(&folder, &found.list, &with_depot(Depot::terms)?)?)
+}
+
+/// Returns the jobs of a name, or for an empty name all that have files waiting.
+fn statuses(name: &str) -> Result<Vec<DepotJobStatus>, DepotError> {
+    let found: DepotJobStatuses = with_depot(|depot| Ok(depot.call(Ask::Jobs(name.to_owned()))?))?;
+    Ok(found.jobs)
+}
+
+fn check_name(name: &str) -> anyhow::Result<()> {
+    let parts: Vec<&str> = name.split('_').collect();
+    let is_name = parts.len() <= 2 && parts.iter().all(|part| part.parse::<u32>().is_ok());
+    ensure!(is_name, "`{name}` is not a job's number, such as 17, or 17_2 for a task of an array");
+    Ok(())
+}
+
+fn pull(name: &str, scope: PullScope, out: &mut Out) -> anyhow::Result<u8> {
+    check_name(name)?;
+    let job_ids = match (statuses(name), name.parse()) {
+        (Err(DepotError::UnknownRequest), Ok(job_id)) => vec![job_id],
+        (found, _) => found?.iter().map(|status| status.job_id).collect(),
+    };
+    let mut is_incomplete = false;
+    for job_id in job_ids {
+        let report = pull_one(job_id, scope)?;
+        let label = report.status.as_ref().map_or_else(|| job_id.to_string(), |status| status.label.clone());
+        let lines = report.status.iter().flat_map(|status| &status.lines);
+        out.line(&printable(&pull_summary(&label, &report)));
+        for line in report.notes.iter().chain(lines) {
+            out.line(&printable(&format!("  {line}")));
+        }
+        out.flush();
+        is_incomplete |= report.status.is_some_and(|status| status.is_incomplete);
+    }
+    Ok(u8::from(is_incomplete))
+}
+
+fn pull_one(job_id: u32, scope: PullScope) -> std::io::Result<PullReport> {
+    let begun = Instant::now();
+    let mut told = String::new();
+    with_depot(|_| {
+        let mut porter = Porter::connect(&depot::socket(), std::env::home_dir().as_deref())?;
+        Ok(porter.pull(job_id, scope, &mut |what| {
+            if begun.elapsed() >= QUIET_FOR && told != what {
+                complain(&printable(&format!("gpun workspace: waiting for {what}")));
+                what.clone_into(&mut told);
+            }
+        })?)
+    })
+}
+
+fn pull_summary(label: &str, report: &PullReport) -> String {
+    let arrived = format!("{} ({}) came home", file_count(report.files), size(report.bytes));
+    let Some(status) = &report.status else { return format!("Job {label}: {arrived}.") };
+    let taken = jiff::Timestamp::from_millisecond(status.taken_ms as i64).ok();
+    match taken.map(|at| at.to_zoned_datetime(crate::zone::local()).strftime("%Y-%m-%d %H:%M:%S").to_string()) {
+        Some(taken) if status.taken_ms > 0 && report.files > 0 => {
+            format!("Job {label}: {arrived} to {}. Its results there are those of {taken}.", status.folder)
+        }
+        Some(taken) if status.taken_ms > 0 => {
+            format!("Job {label}: no new files came. Its results in {} are those of {taken}.", status.folder)
+        }
+        _ if report.files > 0 => format!("Job {label}: {arrived} to {}.", status.folder),
+        _ => format!("Job {label}: no files came, and the depot has none of its results."),
+    }
+}
+
+fn amount(files: u64, bytes: u64) -> String {
+    if files == 0 { "-".to_owned() } else { format!("{}, {}", file_count(files), size(bytes)) }
+}
+
+fn list_jobs(out: &mut Out) -> anyhow::Result<()> {
+    let jobs = statuses("")?;
+    if jobs.is_empty() {
+        out.line("No ended job of yours has files that are not at home.");
+        return Ok(());
+    }
+    out.line(&format!("{:<10} {:<24} {:<24} FOLDER", "JOB", "IN THE DEPOT", "ON A NODE"));
+    for job in jobs {
+        let in_depot = amount(job.depot_files, job.depot_bytes);
+        let on_node = if job.node_files == 0 && job.is_incomplete {
+            "not known".to_owned()
+        } else {
+            amount(job.node_files, job.node_bytes)
+        };
+        out.line(&printable(&format!("{:<10} {in_depot:<24} {on_node:<24} {}", job.label, job.folder)));
+    }
+    out.flush();
+    crate::out::hint(
+        "`gpun workspace list JOB` names the files, `pull --all JOB` brings them, and `discard JOB` gives them up",
+    );
+    Ok(())
+}
+
+fn list_files(name: &str, out: &mut Out) -> anyhow::Result<()> {
+    check_name(name)?;
+    for job in statuses(name)? {
+        let waiting = format!("{} ({})", file_count(job.depot_files), size(job.depot_bytes));
+        out.line(&printable(&format!("Job {}: the depot has {waiting} that are not in {}.", job.label, job.folder)));
+        for line in job.notes.iter().chain(&job.lines) {
+            out.line(&printable(&format!("  {line}")));
+        }
+        for entry in &job.files {
+            out.line(&file_line(entry));
+        }
+    }
+    Ok(())
+}
+
+fn discard(name: &str, out: &mut Out) -> anyhow::Result<()> {
+    check_name(name)?;
+    for job in statuses(name)? {
+        if let Err(error) = with_depot(|depot| depot.ask(Ask::Discard(job.job_id))) {
+            bail!("cannot discard the files of job {}: {error}", job.label);
+        }
+        let files = file_count(job.depot_files + job.node_files);
+        let bytes = size(job.depot_bytes.saturating_add(job.node_bytes));
+        out.line(&format!("Job {}: discarded {files} ({bytes}).", job.label));
+    }
+    Ok(())
 }

@@ -7,11 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_compat::text::mount::Mount;
+use gpun_compat::text::{mount::Mount, printable::printable};
 use gpun_depot::{
     client::{Depot, patiently},
     list,
     name::Name,
+    outgoing::{self, OutgoingFiles, StayReason},
     send, size,
     walk::{self, Way},
 };
@@ -143,11 +144,8 @@ pub fn pin_and_wait(program: &str, spec: &mut JobSpec) -> io::Result<()> {
     Ok(())
 }
 
-/// Lists a workspace.
-///
-/// # Errors
-/// It is a home or holds one, or cannot be read.
-pub fn look(folder: &Path) -> io::Result<FileList> {
+/// Lists what is sent of a workspace, and what stays behind. A home, or a folder above one, is refused.
+pub(crate) fn scan(folder: &Path) -> io::Result<OutgoingFiles> {
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let home = std::env::var_os("HOME").map_or_else(|| "/".into(), |home| real(home.as_ref()));
     if home.starts_with(real(folder)) {
@@ -156,7 +154,35 @@ pub fn look(folder: &Path) -> io::Result<FileList> {
             "{folder} is your home or holds it, and is no workspace: use a folder of the job's own"
         )));
     }
-    walk::walk(folder, Way::Out)
+    outgoing::scan(folder, &FileList::default())
+}
+
+/// Tells a person at a terminal what the job will lack, and what it gets although git ignores it.
+fn tell_what_stays(program: &str, found: &OutgoingFiles) {
+    if !io::stderr().is_terminal() {
+        return;
+    }
+    let mut missed = Vec::new();
+    for (path, reason) in &found.left_behind {
+        let is_noise = path.ends_with("__pycache__") || matches!(reason, StayReason::Protected | StayReason::Generated);
+        if !is_noise {
+            missed.push(path.as_path());
+        }
+    }
+    if !missed.is_empty() {
+        complain(&format!("{program}: not sent: {} (`gpun workspace show` says why)", first_paths(&missed)));
+    }
+    let despite_git: Vec<&Path> = found.sent_despite_git.iter().map(PathBuf::as_path).collect();
+    if !despite_git.is_empty() {
+        complain(&format!("{program}: sent although git ignores it: {}", first_paths(&despite_git)));
+    }
+}
+
+fn first_paths(paths: &[&Path]) -> String {
+    const NAMED_MAX: usize = 5;
+    let named: Vec<String> = paths.iter().take(NAMED_MAX).map(|path| path.display().to_string()).collect();
+    let named = printable(&named.join(", ")).to_string();
+    if paths.len() > NAMED_MAX { format!("{named} and {} more", paths.len() - NAMED_MAX) } else { named }
 }
 
 /// The node of this machine, which brings a job's files here.
@@ -185,8 +211,13 @@ pub fn seal(program: &str, spec: &mut JobSpec, is_test: bool, quiet: bool) -> io
             "{option} names {path}, and a job with --workspace=sync has only what is in {folder}"
         )));
     }
-    let (found, terms) = (look(&folder)?, with_depot(Depot::terms)?);
-    walk::check_size(&folder, &found, &terms)?;
+    let scanned = scan(&folder)?;
+    let terms = with_depot(Depot::terms)?;
+    walk::check_size(&folder, &scanned.list, &terms)?;
+    if !quiet {
+        tell_what_stays(program, &scanned);
+    }
+    let found = scanned.list;
     for link in list::leading_out(&found, &folder).filter(|_| !quiet).take(10) {
         complain(&format!(
             "{program}: warning: {} is a link out of the workspace: the job will not find what it leads to",

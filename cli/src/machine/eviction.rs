@@ -23,7 +23,7 @@ use gpun_proto::{
     step::{Frames, SOCKET_FOLDER, by_folder, frame},
 };
 
-use super::handover;
+use super::{handover, outbox};
 use crate::{
     cluster::{self, local_nodes as names},
     controller,
@@ -83,6 +83,7 @@ fn see_off(mut node: NodeSocket, mut now: OwnerAnswer, out: &mut Out) -> anyhow:
     let guests = now.guests.clone();
     wait_while(&mut node, &mut now, |_| true)?;
     follow(&guests, &mut node, out)?;
+    outbox::wait(&cluster::dir(), &now.node, out);
     handover::wait(&now.node, out)
 }
 

@@ -11,6 +11,7 @@ pub(crate) mod hostnames;
 pub mod links;
 pub mod membership;
 pub mod nodefile;
+pub(crate) mod outbox;
 pub mod progress;
 pub(crate) mod service;
 pub mod slurmconf;

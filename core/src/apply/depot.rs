@@ -5,10 +5,11 @@ use crate::{
     JobId, Refusal, State,
     checkpoint::WHY_MAX,
     depot::{News, Undelivered},
-    job::{ExitStatus, Job, JobState, Reason},
+    job::{EndCause, EndOrder, ExitStatus, Job, JobState, Reason},
     node::Node,
     partition::Partition,
     spec::JobSpec,
+    version,
 };
 
 impl Applying<'_> {
@@ -30,8 +31,14 @@ impl Applying<'_> {
             }),
             News::Delivered(id) => self.change_if(*id, has_files_left, |job| job.undelivered = None),
             News::Kept(id, why) => {
-                self.change_if(*id, Job::is_returning, |job| job.undelivered = Some(Undelivered::Kept(short(why))))
+                let may_be_kept = if self.version >= version::DEPARTURES { has_files_left } else { Job::is_returning };
+                self.change_if(*id, may_be_kept, |job| job.undelivered = Some(Undelivered::Kept(short(why))))
             }
+            News::Held(id, why) => self.change_if(*id, is_starting, |job| {
+                job.forget_copy();
+                job.reason_text = Some(short(why));
+                job.end_order = Some(EndOrder { cause: EndCause::Requeue { hold: true }, since: now });
+            }),
             News::Failed(id, why) => self.change_if(
                 *id,
                 |job| job.awaits_depot() || has_files_left(job),
@@ -57,6 +64,10 @@ impl Applying<'_> {
             node.make_mut();
         }
     }
+}
+
+fn is_starting(job: &Job) -> bool {
+    job.holds_resources() && job.end_order.is_none() && job.run.as_ref().is_some_and(|run| run.launched.is_none())
 }
 
 fn has_files_left(job: &Job) -> bool {

@@ -97,9 +97,13 @@ impl Applying<'_> {
         }
         let mut own = waiting.clone();
         let id = self.next_job_id()?;
+        let copies_anew = self.version >= version::DEPARTURES && own.is_chained_array();
         self.change(array, |job| {
             if let Some(ArrayRole::Waiting { tasks }) = &mut job.array {
                 tasks.remove(task);
+            }
+            if copies_anew {
+                job.forget_copy();
             }
         });
         let record = own.make_mut();

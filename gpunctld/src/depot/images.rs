@@ -33,7 +33,7 @@ use super::{
     lock,
     registry::{Login, Repository, digest_of},
     settings::{self, Settings},
-    shelf::{Shelf, UNUSED, YOUNG, age, entries, in_folder, name_of, touch},
+    store::{BlobStore, UNUSED, YOUNG, age, entries, in_folder, name_of, touch},
 };
 
 /// For so long a tag stands for the same image, to the same user.
@@ -135,7 +135,7 @@ struct Memory {
 
 /// The images.
 pub struct Images {
-    shelf: Arc<Shelf>,
+    store: Arc<BlobStore>,
     settings: Settings,
     runtime: Handle,
     memory: Mutex<Memory>,
@@ -146,21 +146,21 @@ pub struct Images {
 
 impl Images {
     /// Registries are dialled on that runtime.
-    pub fn new(shelf: Arc<Shelf>, settings: Settings, runtime: Handle) -> Self {
-        Self { shelf, settings, runtime, memory: Mutex::default(), blob_free: Condvar::new(), ended: Notify::new() }
+    pub fn new(store: Arc<BlobStore>, settings: Settings, runtime: Handle) -> Self {
+        Self { store, settings, runtime, memory: Mutex::default(), blob_free: Condvar::new(), ended: Notify::new() }
     }
 
     /// Where a blob lies.
     pub fn blob(&self, digest: Digest) -> PathBuf {
-        self.shelf.images().join(format!("blobs/{digest}"))
+        self.store.images().join(format!("blobs/{digest}"))
     }
 
     fn record_file(&self, digest: Digest) -> PathBuf {
-        self.shelf.images().join(format!("pins/{digest}"))
+        self.store.images().join(format!("pins/{digest}"))
     }
 
     fn grants(&self, digest: Digest) -> PathBuf {
-        self.shelf.images().join(format!("grants/{digest}"))
+        self.store.images().join(format!("grants/{digest}"))
     }
 
     fn record(&self, digest: Digest) -> io::Result<Record> {
@@ -234,8 +234,11 @@ impl Images {
         let (repository, mut record) = (self.repository(name, login)?, Record::default());
         let mut manifest = |version: &str| {
             let (bytes, digest) = repository.manifest(version)?;
-            let (read, mut new) = (parse::<Manifest>(&bytes)?, self.shelf.begin(bytes.len() as u64)?);
-            new.1.write_all(&bytes).and_then(|()| new.1.sync_all()).and_then(|()| new.keep(&self.blob(digest)))?;
+            let (read, mut new) = (parse::<Manifest>(&bytes)?, self.store.begin(bytes.len() as u64)?);
+            new.file
+                .write_all(&bytes)
+                .and_then(|()| new.file.sync_all())
+                .and_then(|()| new.keep(&self.blob(digest)))?;
             record.blobs.insert(format!("sha256:{digest}"), bytes.len() as u64);
             Ok::<_, io::Error>((read, digest))
         };
@@ -357,10 +360,10 @@ impl Images {
             let waited = self.blob_free.wait_while(lock(&self.memory), |memory| !memory.taken.insert(blob));
             drop(waited.unwrap_or_else(PoisonError::into_inner));
             let fetch = || {
-                let mut new = self.shelf.begin(size)?;
+                let mut new = self.store.begin(size)?;
                 let advance = |bytes| _ = count(&|one| (one.bytes, one.problem) = (one.bytes + bytes, None));
-                repository.blob(blob, size, &mut new.1, advance)?;
-                new.1.sync_all().and_then(|()| new.keep(&self.blob(blob)))
+                repository.blob(blob, size, &mut new.file, advance)?;
+                new.file.sync_all().and_then(|()| new.keep(&self.blob(blob)))
             };
             let fetched = if self.blob(blob).exists() { Ok(()) } else { fetch() };
             count(&|one| one.bytes = 0);
@@ -368,7 +371,7 @@ impl Images {
             self.blob_free.notify_all();
             fetched?;
         }
-        File::open(self.shelf.images().join("blobs"))?.sync_all()
+        File::open(self.store.images().join("blobs"))?.sync_all()
     }
 
     fn note_end(&self, digest: Digest, end: io::Result<()>) {
@@ -391,7 +394,7 @@ impl Images {
     pub fn sweep(&self, state: &State) -> io::Result<()> {
         let named: BTreeSet<Digest> = state.jobs().filter_map(|job| Some(job.spec.image.as_ref()?.digest)).collect();
         lock(&self.memory).downloads.retain(|digest, one| one.runs || named.contains(digest));
-        let pins = entries(&self.shelf.images().join("pins")).filter_map(|path| Some((age(&path), name_of(&path)?)));
+        let pins = entries(&self.store.images().join("pins")).filter_map(|path| Some((age(&path), name_of(&path)?)));
         let mut pins: Vec<_> =
             pins.map(|(age, digest)| (Some(age).filter(|_| !named.contains(&digest)), digest)).collect();
         pins.sort_unstable();
@@ -410,7 +413,7 @@ impl Images {
             }
         }
         let is_left = |path: &PathBuf| name_of(path).is_none_or(|blob| !kept.contains(&blob)) && age(path) > YOUNG;
-        entries(&self.shelf.images().join("blobs")).filter(is_left).try_for_each(fs::remove_file)
+        entries(&self.store.images().join("blobs")).filter(is_left).try_for_each(fs::remove_file)
     }
 }
 
@@ -424,7 +427,7 @@ mod tests {
     async fn the_longest_unused_images_go_when_all_are_too_large() {
         let temp = tempfile::tempdir().unwrap();
         let settings = Settings { images_gib: 3.5, ..Settings::default() };
-        let images = Images::new(Arc::new(Shelf::new(temp.path().to_owned(), 1, 0)), settings, Handle::current());
+        let images = Images::new(Arc::new(BlobStore::new(temp.path().to_owned(), 1, 0)), settings, Handle::current());
         let write = |path: PathBuf, bytes: &[u8], age| {
             in_folder(&path, || fs::write(&path, bytes)).unwrap();
             File::open(path).unwrap().set_modified(SystemTime::now() - age).unwrap();

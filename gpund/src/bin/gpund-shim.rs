@@ -78,6 +78,10 @@ fn run() -> Result<()> {
             workspace::courier(&JobDir::new(next()?), |why| eprintln!("the job's output waits: {why}"))?
         }
         ShimMode::Return => workspace::give_back(&JobDir::new(next()?))?,
+        ShimMode::Send => {
+            let code = workspace::send_parcel(next()?.as_ref(), Duration::from_secs(number(next()?)?))?;
+            std::process::exit(code.into())
+        }
         ShimMode::Porter => {
             let (socket, node, name) = (next()?, next()?, next()?);
             gpund::porters::run(socket.as_ref(), &node.to_string_lossy(), &name.to_string_lossy(), &ids(args)?)?;

@@ -10,6 +10,7 @@ mod foreign;
 pub mod gpu;
 mod held;
 mod images;
+mod in_depot;
 mod labels;
 mod notes;
 mod ports;
@@ -114,6 +115,10 @@ fn dump_into(room: &Reservation<'_>, dir: &JobDir, within: Duration, stays: bool
     let copy_bytes = if stays { room::copy_bytes(dir, &PRIVATE) } else { 0 };
     room.reserve(memory_bytes.saturating_add(copy_bytes)).map_err(|error| obstacle(&error.to_string()))?;
     vault.expect(memory_bytes, stays).map_err(no_vault)?;
+    if stays {
+        let bytes = memory_bytes.saturating_add(copy_bytes);
+        in_depot::make_room(dir, &spec, &vault, bytes).map_err(|error| obstacle(&error.to_string()))?;
+    }
     let mut ending = Ending::new(dir, &spec, &cgroups, !stays)?;
     ending.strangers()?;
     let standing = Standing::begin_or(dir, |step, files, error| ending.step(step, files, error));
@@ -301,7 +306,10 @@ fn make_readable(folder: &Path) -> io::Result<()> {
 /// # Errors
 /// The vault cannot be written.
 pub fn save(dir: &JobDir, at_ms: u64) -> io::Result<()> {
-    store(dir, dir.path(), at_ms)
+    let stored = store(dir, dir.path(), at_ms);
+    // What a failed try has stored would take the room of the job's files.
+    in_depot::prune(dir, &dir.read_launch()?);
+    stored
 }
 
 /// Stores the images and the private files that lie in a folder, and notes what came of it.
@@ -340,8 +348,10 @@ fn keep_in(room: &Reservation<'_>, dir: &JobDir, within: Duration) -> io::Result
     let all = dir.checkpoint().join("all");
     DirBuilder::new().mode(0o700).create(all.join("checkpoint"))?;
     fs::rename(dir.checkpoint().join("img"), all.join("checkpoint/img"))?;
-    store(dir, &all, at_ms)?;
-    prune(dir, &spec);
+    let stored = store(dir, &all, at_ms);
+    in_depot::prune(dir, &spec);
+    stored?;
+    in_depot::deposit_files(dir, &spec, &all);
     sys::tree::remove(&dir.checkpoint())
 }
 
@@ -370,15 +380,6 @@ pub fn kept(dir: &JobDir) -> Vec<Leaving> {
 /// Gives a checkpoint back to the vault. One that cannot be given back goes after a month.
 pub fn forget(spec: &LaunchSpec, manifest: &str) {
     let _ = Vault::open(&spec.means.vault).and_then(|vault| vault.forget(manifest, spec.resume_at));
-}
-
-/// Removes from the depot what only a sealed job's earlier checkpoints hold. No other node can: it is this job's only.
-fn prune(dir: &JobDir, spec: &LaunchSpec) {
-    let of = |kept: Leaving| if let Leaving::Saved { manifest, .. } = kept { Some(manifest) } else { None };
-    let own = kept(dir).into_iter().chain(saved(&Linux, dir)).filter_map(of);
-    let needed: Vec<String> = own.chain(spec.resume.clone()).chain(spec.resume_before.clone()).collect();
-    // What stays goes at the next try, or with the job.
-    let _ = spec.sealed.as_ref().map(|_| Vault::open(&spec.means.vault)?.keep_only(&needed));
 }
 
 /// The lengths of a sealed job's streams in the checkpoint that was fetched.
@@ -412,7 +413,7 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
             other => break other?,
         }
     }
-    prune(dir, &spec);
+    in_depot::prune(dir, &spec);
     fs::rename(inside.join("checkpoint/img"), folder.join("img"))?;
     DirBuilder::new().mode(0o700).create(folder.join("work"))
 }

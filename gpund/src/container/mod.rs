@@ -129,7 +129,7 @@ pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Resul
         image::remove_remains(sys, spec)?;
     }
     let private = ["tmp", "vartmp", "workspace", "home", editors::FOLDER, "doors", "upper", "work", OWNED_LAYERS];
-    for name in private.into_iter().chain(["run", "bundle", "checkpoint"]) {
+    for name in private.into_iter().chain(["run", "bundle", "checkpoint", crate::launch::parcel::PARCEL_FOLDER]) {
         sys.remove_tree(&dir.path().join(name))?;
     }
     // A supervisor that was killed may have been writing it under a longer name.

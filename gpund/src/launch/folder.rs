@@ -31,6 +31,7 @@ use super::spec::LaunchSpec;
 /// | `editors/` | a session's own folders of editors |
 /// | `workspace/`, `home/`, `doors/` | a sealed job's folders, and its commands and sockets |
 /// | `checkpoint/`, `dump.room` | a dump, and the disk space that is reserved for it |
+/// | `parcel/` | see [`super::parcel`] |
 /// | `phase.json` | [`Running`] |
 /// | `exit.json` | [`ExitRecord`] |
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,6 +4,7 @@ pub mod attempts;
 pub mod error;
 pub mod folder;
 pub mod gpus;
+pub(crate) mod parcel;
 pub mod shim_client;
 pub mod shim_mode;
 pub mod spec;

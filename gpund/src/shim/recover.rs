@@ -8,10 +8,12 @@ use std::time::Duration;
 use gpun_init::End;
 use gpun_node::agent::Key;
 use gpun_node::phase::{ExitKind, ExitRecord, Inspection, Phase};
+use gpun_proto::pb::DepotOccasion;
 
 use super::{socket, supervisor};
 use crate::container::hostroot::mount_points;
 use crate::launch::folder::JobDir;
+use crate::launch::parcel::Parcel;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::Sys;
 use crate::sys::cgroup::Cgroups;
@@ -72,6 +74,9 @@ pub fn clean_orphan(sys: &dyn Sys, job_dir: &Path) -> Result<ExitRecord, CleanEr
         Err(error) if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::NotFound) => {
             let record = record_of_nothing(sys, job_dir).map_err(folder)?;
             unmount_below(sys, &[dir.path()]).map_err(|source| CleanError::Left { path: job_dir.into(), source })?;
+            if Parcel::unpacked(&dir).is_labelled() && dir.workspace().exists() {
+                Parcel::pack(&dir, DepotOccasion::Rescued).map_err(folder)?;
+            }
             // The runtime's folder of it, where the node keeps those of all its jobs.
             let name = format!("job_{}.{}", record.job_id, record.attempt);
             if let Some(node) = job_dir.ancestors().nth(2) {
@@ -83,7 +88,7 @@ pub fn clean_orphan(sys: &dyn Sys, job_dir: &Path) -> Result<ExitRecord, CleanEr
         Err(error) => return Err(folder(error)),
     };
     let record = orphan_record(sys, &dir, &spec).map_err(folder)?;
-    take_away(sys, &dir, &spec).map_err(|source| CleanError::Left { path: job_dir.into(), source })?;
+    take_away(sys, &dir, &spec, &record).map_err(|source| CleanError::Left { path: job_dir.into(), source })?;
     dir.write_exit(&record).map_err(folder)?;
     Ok(record)
 }
@@ -102,10 +107,11 @@ fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<E
     let started_ms = dir.read_running()?.map_or(0, |r| r.started_ms);
     let end = sys.read(&dir.run().join("exit")).ok().and_then(|bytes| End::decode(&bytes));
     let lost = "the job's supervisor was killed, and the job with it".to_owned();
-    // A sealed job's results are not in the depot yet.
-    let (kind, end) = match end.filter(|_| spec.sealed.is_none()) {
-        Some(end) => (ExitKind::Exited, end),
-        None => (ExitKind::NodeFailed, End { reason: lost, ..End::default() }),
+    // The depot takes a sealed job's results after its end only if the node has announced that.
+    let may_end = spec.sealed.is_none() || is_announced(dir);
+    let (kind, end) = match end {
+        Some(end) if may_end => (ExitKind::Exited, end),
+        _ => (ExitKind::NodeFailed, End { reason: lost, ..End::default() }),
     };
     Ok(ExitRecord {
         job_id: spec.job_id,
@@ -123,7 +129,30 @@ fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<E
     })
 }
 
-fn take_away(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
+fn is_announced(dir: &JobDir) -> bool {
+    let parcels = [Parcel::unpacked(dir), Parcel::packed(dir)];
+    parcels.iter().any(|parcel| parcel.attempt().is_ok_and(|attempt| attempt.files.ticket().is_some()))
+}
+
+/// Moves a sealed job's files into the node's outbox, unless its supervisor has done so.
+fn rescue_files(dir: &JobDir, spec: &LaunchSpec, record: &ExitRecord) -> io::Result<()> {
+    let is_prepared = Parcel::unpacked(dir).path().exists();
+    // The supervisor of an earlier version prepares no parcel.
+    if spec.sealed.is_none() || !spec.has_depot() || !(is_prepared || dir.workspace().exists()) {
+        return Ok(());
+    }
+    let has_files = dir.workspace().exists() || Parcel::unpacked(dir).path().join("workspace").exists();
+    let occasion = match record.kind {
+        _ if !has_files || !dir.running().exists() => DepotOccasion::NotStarted,
+        ExitKind::Exited => DepotOccasion::Ended,
+        _ => DepotOccasion::Rescued,
+    };
+    Parcel::prepare(dir, spec)?;
+    Parcel::pack(dir, occasion)?;
+    Ok(())
+}
+
+fn take_away(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, record: &ExitRecord) -> io::Result<()> {
     end_runtime(sys, &dir.bundle())?;
     let state = spec.runc_root.join(spec.container_id());
     if sys.kind(&state).is_ok() {
@@ -133,6 +162,7 @@ fn take_away(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
     }
     let mounts = unmount_below(sys, &[dir.path(), &state]);
     let cgroups = Cgroups::detect(sys)?;
+    rescue_files(dir, spec, record)?;
     mounts.and(supervisor::clean(sys, dir, spec, &cgroups)).and(socket::remove_socket(sys, dir))
 }
 

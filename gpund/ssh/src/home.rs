@@ -53,7 +53,12 @@ impl Home {
         variables.retain(|name, _| !is_stale(&name.to_string_lossy()));
         let own = variables.get(OsStr::new("HOME")).map(PathBuf::from).filter(|home| home.is_dir());
         own.iter().for_each(|home| share_editors(home));
-        let folder = own.unwrap_or_else(|| OsStr::from_bytes(&task.work_dir).into());
+        // Only a sealed job has its output in the node's folder. Its home is empty, and only its workspace comes back.
+        let is_sealed = crate::of_node("stdout").exists();
+        let folder = match own {
+            Some(home) if !is_sealed => home,
+            _ => OsStr::from_bytes(&task.work_dir).into(),
+        };
         let accounts = fs::read_to_string("/etc/passwd").unwrap_or_default();
         let named = variables.get(OsStr::new("SHELL")).map(PathBuf::from);
         let shells = named.into_iter().chain(shell_of(&accounts, getuid().as_raw())).chain(["/bin/bash".into()]);

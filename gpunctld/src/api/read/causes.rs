@@ -6,7 +6,7 @@ use gpun_core::{
     accounting::PreemptMode,
     dependency::{Condition, Dependency, Kind},
     job::JobState,
-    job::{Job, Reason},
+    job::{Hold, Job, Reason},
     layout::GPU,
     lending::Bar,
     node::Node,
@@ -89,6 +89,11 @@ pub fn depot(job: &Job) -> Option<Cause> {
         _ if job.awaited_image().is_some() => {
             Some(limit(format!("its image {} is being fetched", job.spec.container_image.as_ref()?)))
         }
+        // It takes its copy when it is released.
+        _ if job.hold != Hold::None => None,
+        Some(_) if job.is_chained_array() => Some(limit(
+            "its next task takes a copy of the folder once the one before has brought its files home".to_owned(),
+        )),
         workspace => Some(limit(format!("the copy of its folder is being taken on {}", workspace?.porter))),
     }
 }

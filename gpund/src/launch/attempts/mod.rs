@@ -10,7 +10,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use gpun_core::TimeMs;
-use gpun_node::agent::Key;
+use gpun_node::agent::{Cause, Key};
 use gpun_node::ledger::{Record, Saved};
 use gpun_node::phase::ExitRecord;
 use serde::{Deserialize, Serialize};
@@ -186,6 +186,11 @@ pub fn is_ending(dir: &JobDir) -> bool {
     let record =
         |dir: &Path| -> Option<Record> { serde_json::from_slice(&fs::read(record_path(&JobDir::new(dir))).ok()?).ok() };
     dir.path().ancestors().take(3).find_map(record).is_some_and(|record| record.done.term_ms.is_some())
+}
+
+/// Returns why the daemon has ended a job, if it has.
+pub(crate) fn end_cause(dir: &JobDir) -> Option<Cause> {
+    read_json::<Record>(&record_path(dir)).ok()?.done.cause
 }
 
 /// In the node's folder: where the daemon looks for controllers.

@@ -3,12 +3,16 @@
 use std::path::Path;
 use std::time::Duration;
 
+use gpun_node::agent::Cause;
 use gpun_node::phase::{ExitKind, ExitRecord, Leaving};
+use gpun_proto::pb::DepotOccasion;
 
 use super::Supervisor;
 use crate::container::network::Network;
 use crate::container::runtime_error::last_line;
+use crate::launch::attempts::end_cause;
 use crate::launch::error::PrepareError;
+use crate::launch::parcel::{Parcel, running_attempt};
 use crate::launch::shim_mode::ShimMode;
 use crate::shim::workspace;
 
@@ -17,6 +21,12 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// After so many looks, a child that has died is started again.
 const START_AGAIN: u32 = 10;
+
+/// How long the files of a job that has to leave wait for the depot before its end is reported.
+const EVICTED_WAIT: Duration = Duration::from_secs(15);
+
+/// The same for any job if the depot is of version 20, which takes no files after that.
+const OLD_DEPOT_WAIT: Duration = Duration::from_secs(3600);
 
 /// What lives beside a sealed job.
 #[derive(Default)]
@@ -84,27 +94,57 @@ impl Supervisor<'_> {
         LOOK_EVERY
     }
 
-    /// Sends the files and the rest of the output of a sealed job of which no process is left. One whose results are lost has failed.
+    /// Moves the files of a sealed job, of which no process is left, into the node's outbox. The daemon sends them from there.
     pub(super) fn give_back(&mut self, record: &mut ExitRecord) {
         for pid in [self.beside.pasta.take(), self.beside.courier.take()].into_iter().flatten() {
             let _ = self.sys.kill(pid, libc::SIGKILL);
         }
-        if self.spec.sealed.is_none() || record.started_ms == 0 {
+        let is_announced = running_attempt(&self.dir, &self.spec, self.dir.path()).files.ticket().is_some();
+        let occasion = self.occasion(record);
+        if self.spec.sealed.is_none() || (occasion == DepotOccasion::NotStarted && !is_announced) {
             return;
         }
-        // A checkpoint has its own copy, and an error would be no reason to lose it.
-        let is_saved = matches!(record.leaving, Some(Leaving::Saved { .. }));
-        let words = record.oom.then_some("the job has run out of memory").or(record.reason.as_deref());
-        if let Some(words) = words.filter(|_| record.leaving.is_none()) {
+        let words = if record.oom { Some("the job has run out of memory") } else { record.reason.as_deref() };
+        if let (Some(words), None) = (words, &record.leaving) {
             workspace::add_line(&self.dir, &self.spec, words);
         }
-        let arguments = [ShimMode::Return.word(), self.dir.path().to_string_lossy().into_owned()];
-        let why = match self.sys.run(Path::new("/proc/self/exe"), &arguments) {
-            Ok((true, _)) => return,
-            _ if is_saved => return,
-            Ok((false, said)) => last_line(&said).trim_start_matches("gpund-shim: ").to_owned(),
-            Err(error) => error.to_string(),
+        let problem = match Parcel::pack(&self.dir, occasion) {
+            Err(error) => Some(error.to_string()),
+            Ok(parcel) if !is_announced => self.send_now(&parcel, OLD_DEPOT_WAIT).err(),
+            Ok(parcel) => {
+                // The owner may switch the machine off as soon as the drain returns. What is not sent now is sent later.
+                if matches!(occasion, DepotOccasion::Saved | DepotOccasion::Evicted) {
+                    let _ = self.send_now(&parcel, EVICTED_WAIT);
+                }
+                None
+            }
         };
-        (record.kind, record.reason) = (ExitKind::LaunchFailed, Some(format!("its results cannot be kept: {why}")));
+        // A job whose results are missing must not count as completed. A checkpoint has its own copy of them.
+        if let (Some(problem), true) = (problem, occasion != DepotOccasion::Saved) {
+            record.kind = ExitKind::NodeFailed;
+            record.reason = Some(format!("{} cannot pass on its results: {problem}", self.spec.node_name));
+        }
+    }
+
+    fn occasion(&self, record: &ExitRecord) -> DepotOccasion {
+        match record.leaving {
+            _ if record.started_ms == 0 => DepotOccasion::NotStarted,
+            Some(Leaving::Saved { .. }) => DepotOccasion::Saved,
+            Some(_) => DepotOccasion::Evicted,
+            None if end_cause(&self.dir) == Some(Cause::Released) => DepotOccasion::Evicted,
+            None => DepotOccasion::Ended,
+        }
+    }
+
+    /// Sends a parcel before the attempt's end is reported. The error says why some of it is left.
+    fn send_now(&self, parcel: &Parcel, patience: Duration) -> Result<(), String> {
+        let path = parcel.path().to_string_lossy().into_owned();
+        match self.sys.run(Path::new("/proc/self/exe"), &[ShimMode::Send.word(), path, patience.as_secs().to_string()])
+        {
+            Ok((true, _)) => Ok(()),
+            Ok((false, said)) if said.is_empty() => Err("the depot has no room for all of them".to_owned()),
+            Ok((false, said)) => Err(last_line(&said).trim_start_matches("gpund-shim: ").to_owned()),
+            Err(error) => Err(error.to_string()),
+        }
     }
 }

@@ -1,0 +1,310 @@
+//! One attempt of a sealed job, as its node sees it: the node fetches the job's files, sends its output, and deposits snapshots.
+//!
+//! All state is in files, so any process may continue what a killed one has begun.
+
+mod scan;
+mod snapshot;
+
+use std::{
+    collections::HashSet,
+    fs::{self, File},
+    io,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+};
+
+use gpun_proto::{
+    file,
+    pb::{
+        DepotAdmission, DepotAnswer, DepotAppend, DepotAttempt, DepotBegin, DepotOccasion, DepotSnapshot, DepotStart,
+        FileEntry, FileList, depot_admission::Verdict, depot_ask::Ask,
+    },
+};
+use prost::Message;
+
+pub(crate) use self::scan::list_results;
+use self::{
+    scan::{FileFate, JobFolder, JobScan, ScanOrder},
+    snapshot::SnapshotUpload,
+};
+use crate::{
+    client::{Depot, name},
+    error::{DepotError, if_present},
+    folder::{OpenFolder, ScannedEntry},
+    list, send,
+    unpack::unpack,
+    walk::open_plain,
+};
+
+/// In a node's folder: one folder `JOB.ATTEMPT` for each ended attempt whose files the depot does not have yet.
+pub const OUTBOX_FOLDER: &str = "outbox";
+
+/// Exists in such a folder once a try to send it has left something.
+pub const WAITS_MARK: &str = "waits";
+
+/// The most output in one request, in bytes.
+const OUTPUT_PIECE_BYTES: u64 = 1 << 20;
+
+/// In [`AttemptFiles::notes`]: the [`DepotAttempt`] by which the depot knows the attempt after its end.
+const TICKET_FILE: &str = "ticket";
+
+/// In [`AttemptFiles::notes`]: the list that was sent from home. With it a depot that has lost its disk can still take the results.
+const BASE_FILE: &str = "base";
+
+/// In [`AttemptFiles::notes`]: the names of the contents of files that were unpacked or hashed, by their stamps.
+const INDEX_FILE: &str = "index";
+
+/// Where an attempt's files are on its node.
+#[derive(Debug, Clone)]
+pub struct AttemptFiles {
+    pub workspace: PathBuf,
+    /// The job's own home, which may not exist.
+    pub home: PathBuf,
+    /// Standard output and standard error.
+    pub streams: [PathBuf; 2],
+    /// A folder for this module's own files, which the job cannot reach.
+    pub notes: PathBuf,
+}
+
+/// An attempt, and the way to its depot.
+#[derive(Debug, Clone)]
+pub struct SealedAttempt {
+    pub socket: PathBuf,
+    pub job_id: u32,
+    pub number: u32,
+    /// The job's user, as the cluster counts.
+    pub uid: u32,
+    pub files: AttemptFiles,
+}
+
+/// How far a round of [`SealedAttempt::deposit`] has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DepositOutcome {
+    /// The depot has everything on its disk, or wants nothing. The node may remove its copy.
+    Complete,
+    /// The depot has taken some files, and others are still only on the node.
+    Partial,
+    /// The depot has no room for more.
+    Postponed,
+}
+
+impl AttemptFiles {
+    /// Returns how the attempt was announced to the depot. `None` means that the depot takes its files only before its end, or
+    /// has not been asked.
+    pub fn ticket(&self) -> Option<DepotAttempt> {
+        DepotAttempt::decode(&*fs::read(self.notes.join(TICKET_FILE)).ok()?).ok().filter(|ticket| ticket.job_id > 0)
+    }
+
+    fn write_note(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        fs::create_dir_all(&self.notes)?;
+        file::replace_unsynced(&self.notes.join(name), bytes, 0o600)
+    }
+
+    fn open_streams(&self) -> io::Result<Vec<Option<File>>> {
+        self.streams.iter().map(|path| if_present(open_plain(path))).collect()
+    }
+}
+
+impl SealedAttempt {
+    fn connect(&self) -> io::Result<Depot> {
+        Depot::for_job(&self.socket, self.job_id, self.number)
+    }
+
+    fn new_ticket(&self, submitted_ms: u64) -> DepotAttempt {
+        DepotAttempt { job_id: self.job_id, attempt: self.number, uid: self.uid, submitted_ms, occasion: 0 }
+    }
+
+    /// Tells the depot that the attempt begins, with streams of these lengths, and keeps the list that was sent from home.
+    fn announce(&self, depot: &mut Depot, lengths: Vec<u64>) -> Result<DepotStart, DepotError> {
+        // The depot waits for a last snapshot from now on, so the node must know that even if the answer is lost.
+        if self.files.ticket().is_none() {
+            self.files.write_note(TICKET_FILE, &self.new_ticket(0).encode_to_vec())?;
+        }
+        let begin = DepotBegin { lengths };
+        let start: DepotStart = match depot.call(Ask::Start(begin.clone())) {
+            Err(DepotError::UnknownRequest) => {
+                fs::remove_file(self.files.notes.join(TICKET_FILE))?;
+                return Ok(DepotStart { workspace: depot.ask(Ask::Begin(begin))?.names, ..DepotStart::default() });
+            }
+            answered => answered?,
+        };
+        if !self.files.notes.join(BASE_FILE).exists() {
+            self.files.write_note(TICKET_FILE, &self.new_ticket(start.submitted_ms).encode_to_vec())?;
+            if let Some(base) = if_present(list::fetch_encoded(depot, name(&start.base)?))? {
+                self.files.write_note(BASE_FILE, &base)?;
+            }
+        }
+        Ok(start)
+    }
+
+    /// Begins an attempt that continues from a checkpoint, whose streams have these lengths.
+    pub fn resume(&self, lengths: Vec<u64>) -> Result<(), DepotError> {
+        self.announce(&mut self.connect()?, lengths)?;
+        Ok(())
+    }
+
+    /// Begins an attempt that starts from the job's files, and creates its workspace and home for that owner. Neither may exist.
+    pub fn start(&self, owner: (u32, u32)) -> Result<(), DepotError> {
+        let mut depot = self.connect()?;
+        let start = self.announce(&mut depot, Vec::new())?;
+        let mut index = FileList::default();
+        for (list_name, into) in [(&start.workspace, &self.files.workspace), (&start.home, &self.files.home)] {
+            if !list_name.is_empty() {
+                let files = list::fetch(&mut depot, name(list_name)?)?;
+                unpack(&mut depot, &files, into, owner)?;
+                add_unpacked(&mut index, into, &files)?;
+            }
+        }
+        Ok(self.files.write_note(INDEX_FILE, &index.encode_to_vec())?)
+    }
+
+    /// Connects to send the output of a running job.
+    pub fn open_output(&self) -> Result<OutputUploader, DepotError> {
+        let mut depot = self.connect()?;
+        // A depot that has lost its disk hears of the attempt again.
+        self.announce(&mut depot, Vec::new())?;
+        Ok(OutputUploader { depot, streams: self.files.open_streams()? })
+    }
+
+    /// Sends the rest of the output and a snapshot of the files, as far as they fit.
+    pub fn deposit(&self, occasion: DepotOccasion) -> Result<DepositOutcome, DepotError> {
+        // Two rounds at once would each make the depot remove what the other has sent.
+        let lock = File::open(&self.files.notes)?;
+        lock.lock()?;
+        let mut depot = Depot::connect(&self.socket)?;
+        let mut ticket = self.files.ticket().unwrap_or_else(|| self.new_ticket(0));
+        ticket.set_occasion(occasion);
+        let admission: DepotAdmission = match depot.call(Ask::Attempt(ticket)) {
+            Err(DepotError::UnknownRequest) => return self.deposit_in_version_20(occasion),
+            answered => answered?,
+        };
+        match admission.verdict() {
+            Verdict::Done => return Ok(DepositOutcome::Complete),
+            Verdict::Later => return Ok(DepositOutcome::Postponed),
+            Verdict::Send => {}
+        }
+        let output = send_output(&mut depot, &self.files.open_streams()?, &admission.lengths)?;
+        let mut upload = self.scan(&admission, output.unsent)?;
+        let index = fs::read(self.files.notes.join(INDEX_FILE)).unwrap_or_default();
+        upload.hash_files(&FileList::decode(&*index).unwrap_or_default());
+        // A checkpoint's files are a copy, whose stamps are of no use later. On a full disk the index only saves no time.
+        if occasion != DepotOccasion::Checkpoint {
+            let _ = self.files.write_note(INDEX_FILE, &upload.index().encode_to_vec());
+        }
+        let snapshot = upload.send(&mut depot)?;
+        Ok(if is_whole(&snapshot) {
+            DepositOutcome::Complete
+        } else if upload.has_sent_files || output.sent > 0 {
+            DepositOutcome::Partial
+        } else {
+            DepositOutcome::Postponed
+        })
+    }
+
+    fn scan(&self, admission: &DepotAdmission, unsent_output: u64) -> io::Result<SnapshotUpload> {
+        let workspace = OpenFolder::open(&self.files.workspace)?;
+        let home = if_present(OpenFolder::open(&self.files.home))?;
+        // A power cut may have left the copy empty or torn.
+        let base = fs::read(self.files.notes.join(BASE_FILE)).ok().filter(|base| list::decode(base).is_ok());
+        let base_list = list::decode(base.as_deref().unwrap_or_default())?;
+        let sent = scan::paths_of(&base_list);
+        let last_fate = if admission.may_restart { FileFate::Regenerable } else { FileFate::Withheld };
+        let mut scan = JobScan::default();
+        scan.add(&ScanOrder { top: &workspace, folder: JobFolder::Workspace, sent: &sent, last_fate });
+        if let Some(top) = &home {
+            scan.add(&ScanOrder { top, folder: JobFolder::Home, sent: &HashSet::new(), last_fate: FileFate::Withheld });
+        }
+        Ok(SnapshotUpload { scan, workspace, home, base, quota: admission.quota, unsent_output, has_sent_files: false })
+    }
+
+    /// Sends the output and the results to a depot that knows no snapshots. It takes them only while the attempt holds its node.
+    fn deposit_in_version_20(&self, occasion: DepotOccasion) -> Result<DepositOutcome, DepotError> {
+        use DepotOccasion::{Ended, Evicted, Requested, Saved};
+        if !matches!(occasion, Requested | Saved | Evicted | Ended) {
+            return Ok(DepositOutcome::Postponed);
+        }
+        let mut depot = self.connect()?;
+        let answer = depot.ask(Ask::Begin(DepotBegin::default()))?;
+        let before = list::fetch(&mut depot, name(&answer.names)?)?;
+        let output = send_output(&mut depot, &self.files.open_streams()?, &answer.lengths)?;
+        send::for_job(&mut depot, &self.files.workspace, &before)?;
+        Ok(if output.unsent == 0 { DepositOutcome::Complete } else { DepositOutcome::Partial })
+    }
+}
+
+/// True if nothing of a snapshot is only on its node.
+fn is_whole(snapshot: &DepotSnapshot) -> bool {
+    snapshot.unsent_results.is_none() && snapshot.unsent_others.is_none() && snapshot.unsent_output == 0
+}
+
+/// Adds files that were just unpacked to the index. No process of the job runs yet, so their stamps can be trusted at once.
+fn add_unpacked(index: &mut FileList, folder: &Path, unpacked: &FileList) -> io::Result<()> {
+    for entry in list::files(unpacked) {
+        let path = folder.join(list::path(entry));
+        if let Some(scanned) = ScannedEntry::new(Vec::new(), &path, &fs::symlink_metadata(&path)?)? {
+            index.entries.push(FileEntry { content: entry.content.clone(), ..scanned.entry });
+        }
+    }
+    Ok(())
+}
+
+/// Sends a running job's output.
+pub struct OutputUploader {
+    depot: Depot,
+    streams: Vec<Option<File>>,
+}
+
+impl OutputUploader {
+    /// Sends what the job has written since the last call. Returns true if its user waits for a snapshot of its files.
+    pub fn send(&mut self) -> Result<bool, DepotError> {
+        let answer = self.depot.ask(Ask::Append(DepotAppend::default()))?;
+        send_output(&mut self.depot, &self.streams, &answer.lengths)?;
+        Ok(answer.wanted)
+    }
+}
+
+/// How many bytes of output were sent, and how many had no room.
+#[derive(Default)]
+struct OutputCount {
+    sent: u64,
+    unsent: u64,
+}
+
+/// Sends the streams from the lengths that the depot has.
+fn send_output(depot: &mut Depot, streams: &[Option<File>], lengths: &[u64]) -> Result<OutputCount, DepotError> {
+    let mut count = OutputCount::default();
+    for (number, (file, in_depot)) in streams.iter().zip(lengths).enumerate() {
+        let Some(file) = file else { continue };
+        let length = file.metadata()?.len();
+        let mut offset = *in_depot;
+        while offset < length {
+            match send_piece(depot, file, number, offset..length) {
+                Ok(Some(answer)) => offset = answer.lengths.get(number).copied().unwrap_or(length),
+                Ok(None) => break,
+                Err(DepotError::NoRoom(_)) => {
+                    count.unsent += length - offset;
+                    break;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        count.sent += offset.saturating_sub(*in_depot);
+    }
+    Ok(count)
+}
+
+/// Sends the first piece of a range. Returns `None` if the job has truncated the file.
+fn send_piece(
+    depot: &mut Depot,
+    file: &File,
+    stream: usize,
+    range: std::ops::Range<u64>,
+) -> Result<Option<DepotAnswer>, DepotError> {
+    let mut bytes = vec![0; (range.end - range.start).min(OUTPUT_PIECE_BYTES) as usize];
+    let read = file.read_at(&mut bytes, range.start)?;
+    if read == 0 {
+        return Ok(None);
+    }
+    bytes.truncate(read);
+    Ok(Some(depot.ask(Ask::Append(DepotAppend { stream: stream as u32, offset: range.start, bytes }))?))
+}

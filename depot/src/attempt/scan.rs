@@ -1,0 +1,255 @@
+//! Sorts a job's files on its node by what becomes of them.
+//!
+//! The job is hostile and may still run. So the scan follows no link, and a file that exceeds a limit or cannot be read costs only
+//! itself: it is reported, and the scan continues.
+
+use std::{collections::HashSet, io, path::Path};
+
+use gpun_proto::pb::{DepotUnsentFile, FileEntry, FileList, file_entry::Kind};
+use prost::Message;
+
+use crate::{
+    folder::{OpenFolder, ScannedEntry, unix_time_s},
+    ignore_rules::IgnoreRules,
+    list,
+    walk::{IGNORE_FILE, LONG_PATHS_FOLDER, is_protected},
+};
+
+/// The deepest folder that is entered, in bytes of its path.
+const DEEPEST_BYTES: usize = 16 << 10;
+
+/// What an entry adds to a list beyond its scanned form: the name of its contents, and its frame.
+const ENTRY_OVERHEAD_BYTES: u64 = 40;
+
+/// Folders in a job's home that hold only downloads, compiled code or installed packages.
+const HOME_CACHES: [&str; 20] = [
+    ".cache",
+    ".cargo",
+    ".conda",
+    ".cupy",
+    ".cursor-server",
+    ".gradle",
+    ".julia",
+    ".local/bin",
+    ".local/lib",
+    ".local/share/gpunion",
+    ".local/share/uv",
+    ".m2",
+    ".mamba",
+    ".npm",
+    ".nv",
+    ".pyenv",
+    ".rustup",
+    ".triton",
+    ".vscode-server",
+    ".vscode-server-insiders",
+];
+
+/// What becomes of a job's file, the most important first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum FileFate {
+    /// It comes home by itself.
+    Returned,
+    /// It waits for `gpun workspace pull --all`.
+    Withheld,
+    /// It is a cache or an environment, which only a restart of the job can use.
+    Regenerable,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum JobFolder {
+    Workspace,
+    Home,
+}
+
+/// A file, folder or link of a job.
+pub(super) struct JobFile {
+    pub(super) entry: FileEntry,
+    pub(super) folder: JobFolder,
+    pub(super) fate: FileFate,
+    /// The path on disk, if it is too long to be the entry's.
+    long_path: Option<Vec<u8>>,
+    /// See [`ScannedEntry::is_settled`].
+    pub(super) is_settled: bool,
+}
+
+impl JobFile {
+    pub(super) fn path_on_disk(&self) -> &[u8] {
+        self.long_path.as_deref().unwrap_or(&self.entry.path)
+    }
+
+    /// Returns the path as the job's user knows it.
+    pub(super) fn shown_path(&self) -> Vec<u8> {
+        shown_path(self.folder, &self.entry.path)
+    }
+}
+
+fn shown_path(folder: JobFolder, path: &[u8]) -> Vec<u8> {
+    let path = &path[..path.len().min(list::PATH_MAX)];
+    match folder {
+        JobFolder::Workspace => path.to_vec(),
+        JobFolder::Home => list::join_path(b"~", path),
+    }
+}
+
+/// The files of a job. Each folder comes before what is in it.
+#[derive(Default)]
+pub(super) struct JobScan {
+    pub(super) files: Vec<JobFile>,
+    /// What can never be sent, with the reason.
+    pub(super) refused: Vec<(FileFate, DepotUnsentFile)>,
+    pub(super) environments: Vec<Vec<u8>>,
+    list_bytes: u64,
+    has_long_paths: Vec<JobFolder>,
+}
+
+/// How one of a job's folders is scanned.
+pub(super) struct ScanOrder<'a> {
+    pub(super) top: &'a OpenFolder,
+    pub(super) folder: JobFolder,
+    /// The paths that came from home. They are tracked even if they are ignored, or a change to them would be missed.
+    pub(super) sent: &'a HashSet<&'a [u8]>,
+    /// Files of a later fate are not listed.
+    pub(super) last_fate: FileFate,
+}
+
+struct PendingFolder {
+    path: Vec<u8>,
+    fate: FileFate,
+    rules: IgnoreRules,
+}
+
+impl JobScan {
+    /// Adds one of the job's folders. Results are visited first, so that the limits of a list cut off what matters least.
+    pub(super) fn add(&mut self, order: &ScanOrder<'_>) {
+        let now_s = unix_time_s();
+        let fate = if order.folder == JobFolder::Home { FileFate::Withheld } else { FileFate::Returned };
+        let mut pending: [Vec<PendingFolder>; 3] = Default::default();
+        pending[fate as usize].push(PendingFolder { path: Vec::new(), fate, rules: IgnoreRules::default() });
+        while let Some(mut folder) = pending.iter_mut().find_map(Vec::pop) {
+            let entries = match order.top.scan(&folder.path) {
+                Ok(entries) => entries,
+                Err(error) => {
+                    self.refuse(order, &list::folder_entry(&folder.path), folder.fate, &error.to_string());
+                    continue;
+                }
+            };
+            if folder.fate == FileFate::Returned {
+                folder.rules = with_ignore_file(order.top, &folder);
+            }
+            for scanned in entries {
+                let fate = self.fate_of(order, &folder, &scanned);
+                if fate <= order.last_fate && self.admit(order, &scanned, fate, now_s) && scanned.is_folder() {
+                    let rules = folder.rules.clone();
+                    pending[fate as usize].push(PendingFolder { path: scanned.entry.path, fate, rules });
+                }
+            }
+        }
+    }
+
+    fn fate_of(&mut self, order: &ScanOrder<'_>, parent: &PendingFolder, scanned: &ScannedEntry) -> FileFate {
+        let path = scanned.entry.path.as_slice();
+        if parent.fate == FileFate::Regenerable || order.sent.contains(path) {
+            return parent.fate;
+        }
+        if is_protected(scanned.name()) {
+            return FileFate::Withheld;
+        }
+        let rule = parent.rules.find(&Path::new("/").join(list::as_path(path)), scanned.is_folder());
+        let is_ignored = rule.map(|rule| rule.is_ignored);
+        if scanned.is_folder() && is_ignored != Some(false) {
+            let is_home_cache = order.folder == JobFolder::Home && HOME_CACHES.iter().any(|one| one.as_bytes() == path);
+            if is_home_cache || scanned.name() == b"__pycache__" {
+                return FileFate::Regenerable;
+            }
+            if order.top.is_environment(path) {
+                self.environments.push(shown_path(order.folder, path));
+                return FileFate::Regenerable;
+            }
+        }
+        if is_ignored == Some(true) { FileFate::Withheld } else { parent.fate }
+    }
+
+    /// Lists an entry if the limits allow it. Returns false if they do not, and then a folder is not entered.
+    fn admit(&mut self, order: &ScanOrder<'_>, scanned: &ScannedEntry, fate: FileFate, now_s: i64) -> bool {
+        let entry = &scanned.entry;
+        // The margin is for the folders that a long path adds.
+        let is_full = self.files.len() + 3 > list::ENTRIES_MAX || self.list_bytes + (64 << 10) > list::BYTES_MAX;
+        if is_full {
+            self.refuse(order, entry, fate, "the job has more files than a list holds");
+            return false;
+        }
+        if entry.path.len() > DEEPEST_BYTES || entry.content.len() > list::PATH_MAX {
+            self.refuse(order, entry, fate, "its path is too long");
+            return false;
+        }
+        let is_settled = scanned.is_settled(now_s);
+        let file = JobFile { entry: entry.clone(), folder: order.folder, fate, long_path: None, is_settled };
+        if entry.path.len() <= list::PATH_MAX {
+            self.push(file);
+        } else if entry.kind() == Kind::File && fate != FileFate::Regenerable {
+            self.push_with_short_path(file);
+        }
+        true
+    }
+
+    fn push(&mut self, file: JobFile) {
+        self.list_bytes += file.entry.encoded_len() as u64 + ENTRY_OVERHEAD_BYTES;
+        self.files.push(file);
+    }
+
+    fn push_with_short_path(&mut self, mut file: JobFile) {
+        let short_path = list::join_path(LONG_PATHS_FOLDER.as_bytes(), &list::shortened(&file.entry.path));
+        let folder = file.folder;
+        if !self.has_long_paths.contains(&folder) {
+            self.has_long_paths.push(folder);
+            // A job that was restarted has the folder on disk.
+            if !self.files.iter().any(|one| one.folder == folder && one.entry.path == LONG_PATHS_FOLDER.as_bytes()) {
+                self.push_folder(folder, LONG_PATHS_FOLDER.as_bytes());
+            }
+        }
+        self.push_folder(folder, list::split_path(&short_path).0);
+        file.long_path = Some(std::mem::replace(&mut file.entry.path, short_path));
+        self.push(JobFile { fate: FileFate::Withheld, ..file });
+    }
+
+    fn push_folder(&mut self, folder: JobFolder, path: &[u8]) {
+        let entry = list::folder_entry(path);
+        self.push(JobFile { entry, folder, fate: FileFate::Withheld, long_path: None, is_settled: false });
+    }
+
+    fn refuse(&mut self, order: &ScanOrder<'_>, entry: &FileEntry, fate: FileFate, problem: &str) {
+        let path = shown_path(order.folder, &entry.path);
+        self.refused.push((fate, DepotUnsentFile { path, size: entry.size, problem: problem.to_owned() }));
+    }
+}
+
+/// Adds a folder's `.gpunignore` to its rules. If the file cannot be read, more comes home, which loses nothing.
+fn with_ignore_file(top: &OpenFolder, folder: &PendingFolder) -> IgnoreRules {
+    let location = Path::new("/").join(list::as_path(&folder.path));
+    let opened = top.open_file(&list::join_path(&folder.path, IGNORE_FILE.as_bytes()));
+    let rules = opened.and_then(|file| folder.rules.with_contents(&location, Path::new(IGNORE_FILE), file));
+    rules.unwrap_or_else(|_| folder.rules.clone())
+}
+
+pub(super) fn paths_of(list: &FileList) -> HashSet<&[u8]> {
+    list.entries.iter().map(|entry| entry.path.as_slice()).collect()
+}
+
+/// Lists the results in a job's workspace. Fails if the list would lack one, because that would count as its deletion.
+pub(crate) fn list_results(root: &Path, sent: &FileList) -> io::Result<FileList> {
+    let top = OpenFolder::open(root)?;
+    let mut scan = JobScan::default();
+    let sent = paths_of(sent);
+    scan.add(&ScanOrder { top: &top, folder: JobFolder::Workspace, sent: &sent, last_fate: FileFate::Returned });
+    if let Some((_, file)) = scan.refused.first() {
+        let problem = format!("{}: {}", list::as_path(&file.path).display(), file.problem);
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, problem));
+    }
+    let mut results = FileList::default();
+    for file in scan.files.into_iter().filter(|file| file.fate == FileFate::Returned) {
+        let stamp = if file.is_settled { file.entry.stamp } else { 0 };
+        results.entries.push(FileEntry { stamp, ..file.entry });
+    }
+    Ok(results)
+}

@@ -1,0 +1,244 @@
+//! Sends one snapshot of a job's files.
+//!
+//! The node hashes the files that it does not know from its index, sends the lists, and learns which contents the depot lacks and
+//! how much room there is. It sends those that fit, results before other files and small before large. The snapshot names only files
+//! that the depot has, and counts the others as unsent. So a broken round loses nothing, and the next continues where it stopped.
+
+use std::{
+    collections::{HashMap, HashSet},
+    io::{self, ErrorKind, Read},
+    time::SystemTime,
+};
+
+use gpun_proto::pb::{
+    DepotNeeds, DepotSnapshot, DepotUnsent, DepotUnsentFile, FileEntry, FileList, depot_ask::Ask, file_entry::Kind,
+};
+use prost::Message;
+
+use super::scan::{FileFate, JobFile, JobFolder, JobScan};
+use crate::{
+    client::{Depot, NAMES_MAX},
+    error::DepotError,
+    folder::{OpenFolder, is_unchanged},
+};
+
+/// How many unsent files, and how many environments, a snapshot names.
+const NAMED_MAX: usize = 20;
+
+/// What the smallest file takes of a quota.
+const BLOCK_BYTES: u64 = 4096;
+
+/// A snapshot that is being sent.
+pub(super) struct SnapshotUpload {
+    pub(super) scan: JobScan,
+    pub(super) workspace: OpenFolder,
+    /// `None` if the job has no home of its own.
+    pub(super) home: Option<OpenFolder>,
+    /// The node's copy of the list that was sent from home.
+    pub(super) base: Option<Vec<u8>>,
+    pub(super) quota: u64,
+    pub(super) unsent_output: u64,
+    pub(super) has_sent_files: bool,
+}
+
+/// Names of contents, as they stand in entries.
+type ContentNames = HashSet<Vec<u8>>;
+
+impl SnapshotUpload {
+    /// Fills in the names of the files' contents. A file that is larger than the quota is not read, and gets no name.
+    pub(super) fn hash_files(&mut self, index: &FileList) {
+        let known: HashMap<u64, &FileEntry> = index.entries.iter().map(|entry| (entry.stamp, entry)).collect();
+        for mut file in std::mem::take(&mut self.scan.files) {
+            if file.entry.kind() == Kind::File {
+                match known.get(&file.entry.stamp) {
+                    Some(old) if is_unchanged(old, &file.entry) => file.entry.content = old.content.clone(),
+                    _ if file.entry.size > self.quota => {}
+                    _ => match self.hash(&mut file) {
+                        Ok(()) => {}
+                        Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                        Err(error) => {
+                            self.scan.refused.push((file.fate, unsent_file(&file, &error.to_string())));
+                            continue;
+                        }
+                    },
+                }
+            }
+            self.scan.files.push(file);
+        }
+    }
+
+    fn hash(&self, file: &mut JobFile) -> io::Result<()> {
+        let mut hasher = blake3::Hasher::new();
+        hasher.update_reader(self.open(file)?.take(file.entry.size))?;
+        file.entry.size = hasher.count();
+        file.entry.content = hasher.finalize().as_bytes().to_vec();
+        Ok(())
+    }
+
+    fn open(&self, file: &JobFile) -> io::Result<std::fs::File> {
+        let top = match file.folder {
+            JobFolder::Workspace => &self.workspace,
+            JobFolder::Home => self.home.as_ref().ok_or(ErrorKind::NotFound)?,
+        };
+        top.open_file(file.path_on_disk())
+    }
+
+    /// Returns the files whose contents the next round need not read again. Stamps identify them, so paths are left out.
+    pub(super) fn index(&self) -> FileList {
+        let mut index = FileList::default();
+        for file in &self.scan.files {
+            if file.is_settled && file.entry.kind() == Kind::File && !file.entry.content.is_empty() {
+                index.entries.push(FileEntry { path: Vec::new(), ..file.entry.clone() });
+            }
+        }
+        index
+    }
+
+    /// Sends what fits, and returns the snapshot that the depot has recorded.
+    pub(super) fn send(&mut self, depot: &mut Depot) -> Result<DepotSnapshot, DepotError> {
+        let mut sent_lists = ContentNames::new();
+        let candidate = self.put_lists(depot, &ContentNames::new(), &mut sent_lists)?;
+        let needs: DepotNeeds = depot.call(Ask::Needs(candidate.clone()))?;
+        let mut lacking = content_names(&needs);
+        let chosen = choose(&self.scan.files, &lacking, &needs, self.quota);
+        match self.put_files(depot, &chosen, &mut lacking) {
+            // Another job of the user has taken the room.
+            Err(DepotError::NoRoom(_)) => {
+                let candidate = self.put_lists(depot, &ContentNames::new(), &mut sent_lists)?;
+                lacking = content_names(&depot.call(Ask::Needs(candidate))?);
+            }
+            sent => sent?,
+        }
+        let mut snapshot = self.put_lists(depot, &lacking, &mut sent_lists)?;
+        snapshot.taken_ms = candidate.taken_ms;
+        snapshot.unsent_results = self.unsent(FileFate::Returned, &lacking);
+        snapshot.unsent_others = self.unsent(FileFate::Withheld, &lacking);
+        snapshot.unsent_output = self.unsent_output;
+        snapshot.environments = self.scan.environments.iter().take(NAMED_MAX).cloned().collect();
+        depot.ask(Ask::Deposit(snapshot.clone()))?;
+        Ok(snapshot)
+    }
+
+    fn put_files(&mut self, depot: &mut Depot, chosen: &[usize], lacking: &mut ContentNames) -> Result<(), DepotError> {
+        for batch in chosen.chunks(NAMES_MAX) {
+            let mut sent = Vec::new();
+            for &index in batch {
+                // A running job may have deleted the file, which then counts as unsent.
+                let Ok(opened) = self.open(&self.scan.files[index]) else { continue };
+                let size = self.scan.files[index].entry.size.min(opened.metadata()?.len());
+                depot.put(size, opened)?;
+                sent.push((index, size));
+            }
+            for ((index, size), name) in sent.into_iter().zip(depot.settle()?) {
+                // A running job may have changed the file since it was hashed.
+                let entry = &mut self.scan.files[index].entry;
+                entry.size = size;
+                entry.content = name.0.to_vec();
+                lacking.remove(&entry.content);
+                self.has_sent_files = true;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the snapshot's lists without the files that the depot lacks, unless it already has these lists.
+    fn put_lists(
+        &self,
+        depot: &mut Depot,
+        lacking: &ContentNames,
+        sent: &mut ContentNames,
+    ) -> io::Result<DepotSnapshot> {
+        let mut snapshot = DepotSnapshot {
+            results: put_list(depot, &self.list(JobFolder::Workspace, FileFate::Returned, lacking), sent)?,
+            workspace: put_list(depot, &self.list(JobFolder::Workspace, FileFate::Withheld, lacking), sent)?,
+            restart: put_list(depot, &self.list(JobFolder::Workspace, FileFate::Regenerable, lacking), sent)?,
+            home: put_list(depot, &self.list(JobFolder::Home, FileFate::Withheld, lacking), sent)?,
+            taken_ms: SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64),
+            ..DepotSnapshot::default()
+        };
+        if let Some(base) = &self.base {
+            snapshot.base = put_list(depot, base, sent)?;
+        }
+        depot.settle()?;
+        Ok(snapshot)
+    }
+
+    /// Encodes the list of one folder, up to a fate.
+    fn list(&self, folder: JobFolder, last_fate: FileFate, lacking: &ContentNames) -> Vec<u8> {
+        let mut list = FileList::default();
+        for file in &self.scan.files {
+            if file.folder == folder && file.fate <= last_fate && !is_unsent(file, lacking) {
+                list.entries.push(file.entry.clone());
+            }
+        }
+        list.encode_to_vec()
+    }
+
+    fn unsent(&self, fate: FileFate, lacking: &ContentNames) -> Option<DepotUnsent> {
+        let mut unsent = DepotUnsent::default();
+        for file in self.scan.files.iter().filter(|file| file.fate == fate && is_unsent(file, lacking)) {
+            unsent.smallest = Some(unsent.smallest.unwrap_or(u64::MAX).min(file.entry.size));
+            count_unsent(&mut unsent, unsent_file(file, ""));
+        }
+        for (_, file) in self.scan.refused.iter().filter(|(of_file, _)| *of_file == fate) {
+            count_unsent(&mut unsent, file.clone());
+        }
+        (unsent.files > 0).then_some(unsent)
+    }
+}
+
+fn content_names(needs: &DepotNeeds) -> ContentNames {
+    crate::client::names(&needs.names).map(|name| name.0.to_vec()).collect()
+}
+
+fn put_list(depot: &mut Depot, encoded: &[u8], sent: &mut ContentNames) -> io::Result<Vec<u8>> {
+    let name = blake3::hash(encoded).as_bytes().to_vec();
+    if sent.insert(name.clone()) {
+        depot.put_list(encoded)?;
+    }
+    Ok(name)
+}
+
+fn is_unsent(file: &JobFile, lacking: &ContentNames) -> bool {
+    file.entry.kind() == Kind::File && (file.entry.content.is_empty() || lacking.contains(&file.entry.content))
+}
+
+fn unsent_file(file: &JobFile, problem: &str) -> DepotUnsentFile {
+    DepotUnsentFile { path: file.shown_path(), size: file.entry.size, problem: problem.to_owned() }
+}
+
+fn count_unsent(unsent: &mut DepotUnsent, file: DepotUnsentFile) {
+    unsent.files += 1;
+    unsent.bytes = unsent.bytes.saturating_add(file.size);
+    if unsent.first.len() < NAMED_MAX {
+        unsent.first.push(file);
+    }
+}
+
+/// Returns the indexes of the files to send in this round, one for each content.
+fn choose(files: &[JobFile], lacking: &ContentNames, needs: &DepotNeeds, quota: u64) -> Vec<usize> {
+    let mut wanted: Vec<usize> =
+        (0..files.len()).filter(|index| lacking.contains(&files[*index].entry.content)).collect();
+    wanted.retain(|index| files[*index].entry.kind() == Kind::File);
+    wanted.sort_by_key(|index| (files[*index].fate, files[*index].entry.size));
+    let mut chosen = Vec::new();
+    let mut chosen_contents = HashSet::new();
+    let mut used = 0_u64;
+    for index in wanted {
+        let file = &files[index];
+        if file.entry.size > quota || chosen_contents.contains(&file.entry.content) {
+            continue;
+        }
+        let room = if file.fate == FileFate::Returned { needs.room } else { needs.room_for_others };
+        let with_file = used.saturating_add(file.entry.size.max(BLOCK_BYTES));
+        if with_file <= room {
+            used = with_file;
+            chosen_contents.insert(&file.entry.content);
+            chosen.push(index);
+        } else if file.fate == FileFate::Returned {
+            // Other files must not take the room for which this result waits.
+            break;
+        }
+    }
+    chosen
+}

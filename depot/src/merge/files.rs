@@ -1,0 +1,300 @@
+//! The steps of a merge for files and links.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File, Metadata, Permissions},
+    io::{self, ErrorKind},
+    os::unix::{
+        ffi::OsStrExt,
+        fs::{MetadataExt, OpenOptionsExt, PermissionsExt, lchown},
+    },
+    path::{Path, PathBuf},
+};
+
+use gpun_proto::pb::{DepotDiversion, FileEntry, file_entry::Kind};
+use nix::libc;
+
+use super::{
+    Merger,
+    compare::{HomeFile, ReaderAt, Versions, hash_range, is_prefix},
+    decision::{HomeState, JobChange, MergeAction, arriving_mode, decide},
+    diversions::aside_name,
+    durable::move_file,
+    kept,
+    staging::{BegunAppend, JournalRecord, staging_name},
+};
+use crate::{
+    folder::OpenFolder,
+    list,
+    walk::{check_plain, open_plain},
+};
+
+/// How many names are tried for a version that is set aside.
+const ASIDE_NAMES_MAX: u32 = 100;
+
+/// Where a path of the job is at home. Its folder is held open, so no link that appears meanwhile is followed.
+pub(super) struct HomeSlot {
+    folder: OpenFolder,
+    /// Relative to the workspace.
+    relative: Vec<u8>,
+    pub(super) path: PathBuf,
+    /// Of what was there when the slot was opened.
+    pub(super) existing: Option<Metadata>,
+}
+
+impl HomeSlot {
+    pub(super) fn new(folder: OpenFolder, relative: Vec<u8>) -> io::Result<Self> {
+        let name = list::split_path(&relative).1;
+        Ok(Self { path: folder.path_of(name), existing: folder.metadata_of(name)?, folder, relative })
+    }
+
+    pub(super) fn has_folder(&self) -> bool {
+        self.existing.as_ref().is_some_and(Metadata::is_dir)
+    }
+
+    fn file_mode(&self) -> Option<u32> {
+        self.existing.as_ref().filter(|metadata| metadata.is_file()).map(MetadataExt::mode)
+    }
+}
+
+impl Merger<'_> {
+    /// Returns `None` if the path's folder is missing at home, or is a link or a file.
+    pub(super) fn find_slot(&self, job_path: &[u8]) -> io::Result<Option<HomeSlot>> {
+        let relative = self.diversions.home_path(job_path);
+        match self.root.find_subfolder(list::split_path(&relative).0)? {
+            Some(folder) => HomeSlot::new(folder, relative).map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Decides about a path of either list. `staged` is the job's version if its contents are new.
+    pub(super) fn action_for(&self, job_path: &[u8], slot: &HomeSlot, staged: Option<&Path>) -> MergeAction {
+        let versions = Versions {
+            job: self.after.get(job_path).copied().filter(|entry| entry.kind() != Kind::Folder),
+            given: self.before.get(job_path).copied().filter(|entry| entry.kind() != Kind::Folder),
+            sent: self.sent.get(job_path).copied(),
+            staged,
+        };
+        let change = match (versions.job, staged) {
+            (None, _) => JobChange::Deleted,
+            (Some(_), None) => JobChange::Attributes,
+            (Some(_), Some(_)) => JobChange::Written,
+        };
+        let home = match &slot.existing {
+            Some(metadata) => HomeFile { path: &slot.path, metadata }.state(&versions, self.order),
+            None => HomeState::Absent,
+        };
+        decide(change, home)
+    }
+
+    /// Removes what the job has deleted, or has turned from a file into a folder or back. Contents go before their folder.
+    pub(super) fn delete_removed(&mut self) {
+        for old in self.order.before.entries.iter().rev() {
+            let is_folder = old.kind() == Kind::Folder;
+            let remains =
+                self.after.get(old.path.as_slice()).is_some_and(|new| (new.kind() == Kind::Folder) == is_folder);
+            if !remains && !list::has_protected_part(&old.path) {
+                let step = if is_folder { self.delete_folder(old) } else { self.delete_file(old) };
+                self.continue_after(old, step);
+            }
+        }
+    }
+
+    fn delete_file(&mut self, old: &FileEntry) -> io::Result<()> {
+        let Some(slot) = self.find_slot(&old.path)? else { return Ok(()) };
+        match self.action_for(&old.path, &slot, None) {
+            MergeAction::Remove => self.keep_copy(&slot),
+            MergeAction::RefuseDeletion => {
+                self.note(&old.path, "stays: the job has deleted it, and it was changed here meanwhile")
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Moves what is in a slot into the folder of kept copies.
+    fn keep_copy(&mut self, slot: &HomeSlot) -> io::Result<()> {
+        let folder = match &self.kept_folder {
+            Some(folder) => folder.clone(),
+            None => {
+                let folder = kept::create_folder(self.order)?;
+                let kept_folder = Some(folder.as_os_str().as_bytes().to_vec());
+                self.staging.write_durably(&JournalRecord { kept_folder, ..JournalRecord::default() })?;
+                self.kept_folder.insert(folder).clone()
+            }
+        };
+        kept::keep(&slot.path, &folder, list::as_path(&slot.relative), &mut self.pending)?;
+        self.pending.add_folder_of(&slot.path)
+    }
+
+    pub(super) fn merge_files(&mut self) {
+        let appends = self.staging.earlier.iter().filter_map(|record| record.append);
+        let begun_appends: BTreeMap<u64, BegunAppend> = appends.map(|append| (append.index, append)).collect();
+        for (index, entry) in self.changed.clone() {
+            if entry.kind() == Kind::Folder {
+                continue;
+            }
+            let given = self.before.get(entry.path.as_slice());
+            let step = if given.is_some_and(|given| list::has_same_contents(given, entry)) {
+                self.merge_attributes(entry)
+            } else {
+                self.merge_contents(index, entry, begun_appends.get(&(index as u64)).copied())
+            };
+            self.continue_after(entry, step);
+        }
+    }
+
+    fn merge_attributes(&mut self, entry: &FileEntry) -> io::Result<()> {
+        let Some(slot) = self.find_slot(&entry.path)? else { return Ok(()) };
+        let action = self.action_for(&entry.path, &slot, None);
+        self.set_attributes(entry, &slot, action)
+    }
+
+    fn merge_contents(&mut self, index: usize, entry: &FileEntry, begun: Option<BegunAppend>) -> io::Result<()> {
+        // An earlier try has merged the file.
+        let Some(staged) = self.staging.staged(index)? else { return Ok(()) };
+        let slot = self.make_slot(&entry.path)?;
+        if let Some(append) = begun
+            && slot.file_mode().is_some()
+        {
+            return self.append(entry, &staged, &slot, append);
+        }
+        match self.action_for(&entry.path, &slot, Some(&staged)) {
+            MergeAction::Create | MergeAction::Replace => self.put(entry, &staged, &slot),
+            MergeAction::ReplaceUnsent => {
+                if !is_contained(&slot.path, &staged) {
+                    self.note(&entry.path, "was not sent to the job, and the job's version has replaced it")?;
+                }
+                self.put(entry, &staged, &slot)
+            }
+            MergeAction::Append { from } => self.begin_append(index, entry, &staged, &slot, from),
+            MergeAction::SetAside => self.set_aside(entry, &staged, &slot),
+            action => {
+                self.set_attributes(entry, &slot, action)?;
+                fs::remove_file(staged)
+            }
+        }
+    }
+
+    fn mode_for(&self, entry: &FileEntry, slot: &HomeSlot) -> Permissions {
+        let given = self.before.get(entry.path.as_slice()).copied().filter(|given| given.kind() == Kind::File);
+        Permissions::from_mode(arriving_mode(entry, given, slot.file_mode(), self.order.umask))
+    }
+
+    fn set_attributes(&mut self, entry: &FileEntry, slot: &HomeSlot, action: MergeAction) -> io::Result<()> {
+        let is_set = matches!(action, MergeAction::SetMode | MergeAction::SetModeAndTime);
+        if !is_set || entry.kind() != Kind::File || slot.file_mode().is_none() {
+            return Ok(());
+        }
+        let changed = open_plain(&slot.path).and_then(|file| {
+            if action == MergeAction::SetModeAndTime {
+                file.set_modified(list::modified(entry))?;
+            }
+            file.set_permissions(self.mode_for(entry, slot))?;
+            self.pending.add(file)
+        });
+        match changed {
+            // In a folder that a group shares, only a file's owner may do this.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
+                self.note(&entry.path, "keeps its mode and time: you may not change them")
+            }
+            changed => changed,
+        }
+    }
+
+    /// Puts the staged version into a slot, and keeps a copy of what was there.
+    fn put(&mut self, entry: &FileEntry, staged: &Path, slot: &HomeSlot) -> io::Result<()> {
+        let needs_copy = slot.existing.is_some() && !is_contained(&slot.path, staged);
+        let folder = fs::metadata(slot.folder.path_of(b""))?;
+        if folder.mode() & libc::S_ISGID != 0 {
+            // A file that is created in such a folder gets its group. That fails if the user is not a member.
+            let _ = lchown(staged, None, Some(folder.gid()));
+        }
+        if entry.kind() == Kind::File {
+            fs::set_permissions(staged, self.mode_for(entry, slot))?;
+        }
+        if needs_copy {
+            self.keep_copy(slot)?;
+        }
+        move_file(staged, &slot.path, &slot.folder.path_of(staging_name(0).as_bytes()))?;
+        self.pending.add_folder_of(&slot.path)
+    }
+
+    fn set_aside(&mut self, entry: &FileEntry, staged: &Path, slot: &HomeSlot) -> io::Result<()> {
+        let why = match &slot.existing {
+            Some(metadata) if metadata.is_dir() => "is a folder here",
+            Some(metadata) if metadata.is_symlink() => "is a link here",
+            _ => "was changed here meanwhile",
+        };
+        let aside = self.divert(&entry.path, why, |merger, candidate| {
+            merger.action_for(&entry.path, candidate, Some(staged)) == MergeAction::SetModeAndTime
+        })?;
+        self.put(entry, staged, &aside)
+    }
+
+    /// Gives a path of the job another name at home: the first that is free, or that holds what an earlier merge put there.
+    pub(super) fn divert(
+        &mut self,
+        job_path: &[u8],
+        why: &str,
+        is_own: impl Fn(&Self, &HomeSlot) -> bool,
+    ) -> io::Result<HomeSlot> {
+        let (job_folder, name) = list::split_path(job_path);
+        let home_folder = self.diversions.home_path(job_folder);
+        for number in 1..=ASIDE_NAMES_MAX {
+            let name = aside_name(name, self.order.label, number);
+            let slot = HomeSlot::new(self.root.subfolder(&home_folder)?, list::join_path(&home_folder, &name))?;
+            let is_jobs_name = self.after.contains_key(list::join_path(job_folder, &name).as_slice());
+            if !is_jobs_name && (slot.existing.is_none() || is_own(self, &slot)) {
+                let shown = list::as_path(&slot.relative);
+                let note = format!("{:?} {why}, and stays: the job's is {shown:?}", list::as_path(job_path));
+                let diversion = Some(DepotDiversion { path: job_path.to_vec(), name });
+                self.journal(JournalRecord { note: Some(note), diversion, ..JournalRecord::default() })?;
+                return Ok(slot);
+            }
+        }
+        Err(io::Error::new(ErrorKind::AlreadyExists, format!("it {why}, and no name is free for the job's version")))
+    }
+
+    fn begin_append(
+        &mut self,
+        index: usize,
+        entry: &FileEntry,
+        staged: &Path,
+        slot: &HomeSlot,
+        from: u64,
+    ) -> io::Result<()> {
+        if self.before.get(entry.path.as_slice()).is_none_or(|given| given.size == 0) {
+            self.note(&entry.path, "was also written here meanwhile, so the job's lines were appended to it")?;
+        }
+        let append = BegunAppend { index: index as u64, from, at: slot.existing.as_ref().map_or(0, Metadata::len) };
+        self.staging.write_durably(&JournalRecord { append: Some(append), ..JournalRecord::default() })?;
+        self.append(entry, staged, slot, append)
+    }
+
+    /// Appends in place, as others may have the file open. What an earlier try has written is not written again.
+    fn append(&mut self, entry: &FileEntry, staged: &Path, slot: &HomeSlot, append: BegunAppend) -> io::Result<()> {
+        let source = open_plain(staged)?;
+        let mut options = File::options();
+        options.read(true).append(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
+        let mut file = check_plain(options.open(&slot.path)?)?;
+        let found = file.metadata()?;
+        let mut written = found.len().saturating_sub(append.at).min(entry.size - append.from);
+        if hash_range(&file, append.at, written)? != hash_range(&source, append.from, written)? {
+            written = 0;
+        }
+        io::copy(&mut ReaderAt(&source, append.from + written), &mut file)?;
+        // Only the file's owner may set its time and mode.
+        let _ = file.set_modified(list::modified(entry).max(found.modified()?));
+        let _ = file.set_permissions(self.mode_for(entry, slot));
+        file.sync_all()?;
+        fs::remove_file(staged)
+    }
+}
+
+/// True if the staged file begins with all of the file at home, which then needs no copy.
+fn is_contained(home: &Path, staged: &Path) -> bool {
+    match (open_plain(home), open_plain(staged)) {
+        (Ok(home), Ok(staged)) => is_prefix(&home, &staged).unwrap_or(false),
+        _ => false,
+    }
+}

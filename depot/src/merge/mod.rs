@@ -1,0 +1,333 @@
+//! Brings a job's files into its user's folder. It runs as that user.
+//!
+//! A merge turns the folder from one list of files into another, and preserves what was done at home meanwhile:
+//!
+//! 1. All new contents are fetched into a staging folder and flushed. Until then nothing at home has changed.
+//! 2. What the job has deleted is moved into a folder of kept copies.
+//! 3. A folder of the job is set aside whole if its place is taken, or if it is new and collides with another run's.
+//! 4. Folders are made, and each file is compared with the one at home and merged. `decision.rs` has the table.
+//! 5. All changes are flushed. Only then does the merge count as done.
+//!
+//! No step destroys contents: a file is overwritten only by one that begins with it. A merge that is killed continues from its
+//! journal, which stays until [`tidy`] is called.
+//!
+//! Another lab wrote the job's list. So nothing is touched outside the folder, through a link, or in `.git` or `.ssh`.
+
+mod compare;
+mod decision;
+mod diversions;
+mod durable;
+mod files;
+mod folders;
+mod kept;
+mod staging;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io,
+    path::{Path, PathBuf},
+};
+
+use gpun_proto::pb::{DepotDiversion, FileEntry, FileList, file_entry::Kind};
+use prost::Message;
+
+pub use self::diversions::Diversions;
+use self::{
+    durable::PendingFlush,
+    staging::{JournalRecord, Staging},
+};
+use crate::{KEPT_DAYS, client::Source, error::with_path, file_count, folder::OpenFolder, list};
+
+/// What is merged, and where.
+pub(crate) struct MergeOrder<'a> {
+    pub(crate) workspace: &'a Path,
+    /// The user's folder for gpunion's own files, if the user has a home.
+    pub(crate) state_folder: Option<&'a Path>,
+    pub(crate) job_id: u32,
+    /// The job as `squeue` names it.
+    pub(crate) label: &'a str,
+    pub(crate) umask: u32,
+    /// The list that was sent at the submission.
+    pub(crate) sent: &'a FileList,
+    /// The list that was last delivered, or else the one that was sent.
+    pub(crate) before: &'a FileList,
+    pub(crate) after: &'a FileList,
+    /// When the sent list was made, in Unix milliseconds. Without it, each file that was not sent counts as changed at home.
+    pub(crate) copied_ms: Option<u64>,
+    pub(crate) diversions: &'a [DepotDiversion],
+    /// Appending cannot be repeated, so it needs a caller that records the merge before it calls [`tidy`].
+    pub(crate) may_append: bool,
+}
+
+/// What a merge has done.
+#[derive(Debug, Default)]
+pub(crate) struct MergeReport {
+    /// Lines for the user, on all that differs from a run in the folder itself.
+    pub(crate) notes: Vec<String>,
+    pub(crate) diversions: Vec<DepotDiversion>,
+}
+
+impl MergeOrder<'_> {
+    fn is_array_task(&self) -> bool {
+        self.label.contains('_')
+    }
+}
+
+/// True for the names of the folders that merges make in a workspace.
+pub(crate) fn is_own_folder(name: &[u8]) -> bool {
+    name == kept::KEPT_IN_WORKSPACE.as_bytes() || name.starts_with(staging::STAGING_PREFIX.as_bytes())
+}
+
+/// Merges two checked lists. After an error, another call with the same order continues.
+pub(crate) fn merge(order: &MergeOrder<'_>, source: &mut dyn Source) -> io::Result<MergeReport> {
+    let root = OpenFolder::open(order.workspace)?;
+    // A pull and the porter may merge tasks of one array at once. Where the file system has no such locks, both proceed.
+    let lock = File::open(order.workspace).map_err(with_path(order.workspace))?;
+    let _ = lock.lock();
+    let mut merger = Merger::begin(order, root, source)?;
+    merger.delete_removed();
+    merger.set_folders_aside()?;
+    merger.make_folders();
+    merger.merge_files();
+    let report = merger.finish()?;
+    kept::remove_expired(order);
+    Ok(report)
+}
+
+/// Removes what a merge needed in order to continue.
+pub(crate) fn tidy(workspace: &Path, state_folder: Option<&Path>, job_id: u32) -> io::Result<()> {
+    for folder in staging_folders(workspace, state_folder, job_id) {
+        // A state folder that cannot be reached was not used.
+        if folder.symlink_metadata().is_ok() {
+            staging::remove(&folder).map_err(with_path(&folder))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns where files may be staged. The state folder serves if the top of the workspace cannot be written.
+fn staging_folders(workspace: &Path, state_folder: Option<&Path>, job_id: u32) -> Vec<PathBuf> {
+    let parents = [Some(workspace), state_folder].into_iter().flatten();
+    parents.map(|parent| parent.join(staging::staging_name(job_id))).collect()
+}
+
+/// One try of a merge.
+struct Merger<'a> {
+    order: &'a MergeOrder<'a>,
+    root: OpenFolder,
+    sent: BTreeMap<&'a [u8], &'a FileEntry>,
+    before: BTreeMap<&'a [u8], &'a FileEntry>,
+    after: BTreeMap<&'a [u8], &'a FileEntry>,
+    /// The entries of `after` that differ from `before` and may come home, by their index.
+    changed: BTreeMap<usize, &'a FileEntry>,
+    staging: Staging,
+    diversions: Diversions,
+    notes: Vec<String>,
+    noted: BTreeSet<String>,
+    kept_folder: Option<PathBuf>,
+    pending: PendingFlush,
+    /// One file that cannot be merged does not hold up the others.
+    first_error: Option<io::Error>,
+}
+
+impl<'a> Merger<'a> {
+    fn begin(order: &'a MergeOrder<'a>, root: OpenFolder, source: &mut dyn Source) -> io::Result<Self> {
+        let before = list::by_path(order.before);
+        let mut changed = BTreeMap::new();
+        let mut to_fetch = BTreeMap::new();
+        let mut notes = Vec::new();
+        for (index, entry) in order.after.entries.iter().enumerate() {
+            let old = before.get(entry.path.as_slice()).copied();
+            let has_new_contents = old.is_none_or(|old| !list::has_same_contents(old, entry));
+            if !has_new_contents && old.is_some_and(|old| has_same_attributes(old, entry)) {
+                continue;
+            }
+            if !list::is_safe_at_home(entry, order.workspace) {
+                notes.push(refusal_note(entry));
+                continue;
+            }
+            changed.insert(index, entry);
+            if has_new_contents && entry.kind() != Kind::Folder {
+                to_fetch.insert(index, entry);
+            }
+        }
+        notes.extend(umask_note(&before, &changed, order.umask));
+        let mut merger = Self {
+            order,
+            root,
+            sent: list::by_path(order.sent),
+            before,
+            after: list::by_path(order.after),
+            changed,
+            staging: stage(order, &to_fetch, source)?,
+            diversions: Diversions::new(order.diversions),
+            notes,
+            noted: BTreeSet::new(),
+            kept_folder: None,
+            pending: PendingFlush::default(),
+            first_error: None,
+        };
+        for record in merger.staging.earlier.clone() {
+            merger.remember(record);
+        }
+        Ok(merger)
+    }
+
+    /// Writes a record to the journal before the step that it describes.
+    fn journal(&mut self, record: JournalRecord) -> io::Result<()> {
+        self.staging.write(&record)?;
+        self.remember(record);
+        Ok(())
+    }
+
+    fn remember(&mut self, record: JournalRecord) {
+        if let Some(note) = record.note
+            && self.noted.insert(note.clone())
+        {
+            self.notes.push(note);
+        }
+        if let Some(diversion) = record.diversion {
+            self.diversions.add(diversion);
+        }
+        if let Some(folder) = record.kept_folder {
+            self.kept_folder = Some(list::as_path(&folder).to_owned());
+        }
+    }
+
+    fn note(&mut self, job_path: &[u8], text: &str) -> io::Result<()> {
+        let note = format!("{:?} {text}", list::as_path(job_path));
+        self.journal(JournalRecord { note: Some(note), ..JournalRecord::default() })
+    }
+
+    fn continue_after(&mut self, entry: &FileEntry, step: io::Result<()>) {
+        if let Err(error) = step {
+            self.first_error.get_or_insert(with_path(list::path(entry))(error));
+        }
+    }
+
+    fn finish(mut self) -> io::Result<MergeReport> {
+        self.staging.add_to(&mut self.pending)?;
+        self.pending.flush()?;
+        if let Some(error) = self.first_error {
+            return Err(error);
+        }
+        // This line comes first, because long reports are cut.
+        if let Some(folder) = &self.kept_folder {
+            self.notes.insert(0, format!("what it replaced or deleted is kept for {KEPT_DAYS} days in {folder:?}"));
+        }
+        Ok(MergeReport { notes: self.notes, diversions: self.diversions.to_vec() })
+    }
+}
+
+fn stage(
+    order: &MergeOrder<'_>,
+    entries: &BTreeMap<usize, &FileEntry>,
+    source: &mut dyn Source,
+) -> io::Result<Staging> {
+    let merge_id = [order.before, order.after].map(|list| *blake3::hash(&list.encode_to_vec()).as_bytes()).concat();
+    let folders = staging_folders(order.workspace, order.state_folder, order.job_id);
+    for folder in &folders {
+        if let Some(staging) = Staging::resume(folder, &merge_id).map_err(with_path(folder))? {
+            return Ok(staging);
+        }
+    }
+    let folder = match (Staging::create_folder(&folders[0]), folders.get(1)) {
+        (Ok(()), _) => &folders[0],
+        (Err(error), Some(other)) if error.kind() == io::ErrorKind::PermissionDenied => {
+            Staging::create_folder(other).map_err(|_| with_path(order.workspace)(error))?;
+            other
+        }
+        (Err(error), _) => return Err(with_path(order.workspace)(error)),
+    };
+    Staging::fill(folder, &merge_id, entries, source)
+}
+
+fn has_same_attributes(one: &FileEntry, other: &FileEntry) -> bool {
+    one.kind() == Kind::Link || (one.mode == other.mode && one.modified_ns == other.modified_ns)
+}
+
+fn refusal_note(entry: &FileEntry) -> String {
+    if list::has_protected_part(&entry.path) {
+        format!("{:?} was left out: nothing comes back into .git or .ssh", list::path(entry))
+    } else {
+        unsafe_link_note(entry)
+    }
+}
+
+/// Returns the line that tells a user of a link that [is not created](list::is_safe_at_home).
+pub fn unsafe_link_note(link: &FileEntry) -> String {
+    let target = list::as_path(&link.content);
+    format!("{:?} was left out: it is a link to {target:?}, which may lead out of the workspace", list::path(link))
+}
+
+/// Returns a line on the files that the job has opened further than the user's umask allows.
+fn umask_note(
+    before: &BTreeMap<&[u8], &FileEntry>,
+    changed: &BTreeMap<usize, &FileEntry>,
+    umask: u32,
+) -> Option<String> {
+    let mut narrowed = Vec::new();
+    for entry in changed.values().filter(|entry| entry.kind() == Kind::File) {
+        let old_mode = before.get(entry.path.as_slice()).map_or(0, |old| old.mode);
+        if entry.mode & umask & !old_mode & 0o777 != 0 {
+            narrowed.push(*entry);
+        }
+    }
+    let first = list::path(narrowed.first()?);
+    let count = file_count(narrowed.len() as u64);
+    Some(format!(
+        "your umask {umask:03o} took permissions from {count}, the first being {first:?}; chmod restores them"
+    ))
+}
+
+/// Returns the entries of `after` that are new, have other contents, or have become or ceased to be executable.
+pub fn changed<'a>(before: &FileList, after: &'a FileList) -> Vec<&'a FileEntry> {
+    let before = list::by_path(before);
+    let mut changed = Vec::new();
+    for entry in &after.entries {
+        let is_same = before.get(entry.path.as_slice()).is_some_and(|old| {
+            list::has_same_contents(old, entry) && (entry.kind() != Kind::File || (old.mode ^ entry.mode) & 0o100 == 0)
+        });
+        if !is_same {
+            changed.push(entry);
+        }
+    }
+    changed
+}
+
+/// A user's folder, for a merge of which only the two lists are known. Done twice, such a merge changes nothing more.
+pub struct Home {
+    workspace: PathBuf,
+    job_id: u32,
+    umask: u32,
+}
+
+impl Home {
+    pub fn open(folder: &Path, job: u32, umask: u32) -> io::Result<Self> {
+        OpenFolder::open(folder)?;
+        Ok(Self { workspace: folder.to_owned(), job_id: job, umask })
+    }
+
+    /// Merges what differs between two checked lists, and returns lines for the user.
+    pub fn merge(self, source: &mut dyn Source, before: &FileList, after: &FileList) -> io::Result<Vec<String>> {
+        let order = MergeOrder {
+            workspace: &self.workspace,
+            state_folder: None,
+            job_id: self.job_id,
+            label: &self.job_id.to_string(),
+            umask: self.umask,
+            sent: before,
+            before,
+            after,
+            copied_ms: None,
+            diversions: &[],
+            may_append: false,
+        };
+        let report = merge(&order, source)?;
+        tidy(&self.workspace, None, self.job_id)?;
+        Ok(report.notes)
+    }
+}

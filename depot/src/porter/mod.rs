@@ -1,0 +1,275 @@
+//! Does the work at home for a user's sealed jobs, as that user: writes their output, merges their files, and sends a workspace
+//! that the depot needs. The depot knows what is left to do, so a porter may be killed at any moment.
+
+mod output;
+
+use std::{
+    collections::HashSet,
+    io,
+    path::{Path, PathBuf},
+};
+
+use gpun_proto::pb::{
+    DepotCopy, DepotDelivery, DepotDiversion, DepotDone, DepotDue, DepotFiles, DepotJobStatus, DepotMerged, DepotPull,
+    DepotPullState, DepotTask, FileList, depot_ask::Ask, depot_task::What, file_entry::Kind,
+};
+use prost::Message;
+
+use crate::{
+    client::{Depot, name},
+    error::DepotError,
+    list,
+    merge::{self, Home, MergeOrder},
+    outgoing, send,
+    walk::{self, Way},
+};
+
+/// The most lines about one delivery that are passed on.
+const NOTES_MAX: usize = 100;
+
+/// The most bytes of diversions that the depot remembers for a job.
+const DIVERSIONS_MAX_BYTES: usize = 1 << 20;
+
+/// Below a user's home: gpunion's own files.
+const STATE_FOLDER: &str = ".local/state/gpunion";
+
+/// Does a user's tasks until the depot at that socket has none, and returns the lines for the user of a pull.
+pub fn work(socket: &Path, due: &DepotDue) -> io::Result<Vec<String>> {
+    let mut porter = Porter::connect(socket, std::env::home_dir().as_deref())?;
+    if due.pull == 0 {
+        porter.serve(&due.node)?;
+        return Ok(Vec::new());
+    }
+    let mut report = porter.pull(due.pull, PullScope::Results, &mut |_| {})?;
+    report.notes.extend(report.status.into_iter().flat_map(|status| status.lines));
+    Ok(report.notes)
+}
+
+/// Which of a job's files a pull brings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PullScope {
+    /// Those that come home by themselves.
+    Results,
+    All,
+}
+
+/// What a pull has done.
+#[derive(Debug, Default)]
+pub struct PullReport {
+    /// How many files and links had new contents, and their size.
+    pub files: u64,
+    pub bytes: u64,
+    pub notes: Vec<String>,
+    /// What is still not at home. A depot of version 20 does not say.
+    pub status: Option<DepotJobStatus>,
+}
+
+/// A porter's connection to the depot.
+pub struct Porter {
+    socket: PathBuf,
+    depot: Depot,
+    state_folder: Option<PathBuf>,
+    report: PullReport,
+}
+
+impl Porter {
+    /// Connects for the user whose home is given.
+    pub fn connect(socket: &Path, home: Option<&Path>) -> Result<Self, DepotError> {
+        let home = home.filter(|home| home.is_absolute() && home.is_dir());
+        let state_folder = home.map(|home| home.join(STATE_FOLDER));
+        Ok(Self {
+            socket: socket.to_owned(),
+            depot: Depot::connect(socket)?,
+            state_folder,
+            report: PullReport::default(),
+        })
+    }
+
+    /// Works for the jobs that were submitted on that node, until there has been nothing to do for a while.
+    pub fn serve(&mut self, node: &str) -> Result<(), DepotError> {
+        loop {
+            let tasks = match self.depot.ask(Ask::Claim(node.to_owned())).map_err(DepotError::from) {
+                Err(DepotError::UnknownRequest) => self.due(node, 0)?,
+                answer => answer?.tasks,
+            };
+            if tasks.is_empty() {
+                return Ok(());
+            }
+            for mut task in tasks {
+                let done = match self.carry_out(&mut task) {
+                    Ok(done) => done,
+                    Err(error @ DepotError::Unavailable(_)) => return Err(error),
+                    Err(error) => DepotDone { problem: error.to_string(), ..DepotDone::default() },
+                };
+                self.depot.ask(Ask::Done(DepotDone { task: Some(task), ..done }))?;
+            }
+            self.report = PullReport::default();
+        }
+    }
+
+    fn due(&mut self, node: &str, pull: u32) -> io::Result<Vec<DepotTask>> {
+        Ok(self.depot.ask(Ask::Due(DepotDue { node: node.to_owned(), pull }))?.tasks)
+    }
+
+    /// Brings a job's files home now. `waits` is told, about once a second, what the pull is waiting for.
+    pub fn pull(
+        &mut self,
+        job_id: u32,
+        scope: PullScope,
+        waits: &mut dyn FnMut(&str),
+    ) -> Result<PullReport, DepotError> {
+        let mut request = DepotPull { job_id, all: scope == PullScope::All, refresh: true };
+        let mut files_on_node = None;
+        loop {
+            let state: DepotPullState = match self.depot.call(Ask::Pull(request)) {
+                Err(DepotError::UnknownRequest) => return self.pull_in_version_20(job_id),
+                answered => answered?,
+            };
+            request.refresh = false;
+            self.carry_out_all(state.tasks)?;
+            if !state.waits_for.is_empty() {
+                waits(&state.waits_for);
+            }
+            let Some(status) = state.status else { continue };
+            // What has arrived no longer counts against the quota, so more of what is on the node may fit now.
+            let may_bring_more = status.is_incomplete && files_on_node != Some(status.node_files);
+            if !may_bring_more {
+                return Ok(PullReport { status: Some(status), ..std::mem::take(&mut self.report) });
+            }
+            files_on_node = Some(status.node_files);
+            request.refresh = true;
+        }
+    }
+
+    fn pull_in_version_20(&mut self, job_id: u32) -> Result<PullReport, DepotError> {
+        loop {
+            let tasks = self.due("", job_id)?;
+            if tasks.is_empty() {
+                return Ok(std::mem::take(&mut self.report));
+            }
+            self.carry_out_all(tasks)?;
+        }
+    }
+
+    fn carry_out_all(&mut self, tasks: Vec<DepotTask>) -> Result<(), DepotError> {
+        for mut task in tasks {
+            let done = self.carry_out(&mut task)?;
+            self.depot.ask(Ask::Done(DepotDone { task: Some(task), ..done }))?;
+        }
+        Ok(())
+    }
+
+    /// Does one task. It takes the bytes of output out of the task, which is sent back with the result.
+    fn carry_out(&mut self, task: &mut DepotTask) -> Result<DepotDone, DepotError> {
+        let bytes = match &mut task.what {
+            Some(What::Output(piece)) => std::mem::take(&mut piece.bytes),
+            _ => Vec::new(),
+        };
+        match &task.what {
+            Some(What::Output(piece)) => output::deliver(&mut self.depot, task, piece.clone(), &bytes),
+            Some(What::Delivery(delivery)) => self.deliver(task, delivery),
+            Some(What::Send(copy)) => self.send_copy(task, copy),
+            Some(What::Files(files)) => self.deliver_in_version_20(task, files),
+            Some(What::Copy(_)) => self.send_copy(task, &DepotCopy::default()),
+            None => {
+                Err(DepotError::Invalid("this version of gpunion does not know what the depot asks for".to_owned()))
+            }
+        }
+    }
+
+    fn deliver(&mut self, task: &DepotTask, delivery: &DepotDelivery) -> Result<DepotDone, DepotError> {
+        let workspace = list::as_path(&task.path);
+        if !delivery.is_merged {
+            let mut source = Depot::for_job(&self.socket, task.job_id, 0)?;
+            let sent = list::fetch(&mut source, name(&delivery.sent)?)?;
+            let before = list::fetch(&mut source, name(&delivery.before)?)?;
+            let after = list::fetch(&mut source, name(&delivery.after)?)?;
+            let order = MergeOrder {
+                workspace,
+                state_folder: self.state_folder.as_deref(),
+                job_id: task.job_id,
+                label: &delivery.label,
+                umask: task.umask,
+                sent: &sent,
+                before: &before,
+                after: &after,
+                copied_ms: Some(delivery.copied_ms),
+                diversions: &delivery.diversions,
+                may_append: true,
+            };
+            let report = merge::merge(&order, &mut source)?;
+            let mut diversions = report.diversions;
+            let has_more_diversions = truncate_diversions(&mut diversions);
+            let notes = self.count_arrivals(&before, &after, report.notes);
+            let after = delivery.after.clone();
+            self.depot.ask(Ask::Merged(DepotMerged {
+                job_id: task.job_id,
+                after,
+                notes,
+                diversions,
+                has_more_diversions,
+            }))?;
+        }
+        merge::tidy(workspace, self.state_folder.as_deref(), task.job_id)?;
+        Ok(DepotDone::default())
+    }
+
+    fn deliver_in_version_20(&mut self, task: &DepotTask, files: &DepotFiles) -> Result<DepotDone, DepotError> {
+        let mut source = Depot::for_job(&self.socket, task.job_id, 0)?;
+        let before = list::fetch(&mut source, name(&files.before)?)?;
+        let after = list::fetch(&mut source, name(&files.after)?)?;
+        let notes =
+            Home::open(list::as_path(&task.path), task.job_id, task.umask)?.merge(&mut source, &before, &after)?;
+        Ok(DepotDone { notes: self.count_arrivals(&before, &after, notes), ..DepotDone::default() })
+    }
+
+    /// Adds a delivery to the report of a pull, and returns the notes that are passed on to the depot.
+    fn count_arrivals(&mut self, before: &FileList, after: &FileList, mut notes: Vec<String>) -> Vec<String> {
+        for entry in list::with_new_contents(before, after).into_iter().filter(|entry| entry.kind() != Kind::Folder) {
+            self.report.files += 1;
+            self.report.bytes = self.report.bytes.saturating_add(entry.size);
+        }
+        self.report.notes.extend(notes.iter().cloned());
+        if notes.len() > NOTES_MAX {
+            let more = notes.split_off(NOTES_MAX).len();
+            notes.push(format!("and the like for {more} more files; the names of the job's versions end in .job-…"));
+        }
+        notes
+    }
+
+    fn send_copy(&mut self, task: &DepotTask, copy: &DepotCopy) -> Result<DepotDone, DepotError> {
+        let root = list::as_path(&task.path);
+        let mut depot = Depot::connect(&self.socket)?;
+        let found = if copy.is_image { walk::walk(root, Way::Whole)? } else { scan_workspace(&mut depot, task)? };
+        let list = send::send_for_user(&mut depot, root, &found, name(&copy.expected).ok(), &mut |_, _| {})?;
+        Ok(DepotDone { list: list.0.to_vec(), bytes: list::bytes(&found), ..DepotDone::default() })
+    }
+}
+
+/// Lists a workspace with what the job's predecessors have returned. Those files do not count against the site's limits.
+fn scan_workspace(depot: &mut Depot, task: &DepotTask) -> Result<FileList, DepotError> {
+    let inherited: FileList = match depot.call(Ask::Inherited(task.job_id)) {
+        Err(DepotError::UnknownRequest) => FileList::default(),
+        answered => answered?,
+    };
+    let root = list::as_path(&task.path);
+    let found = outgoing::scan(root, &inherited)?.list;
+    let inherited: HashSet<&[u8]> = inherited.entries.iter().map(|entry| entry.path.as_slice()).collect();
+    let mut own = found.clone();
+    own.entries.retain(|entry| !inherited.contains(entry.path.as_slice()));
+    walk::check_size(root, &own, &depot.terms()?)?;
+    Ok(found)
+}
+
+/// Cuts the diversions to what the depot remembers. Returns true if some were cut.
+fn truncate_diversions(diversions: &mut Vec<DepotDiversion>) -> bool {
+    let mut bytes = 0;
+    let first_beyond = diversions.iter().position(|diversion| {
+        bytes += diversion.encoded_len();
+        bytes > DIVERSIONS_MAX_BYTES
+    });
+    if let Some(count) = first_beyond {
+        diversions.truncate(count);
+    }
+    first_beyond.is_some()
+}

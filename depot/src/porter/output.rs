@@ -1,0 +1,93 @@
+//! Writes a sealed job's output into its file at home.
+
+use std::{
+    fs::{DirBuilder, File},
+    io::{self, Write},
+    os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt},
+    path::Path,
+};
+
+use gpun_proto::pb::{DepotDone, DepotOutput, DepotTask, depot_ask::Ask, depot_task::What};
+
+use crate::{
+    client::Depot,
+    error::{DepotError, with_path},
+    list,
+    walk::check_plain,
+};
+
+/// Writes one piece, and returns when it is on disk. `task` must be without the bytes, because it is sent back.
+pub(super) fn deliver(
+    depot: &mut Depot,
+    task: &DepotTask,
+    mut piece: DepotOutput,
+    bytes: &[u8],
+) -> Result<DepotDone, DepotError> {
+    let path = list::as_path(&task.path);
+    let done = DepotDone { bytes: bytes.len() as u64, ..DepotDone::default() };
+    let file = open_output(path, task.umask, piece.append).map_err(with_path(path))?;
+    let length = file.metadata()?.len();
+    if piece.append && piece.tried_at.is_none() {
+        // The depot remembers where the file ended, so that a porter that is killed now does not append the piece twice.
+        piece.tried_at = Some(length);
+        let task = Some(DepotTask { what: Some(What::Output(piece.clone())), ..task.clone() });
+        depot.ask(Ask::Done(DepotDone { task, begun: true, ..done.clone() }))?;
+    }
+    write_output(&file, &piece, bytes).and_then(|()| file.sync_data()).map_err(with_path(path))?;
+    if length == 0 {
+        // The file may be new. A folder that its user can only write cannot be opened for flushing.
+        let _ = File::open(path.parent().unwrap_or(path)).and_then(|folder| folder.sync_all());
+    }
+    Ok(done)
+}
+
+fn open_output(path: &Path, umask: u32, append: bool) -> io::Result<File> {
+    DirBuilder::new().recursive(true).mode(0o777 & !umask).create(path.parent().unwrap_or(path))?;
+    let mut options = File::options();
+    options.read(append).write(true).append(append).create(true).mode(0o666 & !umask);
+    check_plain(options.custom_flags(nix::libc::O_NONBLOCK).open(path)?)
+}
+
+/// A piece that comes twice is written once.
+fn write_output(mut file: &File, piece: &DepotOutput, bytes: &[u8]) -> io::Result<()> {
+    if let (true, Some(tried_at)) = (piece.append, piece.tried_at) {
+        let mut written = vec![0; file.metadata()?.len().saturating_sub(tried_at).min(bytes.len() as u64) as usize];
+        file.read_exact_at(&mut written, tried_at)?;
+        return file.write_all(bytes.strip_prefix(written.as_slice()).unwrap_or(bytes));
+    }
+    if piece.cut {
+        file.set_len(piece.offset)?;
+    }
+    file.write_all_at(bytes, piece.offset)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn a_piece_of_output_is_written_once() {
+        // The file, where the piece `cd` belongs, whether it is cut there, where an append was tried → the file.
+        let rows = [
+            ("ab", 2, false, None, "abcd"),
+            ("abcd", 2, false, None, "abcd"),
+            ("abxyz", 2, true, None, "abcd"),
+            ("ab", 0, false, Some(2), "abcd"),
+            ("abc", 0, false, Some(2), "abcd"),
+            ("abcdxy", 0, false, Some(2), "abcdxy"),
+            ("abxy", 0, false, Some(2), "abxycd"),
+        ];
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("logs/out");
+        for (before, offset, cut, tried_at, right) in rows {
+            let append = tried_at.is_some();
+            let file = open_output(&path, 0o022, append).unwrap();
+            fs::write(&path, before).unwrap();
+            write_output(&file, &DepotOutput { offset, cut, append, tried_at, ..DepotOutput::default() }, b"cd")
+                .unwrap();
+            assert_eq!(fs::read_to_string(&path).unwrap(), right, "{before}");
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! The start of a job's attempts: from which files, and what becomes of those of the attempt before.
+
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
+
+use gpun_core::{Digest, job::Job};
+use gpun_depot::{client::name, error::DepotError};
+use gpun_proto::{
+    file::gone_is_fine,
+    pb::{DepotAnswer, DepotCopy, DepotStart},
+};
+
+use super::{
+    JobContext, JobFiles,
+    record::{AttemptRecord, EarlierFiles, JobRecord, is_last},
+    snapshots::add_earlier,
+    target::only_in,
+    unix_ms,
+};
+use crate::leader::launch::output_files;
+
+/// How long an attempt waits for the files of the one before, unless they are being sent.
+const EARLIER_FILES_WAIT: Duration = Duration::from_secs(60);
+
+/// How many attempts a record remembers.
+const ATTEMPTS_MAX: usize = 50;
+
+/// What a node says when an attempt begins.
+pub struct AttemptStart<'a> {
+    /// Of the streams in the checkpoint from which it continues; empty if it starts from its files.
+    pub lengths: &'a [u64],
+    /// False for a node of version 20, which sends its results before it reports the end.
+    pub promises_snapshot: bool,
+}
+
+fn unavailable(text: &str) -> DepotError {
+    DepotError::Unavailable(text.to_owned())
+}
+
+impl JobFiles {
+    /// Begins the job's present attempt, unless it has begun.
+    ///
+    /// # Errors
+    /// [`DepotError::Unavailable`] while the files from which it starts are on their way. The node asks again.
+    pub fn begin(&mut self, context: JobContext<'_>, job: &Job, start: &AttemptStart<'_>) -> Result<(), DepotError> {
+        if self.record.attempt >= job.attempt.0 {
+            return Ok(());
+        }
+        let is_resumed = !start.lengths.is_empty();
+        // An attempt that already runs is announced again after the depot has lost its record.
+        let has_launched = job.run.as_ref().is_some_and(|run| run.launched.is_some());
+        if !is_resumed && !has_launched {
+            self.await_earlier_attempt(context)?;
+            self.await_workspace(job)?;
+        }
+        let has_home_files = self.record.snapshot.as_ref().is_some_and(|snapshot| !snapshot.home.is_empty());
+        let has_latest_state = if is_resumed { job.continues() } else { start.promises_snapshot || !has_home_files };
+        if !has_latest_state {
+            self.record.has_gone_back |= is_resumed && !self.record.delivered.is_empty();
+            self.archive_snapshot()?;
+        }
+        if let Some(previous) = self.record.attempts.last_mut() {
+            previous.is_continued = is_resumed && job.continues();
+        }
+        self.record.attempt = job.attempt.0;
+        self.record.needs_pull = None;
+        self.record.is_discarded = false;
+        self.add_attempt(context, start.promises_snapshot);
+        self.begin_streams(start.lengths, output_files(context.state, job))?;
+        let image = job.spec.image.as_ref().map(|image| image.digest);
+        for list in name(&self.record.base).into_iter().chain(image) {
+            gone_is_fine(fs::remove_file(self.store.pin(self.key.uid, list)))?;
+        }
+        Ok(self.save_lazily()?)
+    }
+
+    pub(super) fn add_attempt(&mut self, context: JobContext<'_>, owes_snapshot: bool) {
+        let attempts = &mut self.record.attempts;
+        if attempts.len() >= ATTEMPTS_MAX {
+            attempts.remove(attempts.iter().position(|attempt| !attempt.is_open()).unwrap_or(0));
+        }
+        let node = context.node().unwrap_or_default().to_owned();
+        attempts.push(AttemptRecord { number: self.record.attempt, node, owes_snapshot, ..AttemptRecord::default() });
+    }
+
+    fn await_earlier_attempt(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
+        let earlier = self.record.attempts.last().filter(|attempt| attempt.owes_snapshot);
+        if earlier.is_some_and(|attempt| context.is_node_up(&attempt.node)) {
+            let since = *self.activity.awaits_earlier.get_or_insert_with(Instant::now);
+            if self.activity.open_uploads > 0 || since.elapsed() < EARLIER_FILES_WAIT {
+                return Err(unavailable("the files of the job's last attempt are still on their way to the depot"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Has the porter send the workspace again if the depot has lost it, or has given it up when the job ended.
+    fn await_workspace(&mut self, job: &Job) -> Result<(), DepotError> {
+        let is_named = job.spec.workspace.as_ref().is_some_and(|workspace| workspace.list.is_some());
+        if !is_named {
+            return Err(unavailable("the job waits for a new copy of its workspace"));
+        }
+        if self.record.is_released {
+            self.activity.lost_copy = Some(DepotCopy::default());
+        } else if !self.locate(name(&self.record.base)?).exists() {
+            self.activity.lost_copy = Some(DepotCopy { expected: self.record.base.clone(), is_image: false });
+        } else {
+            self.activity.awaits_earlier = None;
+            return Ok(());
+        }
+        Err(unavailable("the job's workspace is being sent to the depot again"))
+    }
+
+    /// Has the porter send the job's image again, which the depot has lost.
+    pub fn await_image(&mut self, image: Digest) -> DepotError {
+        if let Some(problem) = self.activity.image_problem.take() {
+            return DepotError::Missing(problem);
+        }
+        self.activity.lost_copy = Some(DepotCopy { expected: image.0.to_vec(), is_image: true });
+        unavailable("the job's image is being sent to the depot again")
+    }
+
+    /// Makes a new copy of the workspace the job's start. Files of earlier runs that are not at home stay for a pull.
+    pub(super) fn take_copy(&mut self, list: Digest) -> Result<(), DepotError> {
+        let mut earlier = Vec::new();
+        if self.record.holds_files {
+            let mut lists = self.lists();
+            let delivered = lists.get(self.record.delivered_list())?;
+            let left = only_in(&lists.targets(&self.record)?.complete, &[&delivered]);
+            earlier.push(EarlierFiles { attempt: self.record.attempt, list: self.store_list(&left)? });
+        }
+        let old = std::mem::take(&mut self.record);
+        self.record = JobRecord::default();
+        self.record.attempt = old.attempt;
+        self.record.attempts = old.attempts;
+        self.record.streams = old.streams;
+        self.record.home = old.home;
+        self.record.holds_files = old.holds_files;
+        self.record.earlier = earlier;
+        self.record.base = list.0.to_vec();
+        self.record.copied_ms = unix_ms();
+        self.forget_last_lines();
+        Ok(self.save()?)
+    }
+
+    /// Returns when the workspace was copied, if `list` is this job's copy. The tasks of an array ask the array's own record.
+    pub fn copy_time(&self, list: Digest) -> Option<u64> {
+        (self.record.base == list.0).then_some(self.record.copied_ms)
+    }
+
+    pub fn set_copy_time(&mut self, copied_ms: u64) {
+        self.record.copied_ms = self.record.copied_ms.max(copied_ms);
+    }
+
+    /// Keeps the last snapshot of an attempt that the job does not continue from. Others are at home, or in the checkpoint.
+    fn archive_snapshot(&mut self) -> Result<(), DepotError> {
+        let Some(snapshot) = self.record.snapshot.clone() else { return Ok(()) };
+        if is_last(self.record.snapshot_occasion()) {
+            let mut record = self.record.clone();
+            let mut lists = self.lists();
+            add_earlier(&mut lists, &mut record, self.record.snapshot_attempt, &snapshot)?;
+            lists.store_derived()?;
+            self.record = record;
+        }
+        Ok(())
+    }
+
+    pub fn start_reply(&self) -> DepotStart {
+        DepotStart {
+            submitted_ms: self.key.submitted.0,
+            base: self.record.base.clone(),
+            workspace: self.record.restart_list().to_vec(),
+            home: self.record.snapshot.as_ref().map(|snapshot| snapshot.home.clone()).unwrap_or_default(),
+        }
+    }
+
+    /// Returns the answer to Begin and Append.
+    pub fn running_answer(&self) -> DepotAnswer {
+        DepotAnswer {
+            names: self.record.restart_list().to_vec(),
+            lengths: self.node_lengths(),
+            wanted: self.activity.requested.is_some(),
+            ..DepotAnswer::default()
+        }
+    }
+}

@@ -1,0 +1,488 @@
+//! Hands a job's tasks to a porter or a pull, records what they have done, and decides when the job is over.
+//!
+//! A job that has ended is completing until one of these holds, and its last lines are at home:
+//!
+//! | what holds | the leader hears | afterwards |
+//! | --- | --- | --- |
+//! | its results and output are at home | delivered | what was withheld waits for a pull |
+//! | its results are too large, or cannot be written for a minute | kept | they wait for a pull |
+//! | some have had no room in the depot for a minute, or never can | kept | they come when they fit |
+//! | its node or its porter has been away for `deliver_within_s` | kept | they come when it is back |
+
+use std::time::{Duration, Instant};
+
+use gpun_core::{
+    Digest,
+    depot::{News, Undelivered},
+    job::{Job, JobState},
+    run::Part,
+};
+use gpun_depot::{client::name, error::DepotError, file_count, merge::Diversions, size};
+use gpun_proto::pb::{
+    DepotCopy, DepotDelivery, DepotDone, DepotFiles, DepotJobStatus, DepotMerged, DepotNothing, DepotTask,
+    depot_task::What,
+};
+
+use super::{
+    JobContext, JobFiles, PorterProblem,
+    contents::{Garbage, not_at_home},
+    record::{AttemptRecord, DeliveryRecord},
+    unix_ms,
+};
+use crate::depot::{chains, settings};
+
+/// How long a task that has failed is not handed out again.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long a job is completing while nothing advances. A failing task is then tried only this often.
+const PATIENCE_MAX: Duration = Duration::from_secs(60);
+
+/// How long a pull waits for a node to begin sending. Nodes ask at least every 15 seconds.
+const NODE_ANSWER_WAIT: Duration = Duration::from_secs(30);
+
+/// The bounds on what porters report: how many lines a job keeps, and how many characters of each.
+const NOTES_MAX: usize = 120;
+const NOTE_MAX_CHARS: usize = 1000;
+
+/// Who asks for a job's tasks.
+#[derive(Clone, Copy)]
+pub struct Claimant {
+    /// The user has asked, so neither size nor earlier failures hold anything back.
+    pub is_pull: bool,
+    /// False for a client of version 20, which knows only the older tasks.
+    pub knows_deliveries: bool,
+}
+
+/// What is to be done for a job now.
+pub enum Work {
+    /// The job is claimed until [`JobFiles::release_claim`].
+    Tasks(Vec<DepotTask>),
+    Tell(News),
+    Nothing,
+}
+
+impl PorterProblem {
+    fn record(slot: &mut Option<Self>, text: &str) {
+        let first = slot.take().map_or_else(Instant::now, |problem| problem.first);
+        *slot = Some(Self { text: text.chars().take(400).collect(), first, last: Instant::now() });
+    }
+
+    fn has_lasted(&self, patience: Duration) -> bool {
+        self.last.duration_since(self.first) >= patience
+    }
+
+    fn is_resting(&self, patience: Duration) -> bool {
+        self.last.elapsed() < if self.has_lasted(patience) { PATIENCE_MAX } else { RETRY_INTERVAL }
+    }
+}
+
+impl JobContext<'_> {
+    fn patience(&self) -> Duration {
+        PATIENCE_MAX.min(Duration::from_secs(self.settings.deliver_within_s / 2))
+    }
+}
+
+impl JobFiles {
+    pub fn next_work(&mut self, context: JobContext<'_>, claimant: Claimant) -> Result<Work, DepotError> {
+        if self.activity.is_claimed {
+            return Ok(Work::Nothing);
+        }
+        let mut tasks = Vec::new();
+        if !claimant.is_pull {
+            tasks.extend(self.copy_task(context, claimant));
+        }
+        tasks.extend(self.output_tasks(context, claimant)?);
+        tasks.extend(self.delivery_task(context, claimant)?);
+        let closing = context.job.filter(|job| context.has_ended() && job.undelivered.is_some());
+        if let (true, Some(job)) = (tasks.is_empty(), closing) {
+            if self.has_more_coming(context, job)? {
+                return Ok(Work::Nothing);
+            }
+            self.write_last_lines(context)?;
+            tasks = self.output_tasks(context, claimant)?;
+            if tasks.is_empty() {
+                return Ok(self.verdict(context, job)?.map_or(Work::Nothing, Work::Tell));
+            }
+        }
+        self.activity.is_claimed = !tasks.is_empty();
+        Ok(if tasks.is_empty() { Work::Nothing } else { Work::Tasks(tasks) })
+    }
+
+    pub fn is_claimed(&self) -> bool {
+        self.activity.is_claimed
+    }
+
+    pub fn has_delivery_due(&mut self) -> Result<bool, DepotError> {
+        Ok(self.record.delivery.is_some() || !self.plan()?.is_at_home)
+    }
+
+    pub fn release_claim(&mut self) {
+        self.activity.is_claimed = false;
+    }
+
+    fn task(&self, path: &str, what: What) -> DepotTask {
+        let umask = self.record.home.as_ref().map_or(0o022, |home| home.umask);
+        DepotTask { job_id: self.key.id.0, path: path.into(), umask, what: Some(what) }
+    }
+
+    fn copy_task(&self, context: JobContext<'_>, claimant: Claimant) -> Option<DepotTask> {
+        let job = context.job?;
+        let copy = match &self.activity.lost_copy {
+            _ if chains::is_copy_due(context.state, job) => DepotCopy::default(),
+            Some(lost) if job.holds_resources() => lost.clone(),
+            _ => return None,
+        };
+        let path = if copy.is_image { job.spec.container_image.as_deref()? } else { &job.spec.work_dir };
+        if claimant.knows_deliveries {
+            Some(self.task(path, What::Send(copy)))
+        } else {
+            (!copy.is_image).then(|| self.task(path, What::Copy(DepotNothing {})))
+        }
+    }
+
+    fn output_tasks(&self, context: JobContext<'_>, claimant: Claimant) -> Result<Vec<DepotTask>, DepotError> {
+        let is_resting = self.activity.output_problem.as_ref().is_some_and(|one| one.is_resting(context.patience()));
+        // The output of a job that has not ended is the porter's.
+        let is_due = if claimant.is_pull { context.has_ended() } else { !is_resting };
+        if !is_due {
+            return Ok(Vec::new());
+        }
+        let pieces = self.output_pieces()?.into_iter();
+        Ok(pieces.map(|(path, piece)| self.task(&path, What::Output(piece))).collect())
+    }
+
+    fn delivery_task(&mut self, context: JobContext<'_>, claimant: Claimant) -> Result<Option<DepotTask>, DepotError> {
+        let is_resting = self.activity.files_problem.as_ref().is_some_and(|one| one.last.elapsed() < RETRY_INTERVAL);
+        if !claimant.is_pull && (self.record.needs_pull.is_some() || is_resting) {
+            return Ok(None);
+        }
+        if self.record.delivery.is_none() {
+            let awaits_node = context.job.is_some_and(Job::is_returning) && self.awaited_node(context).is_some();
+            if !(claimant.is_pull || (context.has_ended() && !awaits_node)) {
+                return Ok(None);
+            }
+            self.begin_delivery(context, claimant)?;
+        }
+        let Some(delivery) = &self.record.delivery else { return Ok(None) };
+        let before = self.record.delivered_list().to_vec();
+        let after = delivery.target.clone();
+        let what = if claimant.knows_deliveries {
+            What::Delivery(DepotDelivery {
+                before,
+                after,
+                sent: self.record.base.clone(),
+                copied_ms: self.record.copied_ms,
+                label: self.label().to_owned(),
+                diversions: self.record.diversions.clone(),
+                is_merged: delivery.is_merged,
+            })
+        } else {
+            What::Files(DepotFiles { before, after })
+        };
+        Ok(Some(self.task(self.record.workspace(), what)))
+    }
+
+    fn begin_delivery(&mut self, context: JobContext<'_>, claimant: Claimant) -> Result<(), DepotError> {
+        let plan = self.plan()?;
+        if plan.is_at_home {
+            return Ok(());
+        }
+        let most = settings::bytes(context.settings.results_gib);
+        if plan.new_bytes > most && !claimant.is_pull {
+            let why = format!("they have {}, and only {} come back by themselves", size(plan.new_bytes), size(most));
+            self.record.needs_pull = Some(why);
+        } else {
+            let targets = self.lists().targets(&self.record)?;
+            let target = self.store_list(if self.record.wants_all { &targets.complete } else { &targets.automatic })?;
+            self.record.delivery = Some(DeliveryRecord { target, is_merged: false });
+        }
+        Ok(self.save()?)
+    }
+
+    /// Returns the node of a run that the state knows and the record does not: the depot has lost its files.
+    pub(super) fn node_of_unrecorded_attempt<'a>(&self, context: JobContext<'a>) -> Option<&'a str> {
+        let job = context.job?;
+        let has_run = job.run.as_ref()?.launched.is_some() && context.has_ended() && job.undelivered.is_some();
+        if has_run && job.attempt.0 > self.record.attempt && !self.record.is_discarded { context.node() } else { None }
+    }
+
+    /// Returns the node whose last snapshot an ended job waits for.
+    ///
+    /// A node that has reported the end has the job's results, so the job waits for it. A node that was lost can only have files
+    /// to rescue, so the job waits for it briefly, and only if it is back.
+    pub fn awaited_node(&self, context: JobContext<'_>) -> Option<String> {
+        let job = context.job?;
+        let owing = self.record.attempts.last().filter(|attempt| attempt.owes_snapshot && !attempt.is_abandoned);
+        let node = self.node_of_unrecorded_attempt(context).or(owing.map(|attempt| attempt.node.as_str()))?;
+        let has_reported = job.run.as_ref().is_some_and(|run| matches!(run.parts.first(), Some(Part::Ended(_))));
+        let is_last_run = job.attempt.0 == self.record.attempt || self.node_of_unrecorded_attempt(context).is_some();
+        if has_reported && is_last_run && job.state != JobState::NodeFail {
+            return Some(node.to_owned());
+        }
+        let ended_ms = job.ended.map_or(0, |ended| ended.0);
+        let is_recent = Duration::from_millis(unix_ms().saturating_sub(ended_ms)) < context.patience();
+        (context.is_node_up(node) && (is_recent || self.activity.open_uploads > 0)).then(|| node.to_owned())
+    }
+
+    /// True if more of an ended job's files can be expected at home soon, so that its last lines must wait.
+    fn has_more_coming(&mut self, context: JobContext<'_>, job: &Job) -> Result<bool, DepotError> {
+        if job.is_returning() && self.awaited_node(context).is_some() {
+            return Ok(true);
+        }
+        if self.record.needs_pull.is_none() && self.has_delivery_due()? {
+            return Ok(true);
+        }
+        let Some(attempt) = self.record.attempt_with_unsent_results().filter(|attempt| attempt.is_open()) else {
+            return Ok(false);
+        };
+        let smallest = attempt.unsent_results.as_ref().and_then(|unsent| unsent.smallest);
+        let may_fit = attempt.unsent_output > 0 || smallest.is_some_and(|size| size <= self.store.quota.limit);
+        let last_progress = *self.activity.last_progress.get_or_insert_with(Instant::now);
+        let is_advancing = self.activity.open_uploads > 0 || last_progress.elapsed() < context.patience();
+        Ok(may_fit && is_advancing && self.record.needs_pull.is_none())
+    }
+
+    /// Adds to the job's errors the notes of deliveries, and what is not at home if that has changed.
+    fn write_last_lines(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
+        let status = self.status_lines(context)?;
+        let mut lines: Vec<String> = self.record.notes.iter().skip(self.record.notes_told as usize).cloned().collect();
+        if status != self.record.status_told {
+            if status.is_empty() && !self.record.is_discarded {
+                lines.push("all of its files are at home now".to_owned());
+            }
+            lines.extend(status.iter().cloned());
+        } else if lines.is_empty() && self.record.is_released {
+            return Ok(());
+        }
+        self.add_last_lines(&lines);
+        self.record.notes_told = self.record.notes.len() as u32;
+        self.record.status_told = status;
+        self.save_and_collect(context, Garbage::Delivered)
+    }
+
+    /// Returns what the leader is to hear of a job for which nothing can be done now.
+    fn verdict(&mut self, context: JobContext<'_>, job: &Job) -> Result<Option<News>, DepotError> {
+        let is_at_home = self.plan()?.is_at_home;
+        let unsent = self.record.attempt_with_unsent_results();
+        let last = self.record.attempts.last();
+        let is_lost = last.is_some_and(|last| last.is_abandoned && (unsent.is_some() || last.owes_snapshot));
+        let why = if is_lost && job.state == JobState::Completed {
+            let node = last.map_or("", |attempt| &attempt.node);
+            return Ok(Some(News::Failed(job.id, format!("{node} has removed results that it could not send"))));
+        } else if let (Some(why), false) = (&self.record.needs_pull, is_at_home) {
+            why.clone()
+        } else if let Some(node) = self.awaited_node(context) {
+            format!("they are still on {node}")
+        } else if let Some(attempt) = unsent.filter(|attempt| attempt.is_open()) {
+            self.unsent_reason(attempt)
+        } else if self.has_undelivered_output() {
+            match &self.activity.output_problem {
+                Some(problem) if problem.has_lasted(context.patience()) => problem.text.clone(),
+                _ => return Ok(None),
+            }
+        } else {
+            return Ok(Some(News::Delivered(job.id)));
+        };
+        let is_known =
+            matches!(&job.undelivered, Some(Undelivered::Kept(_))) && self.activity.told_kept.as_ref() == Some(&why);
+        self.activity.told_kept = Some(why.clone());
+        Ok((!is_known).then_some(News::Kept(job.id, why)))
+    }
+
+    /// Returns why a job is still completing after `deliver_within_s`.
+    pub fn why_overdue(&mut self, context: JobContext<'_>) -> Result<String, DepotError> {
+        // A list that cannot be read is the reason too.
+        self.plan()?;
+        let workspace = context.job.and_then(|job| job.spec.workspace.as_ref());
+        Ok(match self.awaited_node(context) {
+            Some(node) => format!("they are still on {node}"),
+            None => format!("{} has not taken them", workspace.map_or("", |workspace| &workspace.porter)),
+        })
+    }
+
+    fn unsent_reason(&self, attempt: &AttemptRecord) -> String {
+        let node = &attempt.node;
+        let quota = size(self.store.quota.limit);
+        match &attempt.unsent_results {
+            Some(unsent) if unsent.smallest.is_none() => format!("{node} cannot send {}", file_count(unsent.files)),
+            Some(unsent) => {
+                let amount = format!("{} ({})", file_count(unsent.files), size(unsent.bytes));
+                format!("the depot has no room for {amount} on {node}; your quota, `user_gib`, is {quota}")
+            }
+            None => format!("the depot has no room for its output on {node}; your quota, `user_gib`, is {quota}"),
+        }
+    }
+
+    /// Records that a delivery is on disk at home. Its contents then stop counting against the quota.
+    pub fn merged(&mut self, context: JobContext<'_>, merged: DepotMerged) -> Result<(), DepotError> {
+        if !self.record.delivery.as_ref().is_some_and(|one| one.target == merged.after && !one.is_merged) {
+            return Ok(());
+        }
+        // Without all diversions, a path might name the user's own file, which must not be sent to the next lab.
+        if let (Some(job), false) = (context.job, merged.has_more_diversions) {
+            let mut lists = self.lists();
+            let before = lists.get(self.record.delivered_list())?;
+            let after = lists.get(&merged.after)?;
+            let diversions = Diversions::new(&merged.diversions);
+            let arrived = not_at_home(&before, &after).into_iter();
+            let paths: Vec<Vec<u8>> = arrived.map(|entry| diversions.home_path(&entry.path)).collect();
+            chains::remember(&self.store, job, &paths)?;
+        }
+        for note in merged.notes {
+            let note: String = note.chars().filter(|one| !one.is_control()).take(NOTE_MAX_CHARS).collect();
+            if self.record.notes.len() < NOTES_MAX && !self.record.notes.contains(&note) {
+                self.record.notes.push(note);
+            }
+        }
+        self.record.diversions = merged.diversions;
+        self.record.delivered.clone_from(&merged.after);
+        self.record.delivery = Some(DeliveryRecord { target: merged.after, is_merged: true });
+        self.record.needs_pull = None;
+        self.activity.files_problem = None;
+        self.activity.last_progress = Some(Instant::now());
+        self.save_and_collect(context, Garbage::Delivered)
+    }
+
+    /// Records the end of a task, and returns what the leader is to hear of it. The job's own user reports it.
+    pub fn done(&mut self, context: JobContext<'_>, what: What, done: DepotDone) -> Result<Option<News>, DepotError> {
+        match what {
+            What::Copy(_) | What::Send(_) => return self.copy_done(context, &done),
+            What::Output(_) if !done.problem.is_empty() => {
+                PorterProblem::record(&mut self.activity.output_problem, &done.problem);
+            }
+            What::Output(piece) => {
+                if !done.begun {
+                    self.activity.output_problem = None;
+                }
+                self.piece_done(&piece, &done)?;
+            }
+            What::Files(_) | What::Delivery(_) if !done.problem.is_empty() => {
+                PorterProblem::record(&mut self.activity.files_problem, &done.problem);
+                if let Some(problem) = self.activity.files_problem.take_if(|one| one.has_lasted(context.patience())) {
+                    self.record.needs_pull = Some(problem.text);
+                    self.save()?;
+                }
+            }
+            What::Files(files) => {
+                let diversions = self.record.diversions.clone();
+                let merged = DepotMerged {
+                    job_id: 0,
+                    after: files.after,
+                    notes: done.notes,
+                    diversions,
+                    has_more_diversions: true,
+                };
+                self.merged(context, merged)?;
+                self.finish_delivery()?;
+            }
+            What::Delivery(_) => self.finish_delivery()?,
+        }
+        Ok(None)
+    }
+
+    fn finish_delivery(&mut self) -> Result<(), DepotError> {
+        if self.record.delivery.take_if(|delivery| delivery.is_merged).is_some() {
+            self.save()?;
+        }
+        Ok(())
+    }
+
+    fn copy_done(&mut self, context: JobContext<'_>, done: &DepotDone) -> Result<Option<News>, DepotError> {
+        let Some(job) = context.job else { return Ok(None) };
+        let list: Option<Digest> = if done.problem.is_empty() { Some(name(&done.list)?) } else { None };
+        let lost = self.activity.lost_copy.take();
+        if job.awaits_copy() {
+            let Some(list) = list else { return Ok(Some(News::Failed(job.id, done.problem.clone()))) };
+            self.take_copy(list)?;
+            return Ok(Some(News::Copied(job.id, list, done.bytes)));
+        }
+        let Some(lost) = lost else { return Ok(None) };
+        let problem = match list {
+            Some(list) if lost.expected.is_empty() => return self.take_copy(list).map(|()| None),
+            Some(list) if lost.expected == list.0 => return Ok(None),
+            Some(_) => "has changed since the job was submitted".to_owned(),
+            None => format!("cannot be sent: {}", done.problem),
+        };
+        if lost.is_image {
+            self.activity.image_problem = Some(format!("the depot has lost it, and its file {problem}"));
+            return Ok(None);
+        }
+        let why = format!(
+            "the depot no longer has its workspace, and the folder {problem}; `scontrol release {}` runs it on the folder as it is then",
+            self.label()
+        );
+        Ok(Some(News::Held(job.id, why)))
+    }
+
+    /// Returns the node that may have newer or further files for a pull.
+    fn node_with_files(&self, context: JobContext<'_>) -> Option<String> {
+        if let Some(run) = context.job.filter(|job| job.holds_resources()).and_then(|job| job.run.as_ref()) {
+            return run.launched.and(context.node()).map(str::to_owned);
+        }
+        let record = &self.record;
+        let mut open = record.attempts.iter().rev().filter(|attempt| attempt.is_open());
+        let wanted = open.find(|attempt| {
+            let is_last = attempt.number == record.attempt;
+            record.wants_all || (is_last && (attempt.owes_snapshot || record.attempt_with_unsent_results().is_some()))
+        });
+        wanted.map(|attempt| attempt.node.as_str()).or(self.node_of_unrecorded_attempt(context)).map(str::to_owned)
+    }
+
+    /// Notes that the user wants all files from now on.
+    pub fn want_all(&mut self) -> Result<(), DepotError> {
+        if self.record.attempt > 0 && !self.record.wants_all {
+            self.record.wants_all = true;
+            self.save()?;
+        }
+        Ok(())
+    }
+
+    /// Asks the job's node for a new snapshot.
+    pub fn request_snapshot(&mut self, context: JobContext<'_>) {
+        if self.node_with_files(context).is_some() {
+            self.activity.requested.get_or_insert_with(Instant::now);
+        }
+    }
+
+    /// Returns the node whose snapshot a pull is still waiting for.
+    pub fn answering_node(&self, context: JobContext<'_>) -> Option<String> {
+        let node = self.node_with_files(context)?;
+        let is_answering = self.activity.open_uploads > 0 || self.activity.requested?.elapsed() < NODE_ANSWER_WAIT;
+        (self.activity.requested.is_some() && is_answering && context.is_node_up(&node)).then_some(node)
+    }
+
+    /// Returns the status with which a pull ends.
+    pub fn pull_status(&mut self, context: JobContext<'_>) -> Result<DepotJobStatus, DepotError> {
+        let mut status = DepotJobStatus { is_incomplete: false, ..self.status(context)? };
+        let Some(node) = self.node_with_files(context) else { return Ok(status) };
+        if context.job.is_some_and(Job::holds_resources) {
+            let is_silent = self.activity.requested.is_some();
+            if is_silent {
+                status.lines.push(format!("{node} does not answer, so the job's present files could not be fetched"));
+            }
+            status.is_incomplete = is_silent || self.record.attempt_with_unsent_results().is_some();
+        } else {
+            status.is_incomplete = true;
+        }
+        Ok(status)
+    }
+
+    /// Gives up all of an ended job's files that are not at home. Its nodes remove theirs when they next ask.
+    pub fn discard(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
+        if !context.has_ended() {
+            return Err(DepotError::Denied(format!("job {} has not ended", self.label())));
+        }
+        if self.activity.is_claimed {
+            return Err(DepotError::Unavailable(format!("the files of job {} are being delivered", self.label())));
+        }
+        self.record.is_discarded = true;
+        self.record.snapshot = None;
+        self.record.earlier.clear();
+        self.record.delivery = None;
+        self.record.needs_pull = None;
+        for attempt in &mut self.record.attempts {
+            attempt.close();
+        }
+        self.save_and_collect(context, Garbage::All)
+    }
+}

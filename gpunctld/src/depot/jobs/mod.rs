@@ -1,0 +1,304 @@
+//! What sealed jobs have written, and how much of it is at home.
+//!
+//! A job's files pass through the depot in four steps. Each ends with a [record](record::JobRecord) on disk, so the node, the porter
+//! and the depot itself may be killed at any moment:
+//!
+//! 1. The node deposits a snapshot: lists of the job's files, and the contents that the depot lacks ([`snapshots`]).
+//! 2. The depot derives the list that the user's folder should become ([`target`]), and a porter merges to it ([`delivery`]).
+//! 3. Contents that are at home are removed, which makes room for what the node could not send yet ([`contents`]).
+//! 4. The job's last lines name what is not at home ([`status`]), and the leader hears that the job is over.
+//!
+//! A job's folder holds `note` (the record), `stream-0` and `stream-1` ([`output`]), `files/` (contents and lists) and `vault/`
+//! (checkpoints).
+
+mod attempts;
+mod contents;
+mod delivery;
+mod output;
+mod record;
+mod snapshots;
+mod status;
+mod target;
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{self, ErrorKind},
+    path::{Path, PathBuf},
+    sync::{Arc, Condvar, Mutex, PoisonError},
+    time::{Duration, Instant, SystemTime},
+};
+
+use gpun_core::{JobId, State, TimeMs, job::Job, node::Liveness, spec::OpenMode};
+use gpun_depot::error::DepotError;
+use gpun_proto::{
+    file::{self, gone_is_fine},
+    pb::DepotCopy,
+};
+use prost::Message;
+
+pub use self::{
+    attempts::AttemptStart,
+    delivery::{Claimant, Work},
+    output::is_stream,
+    snapshots::{Admission, DepositTicket, WantedRoom},
+};
+use self::{
+    contents::DeliveryPlan,
+    record::{HomeRecord, JobRecord},
+};
+use super::{
+    lock,
+    settings::Settings,
+    store::{BlobStore, age, entries, in_folder},
+};
+
+const RECORD_FILE: &str = "note";
+
+/// Identifies a job's folder. A job's number alone may be used again by a new cluster in the same place.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct JobKey {
+    pub uid: u32,
+    pub id: JobId,
+    pub submitted: TimeMs,
+}
+
+impl JobKey {
+    pub fn of(job: &Job) -> Self {
+        Self { uid: job.owner.uid, id: job.id, submitted: job.submitted }
+    }
+
+    fn parse(uid: u32, folder: &Path) -> Option<Self> {
+        let (id, submitted) = folder.file_name()?.to_str()?.split_once('-')?;
+        Some(Self { uid, id: JobId(id.parse().ok()?), submitted: TimeMs(submitted.parse().ok()?) })
+    }
+
+    pub fn folder(self, store: &BlobStore) -> PathBuf {
+        store.user(self.uid).join(format!("jobs/{}-{}", self.id, self.submitted.0))
+    }
+}
+
+/// What the cluster says about a job at one moment.
+#[derive(Clone, Copy)]
+pub struct JobContext<'a> {
+    pub state: &'a State,
+    /// `None` once the state has forgotten the job.
+    pub job: Option<&'a Job>,
+    pub settings: &'a Settings,
+}
+
+impl<'a> JobContext<'a> {
+    pub fn new(state: &'a State, key: JobKey, settings: &'a Settings) -> Self {
+        let job = state.job(key.id).map(|job| &**job).filter(|job| JobKey::of(job) == key);
+        Self { state, job, settings }
+    }
+
+    /// True if no attempt runs or will run.
+    pub fn has_ended(&self) -> bool {
+        self.job.is_none_or(|job| job.state.is_final() && !job.holds_resources())
+    }
+
+    /// Returns the node of the job's present or last run.
+    pub fn node(&self) -> Option<&'a str> {
+        let id = self.job?.run.as_ref()?.script_node()?;
+        Some(&self.state.node(id)?.name)
+    }
+
+    fn is_node_up(&self, name: &str) -> bool {
+        self.state.node_named(name).is_some_and(|node| node.liveness == Liveness::Up || !node.silent)
+    }
+}
+
+/// A task that keeps failing at home.
+struct PorterProblem {
+    text: String,
+    first: Instant,
+    last: Instant,
+}
+
+/// What is known of a job only in memory.
+#[derive(Default)]
+struct JobActivity {
+    /// A porter or a pull has the job's tasks.
+    is_claimed: bool,
+    /// How many connections are sending a snapshot.
+    open_uploads: u32,
+    /// Since when the job's user has been waiting for a new snapshot.
+    requested: Option<Instant>,
+    /// Since when the next attempt has been waiting for the files of the one before.
+    awaits_earlier: Option<Instant>,
+    /// A node waits until the porter has sent this again.
+    lost_copy: Option<DepotCopy>,
+    /// Why the porter could not send the job's image again.
+    image_problem: Option<String>,
+    output_problem: Option<PorterProblem>,
+    files_problem: Option<PorterProblem>,
+    /// When a snapshot or a delivery last brought something new.
+    last_progress: Option<Instant>,
+    /// The last reason that the leader was given for files that wait.
+    told_kept: Option<String>,
+}
+
+/// One job's folder in the depot.
+pub struct JobFiles {
+    key: JobKey,
+    pub folder: PathBuf,
+    store: Arc<BlobStore>,
+    record: JobRecord,
+    activity: JobActivity,
+    /// The last that was computed.
+    plan: Option<Arc<DeliveryPlan>>,
+}
+
+impl JobFiles {
+    fn load(store: Arc<BlobStore>, key: JobKey) -> io::Result<Self> {
+        let folder = key.folder(&store);
+        let mut record = match fs::read(folder.join(RECORD_FILE)) {
+            Ok(bytes) => JobRecord::decode(&*bytes).unwrap_or_default(),
+            Err(error) if error.kind() == ErrorKind::NotFound => JobRecord::default(),
+            Err(error) => return Err(error),
+        };
+        record.migrate(unix_ms().saturating_sub(age(&folder.join(RECORD_FILE)).as_millis() as u64));
+        Ok(Self { key, folder, store, record, activity: JobActivity::default(), plan: None })
+    }
+
+    /// Copies into the record what it must know of the job without the state.
+    fn learn_from(&mut self, job: &Job) {
+        let sent = job.spec.workspace.as_ref().and_then(|workspace| workspace.list);
+        if let (true, Some(sent)) = (self.record.base.is_empty(), sent) {
+            self.record.base = sent.0.to_vec();
+            self.record.copied_ms = job.submitted.0;
+        }
+        let label = match (job.array_id(), job.array_task()) {
+            (Some(array), Some(task)) => format!("{array}_{task}"),
+            _ => job.id.to_string(),
+        };
+        self.record.home = Some(HomeRecord {
+            workspace: job.spec.work_dir.clone(),
+            umask: job.spec.umask.unwrap_or(0o022),
+            label,
+            appends: job.spec.open_mode == Some(OpenMode::Append),
+        });
+    }
+
+    /// Writes the record, and returns when it is on disk.
+    fn save(&self) -> io::Result<()> {
+        let path = self.folder.join(RECORD_FILE);
+        in_folder(&path, || file::replace(&path, &self.record.encode_to_vec(), 0o600))
+    }
+
+    /// Writes the record. It is not flushed as long as a power cut, which may leave it empty, would only repeat some output.
+    fn save_lazily(&self) -> io::Result<()> {
+        let record = &self.record;
+        let has_freed = record.streams.iter().any(|stream| stream.freed > 0);
+        if record.snapshot.is_some() || record.attempt > 1 || !record.earlier.is_empty() || has_freed {
+            return self.save();
+        }
+        let path = self.folder.join(RECORD_FILE);
+        in_folder(&path, || file::replace_unsynced(&path, &record.encode_to_vec(), 0o600))
+    }
+
+    fn is_busy(&self) -> bool {
+        self.activity.is_claimed || self.activity.open_uploads > 0 || self.activity.requested.is_some()
+    }
+
+    pub fn label(&self) -> &str {
+        self.record.label()
+    }
+
+    pub fn record_age(&self) -> Duration {
+        age(&self.folder.join(RECORD_FILE))
+    }
+
+    /// True if the folder holds files or lines that are nowhere else, or a node may still send some.
+    pub fn must_be_kept(&self) -> bool {
+        let has_untold_lines = !self.record.notes.is_empty() && self.errors_stream().is_none();
+        let expects_files = self.record.attempts.iter().any(|attempt| attempt.is_open());
+        self.record.holds_files || expects_files || has_untold_lines || self.has_undelivered_output()
+    }
+
+    pub fn remove_all(&mut self) -> io::Result<()> {
+        self.record = JobRecord::default();
+        gone_is_fine(fs::remove_dir_all(&self.folder))
+    }
+}
+
+fn unix_ms() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64)
+}
+
+/// The jobs' folders. Each has its own lock, so flushing one job's files does not hold up another's.
+pub struct JobTable {
+    store: Arc<BlobStore>,
+    /// A record is read when it is first needed.
+    loaded: Mutex<BTreeMap<JobKey, Arc<Mutex<Option<JobFiles>>>>>,
+    /// Counts the changes that may give a porter work.
+    changes: Mutex<u64>,
+    changed: Condvar,
+}
+
+impl JobTable {
+    pub fn new(store: Arc<BlobStore>) -> Self {
+        Self { store, loaded: Mutex::default(), changes: Mutex::default(), changed: Condvar::new() }
+    }
+
+    /// Calls `act` with a job's lock held.
+    pub fn with<T>(
+        &self,
+        key: JobKey,
+        act: impl FnOnce(&mut JobFiles) -> Result<T, DepotError>,
+    ) -> Result<T, DepotError> {
+        let slot = lock(&self.loaded).entry(key).or_default().clone();
+        let mut slot = lock(&slot);
+        let files = match &mut *slot {
+            Some(files) => files,
+            empty => empty.insert(JobFiles::load(self.store.clone(), key)?),
+        };
+        let done = act(files);
+        // A change that could not be saved must not count, so the record is read again.
+        if matches!(done, Err(DepotError::Io(_))) {
+            files.record = JobFiles::load(self.store.clone(), key)?.record;
+        }
+        done
+    }
+
+    /// Like [`JobTable::with`], for a job that is in the state.
+    pub fn with_job<T>(
+        &self,
+        job: &Job,
+        act: impl FnOnce(&mut JobFiles) -> Result<T, DepotError>,
+    ) -> Result<T, DepotError> {
+        self.with(JobKey::of(job), |files| {
+            files.learn_from(job);
+            act(files)
+        })
+    }
+
+    /// Returns the jobs of a user that have a folder, in the order of their numbers.
+    pub fn keys_of(&self, uid: u32) -> Vec<JobKey> {
+        let folders = entries(&self.store.user(uid).join("jobs"));
+        let mut keys: Vec<JobKey> = folders.filter_map(|folder| JobKey::parse(uid, &folder)).collect();
+        keys.sort_unstable();
+        keys
+    }
+
+    /// Wakes the porters and pulls that wait.
+    pub fn notify(&self) {
+        *lock(&self.changes) += 1;
+        self.changed.notify_all();
+    }
+
+    /// Waits until the number of changes differs from `seen`, for at most `longest`, and returns that number.
+    pub fn wait(&self, seen: u64, longest: Duration) -> u64 {
+        let waited = self.changed.wait_timeout_while(lock(&self.changes), longest, |changes| *changes == seen);
+        *waited.unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    /// Drops from memory the jobs that have left the state and are not in use.
+    pub fn forget_all_but(&self, state: &State) {
+        lock(&self.loaded).retain(|key, slot| {
+            let is_busy = Arc::strong_count(slot) > 1 || lock(slot).as_ref().is_some_and(JobFiles::is_busy);
+            is_busy || state.job(key.id).is_some()
+        });
+    }
+}

@@ -1,0 +1,224 @@
+//! A job's output on its way home.
+//!
+//! Streams 0 and 1 are the job's output and errors, in files that mirror the node's. Stream 2 is the depot's own last lines. It is
+//! kept in the record, and is appended to the job's errors at home once the other two have arrived.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::{ffi::OsStrExt, fs::FileExt},
+    path::{Path, PathBuf},
+};
+
+use gpun_depot::error::DepotError;
+use gpun_proto::pb::{DepotAppend, DepotDone, DepotOutput};
+use nix::fcntl::{FallocateFlags, fallocate};
+
+use super::{JobFiles, record::StreamRecord};
+use crate::depot::store::in_folder;
+
+const STREAM_PREFIX: &str = "stream-";
+
+/// How many streams the job writes. It is also the number of the stream of last lines.
+const JOB_STREAMS: usize = 2;
+
+/// The most output in one task, in bytes.
+const PIECE_BYTES: u64 = 1 << 20;
+
+/// Delivered output is freed when this many bytes have gathered.
+const FREED_FROM_BYTES: u64 = 256 << 10;
+
+/// The most bytes of last lines. Only a node that keeps changing its word makes that many.
+const LAST_LINES_MAX_BYTES: usize = 256 << 10;
+
+pub fn is_stream(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.as_bytes().starts_with(STREAM_PREFIX.as_bytes()))
+}
+
+impl JobFiles {
+    fn stream_path(&self, number: usize) -> PathBuf {
+        self.folder.join(format!("{STREAM_PREFIX}{number}"))
+    }
+
+    fn open_stream(&self, number: usize) -> io::Result<File> {
+        let path = self.stream_path(number);
+        in_folder(&path, || File::options().read(true).write(true).create(true).truncate(false).open(&path))
+    }
+
+    fn stream_length(&self, number: usize) -> u64 {
+        if number == JOB_STREAMS {
+            return self.record.last_lines.len() as u64;
+        }
+        fs::metadata(self.stream_path(number)).map_or(0, |metadata| metadata.len())
+    }
+
+    fn appends(&self) -> bool {
+        self.record.home.as_ref().is_some_and(|home| home.appends)
+    }
+
+    /// Returns the stream whose file at home gets the last lines.
+    pub(super) fn errors_stream(&self) -> Option<usize> {
+        self.record.streams.iter().take(JOB_STREAMS).rposition(|stream| !stream.path.is_empty())
+    }
+
+    /// Returns how much of each of the node's streams is in the depot.
+    pub fn node_lengths(&self) -> Vec<u64> {
+        let streams = self.record.streams.iter().take(JOB_STREAMS).enumerate();
+        streams.map(|(number, stream)| self.stream_length(number).saturating_sub(stream.base)).collect()
+    }
+
+    /// Truncates the streams to those with which an attempt begins. No lengths means that it starts from its beginning.
+    pub(super) fn begin_streams(&mut self, lengths: &[u64], paths: [String; 2]) -> io::Result<()> {
+        if self.record.streams.is_empty() {
+            self.record.streams = paths.map(|path| StreamRecord { path, ..StreamRecord::default() }).into();
+        }
+        self.forget_last_lines();
+        let appends = self.appends();
+        for number in 0..JOB_STREAMS {
+            let present = self.stream_length(number);
+            let file = self.open_stream(number)?;
+            let stream = &mut self.record.streams[number];
+            if lengths.is_empty() {
+                stream.base = if appends { present } else { 0 };
+            }
+            let length = present.min(stream.base.saturating_add(lengths.get(number).copied().unwrap_or(0)));
+            file.set_len(length)?;
+            stream.freed = stream.freed.min(length);
+            if stream.delivered > length || stream.delivered == 0 || !appends {
+                stream.delivered = stream.delivered.min(length);
+                stream.cut = true;
+                if length != present {
+                    stream.tried_at = None;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn forget_last_lines(&mut self) {
+        self.record.streams.truncate(JOB_STREAMS);
+        self.record.last_lines.clear();
+        self.record.status_told.clear();
+        self.record.notes_told = 0;
+    }
+
+    /// Adds to a stream of an attempt. Bytes that the depot has are skipped, and so are those behind a gap: the node learns from
+    /// [`JobFiles::node_lengths`] where to continue.
+    pub fn append_output(&mut self, attempt: u32, more: &DepotAppend) -> Result<(), DepotError> {
+        if self.record.attempt != attempt {
+            return Err(DepotError::Denied("this attempt of the job has not begun, or is over".to_owned()));
+        }
+        let number = more.stream as usize;
+        let Some(in_depot) = self.node_lengths().get(number).copied() else {
+            return Err(DepotError::Invalid(format!("a job has no stream {number}")));
+        };
+        let new = in_depot.checked_sub(more.offset).and_then(|skipped| more.bytes.get(skipped as usize..));
+        let Some(new) = new.filter(|new| !new.is_empty()) else { return Ok(()) };
+        self.store.check_room(new.len() as u64)?;
+        // Output that had no room before would overwrite the last lines at home. They are cut off, and written again later.
+        if !self.record.last_lines.is_empty() && !self.appends() && self.errors_stream() == Some(number) {
+            self.forget_last_lines();
+            self.record.streams[number].cut = true;
+            self.save()?;
+        }
+        Ok(self.open_stream(number)?.write_all_at(new, self.stream_length(number))?)
+    }
+
+    pub(super) fn flush_output(&self) -> io::Result<()> {
+        self.store.flush(&[0, 1].map(|number| self.stream_path(number)))
+    }
+
+    fn is_stream_pending(&self, number: usize) -> bool {
+        let stream = &self.record.streams[number];
+        !stream.path.is_empty() && (stream.cut || self.stream_length(number) > stream.delivered)
+    }
+
+    pub(super) fn has_undelivered_output(&self) -> bool {
+        (0..self.record.streams.len()).any(|number| self.is_stream_pending(number))
+    }
+
+    /// Returns the next piece of each stream, with its file at home.
+    pub(super) fn output_pieces(&self) -> io::Result<Vec<(String, DepotOutput)>> {
+        let mut pieces = Vec::new();
+        for (number, stream) in self.record.streams.iter().enumerate() {
+            let waits_for_job_streams = number == JOB_STREAMS && !pieces.is_empty();
+            if self.is_stream_pending(number) && !waits_for_job_streams {
+                pieces.push((stream.path.clone(), self.next_piece(number, stream)?));
+            }
+        }
+        Ok(pieces)
+    }
+
+    fn next_piece(&self, number: usize, stream: &StreamRecord) -> io::Result<DepotOutput> {
+        let longest = if stream.tried_at.is_some() { stream.tried.min(PIECE_BYTES) } else { PIECE_BYTES };
+        let length = self.stream_length(number).saturating_sub(stream.delivered).min(longest) as usize;
+        let bytes = if number == JOB_STREAMS {
+            self.record.last_lines[stream.delivered as usize..][..length].to_vec()
+        } else {
+            let mut bytes = vec![0; length];
+            self.open_stream(number)?.read_exact_at(&mut bytes, stream.delivered)?;
+            bytes
+        };
+        Ok(DepotOutput {
+            stream: number as u32,
+            round: self.record.attempt,
+            offset: stream.delivered,
+            bytes,
+            cut: stream.cut,
+            append: self.appends() || number == JOB_STREAMS,
+            tried_at: stream.tried_at,
+        })
+    }
+
+    /// Records what a porter has done with a piece.
+    pub(super) fn piece_done(&mut self, piece: &DepotOutput, done: &DepotDone) -> io::Result<()> {
+        let number = piece.stream as usize;
+        // What was written for an earlier attempt is cut off, unless it was appended.
+        let is_current = piece.round == self.record.attempt || piece.append;
+        let length = self.stream_length(number);
+        let Some(stream) = self.record.streams.get_mut(number) else { return Ok(()) };
+        if !is_current || stream.delivered != piece.offset {
+            return Ok(());
+        }
+        if done.begun {
+            stream.tried_at = piece.tried_at;
+            stream.tried = done.bytes;
+            return self.save_lazily();
+        }
+        stream.delivered = stream.delivered.saturating_add(done.bytes).min(length);
+        stream.cut = false;
+        stream.tried_at = None;
+        if number == JOB_STREAMS || stream.delivered.saturating_sub(stream.freed) < FREED_FROM_BYTES {
+            return self.save_lazily();
+        }
+        let delivered = stream.delivered;
+        let newly_freed = delivered - std::mem::replace(&mut stream.freed, delivered);
+        self.save()?;
+        self.punch_hole(number, delivered, newly_freed)
+    }
+
+    /// Frees the start of a stream. It is never read again: an attempt that goes back only truncates the file at home.
+    fn punch_hole(&self, number: usize, length: u64, newly_freed: u64) -> io::Result<()> {
+        let flags = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
+        // On a file system without holes the output counts until the job's folder is removed.
+        if fallocate(self.open_stream(number)?, flags, 0, length as i64).is_ok() {
+            self.store.quota.release(self.key.uid, newly_freed);
+        }
+        Ok(())
+    }
+
+    /// Adds lines to those that end the job's errors.
+    pub(super) fn add_last_lines(&mut self, lines: &[String]) {
+        let Some(errors) = self.errors_stream() else { return };
+        if self.record.streams.len() == JOB_STREAMS {
+            let path = self.record.streams[errors].path.clone();
+            self.record.streams.push(StreamRecord { path, ..StreamRecord::default() });
+        }
+        for line in lines {
+            if self.record.last_lines.len() < LAST_LINES_MAX_BYTES {
+                let line = format!("gpun: job {}: {line}\n", self.label());
+                self.record.last_lines.extend(line.bytes());
+            }
+        }
+    }
+}

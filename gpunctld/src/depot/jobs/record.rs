@@ -1,0 +1,251 @@
+//! What the depot keeps on disk about a job. Fields are added, never changed or reused; 1 to 4 are those of version 20.
+
+use gpun_proto::pb::{DepotDiversion, DepotOccasion, DepotSnapshot, DepotUnsent};
+use prost::Message;
+
+/// The file `note` in a job's folder.
+#[derive(Clone, Message)]
+pub struct JobRecord {
+    /// The last attempt that has begun.
+    #[prost(uint32, tag = "1")]
+    pub attempt: u32,
+    /// Output, errors, and the depot's own last lines.
+    #[prost(message, repeated, tag = "2")]
+    pub streams: Vec<StreamRecord>,
+    /// The list of results in a record of version 20. [`JobRecord::migrate`] makes it a snapshot.
+    #[prost(bytes = "vec", tag = "3")]
+    result: Vec<u8>,
+    /// The list that the user's folder was last merged to; empty means `base`.
+    #[prost(bytes = "vec", tag = "4")]
+    pub delivered: Vec<u8>,
+    /// The list that was sent from home.
+    #[prost(bytes = "vec", tag = "5")]
+    pub base: Vec<u8>,
+    /// When `base` was made, in Unix milliseconds.
+    #[prost(uint64, tag = "6")]
+    pub copied_ms: u64,
+    #[prost(message, optional, tag = "7")]
+    pub home: Option<HomeRecord>,
+    /// The job's latest files. What is unsent of them is in `attempts`.
+    #[prost(message, optional, tag = "8")]
+    pub snapshot: Option<DepotSnapshot>,
+    #[prost(uint32, tag = "9")]
+    pub snapshot_attempt: u32,
+    #[prost(enumeration = "DepotOccasion", tag = "10")]
+    pub snapshot_occasion: i32,
+    /// The attempts that have begun, the latest last.
+    #[prost(message, repeated, tag = "11")]
+    pub attempts: Vec<AttemptRecord>,
+    #[prost(message, repeated, tag = "12")]
+    pub earlier: Vec<EarlierFiles>,
+    /// A delivery that has begun is finished as it is, because its journal at home refers to its lists.
+    #[prost(message, optional, tag = "13")]
+    pub delivery: Option<DeliveryRecord>,
+    #[prost(message, repeated, tag = "14")]
+    pub diversions: Vec<DepotDiversion>,
+    /// The lines that deliveries have reported.
+    #[prost(string, repeated, tag = "15")]
+    pub notes: Vec<String>,
+    /// The contents of the third stream.
+    #[prost(bytes = "vec", tag = "16")]
+    pub last_lines: Vec<u8>,
+    /// How many of the notes are among the last lines.
+    #[prost(uint32, tag = "17")]
+    pub notes_told: u32,
+    /// The lines on missing files that were last added to them.
+    #[prost(string, repeated, tag = "18")]
+    pub status_told: Vec<String>,
+    /// Why the results do not come home by themselves.
+    #[prost(string, optional, tag = "19")]
+    pub needs_pull: Option<String>,
+    /// The user has asked for all files. Later deliveries bring all too, or they would delete those.
+    #[prost(bool, tag = "20")]
+    pub wants_all: bool,
+    #[prost(bool, tag = "21")]
+    pub is_discarded: bool,
+    /// The job has gone back to a checkpoint after a delivery, so it lacks files that it never deleted.
+    #[prost(bool, tag = "22")]
+    pub has_gone_back: bool,
+    /// The job has ended, and the depot keeps only what is not at home. To run again it needs a new copy of its workspace.
+    #[prost(bool, tag = "23")]
+    pub is_released: bool,
+    /// The depot has contents that are not at home.
+    #[prost(bool, tag = "24")]
+    pub holds_files: bool,
+}
+
+/// What a delivery needs to know after the state has forgotten the job.
+#[derive(Clone, Message)]
+pub struct HomeRecord {
+    #[prost(string, tag = "1")]
+    pub workspace: String,
+    #[prost(uint32, tag = "2")]
+    pub umask: u32,
+    /// The job as `squeue` names it.
+    #[prost(string, tag = "3")]
+    pub label: String,
+    /// The job has `--open-mode=append`.
+    #[prost(bool, tag = "4")]
+    pub appends: bool,
+}
+
+#[derive(Clone, Message)]
+pub struct StreamRecord {
+    /// The file at home; empty means that there is none.
+    #[prost(string, tag = "1")]
+    pub path: String,
+    /// Where the node's file begins in the depot's. A job that appends keeps what it wrote before it started again.
+    #[prost(uint64, tag = "2")]
+    pub base: u64,
+    /// How many bytes are at home.
+    #[prost(uint64, tag = "3")]
+    pub delivered: u64,
+    /// The file at home must still be created, or truncated at `delivered`.
+    #[prost(bool, tag = "4")]
+    pub cut: bool,
+    /// [`gpun_proto::pb::DepotOutput::tried_at`] of the next piece.
+    #[prost(uint64, optional, tag = "5")]
+    pub tried_at: Option<u64>,
+    /// The length of that piece.
+    #[prost(uint64, tag = "6")]
+    pub tried: u64,
+    /// How many delivered bytes have been replaced by a hole.
+    #[prost(uint64, tag = "7")]
+    pub freed: u64,
+}
+
+#[derive(Clone, Message)]
+pub struct AttemptRecord {
+    #[prost(uint32, tag = "1")]
+    pub number: u32,
+    /// Among lent machines, only this one may deposit for the attempt.
+    #[prost(string, tag = "2")]
+    pub node: String,
+    /// The node has promised a last snapshot, and none has come.
+    #[prost(bool, tag = "3")]
+    pub owes_snapshot: bool,
+    /// The occasion of its last snapshot, once one has come.
+    #[prost(enumeration = "DepotOccasion", optional, tag = "4")]
+    pub ended_as: Option<i32>,
+    /// The next attempt has continued from the state in which this one was saved.
+    #[prost(bool, tag = "5")]
+    pub is_continued: bool,
+    /// The node has removed what it had not sent.
+    #[prost(bool, tag = "6")]
+    pub is_abandoned: bool,
+    #[prost(message, optional, tag = "7")]
+    pub unsent_results: Option<DepotUnsent>,
+    #[prost(message, optional, tag = "8")]
+    pub unsent_others: Option<DepotUnsent>,
+    #[prost(uint64, tag = "9")]
+    pub unsent_output: u64,
+}
+
+/// Files of an attempt that the job did not continue from. They come home in a folder of their own.
+#[derive(Clone, Message)]
+pub struct EarlierFiles {
+    #[prost(uint32, tag = "1")]
+    pub attempt: u32,
+    /// Holds only the files that were nowhere else.
+    #[prost(bytes = "vec", tag = "2")]
+    pub list: Vec<u8>,
+}
+
+#[derive(Clone, Message)]
+pub struct DeliveryRecord {
+    #[prost(bytes = "vec", tag = "1")]
+    pub target: Vec<u8>,
+    /// The files are on disk at home, and the porter has still to remove its journal.
+    #[prost(bool, tag = "2")]
+    pub is_merged: bool,
+}
+
+/// Returns the snapshot of a node of version 20, which sends only its results.
+pub fn snapshot_of_results(list: Vec<u8>, taken_ms: u64) -> DepotSnapshot {
+    DepotSnapshot {
+        results: list.clone(),
+        workspace: list.clone(),
+        restart: list,
+        taken_ms,
+        ..DepotSnapshot::default()
+    }
+}
+
+/// True for the occasions after which an attempt's files no longer change.
+pub fn is_last(occasion: DepotOccasion) -> bool {
+    !matches!(occasion, DepotOccasion::Requested | DepotOccasion::Checkpoint)
+}
+
+impl JobRecord {
+    /// Converts a record of version 20, which was last written at that time.
+    pub fn migrate(&mut self, written_ms: u64) {
+        if !self.result.is_empty() {
+            self.holds_files = self.result != self.delivered;
+            self.snapshot = Some(snapshot_of_results(std::mem::take(&mut self.result), written_ms));
+            self.snapshot_attempt = self.attempt;
+        }
+    }
+
+    pub fn delivered_list(&self) -> &[u8] {
+        if self.delivered.is_empty() { &self.base } else { &self.delivered }
+    }
+
+    /// Returns the list from which the job would start.
+    pub fn restart_list(&self) -> &[u8] {
+        self.snapshot.as_ref().map_or(&self.base, |snapshot| &snapshot.restart)
+    }
+
+    pub fn label(&self) -> &str {
+        self.home.as_ref().map_or("", |home| &home.label)
+    }
+
+    pub fn workspace(&self) -> &str {
+        self.home.as_ref().map_or("", |home| &home.workspace)
+    }
+
+    pub fn find_attempt(&self, number: u32) -> Option<&AttemptRecord> {
+        self.attempts.iter().find(|attempt| attempt.number == number)
+    }
+
+    pub fn find_attempt_mut(&mut self, number: u32) -> Option<&mut AttemptRecord> {
+        self.attempts.iter_mut().find(|attempt| attempt.number == number)
+    }
+
+    /// True if a snapshot of that attempt is the job's latest state. Otherwise it is kept as [`EarlierFiles`].
+    ///
+    /// Rescued files are never the latest state, because a power cut may have torn them.
+    pub fn is_latest_state(&self, attempt: u32, occasion: DepotOccasion) -> bool {
+        let is_continued = self.find_attempt(attempt).is_some_and(|attempt| attempt.is_continued);
+        occasion != DepotOccasion::Rescued && (attempt == self.attempt || is_continued)
+    }
+
+    /// Returns the attempt whose results or output should come home by themselves and are still on its node.
+    pub fn attempt_with_unsent_results(&self) -> Option<&AttemptRecord> {
+        let attempt = self.find_attempt(self.attempt)?;
+        let is_rescued = attempt.ended_as.is_some() && attempt.ended_as() == DepotOccasion::Rescued;
+        let has_unsent = attempt.unsent_results.is_some() || attempt.unsent_output > 0;
+        (has_unsent && !is_rescued).then_some(attempt)
+    }
+}
+
+impl AttemptRecord {
+    pub fn unsent(&self) -> impl Iterator<Item = &DepotUnsent> {
+        self.unsent_results.iter().chain(&self.unsent_others)
+    }
+
+    pub fn has_unsent(&self) -> bool {
+        self.unsent().next().is_some() || self.unsent_output > 0
+    }
+
+    /// True while the node has, or may have, files that the depot lacks.
+    pub fn is_open(&self) -> bool {
+        !self.is_abandoned && (self.owes_snapshot || self.has_unsent())
+    }
+
+    pub fn close(&mut self) {
+        self.owes_snapshot = false;
+        self.unsent_results = None;
+        self.unsent_others = None;
+        self.unsent_output = 0;
+    }
+}

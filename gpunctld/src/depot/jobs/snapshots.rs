@@ -1,0 +1,316 @@
+//! The snapshots that nodes deposit: whether one is wanted, which of its contents the depot lacks, and what it makes of the record.
+
+use std::{collections::HashSet, fs, path::PathBuf, time::Instant};
+
+use gpun_core::{Digest, job::Job};
+use gpun_depot::{client::name, error::DepotError, list};
+use gpun_proto::pb::{DepotOccasion, DepotSnapshot, DepotUnsent, FileList};
+
+use super::{
+    JobContext, JobFiles,
+    contents::{Garbage, ListReader, target_rules},
+    record::{AttemptRecord, EarlierFiles, JobRecord, is_last, snapshot_of_results},
+    target::{only_in, targets, with_older_entries},
+    unix_ms,
+};
+use crate::leader::launch::output_files;
+
+/// The bounds on what a snapshot says in words: how many paths, and how many bytes of each.
+const NAMED_MAX: usize = 20;
+const TEXT_MAX_BYTES: usize = 300;
+
+/// A snapshot that a node is allowed to send.
+#[derive(Clone, Copy)]
+pub struct DepositTicket {
+    pub attempt: u32,
+    pub occasion: DepotOccasion,
+    pub opened: Instant,
+}
+
+/// Whether a node is to send a snapshot.
+pub enum Admission {
+    Send,
+    /// The depot has an earlier round, and another is worthwhile only if one of these fits.
+    SendIfRoom(WantedRoom),
+    Done,
+}
+
+/// The sizes of the smallest files that are still on a node.
+#[derive(Clone, Copy)]
+pub struct WantedRoom {
+    pub for_result: Option<u64>,
+    pub for_other: Option<u64>,
+}
+
+#[derive(Default)]
+struct FoundContents {
+    present: Vec<PathBuf>,
+    /// With their sizes.
+    lacking: Vec<(Digest, u64)>,
+}
+
+impl JobFiles {
+    /// Returns the node that has run an attempt.
+    pub fn node_of(&self, attempt: u32) -> Option<&str> {
+        self.record.find_attempt(attempt).map(|attempt| attempt.node.as_str())
+    }
+
+    /// Records the job's present attempt, which has run, if the depot has lost its record or made it in version 20.
+    pub fn recover_attempt(&mut self, context: JobContext<'_>, job: &Job) -> Result<(), DepotError> {
+        if self.record.attempt < job.attempt.0 {
+            self.record.attempt = job.attempt.0;
+            self.begin_streams(&[], output_files(context.state, job))?;
+        }
+        if self.record.find_attempt(job.attempt.0).is_none() {
+            self.add_attempt(context, true);
+            self.save()?;
+        }
+        Ok(())
+    }
+
+    /// Decides whether a node is to send a snapshot of a recorded attempt.
+    pub fn admit(&mut self, context: JobContext<'_>, ticket: DepositTicket) -> Result<Admission, DepotError> {
+        let is_superseded = self.record.snapshot_attempt > ticket.attempt;
+        let is_discarded = self.record.is_discarded;
+        let is_requested = self.activity.requested.is_some();
+        let Some(attempt) = self.record.find_attempt_mut(ticket.attempt) else { return Ok(Admission::Done) };
+        let has_deposited = attempt.ended_as.is_some();
+        if attempt.is_abandoned || (has_deposited && !(attempt.has_unsent() && is_last(ticket.occasion))) {
+            return Ok(Admission::Done);
+        }
+        if ticket.occasion == DepotOccasion::Abandoned {
+            attempt.is_abandoned = true;
+        } else if ticket.occasion == DepotOccasion::NotStarted
+            || is_discarded
+            || (attempt.is_continued && is_superseded)
+        {
+            attempt.close();
+        } else {
+            let wanted = wanted_room(attempt);
+            if context.has_ended() && !self.record.is_released && self.lists().get(&self.record.base).is_ok() {
+                // Results displace checkpoints.
+                self.save_and_collect(context, Garbage::Delivered)?;
+            }
+            return Ok(if has_deposited && !is_requested { Admission::SendIfRoom(wanted) } else { Admission::Send });
+        }
+        self.save()?;
+        Ok(Admission::Done)
+    }
+
+    /// True if the results of this snapshot may fill the quota, and likewise its other files. What does not come home by itself
+    /// leaves room for the results of other jobs, unless the user has asked for it or the job restarts from it.
+    pub fn may_fill_quota(&self, context: JobContext<'_>, ticket: DepositTicket) -> (bool, bool) {
+        let is_latest = self.record.is_latest_state(ticket.attempt, ticket.occasion);
+        let restarts = !context.has_ended() && is_last(ticket.occasion) && ticket.occasion != DepotOccasion::Saved;
+        let are_results_due = is_latest && ticket.occasion != DepotOccasion::Checkpoint;
+        (are_results_due || self.record.wants_all, (is_latest && restarts) || self.record.wants_all)
+    }
+
+    /// Returns the lengths from which a node continues the output of an attempt, if that is still the job's output.
+    pub fn lengths_for(&self, attempt: u32) -> Vec<u64> {
+        if attempt == self.record.attempt { self.node_lengths() } else { Vec::new() }
+    }
+
+    pub fn open_upload(&mut self) {
+        self.activity.open_uploads += 1;
+    }
+
+    pub fn close_upload(&mut self) {
+        self.activity.open_uploads = self.activity.open_uploads.saturating_sub(1);
+    }
+
+    /// Takes the node's copy of the list that was sent from home, if the depot has lost its own.
+    fn recover_base(&mut self, snapshot: &DepotSnapshot) -> Result<(), DepotError> {
+        let is_lost = !self.locate(name(&self.record.base)?).exists();
+        // The node must have sent the list itself, or it could name one of the user's other files.
+        if is_lost && self.own_path(name(&snapshot.base)?).exists() {
+            self.record.base.clone_from(&snapshot.base);
+        }
+        Ok(())
+    }
+
+    /// Returns the contents of a snapshot that the depot needs and lacks, with their sizes.
+    pub fn needs(
+        &mut self,
+        context: JobContext<'_>,
+        ticket: DepositTicket,
+        snapshot: &DepotSnapshot,
+    ) -> Result<Vec<(Digest, u64)>, DepotError> {
+        self.recover_base(snapshot)?;
+        let mut lists = self.lists();
+        let record = record_with(&mut lists, &self.record, context, ticket, snapshot)?;
+        Ok(self.find_contents(&mut lists, context, &record, snapshot)?.lacking)
+    }
+
+    /// Looks for the contents of a snapshot that a record with it needs.
+    fn find_contents(
+        &self,
+        lists: &mut ListReader<'_>,
+        context: JobContext<'_>,
+        record: &JobRecord,
+        snapshot: &DepotSnapshot,
+    ) -> Result<FoundContents, DepotError> {
+        let mut of_snapshot = HashSet::new();
+        for list_name in [&snapshot.results, &snapshot.workspace, &snapshot.restart, &snapshot.home] {
+            of_snapshot.extend(list::contents(&*lists.get(list_name)?));
+        }
+        let sent: HashSet<Digest> = list::contents(&*lists.get(&record.base)?).collect();
+        let mut found = FoundContents::default();
+        for (content, size) in lists.needed_contents(record, context.has_ended())? {
+            if !of_snapshot.contains(&content) {
+                continue;
+            }
+            let path = if sent.contains(&content) { self.locate(content) } else { self.own_path(content) };
+            match fs::metadata(&path) {
+                Ok(metadata) if metadata.len() == size => found.present.push(path),
+                Ok(_) => return Err(DepotError::Invalid("a list gives a wrong size".to_owned())),
+                Err(_) => found.lacking.push((content, size)),
+            }
+        }
+        Ok(found)
+    }
+
+    /// Records a snapshot, and returns when it and the attempt's output are on disk.
+    pub fn deposit(
+        &mut self,
+        context: JobContext<'_>,
+        ticket: DepositTicket,
+        snapshot: &DepotSnapshot,
+    ) -> Result<(), DepotError> {
+        let had_deposited = self.record.find_attempt(ticket.attempt).is_some_and(|attempt| attempt.ended_as.is_some());
+        if self.record.is_discarded || (had_deposited && !is_last(ticket.occasion)) {
+            return Ok(());
+        }
+        self.recover_base(snapshot)?;
+        let mut lists = self.lists();
+        let mut record = record_with(&mut lists, &self.record, context, ticket, snapshot)?;
+        let found = self.find_contents(&mut lists, context, &record, snapshot)?;
+        if !found.lacking.is_empty() {
+            return Err(DepotError::Missing("the depot lacks contents that the snapshot names".to_owned()));
+        }
+        // Contents of a round that broke off were put, but never flushed.
+        self.store.flush(&found.present)?;
+        self.flush_output()?;
+        lists.store_derived()?;
+
+        if unsent_amount(&record, ticket.attempt) != unsent_amount(&self.record, ticket.attempt) {
+            self.activity.last_progress = Some(Instant::now());
+        }
+        if !had_deposited && record.is_latest_state(ticket.attempt, ticket.occasion) {
+            record.needs_pull = None;
+            self.activity.files_problem = None;
+            if ticket.occasion == DepotOccasion::EndedUnsynced {
+                let node = self.node_of(ticket.attempt).unwrap_or_default();
+                record.needs_pull = Some(format!("{node} restarted before they were safe on its disk, so check them"));
+            }
+        }
+        self.record = record;
+        self.activity.requested.take_if(|requested| *requested <= ticket.opened);
+        self.save_and_collect(context, Garbage::All)
+    }
+
+    /// Records the results that a node of version 20 has sent.
+    pub fn deposit_results(&mut self, context: JobContext<'_>, attempt: u32, list: Digest) -> Result<(), DepotError> {
+        if attempt != self.record.attempt {
+            return Err(DepotError::Denied("this attempt of the job has not begun, or is over".to_owned()));
+        }
+        let ticket = DepositTicket { attempt, occasion: DepotOccasion::Requested, opened: Instant::now() };
+        self.deposit(context, ticket, &snapshot_of_results(list.0.to_vec(), unix_ms()))
+    }
+}
+
+/// Returns a record as it would be with a snapshot.
+fn record_with(
+    lists: &mut ListReader<'_>,
+    record: &JobRecord,
+    context: JobContext<'_>,
+    ticket: DepositTicket,
+    snapshot: &DepotSnapshot,
+) -> Result<JobRecord, DepotError> {
+    for list in [&snapshot.results, &snapshot.workspace, &snapshot.restart] {
+        name(list)?;
+    }
+    let mut snapshot = bounded(snapshot);
+    let mut record = record.clone();
+    let is_partial = snapshot.unsent_results.is_some() || snapshot.unsent_others.is_some();
+    if let Some(attempt) = record.find_attempt_mut(ticket.attempt) {
+        attempt.unsent_results = snapshot.unsent_results.take();
+        attempt.unsent_others = snapshot.unsent_others.take();
+        attempt.unsent_output = snapshot.unsent_output;
+        if is_last(ticket.occasion) {
+            attempt.owes_snapshot = false;
+            attempt.set_ended_as(ticket.occasion);
+        }
+    }
+    if !record.is_latest_state(ticket.attempt, ticket.occasion) {
+        add_earlier(lists, &mut record, ticket.attempt, &snapshot)?;
+        return Ok(record);
+    }
+    // A restart takes the older version of a file whose latest had no room.
+    if is_partial && !context.has_ended() {
+        let restart = with_older_entries(&*lists.get(&snapshot.restart)?, &*lists.get(record.restart_list())?);
+        snapshot.restart = lists.add_derived(restart);
+    }
+    record.snapshot = Some(snapshot);
+    record.snapshot_attempt = ticket.attempt;
+    record.set_snapshot_occasion(ticket.occasion);
+    Ok(record)
+}
+
+/// Adds to a record those files of a snapshot that are nowhere else, as files of an attempt that the job did not continue from.
+pub(super) fn add_earlier(
+    reader: &mut ListReader<'_>,
+    record: &mut JobRecord,
+    attempt: u32,
+    snapshot: &DepotSnapshot,
+) -> Result<(), DepotError> {
+    let mut lists = reader.job_lists(record)?;
+    lists.earlier.clear();
+    // The attempt's own last snapshot is about to be replaced, so it does not count as another place.
+    let is_own_last = record.snapshot_attempt == attempt && is_last(record.snapshot_occasion());
+    let latest = if is_own_last { FileList::default() } else { targets(&lists, target_rules(record)).complete };
+    reader.put_snapshot(&mut lists, snapshot)?;
+    let all = targets(&lists, target_rules(record)).complete;
+    let left = only_in(&all, &[&lists.base, &lists.delivered, &latest]);
+    record.earlier.retain(|earlier| earlier.attempt != attempt);
+    if !left.entries.is_empty() {
+        record.earlier.push(EarlierFiles { attempt, list: reader.add_derived(left) });
+        record.holds_files = true;
+    }
+    Ok(())
+}
+
+fn unsent_amount(record: &JobRecord, attempt: u32) -> Option<(u64, u64)> {
+    let attempt = record.find_attempt(attempt)?;
+    Some((attempt.unsent().fold(0, |sum, unsent| sum.saturating_add(unsent.files)), attempt.unsent_output))
+}
+
+fn wanted_room(attempt: &AttemptRecord) -> WantedRoom {
+    let output = (attempt.unsent_output > 0).then_some(attempt.unsent_output.min(1 << 20));
+    let result = attempt.unsent_results.as_ref().and_then(|unsent| unsent.smallest);
+    WantedRoom {
+        for_result: output.into_iter().chain(result).min(),
+        for_other: attempt.unsent_others.as_ref().and_then(|unsent| unsent.smallest),
+    }
+}
+
+/// Cuts the words of a snapshot, which another lab has written, to what a record holds.
+fn bounded(snapshot: &DepotSnapshot) -> DepotSnapshot {
+    let mut snapshot = DepotSnapshot { base: Vec::new(), ..snapshot.clone() };
+    snapshot.environments.truncate(NAMED_MAX);
+    for path in &mut snapshot.environments {
+        path.truncate(TEXT_MAX_BYTES);
+    }
+    for unsent in [&mut snapshot.unsent_results, &mut snapshot.unsent_others].into_iter().flatten() {
+        bound_unsent(unsent);
+    }
+    snapshot
+}
+
+fn bound_unsent(unsent: &mut DepotUnsent) {
+    unsent.first.truncate(NAMED_MAX);
+    for file in &mut unsent.first {
+        file.path.truncate(TEXT_MAX_BYTES);
+        file.problem = file.problem.chars().filter(|one| !one.is_control()).take(TEXT_MAX_BYTES).collect();
+    }
+}

@@ -1,0 +1,256 @@
+//! Tells a user which of a job's files are not at home, why, and how to get them.
+//!
+//! The same lines end the job's errors and are printed by `gpun workspace pull` and `gpun workspace list`. Paths come from another
+//! lab, so they are quoted, which escapes control characters.
+
+use std::collections::BTreeMap;
+
+use gpun_depot::{KEPT_DAYS, error::DepotError, file_count, list, merge::unsafe_link_note, size};
+use gpun_proto::pb::{DepotJobStatus, DepotUnsent, DepotUnsentFile, FileEntry};
+
+use super::{
+    JobContext, JobFiles,
+    contents::not_at_home,
+    record::{AttemptRecord, JobRecord},
+    target::{Targets, WithheldReason},
+};
+
+/// The most lines of one kind. If more files wait, each line is about a folder.
+const LINES_MAX: usize = 20;
+
+/// The lines on what a delivery leaves out.
+#[derive(Default)]
+pub struct WithheldSummary {
+    lines: Vec<String>,
+}
+
+/// The files that one line is about.
+#[derive(Default)]
+struct FileGroup {
+    files: u64,
+    bytes: u64,
+}
+
+fn quoted(path: &[u8]) -> String {
+    format!("{:?}", list::as_path(&path[..path.len().min(300)]))
+}
+
+impl WithheldSummary {
+    pub fn of(targets: &Targets, record: &JobRecord) -> Self {
+        let label = record.label();
+        let mut lines: Vec<String> = targets.unsafe_links.iter().take(LINES_MAX).map(unsafe_link_note).collect();
+        if targets.unsafe_links.len() > LINES_MAX {
+            lines.push(format!("and {} more such links", targets.unsafe_links.len() - LINES_MAX));
+        }
+        if record.wants_all {
+            return Self { lines };
+        }
+        lines.extend(withheld_lines(targets, label));
+        let pull = format!("`gpun workspace pull --all {label}`");
+        if !targets.withheld.is_empty() {
+            lines.push(format!("the depot keeps them for {KEPT_DAYS} days, and {pull} brings them"));
+        }
+        // While files are unsent, an entry that the job lacks may be one of those.
+        if let (Some(first), false) = (targets.postponed.first(), super::contents::target_rules(record).has_unsent) {
+            let others = match targets.postponed.len() {
+                1 => String::new(),
+                count => format!(" and {}", file_count(count as u64 - 1).replacen(' ', " more ", 1)),
+            };
+            lines.push(format!(
+                "it has deleted {}{others}, but nothing is deleted here while something is left out; {pull} does that",
+                quoted(first)
+            ));
+        }
+        Self { lines }
+    }
+}
+
+fn withheld_lines(targets: &Targets, label: &str) -> Vec<String> {
+    let names_each_file = targets.withheld.len() <= LINES_MAX;
+    let mut groups: BTreeMap<(WithheldReason, &[u8]), FileGroup> = BTreeMap::new();
+    for file in &targets.withheld {
+        let path = if names_each_file { &file.path[..] } else { &file.path[..file.top_length] };
+        let group = groups.entry((file.reason, path)).or_default();
+        group.files += 1;
+        group.bytes = group.bytes.saturating_add(file.size);
+    }
+    let mut lines = Vec::new();
+    for ((reason, path), group) in groups.iter().take(LINES_MAX) {
+        let amount = format!("{}, {}", file_count(group.files), size(group.bytes));
+        let subject = match group.files {
+            _ if path.is_empty() => format!("a set of files ({amount})"),
+            1 => format!("{} ({})", quoted(path), size(group.bytes)),
+            _ => format!("{} ({amount})", quoted(path)),
+        };
+        lines.push(format!("{subject} did not come home: {}", reason_text(*reason, label)));
+    }
+    if !names_each_file {
+        let all = file_count(targets.withheld.len() as u64);
+        lines.push(format!("`gpun workspace list {label}` names each of the {all} that did not come home"));
+    }
+    lines
+}
+
+fn reason_text(reason: WithheldReason, label: &str) -> String {
+    match reason {
+        WithheldReason::Ignored => ".gpunignore names it".to_owned(),
+        WithheldReason::Protected => {
+            format!("nothing comes back into .git or .ssh (a pull renames .git to job-{label}.git)")
+        }
+        WithheldReason::LongPath => "its path is too long (a pull gives it a shorter one)".to_owned(),
+        WithheldReason::InHome => format!("it is outside the workspace (a pull puts it into job-{label}.home)"),
+        WithheldReason::Earlier(attempt) => {
+            format!("attempt {attempt} wrote it, and was given up (a pull puts it into job-{label}.attempt-{attempt})")
+        }
+    }
+}
+
+impl JobFiles {
+    /// Returns the lines on everything that is not at home.
+    pub(super) fn status_lines(&mut self, context: JobContext<'_>) -> Result<Vec<String>, DepotError> {
+        let plan = self.plan()?;
+        let record = &self.record;
+        let label = record.label();
+        let mut lines = Vec::new();
+        if let (Some(why), false) = (&record.needs_pull, plan.is_at_home) {
+            lines.push(format!("its files did not come home: {why}"));
+            lines.push(format!(
+                "the depot keeps them for {KEPT_DAYS} days, and `gpun workspace pull {label}` brings them"
+            ));
+        }
+        lines.extend(plan.withheld.lines.iter().cloned());
+        for attempt in &record.attempts {
+            lines.extend(self.attempt_lines(context, attempt));
+        }
+        if let Some(node) = self.node_of_unrecorded_attempt(context) {
+            lines.push(format!("the depot has lost what it had of the job, and {node} has not sent it again"));
+        }
+        if let (Some(snapshot), true) = (&record.snapshot, context.has_ended()) {
+            for path in &snapshot.environments {
+                lines.push(format!("{} was not kept: it is a Python or conda environment", quoted(path)));
+            }
+        }
+        if record.has_gone_back {
+            lines.push(
+                "it went back to a checkpoint after a pull; files that only the lost run wrote stay here".to_owned(),
+            );
+        }
+        Ok(lines)
+    }
+
+    fn attempt_lines(&self, context: JobContext<'_>, attempt: &AttemptRecord) -> Vec<String> {
+        let label = self.record.label();
+        let node = &attempt.node;
+        let is_running = context.job.is_some_and(|job| job.holds_resources() && job.attempt.0 == attempt.number);
+        if attempt.is_open() && context.state.node_named(node).is_some_and(|node| node.is_gone()) {
+            return vec![format!(
+                "{node} has left the cluster before it had sent all files of attempt {}",
+                attempt.number
+            )];
+        }
+        if attempt.is_abandoned {
+            let why = format!("it kept them for {KEPT_DAYS} days, or reached its owner's disk limit");
+            return vec![format!(
+                "{node} has removed the files of attempt {} that it had not sent: {why}",
+                attempt.number
+            )];
+        }
+        if attempt.owes_snapshot && !is_running {
+            let then = match self.awaited_node(context) {
+                Some(_) if attempt.number == self.record.attempt => "they then come home by themselves".to_owned(),
+                _ => format!("`gpun workspace pull --all {label}` then brings them"),
+            };
+            return vec![format!(
+                "the last files of attempt {} are still on {node}, which sends them if it is back within {KEPT_DAYS} days; {then}",
+                attempt.number
+            )];
+        }
+        let mut lines = Vec::new();
+        for unsent in attempt.unsent() {
+            lines.extend(self.unsent_lines(unsent, attempt));
+        }
+        if attempt.unsent_output > 0 {
+            lines.push(format!(
+                "the last {} of its output are still on {node}: {}",
+                size(attempt.unsent_output),
+                self.no_room()
+            ));
+        }
+        if !lines.is_empty() {
+            let is_automatic = attempt.unsent_others.is_none() && self.record.attempt_with_unsent_results().is_some();
+            let how = if is_automatic {
+                "what fits then comes home by itself".to_owned()
+            } else {
+                format!("`gpun workspace pull --all {label}` brings what fits")
+            };
+            lines.push(format!(
+                "{node} keeps them for {KEPT_DAYS} days, within its owner's disk limit. `gpun workspace list` shows what takes your \
+                 room, and the operators can raise `user_gib`; {how}"
+            ));
+        }
+        lines
+    }
+
+    fn no_room(&self) -> String {
+        format!("the depot has no room (your quota is {})", size(self.store.quota.limit))
+    }
+
+    fn unsent_lines(&self, unsent: &DepotUnsent, attempt: &AttemptRecord) -> Vec<String> {
+        let node = &attempt.node;
+        let mut lines = Vec::new();
+        for file in &unsent.first {
+            let why = self.why_unsent(file, attempt);
+            lines.push(format!("{} ({}) is still on {node}: {why}", quoted(&file.path), size(file.size)));
+        }
+        if unsent.files > unsent.first.len() as u64 {
+            lines.push(format!("in all, {} with {} are still on {node}", file_count(unsent.files), size(unsent.bytes)));
+        }
+        lines
+    }
+
+    fn why_unsent(&self, file: &DepotUnsentFile, attempt: &AttemptRecord) -> String {
+        let limit = self.store.quota.limit;
+        if !file.problem.is_empty() {
+            let folder = format!("nodes/{}/outbox/{}.{}", attempt.node, self.key.id, attempt.number);
+            format!("{}; the machine's owner finds it in {folder} of the cluster's folder", file.problem)
+        } else if file.size > limit {
+            format!("it is larger than your quota of {} in the depot", size(limit))
+        } else {
+            self.no_room()
+        }
+    }
+
+    /// Returns what `gpun workspace list` and `pull` show of the job.
+    pub fn status(&mut self, context: JobContext<'_>) -> Result<DepotJobStatus, DepotError> {
+        let plan = self.plan()?;
+        let lines = self.status_lines(context)?;
+        let record = &self.record;
+        let mut status = DepotJobStatus {
+            job_id: self.key.id.0,
+            label: record.label().to_owned(),
+            folder: record.workspace().to_owned(),
+            taken_ms: record.snapshot.as_ref().map_or(0, |snapshot| snapshot.taken_ms),
+            depot_files: plan.depot_files,
+            depot_bytes: plan.depot_bytes,
+            lines,
+            notes: record.notes.clone(),
+            is_incomplete: record.attempts.iter().any(AttemptRecord::is_open),
+            ..DepotJobStatus::default()
+        };
+        for unsent in record.attempts.iter().filter(|attempt| attempt.is_open()).flat_map(AttemptRecord::unsent) {
+            status.node_files = status.node_files.saturating_add(unsent.files);
+            status.node_bytes = status.node_bytes.saturating_add(unsent.bytes);
+        }
+        Ok(status)
+    }
+
+    /// Returns the files in the depot that are not at home, under the paths that they get there.
+    pub fn waiting_files(&self) -> Result<Vec<FileEntry>, DepotError> {
+        if !self.record.holds_files {
+            return Ok(Vec::new());
+        }
+        let mut lists = self.lists();
+        let complete = lists.targets(&self.record)?.complete;
+        Ok(not_at_home(&*lists.get(self.record.delivered_list())?, &complete).into_iter().cloned().collect())
+    }
+}

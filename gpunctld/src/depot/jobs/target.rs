@@ -1,0 +1,345 @@
+//! Derives from a job's lists what its user's folder should become. No I/O happens here.
+//!
+//! | a job's file | by itself | with `gpun workspace pull --all` |
+//! | --- | --- | --- |
+//! | a result | comes | comes |
+//! | named by `.gpunignore` | waits | comes |
+//! | in `.git` or `.ssh` | waits | comes, with `job-7.git` in place of `.git` |
+//! | in the job's home | waits | comes into `job-7.home/` |
+//! | of an attempt that the job did not continue from | waits | comes into `job-7.attempt-1/` |
+//! | a link that may lead out | is named | is named |
+//! | deleted by the job | is deleted, unless anything waits | is deleted, unless anything is still on a node |
+//!
+//! A deletion may be one half of a move whose other half did not come. So while files are missing, the target keeps the entries
+//! that the job lacks, and the merge sees no deletion.
+
+use std::{collections::BTreeMap, path::Path, sync::Arc};
+
+use gpun_depot::{
+    list::{self, NAME_MAX, PATH_MAX},
+    walk::{LONG_PATHS_FOLDER, is_protected},
+};
+use gpun_proto::pb::{FileEntry, FileList, file_entry::Kind};
+
+/// The lists that decide about a job's files. Without a snapshot, `results` and `workspace` equal `delivered`.
+pub struct JobLists {
+    pub base: Arc<FileList>,
+    pub delivered: Arc<FileList>,
+    pub results: Arc<FileList>,
+    pub workspace: Arc<FileList>,
+    pub home: Arc<FileList>,
+    /// By attempt.
+    pub earlier: Vec<(u32, Arc<FileList>)>,
+}
+
+/// What is known of a job besides its lists.
+#[derive(Clone, Copy)]
+pub struct TargetRules<'a> {
+    /// The workspace's path at home.
+    pub root: &'a Path,
+    pub label: &'a str,
+    /// Files of the latest snapshot are only on its node.
+    pub has_unsent: bool,
+    pub has_gone_back: bool,
+}
+
+/// Why a file does not come home by itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WithheldReason {
+    Ignored,
+    Protected,
+    LongPath,
+    InHome,
+    /// The job did not continue from this attempt.
+    Earlier(u32),
+}
+
+/// A file that waits for `gpun workspace pull --all`.
+pub struct WithheldFile {
+    pub reason: WithheldReason,
+    /// As the job knew it.
+    pub path: Vec<u8>,
+    /// The length of the start of `path` that names the outermost folder which is withheld, or else of all of it.
+    pub top_length: usize,
+    pub size: u64,
+}
+
+/// The two lists that a user's folder can be merged to.
+pub struct Targets {
+    pub automatic: FileList,
+    pub complete: FileList,
+    pub withheld: Vec<WithheldFile>,
+    pub unsafe_links: Vec<FileEntry>,
+    /// The files and links that the job has deleted and that stay in `automatic`.
+    pub postponed: Vec<Vec<u8>>,
+}
+
+pub fn targets(lists: &JobLists, rules: TargetRules<'_>) -> Targets {
+    let delivered = list::by_path(&lists.delivered);
+    let base = list::by_path(&lists.base);
+    let mut automatic = ListBuilder::default();
+    for entry in &lists.results.entries {
+        let is_users_own = delivered.get(entry.path.as_slice()).is_some_and(|old| list::has_same_contents(old, entry));
+        if is_users_own || list::is_safe_at_home(entry, rules.root) {
+            automatic.insert(entry.clone());
+        }
+    }
+
+    let mut complete =
+        CompleteTarget { list: automatic.clone(), withheld: Vec::new(), unsafe_links: Vec::new(), rules };
+    complete.add_workspace(&lists.workspace, &automatic);
+    complete.add_home(&lists.home);
+    let has_withheld = complete.withheld.iter().any(|file| !is_setting(&file.path));
+    let is_incomplete = rules.has_unsent || has_withheld || !complete.unsafe_links.is_empty();
+    for (attempt, files) in &lists.earlier {
+        complete.add_earlier(*attempt, files);
+    }
+
+    let mut postponed = Vec::new();
+    for old in &lists.delivered.entries {
+        let is_of_lost_attempt = rules.has_gone_back && !base.contains_key(old.path.as_slice());
+        let stays = (is_incomplete || is_of_lost_attempt) && automatic.insert(old.clone());
+        if stays && !is_of_lost_attempt && old.kind() != Kind::Folder {
+            postponed.push(old.path.clone());
+        }
+        if rules.has_unsent || is_of_lost_attempt {
+            complete.list.insert(old.clone());
+        }
+    }
+    let CompleteTarget { list, withheld, unsafe_links, .. } = complete;
+    Targets { automatic: automatic.finish(), complete: list.finish(), withheld, unsafe_links, postponed }
+}
+
+/// True for a hidden path in the job's home. Nearly every program writes settings there, and nobody moves data there.
+fn is_setting(path: &[u8]) -> bool {
+    path.starts_with(b"~/.")
+}
+
+/// Returns a list with the entries of `older` that it lacks, as far as their folders exist.
+pub fn with_older_entries(list: &FileList, older: &FileList) -> FileList {
+    let mut builder = ListBuilder::default();
+    for entry in list.entries.iter().chain(&older.entries) {
+        builder.insert(entry.clone());
+    }
+    builder.finish()
+}
+
+/// Returns the files and links of a list that none of the others has at the same path, with the folders above them.
+pub fn only_in(list: &FileList, others: &[&FileList]) -> FileList {
+    let others: Vec<_> = others.iter().map(|other| list::by_path(other)).collect();
+    let mut builder = ListBuilder::default();
+    for entry in list.entries.iter().filter(|entry| entry.kind() != Kind::Folder) {
+        let mut versions = others.iter().filter_map(|other| other.get(entry.path.as_slice()));
+        if !versions.any(|version| list::has_same_contents(version, entry)) {
+            builder.insert_with_folders(entry.clone());
+        }
+    }
+    builder.finish()
+}
+
+/// A list that is valid at each step.
+#[derive(Default, Clone)]
+struct ListBuilder(BTreeMap<Vec<u8>, FileEntry>);
+
+impl ListBuilder {
+    fn has_folder(&self, path: &[u8]) -> bool {
+        path.is_empty() || self.0.get(path).is_some_and(|entry| entry.kind() == Kind::Folder)
+    }
+
+    /// Adds an entry if its path is free and short enough and its folder exists. Returns true if it was added.
+    fn insert(&mut self, entry: FileEntry) -> bool {
+        let has_place = entry.path.len() <= PATH_MAX && self.has_folder(list::split_path(&entry.path).0);
+        if !has_place || self.0.contains_key(&entry.path) {
+            return false;
+        }
+        self.0.insert(entry.path.clone(), entry);
+        true
+    }
+
+    fn insert_with_folders(&mut self, entry: FileEntry) -> bool {
+        if !self.has_folder(list::split_path(&entry.path).0) {
+            for folder in list::ancestors(&entry.path) {
+                self.insert(list::folder_entry(folder));
+            }
+        }
+        self.insert(entry)
+    }
+
+    fn has_same(&self, entry: &FileEntry) -> bool {
+        self.0.get(&entry.path).is_some_and(|present| list::has_same_contents(present, entry))
+    }
+
+    /// Sorted by path, each folder comes before what is in it.
+    fn finish(self) -> FileList {
+        FileList { entries: self.0.into_values().collect() }
+    }
+}
+
+/// The target of `gpun workspace pull --all` while it is built.
+struct CompleteTarget<'a> {
+    list: ListBuilder,
+    withheld: Vec<WithheldFile>,
+    unsafe_links: Vec<FileEntry>,
+    rules: TargetRules<'a>,
+}
+
+impl CompleteTarget<'_> {
+    fn own_name(&self, name: &str) -> Vec<u8> {
+        format!("job-{}.{name}", self.rules.label).into_bytes()
+    }
+
+    fn add_workspace(&mut self, workspace: &FileList, automatic: &ListBuilder) {
+        for entry in workspace.entries.iter().filter(|entry| !automatic.has_same(entry)) {
+            let reason = if entry.path.starts_with(LONG_PATHS_FOLDER.as_bytes()) {
+                WithheldReason::LongPath
+            } else if list::has_protected_part(&entry.path) {
+                WithheldReason::Protected
+            } else {
+                WithheldReason::Ignored
+            };
+            let top = list::ancestors(&entry.path).find(|folder| !automatic.has_folder(folder));
+            let top_length = top.unwrap_or(&entry.path).len();
+            self.add(entry, &[], WithheldFile { reason, path: entry.path.clone(), top_length, size: entry.size });
+        }
+    }
+
+    /// Adds the files of the job's home. Its empty folders are of no use.
+    fn add_home(&mut self, home: &FileList) {
+        let folder = self.own_name("home");
+        for entry in home.entries.iter().filter(|entry| entry.kind() != Kind::Folder) {
+            let path = list::join_path(b"~", &entry.path);
+            let top_length = list::ancestors(&path).nth(1).unwrap_or(&path).len();
+            self.add(
+                entry,
+                &folder,
+                WithheldFile { reason: WithheldReason::InHome, path, top_length, size: entry.size },
+            );
+        }
+    }
+
+    fn add_earlier(&mut self, attempt: u32, files: &FileList) {
+        let folder = self.own_name(&format!("attempt-{attempt}"));
+        for entry in files.entries.iter().filter(|entry| entry.kind() != Kind::Folder) {
+            let reason = WithheldReason::Earlier(attempt);
+            self.add(
+                entry,
+                &folder,
+                WithheldFile { reason, path: entry.path.clone(), top_length: 0, size: entry.size },
+            );
+        }
+    }
+
+    /// Adds an entry below a folder. A file whose path is taken or too long gets a short one instead, so none is dropped.
+    fn add(&mut self, entry: &FileEntry, folder: &[u8], withheld: WithheldFile) {
+        let moved = FileEntry { path: self.harmless_path(folder, &entry.path), ..entry.clone() };
+        if self.list.has_same(&moved) {
+            return;
+        }
+        if !list::is_safe_at_home(&moved, self.rules.root) {
+            if !is_setting(&withheld.path) {
+                self.unsafe_links.push(FileEntry { path: withheld.path, ..moved });
+            }
+            return;
+        }
+        let mut is_added = self.list.insert_with_folders(moved.clone());
+        if !is_added && moved.kind() == Kind::File {
+            let path = list::join_path(&self.own_name("renamed"), &list::shortened(&moved.path));
+            is_added = self.list.insert_with_folders(FileEntry { path, ..moved });
+        }
+        if is_added && entry.kind() != Kind::Folder {
+            self.withheld.push(withheld);
+        }
+    }
+
+    /// Returns a path below a folder, in which `.git` and the like are renamed so that no program acts on them unasked.
+    fn harmless_path(&self, folder: &[u8], path: &[u8]) -> Vec<u8> {
+        let mut harmless = folder.to_vec();
+        for part in path.split(|byte| *byte == b'/') {
+            let mut name = part.to_vec();
+            if is_protected(part) {
+                name = [format!("job-{}", self.rules.label).as_bytes(), part].concat();
+                name.truncate(NAME_MAX);
+            }
+            harmless = list::join_path(&harmless, &name);
+        }
+        harmless
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// In a row `a/` is a folder, `a>b` a link and `a` a file.
+    fn list(row: &str) -> Arc<FileList> {
+        let mut entries = Vec::new();
+        for word in row.split_whitespace() {
+            let file = FileEntry { path: word.into(), content: vec![1; 32], ..FileEntry::default() };
+            entries.push(match (word.strip_suffix('/'), word.split_once('>')) {
+                (Some(folder), _) => list::folder_entry(folder.as_bytes()),
+                (_, Some((path, to))) => {
+                    FileEntry { path: path.into(), content: to.into(), kind: Kind::Link.into(), ..file }
+                }
+                _ => file,
+            });
+        }
+        Arc::new(FileList { entries })
+    }
+
+    fn files(list: &FileList) -> String {
+        list::check(list).unwrap();
+        let entries = list.entries.iter().filter(|entry| entry.kind() != Kind::Folder);
+        entries.map(|entry| String::from_utf8_lossy(&entry.path)).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn nothing_is_deleted_while_something_is_missing() {
+        let whole = TargetRules { root: Path::new("/w"), label: "7", has_unsent: false, has_gone_back: false };
+        let unsent = TargetRules { has_unsent: true, ..whole };
+        let gone_back = TargetRules { has_gone_back: true, ..whole };
+        // `raw` was sent and `pulled` delivered. The results, the rest of the workspace, the home → the two targets.
+        let rows = [
+            (whole, "new", "", "", "new", "new"),
+            (whole, "", "done/ done/raw", "", "pulled raw", "done/raw"),
+            (whole, "", "empty/", "", "", ""),
+            (whole, "raw>/tmp/raw", "", "", "pulled raw", ""),
+            (whole, "l>/w/raw raw", "", "", "l raw", "l raw"),
+            (whole, "raw/ raw/a", "x", "", "pulled raw/a", "raw/a x"),
+            (whole, "r/", "r/.git/ r/.git/config", "", "pulled raw", "r/job-7.git/config"),
+            (whole, "", "", "best.pt", "pulled raw", "job-7.home/best.pt"),
+            (whole, "", "", ".bash_history", "", "job-7.home/.bash_history"),
+            (unsent, "", "", "", "pulled raw", "pulled raw"),
+            (gone_back, "", "", "", "pulled", "pulled"),
+        ];
+        for (rules, results, rest, home, automatic, complete) in rows {
+            let lists = JobLists {
+                base: list("raw"),
+                delivered: list("pulled raw"),
+                results: list(results),
+                workspace: list(&format!("{results} {rest}")),
+                home: list(home),
+                earlier: Vec::new(),
+            };
+            let found = targets(&lists, rules);
+            assert_eq!([files(&found.automatic), files(&found.complete)], [automatic, complete], "{results}, {rest}");
+        }
+    }
+
+    #[test]
+    fn a_file_whose_place_is_taken_gets_another() {
+        let results = list("job-7.home");
+        let lists = JobLists {
+            base: list(""),
+            delivered: list(""),
+            workspace: results.clone(),
+            results,
+            home: list("best.pt"),
+            earlier: vec![(1, list("c/ c/last.pt"))],
+        };
+        let rules = TargetRules { root: Path::new("/w"), label: "7", has_unsent: false, has_gone_back: false };
+        let found = files(&targets(&lists, rules).complete);
+        assert!(
+            found.starts_with("job-7.attempt-1/c/last.pt job-7.home job-7.renamed/") && found.ends_with("/best.pt")
+        );
+    }
+}

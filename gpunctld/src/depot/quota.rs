@@ -1,0 +1,109 @@
+//! What each user takes of the depot.
+//!
+//! A user's folder is counted once, and the sum then follows what is added and removed. That sum errs upwards, as a file may be
+//! sent twice or not arrive, so the folder is counted again before a user is refused.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    fs,
+    os::unix::fs::MetadataExt,
+    path::Path,
+    sync::Mutex,
+    time::{Duration, Instant},
+};
+
+use gpun_depot::{error::DepotError, size};
+
+use super::{lock, store::entries};
+
+/// The shortest time between two counts of a user's folder.
+const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What the smallest file takes.
+pub const BLOCK_BYTES: u64 = 4096;
+
+/// The sums of all users.
+pub struct Quota {
+    /// What one user may take, in bytes.
+    pub limit: u64,
+    usage: Mutex<BTreeMap<u32, UserUsage>>,
+}
+
+struct UserUsage {
+    bytes: u64,
+    /// `None` if another count is worthwhile at once.
+    counted: Option<Instant>,
+}
+
+impl Quota {
+    pub fn new(limit: u64) -> Self {
+        Self { limit, usage: Mutex::default() }
+    }
+
+    /// Returns `None` before the user's folder has been counted.
+    pub fn used(&self, uid: u32) -> Option<u64> {
+        lock(&self.usage).get(&uid).map(|usage| usage.bytes)
+    }
+
+    pub fn count(&self, uid: u32, folder: &Path) {
+        let bytes = bytes_below(folder);
+        lock(&self.usage).entry(uid).or_insert(UserUsage { bytes, counted: None }).bytes = bytes;
+    }
+
+    /// Returns true, once in [`RECOUNT_INTERVAL`], to the caller that is to clean and count a full user's folder.
+    pub fn begin_recount(&self, uid: u32) -> bool {
+        let mut all = lock(&self.usage);
+        let Some(usage) = all.get_mut(&uid) else { return true };
+        let is_due = usage.counted.is_none_or(|at| at.elapsed() > RECOUNT_INTERVAL);
+        if is_due {
+            usage.counted = Some(Instant::now());
+        }
+        is_due
+    }
+
+    /// Notes that files of a user are no longer needed, so that cleaning would gain room.
+    pub fn allow_recount(&self, uid: u32) {
+        if let Some(usage) = lock(&self.usage).get_mut(&uid) {
+            usage.counted = None;
+        }
+    }
+
+    /// Adds bytes to a counted user's sum, unless it would exceed the limit by more than `overdraft`.
+    pub fn charge(&self, uid: u32, bytes: u64, overdraft: u64) -> Result<(), DepotError> {
+        if let Some(usage) = lock(&self.usage).get_mut(&uid)
+            && usage.bytes.saturating_add(bytes) <= self.limit.saturating_add(overdraft)
+        {
+            usage.bytes += bytes;
+            return Ok(());
+        }
+        Err(DepotError::NoRoom(format!(
+            "a user may have {} in the depot (`user_gib` in gpunion.toml), and this is more; `gpun workspace list` shows which of \
+             your jobs keep files there",
+            size(self.limit)
+        )))
+    }
+
+    pub fn release(&self, uid: u32, bytes: u64) {
+        if let Some(usage) = lock(&self.usage).get_mut(&uid) {
+            usage.bytes = usage.bytes.saturating_sub(bytes);
+        }
+    }
+}
+
+/// Returns what the files below a path count for. A file with several names counts once, and the holes in output do not count.
+pub fn bytes_below(top: &Path) -> u64 {
+    let mut sum = 0;
+    let mut linked = HashSet::new();
+    let mut pending = vec![top.to_owned()];
+    while let Some(path) = pending.pop() {
+        let Ok(metadata) = fs::symlink_metadata(&path) else { continue };
+        if metadata.is_dir() {
+            pending.extend(entries(&path));
+        } else if super::jobs::is_stream(&path) {
+            sum += metadata.len().min(metadata.blocks() * 512);
+        } else if metadata.nlink() == 1 || linked.insert(metadata.ino()) {
+            sum += metadata.len().max(BLOCK_BYTES);
+        }
+    }
+    sum
+}

@@ -1,0 +1,361 @@
+//! One connection to the depot: its framing, who is calling, and the transfer of files.
+//!
+//! A user gets only their own files. A node gets only what its running jobs name, and may deposit only for attempts that it has run.
+//! The requests of each are in [`user`] and [`node`], and a job's checkpoints in [`vault`].
+
+mod node;
+mod user;
+mod vault;
+
+use std::{
+    collections::HashSet,
+    convert::Infallible,
+    fs::File,
+    io::{self, BufReader, BufWriter, Read, Write},
+    os::unix::net::UnixStream,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+
+use gpun_core::{Digest, State};
+use gpun_depot::{
+    client::{BUFFER, NAMES_MAX, name, names, read_frame},
+    error::DepotError,
+    list,
+};
+use gpun_proto::{
+    known::User,
+    pb::{DepotAnswer, DepotAsk, DepotJob, depot_ask::Ask},
+    step::frame,
+};
+use prost::Message;
+
+use super::{
+    Depot,
+    jobs::{DepositTicket, JobContext, JobFiles, JobKey},
+    lock,
+    quota::BLOCK_BYTES,
+};
+
+/// How long a client may be silent. A porter is silent while it merges, and a node while it hashes.
+const IDLE_MAX: Duration = Duration::from_secs(3600);
+
+/// How often a request that waits looks at the cluster's state.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// By how many bytes the lists of snapshots may exceed a user's quota.
+const LIST_OVERDRAFT_BYTES: u64 = 8 * list::BYTES_MAX;
+
+/// What the requests of a connection are about.
+#[derive(Clone, Copy)]
+enum SessionScope {
+    /// The caller's own files.
+    User,
+    /// A job of the caller's.
+    OwnJob(JobKey),
+    /// An attempt on the caller's machine. Each request checks that it still runs there.
+    Running(DepotJob),
+    Deposit(JobKey, DepositTicket),
+}
+
+/// An answer, and the message that follows it.
+#[derive(Default)]
+struct Reply {
+    answer: DepotAnswer,
+    body: Vec<u8>,
+}
+
+impl From<DepotAnswer> for Reply {
+    fn from(answer: DepotAnswer) -> Self {
+        Self { answer, body: Vec::new() }
+    }
+}
+
+impl From<()> for Reply {
+    fn from((): ()) -> Self {
+        Self::default()
+    }
+}
+
+impl Reply {
+    fn with_message(message: &impl Message) -> Self {
+        let body = message.encode_to_vec();
+        Self { answer: DepotAnswer { size: body.len() as u64, ..DepotAnswer::default() }, body }
+    }
+
+    fn with_names(names: impl IntoIterator<Item = Digest>) -> Self {
+        DepotAnswer { names: names.into_iter().flat_map(|name| name.0).collect(), ..DepotAnswer::default() }.into()
+    }
+}
+
+/// What a client is sending.
+enum Upload {
+    File,
+    List,
+    /// A part of a checkpoint, which is stored at this path and not by its contents.
+    Object(PathBuf),
+}
+
+struct Session<'a> {
+    depot: &'a Depot,
+    user: User,
+    reader: BufReader<&'a UnixStream>,
+    writer: BufWriter<&'a UnixStream>,
+    scope: SessionScope,
+    /// The files that were put since the last Settle, or why one was refused.
+    unsettled: Result<Vec<(Digest, PathBuf)>, DepotError>,
+    /// The user's files that the node may fetch, once they have been looked up.
+    sent_contents: Option<HashSet<Digest>>,
+    /// The blobs of a registry's image that the node may fetch.
+    image_blobs: HashSet<Digest>,
+    /// The jobs whose tasks this porter has.
+    claimed: Vec<JobKey>,
+    /// This session's entry in [`Depot::uploads`].
+    upload: Option<(u32, Instant)>,
+    /// A pull of version 20 asks the job's node only with its first request.
+    has_pulled: bool,
+}
+
+impl Drop for Session<'_> {
+    fn drop(&mut self) {
+        self.release_claims();
+        self.set_scope(SessionScope::User);
+        let mut uploads = lock(&self.depot.uploads);
+        if let Some(index) = uploads.iter().position(|upload| Some(*upload) == self.upload) {
+            uploads.swap_remove(index);
+        }
+    }
+}
+
+/// Answers requests until the connection ends.
+pub fn serve(depot: &Depot, stream: &UnixStream, user: User) -> io::Result<Infallible> {
+    stream.set_nonblocking(false)?;
+    stream.set_read_timeout(Some(IDLE_MAX))?;
+    stream.set_write_timeout(Some(IDLE_MAX))?;
+    let mut session = Session {
+        depot,
+        user,
+        reader: BufReader::with_capacity(BUFFER, stream),
+        writer: BufWriter::with_capacity(BUFFER, stream),
+        scope: SessionScope::User,
+        unsettled: Ok(Vec::new()),
+        sent_contents: None,
+        image_blobs: HashSet::new(),
+        claimed: Vec::new(),
+        upload: None,
+        has_pulled: false,
+    };
+    loop {
+        match read_frame::<DepotAsk>(&mut session.reader)?.ask {
+            Some(Ask::Put(file)) => session.put(file.size, Upload::File)?,
+            Some(Ask::PutList(list)) => session.put(list.size, Upload::List)?,
+            Some(Ask::Get(all)) => session.get(&all)?,
+            Some(Ask::Object(object)) => session.object(&object)?,
+            Some(ask) => {
+                let reply = session.answer(ask);
+                session.reply(reply)?;
+            }
+            None => session.reply(Err(DepotError::UnknownRequest))?,
+        }
+        session.writer.flush()?;
+    }
+}
+
+fn denied(why: &str) -> DepotError {
+    DepotError::Denied(why.to_owned())
+}
+
+fn missing() -> DepotError {
+    DepotError::Missing("the depot does not have the file".to_owned())
+}
+
+impl Session<'_> {
+    fn answer(&mut self, ask: Ask) -> Result<Reply, DepotError> {
+        Ok(match ask {
+            Ask::Terms(_) => self.terms().into(),
+            Ask::Pin(pin) => self.pin_image(pin)?.into(),
+            Ask::Login(login) => self.log_in(login)?.into(),
+            Ask::Progress(digest) => self.image_progress(name(&digest)?)?.into(),
+            Ask::Latest(folder) => Reply::with_names(self.latest_list(&folder)?),
+            Ask::Settle(_) => Reply::with_names(self.settle()?),
+            Ask::Enter(enter) if matches!(self.scope, SessionScope::User) => self.enter_users_list(&enter)?.into(),
+            Ask::Enter(enter) => self.enter_results(name(&enter.list)?)?.into(),
+            Ask::Job(job) if job.attempt == 0 => self.open_own_job(job.job_id)?.into(),
+            Ask::Job(job) => self.open_running(job)?.into(),
+            Ask::Due(due) if due.pull > 0 => self.pull_in_version_20(due.pull)?.into(),
+            Ask::Due(due) => self.claim(&due.node, false)?.into(),
+            Ask::Claim(node) => self.claim(&node, true)?.into(),
+            Ask::Merged(merged) => self.merged(merged)?.into(),
+            Ask::Done(done) => self.done(done)?.into(),
+            Ask::Inherited(job_id) => Reply::with_message(&self.inherited(job_id)?),
+            Ask::Pull(pull) => Reply::with_message(&self.pull(pull, true)?),
+            Ask::Jobs(name) => Reply::with_message(&self.statuses(&name)?),
+            Ask::Discard(job_id) => self.discard(job_id)?.into(),
+            Ask::Image(digest) => self.open_image(name(&digest)?)?.into(),
+            Ask::Begin(begin) => self.begin(&begin.lengths, false, JobFiles::running_answer)?.into(),
+            Ask::Start(begin) => Reply::with_message(&self.begin(&begin.lengths, true, JobFiles::start_reply)?),
+            Ask::Append(more) => self.append(&more)?.into(),
+            Ask::Attempt(attempt) => Reply::with_message(&self.open_deposit(attempt)?),
+            Ask::Needs(snapshot) => Reply::with_message(&self.needs(&snapshot)?),
+            Ask::Deposit(snapshot) => self.deposit(&snapshot)?.into(),
+            Ask::SpareRoom(wanted) => Reply::with_message(&self.room_for_checkpoint(wanted)?),
+            Ask::Put(_) | Ask::PutList(_) | Ask::Get(_) | Ask::Object(_) => return Err(DepotError::UnknownRequest),
+        })
+    }
+
+    fn reply(&mut self, reply: Result<Reply, DepotError>) -> io::Result<()> {
+        let reply = reply.unwrap_or_else(|error| error.to_answer().into());
+        self.writer.write_all(&frame(&reply.answer))?;
+        self.writer.write_all(&reply.body)
+    }
+
+    fn set_scope(&mut self, scope: SessionScope) {
+        if let SessionScope::Deposit(key, _) = std::mem::replace(&mut self.scope, scope) {
+            let _ = self.depot.jobs.with(key, |files| {
+                files.close_upload();
+                Ok(())
+            });
+        }
+        self.sent_contents = None;
+        self.image_blobs.clear();
+    }
+
+    /// Returns the caller's uid, unless a lent machine claims it.
+    fn uid(&self) -> Result<u32, DepotError> {
+        match &self.user.lent {
+            Some(machine) => {
+                Err(denied(&format!("{machine} is a lent machine: this works only where jobs are submitted")))
+            }
+            None => Ok(self.user.who.uid),
+        }
+    }
+
+    /// Calls `act` with a job's lock held, and with what the state says of the job.
+    fn with_job<T>(
+        &self,
+        state: &State,
+        key: JobKey,
+        act: impl FnOnce(&mut JobFiles, JobContext<'_>) -> Result<T, DepotError>,
+    ) -> Result<T, DepotError> {
+        let context = JobContext::new(state, key, &self.depot.settings);
+        match context.job {
+            Some(job) => self.depot.jobs.with_job(job, |files| act(files, context)),
+            None => self.depot.jobs.with(key, |files| act(files, context)),
+        }
+    }
+
+    /// Tells the collector that this user's new files belong to a list that is being sent.
+    fn begin_upload(&mut self, uid: u32) {
+        if self.upload.is_none() {
+            self.upload = Some((uid, Instant::now()));
+            lock(&self.depot.uploads).extend(self.upload);
+        }
+    }
+
+    /// Stores the bytes that follow a request. A refusal is the answer to the next Settle, and skips the files until then.
+    fn put(&mut self, size: u64, upload: Upload) -> io::Result<()> {
+        let refusal = match &self.unsettled {
+            Err(_) => return self.skip(size),
+            Ok(files) if files.len() >= NAMES_MAX => {
+                self.skip(size)?;
+                DepotError::Invalid("too many files are not settled".to_owned())
+            }
+            Ok(_) => match self.receive(size, Ok(upload))? {
+                Ok(file) => {
+                    if let Ok(files) = &mut self.unsettled {
+                        files.push(file);
+                    }
+                    return Ok(());
+                }
+                Err(refusal) => refusal,
+            },
+        };
+        self.unsettled = Err(refusal);
+        Ok(())
+    }
+
+    fn skip(&mut self, size: u64) -> io::Result<()> {
+        io::copy(&mut (&mut self.reader).take(size), &mut io::sink())?;
+        Ok(())
+    }
+
+    /// Reads `size` bytes, and stores them unless they are refused. The outer error is the connection's.
+    fn receive(
+        &mut self,
+        size: u64,
+        upload: Result<Upload, DepotError>,
+    ) -> io::Result<Result<(Digest, PathBuf), DepotError>> {
+        let admitted = upload.and_then(|upload| Ok((self.admit_upload(size, &upload)?, upload)));
+        let mut body = (&mut self.reader).take(size);
+        let stored = admitted.and_then(|(folder, upload)| {
+            let (new, name) = self.depot.store.receive(&mut body, size)?;
+            let path = if let Upload::Object(path) = upload { path } else { folder.join(format!("files/{name}")) };
+            new.keep(&path)?;
+            Ok((name, path))
+        });
+        io::copy(&mut body, &mut io::sink())?;
+        Ok(stored)
+    }
+
+    /// Charges an upload to its user, and returns the folder of the user or job that it belongs to.
+    fn admit_upload(&mut self, size: u64, upload: &Upload) -> Result<PathBuf, DepotError> {
+        let store = &self.depot.store;
+        let job = match self.scope {
+            SessionScope::User => None,
+            SessionScope::OwnJob(_) => return Err(denied("only its node sends a job's files")),
+            SessionScope::Running(_) => Some(JobKey::of(&*self.running_sealed(&self.depot.cluster.state())?)),
+            SessionScope::Deposit(key, _) => Some(key),
+        };
+        let uid = match job {
+            Some(key) => key.uid,
+            None => self.uid()?,
+        };
+        if job.is_none() {
+            self.begin_upload(uid);
+        }
+        let is_list = matches!((upload, self.scope), (Upload::List, SessionScope::Deposit(..)));
+        if is_list && size <= list::BYTES_MAX {
+            store.check_room_for_list(size)?;
+            self.depot.charge(uid, size.max(BLOCK_BYTES), LIST_OVERDRAFT_BYTES)?;
+        } else {
+            store.check_room(size)?;
+            self.depot.charge(uid, size.max(BLOCK_BYTES), 0)?;
+        }
+        Ok(job.map_or_else(|| store.user(uid), |key| key.folder(store)))
+    }
+
+    fn settle(&mut self) -> Result<Vec<Digest>, DepotError> {
+        let files = std::mem::replace(&mut self.unsettled, Ok(Vec::new()))?;
+        let (names, paths): (Vec<Digest>, Vec<PathBuf>) = files.into_iter().unzip();
+        self.depot.store.flush(&paths)?;
+        Ok(names)
+    }
+
+    /// Sends files up to the first that is refused.
+    fn get(&mut self, all: &[u8]) -> io::Result<()> {
+        for name in names(all) {
+            match self.locate(name).and_then(|path| File::open(path).map_err(|_| missing())) {
+                Ok(file) => self.send_file(file)?,
+                Err(refusal) => return self.reply(Err(refusal)),
+            }
+        }
+        Ok(())
+    }
+
+    fn send_file(&mut self, file: File) -> io::Result<()> {
+        let size = file.metadata()?.len();
+        self.reply(Ok(DepotAnswer { size, ..DepotAnswer::default() }.into()))?;
+        io::copy(&mut file.take(size), &mut self.writer)?;
+        Ok(())
+    }
+
+    /// Returns the path of a file that the caller may have.
+    fn locate(&mut self, name: Digest) -> Result<PathBuf, DepotError> {
+        match self.scope {
+            SessionScope::User => Ok(self.depot.store.file(self.uid()?, name)),
+            SessionScope::OwnJob(key) => self.depot.jobs.with(key, |files| Ok(files.locate(name))),
+            SessionScope::Running(_) => self.locate_for_node(name),
+            SessionScope::Deposit(..) => Err(denied("a node that deposits files fetches none")),
+        }
+    }
+}

@@ -1,0 +1,347 @@
+//! The requests of nodes: an attempt's image and files, its output, and its snapshots.
+
+use std::{
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+
+use gpun_core::{Digest, JobId, Shared, State, TimeMs, job::Job};
+use gpun_depot::{error::DepotError, list, name::Name};
+use gpun_proto::pb::{
+    DepotAdmission, DepotAnswer, DepotAppend, DepotAttempt, DepotJob, DepotNeeds, DepotOccasion, DepotSnapshot,
+    depot_admission::Verdict,
+};
+
+use super::{POLL_INTERVAL, Session, SessionScope, denied};
+use crate::depot::{
+    jobs::{Admission, AttemptStart, DepositTicket, JobContext, JobFiles, JobKey, WantedRoom},
+    quota::BLOCK_BYTES,
+    registry::Login,
+    store::read_list,
+};
+
+/// How long this member's state may be behind what a node knows.
+const STATE_LAG_MAX: Duration = Duration::from_secs(5);
+
+/// One part in this many of a quota is left to results. Periodic checkpoints, and files that wait for a pull, do not take it.
+const RESULTS_SHARE: u64 = 4;
+
+/// How many bytes a snapshot may add.
+struct SnapshotRoom {
+    for_results: u64,
+    for_others: u64,
+}
+
+impl Session<'_> {
+    /// Returns the state once `is_ready` holds for it.
+    fn await_state(&self, what: &str, is_ready: impl Fn(&State) -> bool) -> Result<State, DepotError> {
+        let begun = Instant::now();
+        loop {
+            let state = self.depot.cluster.state();
+            if is_ready(&state) {
+                return Ok(state);
+            }
+            if begun.elapsed() > STATE_LAG_MAX {
+                return Err(DepotError::Unavailable(format!("the depot has not heard of {what} yet")));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// True if the caller is root on that node's machine, or on one that the cluster trusts.
+    fn speaks_for(&self, node: &str) -> bool {
+        self.user.who.uid == 0 && self.user.lent.as_ref().is_none_or(|machine| machine == node)
+    }
+
+    /// Returns the job of the connection, if the caller's machine runs that attempt now.
+    fn running(&self, state: &State) -> Result<Shared<Job>, DepotError> {
+        if let SessionScope::Running(about) = self.scope
+            && let Some(job) = state.job(JobId(about.job_id))
+            && let Some(run) = job.run.as_ref().filter(|run| !run.released && job.attempt.0 == about.attempt)
+            && run.held().filter_map(|alloc| state.node(alloc.node)).any(|node| self.speaks_for(&node.name))
+        {
+            return Ok(job.clone());
+        }
+        Err(denied("the job does not run on this machine"))
+    }
+
+    pub(super) fn running_sealed(&self, state: &State) -> Result<Shared<Job>, DepotError> {
+        let job = self.running(state)?;
+        if job.spec.is_sealed() { Ok(job) } else { Err(denied("the job is not sealed")) }
+    }
+
+    pub(super) fn open_running(&mut self, about: DepotJob) -> Result<(), DepotError> {
+        self.set_scope(SessionScope::Running(about));
+        let state = self.await_state("the job", |state| {
+            state.job(JobId(about.job_id)).is_some_and(|job| job.attempt.0 >= about.attempt)
+        })?;
+        self.running(&state)?;
+        Ok(())
+    }
+
+    /// Lets the node fetch an image. If the depot has lost the job's own, it gets it again from where it came.
+    pub(super) fn open_image(&mut self, digest: Digest) -> Result<(), DepotError> {
+        let job = self.running(&self.depot.cluster.state())?;
+        match job.spec.image.as_ref().filter(|image| image.digest == digest) {
+            Some(image) if image.is_sent => return self.await_sent_image(&job, digest),
+            Some(_) => self.await_registry_image(&job, digest)?,
+            None if job.spec.is_sealed() => return Err(denied("the job has another image")),
+            // A step of a plain job may have its own.
+            None => {}
+        }
+        self.image_blobs = self.depot.images.open(job.owner.uid, digest)?;
+        Ok(())
+    }
+
+    fn await_sent_image(&self, job: &Job, image: Digest) -> Result<(), DepotError> {
+        if self.depot.store.file(job.owner.uid, image).exists() {
+            return Ok(());
+        }
+        let waiting = self.depot.jobs.with_job(job, |files| Ok(files.await_image(image)))?;
+        self.depot.jobs.notify();
+        Err(waiting)
+    }
+
+    fn await_registry_image(&self, job: &Job, digest: Digest) -> Result<(), DepotError> {
+        let images = &self.depot.images;
+        if images.open(job.owner.uid, digest).is_err() {
+            let named = Name::parse(job.spec.container_image.as_deref().unwrap_or_default());
+            let name = Name { version: format!("sha256:{digest}"), ..named.map_err(DepotError::Invalid)? };
+            // No login is at hand, so only a public image comes back.
+            images.pin(job.owner.uid, &name, Login::default(), &self.architectures()).map_err(|error| {
+                let why = format!("the depot has lost the image, and cannot fetch it again: {error}");
+                std::io::Error::new(error.kind(), why)
+            })?;
+        }
+        match images.progress(digest) {
+            progress if progress.done => Ok(()),
+            progress if progress.failed => Err(DepotError::Missing(progress.problem)),
+            _ => Err(DepotError::Unavailable("the depot is fetching the image again".to_owned())),
+        }
+    }
+
+    pub(super) fn locate_for_node(&mut self, name: Digest) -> Result<PathBuf, DepotError> {
+        let job = self.running(&self.depot.cluster.state())?;
+        if self.image_blobs.contains(&name) {
+            return Ok(self.depot.images.blob(name));
+        }
+        let store = &self.depot.store;
+        let sent_image = job.spec.image.as_ref().filter(|image| image.is_sent).map(|image| image.digest);
+        if sent_image == Some(name) {
+            self.await_sent_image(&job, name)?;
+        }
+        if self.sent_contents.is_none() {
+            let mut contents = self.depot.jobs.with_job(&job, |files| Ok(files.sent_contents()))?;
+            if let Some(image) = sent_image {
+                contents.insert(image);
+                contents.extend(list::contents(&read_list(&store.file(job.owner.uid, image)).unwrap_or_default()));
+            }
+            self.sent_contents = Some(contents);
+        }
+        let of_user = store.file(job.owner.uid, name);
+        if self.sent_contents.as_ref().is_some_and(|sent| sent.contains(&name)) && of_user.exists() {
+            return Ok(of_user);
+        }
+        Ok(JobKey::of(&job).folder(store).join(format!("files/{name}")))
+    }
+
+    /// Begins the connection's attempt, and returns what `reply` makes of the job then.
+    pub(super) fn begin<T>(
+        &mut self,
+        lengths: &[u64],
+        promises_snapshot: bool,
+        reply: fn(&JobFiles) -> T,
+    ) -> Result<T, DepotError> {
+        let state = self.depot.cluster.state();
+        let job = self.running_sealed(&state)?;
+        let copied_ms = self.copy_time_of_array(&job)?;
+        let begun = self.with_job(&state, JobKey::of(&job), |files, context| {
+            files.set_copy_time(copied_ms);
+            files.begin(context, &job, &AttemptStart { lengths, promises_snapshot })?;
+            Ok(reply(files))
+        });
+        self.depot.jobs.notify();
+        begun
+    }
+
+    /// Returns when the copy was taken that a task has inherited from its array, or else 0.
+    fn copy_time_of_array(&self, job: &Job) -> Result<u64, DepotError> {
+        let list = job.spec.workspace.as_ref().and_then(|workspace| workspace.list);
+        let (Some(array), Some(list)) = (job.array_id(), list) else { return Ok(0) };
+        let key = JobKey { id: array, ..JobKey::of(job) };
+        Ok(self.depot.jobs.with(key, |files| Ok(files.copy_time(list)))?.unwrap_or(0))
+    }
+
+    pub(super) fn append(&mut self, more: &DepotAppend) -> Result<DepotAnswer, DepotError> {
+        let state = self.depot.cluster.state();
+        let (key, attempt) = match self.scope {
+            SessionScope::Deposit(key, ticket) => (key, ticket.attempt),
+            _ => self.running_sealed(&state).map(|job| (JobKey::of(&job), job.attempt.0))?,
+        };
+        if !more.bytes.is_empty() {
+            self.depot.charge(key.uid, more.bytes.len() as u64, 0)?;
+        }
+        let answer = self.with_job(&state, key, |files, _| {
+            files.append_output(attempt, more)?;
+            Ok(files.running_answer())
+        })?;
+        if !more.bytes.is_empty() {
+            self.depot.jobs.notify();
+        }
+        Ok(answer)
+    }
+
+    pub(super) fn enter_results(&mut self, list: Digest) -> Result<(), DepotError> {
+        let state = self.depot.cluster.state();
+        let job = self.running_sealed(&state)?;
+        self.with_job(&state, JobKey::of(&job), |files, context| files.deposit_results(context, job.attempt.0, list))?;
+        self.depot.jobs.notify();
+        Ok(())
+    }
+
+    pub(super) fn open_deposit(&mut self, asked: DepotAttempt) -> Result<DepotAdmission, DepotError> {
+        self.set_scope(SessionScope::User);
+        let ticket = DepositTicket { attempt: asked.attempt, occasion: asked.occasion(), opened: Instant::now() };
+        let mut admission = DepotAdmission { quota: self.depot.store.quota.limit, ..DepotAdmission::default() };
+        admission.set_verdict(Verdict::Done);
+        let (state, key) = match self.authorise_deposit(asked) {
+            // The node has nothing to send, so it need not ask again.
+            Err(DepotError::Denied(_)) if ticket.occasion == DepotOccasion::NotStarted => return Ok(admission),
+            authorised => authorised?,
+        };
+        let decided = self.with_job(&state, key, |files, context| {
+            let may_end_here = matches!(ticket.occasion, DepotOccasion::Evicted | DepotOccasion::Ended);
+            admission.may_restart = may_end_here && !context.has_ended();
+            admission.lengths = files.lengths_for(ticket.attempt);
+            files.admit(context, ticket)
+        })?;
+        let verdict = match decided {
+            Admission::Send => Verdict::Send,
+            Admission::SendIfRoom(wanted) if self.has_room(&state, key, ticket, wanted)? => Verdict::Send,
+            Admission::SendIfRoom(_) => Verdict::Later,
+            Admission::Done => Verdict::Done,
+        };
+        if verdict == Verdict::Send {
+            self.depot.jobs.with(key, |files| {
+                files.open_upload();
+                Ok(())
+            })?;
+            self.scope = SessionScope::Deposit(key, ticket);
+        }
+        self.depot.jobs.notify();
+        admission.set_verdict(verdict);
+        Ok(admission)
+    }
+
+    /// Finds the job of a deposit, and checks that the caller's machine has run that attempt.
+    fn authorise_deposit(&self, asked: DepotAttempt) -> Result<(State, JobKey), DepotError> {
+        let not_here = || denied("the depot knows of no such attempt of the job on this machine");
+        if self.user.who.uid != 0 {
+            return Err(not_here());
+        }
+        let mut state = self.depot.cluster.state();
+        let id = JobId(asked.job_id);
+        let submitted = match (asked.submitted_ms, state.job(id)) {
+            (0, Some(job)) => job.submitted,
+            (submitted_ms, _) => TimeMs(submitted_ms),
+        };
+        let key = JobKey { uid: asked.uid, id, submitted };
+        let is_sealed = JobContext::new(&state, key, &self.depot.settings).job.is_some_and(|job| job.spec.is_sealed());
+        if !is_sealed && !key.folder(&self.depot.store).exists() {
+            return Err(not_here());
+        }
+        // Whether the job has ended, or runs again, decides what is needed of it.
+        if matches!(asked.occasion(), DepotOccasion::Ended | DepotOccasion::EndedUnsynced | DepotOccasion::Rescued) {
+            state = self.await_state("the job's end", |state| {
+                state.job(id).is_none_or(|job| job.attempt.0 != asked.attempt || !job.holds_resources())
+            })?;
+        }
+        self.with_job(&state, key, |files, context| {
+            let present = context.job.filter(|job| job.attempt.0 == asked.attempt);
+            let may_have_run = asked.occasion() != DepotOccasion::NotStarted;
+            if let (Some(job), true) = (present, may_have_run)
+                && context.node().is_some_and(|node| self.speaks_for(node))
+            {
+                files.recover_attempt(context, job)?;
+            }
+            files.node_of(asked.attempt).is_some_and(|node| self.speaks_for(node)).then_some(()).ok_or_else(not_here)
+        })?;
+        Ok((state, key))
+    }
+
+    fn has_room(
+        &self,
+        state: &State,
+        key: JobKey,
+        ticket: DepositTicket,
+        wanted: WantedRoom,
+    ) -> Result<bool, DepotError> {
+        let limit = self.depot.store.quota.limit;
+        let [for_result, for_other] = [wanted.for_result, wanted.for_other]
+            .map(|size| size.filter(|size| *size <= limit).map(|size| size.max(BLOCK_BYTES)));
+        let Some(smallest) = for_result.or(for_other) else { return Ok(false) };
+        let room = self.snapshot_room(state, key, ticket, smallest)?;
+        Ok(smallest <= if for_result.is_some() { room.for_results } else { room.for_others })
+    }
+
+    /// Returns how many bytes a user may add in all, and how many without taking the share of results.
+    fn room(&self, uid: u32, wanted: u64) -> Result<(u64, u64), DepotError> {
+        let reserved = self.depot.store.quota.limit / RESULTS_SHARE;
+        let in_quota = self.depot.quota_room(uid, wanted.saturating_add(reserved))?;
+        let on_disk = self.depot.store.disk_room()?;
+        Ok((in_quota.min(on_disk), in_quota.saturating_sub(reserved).min(on_disk - on_disk / RESULTS_SHARE)))
+    }
+
+    fn snapshot_room(
+        &self,
+        state: &State,
+        key: JobKey,
+        ticket: DepositTicket,
+        wanted: u64,
+    ) -> Result<SnapshotRoom, DepotError> {
+        let (all, spare) = self.room(key.uid, wanted)?;
+        let (results_may_fill, others_may_fill) =
+            self.with_job(state, key, |files, context| Ok(files.may_fill_quota(context, ticket)))?;
+        Ok(SnapshotRoom {
+            for_results: if results_may_fill { all } else { spare },
+            for_others: if others_may_fill { all } else { spare },
+        })
+    }
+
+    pub(super) fn room_for_checkpoint(&self, wanted: u64) -> Result<DepotNeeds, DepotError> {
+        let job = self.running_sealed(&self.depot.cluster.state())?;
+        let (room, room_for_others) = self.room(job.owner.uid, wanted)?;
+        Ok(DepotNeeds { names: Vec::new(), room, room_for_others })
+    }
+
+    fn deposit_scope(&self) -> Result<(JobKey, DepositTicket), DepotError> {
+        match self.scope {
+            SessionScope::Deposit(key, ticket) => Ok((key, ticket)),
+            _ => Err(denied("the connection is not admitted for a snapshot")),
+        }
+    }
+
+    pub(super) fn needs(&mut self, snapshot: &DepotSnapshot) -> Result<DepotNeeds, DepotError> {
+        let (key, ticket) = self.deposit_scope()?;
+        let state = self.depot.cluster.state();
+        let mut lacking = self.with_job(&state, key, |files, context| files.needs(context, ticket, snapshot))?;
+        let wanted = lacking.iter().fold(0_u64, |sum, (_, size)| sum.saturating_add((*size).max(BLOCK_BYTES)));
+        let used = self.depot.store.quota.used(key.uid);
+        let room = self.snapshot_room(&state, key, ticket, wanted)?;
+        // Making room may have removed the user's copy of a file that the job has moved.
+        if self.depot.store.quota.used(key.uid) < used {
+            lacking = self.with_job(&state, key, |files, context| files.needs(context, ticket, snapshot))?;
+        }
+        let names = lacking.into_iter().flat_map(|(content, _)| content.0).collect();
+        Ok(DepotNeeds { names, room: room.for_results, room_for_others: room.for_others })
+    }
+
+    pub(super) fn deposit(&mut self, snapshot: &DepotSnapshot) -> Result<(), DepotError> {
+        let (key, ticket) = self.deposit_scope()?;
+        let state = self.depot.cluster.state();
+        self.with_job(&state, key, |files, context| files.deposit(context, ticket, snapshot))?;
+        self.set_scope(SessionScope::User);
+        self.depot.jobs.notify();
+        Ok(())
+    }
+}

@@ -1,0 +1,350 @@
+//! The requests of users: images, the folders that they send, and the work of their porters and pulls.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    time::{Duration, Instant},
+};
+
+use gpun_core::{Digest, JobId, State};
+use gpun_depot::{
+    KEPT_DAYS,
+    client::name,
+    error::DepotError,
+    list,
+    name::{Name, registry},
+};
+use gpun_proto::{
+    encode, file,
+    pb::{
+        DepotAnswer, DepotDone, DepotEnter, DepotJobStatuses, DepotMerged, DepotPin, DepotPull, DepotPullState,
+        DepotTask, DepotTerms, FileList,
+    },
+};
+use prost::Message;
+
+use super::{POLL_INTERVAL, Session, SessionScope, denied, missing};
+use crate::depot::{
+    chains,
+    jobs::{Claimant, JobKey, Work},
+    quota::BLOCK_BYTES,
+    registry::Login,
+    settings,
+    store::{in_folder, read_list, touch},
+};
+
+/// How long one request of a pull waits, so that its user can be told what for.
+const PULL_WAIT: Duration = Duration::from_secs(1);
+
+/// No more jobs' tasks are added to an answer of this many bytes.
+const TASKS_MAX_BYTES: usize = 4 << 20;
+
+fn with_tasks(tasks: Vec<DepotTask>) -> DepotAnswer {
+    DepotAnswer { tasks, ..DepotAnswer::default() }
+}
+
+impl Session<'_> {
+    pub(super) fn terms(&self) -> DepotAnswer {
+        let settings = &self.depot.settings;
+        let terms = DepotTerms {
+            default_image: settings.default_image.clone(),
+            bytes_max: settings::bytes(settings.workspace_gib),
+            files_max: settings.workspace_files,
+        };
+        DepotAnswer { terms: Some(terms), ..DepotAnswer::default() }
+    }
+
+    /// Returns the caller's uid. A lent machine is believed only if that user has a plain job on it.
+    fn uid_for_images(&self) -> Result<u32, DepotError> {
+        let state = self.depot.cluster.state();
+        let uid = self.user.who.uid;
+        let node = self.user.lent.as_deref().and_then(|machine| state.node_named(machine));
+        let mut jobs = node.iter().flat_map(|node| &node.taken.jobs).filter_map(|id| state.job(*id));
+        if jobs.any(|job| job.owner.uid == uid && !job.spec.is_sealed()) { Ok(uid) } else { self.uid() }
+    }
+
+    /// Returns the architectures for which images are fetched.
+    pub(super) fn architectures(&self) -> BTreeSet<String> {
+        let state = self.depot.cluster.state();
+        let nodes = state.nodes().filter(|node| !node.is_gone());
+        let mut all: BTreeSet<String> = nodes.map(|node| node.inventory.arch.clone()).collect();
+        if all.is_empty() {
+            all.insert(std::env::consts::ARCH.to_owned());
+        }
+        all
+    }
+
+    pub(super) fn pin_image(&self, pin: DepotPin) -> Result<DepotAnswer, DepotError> {
+        let uid = self.uid_for_images()?;
+        let name = Name::parse(&pin.name).map_err(DepotError::Invalid)?;
+        let login = Login { user: pin.user, password: pin.password };
+        let pinned = self.depot.images.pin(uid, &name, login, &self.architectures());
+        // A registry that does not answer is reported at once, and not as something that the client should wait for.
+        let pinned = pinned.map_err(|error| DepotError::Denied(error.to_string()))?;
+        Ok(DepotAnswer { pinned: encode(&pinned), ..DepotAnswer::default() })
+    }
+
+    pub(super) fn log_in(&self, pin: DepotPin) -> Result<(), DepotError> {
+        let login = Login { user: pin.user, password: pin.password };
+        Ok(self.depot.images.log_in(self.uid()?, &registry(&pin.name), &login)?)
+    }
+
+    pub(super) fn image_progress(&self, digest: Digest) -> Result<DepotAnswer, DepotError> {
+        self.uid_for_images()?;
+        Ok(DepotAnswer { progress: Some(self.depot.images.progress(digest)), ..DepotAnswer::default() })
+    }
+
+    pub(super) fn latest_list(&mut self, folder: &[u8]) -> Result<Option<Digest>, DepotError> {
+        let uid = self.uid()?;
+        self.begin_upload(uid);
+        let latest = self.depot.store.latest(uid, folder);
+        Ok(touch(&latest).and_then(|()| name(&fs::read(latest)?)).ok())
+    }
+
+    /// Makes a list the latest of a user's folder, and keeps its contents for the job that is about to be submitted.
+    pub(super) fn enter_users_list(&mut self, enter: &DepotEnter) -> Result<(), DepotError> {
+        let uid = self.uid()?;
+        let store = &self.depot.store;
+        let list_name = name(&enter.list)?;
+        self.depot.charge(uid, BLOCK_BYTES, 0)?;
+        let pin = store.pin(uid, list_name);
+        in_folder(&pin, || file::replace_unsynced(&pin, b"", 0o600))?;
+        for entry in list::files(&read_list(&store.file(uid, list_name))?) {
+            if fs::metadata(store.file(uid, name(&entry.content)?)).map_err(|_| missing())?.len() != entry.size {
+                return Err(DepotError::Invalid("a list gives a wrong size".to_owned()));
+            }
+        }
+        let latest = store.latest(uid, &enter.folder);
+        Ok(in_folder(&latest, || file::replace_unsynced(&latest, &enter.list, 0o600))?)
+    }
+
+    /// Finds a sealed job of the caller's, in the state or else among the folders that the depot keeps.
+    fn own_job(&self, state: &State, job_id: u32) -> Result<JobKey, DepotError> {
+        let uid = self.uid()?;
+        if let Some(job) = state.job(JobId(job_id)).filter(|job| job.owner.uid == uid && job.spec.is_sealed()) {
+            return Ok(JobKey::of(job));
+        }
+        let stored = self.depot.jobs.keys_of(uid).into_iter().rfind(|key| key.id.0 == job_id);
+        match stored {
+            // A record of version 20 does not say where the job's folder is.
+            Some(key) if self.depot.jobs.with(key, |files| Ok(!files.label().is_empty()))? => Ok(key),
+            _ => Err(no_such_job(&job_id.to_string())),
+        }
+    }
+
+    pub(super) fn open_own_job(&mut self, job_id: u32) -> Result<(), DepotError> {
+        let key = self.own_job(&self.depot.cluster.state(), job_id)?;
+        self.set_scope(SessionScope::OwnJob(key));
+        Ok(())
+    }
+
+    pub(super) fn release_claims(&mut self) {
+        for key in std::mem::take(&mut self.claimed) {
+            let _ = self.depot.jobs.with(key, |files| {
+                files.release_claim();
+                Ok(())
+            });
+            self.depot.jobs.notify();
+        }
+    }
+
+    /// Calls `look` whenever the state or a job's files change, and each second, until it has a result or `longest` has passed.
+    fn await_result<T>(
+        &mut self,
+        longest: Duration,
+        mut look: impl FnMut(&mut Self, &State) -> Result<Option<T>, DepotError>,
+    ) -> Result<Option<T>, DepotError> {
+        let begun = Instant::now();
+        let mut changes = 0;
+        let mut seen = None;
+        while begun.elapsed() < longest || seen.is_none() {
+            let now = Some((self.depot.cluster.version(), changes, begun.elapsed().as_secs()));
+            if seen != now {
+                seen = now;
+                if let Some(result) = look(self, &self.depot.cluster.state())? {
+                    return Ok(Some(result));
+                }
+            }
+            changes = self.depot.jobs.wait(changes, POLL_INTERVAL);
+        }
+        Ok(None)
+    }
+
+    /// Claims a job's tasks, or tells the leader that it has none left.
+    fn take_tasks(&mut self, state: &State, key: JobKey, claimant: Claimant) -> Result<Vec<DepotTask>, DepotError> {
+        match self.with_job(state, key, |files, context| files.next_work(context, claimant))? {
+            Work::Tasks(tasks) => {
+                self.claimed.push(key);
+                return Ok(tasks);
+            }
+            Work::Tell(news) => self.depot.cluster.tell(&news)?,
+            Work::Nothing => {}
+        }
+        Ok(Vec::new())
+    }
+
+    /// Waits for the tasks of the caller's porter on that node.
+    pub(super) fn claim(&mut self, node: &str, knows_deliveries: bool) -> Result<DepotAnswer, DepotError> {
+        self.release_claims();
+        let uid = self.uid()?;
+        let claimant = Claimant { is_pull: false, knows_deliveries };
+        let tasks = self.await_result(self.depot.cluster.idle_wait(), |session, state| {
+            let mut tasks = Vec::new();
+            let mut bytes = 0;
+            for job in state.ported(node, uid) {
+                match session.take_tasks(state, JobKey::of(job), claimant) {
+                    Ok(more) => {
+                        bytes += more.iter().map(Message::encoded_len).sum::<usize>();
+                        tasks.extend(more);
+                    }
+                    Err(error @ DepotError::Unavailable(_)) => return Err(error),
+                    // One damaged job must not hold up the user's others. It is reported when it is overdue.
+                    Err(error) => tracing::debug!(job = %job.id, %error, "cannot prepare a job's delivery"),
+                }
+                if bytes > TASKS_MAX_BYTES {
+                    break;
+                }
+            }
+            Ok((!tasks.is_empty()).then_some(tasks))
+        })?;
+        Ok(with_tasks(tasks.unwrap_or_default()))
+    }
+
+    pub(super) fn merged(&mut self, merged: DepotMerged) -> Result<(), DepotError> {
+        let state = self.depot.cluster.state();
+        let key = self.own_job(&state, merged.job_id)?;
+        self.with_job(&state, key, |files, context| files.merged(context, merged))
+    }
+
+    pub(super) fn done(&mut self, mut done: DepotDone) -> Result<(), DepotError> {
+        let Some(DepotTask { job_id, what: Some(what), .. }) = done.task.take() else {
+            return Err(DepotError::Invalid("the report names no task".to_owned()));
+        };
+        let state = self.depot.cluster.state();
+        let key = self.own_job(&state, job_id)?;
+        let Some(news) = self.with_job(&state, key, |files, context| files.done(context, what, done))? else {
+            return Ok(());
+        };
+        let version = self.depot.cluster.version();
+        self.depot.cluster.tell(&news)?;
+        // The job stays claimed until this member's state has the news, or its copy would be taken a second time.
+        self.await_result(PULL_WAIT, |session, _| Ok((session.depot.cluster.version() != version).then_some(())))?;
+        Ok(())
+    }
+
+    pub(super) fn inherited(&self, job_id: u32) -> Result<FileList, DepotError> {
+        let state = self.depot.cluster.state();
+        let key = self.own_job(&state, job_id)?;
+        self.with_job(&state, key, |_, context| match context.job {
+            Some(job) => Ok(chains::inherit(&self.depot.store, job)?),
+            None => Ok(FileList::default()),
+        })
+    }
+
+    pub(super) fn pull(&mut self, pull: DepotPull, knows_deliveries: bool) -> Result<DepotPullState, DepotError> {
+        self.release_claims();
+        let state = self.depot.cluster.state();
+        let key = self.own_job(&state, pull.job_id)?;
+        self.with_job(&state, key, |files, context| {
+            if pull.all {
+                files.want_all()?;
+            }
+            if pull.refresh {
+                files.request_snapshot(context);
+            }
+            Ok(())
+        })?;
+        let claimant = Claimant { is_pull: true, knows_deliveries };
+        let mut waiting = DepotPullState::default();
+        let advanced = self.await_result(PULL_WAIT, |session, state| {
+            let pulled = session.advance_pull(state, key, claimant)?;
+            if pulled.waits_for.is_empty() {
+                return Ok(Some(pulled));
+            }
+            waiting = pulled;
+            Ok(None)
+        })?;
+        Ok(advanced.unwrap_or(waiting))
+    }
+
+    fn advance_pull(&mut self, state: &State, key: JobKey, claimant: Claimant) -> Result<DepotPullState, DepotError> {
+        let mut pulled = DepotPullState::default();
+        if let Some(node) = self.with_job(state, key, |files, context| Ok(files.answering_node(context)))? {
+            pulled.waits_for = format!("{node} to send the job's files");
+            return Ok(pulled);
+        }
+        pulled.tasks = self.take_tasks(state, key, claimant)?;
+        if pulled.tasks.is_empty() {
+            self.with_job(state, key, |files, context| {
+                if files.is_claimed() || files.has_delivery_due()? {
+                    pulled.waits_for = "another delivery of the job's files".to_owned();
+                } else {
+                    pulled.status = Some(files.pull_status(context)?);
+                }
+                Ok(())
+            })?;
+        }
+        Ok(pulled)
+    }
+
+    /// Answers a client that takes no tasks for success, so anything missing is an error.
+    pub(super) fn pull_in_version_20(&mut self, job_id: u32) -> Result<DepotAnswer, DepotError> {
+        loop {
+            let refresh = !std::mem::replace(&mut self.has_pulled, true);
+            let pulled = self.pull(DepotPull { job_id, all: false, refresh }, false)?;
+            match pulled.status {
+                Some(status) if status.is_incomplete => return Err(DepotError::Missing(status.lines.join("; "))),
+                _ if pulled.waits_for.is_empty() => return Ok(with_tasks(pulled.tasks)),
+                _ => {}
+            }
+        }
+    }
+
+    /// Returns the caller's jobs of a name, or for an empty name all that have files in the depot or on a node.
+    pub(super) fn statuses(&self, job_name: &str) -> Result<DepotJobStatuses, DepotError> {
+        let state = self.depot.cluster.state();
+        let uid = self.uid()?;
+        let mut keys = self.depot.jobs.keys_of(uid);
+        // A job that has not begun has no folder.
+        let number = job_name.split('_').next().and_then(|number| number.parse().ok());
+        let unbegun = number.and_then(|job_id| self.own_job(&state, job_id).ok()).filter(|key| !keys.contains(key));
+        keys.extend(unbegun);
+        let mut statuses = DepotJobStatuses::default();
+        for key in keys {
+            statuses.jobs.extend(self.with_job(&state, key, |files, context| {
+                let label = files.label();
+                let is_named =
+                    label == job_name || label.split('_').next() == Some(job_name) || key.id.to_string() == job_name;
+                let is_listed =
+                    if job_name.is_empty() { files.must_be_kept() && context.has_ended() } else { is_named };
+                if label.is_empty() || !is_listed {
+                    return Ok(None);
+                }
+                let mut status = files.status(context)?;
+                if is_named {
+                    status.files = files.waiting_files()?;
+                }
+                Ok(Some(status))
+            })?);
+        }
+        if statuses.jobs.is_empty() && !job_name.is_empty() {
+            return Err(no_such_job(job_name));
+        }
+        Ok(statuses)
+    }
+
+    pub(super) fn discard(&mut self, job_id: u32) -> Result<(), DepotError> {
+        let state = self.depot.cluster.state();
+        let key = self.own_job(&state, job_id)?;
+        self.with_job(&state, key, |files, context| files.discard(context))?;
+        self.depot.jobs.notify();
+        Ok(())
+    }
+}
+
+fn no_such_job(name: &str) -> DepotError {
+    denied(&format!(
+        "the depot has no job {name} of yours: it is not sealed or has not started, all its files came home a while ago, or it \
+         ended more than {KEPT_DAYS} days ago"
+    ))
+}

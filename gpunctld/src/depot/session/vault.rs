@@ -1,0 +1,70 @@
+//! A running job's checkpoints. The depot stores their objects, and cannot read them.
+
+use std::{
+    fs::{self, File},
+    io,
+    path::PathBuf,
+    time::SystemTime,
+};
+
+use gpun_depot::{client::name, error::DepotError};
+use gpun_proto::{
+    file::gone_is_fine,
+    pb::{DepotAnswer, DepotObject, depot_object::Act},
+};
+
+use super::{Reply, Session, Upload, missing};
+use crate::depot::{
+    jobs::JobKey,
+    quota::bytes_below,
+    store::{entries, name_of},
+};
+
+impl Session<'_> {
+    pub(super) fn object(&mut self, object: &DepotObject) -> io::Result<()> {
+        let reply = match object.act() {
+            Act::Get => match self.object_path(object).and_then(|path| File::open(path).map_err(|_| missing())) {
+                Ok(file) => return self.send_file(file),
+                Err(refusal) => Err(refusal),
+            },
+            Act::Put => {
+                let upload = self.object_path(object).map(Upload::Object);
+                self.receive(object.size, upload)?.map(|_| Reply::default())
+            }
+            Act::Delete => self.delete_object(object).map(Reply::from),
+            Act::List => self
+                .kind_folder(object)
+                .map(|(_, folder)| Reply::with_names(entries(&folder).filter_map(|path| name_of(&path)))),
+            Act::Head => self.object_time(object).map(Reply::from),
+            Act::Settle => self.kind_folder(object).and_then(|_| Ok(self.depot.store.flush_all()?.into())),
+        };
+        self.reply(reply)
+    }
+
+    fn kind_folder(&self, object: &DepotObject) -> Result<(JobKey, PathBuf), DepotError> {
+        let key = JobKey::of(&*self.running_sealed(&self.depot.cluster.state())?);
+        if !(1..=16).contains(&object.kind.len()) || !object.kind.bytes().all(|byte| byte.is_ascii_lowercase()) {
+            return Err(DepotError::Invalid("the kind of an object has 1 to 16 lower-case letters".to_owned()));
+        }
+        Ok((key, key.folder(&self.depot.store).join("vault").join(&object.kind)))
+    }
+
+    fn object_path(&self, object: &DepotObject) -> Result<PathBuf, DepotError> {
+        Ok(self.kind_folder(object)?.1.join(name(&object.name)?.to_string()))
+    }
+
+    fn delete_object(&self, object: &DepotObject) -> Result<(), DepotError> {
+        let (key, _) = self.kind_folder(object)?;
+        let path = self.object_path(object)?;
+        let bytes = bytes_below(&path);
+        gone_is_fine(fs::remove_file(path))?;
+        self.depot.store.quota.release(key.uid, bytes);
+        Ok(())
+    }
+
+    fn object_time(&self, object: &DepotObject) -> Result<DepotAnswer, DepotError> {
+        let written = fs::metadata(self.object_path(object)?)?.modified()?;
+        let since = written.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        Ok(DepotAnswer { written_ms: since.as_millis() as u64, ..DepotAnswer::default() })
+    }
+}

@@ -1,0 +1,209 @@
+//! The depot's folder, which only root can enter.
+//!
+//! | path | contents |
+//! | --- | --- |
+//! | `users/UID/files/NAME` | what a user has sent: files and their lists |
+//! | `users/UID/latest/KEY` | the name of the last list of a folder |
+//! | `users/UID/pins/NAME` | marks a list that was sent for a job which has not started yet |
+//! | `users/UID/returned/` | see [`super::chains`] |
+//! | `users/UID/jobs/JOB-TIME/` | see [`super::jobs`] |
+//! | `images/` | see [`super::images`] |
+//! | `new/` | files that are being written |
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, DirBuilder, File},
+    io::{self, ErrorKind, Read, Write},
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use gpun_core::Digest;
+use gpun_depot::{client::BUFFER, list};
+use gpun_proto::{file::gone_is_fine, pb::FileList};
+
+use super::quota::Quota;
+
+/// A younger file may belong to a list that is being sent, or to a job that is being submitted.
+pub const YOUNG: Duration = Duration::from_secs(3600);
+
+/// How long something that no job names is kept after its last use.
+pub const UNUSED: Duration = Duration::from_secs(30 * 86_400);
+
+/// Up to this many files are flushed one by one, and more with their whole disk.
+const FLUSHED_SINGLY_MAX: usize = 16;
+
+/// Files by the names of their contents, separate for each user.
+pub struct BlobStore {
+    root: PathBuf,
+    /// Bytes of the disk that are left to the cluster's state.
+    keep_free: u64,
+    pub quota: Quota,
+}
+
+/// A file that is being written. It is removed unless it is [kept](NewFile::keep).
+pub struct NewFile {
+    path: PathBuf,
+    pub file: File,
+}
+
+impl NewFile {
+    pub fn keep(self, at: &Path) -> io::Result<()> {
+        in_folder(at, || fs::rename(&self.path, at))
+    }
+}
+
+impl Drop for NewFile {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+/// Calls `act`, which creates `path`, and once more after making the path's folder if that was missing.
+pub fn in_folder<T>(path: &Path, act: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    match act() {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
+            act()
+        }
+        done => done,
+    }
+}
+
+/// Lists a folder, which may be missing.
+pub fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+/// Returns the name of the contents that a path of the store holds.
+pub fn name_of(path: &Path) -> Option<Digest> {
+    Digest::from_hex(path.file_name()?.to_str()?)
+}
+
+/// Returns how long ago a file was written or [touched](touch).
+pub fn age(path: &Path) -> Duration {
+    let written = fs::symlink_metadata(path).and_then(|metadata| metadata.modified());
+    written.ok().and_then(|at| at.elapsed().ok()).unwrap_or_default()
+}
+
+/// Marks a file as used now.
+pub fn touch(path: &Path) -> io::Result<()> {
+    File::open(path)?.set_modified(SystemTime::now())
+}
+
+/// Reads a list of files, and checks it.
+pub fn read_list(path: &Path) -> io::Result<FileList> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(list::BYTES_MAX).read_to_end(&mut bytes)?;
+    list::decode(&bytes)
+}
+
+impl BlobStore {
+    /// The folder need not exist.
+    pub fn new(root: PathBuf, user_max: u64, keep_free: u64) -> Self {
+        Self { root, keep_free, quota: Quota::new(user_max) }
+    }
+
+    pub fn images(&self) -> PathBuf {
+        self.root.join("images")
+    }
+
+    pub fn unfinished(&self) -> PathBuf {
+        self.root.join("new")
+    }
+
+    pub fn users(&self) -> Vec<u32> {
+        entries(&self.root.join("users")).filter_map(|path| path.file_name()?.to_str()?.parse().ok()).collect()
+    }
+
+    pub fn user(&self, uid: u32) -> PathBuf {
+        self.root.join(format!("users/{uid}"))
+    }
+
+    /// Returns the path of a file that a user has sent.
+    pub fn file(&self, uid: u32, name: Digest) -> PathBuf {
+        self.user(uid).join(format!("files/{name}"))
+    }
+
+    /// Returns the file that holds the name of the last list of a user's folder.
+    pub fn latest(&self, uid: u32, folder: &[u8]) -> PathBuf {
+        self.user(uid).join(format!("latest/{}", blake3::hash(folder)))
+    }
+
+    pub fn pin(&self, uid: u32, list: Digest) -> PathBuf {
+        self.user(uid).join(format!("pins/{list}"))
+    }
+
+    /// Returns how many bytes may still be written to the disk.
+    pub fn disk_room(&self) -> io::Result<u64> {
+        Ok(self.disk_free()?.saturating_sub(self.keep_free))
+    }
+
+    fn disk_free(&self) -> io::Result<u64> {
+        let disk = in_folder(&self.unfinished(), || Ok(nix::sys::statvfs::statvfs(&self.root)?))?;
+        Ok(disk.blocks_available().saturating_mul(disk.fragment_size()))
+    }
+
+    pub fn check_room(&self, bytes: u64) -> io::Result<()> {
+        self.check_free(bytes.saturating_add(self.keep_free))
+    }
+
+    /// A job's lists may take half of what is kept free: without them nobody would learn which of its files lack room.
+    pub fn check_room_for_list(&self, bytes: u64) -> io::Result<()> {
+        self.check_free(bytes.saturating_add(self.keep_free / 2))
+    }
+
+    fn check_free(&self, bytes: u64) -> io::Result<()> {
+        if self.disk_free()? < bytes {
+            return Err(io::Error::new(
+                ErrorKind::StorageFull,
+                "the depot's disk is full: tell the cluster's operators",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Begins a file, if the disk has room for that size.
+    pub fn begin(&self, bytes: u64) -> io::Result<NewFile> {
+        self.check_room(bytes)?;
+        self.create()
+    }
+
+    fn create(&self) -> io::Result<NewFile> {
+        let path = self.unfinished().join(format!("{:x}", rand::random::<u128>()));
+        Ok(NewFile { file: in_folder(&path, || File::create_new(&path))?, path })
+    }
+
+    /// Writes exactly `bytes` of a stream into a new file, and returns the name of its contents. The caller checks the room.
+    pub fn receive(&self, from: &mut impl Read, bytes: u64) -> io::Result<(NewFile, Digest)> {
+        let mut new = self.create()?;
+        let mut hasher = blake3::Hasher::new();
+        let mut buffer = vec![0; bytes.min(BUFFER as u64) as usize];
+        let mut left = bytes;
+        while left > 0 {
+            let piece = &mut buffer[..left.min(BUFFER as u64) as usize];
+            from.read_exact(piece)?;
+            hasher.update(piece);
+            new.file.write_all(piece)?;
+            left -= piece.len() as u64;
+        }
+        Ok((new, Digest(hasher.finalize().into())))
+    }
+
+    /// Returns once these files, and their names, would outlast a power cut.
+    pub fn flush(&self, files: &[PathBuf]) -> io::Result<()> {
+        if files.len() > FLUSHED_SINGLY_MAX {
+            return self.flush_all();
+        }
+        let folders: BTreeSet<&Path> = files.iter().filter_map(|file| file.parent()).collect();
+        for path in files.iter().map(PathBuf::as_path).chain(folders) {
+            gone_is_fine(File::open(path).and_then(|file| file.sync_all()))?;
+        }
+        Ok(())
+    }
+
+    pub fn flush_all(&self) -> io::Result<()> {
+        Ok(nix::unistd::syncfs(File::open(&self.root)?)?)
+    }
+}

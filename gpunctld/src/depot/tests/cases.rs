@@ -1,0 +1,333 @@
+//! Chains of jobs, lost machines, a lost depot, the collector, and what an earlier version has stored.
+
+use std::{
+    fs::{self, File},
+    path::Path,
+    time::{Duration, SystemTime},
+};
+
+use gpun_core::{
+    Command, JobId,
+    command::{Act, EndedHow, JobRef},
+    dependency::{Condition, Dependency, Kind},
+    depot::Undelivered,
+    job::{Hold, JobState},
+    spec::{ArrayRequest, JobSpec},
+};
+use gpun_depot::{
+    KEPT_FOR,
+    attempt::{DepositOutcome, SealedAttempt},
+    client::{Depot as Client, Source},
+    error::DepotError,
+    list,
+    merge::Home,
+    porter::PullScope,
+    send,
+};
+use gpun_proto::pb::{DepotBegin, DepotDone, DepotDue, DepotOccasion, depot_ask::Ask, depot_task::What};
+
+use super::world::{World, own_ids, write};
+use crate::depot::{
+    ClusterLink,
+    jobs::JobKey,
+    quota::bytes_below,
+    store::{UNUSED, YOUNG, entries},
+};
+
+fn read(folder: &Path, path: &str) -> String {
+    fs::read_to_string(folder.join(path)).unwrap_or_default()
+}
+
+fn finish(world: &World, attempt: &SealedAttempt) {
+    world.end(attempt, EndedHow::Exited);
+    world.deliver(attempt);
+}
+
+/// Runs the next job, which adds a letter to `checkpoints/last.pt`.
+fn train(world: &World) {
+    world.with_depot(|| world.run_porter()).unwrap();
+    let attempt = world.start();
+    let workspace = &attempt.files.workspace;
+    assert!(!workspace.join("checkpoints/mine.pt").exists());
+    write(workspace, "checkpoints/last.pt", format!("\0{}e", read(workspace, "checkpoints/last.pt").replace('\0', "")));
+    world.end(&attempt, EndedHow::Exited);
+    assert_eq!(world.place(), [], "its successor waits for its files");
+    world.deliver(&attempt);
+}
+
+fn waiting_for(kind: Kind, job: JobId) -> JobSpec {
+    let dependency = Dependency { conditions: vec![Condition::new(kind, job)], ..Dependency::default() };
+    JobSpec { dependency: Some(dependency), ..JobSpec::default() }
+}
+
+#[test]
+fn a_chain_passes_on_what_git_ignores() {
+    for chain in ["afterok", "singleton", "array"] {
+        let (_temp, world) = World::create();
+        write(&world.workspace(), ".gitignore", "checkpoints/");
+        write(&world.workspace(), "checkpoints/mine.pt", "not sent");
+        if chain == "array" {
+            let array = ArrayRequest { tasks: (1..=3).collect(), max_running: Some(1) };
+            world.submit(JobSpec { array: Some(array), ..JobSpec::default() });
+        } else {
+            let mut last = world.submit(JobSpec::default());
+            for _ in 0..2 {
+                let spec = if chain == "afterok" {
+                    waiting_for(Kind::AfterOk, last)
+                } else {
+                    waiting_for(Kind::Singleton, JobId(0))
+                };
+                last = world.submit(spec);
+            }
+        }
+        for _ in 0..3 {
+            train(&world);
+        }
+        assert_eq!(read(&world.workspace(), "checkpoints/last.pt"), "\0eee", "{chain}: {}", world.output());
+    }
+}
+
+#[test]
+fn results_of_several_times_the_quota_come_home_and_then_do_not_count() {
+    let (_temp, world) = World::create();
+    world.set_quota(200_000);
+    let job = world.submit(JobSpec::default());
+    let attempt = world.start();
+    for number in 0..6 {
+        write(&attempt.files.workspace, &format!("part-{number}"), vec![number; 100_000]);
+    }
+    write(&attempt.files.workspace, "metrics", "1");
+    File::create(attempt.files.workspace.join("cache")).unwrap().set_len(1 << 40).unwrap();
+    finish(&world, &attempt);
+    assert_eq!(entries(&world.workspace()).count(), 7, "{}", world.output());
+    assert!(world.output().contains("\"cache\" (1024.0 GiB) is still on lab: it is larger than your quota"));
+    assert!(bytes_below(&world.path("depot")) < 100_000);
+    assert!(matches!(world.job(job).undelivered, Some(Undelivered::Kept(why)) if why.contains("user_gib")));
+
+    world.with_depot(|| Client::connect(&world.socket())?.ask(Ask::Discard(job.0))).unwrap();
+    world.deliver(&attempt);
+    assert_eq!(world.with_depot(|| attempt.deposit(DepotOccasion::Ended)).unwrap(), DepositOutcome::Complete);
+    assert!(world.job(job).is_settled());
+}
+
+#[test]
+fn a_path_that_is_too_long_costs_no_other_file_and_can_be_pulled() {
+    let (_temp, world) = World::create();
+    world.submit(JobSpec::default());
+    let attempt = world.start();
+    write(&attempt.files.workspace, "metrics", "1");
+    write(&attempt.files.workspace, &format!("{}deep", format!("{}/", "d".repeat(200)).repeat(17)), "2");
+    finish(&world, &attempt);
+    assert_eq!(read(&world.workspace(), "metrics"), "1");
+    assert!(world.output().contains("its path is too long"), "{}", world.output());
+    world.with_depot(|| world.pull(&attempt, PullScope::All)).unwrap();
+    let folder = entries(&world.workspace().join("job-1.gpun-long-paths")).next().unwrap();
+    assert_eq!(read(&folder, "deep"), "2");
+}
+
+#[test]
+fn the_files_of_a_checkpoint_come_home_and_those_of_the_lost_machine_can_be_pulled() {
+    let (_temp, world) = World::create();
+    let job = world.submit(JobSpec { requeue: Some(false), ..JobSpec::default() });
+    let attempt = world.start();
+    write(&attempt.files.workspace, "e1.pt", "1");
+    world.with_depot(|| attempt.deposit(DepotOccasion::Checkpoint)).unwrap();
+    write(&attempt.files.workspace, "e2.pt", "2");
+    world.apply(Command::NodeLost { node: world.job(job).run.unwrap().allocs[0].node });
+    world.with_depot(|| world.run_porter()).unwrap();
+    assert_eq!((world.job(job).state, world.job(job).is_settled()), (JobState::NodeFail, true));
+    assert_eq!(read(&world.workspace(), "e1.pt"), "1");
+    assert!(world.output().contains("the last files of attempt 1 are still on lab"), "{}", world.output());
+
+    let denied = world.with_depot_for(Some("another"), || attempt.deposit(DepotOccasion::Rescued));
+    assert!(matches!(denied, Err(DepotError::Denied(_))), "{denied:?}");
+    world.with_depot_for(Some("lab"), || attempt.deposit(DepotOccasion::Rescued)).unwrap();
+    world.with_depot(|| world.pull(&attempt, PullScope::All)).unwrap();
+    assert_eq!(entries(&world.workspace().join("job-1.attempt-1")).count(), 1);
+    assert_eq!(read(&world.workspace(), "job-1.attempt-1/e2.pt"), "2");
+}
+
+#[test]
+fn a_job_that_goes_back_deletes_nothing_that_was_pulled() {
+    let (_temp, world) = World::create();
+    let job = world.submit(JobSpec::default());
+    let lost = world.start();
+    write(&lost.files.workspace, "e9.pt", "9");
+    write(&lost.files.workspace, "last.pt", "9");
+    world.with_depot(|| world.pull(&lost, PullScope::Results)).unwrap();
+    world.end(&lost, EndedHow::Lost);
+    world.place();
+    let resumed = world.attempt(job, 2);
+    world.with_depot(|| resumed.resume(vec![0, 0])).unwrap();
+    world.launched(&resumed);
+    write(&resumed.files.workspace, "last.pt", "1");
+    finish(&world, &resumed);
+    assert_eq!([read(&world.workspace(), "e9.pt"), read(&world.workspace(), "last.pt")], ["9", "1"]);
+    assert_eq!(read(&world.path("home/.local/state/gpunion/kept/job-1"), "last.pt"), "9");
+}
+
+#[test]
+fn results_that_a_restart_may_have_torn_wait_for_a_pull() {
+    let (_temp, world) = World::create();
+    let job = world.submit(JobSpec::default());
+    let attempt = world.start();
+    write(&attempt.files.workspace, "model", "torn");
+    world.end(&attempt, EndedHow::Exited);
+    world.with_depot(|| attempt.deposit(DepotOccasion::EndedUnsynced).and_then(|_| world.run_porter())).unwrap();
+    assert!(!world.job(job).is_settled() && world.output().contains("lab restarted"), "{}", world.output());
+    world.with_depot(|| world.pull(&attempt, PullScope::Results)).unwrap();
+    assert!(world.job(job).is_settled() && world.workspace().join("model").exists());
+}
+
+#[test]
+fn a_lost_depot_costs_no_work_that_a_node_or_the_home_still_has() {
+    let (_temp, world) = World::create();
+    write(&world.workspace(), "raw", "data");
+    let running = world.submit(JobSpec::default());
+    let attempt = world.start();
+    fs::rename(attempt.files.workspace.join("raw"), attempt.files.workspace.join("moved")).unwrap();
+    fs::write(&attempt.files.streams[0], "output\n").unwrap();
+    let waiting = world.submit(JobSpec::default());
+    fs::remove_dir_all(world.path("depot")).unwrap();
+
+    // The folder is unchanged, so the waiting job gets it again.
+    world.place();
+    let second = world.attempt(waiting, 1);
+    world.with_depot(|| {
+        assert!(matches!(second.start(own_ids()), Err(DepotError::Unavailable(_))));
+        world.run_porter().and_then(|()| second.start(own_ids())).unwrap();
+    });
+    assert_eq!(read(&second.files.workspace, "raw"), "data");
+
+    let changed = world.submit(JobSpec::default());
+    fs::remove_dir_all(world.path("depot")).unwrap();
+    world.end(&attempt, EndedHow::Exited);
+    world.with_depot(|| world.run_porter()).unwrap();
+    assert!(world.job(running).is_returning(), "an empty depot does not count as delivered");
+    world.deliver(&attempt);
+    assert_eq!([read(&world.workspace(), "moved"), read(&world.workspace(), "raw")], ["data", ""]);
+    assert!(world.output().starts_with("output\n") && world.job(running).is_settled());
+
+    world.place();
+    let third = world.attempt(changed, 1);
+    world.with_depot(|| third.start(own_ids()).or_else(|_| world.run_porter())).unwrap();
+    world.end(&third, EndedHow::Ordered);
+    world.with_depot(|| third.deposit(DepotOccasion::NotStarted)).unwrap();
+    let held = world.job(changed);
+    assert!(held.hold == Hold::User && held.reason_text.unwrap().contains("has changed since the job was submitted"));
+    world.act(Act::Release(JobRef { job: changed, tasks: None, component: None }));
+    world.with_depot(|| world.run_porter()).unwrap();
+    assert_eq!(read(&world.start().files.workspace, "moved"), "data");
+}
+
+fn set_age(top: &Path, age: Duration) {
+    for path in entries(top) {
+        set_age(&path, age);
+    }
+    File::open(top).unwrap().set_modified(SystemTime::now() - age).unwrap();
+}
+
+#[test]
+fn the_collector_keeps_what_is_nowhere_else_for_fourteen_days() {
+    let (_temp, world) = World::create();
+    write(&world.workspace(), ".gpunignore", "scratch");
+    let mut attempts = Vec::new();
+    for name in ["scratch", "result"] {
+        world.submit(JobSpec::default());
+        let attempt = world.start();
+        write(&attempt.files.workspace, name, name);
+        finish(&world, &attempt);
+        attempts.push(attempt);
+    }
+    let folders = [1, 2].map(|id| JobKey::of(&world.job(JobId(id))).folder(&world.open_depot().store));
+    let sweep_at = |age| {
+        set_age(&world.path("depot"), age);
+        world.open_depot().sweep(&gpun_core::State::default()).unwrap();
+        [folders[0].exists(), folders[1].exists(), entries(&world.path("depot/users/0/files")).count() > 0]
+    };
+    assert_eq!(sweep_at(YOUNG / 2), [true, true, true]);
+    assert_eq!(sweep_at(KEPT_FOR - YOUNG), [true, false, true]);
+
+    // The state has forgotten the job by then.
+    let log = fs::read(world.path("log")).unwrap();
+    fs::write(world.path("log"), "").unwrap();
+    world.with_depot(|| world.pull(&attempts[0], PullScope::Results)).unwrap();
+    let copy = tempfile::tempdir_in(&world.folder).unwrap();
+    assert!(std::process::Command::new("cp").arg("-a").arg(&folders[0]).arg(copy.path()).status().unwrap().success());
+    world.with_depot(|| world.pull(&attempts[0], PullScope::All)).unwrap();
+    assert_eq!(read(&world.workspace(), "scratch"), "scratch");
+    fs::write(world.path("log"), log).unwrap();
+
+    fs::remove_dir_all(&folders[0]).unwrap();
+    fs::rename(entries(copy.path()).next().unwrap(), &folders[0]).unwrap();
+    assert_eq!(sweep_at(KEPT_FOR + YOUNG), [false, false, true]);
+    assert_eq!(sweep_at(UNUSED + YOUNG), [false, false, false]);
+}
+
+#[test]
+fn a_full_quota_takes_the_copies_of_ended_jobs_and_not_those_of_waiting_ones() {
+    let (_temp, world) = World::create();
+    write(&world.workspace(), "input", vec![1; 300_000]);
+    world.submit(JobSpec::default());
+    let attempt = world.start();
+    write(&world.workspace(), "input", vec![2; 100_000]);
+    world.submit(JobSpec::default());
+    write(&attempt.files.workspace, "result", vec![3; 300_000]);
+    world.set_quota(600_000);
+    set_age(&world.path("depot"), Duration::from_secs(60));
+    finish(&world, &attempt);
+    assert!(world.workspace().join("result").exists(), "{}", world.output());
+    assert_eq!(fs::read(world.start().files.workspace.join("input")).unwrap(), vec![2; 100_000]);
+}
+
+/// Does the tasks of a porter of version 20.
+fn run_old_porter(world: &World) -> std::io::Result<()> {
+    let mut depot = Client::connect(&world.socket())?;
+    while let Some(task) = depot.ask(Ask::Due(DepotDue { node: "home".into(), pull: 0 }))?.tasks.pop() {
+        let mut done = DepotDone::default();
+        match &task.what {
+            Some(What::Files(files)) => {
+                let source: &mut dyn Source = &mut Client::for_job(&world.socket(), task.job_id, 0)?;
+                let before = list::fetch(source, gpun_depot::client::name(&files.before)?)?;
+                let after = list::fetch(source, gpun_depot::client::name(&files.after)?)?;
+                done.notes = Home::open(&world.workspace(), task.job_id, task.umask)?.merge(source, &before, &after)?;
+            }
+            Some(What::Output(piece)) => done.bytes = piece.bytes.len() as u64,
+            other => panic!("version 20 does not know {other:?}"),
+        }
+        depot.ask(Ask::Done(DepotDone { task: Some(task), ..done }))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_node_a_porter_and_a_record_of_version_20_still_work() {
+    for has_old_record in [false, true] {
+        let (_temp, world) = World::create();
+        write(&world.workspace(), "input", "old");
+        let job = world.submit(JobSpec::default());
+        world.place();
+        let attempt = world.attempt(job, 1);
+        write(&attempt.files.workspace, "input", "old");
+        write(&attempt.files.workspace, "result", "new");
+        let results = world.with_depot_for(Some("lab"), || {
+            let mut depot = Client::for_job(&world.socket(), job.0, 1)?;
+            let sent = depot.ask(Ask::Begin(DepotBegin::default()))?.names;
+            world.launched(&attempt);
+            let before = list::fetch(&mut depot, gpun_depot::client::name(&sent)?)?;
+            send::for_job(&mut depot, &attempt.files.workspace, &before)?;
+            depot.ask(Ask::Begin(DepotBegin::default())).map(|answer| answer.names)
+        });
+        world.end(&attempt, EndedHow::Exited);
+        if has_old_record {
+            // Attempt 1, two streams without files at home, and the list of results.
+            let record = [&b"\x08\x01\x12\x00\x12\x00\x1a\x20"[..], &results.unwrap()].concat();
+            fs::write(JobKey::of(&world.job(job)).folder(&world.open_depot().store).join("note"), record).unwrap();
+            world.with_depot(|| world.run_porter()).unwrap();
+        } else {
+            world.with_depot(|| run_old_porter(&world)).unwrap();
+        }
+        assert_eq!([read(&world.workspace(), "input"), read(&world.workspace(), "result")], ["old", "new"]);
+        assert!(world.state().job(job).unwrap().is_settled());
+    }
+}

@@ -1,0 +1,152 @@
+//! Kills the node, the porter or the depot with SIGKILL, after a given number of system calls.
+//!
+//! The victim is this test program, started again with [`VICTIM_VARIABLE`]. One of its threads does the work, and the test counts
+//! that thread's system calls with `ptrace`. So no clean-up code runs, and the product needs no hooks.
+
+use std::{
+    io::{self, BufRead, BufReader, Write},
+    process::{Child, Command, Stdio},
+    sync::mpsc,
+    thread,
+};
+
+use gpun_core::JobId;
+use gpun_depot::{attempt::SealedAttempt, porter::PullScope};
+use gpun_proto::pb::DepotOccasion;
+use nix::{
+    sys::{
+        ptrace,
+        signal::{Signal, kill},
+        wait::{WaitPidFlag, WaitStatus, waitpid},
+    },
+    unistd::{Pid, gettid},
+};
+use serde::{Deserialize, Serialize};
+
+use super::world::{World, serve};
+
+const VICTIM_VARIABLE: &str = "GPUN_TEST_VICTIM";
+
+const THREAD_PREFIX: &str = "thread ";
+
+/// What a client of the depot does.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub enum ClientStep {
+    /// The value is a [`DepotOccasion`].
+    Deposit(i32),
+    Porter,
+    Pull {
+        all: bool,
+    },
+}
+
+#[derive(Serialize, Deserialize)]
+struct VictimOrder {
+    folder: std::path::PathBuf,
+    job_id: u32,
+    attempt: u32,
+    /// `None` for the depot.
+    step: Option<ClientStep>,
+}
+
+impl ClientStep {
+    /// Errors are expected, as the depot may be the victim.
+    fn take(self, world: &World, attempt: &SealedAttempt) {
+        match self {
+            Self::Deposit(occasion) => drop(attempt.deposit(DepotOccasion::try_from(occasion).unwrap())),
+            Self::Porter => drop(world.run_porter()),
+            Self::Pull { all } => drop(world.pull(attempt, if all { PullScope::All } else { PullScope::Results })),
+        }
+    }
+}
+
+/// Does a victim's work and exits, if this process is one.
+pub fn become_victim_if_ordered() {
+    let Ok(order) = std::env::var(VICTIM_VARIABLE) else { return };
+    let order: VictimOrder = serde_json::from_str(&order).unwrap();
+    let world = World { folder: order.folder };
+    let attempt = world.attempt(JobId(order.job_id), order.attempt);
+    let worker = thread::spawn(move || match order.step {
+        Some(step) => {
+            await_tracer();
+            step.take(&world, &attempt);
+        }
+        None => be_depot(&world),
+    });
+    worker.join().unwrap();
+    std::process::exit(0);
+}
+
+/// Serves the first connection on the traced thread.
+fn be_depot(world: &World) {
+    let depot = world.open_depot();
+    let listener = world.listen();
+    let (first, first_stream) = mpsc::channel();
+    let for_others = depot.clone();
+    thread::spawn(move || {
+        first.send(listener.accept().unwrap().0).unwrap();
+        for stream in listener.incoming() {
+            let depot = for_others.clone();
+            thread::spawn(move || serve(&depot, &stream.unwrap(), None));
+        }
+    });
+    await_tracer();
+    serve(&depot, &first_stream.recv().unwrap(), None);
+}
+
+fn await_tracer() {
+    writeln!(io::stdout(), "\n{THREAD_PREFIX}{}", gettid()).unwrap();
+    io::stdin().read_line(&mut String::new()).unwrap();
+}
+
+/// A traced process that is about to do its work.
+struct Victim {
+    child: Child,
+    thread: Pid,
+}
+
+impl Victim {
+    fn start(world: &World, attempt: &SealedAttempt, step: Option<ClientStep>) -> Self {
+        let order = VictimOrder { folder: world.folder.clone(), job_id: attempt.job_id, attempt: attempt.number, step };
+        let test_name = thread::current().name().unwrap().to_owned();
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command
+            .args(["--exact", &test_name, "--nocapture"])
+            .env(VICTIM_VARIABLE, serde_json::to_string(&order).unwrap());
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(child.stdout.as_mut().unwrap()).lines();
+        let thread = lines.find_map(|line| line.unwrap().strip_prefix(THREAD_PREFIX)?.parse().ok()).unwrap();
+        let thread = Pid::from_raw(thread);
+        ptrace::attach(thread).unwrap();
+        waitpid(thread, Some(WaitPidFlag::__WALL)).unwrap();
+        child.stdin.as_mut().unwrap().write_all(b"go\n").unwrap();
+        Self { child, thread }
+    }
+
+    /// Lets it run for that many system calls, and kills it. Returns false if its thread has ended before.
+    fn kill_after(mut self, system_calls: u32) -> bool {
+        // The thread stops when it enters a call and when it leaves it.
+        let is_killed = (0..2 * system_calls).all(|_| {
+            ptrace::syscall(self.thread, None).is_ok()
+                && matches!(waitpid(self.thread, Some(WaitPidFlag::__WALL)), Ok(WaitStatus::Stopped(..)))
+        });
+        kill(Pid::from_raw(self.child.id() as i32), Signal::SIGKILL).unwrap();
+        while matches!(waitpid(self.thread, Some(WaitPidFlag::__WALL)), Ok(WaitStatus::Stopped(..))) {}
+        self.child.wait().unwrap();
+        is_killed
+    }
+}
+
+/// Takes a step whose client is killed. Returns false if it was done before.
+pub fn kill_client(world: &World, attempt: &SealedAttempt, step: ClientStep, system_calls: u32) -> bool {
+    world.with_depot(|| Victim::start(world, attempt, Some(step)).kill_after(system_calls))
+}
+
+/// Takes a step during which the depot is killed. Returns false if its first connection had ended before.
+pub fn kill_depot(world: &World, attempt: &SealedAttempt, step: ClientStep, system_calls: u32) -> bool {
+    let victim = Victim::start(world, attempt, None);
+    thread::scope(|scope| {
+        scope.spawn(|| step.take(world, attempt));
+        victim.kill_after(system_calls)
+    })
+}

@@ -1,0 +1,7 @@
+//! The real depot, node and porter code, connected by sockets, on a cluster whose log is a file.
+
+mod cases;
+mod kill;
+mod operations;
+mod rules;
+mod world;

@@ -1,0 +1,337 @@
+//! A cluster with one user, a home node and a lent one. All of its state is in one folder, so any process can take a step in it,
+//! and each step meets a depot that has just started.
+
+use std::{
+    fs::{self, File},
+    io::Write,
+    os::unix::net::{UnixListener, UnixStream},
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    thread,
+    time::Duration,
+};
+
+use gpun_core::{
+    Command, Digest, Entry, JobId, MemoryMib, Outcome, RequestId, State, TimeMs,
+    command::{Act, Blob, ENTRY_VERSION, Ended, EndedHow, Identity, JobEvent, JobReport, Submit},
+    depot::{News, Pinned, Workspace},
+    job::{ExitStatus, Job, Owner, Usage},
+    mirror::Discard,
+    node::Inventory,
+    partition::Partition,
+    spec::JobSpec,
+};
+use gpun_depot::{
+    attempt::{AttemptFiles, DepositOutcome, SealedAttempt},
+    client::Depot as Client,
+    error::DepotError,
+    porter::{Porter, PullReport, PullScope},
+    send,
+    walk::{Way, walk},
+};
+use gpun_proto::{decode, encode, known::User, pb::DepotOccasion};
+
+use crate::{
+    depot::{ClusterLink, Depot, session, settings::Settings},
+    log::propose::clock_now,
+};
+
+const ROOT: Identity = Identity { uid: 0, gid: 0 };
+
+#[derive(Clone)]
+pub struct World {
+    pub folder: PathBuf,
+}
+
+impl ClusterLink for World {
+    fn state(&self) -> State {
+        let log = fs::read(self.path("log")).unwrap();
+        let mut rest = log.as_slice();
+        let mut state = State::default();
+        while let Some((length, after)) = rest.split_first_chunk::<4>() {
+            let Some((entry, after)) = after.split_at_checked(u32::from_le_bytes(*length) as usize) else { break };
+            state.apply(decode(entry).unwrap(), &mut Discard);
+            rest = after;
+        }
+        state
+    }
+
+    fn version(&self) -> u64 {
+        fs::metadata(self.path("log")).unwrap().len()
+    }
+
+    fn tell(&self, news: &News) -> Result<(), DepotError> {
+        self.apply(Command::Act { who: ROOT, act: Act::Depot(news.clone()) });
+        Ok(())
+    }
+
+    fn keeper_elsewhere(&self) -> Option<String> {
+        None
+    }
+
+    fn idle_wait(&self) -> Duration {
+        Duration::ZERO
+    }
+}
+
+impl World {
+    pub fn create() -> (tempfile::TempDir, Self) {
+        // In memory, flushing takes no time.
+        let temp = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let world = Self { folder: temp.path().to_owned() };
+        fs::create_dir_all(world.workspace()).unwrap();
+        fs::write(world.path("log"), "").unwrap();
+        world.set_quota(1 << 30);
+        let settings = gpun_core::settings::Settings { def_mem_per_cpu: Some(MemoryMib(1)), ..Default::default() };
+        world.apply(Command::Configure { settings: Box::new(settings), partitions: vec![Partition::all_nodes("all")] });
+        for (name, seals) in [("home", false), ("lab", true)] {
+            let inventory =
+                Inventory { cpus: 8, memory: MemoryMib(100), has_depot: true, seals, ..Inventory::default() };
+            world.apply(Command::RegisterNode { name: name.to_owned(), inventory: Box::new(inventory) });
+        }
+        (temp, world)
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.folder.join(name)
+    }
+
+    pub fn workspace(&self) -> PathBuf {
+        self.path("home/w")
+    }
+
+    /// Returns what all jobs have as their output and errors.
+    pub fn output(&self) -> String {
+        fs::read_to_string(self.path("home/out")).unwrap_or_default()
+    }
+
+    pub fn set_quota(&self, bytes: u64) {
+        fs::write(self.path("quota"), bytes.to_string()).unwrap();
+    }
+
+    pub fn apply(&self, command: Command) -> Outcome {
+        // A little later than any file's time, which lags behind the clock.
+        let entry = Entry { version: ENTRY_VERSION, stamp: TimeMs(clock_now().0 + 1), commands: vec![command] };
+        let bytes = encode(&entry);
+        let outcome = self.state().apply(entry, &mut Discard).remove(0);
+        assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+        let record = [&(bytes.len() as u32).to_le_bytes()[..], &bytes].concat();
+        File::options().append(true).open(self.path("log")).unwrap().write_all(&record).unwrap();
+        outcome
+    }
+
+    pub fn job(&self, id: JobId) -> Job {
+        Job::clone(self.state().job(id).unwrap())
+    }
+
+    pub fn open_depot(&self) -> Arc<Depot> {
+        let quota: u64 = fs::read_to_string(self.path("quota")).unwrap().parse().unwrap();
+        let settings =
+            Settings { user_gib: quota as f64 / f64::from(1 << 30), deliver_within_s: 0, ..Settings::default() };
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let _entered = runtime.enter();
+        Depot::with_link(Box::new(self.clone()), self.path("depot"), settings, 0)
+    }
+
+    pub fn socket(&self) -> PathBuf {
+        self.path("socket")
+    }
+
+    pub fn listen(&self) -> UnixListener {
+        let _ = fs::remove_file(self.socket());
+        UnixListener::bind(self.socket()).unwrap()
+    }
+
+    /// Runs `act` while a new depot serves callers of the home machine.
+    pub fn with_depot<T>(&self, act: impl FnOnce() -> T) -> T {
+        self.with_depot_for(None, act)
+    }
+
+    /// Runs `act` while a new depot serves callers of that lent machine.
+    pub fn with_depot_for<T>(&self, lent: Option<&str>, act: impl FnOnce() -> T) -> T {
+        let depot = self.open_depot();
+        let listener = self.listen();
+        let is_over = AtomicBool::new(false);
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                for stream in listener.incoming().take_while(|_| !is_over.load(Ordering::SeqCst)) {
+                    let depot = &depot;
+                    scope.spawn(move || serve(depot, &stream.unwrap(), lent));
+                }
+            });
+            // A failed assertion must stop the depot too, or the scope would wait for it.
+            let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(act));
+            is_over.store(true, Ordering::SeqCst);
+            UnixStream::connect(self.socket()).unwrap();
+            result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+
+    /// Submits the workspace as `sbatch` does. A job with a dependency takes its copy later.
+    pub fn submit(&self, mut spec: JobSpec) -> JobId {
+        let mut list = None;
+        if spec.dependency.is_none() {
+            let found = walk(&self.workspace(), Way::Out).unwrap();
+            let sent = self.with_depot(|| {
+                send::for_user(&mut Client::connect(&self.socket())?, &self.workspace(), found, &mut |_, _| {})
+            });
+            list = Some(sent.unwrap());
+        }
+        let digest = Digest([1; 32]);
+        spec.work_dir = self.workspace().to_string_lossy().into_owned();
+        spec.std_out = Some(self.path("home/out").to_string_lossy().into_owned());
+        spec.nodes_max = Some(1);
+        spec.container_image = Some("/image".into());
+        spec.image =
+            Some(Box::new(Pinned { digest, bytes: 1, architectures: Vec::new(), is_sent: true, is_there: true }));
+        spec.workspace = Some(Box::new(Workspace { porter: "home".into(), list, bytes: 1 }));
+        let submit = Submit {
+            request: RequestId(u128::from(self.version()).to_be_bytes()),
+            owner: Owner { uid: 0, user: "root".into(), ..Owner::default() },
+            spec,
+            script: digest,
+            environment: digest,
+            blobs: vec![Blob { digest, bytes: b"#!/bin/sh".to_vec() }],
+            components: Vec::new(),
+            submitter: Some(0),
+        };
+        let Outcome::Submitted { job } = self.apply(Command::Submit(Box::new(submit))) else { panic!("not submitted") };
+        // What is written from now on has a later time than the submission.
+        let marker = self.path("clock");
+        while fs::write(&marker, "now").is_ok() && modified_ms(&marker) <= self.job(job).submitted.0 {
+            thread::yield_now();
+        }
+        job
+    }
+
+    /// Places the jobs that can start, and returns them.
+    pub fn place(&self) -> Vec<JobId> {
+        let before = self.state();
+        let mut plan = gpun_sched::plan(&before, TimeMs(clock_now().0 + 1), &gpun_sched::PlanLimits::default());
+        for command in plan.take_commands() {
+            self.apply(command);
+        }
+        let after = self.state();
+        let placed = after
+            .jobs()
+            .filter(|job| job.holds_resources() && before.job(job.id).is_none_or(|old| !old.holds_resources()));
+        placed.map(|job| job.id).collect()
+    }
+
+    /// Places the one job that can start, and has its node fetch its files.
+    pub fn start(&self) -> SealedAttempt {
+        let [id] = self.place()[..] else { panic!("not one job can start") };
+        let attempt = self.attempt(id, self.job(id).attempt.0);
+        self.with_depot(|| attempt.start(own_ids())).unwrap();
+        self.launched(&attempt);
+        attempt
+    }
+
+    pub fn launched(&self, attempt: &SealedAttempt) {
+        fs::create_dir_all(&attempt.files.home).unwrap();
+        self.report(attempt, JobEvent::Launched { at: clock_now() });
+    }
+
+    pub fn attempt(&self, id: JobId, number: u32) -> SealedAttempt {
+        let folder = self.path(&format!("lab/{id}.{number}"));
+        let files = AttemptFiles {
+            workspace: folder.join("workspace"),
+            home: folder.join("home"),
+            streams: [folder.join("stdout"), folder.join("stderr")],
+            notes: folder.join("notes"),
+        };
+        SealedAttempt { socket: self.socket(), job_id: id.0, number, uid: 0, files }
+    }
+
+    fn report(&self, attempt: &SealedAttempt, event: JobEvent) {
+        let job = self.job(JobId(attempt.job_id));
+        let node = job.run.as_ref().unwrap().allocs[0].node;
+        self.apply(Command::Report { node, reports: vec![JobReport { job: job.id, attempt: job.attempt, event }] });
+    }
+
+    pub fn end(&self, attempt: &SealedAttempt, how: EndedHow) {
+        let ended = Ended {
+            at: clock_now(),
+            how,
+            exit: ExitStatus::default(),
+            text: None,
+            usage: Usage::default(),
+            drain: None,
+            checkpoint: None,
+            ran_ms: None,
+        };
+        self.report(attempt, JobEvent::Ended(ended));
+    }
+
+    pub fn act(&self, act: Act) {
+        self.apply(Command::Act { who: ROOT, act });
+    }
+
+    fn porter(&self) -> Result<Porter, DepotError> {
+        Porter::connect(&self.socket(), Some(&self.path("home")))
+    }
+
+    /// Does all that the porter has to do now. It needs a running depot.
+    pub fn run_porter(&self) -> Result<(), DepotError> {
+        self.porter()?.serve("home")
+    }
+
+    /// Runs the node's rounds and the porter in turn, until neither has anything more to do.
+    pub fn deliver(&self, attempt: &SealedAttempt) {
+        let mut idle_rounds = 0;
+        while idle_rounds < 2 {
+            let outcome = self.with_depot(|| attempt.deposit(DepotOccasion::Ended)).unwrap();
+            self.with_depot(|| self.run_porter()).unwrap();
+            idle_rounds = if outcome == DepositOutcome::Partial { 0 } else { idle_rounds + 1 };
+        }
+    }
+
+    /// Pulls while the job's node answers. It needs a running depot.
+    pub fn pull(&self, attempt: &SealedAttempt, scope: PullScope) -> Result<PullReport, DepotError> {
+        let is_over = AtomicBool::new(false);
+        let is_running = self.state().job(JobId(attempt.job_id)).is_some_and(|job| job.holds_resources());
+        thread::scope(|scope_of_threads| {
+            scope_of_threads.spawn(|| {
+                while !is_over.load(Ordering::SeqCst) {
+                    if !is_running {
+                        let _ = attempt.deposit(DepotOccasion::Ended);
+                    } else if attempt
+                        .open_output()
+                        .and_then(|mut output| output.send())
+                        .is_ok_and(|is_wanted| is_wanted)
+                    {
+                        let _ = attempt.deposit(DepotOccasion::Requested);
+                    }
+                    thread::sleep(Duration::from_millis(5));
+                }
+            });
+            let report = self.porter().and_then(|mut porter| porter.pull(attempt.job_id, scope, &mut |_| {}));
+            is_over.store(true, Ordering::SeqCst);
+            report
+        })
+    }
+}
+
+pub fn serve(depot: &Depot, stream: &UnixStream, lent: Option<&str>) {
+    let Err(_) = session::serve(depot, stream, User { who: ROOT, lent: lent.map(str::to_owned) });
+}
+
+fn modified_ms(path: &Path) -> u64 {
+    let modified = fs::metadata(path).unwrap().modified().unwrap();
+    modified.duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as u64
+}
+
+/// Writes a file, and the folders above it.
+pub fn write(folder: &Path, path: &str, contents: impl AsRef<[u8]>) {
+    let path = folder.join(path);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, contents).unwrap();
+}
+
+/// Returns the user and group that unpacked files get, so that the tests also run without root.
+pub fn own_ids() -> (u32, u32) {
+    (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw())
+}

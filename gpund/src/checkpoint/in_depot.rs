@@ -1,0 +1,77 @@
+//! A sealed job's checkpoints count against its user's quota in the depot, and its results need that room too. So the job keeps only
+//! its last two, and a periodic one is skipped rather than take the share of results.
+
+use std::io;
+use std::path::Path;
+
+use gpun_depot::error::DepotError;
+use gpun_depot::size;
+use gpun_node::phase::Leaving;
+use gpun_proto::pb::{DepotNeeds, DepotOccasion, depot_ask::Ask};
+
+use super::vault::Vault;
+use super::{kept, saved};
+use crate::launch::folder::JobDir;
+use crate::launch::parcel::running_attempt;
+use crate::launch::spec::LaunchSpec;
+use crate::sys::Linux;
+
+fn uses_depot(spec: &LaunchSpec) -> bool {
+    spec.sealed.is_some() && spec.has_depot()
+}
+
+/// Returns the manifests of the job's last checkpoints, at most `count`, the newest last.
+fn newest(dir: &JobDir, spec: &LaunchSpec, count: usize) -> Vec<String> {
+    let mut manifests: Vec<String> = spec.resume_before.iter().chain(&spec.resume).cloned().collect();
+    for checkpoint in kept(dir).into_iter().chain(saved(&Linux, dir)) {
+        if let Leaving::Saved { manifest, .. } = checkpoint {
+            manifests.retain(|known| *known != manifest);
+            manifests.push(manifest);
+        }
+    }
+    manifests.split_off(manifests.len().saturating_sub(count))
+}
+
+/// Removes from the depot what only the job's earlier checkpoints hold. What stays goes at the next try, or with the job.
+pub(super) fn prune(dir: &JobDir, spec: &LaunchSpec) {
+    if uses_depot(spec) {
+        let _ = Vault::open(&spec.means.vault).and_then(|vault| vault.keep_only(&newest(dir, spec, 2)));
+    }
+}
+
+/// Makes room for a periodic checkpoint, if need be by giving up the older of the job's two.
+pub(super) fn make_room(dir: &JobDir, spec: &LaunchSpec, vault: &Vault, bytes: u64) -> Result<(), DepotError> {
+    if !uses_depot(spec) {
+        return Ok(());
+    }
+    let mut room = spare_room(spec, bytes)?;
+    if room < bytes && newest(dir, spec, 2).len() == 2 {
+        vault.keep_only(&newest(dir, spec, 1))?;
+        room = spare_room(spec, bytes)?;
+    }
+    if room < bytes {
+        return Err(DepotError::NoRoom(format!(
+            "a checkpoint needs up to {}, and only {} of its user's quota in the depot (`user_gib`) is not kept for results",
+            size(bytes),
+            size(room)
+        )));
+    }
+    Ok(())
+}
+
+fn spare_room(spec: &LaunchSpec, wanted: u64) -> io::Result<u64> {
+    match spec.open_depot()?.call::<DepotNeeds>(Ask::SpareRoom(wanted)) {
+        Err(DepotError::UnknownRequest) => Ok(u64::MAX),
+        answered => Ok(answered?.room_for_others),
+    }
+}
+
+/// Sends the files of a periodic checkpoint as files too, because the depot cannot read a checkpoint. They come home if the
+/// machine is lost and the job does not continue.
+pub(super) fn deposit_files(dir: &JobDir, spec: &LaunchSpec, copy: &Path) {
+    if uses_depot(spec)
+        && let Err(error) = running_attempt(dir, spec, copy).deposit(DepotOccasion::Checkpoint)
+    {
+        eprintln!("cannot send the files of the checkpoint: {error}");
+    }
+}

@@ -1,0 +1,185 @@
+//! Sends the parcels of ended sealed jobs to the depot, each by a child process, until the depot has all of them.
+//!
+//! A parcel that the depot cannot take stays for 14 days. All parcels together may take as much of the disk as one job. Beyond
+//! that the oldest are given up, and the depot is told.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use gpun_core::MemoryMib;
+use tokio::process::Command;
+use tokio::sync::Notify;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{Instant, sleep};
+
+use crate::launch::parcel::{Parcel, ParcelMark};
+use crate::launch::shim_mode::ShimMode;
+use crate::shim::workspace::SENT_PART;
+use crate::sys::raw;
+use crate::sys::tree::{self, Amount};
+
+const SENDERS_MAX: usize = 8;
+
+/// The pause after a round that left something. It doubles while rounds send nothing.
+const RETRY_FIRST: Duration = Duration::from_millis(500);
+
+/// A user's `gpun workspace pull` waits for the next round.
+const RETRY_LONGEST: Duration = Duration::from_secs(15);
+
+const MEASURE_INTERVAL: Duration = Duration::from_secs(600);
+
+/// A younger parcel is never given up for room, so that a short absence of the depot costs no results.
+const SPARED_FOR: Duration = Duration::from_secs(3600);
+
+/// A node's outbox.
+pub struct Outbox {
+    pub node_dir: PathBuf,
+    /// `gpund-shim`.
+    pub shim: PathBuf,
+    /// The share of the disk that a job may take.
+    pub disk_percent: u32,
+    /// Notified when a job has ended.
+    pub job_ended: Arc<Notify>,
+}
+
+/// How the sending of one parcel stands.
+struct ParcelRounds {
+    /// `None` while a round runs.
+    next: Option<Instant>,
+    pause: Duration,
+    /// The last error, which is logged only once.
+    said: String,
+}
+
+/// How a round ended.
+struct RoundEnd {
+    has_advanced: bool,
+    said: String,
+}
+
+impl Outbox {
+    /// Runs for ever. `owners_cap` returns `caps.disk` of the policy in force.
+    pub async fn keep_sending(self, owners_cap: impl Fn() -> Option<MemoryMib>) {
+        let mut parcels: BTreeMap<Parcel, ParcelRounds> = BTreeMap::new();
+        let mut rounds = JoinSet::new();
+        let mut measured = Instant::now();
+        loop {
+            let present = Parcel::all(&self.node_dir);
+            parcels.retain(|parcel, state| state.next.is_none() || parcel.path().exists());
+            if present.len() > 1 && measured.elapsed() > MEASURE_INTERVAL {
+                measured = Instant::now();
+                self.limit_size(present.clone(), owners_cap());
+            }
+            for parcel in present {
+                let first = ParcelRounds { next: Some(Instant::now()), pause: RETRY_FIRST, said: String::new() };
+                parcels.entry(parcel).or_insert(first);
+            }
+            // The longest due goes first, so parcels that keep waiting do not hold up a new one for long.
+            let mut due: Vec<_> =
+                parcels.iter_mut().filter(|(_, state)| state.next.is_some_and(|at| at <= Instant::now())).collect();
+            due.sort_by_key(|(_, state)| state.next);
+            for (parcel, state) in due.into_iter().take(SENDERS_MAX - rounds.len()) {
+                state.next = None;
+                rounds.spawn(run_round(self.shim.clone(), parcel.clone()));
+            }
+            let pause = if parcels.is_empty() { RETRY_LONGEST } else { RETRY_FIRST };
+            tokio::select! {
+                () = self.job_ended.notified() => {}
+                () = sleep(pause) => {}
+                Some(Ok((parcel, end))) = rounds.join_next() => {
+                    if let Some(state) = parcels.get_mut(&parcel) {
+                        state.note_round(&parcel, end);
+                    }
+                }
+            }
+        }
+    }
+
+    fn limit_size(&self, parcels: Vec<Parcel>, owners_cap: Option<MemoryMib>) {
+        let Ok(disk) = nix::sys::statvfs::statvfs(&self.node_dir) else { return };
+        let share = disk.blocks().saturating_mul(disk.fragment_size()) / 100 * u64::from(self.disk_percent);
+        let limit = share.min(owners_cap.map_or(u64::MAX, |cap| cap.0.saturating_mul(1 << 20)));
+        spawn_blocking(move || {
+            let sizes: Vec<(Duration, u64)> =
+                parcels.iter().map(|parcel| (parcel.age(), size_of(parcel.path()))).collect();
+            for index in to_abandon(&sizes, limit) {
+                let path = parcels[index].path().display();
+                tracing::warn!(%path, "unsent files of jobs exceed the disk limit; giving up the oldest");
+                let _ = parcels[index].set_mark(ParcelMark::Abandoned);
+            }
+        });
+    }
+}
+
+impl ParcelRounds {
+    fn note_round(&mut self, parcel: &Parcel, end: RoundEnd) {
+        if end.has_advanced {
+            self.pause = RETRY_FIRST;
+        }
+        self.next = Some(Instant::now() + self.pause);
+        self.pause = RETRY_LONGEST.min(self.pause * 2);
+        if !end.said.is_empty() && end.said != self.said {
+            tracing::warn!(path = %parcel.path().display(), why = end.said, "cannot send a job's files; retrying later");
+        }
+        self.said = end.said;
+    }
+}
+
+async fn run_round(shim: PathBuf, parcel: Parcel) -> (Parcel, RoundEnd) {
+    let mut command = std::process::Command::new(shim);
+    command.arg(ShimMode::Send.word()).arg(parcel.path()).arg("0").env_clear().current_dir("/").stdin(Stdio::null());
+    raw::die_with_parent(&mut command);
+    let end = match Command::from(command).output().await {
+        Ok(ran) => RoundEnd {
+            has_advanced: ran.status.code() == Some(SENT_PART.into()),
+            said: String::from_utf8_lossy(&ran.stderr).trim_end().to_owned(),
+        },
+        Err(error) => RoundEnd { has_advanced: false, said: error.to_string() },
+    };
+    (parcel, end)
+}
+
+fn size_of(folder: &Path) -> u64 {
+    let unlimited = Amount { bytes: u64::MAX, files: u64::MAX };
+    tree::measure(folder, unlimited).ok().flatten().map_or(0, |amount| amount.bytes)
+}
+
+/// Returns the indexes of the parcels to give up, given their ages and sizes. The newest stays, as its job was allowed its size.
+fn to_abandon(parcels: &[(Duration, u64)], limit: u64) -> Vec<usize> {
+    let mut oldest_first: Vec<usize> = (0..parcels.len()).collect();
+    oldest_first.sort_by_key(|index| std::cmp::Reverse(parcels[*index].0));
+    oldest_first.pop();
+    let mut total: u64 = parcels.iter().map(|(_, size)| size).sum();
+    let mut abandoned = Vec::new();
+    for index in oldest_first {
+        let (age, size) = parcels[index];
+        if total > limit && age > SPARED_FOR {
+            total -= size;
+            abandoned.push(index);
+        }
+    }
+    abandoned
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_parcels_go_until_the_rest_fits() {
+        // Ages in minutes and sizes, under a limit of 10 → those that are given up.
+        let rows: [(&[(u64, u64)], &[usize]); 4] = [
+            (&[(90, 5), (80, 5)], &[]),
+            (&[(70, 4), (90, 4), (80, 4)], &[1]),
+            (&[(90, 20), (80, 20)], &[0]),
+            (&[(90, 1), (50, 20), (40, 20)], &[0]),
+        ];
+        for (parcels, right) in rows {
+            let parcels: Vec<_> = parcels.iter().map(|(age, size)| (Duration::from_secs(age * 60), *size)).collect();
+            assert_eq!(to_abandon(&parcels, 10), right, "{parcels:?}");
+        }
+    }
+}
