@@ -187,30 +187,33 @@ fn replace_pasta(script: &str) {
     fs::rename(new, OWN_PASTA).unwrap();
 }
 
+/// Submits a job that never runs, and returns whether some node could run it.
+fn is_sealing_offered(home: &Site) -> bool {
+    let line = "cd p; sbatch --workspace=sync --container-image=../e.tar --begin=now+1hour --wrap true";
+    let ran = home.shell(ALICE, line).output().unwrap();
+    assert!(ran.status.success() || String::from_utf8_lossy(&ran.stderr).contains("`gpun doctor`"), "{ran:?}");
+    ran.status.success()
+}
+
 #[test]
 fn a_node_offers_sealed_jobs_only_while_one_starts() {
     replace_pasta("echo no way out >&2; exit 1");
     let campus = campus(0);
     let home = &campus.0[0];
-    let is_offered = || {
-        let line = "cd p; sbatch --workspace=sync --container-image=../e.tar -o /dev/null --wrap true";
-        let ran = home.shell(ALICE, line).output().unwrap();
-        assert!(ran.status.success() || String::from_utf8_lossy(&ran.stderr).contains("`gpun doctor`"), "{ran:?}");
-        ran.status.success()
-    };
-    assert!(!is_offered());
+    assert!(!is_sealing_offered(home));
     let ill = home.try_gpun("doctor");
     assert!(ill.code == 1 && ill.out.contains("pasta does not start: no way out"), "{ill:?}");
     assert!(ill.out.ends_with("cannot run jobs with --workspace=sync.\nThis machine can save jobs.\n"), "{ill:?}");
 
     // This one fails for a reason outside of its file, as after a change of its profile.
     replace_pasta("[ ! -e /etc/refused ] && exec /usr/bin/pasta \"$@\"");
-    home.wait("it is offered", || is_offered().then_some(()));
-    assert_eq!(home.wait_over(submit(home, ALICE, "", "true")), "COMPLETED");
+    home.wait("a new pasta is tried", || is_sealing_offered(home).then_some(()));
     fs::write("/etc/refused", "").unwrap();
-    let warned = home.try_gpun("doctor").out;
-    assert!(warned.contains("pasta does not start: exit status: 1"), "{warned}");
-    home.wait("the offer is withdrawn", || (!is_offered()).then_some(()));
+    submit(home, ALICE, "", "true");
+    home.wait("the job's failure withdraws the offer", || (!is_sealing_offered(home)).then_some(()));
+    fs::remove_file("/etc/refused").unwrap();
+    home.gpun("doctor");
+    home.wait("the doctor's success restores it", || is_sealing_offered(home).then_some(()));
 }
 
 /// The script refuses what AppArmor's profile for pasta refuses, and clears the parent-death signal as AppArmor does.

@@ -4,7 +4,7 @@
 //! can enter no private home and write to no output file. So a call that fails with `EACCES` is made once more with the file system
 //! identity in `GPUN_JOB_USER` (`UID GID [GROUP...]`). A file that is opened so keeps that identity towards the server.
 //!
-//! At a restore it also gives the job's pipes to the job's user: see [`pipe`].
+//! At a restore it also makes the job's user the owner of the job's pipes: see [`pipe`].
 
 #![allow(unsafe_code)] // It stands in for functions of the C library.
 

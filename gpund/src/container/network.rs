@@ -32,7 +32,7 @@ pub const RESOLVER: &str = "169.254.77.53";
 
 const TUN: &str = "/dev/net/tun";
 
-/// Where pasta finds the namespace. Every version of its profile allows this folder.
+/// The profiles of Debian 12 and 13 both let pasta open a namespace in this folder.
 const NAMESPACE_FOLDER: &str = "/run/user/0/netns";
 
 /// The most that is read at once of what pasta has written: as much as a pipe holds.
@@ -173,7 +173,7 @@ impl Network {
         })
     }
 
-    /// Gives this thread mounts of its own, with a new `/run` that has the network's namespace at that path.
+    /// Moves this thread into a new mount namespace, whose `/run` is new and has the network's namespace at that path.
     fn mount_for_pasta(&self, namespace: &Path) -> io::Result<()> {
         let resolver = Path::new(hosts::RESOLVER);
         let name_servers = fs::read(resolver).unwrap_or_default();

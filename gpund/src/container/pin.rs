@@ -198,7 +198,7 @@ impl<'a> Places<'a> {
         let usual = Device::usual();
         let fill = || {
             ensure_dirs(self.sys, &at.join("pts"))?;
-            // runc before 1.1.8 gives a tmpfs the mode of its mount point, whatever its options say.
+            // runc before 1.1.8 copies the mode of a mount point to its tmpfs, whatever its options say.
             self.sys.make_dir(&at.join("shm"), 0o1777, None)?;
             LINKS.iter().try_for_each(|(name, to)| self.sys.symlink(Path::new(to), &at.join(name)))?;
             for device in usual.iter().chain(devices.iter().filter(|device| !usual.contains(device))) {

@@ -1,6 +1,6 @@
 //! Starts and moves a sealed job without a cluster. It has user numbers of its own, an image, the firewall and pasta, but no depot.
 //!
-//! Its image has nothing but links to the machine's programs and libraries, which the job gets as offered folders.
+//! The job's image has nothing but links to the machine's programs and libraries, which the job gets as offered folders.
 
 use std::fs::{self, File, Permissions};
 use std::net::{Ipv4Addr, UdpSocket};

@@ -2,7 +2,7 @@
 //!
 //! A trial that passes leaves a proof in the cluster's folder, which names its conditions: the boot, the programs, and whether the
 //! machine had a route. All nodes of the machine share it, so neither a second node nor a restart costs a trial. A node tries again
-//! when the conditions change, when `gpun doctor` comes to another result, and some minutes after a failure.
+//! when the conditions change, when a job gets no network, when `gpun doctor` comes to another result, and some minutes after a failure.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -20,9 +20,10 @@ use super::{sealed_trial, trial};
 use crate::config::Machine;
 use crate::container::network;
 use crate::launch::attempts::boot_id;
+use crate::launch::spec::SEALING_PROOF;
 use crate::sys::program;
 
-/// How long a node that starts waits for the first trial. It goes on without the offer then, so that its other jobs keep their lease.
+/// How long a node that starts waits for the first trial. It then continues without the offer, so that its other jobs keep their lease.
 const FIRST_TRIAL_WAIT: Duration = Duration::from_secs(15);
 
 /// The time between two comparisons of the conditions.
@@ -32,7 +33,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
 
 fn proof_file(cluster_dir: &Path) -> PathBuf {
-    cluster_dir.join(SOCKET_FOLDER).join("sealing.proof")
+    cluster_dir.join(SOCKET_FOLDER).join(SEALING_PROOF)
 }
 
 /// The conditions of a trial now, and those of the last one that has passed.
@@ -75,7 +76,7 @@ pub(super) fn try_start(machine: &Machine, cluster_dir: &Path, shim: &Path, repe
         }
         let started = sealed_trial::start(machine, dir, shim);
         let proof = proof_file(cluster_dir);
-        // Where no node has run, the proof's folder is missing and nobody reads it.
+        // The proof's folder is missing on a machine without a node, which needs no proof.
         gone_is_fine(match started {
             Ok(()) => replace_unsynced(&proof, evidence.conditions.as_bytes(), 0o644),
             Err(_) => fs::remove_file(&proof),
@@ -85,9 +86,6 @@ pub(super) fn try_start(machine: &Machine, cluster_dir: &Path, shim: &Path, repe
 }
 
 /// Starts a sealed job unless one has started under the same conditions. `gpund try-sealing` calls it.
-///
-/// # Errors
-/// Why the job does not start.
 pub fn prove(machine: &Machine, cluster_dir: &Path, shim: &Path) -> Result<()> {
     try_start(machine, cluster_dir, shim, Repeat::UnlessProven)
 }

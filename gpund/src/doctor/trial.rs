@@ -89,7 +89,7 @@ fn clean(dir: &Path) -> std::io::Result<()> {
     tree::remove(dir)
 }
 
-/// One of [`NODES`].
+/// Sets up one of [`NODES`] in the trial's folder.
 pub(super) fn site(machine: &Machine, dir: &Path, node: &str) -> Result<Site> {
     let inventory = Inventory { cpus: 1, stated: true, ..Inventory::default() };
     // The trial is the owner's own job.

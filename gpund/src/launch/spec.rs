@@ -18,6 +18,9 @@ use crate::sys::text::RawText;
 /// How long a job waits for a vault or a depot that is away, so that it need not begin again.
 pub(crate) const AWAY: std::time::Duration = std::time::Duration::from_secs(600);
 
+/// The file beside [`Sealed::stage`] which says that a sealed job has started on this machine. Nodes try one again if it is removed.
+pub(crate) const SEALING_PROOF: &str = "sealing.proof";
+
 /// One attempt of one job on this node. Serialised as `launch.json` in the job's folder.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LaunchSpec {

@@ -109,7 +109,7 @@ impl Link {
         self.run_with_sealing(unchanging).await;
     }
 
-    /// The same for a node whose [`Inventory::seals`] may change. The controller hears of a change by a new stream.
+    /// Keeps the stream up for a node whose [`Inventory::seals`] may change. The controller hears of a change by a new stream.
     pub async fn run_with_sealing(mut self, mut seals: watch::Receiver<bool>) {
         let mut backoff = BACKOFF_MIN;
         let mut leader = leaders::follow(self.controllers.subscribe(), self.tls.clone());

@@ -385,8 +385,8 @@ pub fn die_with_parent(command: &mut Command) {
 
 /// Has the kernel kill a child when this is dropped, or when this process ends in any way.
 ///
-/// It is for a child with a profile of AppArmor, which clears the signal of [`die_with_parent`] at `exec`. It holds both ends of a
-/// pipe, and the kernel signals the owner of one end when the other is closed.
+/// AppArmor clears the signal of [`die_with_parent`] when it confines a program, and leaves this one alone. A lifeline holds both ends
+/// of a pipe, and the kernel signals the owner of one end when the other is closed.
 pub(crate) struct Lifeline([OwnedFd; 2]);
 
 impl Lifeline {

@@ -14,6 +14,7 @@ use crate::launch::attempts::end_cause;
 use crate::launch::error::PrepareError;
 use crate::launch::parcel::{Parcel, running_attempt};
 use crate::launch::shim_mode::ShimMode;
+use crate::launch::spec::SEALING_PROOF;
 use crate::shim::workspace;
 
 /// Between two looks at the firewall's rules, which a reload of the lab's own removes.
@@ -53,7 +54,11 @@ impl Supervisor<'_> {
     pub(super) fn open_network(&mut self) -> Result<(), PrepareError> {
         let Some(sealed) = &self.spec.sealed else { return Ok(()) };
         let network = Network::new(&self.spec, sealed).map_err(no_network)?;
-        self.beside.pasta = network.connect().map_err(no_network)?;
+        let connected = network.connect();
+        if connected.is_err() {
+            let _ = self.sys.remove_file(&sealed.stage.with_file_name(SEALING_PROOF));
+        }
+        self.beside.pasta = connected.map_err(no_network)?;
         self.beside.network = Some(network);
         Ok(())
     }
