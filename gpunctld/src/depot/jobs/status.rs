@@ -12,7 +12,7 @@ use super::{
     JobContext, JobFiles,
     contents::not_at_home,
     record::{AttemptRecord, JobRecord},
-    target::{Targets, WithheldReason},
+    target::{Targets, WithheldReason, is_setting},
 };
 
 /// The most lines of one kind. If more files wait, each line is about a folder.
@@ -66,16 +66,18 @@ impl WithheldSummary {
 }
 
 fn withheld_lines(targets: &Targets, label: &str) -> Vec<String> {
-    let names_each_file = targets.withheld.len() <= LINES_MAX;
-    let mut groups: BTreeMap<(WithheldReason, &[u8]), FileGroup> = BTreeMap::new();
+    let names_each_file = targets.withheld.iter().filter(|file| !is_setting(&file.path)).count() <= LINES_MAX;
+    let mut groups: BTreeMap<(bool, WithheldReason, &[u8]), FileGroup> = BTreeMap::new();
     for file in &targets.withheld {
-        let path = if names_each_file { &file.path[..] } else { &file.path[..file.top_length] };
-        let group = groups.entry((file.reason, path)).or_default();
+        let is_setting = is_setting(&file.path);
+        let path = if names_each_file && !is_setting { &file.path[..] } else { &file.path[..file.top_length] };
+        // Settings come last, so they are the first lines to be cut.
+        let group = groups.entry((is_setting, file.reason, path)).or_default();
         group.files += 1;
         group.bytes = group.bytes.saturating_add(file.size);
     }
     let mut lines = Vec::new();
-    for ((reason, path), group) in groups.iter().take(LINES_MAX) {
+    for ((_, reason, path), group) in groups.iter().take(LINES_MAX) {
         let amount = format!("{}, {}", file_count(group.files), size(group.bytes));
         let subject = match group.files {
             _ if path.is_empty() => format!("a set of files ({amount})"),
@@ -84,7 +86,7 @@ fn withheld_lines(targets: &Targets, label: &str) -> Vec<String> {
         };
         lines.push(format!("{subject} did not come home: {}", reason_text(*reason, label)));
     }
-    if !names_each_file {
+    if !names_each_file || groups.len() > LINES_MAX {
         let all = file_count(targets.withheld.len() as u64);
         lines.push(format!("`gpun workspace list {label}` names each of the {all} that did not come home"));
     }

@@ -111,7 +111,7 @@ pub fn targets(lists: &JobLists, rules: TargetRules<'_>) -> Targets {
 }
 
 /// True for a hidden path in the job's home. Nearly every program writes settings there, and nobody moves data there.
-fn is_setting(path: &[u8]) -> bool {
+pub fn is_setting(path: &[u8]) -> bool {
     path.starts_with(b"~/.")
 }
 
