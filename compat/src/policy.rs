@@ -57,9 +57,9 @@ struct Written {
     hours: Option<Spanned<Vec<Text>>>,
     lab: Option<Text>,
     caps: Caps,
-    users: Vec<String>,
-    accounts: Vec<String>,
-    not_users: Vec<String>,
+    users: Vec<Text>,
+    accounts: Vec<Text>,
+    not_users: Vec<Text>,
     reclaim: Option<Spanned<Words>>,
     quiet: Option<Text>,
     promise: Option<Text>,
@@ -89,6 +89,15 @@ type Mistake = (usize, String);
 
 fn read<T>(text: &Text, how: impl Fn(&str) -> Option<T>, advice: &str) -> Result<T, Mistake> {
     how(text.get_ref().trim()).ok_or_else(|| (text.span().start, format!("{:?}: {advice}", text.get_ref())))
+}
+
+/// Reads names of users or accounts. Several in one string would match nobody.
+fn names(written: &[Text]) -> Result<Vec<String>, Mistake> {
+    let advice = "write each name in quotes of its own, as in [\"bob\", \"carol\"]";
+    written
+        .iter()
+        .map(|text| read(text, |name| (!name.contains([',', ';'])).then(|| name.to_owned()), advice))
+        .collect()
 }
 
 fn words(written: Spanned<Words>) -> Vec<Text> {
@@ -188,7 +197,13 @@ fn meaning(text: &str) -> Result<Policy, Mistake> {
         text: text.to_owned(),
         lab: written.lab.as_ref().map(account).transpose()?,
         hours: all_hours,
-        terms: Terms { users, accounts, not_users, job_time_s, closes: None },
+        terms: Terms {
+            users: names(&users)?,
+            accounts: names(&accounts)?,
+            not_users: names(&not_users)?,
+            job_time_s,
+            closes: None,
+        },
         gpus: caps.gpus.map(|gpus| gpus.into_iter().map(u32::from).collect()),
         cpus: caps.cpus.map(u32::from),
         memory: caps.memory.as_ref().map(size).transpose()?,
@@ -298,6 +313,7 @@ mod tests {
     fn a_mistake_is_told_with_its_line() {
         let rows = [
             ("hour = []", "unknown field `hour`"),
+            ("not_users = ['bob, carol']", "each name in quotes of its own"),
             ("hours = []", "no hours"),
             ("hours = [\"\"]", "write days"),
             ("hours = [\"Mon 25:00-26:00\"]", "Mon 25:00-26:00"),

@@ -2,7 +2,7 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use gpun_e2e::{Cluster, Registry, User};
+use gpun_e2e::{Cluster, Registry, User, small_image};
 
 const TOML: &str = "[cluster]\ndef_mem_per_cpu = 100\n[depot]\nregistries = [\"http://127.0.0.1:5000\"]\n\
                     default_image = \"127.0.0.1:5000/base\"\n";
@@ -50,6 +50,26 @@ fn every_form_of_a_name_is_the_same_image_and_a_wrong_one_fails_at_once() {
         assert!(said.contains(words), "{said}");
     }
     cluster.wait_clean();
+}
+
+#[test]
+fn a_waiting_job_gets_its_image_and_workspace_again_after_the_depot_is_lost() {
+    let (cluster, registry) = cluster(false);
+    registry.push("base", "latest", "the default\n");
+    let sent_image = format!("--container-image={}", small_image(&cluster));
+    cluster.sh(ALICE, "mkdir p; echo input > p/input");
+    for (options, number) in [("", 1), (sent_image.as_str(), 2)] {
+        cluster.sh(ALICE, &format!("cd p; sbatch -H --workspace=sync {options} -o ../out-{number} --wrap 'cat input'"));
+    }
+    cluster.wait("the image is there", || (!cluster.sh(ALICE, "gpun why 1").contains("being fetched")).then_some(()));
+    cluster.kill("ctl.pid");
+    std::fs::remove_dir_all(cluster.dir().join("depot")).unwrap();
+    cluster.start();
+    for job in [1, 2] {
+        cluster.sh(ALICE, &format!("scontrol release {job}"));
+        assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.sh(ALICE, &format!("gpun why {job}")));
+        assert_eq!(cluster.read(&format!("out-{job}")), "input\n");
+    }
 }
 
 #[test]

@@ -45,7 +45,7 @@ pub struct Outbox {
     pub job_ended: Arc<Notify>,
 }
 
-/// How the sending of one parcel stands.
+/// The schedule of one parcel's rounds.
 struct ParcelRounds {
     /// `None` while a round runs.
     next: Option<Instant>,

@@ -66,7 +66,7 @@ pub fn labs(figures: &Figures) -> String {
         .map(|part| format!("While jobs had them, the GPUs were busy for {}.\n", percent(Some(part))));
     format!(
         "{}\nUSED, LENT, BORROWED and LOST are {unit} hours. UTILISATION is of the lab's machines. WAIT is the median.\n\
-         Moves: {} without loss, {} back to a checkpoint, {} with all work lost.\n{}",
+         Moves: {} without loss, {} back to a checkpoint, {} started again.\n{}",
         table(&rows),
         moves.continued,
         moves.went_back,

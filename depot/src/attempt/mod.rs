@@ -54,7 +54,7 @@ const BASE_FILE: &str = "base";
 /// In [`AttemptFiles::notes`]: the names of the contents of files that were unpacked or hashed, by their stamps.
 const INDEX_FILE: &str = "index";
 
-/// Where an attempt's files are on its node.
+/// The paths of an attempt's files on its node.
 #[derive(Debug, Clone)]
 pub struct AttemptFiles {
     pub workspace: PathBuf,

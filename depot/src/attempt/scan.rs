@@ -18,7 +18,7 @@ use crate::{
 /// The deepest folder that is entered, in bytes of its path.
 const DEEPEST_BYTES: usize = 16 << 10;
 
-/// What an entry adds to a list beyond its scanned form: the name of its contents, and its frame.
+/// The bytes that the name of its contents and its framing add to a scanned entry.
 const ENTRY_OVERHEAD_BYTES: u64 = 40;
 
 /// Folders in a job's home that hold only downloads, compiled code or installed packages.
@@ -45,14 +45,14 @@ const HOME_CACHES: [&str; 20] = [
     ".vscode-server-insiders",
 ];
 
-/// What becomes of a job's file, the most important first.
+/// The fate of a job's file, the most important first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum FileFate {
-    /// It comes home by itself.
+    /// The file comes home by itself.
     Returned,
-    /// It waits for `gpun workspace pull --all`.
+    /// The file waits for `gpun workspace pull --all`.
     Withheld,
-    /// It is a cache or an environment, which only a restart of the job can use.
+    /// The file belongs to a cache or an environment, which only a restart of the job can use.
     Regenerable,
 }
 
@@ -96,7 +96,7 @@ fn shown_path(folder: JobFolder, path: &[u8]) -> Vec<u8> {
 #[derive(Default)]
 pub(super) struct JobScan {
     pub(super) files: Vec<JobFile>,
-    /// What can never be sent, with the reason.
+    /// The files that can never be sent, with the reason.
     pub(super) refused: Vec<(FileFate, DepotUnsentFile)>,
     pub(super) environments: Vec<Vec<u8>>,
     list_bytes: u64,

@@ -25,7 +25,7 @@ use crate::{
 /// How many unsent files, and how many environments, a snapshot names.
 const NAMED_MAX: usize = 20;
 
-/// What the smallest file takes of a quota.
+/// Each file counts for at least this many bytes of a quota.
 const BLOCK_BYTES: u64 = 4096;
 
 /// A snapshot that is being sent.
@@ -41,7 +41,7 @@ pub(super) struct SnapshotUpload {
     pub(super) has_sent_files: bool,
 }
 
-/// Names of contents, as they stand in entries.
+/// Names of contents, in the form that entries have.
 type ContentNames = HashSet<Vec<u8>>;
 
 impl SnapshotUpload {

@@ -25,9 +25,9 @@ const SAMPLE_BYTES: u64 = 64 << 10;
 pub(super) struct Versions<'a> {
     /// `None` if the job has deleted it.
     pub(super) job: Option<&'a FileEntry>,
-    /// What the job was given, or what was last delivered.
+    /// The version that was last delivered, or else the one that was sent.
     pub(super) given: Option<&'a FileEntry>,
-    /// What was sent at the submission.
+    /// The version that was sent at the submission.
     pub(super) sent: Option<&'a FileEntry>,
     /// The job's version on disk, if its contents are new.
     pub(super) staged: Option<&'a Path>,

@@ -15,7 +15,7 @@
 
 use gpun_proto::pb::FileEntry;
 
-/// What the job did to a file or link.
+/// The job's change to a file or link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum JobChange {
     Deleted,
@@ -24,7 +24,7 @@ pub(super) enum JobChange {
     Written,
 }
 
-/// What is at that path at home.
+/// The state of the same path at home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HomeState {
     Absent,

@@ -32,7 +32,7 @@ use crate::{
 /// How many names are tried for a version that is set aside.
 const ASIDE_NAMES_MAX: u32 = 100;
 
-/// Where a path of the job is at home. Its folder is held open, so no link that appears meanwhile is followed.
+/// The place at home of one of the job's paths. Its folder is held open, so no link that appears meanwhile is followed.
 pub(super) struct HomeSlot {
     folder: OpenFolder,
     /// Relative to the workspace.
@@ -231,7 +231,7 @@ impl Merger<'_> {
         self.put(entry, staged, &aside)
     }
 
-    /// Gives a path of the job another name at home: the first that is free, or that holds what an earlier merge put there.
+    /// Chooses another name at home for a path of the job: the first that is free, or that holds what an earlier merge put there.
     pub(super) fn divert(
         &mut self,
         job_path: &[u8],

@@ -42,7 +42,7 @@ impl<'a> Merger<'a> {
         !folder.is_empty() && self.before.get(folder).is_none_or(|old| old.kind() != Kind::Folder)
     }
 
-    /// Gives another name to each of the job's folders whose contents cannot or should not go into what has its name at home.
+    /// Chooses another name for each of the job's folders whose contents cannot or should not go into what has its name at home.
     pub(super) fn set_folders_aside(&mut self) -> io::Result<()> {
         for folder in self.folders_with_changes()? {
             let Some(slot) = self.find_slot(folder)? else { continue };

@@ -41,7 +41,7 @@ use self::{
 };
 use crate::{KEPT_DAYS, client::Source, error::with_path, file_count, folder::OpenFolder, list};
 
-/// What is merged, and where.
+/// The inputs of a merge.
 pub(crate) struct MergeOrder<'a> {
     pub(crate) workspace: &'a Path,
     /// The user's folder for gpunion's own files, if the user has a home.
@@ -62,7 +62,7 @@ pub(crate) struct MergeOrder<'a> {
     pub(crate) may_append: bool,
 }
 
-/// What a merge has done.
+/// The outcome of a merge.
 #[derive(Debug, Default)]
 pub(crate) struct MergeReport {
     /// Lines for the user, on all that differs from a run in the folder itself.

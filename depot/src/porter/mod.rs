@@ -48,19 +48,19 @@ pub fn work(socket: &Path, due: &DepotDue) -> io::Result<Vec<String>> {
 /// Which of a job's files a pull brings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PullScope {
-    /// Those that come home by themselves.
+    /// The files that come home by themselves.
     Results,
     All,
 }
 
-/// What a pull has done.
+/// The outcome of a pull.
 #[derive(Debug, Default)]
 pub struct PullReport {
     /// How many files and links had new contents, and their size.
     pub files: u64,
     pub bytes: u64,
     pub notes: Vec<String>,
-    /// What is still not at home. A depot of version 20 does not say.
+    /// Describes the files that are still not at home. A depot of version 20 does not say.
     pub status: Option<DepotJobStatus>,
 }
 
@@ -131,7 +131,7 @@ impl Porter {
                 waits(&state.waits_for);
             }
             let Some(status) = state.status else { continue };
-            // What has arrived no longer counts against the quota, so more of what is on the node may fit now.
+            // Delivered files no longer count against the quota, so more of the node's may fit now.
             let may_bring_more = status.is_incomplete && files_on_node != Some(status.node_files);
             if !may_bring_more {
                 return Ok(PullReport { status: Some(status), ..std::mem::take(&mut self.report) });

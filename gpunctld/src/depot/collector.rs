@@ -1,6 +1,6 @@
 //! Removes from the depot what nobody needs.
 //!
-//! What a user has sent is a copy of files at home, and stays while a job needs it or the next `sbatch` may reuse it. A job's own
+//! A user's sent files are copies of files at home. They stay while a job needs them or `sbatch` may reuse them. A job's own
 //! folder may hold the only copy of its files. It stays for [`KEPT_FOR`] if so, however full the quota is.
 
 use std::{

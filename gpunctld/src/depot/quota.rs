@@ -1,4 +1,4 @@
-//! What each user takes of the depot.
+//! Counts the bytes that each user has in the depot.
 //!
 //! A user's folder is counted once, and the sum then follows what is added and removed. That sum errs upwards, as a file may be
 //! sent twice or not arrive, so the folder is counted again before a user is refused.
@@ -19,12 +19,12 @@ use super::{lock, store::entries};
 /// The shortest time between two counts of a user's folder.
 const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What the smallest file takes.
+/// Each file counts for at least this many bytes.
 pub const BLOCK_BYTES: u64 = 4096;
 
 /// The sums of all users.
 pub struct Quota {
-    /// What one user may take, in bytes.
+    /// The most bytes that one user may have.
     pub limit: u64,
     usage: Mutex<BTreeMap<u32, UserUsage>>,
 }

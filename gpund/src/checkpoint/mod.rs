@@ -307,7 +307,7 @@ fn make_readable(folder: &Path) -> io::Result<()> {
 /// The vault cannot be written.
 pub fn save(dir: &JobDir, at_ms: u64) -> io::Result<()> {
     let stored = store(dir, dir.path(), at_ms);
-    // What a failed try has stored would take the room of the job's files.
+    // The chunks of a failed try would take the room of the job's files.
     in_depot::prune(dir, &dir.read_launch()?);
     stored
 }

@@ -89,7 +89,7 @@ pub fn depot(job: &Job) -> Option<Cause> {
         _ if job.awaited_image().is_some() => {
             Some(limit(format!("its image {} is being fetched", job.spec.container_image.as_ref()?)))
         }
-        // It takes its copy when it is released.
+        // A held job takes its copy when it is released.
         _ if job.hold != Hold::None => None,
         Some(_) if job.is_chained_array() => Some(limit(
             "its next task takes a copy of the folder once the one before has brought its files home".to_owned(),

@@ -27,7 +27,7 @@ const EARLIER_FILES_WAIT: Duration = Duration::from_secs(60);
 /// How many attempts a record remembers.
 const ATTEMPTS_MAX: usize = 50;
 
-/// What a node says when an attempt begins.
+/// A node's announcement of an attempt.
 pub struct AttemptStart<'a> {
     /// Of the streams in the checkpoint from which it continues; empty if it starts from its files.
     pub lengths: &'a [u64],

@@ -30,13 +30,13 @@ use crate::depot::{
     store::{entries, in_folder, name_of, read_list},
 };
 
-/// What follows from a job's lists. It is kept in memory, because a porter asks every second.
+/// The conclusions from a job's lists. The plan is kept in memory, because a porter asks every second.
 pub struct DeliveryPlan {
     /// A hash of all that the plan was computed from.
     inputs: blake3::Hash,
     /// A delivery would change nothing.
     pub is_at_home: bool,
-    /// What a delivery would write.
+    /// The size of the files that a delivery would write.
     pub new_bytes: u64,
     /// The files that `gpun workspace pull --all` would write.
     pub depot_files: u64,
@@ -61,7 +61,7 @@ pub struct ListReader<'a> {
 }
 
 impl ListReader<'_> {
-    /// An empty name stands for an empty list.
+    /// Returns a list by its name, or an empty list for an empty name.
     pub fn get(&mut self, list_name: &[u8]) -> Result<Arc<FileList>, DepotError> {
         if list_name.is_empty() {
             return Ok(Arc::default());

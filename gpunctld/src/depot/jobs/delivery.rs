@@ -44,7 +44,7 @@ const NODE_ANSWER_WAIT: Duration = Duration::from_secs(30);
 const NOTES_MAX: usize = 120;
 const NOTE_MAX_CHARS: usize = 1000;
 
-/// Who asks for a job's tasks.
+/// The client that asks for a job's tasks.
 #[derive(Clone, Copy)]
 pub struct Claimant {
     /// The user has asked, so neither size nor earlier failures hold anything back.
@@ -53,7 +53,7 @@ pub struct Claimant {
     pub knows_deliveries: bool,
 }
 
-/// What is to be done for a job now.
+/// The next step for a job.
 pub enum Work {
     /// The job is claimed until [`JobFiles::release_claim`].
     Tasks(Vec<DepotTask>),
@@ -467,7 +467,7 @@ impl JobFiles {
         Ok(status)
     }
 
-    /// Gives up all of an ended job's files that are not at home. Its nodes remove theirs when they next ask.
+    /// Discards all of an ended job's files that are not at home. Its nodes remove theirs when they next ask.
     pub fn discard(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
         if !context.has_ended() {
             return Err(DepotError::Denied(format!("job {} has not ended", self.label())));

@@ -1,4 +1,4 @@
-//! What sealed jobs have written, and how much of it is at home.
+//! Tracks the output and files of sealed jobs until they are at home.
 //!
 //! A job's files pass through the depot in four steps. Each ends with a [record](record::JobRecord) on disk, so the node, the porter
 //! and the depot itself may be killed at any moment:
@@ -78,7 +78,7 @@ impl JobKey {
     }
 }
 
-/// What the cluster says about a job at one moment.
+/// A job in the cluster's state at one moment, with the depot's settings.
 #[derive(Clone, Copy)]
 pub struct JobContext<'a> {
     pub state: &'a State,
@@ -116,7 +116,7 @@ struct PorterProblem {
     last: Instant,
 }
 
-/// What is known of a job only in memory.
+/// The part of a job's delivery state that is kept only in memory.
 #[derive(Default)]
 struct JobActivity {
     /// A porter or a pull has the job's tasks.

@@ -173,7 +173,7 @@ impl JobFiles {
     /// Records what a porter has done with a piece.
     pub(super) fn piece_done(&mut self, piece: &DepotOutput, done: &DepotDone) -> io::Result<()> {
         let number = piece.stream as usize;
-        // What was written for an earlier attempt is cut off, unless it was appended.
+        // An earlier attempt's piece has been cut off again, unless it was appended.
         let is_current = piece.round == self.record.attempt || piece.append;
         let length = self.stream_length(number);
         let Some(stream) = self.record.streams.get_mut(number) else { return Ok(()) };

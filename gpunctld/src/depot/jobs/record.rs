@@ -1,4 +1,4 @@
-//! What the depot keeps on disk about a job. Fields are added, never changed or reused; 1 to 4 are those of version 20.
+//! The depot's record of a job on disk. Fields are added, never changed or reused; 1 to 4 are those of version 20.
 
 use gpun_proto::pb::{DepotDiversion, DepotOccasion, DepotSnapshot, DepotUnsent};
 use prost::Message;
@@ -74,7 +74,7 @@ pub struct JobRecord {
     pub holds_files: bool,
 }
 
-/// What a delivery needs to know after the state has forgotten the job.
+/// The facts about a job that a delivery needs after the state has forgotten it.
 #[derive(Clone, Message)]
 pub struct HomeRecord {
     #[prost(string, tag = "1")]
@@ -94,7 +94,7 @@ pub struct StreamRecord {
     /// The file at home; empty means that there is none.
     #[prost(string, tag = "1")]
     pub path: String,
-    /// Where the node's file begins in the depot's. A job that appends keeps what it wrote before it started again.
+    /// The offset of the node's file in the depot's. A job that appends keeps what it wrote before it started again.
     #[prost(uint64, tag = "2")]
     pub base: u64,
     /// How many bytes are at home.

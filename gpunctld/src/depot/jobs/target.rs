@@ -32,7 +32,7 @@ pub struct JobLists {
     pub earlier: Vec<(u32, Arc<FileList>)>,
 }
 
-/// What is known of a job besides its lists.
+/// The facts besides a job's lists that decide its targets.
 #[derive(Clone, Copy)]
 pub struct TargetRules<'a> {
     /// The workspace's path at home.

@@ -46,7 +46,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// By how many bytes the lists of snapshots may exceed a user's quota.
 const LIST_OVERDRAFT_BYTES: u64 = 8 * list::BYTES_MAX;
 
-/// What the requests of a connection are about.
+/// The subject of a connection's requests.
 #[derive(Clone, Copy)]
 enum SessionScope {
     /// The caller's own files.
@@ -88,7 +88,7 @@ impl Reply {
     }
 }
 
-/// What a client is sending.
+/// The kind of bytes that a client is sending.
 enum Upload {
     File,
     List,

@@ -23,7 +23,7 @@ use crate::depot::{
 /// How long this member's state may be behind what a node knows.
 const STATE_LAG_MAX: Duration = Duration::from_secs(5);
 
-/// One part in this many of a quota is left to results. Periodic checkpoints, and files that wait for a pull, do not take it.
+/// A quota divided by this is reserved for results. Periodic checkpoints, and files that wait for a pull, do not take it.
 const RESULTS_SHARE: u64 = 4;
 
 /// How many bytes a snapshot may add.

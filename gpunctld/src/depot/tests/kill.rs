@@ -29,7 +29,7 @@ const VICTIM_VARIABLE: &str = "GPUN_TEST_VICTIM";
 
 const THREAD_PREFIX: &str = "thread ";
 
-/// What a client of the depot does.
+/// A step that a client of the depot takes.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub enum ClientStep {
     /// The value is a [`DepotOccasion`].

@@ -32,7 +32,7 @@ use crate::depot::quota::bytes_below;
 
 const PATTERNS: [&str; 6] = ["done/", "out/", "*.pt", "data/raw", "b", "!last.pt"];
 
-/// Where the user works while the job runs.
+/// The user's activity at home while the job runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HomeActivity {
     Nowhere,
@@ -54,7 +54,7 @@ struct Trial {
     removed_lines: BTreeSet<String>,
     /// The lines that a delivery must not destroy.
     home_lines: BTreeSet<String>,
-    /// What pulls have printed.
+    /// The lines that pulls have printed.
     printed: String,
     history: Vec<String>,
     kills: u32,

@@ -199,7 +199,7 @@ impl World {
             submitter: Some(0),
         };
         let Outcome::Submitted { job } = self.apply(Command::Submit(Box::new(submit))) else { panic!("not submitted") };
-        // What is written from now on has a later time than the submission.
+        // A file that is written from now on has a later time than the submission.
         let marker = self.path("clock");
         while fs::write(&marker, "now").is_ok() && modified_ms(&marker) <= self.job(job).submitted.0 {
             thread::yield_now();

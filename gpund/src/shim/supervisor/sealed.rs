@@ -26,7 +26,7 @@ const START_AGAIN: u32 = 10;
 /// How long the files of a job that has to leave wait for the depot before its end is reported.
 const EVICTED_WAIT: Duration = Duration::from_secs(15);
 
-/// The same for any job if the depot is of version 20, which takes no files after that.
+/// How long the files of any job wait for a depot of version 20, which takes none after the end is reported.
 const OLD_DEPOT_WAIT: Duration = Duration::from_secs(3600);
 
 /// What lives beside a sealed job.
