@@ -45,6 +45,11 @@ impl Cluster {
         context::run(Command::new(&self.gpun).args(["down", "--dir"]).arg(&self.dir))
     }
 
+    /// Runs `gpun` for this cluster's folder, and returns its output.
+    pub fn run_gpun(&self, arguments: &[&str]) -> Result<String> {
+        context::read(Command::new(&self.gpun).args(arguments).env("GPUN_DIR", &self.dir))
+    }
+
     /// A Slurm command by its name, as the links in the cluster's folder give it.
     pub fn command(&self, words: &[&str]) -> Result<Command> {
         let (name, arguments) = words.split_first().context("a command has a name")?;

@@ -11,10 +11,10 @@ pub fn descendants(root: u32) -> Vec<u32> {
     below(root, &parents.collect())
 }
 
-/// Ends processes by SIGKILL, each by its id. One that has ended meanwhile is no error.
+/// Ends processes by SIGKILL, in one call and in this order. One that has ended meanwhile is no error.
 pub fn kill(pids: &[u32]) {
-    for pid in pids {
-        let _ = Command::new("kill").args(["-KILL", &pid.to_string()]).status();
+    if !pids.is_empty() {
+        let _ = Command::new("kill").arg("-KILL").args(pids.iter().map(u32::to_string)).status();
     }
 }
 

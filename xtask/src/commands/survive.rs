@@ -1,6 +1,8 @@
 //! `cargo xtask survive`: programs as researchers run them, each once undisturbed and once through `gpun drain --now`.
 
 mod bench;
+mod chain;
+mod gpu_cluster;
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read};
@@ -21,7 +23,7 @@ use crate::rocksdb::Archive;
 /// What, where, and with which build.
 #[derive(Args)]
 pub struct Options {
-    /// Only the programs whose description contains this; `bench` for the measurements alone
+    /// Only the programs whose description contains this; `bench` for the measurements alone, `chain` for the chained GPU jobs
     #[arg(default_value = "")]
     filter: String,
     /// Where the packages stay, and the cluster runs
@@ -92,16 +94,17 @@ next();"#;
 
 const R: &str = r#"total <- 0; for (n in 0:59) { parts <- parallel::mclapply(1:2, function(i) { Sys.sleep(0.1); n * i }, mc.cores = 2); total <- total + sum(unlist(parts)); cat("step", n, "\n") }; cat("result", total, "\n")"#;
 
-/// Makes `python.tar`, as `docker save` would, of the system's Python.
-const IMAGE: &str = r#"set -e; cd "$(mktemp -d -p .)"
+/// The script of [`make_python_image`], with the same arguments.
+const IMAGE: &str = r#"set -e; scratch=$(mktemp -d "$1.XXXXXX"); trap 'rm -r "$scratch"' EXIT; cd "$scratch"
 version=$(readlink /usr/bin/python3)
 libraries=$(ldd /usr/bin/python3 /bin/sh /usr/lib/$version/lib-dynload/*.so | grep -o '/lib[^ :]*\.so[^ :]*' | grep -v python | sort -u)
 tar -chf layer.tar --hard-dereference /usr/bin/python3 /bin/sh /usr/lib/$version $libraries 2> /dev/null
+[ -z "$2" ] || tar -rhf layer.tar --hard-dereference -C "$2" .
 printf '{"architecture":"%s","os":"linux","rootfs":{"type":"layers","diff_ids":["sha256:%.64s"]}}' \
     "$(dpkg --print-architecture)" "$(sha256sum layer.tar)" > config
 config=$(sha256sum config | cut -c-64).json; mv config "$config"
 echo '[{"Config":"'"$config"'","RepoTags":["python:3"],"Layers":["layer.tar"]}]' > manifest.json
-tar -cf ../python.tar manifest.json "$config" layer.tar"#;
+tar -cf "$1" manifest.json "$config" layer.tar"#;
 
 /// The cluster, and the folders around it.
 struct Site {
@@ -113,34 +116,61 @@ struct Site {
 /// Runs the command.
 pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     ensure!(is_root(), "this starts containers and makes cgroups: run it as root, e.g. in `sudo -E bash`");
+    let filter = options.filter.as_str();
+    let has_programs = PROGRAMS.iter().any(|(what, _)| what.contains(filter));
+    let has_bench = "bench".contains(filter);
+    let has_chain = chain::DESCRIPTION.contains(filter);
+    ensure!(has_programs || has_bench || has_chain, "no program has `{filter}` in its description");
+
     setup::for_tests(context, Archive::Quick)?;
-    setup::real_programs()?;
-    let cluster = Cluster::build(context, &options.profile, &options.dir.join("cluster"))?;
-    let site = Site { cluster, packages: options.dir.join("packages"), work: options.dir.join("work") };
-    site.prepare(&context.root.join("e2e/programs"))?;
-    site.cluster.up(&["--cpus", "8", "--mem", "16000"])?;
-    let mut done = site.table(&options.filter);
-    if "bench".contains(&options.filter) {
-        done = done.and(bench::run(&site));
+    let dir = std::path::absolute(&options.dir)?;
+    let programs = context.root.join("e2e/programs");
+    let cluster = Cluster::build(context, &options.profile, &dir.join("cluster"))?;
+    let site = Site { cluster, packages: dir.join("packages"), work: dir.join("work") };
+    site.install_packages(&programs)?;
+
+    let mut result = Ok(());
+    if has_programs || has_bench {
+        setup::real_programs()?;
+        site.prepare(&programs)?;
+        site.cluster.up(&["--cpus", "8", "--mem", "16000"])?;
+        if has_programs {
+            result = site.table(filter);
+        }
+        if has_bench {
+            result = result.and(bench::run(&site));
+        }
+        site.cluster.down()?;
     }
-    site.cluster.down().and(done)
+    if has_chain {
+        result = result.and(chain::run(context, &site.cluster.gpun, &site.packages, &dir.join("chain")));
+    }
+    result
+}
+
+/// Writes an image of the system's Python, as `docker save` would. The folder `additions` is merged into its root, with links followed.
+fn make_python_image(image: &Path, additions: Option<&Path>) -> Result<()> {
+    context::run(Command::new("sh").args(["-c", IMAGE, "sh"]).arg(image).args(additions))
 }
 
 impl Site {
-    fn prepare(&self, programs: &Path) -> Result<()> {
+    fn install_packages(&self, programs: &Path) -> Result<()> {
         println!("\n==> Python packages in {} (7 GB the first time)", self.packages.display());
         if !self.packages.join("bin/pip").is_file() {
             context::run(Command::new(PYTHON).args(["-m", "venv"]).arg(&self.packages))?;
         }
         let pip = ["install", "--quiet", "--disable-pip-version-check", "--no-input", "--requirement"];
-        context::run(Command::new(self.packages.join("bin/pip")).args(pip).arg(programs.join("requirements.txt")))?;
+        context::run(Command::new(self.packages.join("bin/pip")).args(pip).arg(programs.join("requirements.txt")))
+    }
+
+    fn prepare(&self, programs: &Path) -> Result<()> {
         for folder in [&self.cluster.dir, &self.work] {
             let _ = fs::remove_dir_all(folder);
             fs::create_dir_all(folder)?;
         }
         fs::write(self.cluster.dir.join("gpund.toml"), format!("writable = {:?}\n", [&self.packages, &self.work]))?;
         fs::copy(programs.join("real.py"), self.work.join("real.py"))?;
-        context::run(Command::new("sh").args(["-c", IMAGE]).current_dir(&self.work))
+        make_python_image(&self.work.join("python.tar"), None)
     }
 
     /// Has the user type a line, in a new folder of that name.
@@ -173,10 +203,6 @@ impl Site {
     }
 
     fn table(&self, filter: &str) -> Result<()> {
-        if !PROGRAMS.iter().any(|(what, _)| what.contains(filter)) {
-            ensure!("bench".contains(filter), "no program has `{filter}` in its description");
-            return Ok(());
-        }
         println!(
             "\n| program | through a drain | final result | free after | owner is told the truth |\n| --- | --- | --- | --- | --- |"
         );

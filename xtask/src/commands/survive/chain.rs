@@ -1,0 +1,221 @@
+//! Runs a training as three sealed GPU jobs, chained by `afterok`. The first job is drained, and the second loses its machine.
+//!
+//! Each job resumes from the `checkpoints/` of the one before, which `.gitignore` names. The jobs together must train every epoch once,
+//! and the weights that arrive at home must equal those of a single undisturbed job.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::ops::RangeInclusive;
+use std::os::unix::fs::chown;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+
+use super::gpu_cluster::GpuCluster;
+use super::{USER, make_python_image};
+use crate::clients;
+use crate::cluster::{Cluster, until};
+use crate::context::{self, Context};
+
+/// The text that the filter is matched against.
+pub(super) const DESCRIPTION: &str = "PyTorch in a chain of three sealed GPU jobs";
+
+const EPOCHS_PER_JOB: u32 = 20;
+
+/// Slows a job to five seconds for each epoch until it has moved, so that it cannot end before it is disturbed.
+const SLOW_UNTIL_MOVED: &str = "--pause=0.5";
+
+const JOB_SCRIPT: &str =
+    "#!/bin/sh\n#SBATCH --gres=gpu:1 --cpus-per-task=2 --mem=2G\n#GPUN --workspace=sync\npython3 train.py \"$@\"\n";
+
+/// Runs the scenario in a cluster of its own. All its files are in `dir`, which is emptied first.
+pub(super) fn run(context: &Context, gpun: &Path, packages: &Path, dir: &Path) -> Result<()> {
+    println!("\n==> {DESCRIPTION}");
+    // The doubles are compiled against NVIDIA's headers.
+    clients::prepare(context)?;
+    if dir.exists() {
+        fs::remove_dir_all(dir)?;
+    }
+    let programs = context.root.join("e2e/programs");
+    let cluster = GpuCluster::prepare(gpun, dir, &context.root.join("e2e/gpu"))?;
+
+    let image_root = dir.join("image-root");
+    let image = dir.join("pytorch.tar");
+    context::run(Command::new(programs.join("stage-torch")).arg(packages).arg(&image_root))?;
+    cluster.copy_world_into(&image_root)?;
+    make_python_image(&image, Some(&image_root))?;
+
+    let undisturbed = Project::create(&cluster.home, dir.join("undisturbed"), &programs, &image)?;
+    let chained = Project::create(&cluster.home, dir.join("chained"), &programs, &image)?;
+    let result = cluster.start().and_then(|()| compare_runs(&cluster, &undisturbed, &chained));
+    let stopped = cluster.stop();
+    result.with_context(|| format!("the chain has failed; its output and logs are in {}", dir.display()))?;
+    stopped
+}
+
+fn compare_runs(cluster: &GpuCluster, undisturbed: &Project, chained: &Project) -> Result<()> {
+    println!("==> the undisturbed run");
+    undisturbed.submit(1..=3 * EPOCHS_PER_JOB, None, &[])?.wait_until_completed()?;
+
+    println!("==> the chain");
+    let first = chained.submit(1..=EPOCHS_PER_JOB, None, &[SLOW_UNTIL_MOVED])?;
+    let second = chained.submit(EPOCHS_PER_JOB + 1..=2 * EPOCHS_PER_JOB, Some(&first), &[SLOW_UNTIL_MOVED])?;
+    let third = chained.submit(2 * EPOCHS_PER_JOB + 1..=3 * EPOCHS_PER_JOB, Some(&second), &[])?;
+    drain(cluster, &first)?;
+    let after_power_cut = cut_power(cluster, &second)?;
+    third.wait_until_completed()?;
+
+    cluster.check_driver_calls()?;
+    ensure!(chained.weights()? == undisturbed.weights()?, "the weights differ from those of the undisturbed run");
+    println!("\n| job of the chain | disturbance | outcome | epochs |\n| --- | --- | --- | --- |");
+    println!("| first | a drain | continues | {:?} |", first.epochs);
+    println!("| second | a power cut | {after_power_cut} | {:?} |", second.epochs);
+    println!("| third | none | completes | {:?} |", third.epochs);
+    println!("\nThe weights at home equal those of the undisturbed run, bit for bit.");
+    Ok(())
+}
+
+/// Drains the job's machine, and checks that the job continues on the other GPU and completes.
+fn drain(cluster: &GpuCluster, job: &TrainingJob) -> Result<()> {
+    job.wait_for_next_epoch()?;
+    cluster.lab_of(&job.id)?.drain()?;
+    job.wait_until_completed()?;
+    let last_move = job.last_move()?;
+    ensure!(last_move["course"] == "continues", "job {} did not continue after the drain: {last_move}", job.id);
+    job.check_both_gpus_were_used()
+}
+
+/// Saves the job, lets it train further and cuts its machine's power. Checks that it completes, and returns how it recovered.
+fn cut_power(cluster: &GpuCluster, job: &TrainingJob) -> Result<&'static str> {
+    job.wait_for_next_epoch()?;
+    cluster.home.run_gpun(&["checkpoint", "--wait", &job.id])?;
+    job.wait_for_next_epoch()?;
+    let lab = cluster.lab_of(&job.id)?;
+    lab.power_off()?;
+    job.wait_until_completed()?;
+    lab.power_on()?;
+
+    let last_move = job.last_move()?;
+    if last_move["course"] == "starts_again" {
+        return Ok("starts again");
+    }
+    ensure!(last_move["course"] == "goes_back", "job {} did not go back to its checkpoint: {last_move}", job.id);
+    job.check_both_gpus_were_used()?;
+    Ok("goes back to its checkpoint")
+}
+
+/// The user's folder with the training program, from which jobs are submitted.
+struct Project<'a> {
+    home: &'a Cluster,
+    folder: PathBuf,
+    image: &'a Path,
+}
+
+impl<'a> Project<'a> {
+    fn create(home: &'a Cluster, folder: PathBuf, programs: &Path, image: &'a Path) -> Result<Self> {
+        fs::create_dir(&folder)?;
+        fs::copy(programs.join("train.py"), folder.join("train.py"))?;
+        fs::write(folder.join("train.sh"), JOB_SCRIPT)?;
+        fs::write(folder.join(".gitignore"), "checkpoints/\n")?;
+        chown(&folder, Some(USER), Some(USER))?;
+        Ok(Self { home, folder, image })
+    }
+
+    /// Submits a job that must train these epochs. The program is told only the last: the first follows from its checkpoint.
+    fn submit(
+        &self,
+        epochs: RangeInclusive<u32>,
+        after: Option<&TrainingJob>,
+        program_options: &[&str],
+    ) -> Result<TrainingJob<'a>> {
+        let mut sbatch = self.home.command(&["sbatch", "--parsable"])?;
+        sbatch.current_dir(&self.folder).uid(USER).gid(USER).env_remove("HOME");
+        sbatch.arg("--container-image").arg(self.image);
+        if let Some(earlier) = after {
+            sbatch.arg(format!("--dependency=afterok:{}", earlier.id));
+        }
+        sbatch.arg("train.sh").arg(format!("--epochs={}", epochs.end())).args(program_options);
+        let id = context::read(&mut sbatch)?.trim().to_owned();
+        let output_file = self.folder.join(format!("slurm-{id}.out"));
+        Ok(TrainingJob { home: self.home, id, epochs, output_file })
+    }
+
+    /// Returns the bytes of the last checkpoint, which holds the weights and the optimiser's state.
+    fn weights(&self) -> Result<Vec<u8>> {
+        let path = self.folder.join("checkpoints/last.pt");
+        fs::read(&path).with_context(|| format!("cannot read {}", path.display()))
+    }
+}
+
+struct TrainingJob<'a> {
+    home: &'a Cluster,
+    id: String,
+    /// The epochs that the job must train, each once.
+    epochs: RangeInclusive<u32>,
+    output_file: PathBuf,
+}
+
+/// A line `epoch N on GPU` of a job's output.
+struct EpochLine {
+    number: u32,
+    gpu_uuid: String,
+}
+
+impl TrainingJob<'_> {
+    /// Returns the output that has arrived at home.
+    fn output(&self) -> String {
+        fs::read_to_string(&self.output_file).unwrap_or_default()
+    }
+
+    fn epoch_lines(&self) -> Vec<EpochLine> {
+        self.output().lines().filter_map(parse_epoch_line).collect()
+    }
+
+    fn has_ended(&self) -> Result<bool> {
+        let queued = self.home.run_gpun(&["squeue", "--noheader", "--format=%i"])?;
+        Ok(!queued.lines().any(|id| id == self.id))
+    }
+
+    fn why(&self) -> Result<Value> {
+        let mut answer: Value = serde_json::from_str(&self.home.run_gpun(&["why", "--json", &self.id])?)?;
+        Ok(answer["jobs"][0].take())
+    }
+
+    fn last_move(&self) -> Result<Value> {
+        Ok(self.why()?["last_move"].take())
+    }
+
+    fn wait_for_next_epoch(&self) -> Result<()> {
+        let epochs_before = self.epoch_lines().len();
+        until(&format!("job {} finishes an epoch", self.id), || {
+            ensure!(!self.has_ended()?, "job {} has ended early:\n{}", self.id, self.output());
+            Ok((self.epoch_lines().len() > epochs_before).then_some(()))
+        })
+    }
+
+    /// Waits for the job's end, and checks that it has completed with exactly its epochs.
+    fn wait_until_completed(&self) -> Result<()> {
+        until(&format!("job {} ends", self.id), || Ok(self.has_ended()?.then_some(())))?;
+        let why = self.why()?;
+        ensure!(why["state"] == "COMPLETED", "job {} has not completed: {}\n{}", self.id, why["text"], self.output());
+        let trained: Vec<u32> = self.epoch_lines().iter().map(|line| line.number).collect();
+        let expected: Vec<u32> = self.epochs.clone().collect();
+        ensure!(trained == expected, "job {} has trained the epochs {trained:?} instead of {:?}", self.id, self.epochs);
+        Ok(())
+    }
+
+    /// Checks by the job's own output that one process has trained on both machines.
+    fn check_both_gpus_were_used(&self) -> Result<()> {
+        let gpus: BTreeSet<String> = self.epoch_lines().into_iter().map(|line| line.gpu_uuid).collect();
+        ensure!(gpus.len() == 2, "job {} has trained on {gpus:?} instead of two GPUs", self.id);
+        Ok(())
+    }
+}
+
+fn parse_epoch_line(line: &str) -> Option<EpochLine> {
+    let (number, gpu_uuid) = line.strip_prefix("epoch ")?.split_once(" on ")?;
+    Some(EpochLine { number: number.parse().ok()?, gpu_uuid: gpu_uuid.to_owned() })
+}
