@@ -1,6 +1,7 @@
 //! The requests of nodes: an attempt's image and files, its output, and its snapshots.
 
 use std::{
+    io::{self, ErrorKind},
     path::PathBuf,
     time::{Duration, Instant},
 };
@@ -104,13 +105,13 @@ impl Session<'_> {
 
     fn await_registry_image(&self, job: &Job, digest: Digest) -> Result<(), DepotError> {
         let images = &self.depot.images;
-        if images.open(job.owner.uid, digest).is_err() {
+        if images.open(job.owner.uid, digest).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
             let named = Name::parse(job.spec.container_image.as_deref().unwrap_or_default());
             let name = Name { version: format!("sha256:{digest}"), ..named.map_err(DepotError::Invalid)? };
             // No login is at hand, so only a public image comes back.
             images.pin(job.owner.uid, &name, Login::default(), &self.architectures()).map_err(|error| {
                 let why = format!("the depot has lost the image, and cannot fetch it again: {error}");
-                std::io::Error::new(error.kind(), why)
+                io::Error::new(error.kind(), why)
             })?;
         }
         match images.progress(digest) {
