@@ -71,7 +71,9 @@ fn run() -> Result<()> {
         },
         ShimMode::Unpack => unpack(&JobDir::new(next()?))?,
         ShimMode::Dump => drop(checkpoint::dump(&JobDir::new(next()?), Duration::from_secs(number(next()?)?), false)?),
-        ShimMode::Keep => checkpoint::keep(&JobDir::new(next()?), Duration::from_secs(number(next()?)?))?,
+        ShimMode::Keep => {
+            checkpoint::keep_and_log(&JobDir::new(next()?), Duration::from_secs(number(next()?)?), log_line)?
+        }
         ShimMode::Save => checkpoint::save(&JobDir::new(next()?), number(next()?)?)?,
         ShimMode::Fetch => fetch(&JobDir::new(next()?))?,
         ShimMode::Courier => {
@@ -79,7 +81,7 @@ fn run() -> Result<()> {
         }
         ShimMode::Return => workspace::give_back(&JobDir::new(next()?))?,
         ShimMode::Send => {
-            let code = workspace::send_parcel(next()?.as_ref(), Duration::from_secs(number(next()?)?))?;
+            let code = workspace::send_parcel(next()?.as_ref(), Duration::from_secs(number(next()?)?), log_line)?;
             std::process::exit(code.into())
         }
         ShimMode::Porter => {
@@ -97,6 +99,10 @@ fn run() -> Result<()> {
         }
     }
     Ok(())
+}
+
+fn log_line(line: &str) {
+    eprintln!("{line}");
 }
 
 fn supervise(dir: JobDir) -> Result<()> {

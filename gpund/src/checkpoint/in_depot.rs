@@ -68,10 +68,10 @@ fn spare_room(spec: &LaunchSpec, wanted: u64) -> io::Result<u64> {
 
 /// Sends the files of a periodic checkpoint as files too, because the depot cannot read a checkpoint. They come home if the
 /// machine is lost and the job does not continue.
-pub(super) fn deposit_files(dir: &JobDir, spec: &LaunchSpec, copy: &Path) {
+pub(super) fn deposit_files(dir: &JobDir, spec: &LaunchSpec, copy: &Path, log: fn(&str)) {
     if uses_depot(spec)
         && let Err(error) = running_attempt(dir, spec, copy).deposit(DepotOccasion::Checkpoint)
     {
-        eprintln!("cannot send the files of the checkpoint: {error}");
+        log(&format!("cannot send the files of the checkpoint: {error}"));
     }
 }

@@ -333,10 +333,18 @@ fn store(dir: &JobDir, base: &Path, at_ms: u64) -> io::Result<()> {
 /// # Errors
 /// Why it cannot be saved, for its user.
 pub fn keep(dir: &JobDir, within: Duration) -> io::Result<()> {
-    keep_in(&Reservation::open(dir)?, dir, within).inspect_err(|_| discard(dir))
+    keep_and_log(dir, within, |line| tracing::warn!("{line}"))
 }
 
-fn keep_in(room: &Reservation<'_>, dir: &JobDir, within: Duration) -> io::Result<()> {
+/// Does what [`keep`] does, and passes to `log` each failure that leaves the checkpoint itself whole.
+///
+/// # Errors
+/// Why it cannot be saved, for its user.
+pub fn keep_and_log(dir: &JobDir, within: Duration, log: fn(&str)) -> io::Result<()> {
+    keep_in(&Reservation::open(dir)?, dir, within, log).inspect_err(|_| discard(dir))
+}
+
+fn keep_in(room: &Reservation<'_>, dir: &JobDir, within: Duration, log: fn(&str)) -> io::Result<()> {
     let spec = dir.read_launch()?;
     let at_ms = Linux.now_ms();
     let copied = dump_into(room, dir, within, true).and_then(|standing| copy_private(dir).map(|()| standing));
@@ -351,7 +359,7 @@ fn keep_in(room: &Reservation<'_>, dir: &JobDir, within: Duration) -> io::Result
     let stored = store(dir, &all, at_ms);
     in_depot::prune(dir, &spec);
     stored?;
-    in_depot::deposit_files(dir, &spec, &all);
+    in_depot::deposit_files(dir, &spec, &all, log);
     sys::tree::remove(&dir.checkpoint())
 }
 

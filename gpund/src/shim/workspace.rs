@@ -83,12 +83,12 @@ pub fn give_back(dir: &JobDir) -> io::Result<()> {
 
 /// Sends one round of a parcel, waiting for at most `patience` for the depot, and removes the parcel if nothing is left. Returns
 /// the process's exit code.
-pub fn send_parcel(path: &Path, patience: Duration) -> io::Result<u8> {
+pub fn send_parcel(path: &Path, patience: Duration, log: fn(&str)) -> io::Result<u8> {
     let parcel = Parcel::at(path.to_owned());
     if parcel.has_mark(ParcelMark::Abandoned) || parcel.age() > KEPT_FOR {
         // If the depot does not hear this, the job's last lines have named the limit all the same.
         let _ = parcel.attempt().map(|attempt| attempt.deposit(DepotOccasion::Abandoned));
-        eprintln!("gpund-shim: its files were given up");
+        log("gpund-shim: its files were given up");
         return parcel.remove().map(|()| 0);
     }
     let outcome = while_flushing(&parcel, || {
