@@ -776,6 +776,10 @@ impl World {
         acts.extend(state.reservations().map(|one| Act::DeleteReservation { name: one.name.clone() }));
         acts.extend(state.undelivered().map(|job| Act::Depot(gpun_core::depot::News::Delivered(job.id))));
         for job in state.queue() {
+            // The porter's part: each task of a chained array waits for a new copy of the workspace.
+            if job.awaits_copy() {
+                acts.push(Act::Depot(gpun_core::depot::News::Copied(job.id, gpun_core::Digest([1; 32]), 1)));
+            }
             let jobs = JobRef { job: job.id, tasks: None, component: None };
             // What was submitted held was not looked at then.
             let asks = JobSpec { hold: false, dependency: None, ..(*job.spec).clone() };
