@@ -5,7 +5,7 @@
 use std::fs;
 
 use gpun_e2e::{
-    COUNT, Cluster, User, assert_counted,
+    COUNT, Campus, Cluster, User, assert_counted,
     gpus::{World, gpu},
 };
 
@@ -118,6 +118,25 @@ fn only_those_come_whom_the_owner_takes() {
     }
     set(&cluster, "");
     barred.iter().for_each(|(job, _)| assert_eq!(cluster.wait_over(*job), "COMPLETED"));
+}
+
+#[test]
+fn the_owners_commands_return_when_the_controller_has_recorded_them() {
+    let campus = Campus::empty();
+    let [home, lab, ..] = &campus.0;
+    home.begin("[cluster]\n");
+    lab.join(home, "--apart");
+    home.slow_disk(true);
+    let changes = [
+        ("gpun drain", "drained 4"),
+        ("gpun resume", "idle 4"),
+        ("echo 'caps = { cpus = 2 }' | gpun policy edit -", "idle 2"),
+    ];
+    for (line, right) in changes {
+        lab.sh(User::Root, line);
+        assert_eq!(home.sh(ALICE, "sinfo -h -n m2 -o '%T %c'").trim_end(), right, "{line}");
+    }
+    home.slow_disk(false);
 }
 
 #[test]

@@ -30,6 +30,7 @@ use crate::launch::attempts::Disk;
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::launcher::Site;
+use crate::network::controller::RegisteredTerms;
 use crate::network::dashboard::Dashboard;
 use crate::policy::{Lender, Offer};
 use crate::porters::Porters;
@@ -51,6 +52,9 @@ const GATHER: Duration = Duration::from_millis(2);
 /// The agent is asked at least this often: its clock also runs while the machine sleeps, the timer's does not.
 const ASK_AT_LEAST: Duration = Duration::from_secs(30);
 
+/// A controller counts as in reach for so long after a stream's end. Each change of the owner's terms ends the stream.
+const RECONNECT_WAIT: Duration = Duration::from_secs(5);
+
 /// The node daemon: the shell around [`Node`].
 pub struct Daemon {
     site: Site,
@@ -60,6 +64,8 @@ pub struct Daemon {
     node: Node<Box<pb::Launch>>,
     orders: BTreeMap<Key, UnboundedSender<shimlink::ShimCommand>>,
     link: Option<UnboundedSender<FromNode>>,
+    link_lost: Option<Instant>,
+    registered: watch_channel::Sender<RegisteredTerms>,
     /// The version of reports that the controller reads.
     reads: u16,
     last_sent: Option<Instant>,
@@ -104,6 +110,8 @@ impl Daemon {
             node: Node::new(launches_max, floor, found, first_message),
             orders: BTreeMap::new(),
             link: None,
+            link_lost: None,
+            registered: watch_channel::Sender::default(),
             reads: gpun_core::version::UNSAID,
             last_sent: None,
             news,
@@ -214,6 +222,18 @@ impl Daemon {
         self.offer.subscribe()
     }
 
+    /// Returns where the link is to put what the controller has recorded.
+    pub fn registered(&self) -> watch_channel::Sender<RegisteredTerms> {
+        self.registered.clone()
+    }
+
+    /// True while a controller that is in reach still places jobs by the owner's former order or policy.
+    fn is_registering(&self) -> bool {
+        let is_in_reach = self.link.is_some() || self.link_lost.is_some_and(|lost| lost.elapsed() < RECONNECT_WAIT);
+        let registered = self.registered.borrow();
+        is_in_reach && (registered.taken_back != *self.taken_back.borrow() || registered.offer != *self.offer.borrow())
+    }
+
     /// Obeys the policy, and has the controller told of it and of the owner's order.
     fn look_at_policy(&mut self) -> Option<Duration> {
         let again = self.lender.look(probe::now(), || self.site.gpus.used_by_others());
@@ -245,6 +265,8 @@ impl Daemon {
     fn hear_owner(&mut self, asked: event::OwnerRequest) {
         let gpus = gpu_count(&self.site);
         let mut refused = String::new();
+        // The same batch of events may have changed the order or the policy.
+        self.look_at_policy();
         let word = match asked.ask {
             owner_ask::Ask::Look(_) => None,
             owner_ask::Ask::Policy(sent) => return drop(asked.answer.send(self.hear_policy(&sent, asked.uid))),
@@ -304,6 +326,7 @@ impl Daemon {
             reason: word.map(|word| word.reason.clone()).unwrap_or_default(),
             guests: guests.filter_map(|(key, held)| self.guest(*key, &held.wish.gpus)).collect(),
             gpus: word.map(|word| word.gpus.iter().copied().collect()).unwrap_or_default(),
+            is_registering: self.is_registering(),
             ..OwnerAnswer::default()
         };
         self.lender.describe(&mut answer);
@@ -361,7 +384,9 @@ impl Daemon {
                 self.tell(gpun_node::Event::Linked);
             }
             event::LinkEvent::Down => {
-                self.link = None;
+                if self.link.take().is_some() {
+                    self.link_lost = Some(Instant::now());
+                }
                 self.tell(gpun_node::Event::Unlinked);
             }
             event::LinkEvent::Answered(said_ms) => self.tell(gpun_node::Event::Answered(said_ms)),

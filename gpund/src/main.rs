@@ -357,7 +357,7 @@ async fn serve(
         let listener = tokio::net::TcpListener::from_std(listener)?;
         tokio::spawn(steps::serve_network(listener, gate, daemon.events(), doors.desk));
     }
-    tokio::spawn(link(&daemon).run_with_sealing(seals));
+    tokio::spawn(link(&daemon).run_with(seals, daemon.registered()));
     daemon.run(events).await;
     Ok(())
 }

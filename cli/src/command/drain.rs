@@ -85,6 +85,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let guests: Vec<Guest> = now.guests.iter().filter(|guest| guest.in_the_way).cloned().collect();
     let what = what(&now);
     if leave == OwnerLeave::Stay {
+        node.wait_until_registered()?;
         out.line(&format!(
             "{what} {} no more jobs.{}",
             if now.gpus.len() > 1 { "take" } else { "takes" },
@@ -102,6 +103,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     out.line(&format!("{what} {is} yours: free of {jobs} after {:.1} s.", started.elapsed().as_secs_f32()));
     out.flush();
     follow(&guests, &mut node, out)?;
+    node.wait_until_registered()?;
     Ok(0)
 }
 

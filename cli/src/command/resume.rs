@@ -27,7 +27,9 @@ pub struct Options {
 /// # Errors
 /// The node daemon cannot be reached, or refuses.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
-    let now = args.node.connect()?.ask(Ask::Resume(OwnerResume {}))?;
+    let mut node = args.node.connect()?;
+    let now = node.ask(Ask::Resume(OwnerResume {}))?;
+    node.wait_until_registered()?;
     out.line(&format!("{} is lent again.", now.node));
     policy_lines(&now).iter().for_each(|line| out.line(&printable(line)));
     Ok(0)

@@ -35,6 +35,9 @@ pub(crate) use gpun_proto::EVICTION_GRACE_S as GRACE_S;
 /// Between two looks.
 pub(crate) const PAUSE: Duration = Duration::from_millis(50);
 
+/// Between two looks at whether the controller has recorded a change, which takes one write to its disk.
+const REGISTERING_PAUSE: Duration = Duration::from_millis(5);
+
 /// How long the node daemon may take to answer.
 pub(crate) const ANSWER_WAIT: Duration = Duration::from_secs(10);
 
@@ -282,7 +285,22 @@ impl NodeSocket {
 
     /// Puts a policy in force, or asks what it would do.
     pub(crate) fn set_policy(&mut self, policy: &Policy, is_test: bool) -> anyhow::Result<OwnerAnswer> {
-        self.ask(Ask::Policy(gpun_proto::pb::OwnerPolicy { policy: gpun_proto::encode(policy), is_test }))
+        let policy = gpun_proto::encode(policy);
+        let answer = self.ask(Ask::Policy(gpun_proto::pb::OwnerPolicy { policy, is_test }))?;
+        if !is_test {
+            self.wait_until_registered()?;
+        }
+        Ok(answer)
+    }
+
+    /// Waits until a controller has recorded the owner's last change, so that no job that is submitted later is placed by the former
+    /// terms. The daemon ends the wait after some seconds if no controller is in reach.
+    pub(crate) fn wait_until_registered(&mut self) -> anyhow::Result<()> {
+        let begun = Instant::now();
+        while self.ask(Ask::Look(OwnerLook {}))?.is_registering && begun.elapsed() < ANSWER_WAIT {
+            thread::sleep(REGISTERING_PAUSE);
+        }
+        Ok(())
     }
 
     pub(crate) fn ask(&mut self, ask: Ask) -> anyhow::Result<OwnerAnswer> {

@@ -102,15 +102,23 @@ pub struct Link {
     pub news: UnboundedSender<Event>,
 }
 
+/// The owner's order and policy, as a controller has recorded them.
+#[derive(Default, PartialEq, Eq)]
+pub struct RegisteredTerms {
+    pub(crate) taken_back: Option<EvictionNotice>,
+    pub(crate) offer: crate::policy::Offer,
+}
+
 impl Link {
     /// Keeps one stream up until the daemon ends.
     pub async fn run(self) {
         let (_, unchanging) = watch::channel(self.inventory.seals);
-        self.run_with_sealing(unchanging).await;
+        self.run_with(unchanging, watch::Sender::default()).await;
     }
 
     /// Keeps the stream up for a node whose [`Inventory::seals`] may change. The controller hears of a change by a new stream.
-    pub async fn run_with_sealing(mut self, mut seals: watch::Receiver<bool>) {
+    /// `registered` gets what each stream has had recorded.
+    pub async fn run_with(mut self, mut seals: watch::Receiver<bool>, registered: watch::Sender<RegisteredTerms>) {
         let mut backoff = BACKOFF_MIN;
         let mut leader = leaders::follow(self.controllers.subscribe(), self.tls.clone());
         write_dialled(self.node_dir(), &self.controllers.borrow());
@@ -122,7 +130,7 @@ impl Link {
             for address in &controllers {
                 let before = Instant::now();
                 let ended = tokio::select! {
-                    ended = self.stream(address, &mut seals) => ended,
+                    ended = self.stream(address, &mut seals, &registered) => ended,
                     () = leaders::other_than(&mut leader, address) => self.tell(LinkEvent::Down).and(Err(LinkError::Changed)),
                 };
                 let error = match ended {
@@ -197,18 +205,23 @@ impl Link {
         &mut self,
         address: &str,
         seals: &mut watch::Receiver<bool>,
+        registered: &watch::Sender<RegisteredTerms>,
     ) -> Result<std::convert::Infallible, LinkError> {
         let mut client = client::connect_link(address, &self.tls).await?;
         let (out, outbound) = unbounded_channel();
         let attached = in_time(client.attach(UnboundedReceiverStream::new(outbound))).await?;
         let mut inbound = Inbound(attached?.into_inner());
         let mut gpus = self.gpus.described.subscribe();
-        let (policy, closes) = self.offer.borrow_and_update().clone();
+        let terms = RegisteredTerms {
+            taken_back: self.taken_back.borrow_and_update().clone(),
+            offer: self.offer.borrow_and_update().clone(),
+        };
+        let (policy, closes) = &terms.offer;
         let inventory = Inventory {
             gpus: gpus.borrow_and_update().clone(),
             seals: *seals.borrow_and_update(),
-            taken_back: self.taken_back.borrow_and_update().clone().map(Box::new),
-            ..policy.offered(&self.inventory, closes)
+            taken_back: terms.taken_back.clone().map(Box::new),
+            ..policy.offered(&self.inventory, *closes)
         };
         let hello = pb::Hello {
             inventory: gpun_proto::encode(&inventory),
@@ -223,6 +236,7 @@ impl Link {
             return Err(LinkError::OutOfPlace("no welcome"));
         };
         tracing::info!(address, node_id = welcome.node_id, cluster = welcome.cluster_name, "attached");
+        registered.send_replace(terms);
         if !welcome.cluster.is_empty() {
             match self.take_key(&welcome) {
                 // The next stream shows the controller that it was taken.
