@@ -47,7 +47,7 @@ fn no_line_is_lost_or_mixed() {
     let job = cluster.sbatch_script(ALICE, &["-n8", "--mem=2000", "-o", "steps", "-e", "waits"], script.as_bytes());
     assert_eq!(cluster.wait_over(job), "COMPLETED");
     let steps: BTreeSet<String> = cluster.read("steps").lines().map(str::to_owned).collect();
-    assert_eq!(steps, (1..=200).map(|i| i.to_string()).collect());
+    assert_eq!(steps, (1..=200).map(|i| i.to_string()).collect(), "{}{}", cluster.read("waits"), cluster.logs());
 
     let sums = out(
         &cluster,

@@ -55,7 +55,15 @@ fn soak_power_cuts_lose_no_job_and_leave_none_stuck() {
         assert_eq!(ran.code, 0, "{ran:?}");
         ran.out.lines().filter_map(|line| line.trim().parse().ok()).collect()
     };
-    cluster.wait("no job is stuck", || listed(&["squeue", "-h", "-o", "%A"]).is_empty().then_some(()));
+    cluster.wait("no job is stuck", || {
+        // A job that was running at three of the cuts is held, as it might be their cause.
+        for job in listed(&["squeue", "-h", "-t", "PD", "-o", "%A"]) {
+            if cluster.sh(ALICE, &format!("gpun why {job}")).contains("held after 3 node failures") {
+                cluster.sh(ALICE, &format!("scontrol release {job}"));
+            }
+        }
+        listed(&["squeue", "-h", "-o", "%A"]).is_empty().then_some(())
+    });
     let known = listed(&["sacct", "-anX", "-S", "now-1hour", "-o", "JobID%20"]);
     let lost: Vec<_> = accepted.difference(&known).collect();
     assert_safe!(lost.is_empty(), "{lost:?} of {} jobs are lost", accepted.len());
