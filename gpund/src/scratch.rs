@@ -3,8 +3,8 @@
 //!
 //! Works on any file system. Asking for the free space of a disk costs microseconds; only when so much was written that a job
 //! may have reached its limit are the folders measured. A job over its limit is ended by its supervisor. When the disk is
-//! nearly full though nobody is over a limit, the job that takes most beyond what it asked for is ended. A job's dump is not its own
-//! writing: it counts neither against its limit nor, while it is being made, as filling the disk.
+//! nearly full though nobody is over a limit, the job that takes most beyond what it asked for is ended. A job's dump, and the node's
+//! copy of an image that it unpacks, are not the job's own writing: they count neither against its limit nor as filling the disk.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,6 +14,7 @@ use gpun_core::MemoryMib;
 use gpun_node::shimlink::{Event, ShimCommand};
 
 use crate::checkpoint::room;
+use crate::container::image;
 use crate::launch::folder::{CHECKPOINT, JobDir};
 use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
@@ -196,7 +197,7 @@ fn look(jobs: &Path, percent: u32, meter: &mut Meter) -> io::Result<()> {
         return Ok(());
     }
     let (mut found, mut uses) = (Vec::new(), Vec::new());
-    let mut dump_bytes = 0;
+    let mut passing_bytes = 0;
     for entry in fs::read_dir(jobs)? {
         let dir = JobDir::new(entry?.path());
         // Without it nothing was started, or it is gone.
@@ -204,7 +205,12 @@ fn look(jobs: &Path, percent: u32, meter: &mut Meter) -> io::Result<()> {
         let asked = spec.limits.tmp_mib.saturating_mul(1 << 20);
         let mut limit = disk.limit(percent, asked);
         limit.bytes = limit.bytes.min(spec.limits.disk_max.unwrap_or(u64::MAX));
-        dump_bytes += room::in_use(&dir);
+        passing_bytes += room::in_use(&dir);
+        let sent_image = image::sent_copy(&dir);
+        if sent_image.exists() {
+            passing_bytes += tree::measure(&sent_image, disk.size).ok().flatten().map_or(0, |amount| amount.bytes);
+            continue;
+        }
         match tree::measure_without(dir.path(), Some(CHECKPOINT), limit) {
             Ok(used) => {
                 uses.push(Use { used: used.unwrap_or_default(), limit, asked, too_deep: used.is_none() });
@@ -215,8 +221,8 @@ fn look(jobs: &Path, percent: u32, meter: &mut Meter) -> io::Result<()> {
     }
     // A dump may have been removed meanwhile.
     disk.free.bytes = disk.free.bytes.max(Disk::of(jobs)?.free.bytes);
-    let free_after_dumps = Amount { bytes: disk.free.bytes.saturating_add(dump_bytes), ..disk.free };
-    let ending = to_end(&Disk { free: free_after_dumps, ..disk }, &uses);
+    let free_soon = Amount { bytes: disk.free.bytes.saturating_add(passing_bytes), ..disk.free };
+    let ending = to_end(&Disk { free: free_soon, ..disk }, &uses);
     // Until they are gone each look measures: on a full disk nothing more is written that would call for it.
     meter.measured(if ending.is_empty() { slack(&disk, percent, &uses) } else { Amount::default() });
     for (at, reason) in ending {

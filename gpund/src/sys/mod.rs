@@ -24,6 +24,7 @@ pub mod tree;
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus};
 use std::time::{Duration, Instant};
@@ -114,6 +115,10 @@ pub trait Sys {
     fn link(&self, from: &Path, at: &Path) -> io::Result<()>;
     /// Changes owner and mode.
     fn own(&self, path: &Path, mode: u32, owner: (u32, u32)) -> io::Result<()>;
+    /// Changes the mode. A link is followed.
+    fn set_mode(&self, path: &Path, mode: u32) -> io::Result<()> {
+        std::fs::set_permissions(path, PermissionsExt::from_mode(mode))
+    }
     /// Moves.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// What a path is.

@@ -120,6 +120,9 @@ impl Sys for Record {
     fn own(&self, path: &Path, mode: u32, owner: (u32, u32)) -> io::Result<()> {
         self.act(format!("own {} {mode:o} {owner:?}", path.display()))
     }
+    fn set_mode(&self, path: &Path, mode: u32) -> io::Result<()> {
+        self.act(format!("chmod {} {mode:o}", path.display()))
+    }
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.act(format!("rename {} {}", from.display(), to.display()))
     }

@@ -68,7 +68,7 @@ pub fn unpack_for(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<(), 
     let budget = Budget::share_of(&store.path, percent).map_err(on_node("cannot look at the disk of", &store.path))?;
     let bundle = dir.bundle();
     ensure_dir(sys, &bundle, 0o755, None).map_err(on_node("cannot make", &bundle))?;
-    let sent = bundle.join("sent");
+    let sent = sent_copy(dir);
     let image = store.find(wanted, &sent, &budget)?;
     sys.remove_tree(&sent).map_err(on_node("cannot remove", &sent))?;
     // This job has its image either way, and the next one tries again.
@@ -76,6 +76,11 @@ pub fn unpack_for(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<(), 
     let note = found_file(dir);
     let text = serde_json::to_vec(&image).unwrap_or_default();
     sys.create(&note, &text, 0o600, None).map_err(on_node("cannot write", &note))
+}
+
+/// Returns where a sent image lies while it is unpacked. That is before its job starts.
+pub(crate) fn sent_copy(dir: &JobDir) -> PathBuf {
+    dir.bundle().join("sent")
 }
 
 /// Removes what [`unpack_for`] left half done.
@@ -177,11 +182,29 @@ fn put_together(
                 .map_err(on_node("cannot copy the image to", &rootfs))?;
         }
     }
-    let tmp = rootfs.join("tmp");
-    if sys.kind(&tmp).is_err() {
-        sys.make_dir(&tmp, 0o1777, None).map_err(on_node("cannot make", &tmp))?;
-    }
+    open_temporary_folders(sys, &rootfs).map_err(on_node("cannot make /tmp and /var/tmp in", &rootfs))?;
     Ok(rootfs)
+}
+
+/// Lets every user write to `/tmp` and `/var/tmp`, whatever the image has there. Links stay as they are, and are not followed: they
+/// would lead to the node's files.
+fn open_temporary_folders(sys: &dyn Sys, rootfs: &Path) -> io::Result<()> {
+    let var = rootfs.join("var");
+    if sys.kind(&var).is_err() {
+        sys.make_dir(&var, 0o755, None)?;
+    }
+    let mut folders = vec![rootfs.join("tmp")];
+    if sys.kind(&var)? == Kind::Dir {
+        folders.push(var.join("tmp"));
+    }
+    for folder in folders {
+        match sys.kind(&folder) {
+            Ok(Kind::Dir) => sys.set_mode(&folder, 0o1777)?,
+            Ok(Kind::Link(_) | Kind::File) => {}
+            Err(_) => sys.make_dir(&folder, 0o1777, None)?,
+        }
+    }
+    Ok(())
 }
 
 /// Names each layer once, at its topmost place: overlayfs refuses a folder that is named twice, and the lower copy is hidden.
