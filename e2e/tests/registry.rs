@@ -52,6 +52,38 @@ fn every_form_of_a_name_is_the_same_image_and_a_wrong_one_fails_at_once() {
     cluster.wait_clean();
 }
 
+fn lose_depot(cluster: &Cluster) {
+    cluster.kill("ctl.pid");
+    std::fs::remove_dir_all(cluster.dir().join("depot")).unwrap();
+    cluster.start();
+}
+
+#[test]
+fn a_job_whose_lost_image_cannot_be_fetched_again_is_held_until_it_is_back() {
+    let (cluster, registry) = cluster(true);
+    registry.push("private", "1", "of alice\n");
+    let private = "HOME=$PWD/alice sbatch -Q --container-image=127.0.0.1:5000/private:1";
+    let sent = small_image(&cluster);
+    cluster.sh(ALICE, &format!("echo {} | HOME=$PWD/alice gpun login 127.0.0.1:5000 -u alice", Registry::PASSWORD));
+    cluster.sh(ALICE, &format!("{private} -H --wrap true"));
+    cluster.sh(
+        ALICE,
+        &format!(
+            "mkdir p; cp {sent} mine.tar; cd p; sbatch -H --workspace=sync --container-image=../mine.tar --wrap true"
+        ),
+    );
+    cluster.wait("the image is there", || (!cluster.sh(ALICE, "gpun why 1").contains("being fetched")).then_some(()));
+    cluster.sh(ALICE, "mv mine.tar away.tar");
+    lose_depot(&cluster);
+    for (job, words) in [(1, "its image is missing"), (2, "no longer has its image")] {
+        cluster.sh(ALICE, &format!("scontrol release {job}"));
+        cluster.wait(words, || cluster.sh(ALICE, &format!("gpun why {job}")).contains(words).then_some(()));
+        cluster.wait_state(job, "PENDING");
+    }
+    cluster.sh(ALICE, &format!("mv away.tar mine.tar; {private} -W --wrap true; scontrol release 1 2"));
+    assert_eq!([cluster.wait_over(1), cluster.wait_over(2)], ["COMPLETED"; 2]);
+}
+
 #[test]
 fn a_waiting_job_gets_its_image_and_workspace_again_after_the_depot_is_lost() {
     let (cluster, registry) = cluster(false);
@@ -62,9 +94,7 @@ fn a_waiting_job_gets_its_image_and_workspace_again_after_the_depot_is_lost() {
         cluster.sh(ALICE, &format!("cd p; sbatch -H --workspace=sync {options} -o ../out-{number} --wrap 'cat input'"));
     }
     cluster.wait("the image is there", || (!cluster.sh(ALICE, "gpun why 1").contains("being fetched")).then_some(()));
-    cluster.kill("ctl.pid");
-    std::fs::remove_dir_all(cluster.dir().join("depot")).unwrap();
-    cluster.start();
+    lose_depot(&cluster);
     for job in [1, 2] {
         cluster.sh(ALICE, &format!("scontrol release {job}"));
         assert_eq!(cluster.wait_over(job), "COMPLETED", "{}", cluster.sh(ALICE, &format!("gpun why {job}")));

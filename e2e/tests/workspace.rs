@@ -111,6 +111,7 @@ fn what_is_over_a_limit_is_refused_or_waits_for_a_pull() {
     assert_eq!(project.cluster.wait_over(job), "COMPLETED");
     let next = project.cluster.sbatch(ALICE, &["-d", &format!("afterok:{job}"), "--wrap", "test -s p/result"]);
     let why = project.sh(&format!("test ! -e result; gpun why {job}"));
+    assert!(project.sh(&format!("gpun why {next}")).contains("not all of its files are at home"));
     assert!(why.contains("gpun workspace pull") && project.cluster.state(next) == "PENDING", "{why}");
     assert!(project.cluster.run(User::Guest(61002), "gpun", &["workspace", "pull", &job.to_string()]).code != 0);
     project.sh(&format!("gpun workspace pull {job}"));
@@ -119,9 +120,11 @@ fn what_is_over_a_limit_is_refused_or_waits_for_a_pull() {
     project.sh("rm result");
     let job = project.submit("-o out", "head -c 30000000 /dev/urandom > result; echo 1 > metrics");
     assert_eq!(project.cluster.wait_over(job), "COMPLETED");
-    let why = project.sh(&format!("test -s metrics; gpun why {job}; cat out"));
+    let why = project.sh(&format!("test -s metrics; gpun why {job}; grep -q still out"));
     assert!(why.contains("user_gib") && why.contains("\"result\" (28.6 MiB) is still on n"), "{why}");
     assert!(project.sh("gpun workspace list").contains("1 file, 28.6 MiB"));
+    let pulled = project.sh(&format!("! gpun workspace pull --all {job} 2>&1"));
+    assert!(pulled.contains("larger than your quota") && !pulled.contains("to send the job's files"), "{pulled}");
 
     // The result has waited on the node, and comes once the operators have made room.
     let toml = project.cluster.dir().join("gpunion.toml");
@@ -131,6 +134,23 @@ fn what_is_over_a_limit_is_refused_or_waits_for_a_pull() {
     project.cluster.start();
     project.wait_for("out", "all of its files are at home now");
     assert_eq!(project.sh("wc -c < result"), "30000000\n");
+}
+
+#[test]
+fn a_folder_that_cannot_be_written_at_home_is_named_and_holds_up_no_other_file() {
+    let project = Project::new("[depot]\ndeliver_within_s = 8\n");
+    project.sh("mkdir closed; echo old > other");
+    let script = format!("{WAIT}; echo x > /tmp/x; echo x > /var/tmp/x && echo new | tee closed/a closed/b > other");
+    let job = project.submit("-o out", &script);
+    project.wait_for("out", "waits");
+    project.sh("chmod 555 closed");
+    project.go_on(job);
+    project.wait_for("out", "not all of its results came home");
+    let out = project.sh("cat other out");
+    for words in ["new\n", "\"closed/a\" cannot be changed here", "nor \"closed/b\"", "is kept for 14 days"] {
+        assert!(out.contains(words), "{out}");
+    }
+    project.sh(&format!("chmod 755 closed; gpun workspace pull {job}; test -s closed/b"));
 }
 
 #[test]

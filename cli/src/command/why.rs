@@ -1,18 +1,22 @@
 //! `gpun why JOB`: what keeps a job from starting, in sentences, from the code that decided.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use anyhow::{Context, bail};
 use clap::Args;
 use gpun_compat::{
     text::{jobid, printable::printable},
     why::{self, sentence},
 };
+use gpun_depot::client::Depot;
 use gpun_proto::{
     core::{
         JobId,
         moves::Course,
         view::{Cause, WhyView},
     },
-    decode, encode, pb,
+    decode, encode,
+    pb::{self, DepotJobStatuses, depot_ask::Ask},
 };
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
@@ -21,6 +25,9 @@ use crate::{catalog::examples, controller, job::depot, out::Out};
 
 #[doc(hidden)]
 pub use crate::former::command::why::*;
+
+/// The depot is asked about at most this many tasks of an array.
+const STATUSES_MAX: usize = 50;
 
 /// Say why a job waits, when it will start and what would help; or how it ended.
 ///
@@ -57,13 +64,31 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         return Ok(0);
     }
     let zone = crate::zone::local();
+    let statuses = depot_statuses(&answers);
     for answer in &answers {
         out.text(&why::sentences(answer, &zone));
+        for line in statuses.get(&answer.job.job.id).into_iter().flatten() {
+            out.line(&printable(&format!("  {line}")));
+        }
         if let Some(Ok(progress)) = answer.job.job.awaited_image().map(depot::progress) {
             out.line(&printable(&format!("  Of its image, {}.", depot::progress_text(&progress))));
         }
     }
     Ok(0)
+}
+
+/// Returns the depot's lines on the files of ended sealed jobs that are not at home. It tells only a job's own user.
+fn depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, Vec<String>> {
+    let ended = answers.iter().map(|answer| &answer.job.job).filter(|job| job.spec.is_sealed() && job.state.is_final());
+    let ids: BTreeSet<JobId> = ended.map(|job| job.id).collect();
+    let mut statuses = BTreeMap::new();
+    for id in ids.into_iter().take(STATUSES_MAX) {
+        let Ok(mut depot) = Depot::connect(&depot::socket()) else { break };
+        if let Ok(found) = depot.call::<DepotJobStatuses>(Ask::Jobs(id.to_string())) {
+            statuses.extend(found.jobs.into_iter().map(|status| (JobId(status.job_id), status.lines)));
+        }
+    }
+    statuses
 }
 
 fn as_json(answer: &WhyView) -> Value {

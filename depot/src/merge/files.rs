@@ -159,7 +159,13 @@ impl Merger<'_> {
             return self.append(entry, &staged, &slot, append);
         }
         match self.action_for(&entry.path, &slot, Some(&staged)) {
-            MergeAction::Create | MergeAction::Replace => self.put(entry, &staged, &slot),
+            MergeAction::Create => {
+                if self.was_deleted_at_home(entry, &slot) {
+                    self.note(&entry.path, "was deleted here meanwhile, and is back because the job has written it")?;
+                }
+                self.put(entry, &staged, &slot)
+            }
+            MergeAction::Replace => self.put(entry, &staged, &slot),
             MergeAction::ReplaceUnsent => {
                 if !is_contained(&slot.path, &staged) {
                     self.note(&entry.path, "was not sent to the job, and the job's version has replaced it")?;
@@ -173,6 +179,13 @@ impl Merger<'_> {
                 fs::remove_file(staged)
             }
         }
+    }
+
+    /// True if the job was given a file for this empty slot, and no earlier try of the merge has moved that away.
+    fn was_deleted_at_home(&self, entry: &FileEntry, slot: &HomeSlot) -> bool {
+        let was_given = self.before.get(entry.path.as_slice()).is_some_and(|given| given.kind() != Kind::Folder);
+        let copy = self.kept_folder.as_ref().map(|folder| folder.join(list::as_path(&slot.relative)));
+        was_given && copy.is_none_or(|copy| copy.symlink_metadata().is_err())
     }
 
     fn mode_for(&self, entry: &FileEntry, slot: &HomeSlot) -> Permissions {

@@ -41,6 +41,9 @@ use self::{
 };
 use crate::{KEPT_DAYS, client::Source, error::with_path, file_count, folder::OpenFolder, list};
 
+/// How many paths the error of a merge names.
+const FAILURES_NAMED_MAX: usize = 5;
+
 /// The inputs of a merge.
 pub(crate) struct MergeOrder<'a> {
     pub(crate) workspace: &'a Path,
@@ -130,7 +133,7 @@ struct Merger<'a> {
     kept_folder: Option<PathBuf>,
     pending: PendingFlush,
     /// One file that cannot be merged does not hold up the others.
-    first_error: Option<io::Error>,
+    failures: Vec<(&'a Path, io::Error)>,
 }
 
 impl<'a> Merger<'a> {
@@ -168,7 +171,7 @@ impl<'a> Merger<'a> {
             noted: BTreeSet::new(),
             kept_folder: None,
             pending: PendingFlush::default(),
-            first_error: None,
+            failures: Vec::new(),
         };
         for record in merger.staging.earlier.clone() {
             merger.remember(record);
@@ -202,24 +205,46 @@ impl<'a> Merger<'a> {
         self.journal(JournalRecord { note: Some(note), ..JournalRecord::default() })
     }
 
-    fn continue_after(&mut self, entry: &FileEntry, step: io::Result<()>) {
+    fn continue_after(&mut self, entry: &'a FileEntry, step: io::Result<()>) {
         if let Err(error) = step {
-            self.first_error.get_or_insert(with_path(list::path(entry))(error));
+            self.failures.push((list::path(entry), error));
         }
     }
 
     fn finish(mut self) -> io::Result<MergeReport> {
         self.staging.add_to(&mut self.pending)?;
         self.pending.flush()?;
-        if let Some(error) = self.first_error {
+        let kept_note = self.kept_folder.as_deref().map(kept_note);
+        if let Some(error) = partial_merge_error(&self.failures, kept_note.as_deref()) {
             return Err(error);
         }
         // This line comes first, because long reports are cut.
-        if let Some(folder) = &self.kept_folder {
-            self.notes.insert(0, format!("what it replaced or deleted is kept for {KEPT_DAYS} days in {folder:?}"));
+        if let Some(note) = kept_note {
+            self.notes.insert(0, note);
         }
         Ok(MergeReport { notes: self.notes, diversions: self.diversions.to_vec() })
     }
+}
+
+fn kept_note(folder: &Path) -> String {
+    format!("what it replaced or deleted is kept for {KEPT_DAYS} days in {folder:?}")
+}
+
+/// Returns the error of a merge that has done all but these steps. It has the kind of the first failure.
+fn partial_merge_error(failures: &[(&Path, io::Error)], kept_note: Option<&str>) -> Option<io::Error> {
+    let (first_path, first_error) = failures.first()?;
+    let mut text = format!("{first_path:?} cannot be changed here ({first_error})");
+    for (path, _) in failures.iter().take(FAILURES_NAMED_MAX).skip(1) {
+        text += &format!(", nor {path:?}");
+    }
+    if failures.len() > FAILURES_NAMED_MAX {
+        text += &format!(", nor {} more", failures.len() - FAILURES_NAMED_MAX);
+    }
+    text += "; the other files have arrived, and the rest needs a folder that you can write to, with room";
+    if let Some(note) = kept_note {
+        text += &format!("; {note}");
+    }
+    Some(io::Error::new(first_error.kind(), text))
 }
 
 fn stage(

@@ -77,7 +77,6 @@ fn nothing_of_the_users_is_lost_and_nothing_outside_is_touched() {
         ("a=old", "a=mine", "a=job", "a=mine a.job-7=job", "the job's is \"a.job-7\""),
         ("", "a=mine a.job-7=mine", "a=job", "a=mine a.job-7=mine a.job-7.2=job", "a.job-7.2"),
         ("", "a=two", "a=job", "a=two a.job-7=job", "was changed here"),
-        ("a=old", "", "a=job", "a=job", ""),
         ("a=old", "", "a=old", "", ""),
         ("a=old d/ d/b=old", "a=old d/ d/b=old", "", "", ""),
         ("a=old d/", "a=mine d/ d/b=mine", "", "a=mine d/ d/b=mine", "the job has deleted it"),
@@ -183,6 +182,7 @@ fn a_folder_comes_back_as_a_shared_one_would_be() {
     let rows = [
         ("7", Before, "a=old b=x", "a=old b=x", "a=job", "a=job", "a=old b=x", "is kept for 14 days in"),
         ("7", Before, "", "o/ o/m=first", "o/ o/m=second", "o/ o/m=second", "o/ o/m=first", "was not sent"),
+        ("7", After, "a=old", "", "a=job", "a=job", "", "was deleted here meanwhile"),
         ("7", Before, "", "l>x", "l=job", "l>x l.job-7=job", "", "is a link here"),
         ("7", After, "r=h|", "r=h|1|", "r=h|2|", "r=h|1|2|", "", ""),
         ("7", After, "r=h|", "r=h|1|", "r=h|1|2|", "r=h|1|2|", "", ""),

@@ -18,6 +18,7 @@ use std::{
 use gpun_core::{
     Digest, State,
     depot::{News, Pinned},
+    job::Job,
 };
 use gpun_depot::{
     client::is_passing,
@@ -133,6 +134,16 @@ struct Memory {
     tags: BTreeMap<(u32, Name), (Digest, Instant)>,
 }
 
+/// Returns the architectures for which images are fetched.
+pub fn architectures(state: &State) -> BTreeSet<String> {
+    let nodes = state.nodes().filter(|node| !node.is_gone());
+    let mut all: BTreeSet<String> = nodes.map(|node| node.inventory.arch.clone()).collect();
+    if all.is_empty() {
+        all.insert(std::env::consts::ARCH.to_owned());
+    }
+    all
+}
+
 /// The images.
 pub struct Images {
     store: Arc<BlobStore>,
@@ -219,6 +230,17 @@ impl Images {
             self.try_anew(digest, login);
         }
         Ok(Pinned { digest, bytes: record.bytes, architectures: record.architectures, is_sent: false, is_there })
+    }
+
+    /// Begins to fetch a job's image again if the depot has lost it. No login is at hand, so only a public image comes back.
+    fn pin_if_lost(self: &Arc<Self>, state: &State, job: &Job, digest: Digest) -> io::Result<()> {
+        if !self.open(job.owner.uid, digest).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+            return Ok(());
+        }
+        let named = Name::parse(job.spec.container_image.as_deref().unwrap_or_default()).map_err(io::Error::other)?;
+        let name = Name { version: format!("sha256:{digest}"), ..named };
+        self.pin(job.owner.uid, &name, Login::default(), &architectures(state))?;
+        Ok(())
     }
 
     fn try_anew(self: &Arc<Self>, digest: Digest, login: Login) {
@@ -325,18 +347,32 @@ impl Images {
 
     /// What the jobs that wait for images are to hear.
     pub fn news(self: &Arc<Self>, state: &State) -> Vec<News> {
-        let (mut all, mut known) = (Vec::new(), BTreeMap::new());
-        for (digest, job) in state.awaiting_images() {
+        let mut all = Vec::new();
+        let mut known = BTreeMap::new();
+        for (digest, id) in state.awaiting_images() {
+            let Some(job) = state.job(id) else { continue };
             let is_first = !known.contains_key(&digest);
-            let progress = known.entry(digest).or_insert_with(|| self.progress(digest));
-            all.extend((progress.done && is_first).then_some(News::Image(digest)));
-            all.extend(
-                progress
-                    .failed
-                    .then(|| News::Failed(job, format!("its image cannot be fetched: {}", progress.problem))),
-            );
+            let progress = known.entry(digest).or_insert_with(|| self.progress_for(state, job, digest));
+            if progress.done && is_first {
+                all.push(News::Image(digest));
+            }
+            if progress.failed {
+                all.push(News::Failed(id, format!("its image cannot be fetched: {}", progress.problem)));
+            }
         }
         all
+    }
+
+    /// Like [`Images::progress`], and begins again if the depot has lost the image.
+    pub fn progress_for(self: &Arc<Self>, state: &State, job: &Job, digest: Digest) -> DepotProgress {
+        match self.pin_if_lost(state, job, digest) {
+            Ok(()) => self.progress(digest),
+            Err(error) => DepotProgress {
+                problem: format!("the depot has lost it, and cannot fetch it again: {error}"),
+                failed: !is_passing(&error),
+                ..DepotProgress::default()
+            },
+        }
     }
 
     fn fetch(self: &Arc<Self>, digest: Digest) {

@@ -2,7 +2,7 @@
 
 use gpun_compat::{names::reason, submit::environment::gpus_of, text::hostlist};
 use gpun_core::{
-    State,
+    JobId, State,
     accounting::PreemptMode,
     dependency::{Condition, Dependency, Kind},
     job::JobState,
@@ -154,7 +154,16 @@ fn apart_from_nodes(state: &State, job: &Job, why: &Why) -> Option<Cause> {
         Reason::HeldUser | Reason::RequeuedHeld => return Some(Cause::Held { by_operator: false }),
         Reason::HeldAdmin => return Some(Cause::Held { by_operator: true }),
         Reason::BeginTime => return job.spec.begin.map(|at| Cause::Begin { at }),
-        Reason::Dependency => waited_for(job.dependency.as_deref()?),
+        Reason::Dependency => {
+            let dependency = job.dependency.as_deref()?;
+            let text = waited_for(dependency);
+            match undelivered_predecessor(state, dependency) {
+                Some(id) => {
+                    format!("{text}; job {id} has ended, but not all of its files are at home: see `gpun why {id}`")
+                }
+                None => text,
+            }
+        }
         Reason::DependencyNeverSatisfied => {
             let lost = waited_for(job.dependency.as_deref()?);
             format!(
@@ -195,6 +204,18 @@ fn apart_from_nodes(state: &State, job: &Job, why: &Why) -> Option<Cause> {
         _ => return None,
     };
     Some(limit(text))
+}
+
+/// Returns a sealed job that has ended, and holds up a dependency by its files.
+fn undelivered_predecessor(state: &State, dependency: &Dependency) -> Option<JobId> {
+    let is_named = |job: &Job| {
+        let mut conditions = dependency.conditions.iter();
+        conditions.any(|condition| match condition.task {
+            Some(task) => job.array_id() == Some(condition.job) && job.array_task() == Some(task),
+            None => job.id == condition.job || job.array_id() == Some(condition.job),
+        })
+    };
+    state.undelivered().find(|job| is_named(job)).map(|job| job.id)
 }
 
 /// The conditions that are not met, in words.

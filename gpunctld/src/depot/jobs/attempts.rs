@@ -67,6 +67,10 @@ impl JobFiles {
         self.record.attempt = job.attempt.0;
         self.record.needs_pull = None;
         self.record.is_discarded = false;
+        self.record.has_discarded_files = false;
+        if has_launched {
+            self.note_repeated_output();
+        }
         self.add_attempt(context, start.promises_snapshot);
         self.begin_streams(start.lengths, output_files(context.state, job))?;
         let image = job.spec.image.as_ref().map(|image| image.digest);
@@ -114,12 +118,8 @@ impl JobFiles {
     }
 
     /// Has the porter send the job's image again, which the depot has lost.
-    pub fn await_image(&mut self, image: Digest) -> DepotError {
-        if let Some(problem) = self.activity.image_problem.take() {
-            return DepotError::Missing(problem);
-        }
+    pub fn request_image(&mut self, image: Digest) {
         self.activity.lost_copy = Some(DepotCopy { expected: image.0.to_vec(), is_image: true });
-        unavailable("the job's image is being sent to the depot again")
     }
 
     /// Makes a new copy of the workspace the job's start. Files of earlier runs that are not at home stay for a pull.

@@ -64,7 +64,7 @@ pub enum Work {
 impl PorterProblem {
     fn record(slot: &mut Option<Self>, text: &str) {
         let first = slot.take().map_or_else(Instant::now, |problem| problem.first);
-        *slot = Some(Self { text: text.chars().take(400).collect(), first, last: Instant::now() });
+        *slot = Some(Self { text: text.chars().take(NOTE_MAX_CHARS).collect(), first, last: Instant::now() });
     }
 
     fn has_lasted(&self, patience: Duration) -> bool {
@@ -403,14 +403,12 @@ impl JobFiles {
             Some(_) => "has changed since the job was submitted".to_owned(),
             None => format!("cannot be sent: {}", done.problem),
         };
-        if lost.is_image {
-            self.activity.image_problem = Some(format!("the depot has lost it, and its file {problem}"));
-            return Ok(None);
-        }
-        let why = format!(
-            "the depot no longer has its workspace, and the folder {problem}; `scontrol release {}` runs it on the folder as it is then",
-            self.label()
-        );
+        let release = format!("`scontrol release {}` runs it on the folder as it is then", self.label());
+        let why = if lost.is_image {
+            format!("the depot no longer has its image, and that file {problem}; once it is restored, {release}")
+        } else {
+            format!("the depot no longer has its workspace, and the folder {problem}; {release}")
+        };
         Ok(Some(News::Held(job.id, why)))
     }
 
@@ -475,6 +473,8 @@ impl JobFiles {
         if self.activity.is_claimed {
             return Err(DepotError::Unavailable(format!("the files of job {} are being delivered", self.label())));
         }
+        self.record.has_discarded_files |=
+            self.record.holds_files || self.record.attempts.iter().any(AttemptRecord::is_open);
         self.record.is_discarded = true;
         self.record.snapshot = None;
         self.record.earlier.clear();

@@ -129,8 +129,6 @@ struct JobActivity {
     awaits_earlier: Option<Instant>,
     /// A node waits until the porter has sent this again.
     lost_copy: Option<DepotCopy>,
-    /// Why the porter could not send the job's image again.
-    image_problem: Option<String>,
     output_problem: Option<PorterProblem>,
     files_problem: Option<PorterProblem>,
     /// When a snapshot or a delivery last brought something new.

@@ -95,6 +95,14 @@ impl JobFiles {
         Ok(())
     }
 
+    /// Tells the user of a job that appends that the depot no longer knows how much of its output is at home.
+    pub(super) fn note_repeated_output(&mut self) {
+        if self.appends() {
+            let note = "the depot lost its record of the job, so output that had arrived before was appended once more";
+            self.record.notes.push(note.to_owned());
+        }
+    }
+
     pub(super) fn forget_last_lines(&mut self) {
         self.record.streams.truncate(JOB_STREAMS);
         self.record.last_lines.clear();

@@ -72,6 +72,9 @@ pub struct JobRecord {
     /// The depot has contents that are not at home.
     #[prost(bool, tag = "24")]
     pub holds_files: bool,
+    /// Something was not at home when the user discarded the job's files.
+    #[prost(bool, tag = "25")]
+    pub has_discarded_files: bool,
 }
 
 /// The facts about a job that a delivery needs after the state has forgotten it.

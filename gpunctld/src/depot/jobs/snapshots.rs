@@ -59,6 +59,7 @@ impl JobFiles {
     pub fn recover_attempt(&mut self, context: JobContext<'_>, job: &Job) -> Result<(), DepotError> {
         if self.record.attempt < job.attempt.0 {
             self.record.attempt = job.attempt.0;
+            self.note_repeated_output();
             self.begin_streams(&[], output_files(context.state, job))?;
         }
         if self.record.find_attempt(job.attempt.0).is_none() {
@@ -95,6 +96,24 @@ impl JobFiles {
         }
         self.save()?;
         Ok(Admission::Done)
+    }
+
+    /// Returns the next round of each node that has files of an ended job, if room is all that these rounds wait for.
+    pub fn rounds_awaiting_room(&self, context: JobContext<'_>) -> Option<Vec<(DepositTicket, WantedRoom)>> {
+        if !context.has_ended() || self.node_of_unrecorded_attempt(context).is_some() {
+            return None;
+        }
+        let mut rounds = Vec::new();
+        for attempt in self.record.attempts.iter().filter(|attempt| attempt.is_open()) {
+            let has_unreadable = attempt.unsent().flat_map(|unsent| &unsent.first).any(|file| !file.problem.is_empty());
+            if attempt.ended_as.is_none() || has_unreadable {
+                return None;
+            }
+            let ticket =
+                DepositTicket { attempt: attempt.number, occasion: attempt.ended_as(), opened: Instant::now() };
+            rounds.push((ticket, wanted_room(attempt)));
+        }
+        Some(rounds)
     }
 
     /// True if the results of this snapshot may fill the quota, and likewise its other files. What does not come home by itself

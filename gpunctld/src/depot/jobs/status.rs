@@ -97,12 +97,14 @@ fn reason_text(reason: WithheldReason, label: &str) -> String {
     match reason {
         WithheldReason::Ignored => ".gpunignore names it".to_owned(),
         WithheldReason::Protected => {
-            format!("nothing comes back into .git or .ssh (a pull renames .git to job-{label}.git)")
+            format!("nothing comes back into .git or .ssh (`pull --all` renames .git to job-{label}.git)")
         }
-        WithheldReason::LongPath => "its path is too long (a pull gives it a shorter one)".to_owned(),
-        WithheldReason::InHome => format!("it is outside the workspace (a pull puts it into job-{label}.home)"),
+        WithheldReason::LongPath => "its path is too long (`pull --all` gives it a shorter one)".to_owned(),
+        WithheldReason::InHome => format!("it is outside the workspace (`pull --all` puts it into job-{label}.home)"),
         WithheldReason::Earlier(attempt) => {
-            format!("attempt {attempt} wrote it, and was given up (a pull puts it into job-{label}.attempt-{attempt})")
+            format!(
+                "it is from attempt {attempt}, an earlier run of the job (`pull --all` puts it into job-{label}.attempt-{attempt})"
+            )
         }
     }
 }
@@ -115,7 +117,7 @@ impl JobFiles {
         let label = record.label();
         let mut lines = Vec::new();
         if let (Some(why), false) = (&record.needs_pull, plan.is_at_home) {
-            lines.push(format!("its files did not come home: {why}"));
+            lines.push(format!("not all of its results came home: {why}"));
             lines.push(format!(
                 "the depot keeps them for {KEPT_DAYS} days, and `gpun workspace pull {label}` brings them"
             ));
@@ -131,6 +133,9 @@ impl JobFiles {
             for path in &snapshot.environments {
                 lines.push(format!("{} was not kept: it is a Python or conda environment", quoted(path)));
             }
+        }
+        if record.has_discarded_files {
+            lines.push("some of its files never came home: you have discarded them".to_owned());
         }
         if record.has_gone_back {
             lines.push(

@@ -1,13 +1,12 @@
 //! The requests of nodes: an attempt's image and files, its output, and its snapshots.
 
 use std::{
-    io::{self, ErrorKind},
     path::PathBuf,
     time::{Duration, Instant},
 };
 
-use gpun_core::{Digest, JobId, Shared, State, TimeMs, job::Job};
-use gpun_depot::{error::DepotError, list, name::Name};
+use gpun_core::{Digest, JobId, Shared, State, TimeMs, depot::News, job::Job};
+use gpun_depot::{error::DepotError, list};
 use gpun_proto::pb::{
     DepotAdmission, DepotAnswer, DepotAppend, DepotAttempt, DepotJob, DepotNeeds, DepotOccasion, DepotSnapshot,
     depot_admission::Verdict,
@@ -17,7 +16,6 @@ use super::{POLL_INTERVAL, Session, SessionScope, denied};
 use crate::depot::{
     jobs::{Admission, AttemptStart, DepositTicket, JobContext, JobFiles, JobKey, WantedRoom},
     quota::BLOCK_BYTES,
-    registry::Login,
     store::read_list,
 };
 
@@ -98,27 +96,27 @@ impl Session<'_> {
         if self.depot.store.file(job.owner.uid, image).exists() {
             return Ok(());
         }
-        let waiting = self.depot.jobs.with_job(job, |files| Ok(files.await_image(image)))?;
+        self.depot.jobs.with_job(job, |files| {
+            files.request_image(image);
+            Ok(())
+        })?;
         self.depot.jobs.notify();
-        Err(waiting)
+        Err(DepotError::Unavailable("the job's image is being sent to the depot again".to_owned()))
     }
 
     fn await_registry_image(&self, job: &Job, digest: Digest) -> Result<(), DepotError> {
-        let images = &self.depot.images;
-        if images.open(job.owner.uid, digest).is_err_and(|error| error.kind() == ErrorKind::NotFound) {
-            let named = Name::parse(job.spec.container_image.as_deref().unwrap_or_default());
-            let name = Name { version: format!("sha256:{digest}"), ..named.map_err(DepotError::Invalid)? };
-            // No login is at hand, so only a public image comes back.
-            images.pin(job.owner.uid, &name, Login::default(), &self.architectures()).map_err(|error| {
-                let why = format!("the depot has lost the image, and cannot fetch it again: {error}");
-                io::Error::new(error.kind(), why)
-            })?;
+        let progress = self.depot.images.progress_for(&self.depot.cluster.state(), job, digest);
+        if progress.done {
+            return Ok(());
         }
-        match images.progress(digest) {
-            progress if progress.done => Ok(()),
-            progress if progress.failed => Err(DepotError::Missing(progress.problem)),
-            _ => Err(DepotError::Unavailable("the depot is fetching the image again".to_owned())),
+        if progress.failed {
+            let why = format!(
+                "its image is missing; use it in another job, which brings your login, and then `scontrol release {}`: {}",
+                job.id, progress.problem
+            );
+            self.depot.cluster.tell(&News::Held(job.id, why))?;
         }
+        Err(DepotError::Unavailable("the depot is fetching the image again".to_owned()))
     }
 
     pub(super) fn locate_for_node(&mut self, name: Digest) -> Result<PathBuf, DepotError> {
@@ -268,6 +266,19 @@ impl Session<'_> {
             files.node_of(asked.attempt).is_some_and(|node| self.speaks_for(node)).then_some(()).ok_or_else(not_here)
         })?;
         Ok((state, key))
+    }
+
+    /// True if it is known that no file which a job's nodes still have would fit into the depot now.
+    pub(super) fn lacks_room_for_unsent(&self, state: &State, key: JobKey) -> Result<bool, DepotError> {
+        let Some(rounds) = self.with_job(state, key, |files, context| Ok(files.rounds_awaiting_room(context)))? else {
+            return Ok(false);
+        };
+        for (ticket, wanted) in rounds {
+            if self.has_room(state, key, ticket, wanted)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     fn has_room(

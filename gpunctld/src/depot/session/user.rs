@@ -1,7 +1,6 @@
 //! The requests of users: images, the folders that they send, and the work of their porters and pulls.
 
 use std::{
-    collections::BTreeSet,
     fs,
     time::{Duration, Instant},
 };
@@ -25,7 +24,7 @@ use prost::Message;
 
 use super::{POLL_INTERVAL, Session, SessionScope, denied, missing};
 use crate::depot::{
-    chains,
+    chains, images,
     jobs::{Claimant, JobKey, Work},
     quota::BLOCK_BYTES,
     registry::Login,
@@ -63,22 +62,11 @@ impl Session<'_> {
         if jobs.any(|job| job.owner.uid == uid && !job.spec.is_sealed()) { Ok(uid) } else { self.uid() }
     }
 
-    /// Returns the architectures for which images are fetched.
-    pub(super) fn architectures(&self) -> BTreeSet<String> {
-        let state = self.depot.cluster.state();
-        let nodes = state.nodes().filter(|node| !node.is_gone());
-        let mut all: BTreeSet<String> = nodes.map(|node| node.inventory.arch.clone()).collect();
-        if all.is_empty() {
-            all.insert(std::env::consts::ARCH.to_owned());
-        }
-        all
-    }
-
     pub(super) fn pin_image(&self, pin: DepotPin) -> Result<DepotAnswer, DepotError> {
         let uid = self.uid_for_images()?;
         let name = Name::parse(&pin.name).map_err(DepotError::Invalid)?;
         let login = Login { user: pin.user, password: pin.password };
-        let pinned = self.depot.images.pin(uid, &name, login, &self.architectures());
+        let pinned = self.depot.images.pin(uid, &name, login, &images::architectures(&self.depot.cluster.state()));
         // A registry that does not answer is reported at once, and not as something that the client should wait for.
         let pinned = pinned.map_err(|error| DepotError::Denied(error.to_string()))?;
         Ok(DepotAnswer { pinned: encode(&pinned), ..DepotAnswer::default() })
@@ -245,15 +233,15 @@ impl Session<'_> {
         self.release_claims();
         let state = self.depot.cluster.state();
         let key = self.own_job(&state, pull.job_id)?;
-        self.with_job(&state, key, |files, context| {
-            if pull.all {
-                files.want_all()?;
-            }
-            if pull.refresh {
+        if pull.all {
+            self.with_job(&state, key, |files, _| files.want_all())?;
+        }
+        if pull.refresh && !self.lacks_room_for_unsent(&state, key)? {
+            self.with_job(&state, key, |files, context| {
                 files.request_snapshot(context);
-            }
-            Ok(())
-        })?;
+                Ok(())
+            })?;
+        }
         let claimant = Claimant { is_pull: true, knows_deliveries };
         let mut waiting = DepotPullState::default();
         let advanced = self.await_result(PULL_WAIT, |session, state| {

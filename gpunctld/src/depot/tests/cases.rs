@@ -12,7 +12,7 @@ use gpun_core::{
     dependency::{Condition, Dependency, Kind},
     depot::Undelivered,
     job::{Hold, JobState},
-    spec::{ArrayRequest, JobSpec},
+    spec::{ArrayRequest, JobSpec, OpenMode},
 };
 use gpun_depot::{
     KEPT_FOR,
@@ -108,6 +108,7 @@ fn results_of_several_times_the_quota_come_home_and_then_do_not_count() {
     world.deliver(&attempt);
     assert_eq!(world.with_depot(|| attempt.deposit(DepotOccasion::Ended)).unwrap(), DepositOutcome::Complete);
     assert!(world.job(job).is_settled());
+    assert!(world.output().ends_with("you have discarded them\n"), "{}", world.output());
 }
 
 #[test]
@@ -218,6 +219,18 @@ fn a_lost_depot_costs_no_work_that_a_node_or_the_home_still_has() {
     world.act(Act::Release(JobRef { job: changed, tasks: None, component: None }));
     world.with_depot(|| world.run_porter()).unwrap();
     assert_eq!(read(&world.start().files.workspace, "moved"), "data");
+}
+
+#[test]
+fn output_that_a_lost_depot_appends_again_is_announced() {
+    let (_temp, world) = World::create();
+    world.submit(JobSpec { open_mode: Some(OpenMode::Append), ..JobSpec::default() });
+    let attempt = world.start();
+    fs::write(&attempt.files.streams[0], "output\n").unwrap();
+    world.with_depot(|| attempt.open_output()?.send().and_then(|_| world.run_porter())).unwrap();
+    fs::remove_dir_all(world.path("depot")).unwrap();
+    finish(&world, &attempt);
+    assert!(world.output().starts_with("output\noutput\n") && world.output().contains("appended once more"));
 }
 
 fn set_age(top: &Path, age: Duration) {
