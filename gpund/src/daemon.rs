@@ -468,6 +468,7 @@ impl Daemon {
                 self.lender.dismiss(key);
                 self.job_ended.notify_one();
                 // The controller takes no step's end after its job's.
+                self.steps.attempt_ended(key, &self.disk.job_dir(key));
                 self.look_at_steps();
                 gpun_node::Event::Ended(key, exit)
             }

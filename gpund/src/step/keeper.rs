@@ -64,6 +64,16 @@ impl Keeper {
         }
     }
 
+    /// An attempt has ended. Its steps that have recorded their ends are over, also if their processes have not been collected yet.
+    pub(crate) fn attempt_ended(&mut self, key: Key, dir: &JobDir) {
+        let steps: Vec<u32> = self.children.range((key, 0)..=(key, u32::MAX)).map(|((_, step), _)| *step).collect();
+        for step in steps {
+            if StepFiles::new(dir.path(), step).read_end().is_some() {
+                self.over(key, step);
+            }
+        }
+    }
+
     /// Steps whose tasks may still run although nobody attends to them: they are to be killed.
     pub fn take_broken(&mut self) -> Vec<StepKey> {
         std::mem::take(&mut self.broken)
