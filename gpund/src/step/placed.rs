@@ -59,13 +59,21 @@ impl Init {
         if self.process.lives() { Ok(file) } else { Err(io::Error::other("the job has ended")) }
     }
 
-    /// Its children: their numbers inside and outside.
+    /// Returns the number inside the container of a process that is its child.
+    pub(super) fn child_number(&self, pid: i32) -> Option<i32> {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let last_number = |name| -> Option<i32> {
+            status.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().last()?.parse().ok()
+        };
+        if last_number("PPid:")? == self.pid && self.process.lives() { last_number("NSpid:") } else { None }
+    }
+
+    /// Its children: their numbers inside and outside. While some end, the kernel's list may leave out others.
     pub(super) fn children(&self) -> Vec<(i32, i32)> {
         let path = format!("/proc/{0}/task/{0}/children", self.pid);
         let text = std::fs::read_to_string(path).unwrap_or_default();
         let pids = text.split_whitespace().filter_map(|pid| pid.parse().ok());
-        let children = pids.filter_map(|pid| Some((inside(pid)?, pid))).collect();
-        if self.process.lives() { children } else { Vec::new() }
+        pids.filter_map(|pid| Some((self.child_number(pid)?, pid))).collect()
     }
 }
 
@@ -140,7 +148,7 @@ impl<'a> Placed<'a> {
     /// the task was bound.
     pub(super) fn enter(&self, pid: i32, tasks: usize, local: usize) -> io::Result<Option<Vec<u32>>> {
         let task = Held::open(pid)?;
-        if !self.init.children().iter().any(|(_, child)| *child == pid) {
+        if self.init.child_number(pid).is_none() {
             return Err(io::Error::other("it has ended"));
         }
         let bound = self.bind.as_ref().and_then(|bind| self.grant.cpus_of(bind, tasks, local, &probe::place));
@@ -193,12 +201,6 @@ pub(super) fn note(files: &StepFiles, tasks: &[(u32, i32)]) {
     if let Err(error) = files.write_tasks(tasks) {
         eprintln!("gpund-shim step: its tasks can't be noted: {error}");
     }
-}
-
-/// The number of a process in its innermost namespace.
-fn inside(pid: i32) -> Option<i32> {
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    status.lines().find_map(|line| line.strip_prefix("NSpid:"))?.split_whitespace().last()?.parse().ok()
 }
 
 /// Lets the job's process numbers go on from a random place. An editor that has noted its server's number in the home then finds no

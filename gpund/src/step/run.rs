@@ -671,11 +671,10 @@ impl Live<'_> {
         if !self.tasks.iter().all(|task| task.end.is_some() || (task.host.is_some() && task.inside.is_some())) {
             return;
         }
-        let children = self.placed.init.children();
         let all = self.tasks.len();
         let mut waiting = Vec::new();
         for (local, task) in self.tasks.iter_mut().enumerate().filter(|(_, task)| task.end.is_none()) {
-            match task.host.filter(|host| children.iter().any(|pair| Some(pair.0) == task.inside && pair.1 == *host)) {
+            match task.host.filter(|host| self.placed.init.child_number(*host) == task.inside) {
                 Some(host) => waiting.push((host, local, task.number)),
                 // Somebody else said that it is ready.
                 None => task.host = None,

@@ -65,6 +65,6 @@ impl Terminal {
             status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
         // It is the one that stops others.
         let controls_jobs = ignored.is_some_and(|mask| mask & 1 << (libc::SIGTSTP - 1) != 0);
-        controls_jobs && init.children().iter().any(|(_, pid)| *pid == front.as_raw())
+        controls_jobs && init.child_number(front.as_raw()).is_some()
     }
 }
