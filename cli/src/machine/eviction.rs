@@ -152,6 +152,9 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, out: &mut Out) -> 
                     format!("waits for another node{}", then.unwrap_or_default())
                 }
                 JobState::Preempted => format!("has ended for good{}", set_back.map_or_else(String::new, cause)),
+                _ if view.job.attempt.0 > guest.attempt && view.job.run.is_some() => {
+                    format!("went on to {}, and has already ended there", view.nodes.join(","))
+                }
                 _ => "has ended".to_owned(),
             };
             // What was ended so that the rest could be saved. After a failed restore the detail is about that instead.
