@@ -236,6 +236,9 @@ impl<L> Ledger<L> {
         let before = held.done;
         held.record(act, now_ms);
         let changed = held.done != before;
+        if let AgentAction::Warn { .. } = act {
+            self.view.note_warning(key);
+        }
         if matches!(act, AgentAction::Launch(_) | AgentAction::Kill { .. }) {
             self.view.mark_past(key);
         }

@@ -271,6 +271,9 @@ pub struct Sent {
     /// When this part began to leave together with the job's other parts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub departure_ms: Option<u64>,
+    /// The seconds within which it had to leave when it was warned of that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warned_grace_s: Option<u64>,
 }
 
 /// What the node has of one attempt.
@@ -374,6 +377,16 @@ impl View {
     pub fn mark_past(&mut self, key: Key) {
         let newest = self.newest.entry(key.job).or_insert(key.attempt);
         *newest = (*newest).max(key.attempt);
+    }
+
+    /// Records the grace of an attempt that is being warned because it has to leave.
+    pub(crate) fn note_warning(&mut self, key: Key) {
+        let Some(held) = self.held.get(&key).filter(|held| held.done.released_ms.is_some()) else { return };
+        if let Some(Eviction::Saved { within_s }) = self.leave_of(key, &held.wish)
+            && let Some(held) = self.held.get_mut(&key)
+        {
+            held.done.warned_grace_s = Some(within_s);
+        }
     }
 
     /// What the machine's owner, or a job that preempts it, wants of an attempt.
@@ -545,7 +558,7 @@ pub fn step(desired: Option<&Desired>, view: &View, now_ms: u64) -> Step {
         let cut_off = wish.node_down_s > 0
             && matches!(held.stage, Stage::Running { .. })
             && step.due(view.answered_ms.saturating_add(lease_ms(wish.node_down_s)), now_ms);
-        let left = match (want, view.leave_of(key, &wish)) {
+        let left = match (want, view.leave_of(key, &wish).or(unfinished_eviction(held, &wish))) {
             (Want::Nothing, _) => false,
             (_, Some(leave)) => leaving(&mut step, key, held, leave, (&wish, cut_off), now_ms),
             (_, None) => leaving_with_other_parts(&mut step, key, held, (&wish, cut_off), now_ms),
@@ -559,6 +572,13 @@ pub fn step(desired: Option<&Desired>, view: &View, now_ms: u64) -> Step {
     }
     launches(&mut step, &wanted, view);
     step
+}
+
+/// Returns the eviction of a job that has had its warning. It goes on even if the machine is lent again: the job's exit may be an
+/// answer to the warning and so cannot count as its result, and a job that stayed would do all its work twice.
+fn unfinished_eviction(held: &Held, wish: &Instructions) -> Option<Eviction> {
+    let within_s = held.done.warned_grace_s?;
+    (held.done.released_ms.is_some() && !wish.ends_without_saving()).then_some(Eviction::Saved { within_s })
 }
 
 /// How long a supervisor may take beyond what it was given to save a job.

@@ -691,6 +691,17 @@ fn the_parts_of_a_job_leave_together_and_the_owner_waits_for_no_controller() {
 }
 
 #[test]
+fn a_job_that_was_warned_leaves_although_the_machine_is_lent_again() {
+    let mut held = Held { warning: Some(Warning { signal: 10, before_s: 60, batch_only: true }), ..at(RUNNING) };
+    held.done = Sent { released_ms: Some(90_000), unsaved: true, warned_ms: Some(91_000), ..Sent::default() };
+    let mut view = View { leave: Some(Eviction::Saved { within_s: 10 }), ..view([(KEY, held)]) };
+    view.note_warning(KEY);
+    view.leave = None;
+    check("lent again", Some(vec![job(KEY)]), &view, &[AgentAction::Term { key: KEY, cause: Cause::Released }], None);
+    check("and cancelled", Some(vec![cancel(job(KEY))]), &view, &[AgentAction::Stay(KEY)], None);
+}
+
+#[test]
 fn a_job_that_stays_ends_by_itself_unless_it_was_warned() {
     use gpun_core::command::EndedHow;
 

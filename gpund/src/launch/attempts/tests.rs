@@ -160,6 +160,7 @@ fn what_was_asked_and_done_survives_a_restart() {
         stays: false,
         announced_s: None,
         departure_ms: None,
+        warned_grace_s: None,
     };
     assert_eq!(held.done, done);
     assert_eq!(again.ledger.entry(key(1)).unwrap().notices.of(Cause::Cancelled), Some("cancelled {time}"));
