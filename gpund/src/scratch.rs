@@ -106,11 +106,28 @@ struct Use {
     asked: u64,
     /// Folders within each other, deeper than can be measured.
     too_deep: bool,
+    is_sealed: bool,
 }
 
 impl Use {
     fn is_over(&self) -> bool {
         self.too_deep || self.used.bytes > self.limit.bytes || self.used.files > self.limit.files
+    }
+
+    fn folders(&self) -> &'static str {
+        if self.is_sealed {
+            "its private folders (workspace, home, /tmp)"
+        } else {
+            "its private folders (/tmp, /var/tmp)"
+        }
+    }
+
+    fn advice(&self) -> &'static str {
+        if self.is_sealed {
+            "ask for more with sbatch --tmp"
+        } else {
+            "ask for more with sbatch --tmp, or write to a shared folder"
+        }
     }
 }
 
@@ -123,17 +140,16 @@ fn size_text(bytes: u64) -> String {
 
 /// Which jobs are to end, and why.
 fn to_end(disk: &Disk, jobs: &[Use]) -> Vec<(usize, String)> {
-    const ADVICE: &str = "ask for more with sbatch --tmp, or write to a shared folder";
     let over = jobs.iter().enumerate().filter(|(_, job)| job.is_over());
     let mut list: Vec<(usize, String)> = over
         .map(|(at, job)| {
             let why = if job.too_deep {
-                "its private folders (/tmp, /var/tmp) hold folders within each other too deep to be measured".to_owned()
+                format!("{} hold folders within each other too deep to be measured", job.folders())
             } else if job.used.files > job.limit.files {
-                format!("it has more than {} files in its private folders (/tmp, /var/tmp)", job.limit.files)
+                format!("it has more than {} files in {}", job.limit.files, job.folders())
             } else {
                 let limit = size_text(job.limit.bytes);
-                format!("it wrote more than the {limit} that it may to its private folders (/tmp, /var/tmp): {ADVICE}")
+                format!("it wrote more than the {limit} that it may to {}: {}", job.folders(), job.advice())
             };
             (at, why)
         })
@@ -146,7 +162,10 @@ fn to_end(disk: &Disk, jobs: &[Use]) -> Vec<(usize, String)> {
             let used = size_text(job.used.bytes);
             list.push((
                 at,
-                format!("the node's disk is full, and it has most there, {used} in its private folders: {ADVICE}"),
+                format!(
+                    "the node's disk is full, and it has most there, {used} in its private folders: {}",
+                    job.advice()
+                ),
             ));
         }
     }
@@ -213,7 +232,8 @@ fn look(jobs: &Path, percent: u32, meter: &mut Meter) -> io::Result<()> {
         }
         match tree::measure_without(dir.path(), Some(CHECKPOINT), limit) {
             Ok(used) => {
-                uses.push(Use { used: used.unwrap_or_default(), limit, asked, too_deep: used.is_none() });
+                let is_sealed = spec.sealed.is_some();
+                uses.push(Use { used: used.unwrap_or_default(), limit, asked, too_deep: used.is_none(), is_sealed });
                 found.push((dir, spec));
             }
             Err(error) => tracing::debug!(path = %dir.path().display(), %error, "a job's folder is gone"),
@@ -289,7 +309,13 @@ mod tests {
 
     fn job(used_gib: u64, asked_gib: u64) -> Use {
         let limit = disk(50).limit(25, asked_gib * GIB);
-        Use { used: Amount { bytes: used_gib * GIB, files: 10 }, limit, asked: asked_gib * GIB, too_deep: false }
+        Use {
+            used: Amount { bytes: used_gib * GIB, files: 10 },
+            limit,
+            asked: asked_gib * GIB,
+            too_deep: false,
+            is_sealed: false,
+        }
     }
 
     #[test]

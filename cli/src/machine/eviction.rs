@@ -248,7 +248,7 @@ fn table(answer: &OwnerAnswer) -> String {
 #[derive(clap::Args)]
 pub struct WhichNode {
     /// Which node, if the cluster has several on this machine
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", global = true)]
     node: Option<String>,
 }
 
