@@ -1,6 +1,6 @@
 //! `gpun why JOB`: what keeps a job from starting, in sentences, from the code that decided.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use anyhow::{Context, bail};
 use clap::Args;
@@ -77,14 +77,14 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     Ok(0)
 }
 
-/// Returns the depot's lines on the files of ended sealed jobs that are not at home. It tells only a job's own user.
+/// Returns the depot's lines on the missing files of sealed jobs that have ended or started again. It tells only a job's own user.
 fn depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, Vec<String>> {
-    let ended = answers.iter().map(|answer| &answer.job.job).filter(|job| job.spec.is_sealed() && job.state.is_final());
-    let ids: BTreeSet<JobId> = ended.map(|job| job.id).collect();
+    let sealed = answers.iter().map(|answer| &answer.job.job).filter(|job| job.spec.is_sealed());
+    let with_past_run = sealed.filter(|job| job.state.is_final() || job.restarts > 0);
     let mut statuses = BTreeMap::new();
-    for id in ids.into_iter().take(STATUSES_MAX) {
+    for job in with_past_run.take(STATUSES_MAX) {
         let Ok(mut depot) = Depot::connect(&depot::socket()) else { break };
-        if let Ok(found) = depot.call::<DepotJobStatuses>(Ask::Jobs(id.to_string())) {
+        if let Ok(found) = depot.call::<DepotJobStatuses>(Ask::Jobs(job.id.to_string())) {
             statuses.extend(found.jobs.into_iter().map(|status| (JobId(status.job_id), status.lines)));
         }
     }

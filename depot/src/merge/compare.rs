@@ -14,7 +14,7 @@ use gpun_proto::pb::{FileEntry, file_entry::Kind};
 
 use super::{
     MergeOrder,
-    decision::{HomeState, has_header_line, has_one_record_per_line},
+    decision::{HomeState, has_header_line, has_one_record_per_line, may_be_header},
 };
 use crate::{folder::stamp, list, walk::open_plain};
 
@@ -51,8 +51,10 @@ impl HomeFile<'_> {
         if versions.given.is_some_and(|given| self.equals(given)) {
             return HomeState::AsGiven;
         }
-        if versions.job.is_some_and(|job| self.equals(job)) {
-            return HomeState::AsJobs;
+        if let Some(job) = versions.job.filter(|job| self.equals(job)) {
+            let is_new_lines = versions.given.is_none() && job.size > 0 && has_one_record_per_line(&job.path);
+            let may_be_appended = order.may_append && is_new_lines && !self.is_unsent(versions, order);
+            return if may_be_appended { HomeState::SameLines } else { HomeState::AsJobs };
         }
         // In a shared folder the job's write would have gone through a link, and not have replaced it.
         let is_replaceable = self.metadata.is_file() || versions.job.is_some_and(|job| job.kind() == Kind::Link);
@@ -93,10 +95,12 @@ impl HomeFile<'_> {
         let name = list::split_path(&job.path).1;
         match versions.given {
             Some(given) if given.size > 0 => texts.offset_after_common_start(given, versions.sent, name, order),
+            // A file is made empty beforehand in order to be appended to.
+            Some(_) if self.metadata.len() > 0 => texts.offset_of_new_lines(name),
             _ if self.is_unsent(versions, order) || self.equals(job) => Ok(None),
-            // Without a common start, `>` and `>>` look the same. Tasks that overwrite each other's file are a mistake that nobody
-            // relies on, and a file is made empty beforehand in order to be appended to.
-            given if given.is_some() || order.is_array_task() => texts.offset_of_new_lines(name),
+            // Without a common start, `>` and `>>` look the same. Tasks that overwrite each other's file with other contents are a
+            // mistake that nobody relies on.
+            None if order.is_array_task() => texts.offset_of_new_lines(name),
             _ => Ok(None),
         }
     }
@@ -120,11 +124,6 @@ impl TextPair {
         if !starts_with(&self.job, given)? {
             return Ok(None);
         }
-        // The user may have copied some of the job's lines by hand. Between tasks, equal lines are more likely each task's own.
-        let home_size = self.home.metadata()?.len();
-        if !order.is_array_task() && home_size > given.size && is_prefix(&self.home, &self.job)? {
-            return Ok((home_size < self.job_size).then_some(home_size));
-        }
         let home_has_only_grown = match sent {
             _ if starts_with(&self.home, given)? => true,
             // An earlier delivery has appended behind somebody else's lines.
@@ -141,7 +140,10 @@ impl TextPair {
         let start = sample(&self.job, 0)?;
         let first_line = start.split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default();
         let has_rows = (first_line.len() as u64) < self.job_size;
-        let repeats_header = has_header_line(name) && has_rows && sample(&self.home, 0)?.starts_with(first_line);
+        let repeats_header = has_header_line(name)
+            && has_rows
+            && may_be_header(first_line)
+            && sample(&self.home, 0)?.starts_with(first_line);
         Ok(Some(if repeats_header { first_line.len() as u64 } else { 0 }))
     }
 }

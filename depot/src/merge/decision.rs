@@ -8,6 +8,7 @@
 //! | absent | – | – | create |
 //! | as the job was given it | remove, keep a copy | set mode and time | replace, keep a copy |
 //! | as the job has it | – | set mode and time | set mode and time |
+//! | a new file of lines, as the job has it | – | – | set mode and time, and say so |
 //! | text to which both only appended | – | – | append the job's part |
 //! | not sent, and untouched since | – | – | replace, keep a copy, and say so |
 //! | changed | leave it, and say so | set the mode | set the job's aside, and say so |
@@ -30,6 +31,8 @@ pub(super) enum HomeState {
     Absent,
     AsGiven,
     AsJobs,
+    /// Somebody has written the same new lines as the job. If both appended them, a shared folder would have them twice.
+    SameLines,
     /// Appending the job's version from this offset makes the file what it would be in a shared folder.
     Appendable {
         from: u64,
@@ -50,6 +53,7 @@ pub(super) enum MergeAction {
     Append { from: u64 },
     SetModeAndTime,
     SetMode,
+    KeepOnce,
     RefuseDeletion,
     SetAside,
 }
@@ -66,6 +70,7 @@ pub(super) fn decide(change: JobChange, home: HomeState) -> MergeAction {
         (Job::Written, Home::Absent) => MergeAction::Create,
         (Job::Written, Home::AsGiven) => MergeAction::Replace,
         (Job::Written, Home::AsJobs) => MergeAction::SetModeAndTime,
+        (Job::Written, Home::SameLines) => MergeAction::KeepOnce,
         (Job::Written, Home::Appendable { from }) => MergeAction::Append { from },
         (Job::Written, Home::Unsent) => MergeAction::ReplaceUnsent,
         (Job::Written, Home::Changed | Home::Folder) => MergeAction::SetAside,
@@ -97,6 +102,12 @@ pub(super) fn has_one_record_per_line(name: &[u8]) -> bool {
 pub(super) fn has_header_line(name: &[u8]) -> bool {
     let name = name.to_ascii_lowercase();
     name.ends_with(b".csv") || name.ends_with(b".tsv")
+}
+
+/// True if no field of a table's line is a number.
+pub(super) fn may_be_header(line: &[u8]) -> bool {
+    let line = String::from_utf8_lossy(line);
+    line.split([',', ';', '\t']).all(|field| field.trim().trim_matches('"').parse::<f64>().is_err())
 }
 
 /// True for `version_N`. Lightning takes the next free one for each run, and never writes into one that exists.

@@ -174,6 +174,13 @@ impl Merger<'_> {
             }
             MergeAction::Append { from } => self.begin_append(index, entry, &staged, &slot, from),
             MergeAction::SetAside => self.set_aside(entry, &staged, &slot),
+            MergeAction::KeepOnce => {
+                let text = "was written here meanwhile with the same lines, which it now has once; if jobs append to it, \
+                            create it before you submit them";
+                self.note(&entry.path, text)?;
+                self.set_attributes(entry, &slot, MergeAction::SetModeAndTime)?;
+                fs::remove_file(staged)
+            }
             action => {
                 self.set_attributes(entry, &slot, action)?;
                 fs::remove_file(staged)
@@ -239,7 +246,8 @@ impl Merger<'_> {
             _ => "was changed here meanwhile",
         };
         let aside = self.divert(&entry.path, why, |merger, candidate| {
-            merger.action_for(&entry.path, candidate, Some(staged)) == MergeAction::SetModeAndTime
+            let action = merger.action_for(&entry.path, candidate, Some(staged));
+            matches!(action, MergeAction::SetModeAndTime | MergeAction::KeepOnce)
         })?;
         self.put(entry, staged, &aside)
     }
@@ -276,10 +284,16 @@ impl Merger<'_> {
         slot: &HomeSlot,
         from: u64,
     ) -> io::Result<()> {
-        if self.before.get(entry.path.as_slice()).is_none_or(|given| given.size == 0) {
-            self.note(&entry.path, "was also written here meanwhile, so the job's lines were appended to it")?;
+        let given_size = self.before.get(entry.path.as_slice()).map_or(0, |given| given.size);
+        let home_size = slot.existing.as_ref().map_or(0, Metadata::len);
+        if given_size == 0 {
+            let but = if from > 0 { ", without their first, which is taken for the table's header" } else { "" };
+            let text = format!("was also written here meanwhile, so the job's lines were appended to it{but}");
+            self.note(&entry.path, &text)?;
+        } else if home_size > given_size && is_contained(&slot.path, staged) {
+            self.note(&entry.path, "has got the same lines here meanwhile, and the job's were appended to those")?;
         }
-        let append = BegunAppend { index: index as u64, from, at: slot.existing.as_ref().map_or(0, Metadata::len) };
+        let append = BegunAppend { index: index as u64, from, at: home_size };
         self.staging.write_durably(&JournalRecord { append: Some(append), ..JournalRecord::default() })?;
         self.append(entry, staged, slot, append)
     }

@@ -88,6 +88,15 @@ pub(super) fn keep(file: &Path, folder: &Path, relative: &Path, pending: &mut Pe
     File::open(folder)?.set_modified(std::time::SystemTime::now())
 }
 
+/// Copies a file that a job's output is about to overwrite. It is not moved, because `tail -f` may be following it.
+pub(crate) fn keep_output(file: &Path, state_folder: &Path, job_id: u32) -> io::Result<()> {
+    let folder = create_in(&state_folder.join(KEPT_IN_STATE), &format!("{job_id}-output"))?;
+    let copy = folder.join(file.file_name().ok_or(ErrorKind::InvalidInput)?);
+    fs::copy(file, &copy)?;
+    File::open(copy)?.sync_all()?;
+    File::open(folder)?.sync_all()
+}
+
 /// Removes the copies that have expired, and the staging folders of merges that were never finished. Failures only leave them for
 /// the next merge.
 pub(super) fn remove_expired(order: &MergeOrder<'_>) {

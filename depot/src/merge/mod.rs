@@ -35,6 +35,7 @@ use gpun_proto::pb::{DepotDiversion, FileEntry, FileList, file_entry::Kind};
 use prost::Message;
 
 pub use self::diversions::Diversions;
+pub(crate) use self::kept::keep_output;
 use self::{
     durable::PendingFlush,
     staging::{JournalRecord, Staging},

@@ -20,7 +20,7 @@ use crate::{
     error::DepotError,
     list,
     merge::{self, Home, MergeOrder},
-    outgoing, send,
+    outgoing, send, size,
     walk::{self, Way},
 };
 
@@ -166,7 +166,9 @@ impl Porter {
             _ => Vec::new(),
         };
         match &task.what {
-            Some(What::Output(piece)) => output::deliver(&mut self.depot, task, piece.clone(), &bytes),
+            Some(What::Output(piece)) => {
+                output::deliver(&mut self.depot, task, piece.clone(), &bytes, self.state_folder.as_deref())
+            }
             Some(What::Delivery(delivery)) => self.deliver(task, delivery),
             Some(What::Send(copy)) => self.send_copy(task, copy),
             Some(What::Files(files)) => self.deliver_in_version_20(task, files),
@@ -241,7 +243,14 @@ impl Porter {
         let root = list::as_path(&task.path);
         let mut depot = Depot::connect(&self.socket)?;
         let found = if copy.is_image { walk::walk(root, Way::Whole)? } else { scan_workspace(&mut depot, task)? };
-        let list = send::send_for_user(&mut depot, root, &found, name(&copy.expected).ok(), &mut |_, _| {})?;
+        let sent = send::send_for_user(&mut depot, root, &found, name(&copy.expected).ok(), &mut |_, _| {});
+        let list = match sent.map_err(DepotError::from) {
+            Err(DepotError::NoRoom(why)) => {
+                let amount = size(list::bytes(&found));
+                return Err(DepotError::NoRoom(format!("{root:?} has {amount} to send, which do not fit: {why}")));
+            }
+            sent => sent?,
+        };
         Ok(DepotDone { list: list.0.to_vec(), bytes: list::bytes(&found), ..DepotDone::default() })
     }
 }

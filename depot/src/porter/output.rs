@@ -12,7 +12,7 @@ use gpun_proto::pb::{DepotDone, DepotOutput, DepotTask, depot_ask::Ask, depot_ta
 use crate::{
     client::Depot,
     error::{DepotError, with_path},
-    list,
+    list, merge,
     walk::check_plain,
 };
 
@@ -22,11 +22,17 @@ pub(super) fn deliver(
     task: &DepotTask,
     mut piece: DepotOutput,
     bytes: &[u8],
+    state_folder: Option<&Path>,
 ) -> Result<DepotDone, DepotError> {
     let path = list::as_path(&task.path);
     let done = DepotDone { bytes: bytes.len() as u64, ..DepotDone::default() };
     let file = open_output(path, task.umask, piece.append).map_err(with_path(path))?;
     let length = file.metadata()?.len();
+    let replaces_file = piece.cut && piece.offset == 0 && !piece.append && length > 0;
+    if let (true, Some(state_folder)) = (replaces_file, state_folder) {
+        // The user has asked for this file to be overwritten, so a full or closed home must not hold up the output.
+        let _ = merge::keep_output(path, state_folder, task.job_id);
+    }
     if piece.append && piece.tried_at.is_none() {
         // The depot remembers where the file ended, so that a porter that is killed now does not append the piece twice.
         piece.tried_at = Some(length);

@@ -61,6 +61,9 @@ impl JobFiles {
             self.record.has_gone_back |= is_resumed && !self.record.delivered.is_empty();
             self.archive_snapshot()?;
         }
+        if !is_resumed && !has_launched {
+            self.record.notes.extend(self.incomplete_start_line(job.attempt.0));
+        }
         if let Some(previous) = self.record.attempts.last_mut() {
             previous.is_continued = is_resumed && job.continues();
         }

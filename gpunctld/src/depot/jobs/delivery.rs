@@ -475,6 +475,7 @@ impl JobFiles {
         }
         self.record.has_discarded_files |=
             self.record.holds_files || self.record.attempts.iter().any(AttemptRecord::is_open);
+        self.record.notes.extend(self.undone_deletions_line());
         self.record.is_discarded = true;
         self.record.snapshot = None;
         self.record.earlier.clear();

@@ -267,7 +267,12 @@ fn record_with(
     }
     // A restart takes the older version of a file whose latest had no room.
     if is_partial && !context.has_ended() {
-        let restart = with_older_entries(&*lists.get(&snapshot.restart)?, &*lists.get(record.restart_list())?);
+        let mut older = FileList::clone(&*lists.get(record.restart_list())?);
+        if let Some(unsent) = record.find_attempt(ticket.attempt).and_then(unsent_paths) {
+            // The job has deleted the other entries that its snapshot lacks.
+            older.entries.retain(|entry| unsent.contains(entry.path.as_slice()));
+        }
+        let restart = with_older_entries(&*lists.get(&snapshot.restart)?, &older);
         snapshot.restart = lists.add_derived(restart);
     }
     record.snapshot = Some(snapshot);
@@ -297,6 +302,19 @@ pub(super) fn add_earlier(
         record.holds_files = true;
     }
     Ok(())
+}
+
+/// Returns the paths of an attempt's unsent files, if its record has all of them in full.
+fn unsent_paths(attempt: &AttemptRecord) -> Option<HashSet<&[u8]>> {
+    let mut paths = HashSet::new();
+    for unsent in attempt.unsent() {
+        let has_cut_path = unsent.first.iter().any(|file| file.path.len() >= TEXT_MAX_BYTES);
+        if has_cut_path || unsent.files > unsent.first.len() as u64 {
+            return None;
+        }
+        paths.extend(unsent.first.iter().map(|file| file.path.as_slice()));
+    }
+    Some(paths)
 }
 
 fn unsent_amount(record: &JobRecord, attempt: u32) -> Option<(u64, u64)> {

@@ -35,6 +35,14 @@ fn quoted(path: &[u8]) -> String {
     format!("{:?}", list::as_path(&path[..path.len().min(300)]))
 }
 
+/// Names the first of so many files, and counts the others.
+fn first_and_more(first: &[u8], count: u64) -> String {
+    match count {
+        0 | 1 => quoted(first),
+        _ => format!("{} and {}", quoted(first), file_count(count - 1).replacen(' ', " more ", 1)),
+    }
+}
+
 impl WithheldSummary {
     pub fn of(targets: &Targets, record: &JobRecord) -> Self {
         let label = record.label();
@@ -51,15 +59,15 @@ impl WithheldSummary {
             lines.push(format!("the depot keeps them for {KEPT_DAYS} days, and {pull} brings them"));
         }
         // While files are unsent, an entry that the job lacks may be one of those.
-        if let (Some(first), false) = (targets.postponed.first(), super::contents::target_rules(record).has_unsent) {
-            let others = match targets.postponed.len() {
-                1 => String::new(),
-                count => format!(" and {}", file_count(count as u64 - 1).replacen(' ', " more ", 1)),
-            };
-            lines.push(format!(
-                "it has deleted {}{others}, but nothing is deleted here while something is left out; {pull} does that",
-                quoted(first)
-            ));
+        if let Some(first) = targets.postponed.first() {
+            let files = first_and_more(first, targets.postponed.len() as u64);
+            lines.push(if super::contents::target_rules(record).has_unsent {
+                format!("it has deleted or changed {files}, but nothing is deleted here while files are on its node")
+            } else {
+                format!(
+                    "it has deleted {files}, but nothing is deleted here while something is left out; {pull} does that"
+                )
+            });
         }
         Self { lines }
     }
@@ -143,6 +151,26 @@ impl JobFiles {
             );
         }
         Ok(lines)
+    }
+
+    /// Returns a line for an attempt that starts from a snapshot of which files are still on the node before.
+    pub(super) fn incomplete_start_line(&self, attempt: u32) -> Option<String> {
+        let earlier = self.record.find_attempt(self.record.snapshot_attempt).filter(|one| one.number < attempt)?;
+        let first = earlier.unsent().flat_map(|unsent| &unsent.first).next()?;
+        let count = earlier.unsent().fold(0_u64, |sum, unsent| sum.saturating_add(unsent.files));
+        Some(format!(
+            "attempt {attempt} started without the latest version of {}, which {} could not send: {}",
+            first_and_more(&first.path, count),
+            earlier.node,
+            self.why_unsent(first, earlier)
+        ))
+    }
+
+    /// Returns a line on the deletions that have waited for files which the user discards.
+    pub(super) fn undone_deletions_line(&self) -> Option<String> {
+        let postponed = self.lists().targets(&self.record).ok()?.postponed;
+        let files = first_and_more(postponed.first()?, postponed.len() as u64);
+        Some(format!("what it did to {files} was discarded, so the earlier version stays here"))
     }
 
     fn attempt_lines(&self, context: JobContext<'_>, attempt: &AttemptRecord) -> Vec<String> {

@@ -41,6 +41,8 @@ pub struct TargetRules<'a> {
     /// Files of the latest snapshot are only on its node.
     pub has_unsent: bool,
     pub has_gone_back: bool,
+    /// The job has ended, so its results are final.
+    pub is_released: bool,
 }
 
 /// Why a file does not come home by itself.
@@ -92,7 +94,7 @@ pub fn targets(lists: &JobLists, rules: TargetRules<'_>) -> Targets {
     let has_withheld = complete.withheld.iter().any(|file| !is_setting(&file.path));
     let is_incomplete = rules.has_unsent || has_withheld || !complete.unsafe_links.is_empty();
     for (attempt, files) in &lists.earlier {
-        complete.add_earlier(*attempt, files);
+        complete.add_earlier(*attempt, files, &automatic);
     }
 
     let mut postponed = Vec::new();
@@ -217,9 +219,12 @@ impl CompleteTarget<'_> {
         }
     }
 
-    fn add_earlier(&mut self, attempt: u32, files: &FileList) {
+    fn add_earlier(&mut self, attempt: u32, files: &FileList, automatic: &ListBuilder) {
         let folder = self.own_name(&format!("attempt-{attempt}"));
         for entry in files.entries.iter().filter(|entry| entry.kind() != Kind::Folder) {
+            if self.rules.is_released && automatic.has_same(entry) {
+                continue;
+            }
             let reason = WithheldReason::Earlier(attempt);
             self.add(
                 entry,
@@ -292,9 +297,13 @@ mod tests {
         entries.map(|entry| String::from_utf8_lossy(&entry.path)).collect::<Vec<_>>().join(" ")
     }
 
+    fn whole_job() -> TargetRules<'static> {
+        TargetRules { root: Path::new("/w"), label: "7", has_unsent: false, has_gone_back: false, is_released: true }
+    }
+
     #[test]
     fn nothing_is_deleted_while_something_is_missing() {
-        let whole = TargetRules { root: Path::new("/w"), label: "7", has_unsent: false, has_gone_back: false };
+        let whole = whole_job();
         let unsent = TargetRules { has_unsent: true, ..whole };
         let gone_back = TargetRules { has_gone_back: true, ..whole };
         // `raw` was sent and `pulled` delivered. The results, the rest of the workspace, the home → the two targets.
@@ -327,19 +336,19 @@ mod tests {
 
     #[test]
     fn a_file_whose_place_is_taken_gets_another() {
-        let results = list("job-7.home");
+        let results = list("job-7.home same");
         let lists = JobLists {
             base: list(""),
             delivered: list(""),
             workspace: results.clone(),
             results,
             home: list("best.pt"),
-            earlier: vec![(1, list("c/ c/last.pt"))],
+            earlier: vec![(1, list("c/ c/last.pt same"))],
         };
-        let rules = TargetRules { root: Path::new("/w"), label: "7", has_unsent: false, has_gone_back: false };
-        let found = files(&targets(&lists, rules).complete);
+        let found = files(&targets(&lists, whole_job()).complete);
         assert!(
-            found.starts_with("job-7.attempt-1/c/last.pt job-7.home job-7.renamed/") && found.ends_with("/best.pt")
+            found.starts_with("job-7.attempt-1/c/last.pt job-7.home job-7.renamed/")
+                && found.ends_with("/best.pt same")
         );
     }
 }

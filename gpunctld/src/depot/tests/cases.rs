@@ -91,15 +91,18 @@ fn a_chain_passes_on_what_git_ignores() {
 fn results_of_several_times_the_quota_come_home_and_then_do_not_count() {
     let (_temp, world) = World::create();
     world.set_quota(200_000);
+    write(&world.workspace(), "deleted", "1");
     let job = world.submit(JobSpec::default());
     let attempt = world.start();
+    fs::remove_file(attempt.files.workspace.join("deleted")).unwrap();
     for number in 0..6 {
         write(&attempt.files.workspace, &format!("part-{number}"), vec![number; 100_000]);
     }
     write(&attempt.files.workspace, "metrics", "1");
     File::create(attempt.files.workspace.join("cache")).unwrap().set_len(1 << 40).unwrap();
     finish(&world, &attempt);
-    assert_eq!(entries(&world.workspace()).count(), 7, "{}", world.output());
+    assert_eq!(entries(&world.workspace()).count(), 8, "{}", world.output());
+    assert!(world.output().contains("it has deleted or changed \"deleted\""), "{}", world.output());
     assert!(world.output().contains("\"cache\" (1024.0 GiB) is still on lab: it is larger than your quota"));
     assert!(bytes_below(&world.path("depot")) < 100_000);
     assert!(matches!(world.job(job).undelivered, Some(Undelivered::Kept(why)) if why.contains("user_gib")));
@@ -108,7 +111,28 @@ fn results_of_several_times_the_quota_come_home_and_then_do_not_count() {
     world.deliver(&attempt);
     assert_eq!(world.with_depot(|| attempt.deposit(DepotOccasion::Ended)).unwrap(), DepositOutcome::Complete);
     assert!(world.job(job).is_settled());
+    assert!(world.output().contains("what it did to \"deleted\" was discarded"), "{}", world.output());
     assert!(world.output().ends_with("you have discarded them\n"), "{}", world.output());
+}
+
+#[test]
+fn a_restart_without_a_file_is_announced_and_brings_no_deleted_file_back() {
+    let (_temp, world) = World::create();
+    world.set_quota(200_000);
+    write(&world.workspace(), "input", "1");
+    write(&world.workspace(), "model", "old");
+    write(&world.path("home"), "out", "of an earlier job");
+    world.submit(JobSpec::default());
+    let first = world.start();
+    fs::rename(first.files.workspace.join("input"), first.files.workspace.join("done")).unwrap();
+    write(&first.files.workspace, "model", vec![1; 300_000]);
+    world.with_depot(|| first.deposit(DepotOccasion::Evicted)).unwrap();
+    world.end(&first, EndedHow::Released);
+    let second = world.start();
+    assert_eq!(["input", "done", "model"].map(|name| read(&second.files.workspace, name)), ["", "1", "old"]);
+    finish(&world, &second);
+    assert!(world.output().contains("attempt 2 started without the latest version of \"model\""), "{}", world.output());
+    assert_eq!(read(&world.path("home/.local/state/gpunion/kept/job-1-output"), "out"), "of an earlier job");
 }
 
 #[test]
