@@ -43,7 +43,11 @@ pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
         }
         JobState::Pending => out.push_str(&waiting(answer, zone)),
         JobState::Running => {
-            let _ = write!(out, " runs since {started} on {nodes}.");
+            if run.is_some_and(|run| run.launched.is_none()) {
+                let _ = write!(out, " was placed on {nodes} at {started}, and has not started there yet.");
+            } else {
+                let _ = write!(out, " runs since {started} on {nodes}.");
+            }
             match job.runs_until() {
                 Some(end) => {
                     let _ = write!(out, "\n  It reaches its time limit at {}.", clock(end, zone));
