@@ -52,7 +52,7 @@ const GATHER: Duration = Duration::from_millis(2);
 /// The agent is asked at least this often: its clock also runs while the machine sleeps, the timer's does not.
 const ASK_AT_LEAST: Duration = Duration::from_secs(30);
 
-/// A controller counts as in reach for so long after a stream's end. Each change of the owner's terms ends the stream.
+/// How long a controller counts as in reach after a stream's end. Each change of the owner's terms ends the stream.
 const RECONNECT_WAIT: Duration = Duration::from_secs(5);
 
 /// The node daemon: the shell around [`Node`].
@@ -265,7 +265,7 @@ impl Daemon {
     fn hear_owner(&mut self, asked: event::OwnerRequest) {
         let gpus = gpu_count(&self.site);
         let mut refused = String::new();
-        // The same batch of events may have changed the order or the policy.
+        // An earlier event of this batch may have changed the order or the policy, and the answer must know that.
         self.look_at_policy();
         let word = match asked.ask {
             owner_ask::Ask::Look(_) => None,

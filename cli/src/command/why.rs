@@ -8,7 +8,7 @@ use gpun_compat::{
     text::{jobid, printable::printable},
     why::{self, sentence},
 };
-use gpun_depot::client::Depot;
+use gpun_depot::{client::Depot, error::DepotError};
 use gpun_proto::{
     core::{
         JobId,
@@ -84,8 +84,10 @@ fn depot_statuses(answers: &[WhyView]) -> BTreeMap<JobId, Vec<String>> {
     let mut statuses = BTreeMap::new();
     for job in with_past_run.take(STATUSES_MAX) {
         let Ok(mut depot) = Depot::connect(&depot::socket()) else { break };
-        if let Ok(found) = depot.call::<DepotJobStatuses>(Ask::Jobs(job.id.to_string())) {
-            statuses.extend(found.jobs.into_iter().map(|status| (JobId(status.job_id), status.lines)));
+        match depot.call::<DepotJobStatuses>(Ask::Jobs(job.id.to_string())) {
+            Ok(found) => statuses.extend(found.jobs.into_iter().map(|status| (JobId(status.job_id), status.lines))),
+            Err(DepotError::Unavailable(_)) => break,
+            Err(_) => {}
         }
     }
     statuses

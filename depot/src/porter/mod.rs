@@ -244,7 +244,7 @@ impl Porter {
         let mut depot = Depot::connect(&self.socket)?;
         let found = if copy.is_image { walk::walk(root, Way::Whole)? } else { scan_workspace(&mut depot, task)? };
         let sent = send::send_for_user(&mut depot, root, &found, name(&copy.expected).ok(), &mut |_, _| {});
-        let list = match sent.map_err(DepotError::from) {
+        let list = match sent {
             Err(DepotError::NoRoom(why)) => {
                 let amount = size(list::bytes(&found));
                 return Err(DepotError::NoRoom(format!("{root:?} has {amount} to send, which do not fit: {why}")));

@@ -62,13 +62,11 @@ impl Init {
     /// Returns the number inside the container of a process that is its child.
     pub(super) fn child_number(&self, pid: i32) -> Option<i32> {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        let last_number = |name| -> Option<i32> {
-            status.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().last()?.parse().ok()
-        };
-        if last_number("PPid:")? == self.pid && self.process.lives() { last_number("NSpid:") } else { None }
+        let is_child = last_number(&status, "PPid:")? == self.pid && self.process.lives();
+        if is_child { last_number(&status, "NSpid:") } else { None }
     }
 
-    /// Its children: their numbers inside and outside. While some end, the kernel's list may leave out others.
+    /// Returns its children's numbers inside and outside. While some end, the kernel's list may leave out others.
     pub(super) fn children(&self) -> Vec<(i32, i32)> {
         let path = format!("/proc/{0}/task/{0}/children", self.pid);
         let text = std::fs::read_to_string(path).unwrap_or_default();
@@ -201,6 +199,11 @@ pub(super) fn note(files: &StepFiles, tasks: &[(u32, i32)]) {
     if let Err(error) = files.write_tasks(tasks) {
         eprintln!("gpund-shim step: its tasks can't be noted: {error}");
     }
+}
+
+/// Returns the last number in a line of a process's `status`.
+fn last_number(status: &str, name: &str) -> Option<i32> {
+    status.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().last()?.parse().ok()
 }
 
 /// Lets the job's process numbers go on from a random place. An editor that has noted its server's number in the home then finds no

@@ -574,7 +574,7 @@ pub fn step(desired: Option<&Desired>, view: &View, now_ms: u64) -> Step {
     step
 }
 
-/// Returns the eviction of a job that has had its warning. It goes on even if the machine is lent again: the job's exit may be an
+/// Returns the eviction of a job that has had its warning. It continues even if the machine is lent again: the job's exit may be an
 /// answer to the warning and so cannot count as its result, and a job that stayed would do all its work twice.
 fn unfinished_eviction(held: &Held, wish: &Instructions) -> Option<Eviction> {
     let within_s = held.done.warned_grace_s?;

@@ -208,14 +208,19 @@ fn apart_from_nodes(state: &State, job: &Job, why: &Why) -> Option<Cause> {
 
 /// Returns a sealed job that has ended, and holds up a dependency by its files.
 fn undelivered_predecessor(state: &State, dependency: &Dependency) -> Option<JobId> {
-    let is_named = |job: &Job| {
-        let mut conditions = dependency.conditions.iter();
-        conditions.any(|condition| match condition.task {
-            Some(task) => job.array_id() == Some(condition.job) && job.array_task() == Some(task),
-            None => job.id == condition.job || job.array_id() == Some(condition.job),
-        })
-    };
-    state.undelivered().find(|job| is_named(job)).map(|job| job.id)
+    for job in state.undelivered() {
+        if dependency.conditions.iter().any(|condition| is_about(condition, job)) {
+            return Some(job.id);
+        }
+    }
+    None
+}
+
+fn is_about(condition: &Condition, job: &Job) -> bool {
+    match condition.task {
+        Some(task) => job.array_id() == Some(condition.job) && job.array_task() == Some(task),
+        None => job.id == condition.job || job.array_id() == Some(condition.job),
+    }
 }
 
 /// The conditions that are not met, in words.

@@ -35,7 +35,7 @@ fn quoted(path: &[u8]) -> String {
     format!("{:?}", list::as_path(&path[..path.len().min(300)]))
 }
 
-/// Names the first of so many files, and counts the others.
+/// Names the first of `count` files, and counts the others.
 fn first_and_more(first: &[u8], count: u64) -> String {
     match count {
         0 | 1 => quoted(first),

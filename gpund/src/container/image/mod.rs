@@ -78,7 +78,7 @@ pub fn unpack_for(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> Result<(), 
     sys.create(&note, &text, 0o600, None).map_err(on_node("cannot write", &note))
 }
 
-/// Returns where a sent image lies while it is unpacked. That is before its job starts.
+/// Returns where a sent image is stored while it is unpacked. That is before its job starts.
 pub(crate) fn sent_copy(dir: &JobDir) -> PathBuf {
     dir.bundle().join("sent")
 }
