@@ -201,6 +201,14 @@ impl State {
     }
 }
 
+/// True if a node has still to end a part of the job, or of another component of a job that has ended.
+fn awaits_a_node(state: &State, job: &Job) -> bool {
+    match job.het {
+        Some(het) if job.state.is_final() => state.components_of(het.leader).any(|one| one.has_parts_left()),
+        _ => job.has_parts_left(),
+    }
+}
+
 fn check_job(state: &State, id: JobId, job: &Job) -> Result<(), Broken> {
     let held = job.hold != Hold::None;
     let pending = job.state == JobState::Pending;
@@ -226,10 +234,7 @@ fn check_job(state: &State, id: JobId, job: &Job) -> Result<(), Broken> {
             "has ended, and its nodes were not told",
             !job.is_completing() || job.end_order.is_some() || job.is_returning(),
         ),
-        (
-            "has a place on no node",
-            !job.holds_resources() || !job.has_containers() || job.run.iter().flat_map(Run::held).next().is_some(),
-        ),
+        ("has a place on no node", !job.holds_resources() || !job.has_containers() || awaits_a_node(state, job)),
         ("runs before what it waits for", !job.holds_resources() || job.dependency.is_none()),
         (
             "waits for others without a condition",

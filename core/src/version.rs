@@ -73,3 +73,6 @@ pub fn said(number: u32) -> u16 {
 pub fn common(written: u16, members: impl IntoIterator<Item = u16>) -> u16 {
     members.into_iter().min().unwrap_or(UNSAID).max(written)
 }
+
+/// TEMP
+pub(crate) const LATE: u16 = DEPARTURES;

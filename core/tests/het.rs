@@ -248,3 +248,57 @@ fn a_drain_of_one_component_requeues_all() {
         assert_eq!(why, Some("its machine was taken back by the owner"), "{order:?}");
     }
 }
+
+/// Three components, on n1, n2 and n3.
+fn three_running(requeue: bool) -> World {
+    let mut world = World::new();
+    world.register("n3", cpus(4));
+    submit(&mut world, &vec![JobSpec { requeue: Some(requeue), ..tasks(1) }; 3]).expect("accepted");
+    let placements = (1..=3).map(|number| world.placement(JobId(number), None, &[&format!("n{number}")])).collect();
+    world.done(Command::PlaceTogether(placements));
+    for number in 1..=3 {
+        world.launch(&format!("n{number}"), JobId(number), 1);
+    }
+    world
+}
+
+#[test]
+fn no_component_is_over_until_each_node_has_said_whether_it_was_drained() {
+    use JobState::{Completed, NodeFail, Pending, Preempted};
+    // 1: the script exits with 0; 2, 3: that component ends as ordered. Of n2, s: a step starts; a: it announces a drain; d: it
+    // ends its part for that; l: it is given up → the state with and without --requeue, and why the job has left.
+    let rows = [
+        ("123 132 13l 1l3", [Completed, Completed], None),
+        ("1ad3 1a3d 13ad 1d3 13d 13al d13", [Pending, Preempted], Some("its machine was taken back by the owner")),
+        ("s13l s1l3", [Pending, NodeFail], Some("its node was lost")),
+    ];
+    for (orders, states, why) in rows {
+        for order in orders.split(' ') {
+            for (requeue, state) in [true, false].into_iter().zip(states) {
+                let mut world = three_running(requeue);
+                for event in order.chars() {
+                    assert!(!world.state.jobs().any(|job| job.is_over() && job.state == Completed), "{order}");
+                    happen(&mut world, event);
+                }
+                for job in world.state.jobs() {
+                    assert_eq!((job.state, job.holds_resources()), (state, false), "{order}: {}", job.id);
+                }
+                if requeue {
+                    assert_eq!(world.job(LEADER).moved.as_ref().map(|moved| moved.why.as_str()), why, "{order}");
+                }
+            }
+        }
+    }
+}
+
+fn happen(world: &mut World, event: char) -> Outcome {
+    match event {
+        '1' => world.end("n1", LEADER, 1, EndedHow::Exited, (0, 0)),
+        '2' => world.end("n2", OTHER, 1, EndedHow::Ordered, (0, 15)),
+        '3' => world.end("n3", JobId(3), 1, EndedHow::Ordered, (0, 15)),
+        's' => world.start_step(OTHER),
+        'a' => world.report("n2", OTHER, 1, JobEvent::Leaving { warning_s: 25 }),
+        'd' => world.end("n2", OTHER, 1, EndedHow::Released, (0, 0)),
+        _ => world.done(Command::NodeLost { node: world.state.node_named("n2").expect("node").id }),
+    }
+}

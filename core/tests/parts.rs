@@ -214,6 +214,28 @@ fn a_drain_of_one_part_requeues_the_job_whatever_ends_first_and_however() {
     }
 }
 
+/// The node may have been drained while it reached no controller, and then have been switched off.
+#[test]
+fn an_exit_code_does_not_count_if_a_lost_node_never_reported_the_end_of_its_tasks() {
+    // The job, and whether a step was running → its state.
+    let rows = [
+        (tasks(3), true, JobState::Pending),
+        (JobSpec { requeue: Some(false), ..tasks(3) }, true, JobState::NodeFail),
+        (JobSpec { no_kill: Some(true), ..tasks(3) }, true, JobState::Completed),
+        (tasks(3), false, JobState::Completed),
+    ];
+    for (spec, has_step, state) in rows {
+        let (mut world, job) = three(spec);
+        if has_step {
+            world.start_step(job);
+        }
+        world.end("n1", job, 1, EndedHow::Exited, (0, 0));
+        world.end("n3", job, 1, EndedHow::Ordered, (0, 0));
+        lose(&mut world, "n2");
+        assert_eq!((world.job_state(job), held(&world, job).len()), (state, 0));
+    }
+}
+
 #[test]
 fn a_departure_changes_no_end_that_somebody_ordered_or_an_older_entry_made() {
     let (mut world, job) = three(tasks(3));

@@ -5,13 +5,15 @@
 //! any way, also by exiting with 0, so from then on no exit code counts as the job's result.
 //!
 //! A node does not wait long for a controller, so its report may come after that of the script's end. The end is then taken back.
-//! Nothing has relied on it: dependencies, mail and the history wait until all parts have ended.
+//! Nothing has relied on it: dependencies, mail and the history wait until all parts have ended, in a heterogeneous job those of all
+//! components. The report may also never come. So the end is taken back too if a node is given up whose tasks have not been reported
+//! as ended.
 
 use super::Applying;
 use crate::{
-    JobId, State,
+    JobId, NodeId, State, TimeMs,
     command::{Ended, EndedHow},
-    job::{EndCause, Job, JobState, Reason},
+    job::{EndCause, EndOrder, Job, JobState, Reason},
     version,
 };
 
@@ -25,6 +27,15 @@ impl State {
         let has_components = job.het.is_some_and(|het| het.holds);
         self.entry_version() >= version::DEPARTURES && (has_several_nodes || has_components)
     }
+
+    /// Returns all components of a heterogeneous job, the leader first, or any other job alone.
+    fn whole_job(&self, id: JobId) -> Vec<&Job> {
+        let Some(job) = self.job(id) else { return Vec::new() };
+        match job.het {
+            Some(het) => self.components_of(het.leader).map(|component| &**component).collect(),
+            None => vec![job],
+        }
+    }
 }
 
 impl Applying<'_> {
@@ -35,21 +46,23 @@ impl Applying<'_> {
         if job.end_order.is_some() || job.is_departing() {
             return;
         }
-        let components: Vec<&Job> = match job.het {
-            Some(het) => self.state.components_of(het.leader).map(|component| &**component).collect(),
-            None => vec![job],
-        };
+        let components = self.state.whole_job(id);
         let wants_warning = components.iter().any(|component| component.spec.warn.is_some());
         let script_has_ended = job.run.as_ref().is_some_and(|run| run.script_end().is_some());
         let warning_s = if wants_warning && !script_has_ended { warning_s.min(WARNING_MAX_S) } else { 0 };
         let running = components.iter().filter(|component| component.holds_resources());
         let running: Vec<JobId> = running.map(|component| component.id).collect();
+        let now = self.now;
         for id in running {
             self.change(id, |component| {
                 if let Some(run) = &mut component.run {
                     run.departs_after_s = Some(warning_s);
                 }
             });
+            // No further report would end a leader whose own parts have all ended.
+            if self.state.job(id).is_some_and(|job| job.runs_script() && !job.has_parts_left()) {
+                self.change(id, |leader| leader.order_departure(now));
+            }
         }
     }
 
@@ -61,6 +74,9 @@ impl Applying<'_> {
         // `gpun drain --kill` and nodes of earlier versions announce nothing.
         if ended.how == EndedHow::Released {
             self.take_back_result(id);
+            if self.version >= version::LATE && self.state.job(id).is_some_and(|job| !job.runs_script()) {
+                self.begin_departure(id, 0);
+            }
         }
         let Some(job) = self.state.job(id).filter(|job| job.is_departing()) else { return };
         if matches!(ended.how, EndedHow::Exited | EndedHow::Ordered | EndedHow::OutOfMemory | EndedHow::Released) {
@@ -70,18 +86,66 @@ impl Applying<'_> {
         }
     }
 
-    /// Makes a job count as running again whose script has exited, while other parts are left.
-    fn take_back_result(&mut self, id: JobId) {
-        if !self.state.job(id).is_some_and(|job| job.has_provisional_result()) {
+    /// Takes back a job's result if tasks of it have not been reported as ended by a node that is given up. Its owner may have ended
+    /// them while no controller was in reach. A job with `--no-kill` has said that its script deals with lost nodes.
+    pub(super) fn doubt_result(&mut self, id: JobId, lost: NodeId) {
+        if self.version < version::LATE || self.state.job(id).is_none_or(|job| job.spec.no_kill == Some(true)) {
             return;
         }
-        self.change(id, |job| {
-            let is_suspended = job.suspension.is_some_and(|suspension| suspension.since.is_some());
-            job.state = if is_suspended { JobState::Suspended } else { JobState::Running };
-            job.reason = Reason::None;
-            job.ended = None;
-            job.end_order = None;
-        });
+        let live_steps = self.state.steps_of(id).filter(|step| step.is_live());
+        if live_steps.flat_map(|step| &step.allocs).any(|part| part.node == lost && part.end.is_none()) {
+            self.take_back_result(id);
+        }
+    }
+
+    /// True if a node of another component may still report that it has sent the job away.
+    pub(super) fn awaits_other_components(&self, id: JobId) -> bool {
+        if self.version < version::LATE || !self.state.job(id).is_some_and(|job| job.het.is_some_and(|het| het.holds)) {
+            return false;
+        }
+        let components = self.state.whole_job(id);
+        components.iter().any(|other| other.id != id && other.cancelled_by.is_none() && other.has_parts_left())
+    }
+
+    /// Ends the components of a job that have no parts left and no longer wait for the others.
+    pub(super) fn end_waiting_components(&mut self, id: JobId) {
+        let mut due = Vec::new();
+        for component in self.state.whole_job(id) {
+            if component.end_order.is_none() || component.has_parts_left() {
+                continue;
+            }
+            if !(component.has_provisional_result() && self.awaits_other_components(component.id)) {
+                due.push(component.id);
+            }
+        }
+        let now = self.now;
+        for id in due {
+            self.change(id, |component| component.end(now));
+        }
+    }
+
+    /// Makes a job count as running again whose script has exited, while other parts are left.
+    fn take_back_result(&mut self, id: JobId) {
+        let Some(job) = self.state.job(id) else { return };
+        let has_several_parts = match job.het {
+            Some(het) => het.holds && job.cancelled_by.is_none() && self.version >= version::LATE,
+            None => job.run.as_ref().is_some_and(|run| run.allocs.len() > 1),
+        };
+        let mut components = self.state.whole_job(id);
+        if !has_several_parts || !components.first().is_some_and(|leader| leader.has_provisional_result()) {
+            return;
+        }
+        components.retain(|component| component.has_provisional_result());
+        let provisional: Vec<JobId> = components.iter().map(|component| component.id).collect();
+        for id in provisional {
+            self.change(id, |job| {
+                let is_suspended = job.suspension.is_some_and(|suspension| suspension.since.is_some());
+                job.state = if is_suspended { JobState::Suspended } else { JobState::Running };
+                job.reason = Reason::None;
+                job.ended = None;
+                job.end_order = None;
+            });
+        }
     }
 }
 
@@ -91,16 +155,23 @@ impl Job {
         self.run.as_ref().is_some_and(|run| run.departs_after_s.is_some())
     }
 
-    /// True if its state comes from an exit code, and a part has still to report. The components of a heterogeneous job are over one
-    /// by one, so its result is never taken back.
-    fn has_provisional_result(&self) -> bool {
+    /// Orders it back into the queue, or ends it as preempted if it may not start again.
+    fn order_departure(&mut self, now: TimeMs) {
+        if self.may_requeue() {
+            return self.order_end(now, true);
+        }
+        self.state = JobState::Preempted;
+        self.ended = Some(now);
+        self.end_order = Some(EndOrder { cause: EndCause::Finished, since: now });
+    }
+
+    /// True if its state comes from an exit code, and it is not over yet.
+    pub(super) fn has_provisional_result(&self) -> bool {
         let is_by_exit = match self.state {
             JobState::Completed => true,
             JobState::Failed => matches!(self.reason, Reason::NonZeroExitCode | Reason::RaisedSignal(_)),
             _ => false,
         };
-        let has_several_nodes = self.run.as_ref().is_some_and(|run| run.allocs.len() > 1);
-        let is_finishing = self.end_order.is_some_and(|order| order.cause == EndCause::Finished);
-        is_by_exit && is_finishing && has_several_nodes && self.het.is_none()
+        is_by_exit && self.end_order.is_some_and(|order| order.cause == EndCause::Finished)
     }
 }

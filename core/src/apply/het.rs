@@ -15,16 +15,16 @@ impl Applying<'_> {
     /// Brings the other components of a job to where this one has come.
     pub(super) fn keep_together(&mut self, moved: &Job) {
         let Some(het) = moved.het else { return };
-        if het.offset > 0 {
-            return if het.holds {
-                self.end_with_component(het.leader, moved)
-            };
+        if het.offset == 0 {
+            let others: Vec<_> =
+                self.state.components_of(het.leader).filter(|job| job.id != moved.id).map(|job| job.id).collect();
+            for id in others {
+                if het.holds { self.follow(moved, id) } else { self.follow_without_nodes(moved, id) }
+            }
+        } else if het.holds {
+            self.end_with_component(het.leader, moved);
         }
-        let others: Vec<_> =
-            self.state.components_of(het.leader).filter(|job| job.id != moved.id).map(|job| job.id).collect();
-        for id in others {
-            if het.holds { self.follow(moved, id) } else { self.follow_without_nodes(moved, id) }
-        }
+        self.end_waiting_components(moved.id);
     }
 
     /// A component follows its leader. Its nodes have to end their containers first.

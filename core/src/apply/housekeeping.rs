@@ -139,7 +139,9 @@ impl Applying<'_> {
         if !self.has_script(id, node) && self.goes_on_without_a_node(id) {
             return self.lose_place(id, node);
         }
+        self.doubt_result(id, node);
         let speaks_for_all = !self.has_parts();
+        let awaits_components = self.awaits_other_components(id);
         self.change(id, |job| {
             if let Some(run) = &mut job.run {
                 run.happened(node, PartEvent::Lost, now);
@@ -147,7 +149,8 @@ impl Applying<'_> {
             if job.end_order.is_none() {
                 job.order_end(now, true);
             }
-            if speaks_for_all || !job.has_parts_left() {
+            let waits = job.has_parts_left() || (awaits_components && job.has_provisional_result());
+            if speaks_for_all || !waits {
                 job.end(now);
             }
         });

@@ -198,6 +198,7 @@ impl Applying<'_> {
             // So it stands in the history, whatever becomes of the job.
             job.state = JobState::Preempted;
         }
+        let awaits_components = self.awaits_other_components(id);
         self.ended_attempt = Some(attempt.clone());
         self.change(id, |job| {
             job.take_end(node, now, &ended);
@@ -208,7 +209,8 @@ impl Applying<'_> {
                 }
                 job.conclude((node, is_lent), now, &ended, fault_limit);
             }
-            if speaks_for_all || !job.has_parts_left() {
+            let waits = job.has_parts_left() || (awaits_components && job.has_provisional_result());
+            if speaks_for_all || !waits {
                 job.end(now);
             }
         });
@@ -370,7 +372,7 @@ impl Job {
     }
 
     /// True while some node has still to end its part.
-    pub(super) fn has_parts_left(&self) -> bool {
+    pub(crate) fn has_parts_left(&self) -> bool {
         self.run.as_ref().is_some_and(|run| run.held().next().is_some())
     }
 

@@ -234,6 +234,13 @@ impl World {
         self.report(node, job, attempt, JobEvent::Ended(ended(self.now, how, exit)))
     }
 
+    /// Starts a step on all nodes of a job.
+    pub fn start_step(&mut self, job: JobId) -> Outcome {
+        let spec = gpun_core::step::StepSpec::default();
+        let new = gpun_core::step::NewStep { job, request: self.request(), spec, token: digest(1) };
+        self.done(Command::CreateStep { who: ALICE, new: Box::new(new) })
+    }
+
     pub fn pass(&mut self, seconds: u64) -> Outcome {
         self.now = self.now.plus_s(seconds);
         self.apply(Command::Tick)
