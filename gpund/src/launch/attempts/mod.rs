@@ -193,6 +193,11 @@ pub(crate) fn end_cause(dir: &JobDir) -> Option<Cause> {
     read_json::<Record>(&record_path(dir)).ok()?.done.cause
 }
 
+/// True if the controller has asked an attempt to make room for another job.
+pub(crate) fn is_preempted(dir: &JobDir) -> bool {
+    read_json::<Record>(&record_path(dir)).is_ok_and(|record| record.wish.leaves_s.is_some())
+}
+
 /// In the node's folder: where the daemon looks for controllers.
 const DIALLED: &str = "dialled.json";
 

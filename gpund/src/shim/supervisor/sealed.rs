@@ -10,7 +10,7 @@ use gpun_proto::pb::DepotOccasion;
 use super::Supervisor;
 use crate::container::network::Network;
 use crate::container::runtime_error::last_line;
-use crate::launch::attempts::end_cause;
+use crate::launch::attempts::{end_cause, is_preempted};
 use crate::launch::error::PrepareError;
 use crate::launch::parcel::{Parcel, running_attempt};
 use crate::launch::shim_mode::ShimMode;
@@ -118,7 +118,8 @@ impl Supervisor<'_> {
             Ok(parcel) if !is_announced => self.send_now(&parcel, OLD_DEPOT_WAIT).err(),
             Ok(parcel) => {
                 // The owner may switch the machine off as soon as the drain returns. What is not sent now is sent later.
-                if matches!(occasion, DepotOccasion::Saved | DepotOccasion::Evicted) {
+                // After a preemption the machine stays, and another job waits for these CPUs and GPUs.
+                if matches!(occasion, DepotOccasion::Saved | DepotOccasion::Evicted) && !is_preempted(&self.dir) {
                     let _ = self.send_now(&parcel, EVICTED_WAIT);
                 }
                 None
