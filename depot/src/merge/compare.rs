@@ -62,8 +62,7 @@ impl HomeFile<'_> {
     }
 
     fn is_unsent(&self, versions: &Versions<'_>, order: &MergeOrder<'_>) -> bool {
-        let changed_ms = self.metadata.ctime().saturating_mul(1000) + self.metadata.ctime_nsec() / 1_000_000;
-        versions.given.is_none() && order.copied_ms.is_some_and(|copied_ms| changed_ms < copied_ms as i64)
+        versions.given.is_none() && order.is_older_than_copy(self.metadata)
     }
 
     /// False also if the file cannot be read, or was written while it was read.

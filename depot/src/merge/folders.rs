@@ -4,7 +4,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, DirBuilder, File, Permissions},
     io::{self, ErrorKind},
-    os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt},
+    os::unix::{
+        ffi::OsStrExt,
+        fs::{DirBuilderExt, MetadataExt, PermissionsExt},
+    },
 };
 
 use gpun_proto::pb::{FileEntry, file_entry::Kind};
@@ -128,6 +131,45 @@ impl<'a> Merger<'a> {
         let mut new_folders = upwards.take_while(|above| self.is_new_folder(above));
         let numbered = new_folders.find(|above| above.last().is_some_and(u8::is_ascii_digit));
         Ok(if has_own_file { numbered } else { numbered.or(Some(folder)) })
+    }
+
+    /// Names the older contents of folders that the job has made and that exist at home. The job may have tried to delete them
+    /// first, as in `rm -rf out; mkdir out`, and its user would then take them for results.
+    pub(super) fn note_unsent_leftovers(&mut self) -> io::Result<()> {
+        let mut leftovers: BTreeMap<&[u8], BTreeSet<Vec<u8>>> = BTreeMap::new();
+        for entry in self.changed.values().copied() {
+            if entry.kind() == Kind::Folder && self.is_new_folder(&entry.path) {
+                let top = list::ancestors(&entry.path).find(|above| self.is_new_folder(above));
+                // A folder that cannot be read is reported when its files are merged.
+                let older = self.older_entries(&entry.path).unwrap_or_default();
+                leftovers.entry(top.unwrap_or(&entry.path)).or_default().extend(older);
+            }
+        }
+        for (folder, paths) in leftovers {
+            let Some(first) = paths.first() else { continue };
+            let more = if paths.len() > 1 { format!(" and {} more", paths.len() - 1) } else { String::new() };
+            let text = format!(
+                "was not sent, so the job could not read or delete what it held before, which stays: {:?}{more}; a line with `!` \
+                 in .gpunignore sends it",
+                list::as_path(first)
+            );
+            self.note(folder, &text)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the paths in a folder at home that the job lacks, and that were there before the workspace was sent.
+    fn older_entries(&self, folder: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+        let mut older = Vec::new();
+        let Some(at_home) = self.root.find_subfolder(&self.diversions.home_path(folder))? else { return Ok(older) };
+        for item in fs::read_dir(at_home.path_of(b""))? {
+            let item = item?;
+            let path = list::join_path(folder, item.file_name().as_bytes());
+            if !self.is_in_job(&path) && self.order.is_older_than_copy(&item.metadata()?) {
+                older.push(path);
+            }
+        }
+        Ok(older)
     }
 
     /// Makes the job's new folders, and sets the modes that it has changed. That happens before any file is put into them.

@@ -26,8 +26,9 @@ mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::File,
+    fs::{File, Metadata},
     io,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
@@ -78,6 +79,12 @@ impl MergeOrder<'_> {
     fn is_array_task(&self) -> bool {
         self.label.contains('_')
     }
+
+    /// True if nobody has touched a file at home since the workspace was sent.
+    fn is_older_than_copy(&self, metadata: &Metadata) -> bool {
+        let changed_ms = metadata.ctime().saturating_mul(1000) + metadata.ctime_nsec() / 1_000_000;
+        self.copied_ms.is_some_and(|copied_ms| changed_ms < copied_ms as i64)
+    }
 }
 
 /// True for the names of the folders that merges make in a workspace.
@@ -94,6 +101,7 @@ pub(crate) fn merge(order: &MergeOrder<'_>, source: &mut dyn Source) -> io::Resu
     let mut merger = Merger::begin(order, root, source)?;
     merger.delete_removed();
     merger.set_folders_aside()?;
+    merger.note_unsent_leftovers()?;
     merger.make_folders();
     merger.merge_files();
     let report = merger.finish()?;

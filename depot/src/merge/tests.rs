@@ -182,6 +182,8 @@ fn a_folder_comes_back_as_a_shared_one_would_be() {
     let rows = [
         ("7", Before, "a=old b=x", "a=old b=x", "a=job", "a=job", "a=old b=x", "is kept for 14 days in"),
         ("7", Before, "", "o/ o/m=first", "o/ o/m=second", "o/ o/m=second", "o/ o/m=first", "was not sent"),
+        ("7", Before, "", "o/ o/a=1 o/b=1", "o/ o/c=2", "o/ o/a=1 o/b=1 o/c=2", "", "stays: \"o/a\" and 1 more"),
+        ("7", After, "", "o/ o/a=1", "o/ o/c=2", "o/ o/a=1 o/c=2", "", ""),
         ("7", After, "a=old", "", "a=job", "a=job", "", "was deleted here meanwhile"),
         ("7", Before, "", "l>x", "l=job", "l>x l.job-7=job", "", "is a link here"),
         ("7", After, "r=h|", "r=h|1|", "r=h|2|", "r=h|1|2|", "", ""),
