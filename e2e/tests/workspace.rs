@@ -214,6 +214,18 @@ fn a_power_cut_costs_neither_the_checkpoints_files_nor_those_on_the_machine() {
 }
 
 #[test]
+fn a_requeued_job_runs_the_corrected_code_on_its_own_files() {
+    let project = Project::new("");
+    project.sh(&format!("echo 'echo 1 > state; {WAIT}' > code"));
+    let job = project.submit("-o out", "sh code");
+    project.wait_for("out", "waits");
+    project.sh(&format!("echo 'echo 2 >> state' > code; scontrol requeue {job}"));
+    assert_eq!(project.cluster.wait_over(job), "COMPLETED");
+    assert_eq!(project.sh("cat state code"), "1\n2\necho 2 >> state\n");
+    assert!(project.sh("cat out").ends_with("got the changes made here to \"code\"\n"), "{}", project.sh("cat out"));
+}
+
+#[test]
 fn checkpoints_leave_room_for_results() {
     let project = Project::new("[depot]\nuser_gib = 0.02\n");
     let job = project.submit("-o out", &format!("{WAIT}; head -c 12000000 /dev/urandom > result"));

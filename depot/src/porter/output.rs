@@ -1,4 +1,8 @@
 //! Writes a sealed job's output into its file at home.
+//!
+//! As in Slurm, the file is truncated at the start and then only appended to, so nothing that others write to it is overwritten.
+//! While the file holds just the job's output, a piece's offset shows whether it has been written. Otherwise the depot records where
+//! the file ended before each piece.
 
 use std::{
     fs::{DirBuilder, File},
@@ -26,14 +30,14 @@ pub(super) fn deliver(
 ) -> Result<DepotDone, DepotError> {
     let path = list::as_path(&task.path);
     let done = DepotDone { bytes: bytes.len() as u64, ..DepotDone::default() };
-    let file = open_output(path, task.umask, piece.append).map_err(with_path(path))?;
+    let file = open_output(path, task.umask).map_err(with_path(path))?;
     let length = file.metadata()?.len();
     let replaces_file = piece.cut && piece.offset == 0 && !piece.append && length > 0;
     if let (true, Some(state_folder)) = (replaces_file, state_folder) {
         // The user has asked for this file to be overwritten, so a full or closed home must not hold up the output.
         let _ = merge::keep_output(path, state_folder, task.job_id);
     }
-    if piece.append && piece.tried_at.is_none() {
+    if piece.tried_at.is_none() && (piece.append || !fits_at_offset(&file, &piece, bytes).map_err(with_path(path))?) {
         // The depot remembers where the file ended, so that a porter that is killed now does not append the piece twice.
         piece.tried_at = Some(length);
         let task = Some(DepotTask { what: Some(What::Output(piece.clone())), ..task.clone() });
@@ -47,24 +51,34 @@ pub(super) fn deliver(
     Ok(done)
 }
 
-fn open_output(path: &Path, umask: u32, append: bool) -> io::Result<File> {
+fn open_output(path: &Path, umask: u32) -> io::Result<File> {
     DirBuilder::new().recursive(true).mode(0o777 & !umask).create(path.parent().unwrap_or(path))?;
     let mut options = File::options();
-    options.read(append).write(true).append(append).create(true).mode(0o666 & !umask);
+    options.read(true).append(true).create(true).mode(0o666 & !umask);
     check_plain(options.custom_flags(nix::libc::O_NONBLOCK).open(path)?)
+}
+
+/// False if somebody has removed or shortened the file, or has written something else where the piece belongs.
+fn fits_at_offset(file: &File, piece: &DepotOutput, bytes: &[u8]) -> io::Result<bool> {
+    if file.metadata()?.len() < piece.offset {
+        return Ok(false);
+    }
+    Ok(piece.cut || bytes.starts_with(&read_at_most(file, piece.offset, bytes.len())?))
+}
+
+fn read_at_most(file: &File, offset: u64, most: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; file.metadata()?.len().saturating_sub(offset).min(most as u64) as usize];
+    file.read_exact_at(&mut bytes, offset)?;
+    Ok(bytes)
 }
 
 /// A piece that comes twice is written once.
 fn write_output(mut file: &File, piece: &DepotOutput, bytes: &[u8]) -> io::Result<()> {
-    if let (true, Some(tried_at)) = (piece.append, piece.tried_at) {
-        let mut written = vec![0; file.metadata()?.len().saturating_sub(tried_at).min(bytes.len() as u64) as usize];
-        file.read_exact_at(&mut written, tried_at)?;
-        return file.write_all(bytes.strip_prefix(written.as_slice()).unwrap_or(bytes));
-    }
-    if piece.cut {
+    if piece.cut && piece.tried_at.is_none() {
         file.set_len(piece.offset)?;
     }
-    file.write_all_at(bytes, piece.offset)
+    let written = read_at_most(file, piece.tried_at.unwrap_or(piece.offset), bytes.len())?;
+    file.write_all(bytes.strip_prefix(written.as_slice()).unwrap_or(bytes))
 }
 
 #[cfg(test)]
@@ -89,7 +103,7 @@ mod tests {
         let path = temp.path().join("logs/out");
         for (before, offset, cut, tried_at, right) in rows {
             let append = tried_at.is_some();
-            let file = open_output(&path, 0o022, append).unwrap();
+            let file = open_output(&path, 0o022).unwrap();
             fs::write(&path, before).unwrap();
             write_output(&file, &DepotOutput { offset, cut, append, tried_at, ..DepotOutput::default() }, b"cd")
                 .unwrap();

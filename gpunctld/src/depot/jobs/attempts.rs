@@ -54,6 +54,7 @@ impl JobFiles {
         if !is_resumed && !has_launched {
             self.await_earlier_attempt(context)?;
             self.await_workspace(job)?;
+            self.refresh_workspace(job)?;
         }
         let has_home_files = self.record.snapshot.as_ref().is_some_and(|snapshot| !snapshot.home.is_empty());
         let has_latest_state = if is_resumed { job.continues() } else { start.promises_snapshot || !has_home_files };
@@ -67,6 +68,7 @@ impl JobFiles {
         if let Some(previous) = self.record.attempts.last_mut() {
             previous.is_continued = is_resumed && job.continues();
         }
+        self.activity.awaits_earlier = None;
         self.record.attempt = job.attempt.0;
         self.record.needs_pull = None;
         self.record.is_discarded = false;
@@ -114,7 +116,6 @@ impl JobFiles {
         } else if !self.locate(name(&self.record.base)?).exists() {
             self.activity.lost_copy = Some(DepotCopy { expected: self.record.base.clone(), is_image: false });
         } else {
-            self.activity.awaits_earlier = None;
             return Ok(());
         }
         Err(unavailable("the job's workspace is being sent to the depot again"))

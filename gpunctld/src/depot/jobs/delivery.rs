@@ -130,6 +130,7 @@ impl JobFiles {
         let copy = match &self.activity.lost_copy {
             _ if chains::is_copy_due(context.state, job) => DepotCopy::default(),
             Some(lost) if job.holds_resources() => lost.clone(),
+            _ if self.awaits_refresh(job) => DepotCopy::default(),
             _ => return None,
         };
         let path = if copy.is_image { job.spec.container_image.as_deref()? } else { &job.spec.work_dir };
@@ -313,6 +314,14 @@ impl JobFiles {
         }
     }
 
+    /// Keeps a line for the end of the job's errors.
+    pub(super) fn add_note(&mut self, note: &str) {
+        let note: String = note.chars().filter(|one| !one.is_control()).take(NOTE_MAX_CHARS).collect();
+        if self.record.notes.len() < NOTES_MAX && !self.record.notes.contains(&note) {
+            self.record.notes.push(note);
+        }
+    }
+
     /// Records that a delivery is on disk at home. Its contents then stop counting against the quota.
     pub fn merged(&mut self, context: JobContext<'_>, merged: DepotMerged) -> Result<(), DepotError> {
         if !self.record.delivery.as_ref().is_some_and(|one| one.target == merged.after && !one.is_merged) {
@@ -328,11 +337,8 @@ impl JobFiles {
             let paths: Vec<Vec<u8>> = arrived.map(|entry| diversions.home_path(&entry.path)).collect();
             chains::remember(&self.store, job, &paths)?;
         }
-        for note in merged.notes {
-            let note: String = note.chars().filter(|one| !one.is_control()).take(NOTE_MAX_CHARS).collect();
-            if self.record.notes.len() < NOTES_MAX && !self.record.notes.contains(&note) {
-                self.record.notes.push(note);
-            }
+        for note in &merged.notes {
+            self.add_note(note);
         }
         self.record.diversions = merged.diversions;
         self.record.delivered.clone_from(&merged.after);
@@ -396,7 +402,10 @@ impl JobFiles {
             self.take_copy(list)?;
             return Ok(Some(News::Copied(job.id, list, done.bytes)));
         }
-        let Some(lost) = lost else { return Ok(None) };
+        let Some(lost) = lost else {
+            self.refresh_sent(list.ok_or_else(|| done.problem.clone()));
+            return Ok(None);
+        };
         let problem = match list {
             Some(list) if lost.expected.is_empty() => return self.take_copy(list).map(|()| None),
             Some(list) if lost.expected == list.0 => return Ok(None),

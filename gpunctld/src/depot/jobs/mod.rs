@@ -16,6 +16,7 @@ mod contents;
 mod delivery;
 mod output;
 mod record;
+mod refresh;
 mod snapshots;
 mod status;
 mod target;
@@ -46,6 +47,7 @@ pub use self::{
 use self::{
     contents::DeliveryPlan,
     record::{HomeRecord, JobRecord},
+    refresh::RefreshRequest,
 };
 use super::{
     lock,
@@ -129,6 +131,7 @@ struct JobActivity {
     awaits_earlier: Option<Instant>,
     /// A node waits until the porter has sent this again.
     lost_copy: Option<DepotCopy>,
+    refresh: Option<RefreshRequest>,
     output_problem: Option<PorterProblem>,
     files_problem: Option<PorterProblem>,
     /// When a snapshot or a delivery last brought something new.

@@ -56,6 +56,10 @@ impl JobFiles {
         self.record.home.as_ref().is_some_and(|home| home.appends)
     }
 
+    fn is_appended(&self, number: usize) -> bool {
+        self.appends() || number == JOB_STREAMS || self.record.streams.get(number).is_some_and(|one| one.is_displaced)
+    }
+
     /// Returns the stream whose file at home gets the last lines.
     pub(super) fn errors_stream(&self) -> Option<usize> {
         self.record.streams.iter().take(JOB_STREAMS).rposition(|stream| !stream.path.is_empty())
@@ -72,6 +76,7 @@ impl JobFiles {
         if self.record.streams.is_empty() {
             self.record.streams = paths.map(|path| StreamRecord { path, ..StreamRecord::default() }).into();
         }
+        let had_last_lines = !self.record.last_lines.is_empty();
         self.forget_last_lines();
         let appends = self.appends();
         for number in 0..JOB_STREAMS {
@@ -84,15 +89,28 @@ impl JobFiles {
             let length = present.min(stream.base.saturating_add(lengths.get(number).copied().unwrap_or(0)));
             file.set_len(length)?;
             stream.freed = stream.freed.min(length);
-            if stream.delivered > length || stream.delivered == 0 || !appends {
+            if stream.is_displaced && length == 0 {
+                stream.is_displaced = false;
+                stream.tried_at = None;
+            }
+            let repeats_output = stream.is_displaced && stream.delivered > length;
+            let may_have_more_at_home = length < present || had_last_lines;
+            if stream.delivered > length || stream.delivered == 0 || (may_have_more_at_home && !appends) {
                 stream.delivered = stream.delivered.min(length);
                 stream.cut = true;
                 if length != present {
                     stream.tried_at = None;
                 }
             }
+            if repeats_output {
+                self.note_stream(number, "was changed here, so output from after the checkpoint is in it twice");
+            }
         }
         Ok(())
+    }
+
+    fn note_stream(&mut self, number: usize, text: &str) {
+        self.add_note(&format!("{:?} {text}", self.record.streams[number].path));
     }
 
     /// Tells the user of a job that appends that the depot no longer knows how much of its output is at home.
@@ -124,7 +142,7 @@ impl JobFiles {
         let Some(new) = new.filter(|new| !new.is_empty()) else { return Ok(()) };
         self.store.check_room(new.len() as u64)?;
         // Output that had no room before would overwrite the last lines at home. They are cut off, and written again later.
-        if !self.record.last_lines.is_empty() && !self.appends() && self.errors_stream() == Some(number) {
+        if !self.record.last_lines.is_empty() && !self.is_appended(number) && self.errors_stream() == Some(number) {
             self.forget_last_lines();
             self.record.streams[number].cut = true;
             self.save()?;
@@ -173,7 +191,7 @@ impl JobFiles {
             offset: stream.delivered,
             bytes,
             cut: stream.cut,
-            append: self.appends() || number == JOB_STREAMS,
+            append: self.is_appended(number),
             tried_at: stream.tried_at,
         })
     }
@@ -182,7 +200,8 @@ impl JobFiles {
     pub(super) fn piece_done(&mut self, piece: &DepotOutput, done: &DepotDone) -> io::Result<()> {
         let number = piece.stream as usize;
         // An earlier attempt's piece has been cut off again, unless it was appended.
-        let is_current = piece.round == self.record.attempt || piece.append;
+        let is_appended = self.is_appended(number);
+        let is_current = piece.round == self.record.attempt || is_appended;
         let length = self.stream_length(number);
         let Some(stream) = self.record.streams.get_mut(number) else { return Ok(()) };
         if !is_current || stream.delivered != piece.offset {
@@ -191,6 +210,10 @@ impl JobFiles {
         if done.begun {
             stream.tried_at = piece.tried_at;
             stream.tried = done.bytes;
+            stream.is_displaced |= !is_appended;
+            if !is_appended && piece.tried_at < Some(piece.offset) {
+                self.note_stream(number, "was removed or shortened here while the job ran, so it lacks earlier output");
+            }
             return self.save_lazily();
         }
         stream.delivered = stream.delivered.saturating_add(done.bytes).min(length);

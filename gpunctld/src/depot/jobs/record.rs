@@ -115,6 +115,9 @@ pub struct StreamRecord {
     /// How many delivered bytes have been replaced by a hole.
     #[prost(uint64, tag = "7")]
     pub freed: u64,
+    /// Somebody else has changed the file at home. Its offsets are no longer the stream's, so it is only appended to.
+    #[prost(bool, tag = "8")]
+    pub is_displaced: bool,
 }
 
 #[derive(Clone, Message)]

@@ -36,7 +36,7 @@ fn quoted(path: &[u8]) -> String {
 }
 
 /// Names the first of `count` files, and counts the others.
-fn first_and_more(first: &[u8], count: u64) -> String {
+pub(super) fn first_and_more(first: &[u8], count: u64) -> String {
     match count {
         0 | 1 => quoted(first),
         _ => format!("{} and {}", quoted(first), file_count(count - 1).replacen(' ', " more ", 1)),

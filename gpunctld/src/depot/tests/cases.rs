@@ -257,6 +257,83 @@ fn output_that_a_lost_depot_appends_again_is_announced() {
     assert!(world.output().starts_with("output\noutput\n") && world.output().contains("appended once more"));
 }
 
+/// Has a job print more, and brings that home.
+fn print(world: &World, attempt: &SealedAttempt, text: &str) {
+    let stream = &attempt.files.streams[0];
+    fs::write(stream, fs::read_to_string(stream).unwrap_or_default() + text).unwrap();
+    world.with_depot(|| attempt.open_output()?.send().and_then(|_| world.run_porter())).unwrap();
+}
+
+#[test]
+fn output_is_appended_to_whatever_was_done_to_its_file() {
+    // What becomes of the file after `one ` → the file at the end, and whether a last line follows.
+    let rows = [
+        (Some("one "), "one two two ", false),
+        (Some("one mine"), "one minetwo two ", false),
+        (Some("mine one "), "mine one two two ", false),
+        (Some("o"), "otwo two ", true),
+        (None, "two two ", true),
+    ];
+    for (changed, right, is_told) in rows {
+        let (_temp, world) = World::create();
+        world.submit(JobSpec::default());
+        let attempt = world.start();
+        print(&world, &attempt, "one ");
+        match changed {
+            Some(text) => write(&world.path("home"), "out", text),
+            None => fs::remove_file(world.path("home/out")).unwrap(),
+        }
+        print(&world, &attempt, "two ");
+        print(&world, &attempt, "two ");
+        finish(&world, &attempt);
+        assert_eq!(world.output().split("gpun: ").next(), Some(right));
+        assert_eq!(world.output().contains("lacks earlier output"), is_told, "{}", world.output());
+    }
+}
+
+#[test]
+fn a_requeued_job_gets_the_changes_at_home_and_keeps_its_own_files() {
+    let (_temp, world) = World::create();
+    let home = world.workspace();
+    for (path, text) in [(".gpunignore", "state"), ("code", "wrong"), ("both", "old"), ("unused", "1")] {
+        write(&home, path, text);
+    }
+    let job = world.submit(JobSpec::default());
+    let first = world.start();
+    for (path, text) in [("state", "epoch 1"), ("backup", "wrong"), ("both", "job")] {
+        write(&first.files.workspace, path, text);
+    }
+    world.act(Act::Requeue { jobs: JobRef { job, tasks: None, component: None }, hold: false });
+    world.end(&first, EndedHow::Ordered);
+    world.deliver(&first);
+    for (path, text) in [("code", "right"), ("both", "mine"), ("lib/new", "2")] {
+        write(&home, path, text);
+    }
+    fs::remove_file(home.join("unused")).unwrap();
+
+    world.place();
+    let second = world.attempt(job, 2);
+    world.with_depot(|| {
+        assert!(matches!(second.start(own_ids()), Err(DepotError::Unavailable(_))));
+        world.run_porter().and_then(|()| second.start(own_ids())).unwrap();
+    });
+    world.launched(&second);
+    world.end(&second, EndedHow::Lost);
+    world.with_depot(|| second.deposit(DepotOccasion::Rescued)).unwrap();
+    // The new versions also outlast the collector.
+    set_age(&world.path("depot"), UNUSED + YOUNG);
+    world.open_depot().sweep(&world.state()).unwrap();
+    let third = world.start();
+    let paths = ["code", "lib/new", "unused", "backup", "both", "state"];
+    assert_eq!(paths.map(|path| read(&third.files.workspace, path)), ["right", "2", "", "wrong", "job", "epoch 1"]);
+
+    finish(&world, &third);
+    assert_eq!(paths.map(|path| read(&home, path)), ["right", "2", "", "wrong", "mine", ""]);
+    for words in ["got the changes made here to \"code\" and 2 more", "did not get the changes made here to \"both\""] {
+        assert!(world.output().contains(words), "{}", world.output());
+    }
+}
+
 fn set_age(top: &Path, age: Duration) {
     for path in entries(top) {
         set_age(&path, age);
