@@ -66,7 +66,8 @@ pub fn binds(
     let names = format!("{} {}", spec.node_name, spec.moves.first_node);
     let files = [
         ("hosts", format!("127.0.0.1\tlocalhost\n::1\tlocalhost\n127.0.1.1\t{}\n", names.trim_end())),
-        ("resolv.conf", format!("nameserver {}\n", network::RESOLVER)),
+        // An older pasta forwards no DNS over TCP, so long answers must fit into UDP.
+        ("resolv.conf", format!("nameserver {}\noptions edns0\n", network::RESOLVER)),
     ];
     for (name, text) in files {
         sys.create(&dir.bundle().join(name), text.as_bytes(), 0o644, None).map_err(failed())?;
