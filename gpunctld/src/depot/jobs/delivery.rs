@@ -266,10 +266,13 @@ impl JobFiles {
         let is_at_home = self.plan()?.is_at_home;
         let unsent = self.record.attempt_with_unsent_results();
         let last = self.record.attempts.last();
-        let is_lost = last.is_some_and(|last| last.is_abandoned && (unsent.is_some() || last.owes_snapshot));
+        let has_left = last.and_then(|last| context.state.node_named(&last.node)).is_some_and(|node| node.is_gone());
+        let is_lost =
+            last.is_some_and(|last| (last.is_abandoned || has_left) && (unsent.is_some() || last.owes_snapshot));
         let why = if is_lost && job.state == JobState::Completed {
             let node = last.map_or("", |attempt| &attempt.node);
-            return Ok(Some(News::Failed(job.id, format!("{node} has removed results that it could not send"))));
+            let what = if has_left { "left the cluster with" } else { "removed" };
+            return Ok(Some(News::Failed(job.id, format!("{node} has {what} results that it could not send"))));
         } else if let (Some(why), false) = (&self.record.needs_pull, is_at_home) {
             why.clone()
         } else if let Some(node) = self.awaited_node(context) {
