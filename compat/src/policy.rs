@@ -19,7 +19,7 @@ pub const TEMPLATE: &str = r#"# The terms on which this machine is lent. Every k
 # lab = "physics"
 
 # When, by this machine's clock. Default: always.
-# hours = ["Mon-Fri 19:00-08:00", "Sat-Sun"]
+# hours = ["Mon-Fri 19:00-08:00", "Sat-Sun", "Mon 00:00-08:00"]
 
 # How much: which GPUs, the CPUs and memory of all jobs together, what one job may write, and its longest --time.
 # caps = { gpus = [1, 2], cpus = 16, memory = "64G", disk = "200G", job_time = "2-0" }
@@ -273,7 +273,7 @@ mod tests {
         let example = |line: &'static str| line.strip_prefix("# ").filter(|rest| rest.contains(" = ")).unwrap_or(line);
         let text = TEMPLATE.lines().map(example).collect::<Vec<_>>().join("\r\n");
         let policy = parse(format!("\u{feff}{text}").as_bytes()).unwrap();
-        assert_eq!((policy.hours.len(), policy.cpus, policy.memory), (7, Some(16), Some(MemoryMib(65_536))));
+        assert_eq!((policy.hours.len(), policy.cpus, policy.memory), (8, Some(16), Some(MemoryMib(65_536))));
         assert_eq!((policy.terms.job_time_s, policy.quiet_s, policy.promise_s), (Some(2 * 86_400), 900, 1800));
         assert_eq!((policy.opening.ranges, policy.opening.offers.len()), (vec![(0x0a01_0000, 16)], 1));
         assert_eq!(Policy { text: String::new(), ..parse(TEMPLATE.as_bytes()).unwrap() }, parse(b"").unwrap());

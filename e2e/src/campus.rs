@@ -54,7 +54,7 @@ impl Site {
     /// Joins by an invitation that `other` makes with this option.
     pub fn join(&self, other: &Self, option: &str) -> String {
         let invitation = other.gpun(&format!("invite {option}"));
-        let invitation = invitation.split_whitespace().last().expect("an invitation");
+        let invitation = invitation.rsplit_once("gpun join ").expect("an invitation").1.trim();
         self.gpun(&format!("join {invitation} --name {} {SIZE}", self.name))
     }
 

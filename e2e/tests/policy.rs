@@ -197,4 +197,27 @@ fn the_owners_program_frees_its_gpu_and_no_other() {
     world.edit("n1", |_| ini);
     cluster.wait_state(jobs[1], "RUNNING");
     assert_eq!(jobs.map(|job| cluster.shown(job, "Restarts")), ["0", "1"]);
+    let visible = cluster.sh(User::Root, "gpun take --gpu 1 -- printenv CUDA_VISIBLE_DEVICES");
+    assert!(visible.starts_with("GPU-") && visible.ends_with("2\n"), "{visible}");
+}
+
+#[test]
+fn guests_leave_when_memory_is_short_and_are_the_kernels_first_choice() {
+    let cluster = cluster();
+    set(&cluster, "quiet = \"1s\"\npromise = \"1h\"");
+    let job = counter(&cluster, &[]);
+    let score = format!("srun -Q --overlap --jobid {job} cat /proc/self/oom_score_adj");
+    assert_eq!(cluster.sh(ALICE, &score), "1000\n");
+
+    fs::write(cluster.work().join("meminfo"), "MemTotal: 1024000 kB\nMemAvailable: 50000 kB\n").unwrap();
+    cluster.sh(User::Root, "gpun drain --node n2; mount --make-private /proc; mount --bind meminfo /proc/meminfo");
+    cluster.wait_state(job, "PENDING");
+    assert_eq!(cluster.sh(ALICE, "sinfo -h -n n1 -o %E"), "its memory has run short\n");
+    cluster.kill("run/gpund-n1.pid");
+    cluster.start();
+    cluster.wait("a tenth is not lent", || (cluster.sh(ALICE, "sinfo -h -n n1 -o %m") == "900\n").then_some(()));
+    cluster.sh(User::Root, "umount --lazy /proc/meminfo");
+    runs_on(&cluster, job, "n1");
+    assert_eq!(cluster.sh(ALICE, &score), "1000\n");
+    finish(&cluster, &[job]);
 }

@@ -99,7 +99,8 @@ fn a_guest_reaches_the_internet_and_nothing_of_the_lab() {
     }
 
     let offer = format!("offer = {{ data = {:?} }}", lab.work());
-    for (network, reached) in [("10.77.2.1", format!("10.77.2.1\n{INTERNET}\n")), ("none", String::new())] {
+    let neighbour = format!("10.77.2.1\n{INTERNET}\n");
+    for (network, reached) in [("10.77.2.1", &*neighbour), ("10.77.2.0/24", &neighbour), ("none", "")] {
         lab.sh(User::Root, &format!("echo 'network = \"{network}\"\n{offer}' | gpun policy edit -"));
         home.wait("it is offered", || (home.sh(ALICE, "sinfo -h -n m2 -o %f") == "data\n").then_some(()));
         let script = format!(
@@ -118,6 +119,13 @@ fn a_guest_reaches_the_internet_and_nothing_of_the_lab() {
     lab.machine.run("nft flush ruleset");
     let tables = || lab.machine.command().args(["nft", "list", "tables"]).output().unwrap().stdout;
     home.wait("the rules are back", || (!tables().is_empty()).then_some(()));
+    let table = String::from_utf8(tables()).unwrap().replace("table ", "").trim().to_owned();
+    let rules = || lab.machine.command().args(["nft", "list", "ruleset"]).output().unwrap().stdout;
+    let whole = rules();
+    for change in [format!("flush table {table}"), format!("insert rule {table} guests accept")] {
+        lab.machine.run(&format!("nft {change}"));
+        home.wait(&change, || (rules() == whole).then_some(()));
+    }
     assert_ne!(lab.run(ALICE, "scancel", &[&job.to_string()]).code, 0);
     assert_eq!(home.state(job), "RUNNING");
     home.sh(ALICE, &format!("scancel {job}"));
@@ -299,4 +307,62 @@ fn soak_a_sealed_job_beside_a_plain_one() {
     };
     let plain = "sbatch -Q --container-image=../e.tar";
     tell("a download through pasta over one without", download(sbatch), download(plain));
+}
+
+#[test]
+fn an_owner_who_is_not_root_is_told_of_every_guest_and_of_the_labs_earnings() {
+    let campus = Campus::empty();
+    let [home, lab, ..] = &campus.0;
+    let owner = User::Guest(65_534);
+    home.begin(TOML);
+    small_image(home);
+    home.sh(ALICE, "mkdir p");
+    assert!(home.run(User::Root, "gpun", &["invite", "--lab", "vision"]).err.contains("no account vision"));
+    home.sh(User::Root, "sacctmgr -i add account vision; gpun drain");
+    lab.join(home, "--apart --lab vision");
+    lab.sh(User::Root, "sed -i '1i owners = \"nogroup\"' $GPUN_DIR/gpund.toml");
+    lab.gpun("down --keep-jobs");
+    lab.gpun("up");
+    for options in ["-o 1", "-o 2 --checkpoint=none"] {
+        let job = submit(home, ALICE, options, COUNT);
+        home.wait_more_lines(&format!("p/{job}"), 2);
+    }
+    let status = lab.sh(owner, "gpun status");
+    assert!(status.contains("Lab vision has 0.0 lent") && status.contains("files and images, took"), "{status}");
+    assert!(!status.contains("Jobs:") && home.gpun("status").contains("Jobs: 2 running"), "{status}");
+    assert!(lab.sh(owner, "echo 'lab = \"visoin\"' | gpun policy edit - 2>&1").contains("no account visoin"));
+    assert!(lab.run(owner, "gpun", &["leave"]).err.contains("sudo gpun leave"));
+
+    home.kill("ctl.pid");
+    let status = lab.run(owner, "gpun", &["status"]).out;
+    assert!(status.starts_with("m2 on this machine, lent") && status.matches(" 200M").count() == 2, "{status}");
+    home.gpun("up");
+    let said = lab.sh(owner, "gpun drain --now");
+    for words in ["was saved, and can continue", "was ended without being saved: checkpoints are turned off"] {
+        assert_eq!(said.matches(words).count(), 1, "{said}");
+    }
+}
+
+#[test]
+fn a_machine_with_the_only_copy_of_results_leaves_only_by_force() {
+    let campus = Campus::empty();
+    let [home, lab, ..] = &campus.0;
+    home.begin(&format!("{TOML}[depot]\nuser_gib = 0.02\n"));
+    lab.join(home, "--apart");
+    small_image(home);
+    home.sh(ALICE, "mkdir p");
+    let job = submit(home, ALICE, "-w m2", "head -c 30000000 /dev/zero > large");
+    home.wait_over(job);
+    let refused = lab.run(User::Root, "gpun", &["leave"]).err;
+    assert!(refused.contains("the only copy of files of job 1"), "{refused}");
+
+    // This job's checkpoint can never be stored, because the machine is shut out.
+    lab.gpun("resume");
+    submit(home, ALICE, "-w m2 -o count", COUNT);
+    home.wait_more_lines("p/count", 2);
+    home.gpun("machines remove m2");
+    assert!(lab.gpun("leave --force").contains("has left the cluster"));
+    assert_eq!((lab.leftovers(), processes(&["gpund-shim", "nodes/m2"])), Default::default());
+    home.wait("its user is told", || home.read("p/out").contains("m2 has left the cluster").then_some(()));
+    home.wait_state(job, "FAILED");
 }

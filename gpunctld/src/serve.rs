@@ -254,6 +254,7 @@ fn hint(error: &OpenError, start: &Start<'_>) -> String {
              once with `--cut-damaged-log`: it continues with what precedes the damage, and what was accepted after it is lost"
         }
         OpenError::DamagedLog { .. } | OpenError::Damaged { .. } | OpenError::Load(_) => &replacement(start),
+        OpenError::Identity { .. } => ". If `name` under `[cluster]` in gpunion.toml was changed, put the old one back",
         _ => "",
     };
     let downgrade = ". If a later version of gpunion has run here, install that again and ignore the rest";

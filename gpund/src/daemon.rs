@@ -25,6 +25,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use crate::checkpoint::vault::Vault;
+use crate::disk_use::DiskUse;
+use crate::former_guests::FormerGuests;
 use crate::gpu::monitor::Faults;
 use crate::launch::attempts::Disk;
 use crate::launch::folder::JobDir;
@@ -32,6 +34,7 @@ use crate::launch::spec::LaunchSpec;
 use crate::launcher::Site;
 use crate::network::controller::RegisteredTerms;
 use crate::network::dashboard::Dashboard;
+use crate::policy::sleep::SleepLock;
 use crate::policy::{Lender, Offer};
 use crate::porters::Porters;
 use crate::sessions::Sessions;
@@ -80,6 +83,9 @@ pub struct Daemon {
     /// What of it the controller is to hear.
     taken_back: watch_channel::Sender<Option<EvictionNotice>>,
     lender: Lender,
+    sleep_lock: SleepLock,
+    former_guests: FormerGuests,
+    disk_use: DiskUse,
     /// What of the owner's policy the controller is to hear.
     offer: watch_channel::Sender<Offer>,
     /// The users for whom a porter is to run.
@@ -102,6 +108,9 @@ impl Daemon {
         let ticks = sysconf(SysconfVar::CLK_TCK).ok().flatten().filter(|ticks| *ticks > 0).unwrap_or(100);
         let mut daemon = Self {
             lender: Lender::open(&site.node_dir, gpu_count(&site))?,
+            sleep_lock: SleepLock::default(),
+            former_guests: FormerGuests::default(),
+            disk_use: DiskUse::default(),
             offer: watch_channel::Sender::default(),
             site,
             cgroups: Cgroups::detect(&Linux)?,
@@ -183,7 +192,8 @@ impl Daemon {
             let sessions = self.look_at_sessions();
             let steps = self.look_at_steps();
             let sent = self.flush();
-            let wake = [policy, asked, sessions, steps, sent]
+            let sleep_lock = self.update_sleep_lock();
+            let wake = [policy, sleep_lock, asked, sessions, steps, sent]
                 .into_iter()
                 .flatten()
                 .min()
@@ -241,7 +251,18 @@ impl Daemon {
         let taken_back = self.lender.notice(self.owner.as_ref().map(eviction::EvictionOrder::taken_back));
         self.taken_back.send_if_modified(|have| std::mem::replace(have, taken_back.clone()) != taken_back);
         self.offer.send_if_modified(|offer| self.lender.update(offer));
+        if self.lender.has_policy() {
+            self.disk_use.update(&self.site.node_dir);
+        }
         again
+    }
+
+    fn update_sleep_lock(&mut self) -> Option<Duration> {
+        if self.lender.has_guests() {
+            return self.sleep_lock.hold();
+        }
+        self.sleep_lock.release();
+        None
     }
 
     fn hear_policy(&mut self, sent: &pb::OwnerPolicy, uid: u32) -> OwnerAnswer {
@@ -327,6 +348,9 @@ impl Daemon {
             guests: guests.filter_map(|(key, held)| self.guest(*key, &held.wish.gpus)).collect(),
             gpus: word.map(|word| word.gpus.iter().copied().collect()).unwrap_or_default(),
             is_registering: self.is_registering(),
+            former_guests: self.former_guests.to_vec(),
+            gpu_uuids: self.site.gpus.nvidia_uuids(),
+            disk_bytes: self.disk_use.bytes,
             ..OwnerAnswer::default()
         };
         self.lender.describe(&mut answer);
@@ -466,6 +490,9 @@ impl Daemon {
             event::ShimEvent::Phase(Phase::Ended(exit)) => {
                 tracing::info!(job = %key, kind = ?exit.kind, code = exit.code, signal = exit.signal, reason = exit.reason, "ended");
                 self.lender.dismiss(key);
+                if let Some(held) = self.node.ledger.view.held.get(&key) {
+                    self.former_guests.record(&exit, &held.done);
+                }
                 self.job_ended.notify_one();
                 // The controller takes no step's end after its job's.
                 self.steps.attempt_ended(key, &self.disk.job_dir(key));

@@ -8,6 +8,7 @@ pub mod agent;
 mod former;
 pub mod idle;
 pub mod ledger;
+pub mod memory;
 pub mod phase;
 pub mod policy;
 pub mod reports;

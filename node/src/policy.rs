@@ -10,6 +10,9 @@ use crate::agent::Key;
 /// How long saving a job may take. It begins so long before the hours end.
 pub const GRACE_S: u64 = 60;
 
+/// Why a machine is closed that a login has taken back.
+pub const WORKED_AT: &str = "somebody works at it";
+
 /// A cause counts for so long at least: the next look is not later.
 const LASTS_S: u64 = 5;
 
@@ -77,7 +80,7 @@ pub fn decide(force: &InForce, now: TimeMs, hours: Hours, sight: &Sight, tenants
     let closed = match () {
         () if matches!(hours, Hours::Closed(_)) => Some("outside of its hours"),
         () if ends_within(GRACE_S.saturating_add(policy.promise_s)) => Some("its hours end soon"),
-        () => is_worked_at.then_some("somebody works at it"),
+        () => is_worked_at.then_some(WORKED_AT),
     };
     let fits = |cpus: u32, memory: u64| {
         policy.cpus.is_none_or(|most| cpus <= most) && policy.memory.is_none_or(|most| memory <= most.0)

@@ -100,7 +100,11 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     wait_while(&mut node, &mut now, |guest| guest.in_the_way && !guest.gone)?;
     let jobs = if guests.len() == 1 { "1 job".to_owned() } else { format!("{} jobs", guests.len()) };
     let is = if now.gpus.len() > 1 { "are" } else { "is" };
-    out.line(&format!("{what} {is} yours: free of {jobs} after {:.1} s.", started.elapsed().as_secs_f32()));
+    if guests.is_empty() {
+        out.line(&format!("{what} {is} yours; no job was running."));
+    } else {
+        out.line(&format!("{what} {is} yours: free of {jobs} after {:.1} s.", started.elapsed().as_secs_f32()));
+    }
     out.flush();
     follow(&guests, &mut node, out)?;
     node.wait_until_registered()?;

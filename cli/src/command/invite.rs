@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use clap::Args;
 use gpun_compat::text::time;
 use gpun_proto::{
@@ -29,7 +29,7 @@ use crate::{
 /// for machines whose root you trust as much as your own. With --controller it also runs a controller, and gets the cluster's key.
 #[derive(Args)]
 #[command(after_help = examples(&[
-    ("gpun invite --apart", "for the machine of a lab"),
+    ("gpun invite --apart --lab physics", "for the machine of a lab"),
     ("gpun invite", "for a machine that has the cluster's users and homes"),
     ("gpun invite --submit --for 1d", "for a login node"),
     ("gpun invite --controller", "twice: three controllers survive the loss of a machine"),
@@ -44,6 +44,9 @@ pub struct Options {
     /// Let that machine run one of the cluster's controllers; it may be a node already
     #[arg(long)]
     controller: bool,
+    /// The account of the lab that owns that machine; what it lends raises the priority of that lab's jobs
+    #[arg(long, value_name = "ACCOUNT", conflicts_with = "controller")]
+    lab: Option<String>,
     /// How long the invitation is valid, such as 2d (default 1h)
     #[arg(long = "for", value_name = "TIME")]
     span: Option<String>,
@@ -70,6 +73,15 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         .with_context(|| format!("cannot read {}: invite from a machine with a controller", public.display()))?;
     let secret = random::bytes()?;
     let mut quick = controller::connect()?;
+    let mut lab_option = String::new();
+    if let Some(lab) = args.lab.as_deref().map(str::to_lowercase) {
+        let accounts = controller::show_accounting(&mut quick)?.accounts;
+        ensure!(
+            accounts.iter().any(|account| account.name == lab),
+            "--lab: there is no account {lab}; `sacctmgr add account {lab}` makes it"
+        );
+        lab_option = format!(" --lab {lab}");
+    }
     let members = quick.show_members(&pb::ShowMembersRequest {})?.members;
     let controllers: Vec<String> = members.into_iter().map(|one| one.address).collect();
     let secret_digest = Digest(*blake3::hash(&secret).as_bytes());
@@ -90,7 +102,10 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if role == Role::Provider {
         out.line("That machine needs the cluster's users and homes, and guests reach its files and services. For a lab that shares\nnothing with the cluster, use `gpun invite --apart`.\n");
     }
-    out.line(&format!("On the machine, as root, within {}:\n\n  gpun join {kind}{text}", span_text(valid_s)));
+    out.line(&format!(
+        "On the machine, as root, within {}:\n\n  gpun join {kind}{text}{lab_option}",
+        span_text(valid_s)
+    ));
     Ok(0)
 }
 

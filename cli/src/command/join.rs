@@ -27,6 +27,7 @@ use crate::{
         checks, controllers, daemon,
         eviction::NodeSocket,
         folder::{self, Folder},
+        lab,
         membership::{self, FOR_APART, FOR_CONTROLLER, Invitation},
         nodefile::{self, split_files},
         nodefile::{NodeSize, Wish},
@@ -61,6 +62,9 @@ pub struct Options {
     /// The node's name (default: this machine's)
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
+    /// The account of the lab that owns this machine; what it lends raises the priority of that lab's jobs
+    #[arg(long, value_name = "ACCOUNT")]
+    lab: Option<String>,
     #[command(flatten)]
     size: NodeSize,
     /// Take this node's sizes, GPUs, features and weight from a slurm.conf and the gres.conf beside it
@@ -141,6 +145,11 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         "{} says `apart = true`: ask for `gpun invite --apart`",
         folder::MACHINE_FILE
     );
+    ensure!(
+        args.lab.is_none() || (!has_joined && for_controller.is_none()),
+        "--lab is for a machine that joins as a node: set `lab` with `gpun policy edit` instead"
+    );
+    let first_policy = first_policy(args.lab.as_deref())?;
     let node = match args.import.as_deref() {
         _ if has_joined => None,
         Some(conf) => Some(imported(Path::new(conf), &name)?),
@@ -160,9 +169,12 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     folder::write_programs(&dir, &name, &super::catalog())?;
     let status = start::start(&dir, None, &name, args.json, out)?;
     if !has_joined && number.is_none() {
-        let first = gpun_compat::policy::parse(gpun_compat::policy::TEMPLATE.as_bytes())?;
-        if let Err(error) = NodeSocket::open(&name).and_then(|mut node| node.set_policy(&first, false)) {
+        if let Err(error) = NodeSocket::open(&name).and_then(|mut node| node.set_policy(&first_policy, false)) {
             complain(&format!("gpun join: it has no policy yet, and `gpun policy edit` sets one: {error:#}"));
+        } else if let Some(lab) = &first_policy.lab {
+            lab::warn_if_unknown(&dir, lab);
+        } else if !args.json {
+            out.line(lab::NO_LAB);
         }
     }
     match number {
@@ -181,6 +193,15 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         ));
     }
     Ok(status)
+}
+
+fn first_policy(lab: Option<&str>) -> anyhow::Result<gpun_proto::core::lending::Policy> {
+    let mut text = gpun_compat::policy::TEMPLATE.to_owned();
+    if let Some(lab) = lab {
+        ensure!(is_name(lab), "--lab: {lab:?} is not a valid name for an account");
+        text = text.replace("# lab = \"physics\"", &format!("lab = \"{lab}\""));
+    }
+    Ok(gpun_compat::policy::parse(text.as_bytes())?)
 }
 
 /// The group that the caller of `sudo` has alone.

@@ -3,6 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use anyhow::{Context, bail, ensure};
@@ -34,6 +35,9 @@ pub struct Options {
     force: bool,
 }
 
+/// How long the jobs have with `--force`: the grace period, and half a minute to store their checkpoints.
+const FORCED_WAIT: Duration = Duration::from_secs(eviction::GRACE_S + 30);
+
 /// Leaves the cluster.
 ///
 /// # Errors
@@ -50,6 +54,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         "this machine has not joined a cluster with {}: `gpun down` stops one of its own",
         dir.display()
     );
+    ensure!(nix::unistd::geteuid().is_root(), "only root can remove the cluster's files: run `sudo gpun leave`");
     let force = args.force;
     let forgive = |what: &str, done: anyhow::Result<()>| match done {
         Err(error) if force => {
@@ -60,7 +65,9 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     };
     let nodes = nodefile::read(&dir, &gpun_proto::host_name())?;
     if nodes.iter().any(|node| Daemon::node(&dir, &node.name).pid().is_some()) {
-        forgive("jobs can't be sent elsewhere", eviction::send_all_away("the machine leaves the cluster", out))?;
+        let patience = if force { FORCED_WAIT } else { eviction::STORING_WAIT };
+        let sent = eviction::send_all_away_within("the machine leaves the cluster", patience, out);
+        forgive("cannot send the jobs elsewhere", sent)?;
     }
     for node in &nodes {
         forgive("results of jobs would be lost", outbox::check_empty(&dir, &node.name))?;
@@ -70,7 +77,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
             let mut quick = controller::connect_to(&dir, controller::QUERY_PATIENCE)?;
             membership::change(&mut quick, &Act::Dismiss { name: node.name.clone() })
         };
-        forgive("the cluster can't be told", dismiss())?;
+        forgive("cannot notify the controller", dismiss())?;
     }
     if service::exists(&dir) {
         forgive("the service can't be disabled", service::disable())?;

@@ -1,4 +1,4 @@
-//! `gpun policy`: the terms on which this machine is lent. It speaks with the node daemon alone.
+//! `gpun policy`: the terms on which this machine is lent. It needs only the node daemon.
 
 use std::{
     fs,
@@ -15,7 +15,11 @@ use gpun_proto::pb::{OwnerAnswer, OwnerLook, owner_ask::Ask};
 
 use crate::{
     catalog::examples,
-    machine::eviction::{NodeSocket, WhichNode, in_force, policy_lines},
+    cluster,
+    machine::{
+        eviction::{NodeSocket, WhichNode, in_force, policy_lines},
+        lab,
+    },
     out::{Out, complain},
 };
 
@@ -91,6 +95,10 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let lines = policy_lines(&answer);
     let lines = if lines.is_empty() { vec!["Nothing is kept back now.".to_owned()] } else { lines };
     lines.iter().for_each(|line| out.line(&printable(&format!("# {line}"))));
+    if let (Verb::Edit { .. }, Some(lab)) = (&args.verb, in_force(&answer).policy.lab) {
+        out.flush();
+        lab::warn_if_unknown(&cluster::dir(), &lab);
+    }
     Ok(0)
 }
 

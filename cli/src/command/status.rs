@@ -9,20 +9,26 @@ use gpun_proto::{
         node::Liveness,
         view::{ClusterView, NodeView},
     },
+    folders::JOINED_FILE,
     pb,
+    quick::Quick,
 };
 use serde_json::{Value, json};
 
 use crate::{
     catalog::examples,
     cluster, controller,
-    machine::{daemon::Daemon, eviction},
+    machine::{
+        daemon::Daemon,
+        eviction,
+        lab::{LabStanding, NO_LAB},
+    },
     out::Out,
 };
 
 /// Show the controller, the nodes with their use, and how many jobs run and wait.
 ///
-/// On a lent machine its owner also sees whose jobs run there.
+/// On a lent machine its owner first sees whose jobs run there, also without a network, and then what lending has earned.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun status --json", "for scripts"),
@@ -40,9 +46,11 @@ pub struct Options {
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     // Whose machine this is wants to know who is here, also when the controller is out of reach.
     let guests = if args.json { String::new() } else { eviction::guests() };
-    let mut quick = controller::connect().inspect_err(|error| {
-        out.text(&guests);
+    if !guests.is_empty() {
+        out.text(&format!("{guests}\n"));
         out.flush();
+    }
+    let mut quick = controller::connect().inspect_err(|error| {
         controller::hint(error);
         if let Some(why) = Daemon::controller(&cluster::dir()).why_it_ended() {
             crate::out::hint(&format!("the last one ended: {why}"));
@@ -80,14 +88,28 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         return Ok(0);
     }
     out.text(&text(&cluster, &nodes, now_ms));
-    out.line(&format!("Jobs: {running} running, {pending} waiting, {held} held"));
+    if sees_all_jobs(&mut quick) {
+        out.line(&format!("Jobs: {running} running, {pending} waiting, {held} held"));
+    }
     if let Some(history) = history_text(&cluster) {
         out.line(&history);
     }
-    if !guests.is_empty() {
-        out.text(&format!("\n{guests}"));
+    for node in eviction::local_nodes() {
+        let policy = eviction::in_force(&node).policy;
+        if let Some(lab) = &policy.lab {
+            if let Some(standing) = LabStanding::ask(&mut quick, lab) {
+                out.line(&standing.sentence(lab));
+            }
+        } else if !policy.text.is_empty() {
+            out.line(NO_LAB);
+        }
     }
     Ok(0)
+}
+
+/// False on a lent machine. That sees only some jobs, and is known by being refused the accounts.
+fn sees_all_jobs(quick: &mut Quick) -> bool {
+    !cluster::dir().join(JOINED_FILE).exists() || controller::show_accounting(quick).is_ok()
 }
 
 /// How much is kept of ended jobs, and for how long.
@@ -135,7 +157,7 @@ fn text(cluster: &ClusterView, nodes: &[NodeView], now_ms: u64) -> String {
     for view in nodes {
         let inventory = &view.node.inventory;
         let mib = |MemoryMib(mib): MemoryMib| memory::exact(mib);
-        let reason = view.node.down.as_ref().or(view.node.drain.as_ref()).map_or("", |mark| mark.reason.as_str());
+        let reason = view.node.down.clone().or(view.node.drain_mark()).map(|mark| mark.reason).unwrap_or_default();
         let line = format!(
             "{:<16} {:<9} {:>5} {:>11} {:>17}  {:<20} {reason}",
             view.node.name,

@@ -16,7 +16,8 @@ use gpun_proto::{
         job::{Job, JobState},
         job_ref::JobRef,
         lending::{InForce, Policy},
-        moves::{Course, Move},
+        moves::Course,
+        view::JobView,
     },
     folders::JOINED_FILE,
     pb::{Guest, OwnerAnswer, OwnerAsk, OwnerDrain, OwnerLeave, OwnerLook, owner_ask::Ask},
@@ -47,14 +48,25 @@ pub(crate) const PLACED_WITHIN: Duration = Duration::from_secs(5);
 /// How long the end of this command waits to see where the jobs go.
 pub(crate) const FOLLOW: Duration = Duration::from_secs(30);
 
+/// How long a machine that leaves or shuts down waits until its jobs' checkpoints are stored.
+pub(crate) const STORING_WAIT: Duration = Duration::from_secs(600);
+
+/// A longer wait is announced.
+const SILENT_WAIT: Duration = Duration::from_secs(5);
+
 /// Saves the jobs of this machine and sends them elsewhere.
 ///
 /// # Errors
 /// The node daemon cannot be reached, or what was saved of a job may lie only here, and no other node has taken it yet.
 pub fn send_all_away(reason: &str, out: &mut Out) -> anyhow::Result<()> {
+    send_all_away_within(reason, STORING_WAIT, out)
+}
+
+/// Like [`send_all_away`], and waits for at most `patience` until the jobs are saved and stored.
+pub(crate) fn send_all_away_within(reason: &str, patience: Duration, out: &mut Out) -> anyhow::Result<()> {
     let mut node = NodeSocket::find(None)?;
     let now = node.ask(Ask::Drain(saving_all(reason)))?;
-    see_off(node, now, out)
+    see_off(node, now, patience, out)
 }
 
 /// Saves the jobs of all nodes on this machine before it shuts down. It is lent again when it is back, unless its owner has it.
@@ -66,7 +78,7 @@ pub fn for_shutdown(out: &mut Out) {
     // All at once: a job is not to move to another node of this machine.
     let nodes: Vec<_> = names(&cluster::dir()).unwrap_or_default().iter().map(drain).collect();
     for node in nodes {
-        if let Err(error) = node.and_then(|(node, now)| see_off(node, now, out)) {
+        if let Err(error) = node.and_then(|(node, now)| see_off(node, now, STORING_WAIT, out)) {
             complain(&format!("gpun down: {error:#}"));
         }
     }
@@ -82,9 +94,22 @@ pub(crate) fn saving_all(reason: &str) -> OwnerDrain {
 }
 
 /// Waits until the jobs of a node that is being drained are in the vault, and then until other nodes have them.
-fn see_off(mut node: NodeSocket, mut now: OwnerAnswer, out: &mut Out) -> anyhow::Result<()> {
+fn see_off(mut node: NodeSocket, mut now: OwnerAnswer, patience: Duration, out: &mut Out) -> anyhow::Result<()> {
     let guests = now.guests.clone();
-    wait_while(&mut node, &mut now, |_| true)?;
+    let begun = Instant::now();
+    let mut is_told = false;
+    while let Some(guest) = now.guests.first() {
+        let seconds = patience.as_secs();
+        if begun.elapsed() > patience {
+            bail!("job {} is not saved and stored after {seconds} s; the cluster may be out of reach", guest.job_id);
+        }
+        if !is_told && begun.elapsed() > SILENT_WAIT {
+            out.line(&format!("Waiting for at most {seconds} s until the jobs are saved and stored."));
+            out.flush();
+            is_told = true;
+        }
+        now = look_again(&mut node)?;
+    }
     follow(&guests, &mut node, out)?;
     outbox::wait(&cluster::dir(), &now.node, out);
     handover::wait(&now.node, out)
@@ -97,80 +122,116 @@ pub(crate) fn wait_while(
     is_such: fn(&Guest) -> bool,
 ) -> anyhow::Result<()> {
     while now.guests.iter().any(is_such) {
-        thread::sleep(PAUSE);
-        *now = node.ask(Ask::Look(OwnerLook {}))?;
-        if now.taken_ms == 0 {
-            bail!("somebody lent {} again meanwhile", now.node);
-        }
+        *now = look_again(node)?;
     }
     Ok(())
 }
 
-/// Says where the jobs went, as far as a controller tells that soon.
+/// Asks a node that is being drained, after a pause.
+fn look_again(node: &mut NodeSocket) -> anyhow::Result<OwnerAnswer> {
+    thread::sleep(PAUSE);
+    let now = node.ask(Ask::Look(OwnerLook {}))?;
+    if now.taken_ms == 0 {
+        bail!("somebody lent {} again meanwhile", now.node);
+    }
+    Ok(now)
+}
+
+/// Says what has become of each guest. A controller knows where it went; otherwise the node tells whether it was saved.
 pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, out: &mut Out) -> anyhow::Result<()> {
     let mut left: Vec<&Guest> = guests.iter().collect();
     let started = Instant::now();
-    // A job waits only once its checkpoint is in the vault, which may take long.
     let mut pending_since = BTreeMap::new();
-    let Ok(mut quick) = controller::connect_to(&cluster::dir(), Duration::ZERO) else {
-        if !left.is_empty() {
-            out.line("No controller can be reached: it hears of the jobs when the network is back.");
-        }
-        return Ok(());
-    };
+    let mut quick = controller::connect_to(&cluster::dir(), Duration::ZERO).ok();
     while !left.is_empty() && started.elapsed() < FOLLOW {
         let asked: Vec<JobRef> =
             left.iter().map(|guest| JobRef { job: JobId(guest.job_id), tasks: None, component: None }).collect();
-        let Ok(jobs) = controller::list_jobs(&mut quick, &controller::request_jobs(&asked)) else { break };
-        // They may come back as soon as it is lent again.
-        let is_lent = node.ask(Ask::Look(OwnerLook {}))?.taken_ms == 0;
-        left.retain(|guest| {
-            let Some(view) = jobs.jobs.iter().find(|view| view.job.id.0 == guest.job_id) else { return false };
-            let went_on = is_lent || view.job.attempt.0 > guest.attempt;
-            let moved = view.job.moved.as_deref().filter(|moved| moved.attempt.0 >= guest.attempt);
-            let set_back = moved.filter(|moved| moved.course != Course::Continues);
-            let cause = |moved: &Move| format!(": {}", moved.cause());
-            let what = match view.job.state {
-                // What was saved of it has arrived there.
-                JobState::Running if went_on && handover::has_started(&view.job) => {
-                    let nodes = view.nodes.join(",");
-                    match set_back {
-                        Some(moved) => format!("{}: {}", moved.outcome(&format!(" on {nodes}")), moved.cause()),
-                        // Such as one that has called `scontrol requeue`.
-                        None if has_restarted(&view.job, guest) => format!("starts again on {nodes}"),
-                        None => format!("continues on {nodes}"),
-                    }
-                }
-                JobState::Running | JobState::Suspended => return true,
-                JobState::Pending => {
-                    let since = pending_since.entry(guest.job_id).or_insert_with(Instant::now);
-                    // No plan has looked at it yet, or the next one will.
-                    if view.last_evaluated.is_none() || since.elapsed() < PLACED_WITHIN {
-                        return true;
-                    }
-                    let then = set_back.map(|moved| format!(", and then {}: {}", moved.outcome(""), moved.cause()));
-                    format!("waits for another node{}", then.unwrap_or_default())
-                }
-                JobState::Preempted => format!("has ended for good{}", set_back.map_or_else(String::new, cause)),
-                _ if view.job.attempt.0 > guest.attempt && view.job.run.is_some() => {
-                    format!("went on to {}, and has already ended there", view.nodes.join(","))
-                }
-                _ => "has ended".to_owned(),
+        let listed =
+            quick.as_mut().and_then(|quick| controller::list_jobs(quick, &controller::request_jobs(&asked)).ok());
+        if listed.is_none() {
+            quick = None;
+        }
+        let views = listed.unwrap_or_default().jobs;
+        let here = node.ask(Ask::Look(OwnerLook {}))?;
+        for guest in std::mem::take(&mut left) {
+            let fate = match views.iter().find(|view| view.job.id.0 == guest.job_id) {
+                Some(view) => fate_in_cluster(guest, view, &here, &mut pending_since),
+                None => fate_on_node(guest, &here),
             };
-            // What was ended so that the rest could be saved. After a failed restore the detail is about that instead.
-            let but = moved.filter(|moved| set_back.is_none() && moved.failed_on.is_empty());
-            let but = but.filter(|moved| !moved.detail.is_empty());
-            let but = but.map(|moved| format!(", but {}", moved.detail)).unwrap_or_default();
-            out.line(&printable(&format!("Job {} of {} {what}{but}.", guest.job_id, guest.user)));
-            out.flush();
-            false
-        });
+            match fate {
+                Some(fate) => out.line(&printable(&format!("Job {} of {} {fate}.", guest.job_id, guest.user))),
+                None => left.push(guest),
+            }
+        }
+        out.flush();
         thread::sleep(PAUSE);
     }
     for guest in left {
         out.line(&printable(&format!("Job {} of {} is still being moved.", guest.job_id, guest.user)));
     }
+    if quick.is_none() && !guests.is_empty() {
+        out.line("No controller can be reached: it hears of the jobs when the network is back.");
+    }
     Ok(())
+}
+
+/// Returns `None` while the guest's work is still being stored.
+fn fate_on_node(guest: &Guest, here: &OwnerAnswer) -> Option<String> {
+    let key = (guest.job_id, guest.attempt);
+    if here.guests.iter().any(|one| (one.job_id, one.attempt) == key) {
+        return None;
+    }
+    Some(match here.former_guests.iter().find(|one| (one.job_id, one.attempt) == key) {
+        Some(former) if former.is_saved => "was saved, and can continue elsewhere".to_owned(),
+        Some(former) if former.reason.is_empty() => "was ended without being saved".to_owned(),
+        Some(former) => format!("was ended without being saved: {}", former.reason),
+        None => "is no longer here".to_owned(),
+    })
+}
+
+/// Returns `None` while the guest is on its way. A job is pending only once its checkpoint is in the vault, which may take long.
+fn fate_in_cluster(
+    guest: &Guest,
+    view: &JobView,
+    here: &OwnerAnswer,
+    pending_since: &mut BTreeMap<u32, Instant>,
+) -> Option<String> {
+    let job = &view.job;
+    // It may stay or come back as soon as the machine is lent again.
+    let went_on = here.taken_ms == 0 || job.attempt.0 > guest.attempt;
+    let moved = job.moved.as_deref().filter(|moved| moved.attempt.0 >= guest.attempt);
+    let set_back = moved.filter(|moved| moved.course != Course::Continues);
+    let nodes = view.nodes.join(",");
+    let fate = match (job.state, set_back) {
+        (JobState::Running, _) if !went_on || !handover::has_started(job) => return None,
+        (JobState::Running, Some(moved)) => format!("{}: {}", moved.outcome(&format!(" on {nodes}")), moved.cause()),
+        // Such as one that has called `scontrol requeue`.
+        (JobState::Running, None) if has_restarted(job, guest) => format!("starts again on {nodes}"),
+        (JobState::Running, None) => format!("continues on {nodes}"),
+        (JobState::Suspended, _) => return None,
+        (JobState::Pending, _) => {
+            let since = pending_since.entry(guest.job_id).or_insert_with(Instant::now);
+            // No plan has looked at it yet, or the next one will.
+            if view.last_evaluated.is_none() || since.elapsed() < PLACED_WITHIN {
+                return None;
+            }
+            let then = set_back.map(|moved| format!(", and then {}: {}", moved.outcome(""), moved.cause()));
+            format!("waits for another node{}", then.unwrap_or_default())
+        }
+        (JobState::Preempted, Some(moved)) => format!("has ended for good: {}", moved.cause()),
+        (JobState::Preempted, None) => "has ended for good".to_owned(),
+        _ if job.attempt.0 > guest.attempt && job.run.is_some() => {
+            format!("went on to {nodes}, and has already ended there")
+        }
+        _ => "has ended".to_owned(),
+    };
+    // The detail names what was ended so that the rest could be saved. After a failed restore it is about that instead.
+    match moved {
+        Some(moved) if set_back.is_none() && moved.failed_on.is_empty() && !moved.detail.is_empty() => {
+            Some(format!("{fate}, but {}", moved.detail))
+        }
+        _ => Some(fate),
+    }
 }
 
 /// True if a job runs in a later attempt than the guest's, and that did not begin from a checkpoint.
@@ -178,11 +239,16 @@ fn has_restarted(job: &Job, guest: &Guest) -> bool {
     job.attempt.0 > guest.attempt && job.run.as_ref().is_some_and(|run| run.resumed_s.is_none())
 }
 
+/// Asks the nodes of this machine. Only an owner gets answers.
+pub(crate) fn local_nodes() -> Vec<OwnerAnswer> {
+    let names = names(&cluster::dir()).unwrap_or_default();
+    names.iter().filter_map(|name| NodeSocket::open(name).ok()?.ask(Ask::Look(OwnerLook {})).ok()).collect()
+}
+
 /// Who is on this machine: a table for each of its nodes, empty where nobody may ask or nothing runs.
 pub fn guests() -> String {
-    let Ok(names) = names(&cluster::dir()) else { return String::new() };
-    let answers = names.iter().filter_map(|name| NodeSocket::open(name).ok()?.ask(Ask::Look(OwnerLook {})).ok());
-    let (tables, dir): (String, _) = (answers.map(|answer| table(&answer)).collect(), cluster::dir());
+    let tables: String = local_nodes().iter().map(table).collect();
+    let dir = cluster::dir();
     let is_shared = !tables.is_empty() && dir.join(JOINED_FILE).exists() && !super::folder::is_apart(&dir);
     let shared = "This machine is shared: guests have its user numbers, and reach its files and services. To close them,\n\
                   `gpun leave`, and join by an invitation of `gpun invite --apart`.\n";
@@ -201,7 +267,8 @@ pub(crate) fn policy_lines(answer: &OwnerAnswer) -> Vec<String> {
     let change = jiff::Timestamp::from_millisecond(answer.hours_change_ms as i64).ok();
     if let Some(at) = change.filter(|_| answer.hours_change_ms > 0).map(|at| at.to_zoned_datetime(crate::zone::local()))
     {
-        lines.push(format!("Its hours begin or end next on {}.", at.strftime("%A at %H:%M %Z")));
+        let change = if answer.withheld.ends_with("outside of its hours") { "begins" } else { "stops" };
+        lines.push(format!("Lending {change} on {}.", at.strftime("%A at %H:%M %Z")));
     }
     let leaving = answer.guests.iter().filter(|guest| guest.sent_away);
     lines.extend(leaving.map(|guest| format!("The policy sends job {} of {} away.", guest.job_id, guest.user)));
@@ -223,6 +290,12 @@ fn table(answer: &OwnerAnswer) -> String {
     };
     let mut lines = vec![format!("{} on this machine, {state}", answer.node)];
     lines.extend(policy_lines(answer).iter().map(|line| format!("  {line}")));
+    if let Some(bytes) = answer.disk_bytes {
+        lines.push(format!(
+            "  The node's folder, with guests' files and images, took {} when it was last measured.",
+            gpun_depot::size(bytes)
+        ));
+    }
     if answer.guests.is_empty() {
         lines.push("  nobody is here".to_owned());
     } else {

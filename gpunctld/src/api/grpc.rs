@@ -242,7 +242,7 @@ impl Queue for Grpc {
     }
 
     async fn list_shares(&self, request: Request<pb::ListSharesRequest>) -> Answer<Self::ListSharesStream> {
-        Ok(self.send(self.0.shares(&caller(&request)?).await?, connection(&request)))
+        Ok(self.send(self.0.shares(&caller_on_own_jobs(&request)?).await?, connection(&request)))
     }
 
     async fn extend(&self, request: Request<pb::ExtendRequest>) -> Answer<pb::ExtendReply> {

@@ -8,6 +8,7 @@ use gpun_core::{
     command::{Act, Identity, JobChange, JobRef},
     job::{Job, JobState},
     session::Obstacle,
+    view::ShareView,
 };
 use gpun_proto::{encode, pb};
 use gpun_sched::Ranking;
@@ -46,15 +47,16 @@ impl Service {
         }))
     }
 
-    /// The fair tree, with the names of all users.
+    /// The fair tree, with the names of all users. A lent machine gets only the branch of its lab.
     ///
     /// # Errors
     /// As [`Service::jobs`].
     pub async fn shares(&self, caller: &Caller) -> Result<Listing<pb::ListSharesReply>, Error> {
         let slot = self.listings.slot(caller.uid()).await?;
         let (state, users, mut all) = (self.fresh_view().await?, self.users.clone(), None);
+        let caller = caller.clone();
         Ok(Listing::new(slot, move || {
-            let all = all.get_or_insert_with(|| Ranking::new(&state, clock_now()).shares(&state).into_iter());
+            let all = all.get_or_insert_with(|| visible_shares(&state, &caller).into_iter());
             let named = all.take(CHUNK).map(|mut view| {
                 view.user = view.user.or_else(|| view.uid.map(|uid| users.owner(uid, uid).user));
                 encode(&view)
@@ -104,6 +106,15 @@ impl Service {
         }
         Ok(obstacle)
     }
+}
+
+fn visible_shares(state: &State, caller: &Caller) -> Vec<ShareView> {
+    let mut shares = Ranking::new(state, clock_now()).shares(state);
+    if let Some(machine) = &caller.user().lent {
+        let lab = state.node_named(machine).and_then(|node| node.inventory.lab.as_ref());
+        shares.retain(|share| Some(&share.account) == lab && share.user.is_none() && share.uid.is_none());
+    }
+    shares
 }
 
 /// True if a user asks for more than the priority that a job is shown with. The log would take that as a bound without effect.

@@ -95,7 +95,7 @@ pub fn prepare(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups
         limit_swap: cgroups.can_limit_swap(sys),
         cgroup_v2: cgroups.is_v2(),
         folder: &bundle,
-        oom_score_adj: own_oom_score(sys).filter(|score| *score < 0).map(|_| 0),
+        oom_score_adj: Some(OOM_SCORE_ADJ),
     };
     sys.create(&bundle.join(bundle::CRIU_OPTIONS), bundle::CRIU_OPTIONS_TEXT.as_bytes(), 0o644, None)
         .map_err(error::on_node("cannot write in", &bundle))?;
@@ -145,9 +145,8 @@ pub fn remove_files(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Resul
     crate::sys::gone_is_fine(sys.remove_file(&dir.running()))
 }
 
-fn own_oom_score(sys: &dyn Sys) -> Option<i32> {
-    String::from_utf8_lossy(&sys.read(Path::new("/proc/self/oom_score_adj")).ok()?).trim().parse().ok()
-}
+/// The highest value, so that a machine without memory loses its jobs before any program of its owner. A desktop's have up to 300.
+pub(crate) const OOM_SCORE_ADJ: i32 = 1000;
 
 /// `/.gpun`: root's folder, so the job cannot exchange what is in it; `exit` is its own.
 fn fill_run_folder(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, rooted: &Rooted) -> Result<(), PrepareError> {
@@ -471,7 +470,6 @@ pub(crate) mod tests {
     fn host() -> Record {
         Record::with(&[
             ("/proc/self/mountinfo", MOUNTS),
-            ("/proc/self/oom_score_adj", "-900\n"),
             ("/usr/bin/sh", ""),
             ("/etc/passwd", ""),
             ("/home/alice/x", ""),
@@ -503,7 +501,7 @@ pub(crate) mod tests {
         assert_eq!(task.argv, [b"/.gpun/script".to_vec(), b"x".to_vec()]);
         assert_eq!((task.append, task.umask, task.rlimits), (true, 0o027, vec![(libc::RLIMIT_NOFILE, 9)]));
         let config = String::from_utf8(read("bundle/config.json")).unwrap();
-        assert!(config.contains("\"oomScoreAdj\":0"), "the daemon's protection is not inherited");
+        assert!(config.contains("\"oomScoreAdj\":1000"), "jobs are killed before the machine's own programs");
         assert!(config.contains("\"/data/p\"") && config.contains("\"/home\"") && !config.contains("/scratch"));
         assert!(!config.contains("A=1"), "the environment is not for everybody who can read the bundle");
     }

@@ -53,6 +53,15 @@ fn is_anothers(pid: i32) -> bool {
 }
 
 impl Gpus {
+    /// Returns the names by which CUDA selects them, by position; empty for a GPU of another vendor.
+    pub(crate) fn nvidia_uuids(&self) -> Vec<String> {
+        let described = self.described.borrow();
+        described
+            .iter()
+            .map(|gpu| if gpu.vendor == Vendor::Nvidia { gpu.uuid.clone() } else { String::new() })
+            .collect()
+    }
+
     /// Positions of those on which a program of the machine's own computes. A desktop does not count.
     pub fn used_by_others(&self) -> Vec<u32> {
         let Ok(latest) = self.latest.lock() else { return Vec::new() };

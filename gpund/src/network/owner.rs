@@ -56,9 +56,9 @@ async fn talk(mut stream: UnixStream, owners: Option<&str>, news: &UnboundedSend
                     OwnerAnswer { ticket: super::dashboard::ticket(uid), ..OwnerRequest::send(news, uid, ask).await? }
                 }
                 Some(_) => refused(match owners {
-                    Some(group) => format!("only root and the group {group} may speak for this machine's owner"),
+                    Some(group) => format!("only root and the group {group} can drain this machine or set its terms"),
                     None => {
-                        "only root may speak for this machine's owner; `owners` in gpund.toml names a group".to_owned()
+                        "only root can drain this machine or set its terms: use sudo, or name a group as `owners` in gpund.toml".to_owned()
                     }
                 }),
                 None => refused("this version of gpund does not know what was asked".to_owned()),

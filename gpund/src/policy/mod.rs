@@ -2,26 +2,27 @@
 
 mod hours;
 mod logins;
+pub(crate) mod sleep;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{fs, io};
 
-use gpun_core::TimeMs;
 use gpun_core::checkpoint::EvictionNotice;
 use gpun_core::lending::{InForce, Policy, WEEK};
+use gpun_core::{MemoryMib, TimeMs};
 use gpun_node::agent::Key;
-use gpun_node::policy::{Decision, Hours, Sight, Tenant, decide};
+use gpun_node::memory::{MachineMemory, MemoryGuard};
+use gpun_node::policy::{Decision, Hours, Sight, Tenant, WORKED_AT, decide};
 use gpun_proto::pb::OwnerAnswer;
 use jiff::tz::TimeZone;
 
 use crate::eviction::EvictionOrder;
 use crate::launch::spec::LaunchSpec;
+use crate::sys::probe;
 
-/// Between two looks at the clock, the GPUs and the logins.
+/// Between two looks at the clock, the GPUs, the memory and the logins.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// What the controller's view of the machine depends on: the policy, and when the present hours end.
@@ -49,7 +50,12 @@ pub struct Lender {
     node_dir: PathBuf,
     force: InForce,
     sight: Sight,
-    logins: Option<Arc<AtomicBool>>,
+    logins: Option<logins::LoginWatch>,
+    /// Describes the login that was last in use.
+    last_login: String,
+    /// The default of `caps.memory`.
+    lendable_memory: Option<MemoryMib>,
+    memory_guard: MemoryGuard,
     /// With the second for which they were found.
     hours: (u64, Hours),
     tenants: BTreeMap<Key, Tenant>,
@@ -69,6 +75,9 @@ impl Lender {
             force: read(node_dir)?,
             sight: Sight { gpus, ..Sight::default() },
             logins: None,
+            last_login: String::new(),
+            lendable_memory: probe::machine_memory().map(MachineMemory::lendable),
+            memory_guard: MemoryGuard::default(),
             hours: (0, Hours::Open(None)),
             tenants: BTreeMap::new(),
             decision: Decision::default(),
@@ -159,18 +168,33 @@ impl Lender {
             let zone = if policy.hours.is_empty() { TimeZone::UTC } else { TimeZone::system() };
             self.hours = (now.0 / 1000, hours::at(&policy.hours, &zone, now));
             self.logins = policy.reclaims_login.then(|| self.logins.take().unwrap_or_else(logins::watch));
-            if self.logins.as_ref().is_some_and(|works| works.load(Ordering::Relaxed)) {
+            if let Some(login) = self.logins.as_ref().and_then(|watch| watch.borrow().clone()) {
                 self.sight.worked = Some(now);
+                self.last_login = login;
+            }
+            if self.has_policy()
+                && let Some(memory) = probe::machine_memory()
+            {
+                self.memory_guard.observe(memory, now, &self.tenants);
             }
             let computing = policy.reclaims_gpu.then(computing).unwrap_or_default();
             self.sight.computed.extend(computing.into_iter().map(|gpu| (gpu, now)));
         }
-        let decision = decide(&self.force, now, self.hours.1, &self.sight, &self.tenants);
+        let mut decision = decide(&self.force, now, self.hours.1, &self.sight, &self.tenants);
+        self.memory_guard.restrict(&mut decision, now, policy.quiet_s);
         if (decision.closed, &decision.withheld) != (self.decision.closed, &self.decision.withheld) {
             self.since = now;
         }
         self.decision = decision;
-        (*policy != Policy::default()).then_some(LOOK_EVERY)
+        self.has_policy().then_some(LOOK_EVERY)
+    }
+
+    pub(crate) fn has_policy(&self) -> bool {
+        self.force.policy != Policy::default()
+    }
+
+    pub(crate) fn has_guests(&self) -> bool {
+        !self.tenants.is_empty()
     }
 
     /// The jobs that it sends away.
@@ -200,10 +224,12 @@ impl Lender {
     /// Brings an offer up to date. True if it has changed.
     pub fn update(&self, offer: &mut Offer) -> bool {
         let closes = if let Hours::Open(end) = self.hours.1 { end } else { None };
-        let has_changed = (&offer.0, offer.1) != (&self.force.policy, closes);
-        if has_changed {
-            *offer = (self.force.policy.clone(), closes);
+        let mut policy = self.force.policy.clone();
+        if self.has_policy() {
+            policy.memory = policy.memory.or(self.lendable_memory);
         }
+        let has_changed = (&offer.0, offer.1) != (&policy, closes);
+        *offer = (policy, closes);
         has_changed
     }
 
@@ -211,7 +237,11 @@ impl Lender {
     pub fn describe(&self, answer: &mut OwnerAnswer) {
         let (Hours::Open(change) | Hours::Closed(change)) = self.hours.1;
         let gpus: Vec<String> = self.decision.withheld.iter().map(|gpu| format!("GPU {gpu}")).collect();
-        answer.withheld = self.decision.closed.map_or_else(|| gpus.join(", "), |why| format!("the machine: {why}"));
+        answer.withheld = match self.decision.closed {
+            Some(WORKED_AT) => format!("the machine: {WORKED_AT} ({})", self.last_login),
+            Some(why) => format!("the machine: {why}"),
+            None => gpus.join(", "),
+        };
         (answer.policy, answer.hours_change_ms) = (gpun_proto::encode(&self.force), change.map_or(0, |at| at.0));
         for guest in &mut answer.guests {
             guest.sent_away = self.leaving().contains(&Key::new(guest.job_id, guest.attempt));

@@ -70,7 +70,8 @@ pub fn run(
         if has_paused {
             broadcast(&mut clients, supervisor);
         }
-        let ready = wait(children.as_fd(), listener.as_fd(), &clients, longest.min(supervisor.look_beside()))?;
+        let longest = longest.min(supervisor.look_beside()).min(supervisor.check_memory());
+        let ready = wait(children.as_fd(), listener.as_fd(), &clients, longest)?;
         accept(listener, &mut clients, supervisor);
         if ready {
             supervisor.shuts_down |= sys::raw::hears_shutdown(children);

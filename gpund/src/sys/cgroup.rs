@@ -296,6 +296,13 @@ impl Cgroups {
         field(&self.memory_file(sys, group, file), "oom_kill")
     }
 
+    /// True if the kernel has killed a process of a group although neither that nor one below it ran out of its own memory. Version 1
+    /// does not tell.
+    pub(crate) fn has_outside_oom_kill(&self, sys: &dyn Sys, group: &str) -> bool {
+        let events = self.memory_file(sys, group, "memory.events");
+        field(&events, "oom_kill") > 0 && field(&events, "oom") == 0
+    }
+
     /// Stops every process of a group and of those below it, or lets them go on.
     ///
     /// # Errors

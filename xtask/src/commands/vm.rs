@@ -69,12 +69,13 @@ pub fn run(context: &mut Context, options: &Options) -> Result<()> {
     println!("\n==> two machines boot; their consoles are in {}", folder.display());
     let (n1, n2) = (Machine::start(&disk, &folder, 1)?, Machine::start(&disk, &folder, 2)?);
     n1.wait_for_boot(1).and_then(|()| n2.wait_for_boot(1))?;
-    let stages: [(&str, &dyn Fn() -> Result<()>); 9] = [
+    let stages: [(&str, &dyn Fn() -> Result<()>); 10] = [
         ("a campus", &|| campus(&n1, &n2)),
         ("the package, and a cluster of two", &|| set_up(&n1, &n2, &package)),
         ("what a job finds", &|| inside(&n1, &n2)),
         ("a guest is never somebody else", &|| other_user(&n1, &n2)),
         ("real programs move to other libraries", &|| differing(&n1, &n2, &context.root.join("e2e/programs"))),
+        ("the owner needs the memory", &|| memory(&n1, &n2)),
         ("the owner takes the machine back", &|| drain(&n1, &n2)),
         ("the lent machine reboots", &|| reboot(&n1, &n2)),
         ("the lent machine leaves", &|| leave(&n1, &n2)),
@@ -172,6 +173,27 @@ fn differing(n1: &Machine, n2: &Machine, programs: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Takes that percentage of the machine's memory, and keeps it for that many seconds.
+const TAKE_MEMORY: &str = "import os, sys, time
+held = b'x' * (os.sysconf('SC_PHYS_PAGES') * 4096 * int(sys.argv[1]) // 100)
+os.write(1, b'held\\n')
+time.sleep(int(sys.argv[2]))";
+
+/// A guest holds 70 % in ten processes. The owner's program takes 40 %, with the score that a desktop gives its programs.
+fn memory(n1: &Machine, n2: &Machine) -> Result<()> {
+    n2.run(&format!("cat > /opt/take.py <<'END'\n{TAKE_MEMORY}\nEND\necho 'quiet = \"1s\"' | gpun policy edit -"))?;
+    n1.run(&alice(
+        "sbatch -w n2 --mem=1600 -o held --wrap 'for i in $(seq 10); do python3 /opt/take.py 7 9999 & done; wait'",
+    ))?;
+    n1.until("test $(grep -c held /srv/home/alice/held) = 10")?;
+    n2.run("systemd-inhibit --list | grep 'gpunion.*sleep.*block'; gpun drain; gpun status")?;
+    n2.run("systemd-run --quiet --wait --pipe -p OOMScoreAdjust=200 python3 /opt/take.py 40 5")?;
+    n1.until("test \"$(squeue -h -o %t)\" = PD")?;
+    n1.run("gpun why $(squeue -h -o %i); scancel -u alice")?;
+    n2.until("! systemd-inhibit --list | grep gpunion")?;
+    n2.run("gpun resume").map(drop)
+}
+
 fn drain(n1: &Machine, n2: &Machine) -> Result<()> {
     n1.run("gpun drain; install -d -m 777 /srv/projects/root")?;
     n1.run(&alice(
@@ -239,6 +261,9 @@ fn apart(n1: &Machine, n2: &Machine) -> Result<()> {
     // The connection of these commands is a login.
     n2.run("gpun resume; printf 'reclaim = \"login\"\\nquiet = \"1s\"' | gpun policy edit -")?;
     n1.until("sinfo -h -n n2 -o %E | grep -x 'somebody works at it'")?;
+    n2.run("gpun status | grep 'root in session'")?;
+    // It stays open, without a terminal and without work.
+    n1.until("sinfo -h -n n2 -o %T | grep -x idle")?;
     let left =
         n2.run("gpun leave > /dev/null; nft list tables | grep gpunion || true; ls /run | grep gpunion-slot || true")?;
     ensure!(left.is_empty(), "something is left");

@@ -5,6 +5,7 @@
 
 mod gpus;
 mod lease;
+mod memory;
 mod sealed;
 
 use std::collections::VecDeque;
@@ -257,6 +258,9 @@ impl<'a> Supervisor<'a> {
     }
 
     fn kept(&mut self, child: &Reaped) {
+        if self.is_starved() {
+            return;
+        }
         let saved = if child.code_signal() == (0, 0) { checkpoint::saved(self.sys, &self.dir) } else { None };
         let Some(saved) = saved else {
             let why = self.last_words();
@@ -464,6 +468,7 @@ impl<'a> Supervisor<'a> {
             let _ = self.kill_everything();
         }
         if self.spec.resume.is_some() {
+            self.raise_oom_scores();
             // It may have been saved while anybody might look into it.
             self.waiting.push_front(Order::Open(false));
             self.waiting.push_front(Order::Notice);
@@ -621,6 +626,9 @@ impl<'a> Supervisor<'a> {
         let end = self.sys.read(&self.dir.run().join("exit")).ok().and_then(|bytes| End::decode(&bytes));
         let mut record = self.record(how, end, usage);
         record.oom = oom;
+        if self.is_starved() {
+            self.record_starvation(&mut record);
+        }
         // It may have ended in order just before.
         if record.signal == libc::SIGKILL as u8 && self.fault.is_some() {
             record.reason = self.fault.take();

@@ -7,6 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use gpun_core::node::{GresInventory, Inventory};
 use gpun_core::{MemoryMib, TimeMs};
+use gpun_node::memory::MachineMemory;
 use gpun_proto::gres::{self, BadGres};
 use nix::sched::{CpuSet, sched_getaffinity};
 use nix::sys::statvfs::statvfs;
@@ -269,6 +270,25 @@ fn read(path: &str) -> String {
 fn meminfo(text: &str, name: &str) -> u64 {
     let row = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     row.and_then(|row| row.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()).unwrap_or_default() / 1024
+}
+
+/// Returns `None` if the kernel does not say.
+pub(crate) fn machine_memory() -> Option<MachineMemory> {
+    let text = read("/proc/meminfo");
+    if !text.contains("MemAvailable:") {
+        return None;
+    }
+    let available = meminfo(&text, "MemAvailable") + zfs_cache_mib(&read("/proc/spl/kstat/zfs/arcstats"));
+    Some(MachineMemory { total: MemoryMib(meminfo(&text, "MemTotal")), available: MemoryMib(available) })
+}
+
+/// Returns how much ZFS can drop of its cache, which the kernel does not count as available.
+fn zfs_cache_mib(stats: &str) -> u64 {
+    let [size, least] = ["size ", "c_min "].map(|name| {
+        let row = stats.lines().find(|line| line.starts_with(name));
+        row.and_then(|row| row.split_whitespace().last()?.parse::<u64>().ok()).unwrap_or(0)
+    });
+    size.saturating_sub(least) >> 20
 }
 
 fn boot_time_s(stat: &str) -> u64 {

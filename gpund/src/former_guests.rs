@@ -1,0 +1,38 @@
+//! The jobs that were last sent away. The owner learns their fate from the node, because a controller may be out of reach, and does
+//! not show a lent machine the jobs of others.
+
+use std::collections::VecDeque;
+
+use gpun_core::checkpoint::WHY_MAX;
+use gpun_core::command::EndedHow;
+use gpun_node::agent::Sent;
+use gpun_node::phase::ExitRecord;
+use gpun_proto::pb::FormerGuest;
+
+const REMEMBERED_MAX: usize = 256;
+
+#[derive(Default)]
+pub(crate) struct FormerGuests(VecDeque<FormerGuest>);
+
+impl FormerGuests {
+    /// Remembers an attempt that has ended, if it was sent away.
+    pub(crate) fn record(&mut self, exit: &ExitRecord, done: &Sent) {
+        let ended = gpun_node::ledger::ended(exit, done, &[]);
+        if !matches!(ended.how, EndedHow::Released | EndedHow::GpuUnsavable) {
+            return;
+        }
+        if self.0.len() == REMEMBERED_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(FormerGuest {
+            job_id: exit.job_id,
+            attempt: exit.attempt,
+            is_saved: ended.checkpoint.is_some(),
+            reason: ended.text.unwrap_or_default().chars().take(WHY_MAX).collect(),
+        });
+    }
+
+    pub(crate) fn to_vec(&self) -> Vec<FormerGuest> {
+        self.0.iter().cloned().collect()
+    }
+}

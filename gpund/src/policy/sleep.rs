@@ -1,0 +1,43 @@
+//! Keeps the machine from suspending while it has jobs. Suspending would not save them, and the cluster would give them up.
+
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use super::logins;
+
+/// The lock is taken at most this often, so that many short jobs do not each start a process.
+const RETAKE_INTERVAL: Duration = Duration::from_secs(2);
+
+const REASON: &str = "Jobs of the cluster are running. `gpun drain --now` moves them away.";
+
+/// An inhibitor lock of logind. Its holder exits when its input is closed, so the lock does not outlast the daemon.
+#[derive(Default)]
+pub(crate) struct SleepLock {
+    holder: Option<Child>,
+    last_taken: Option<Instant>,
+}
+
+impl SleepLock {
+    /// Takes the lock unless it is held. Returns when to call again.
+    pub(crate) fn hold(&mut self) -> Option<Duration> {
+        if self.holder.as_mut().is_some_and(|holder| matches!(holder.try_wait(), Ok(None))) {
+            return None;
+        }
+        if self.last_taken.is_none_or(|taken| taken.elapsed() >= RETAKE_INTERVAL) {
+            if !logins::is_possible() {
+                return None;
+            }
+            self.last_taken = Some(Instant::now());
+            let mut command = Command::new(crate::sys::program("systemd-inhibit")?);
+            command.args(["--what=sleep", "--mode=block", "--who=gpunion", "--why", REASON, "/bin/cat"]);
+            self.holder = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().ok();
+        }
+        Some(RETAKE_INTERVAL)
+    }
+
+    pub(crate) fn release(&mut self) {
+        if let Some(mut holder) = self.holder.take() {
+            let _ = holder.kill().and_then(|()| holder.wait());
+        }
+    }
+}
