@@ -294,6 +294,12 @@ fn an_app_is_open_only_to_browsers_that_had_a_link_and_follows_its_job() {
     let other = link(alice, &format!("{job} 7000 --name other"));
     alice.sh(&format!("gpun publish {job} 7000 --name other --stop"));
     assert_safe!(curl(alice, &other).ends_with(" 403"));
+    alice.sh("rm stop socket");
+    let mut socket = alice.shell(&line).spawn().unwrap();
+    cluster.wait_more_lines("alice/socket", 10);
+    alice.sh(&format!("gpun publish {job} 7000 --name demo --stop"));
+    cluster.wait("its WebSocket is closed", || socket.try_wait().unwrap());
+    curl(alice, &link(alice, &format!("{job} 7000 --name demo")));
     alice.sh("gpun session stop");
     cluster.wait_clean();
     assert_eq!(curl(alice, demo), format!("Job {job} has ended.\n 410"));

@@ -1,6 +1,6 @@
 //! Which requests may pass, and what is changed in them.
 
-use hyper::header::{CONNECTION, COOKIE, HeaderMap, HeaderValue, ORIGIN, UPGRADE};
+use hyper::header::{CONNECTION, COOKIE, HeaderMap, HeaderValue, ORIGIN, SET_COOKIE, UPGRADE};
 
 /// They concern one connection, or tell an app of proxies that the browser has made up.
 const NOT_PASSED: [&str; 9] = [
@@ -54,6 +54,20 @@ pub fn pass_on(headers: &mut HeaderMap, scheme: &'static str) {
     headers.insert("x-forwarded-proto", HeaderValue::from_static(scheme));
 }
 
+/// Removes `Domain` from the cookies that an app sets. With it a browser would send them to the apps of all users.
+pub(crate) fn confine_cookies(headers: &mut HeaderMap) {
+    let cookies: Vec<HeaderValue> = headers.get_all(SET_COOKIE).iter().cloned().collect();
+    headers.remove(SET_COOKIE);
+    for cookie in cookies {
+        let mut parts = cookie.as_bytes().split(|byte| *byte == b';');
+        let mut kept = Vec::from_iter(parts.next());
+        kept.extend(parts.filter(|attribute| !attribute.trim_ascii().to_ascii_lowercase().starts_with(b"domain")));
+        if let Ok(confined) = HeaderValue::from_bytes(&kept.join(&b';')) {
+            headers.append(SET_COOKIE, confined);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -79,6 +93,13 @@ mod tests {
         for (lines, is_get, right) in rows {
             assert_eq!(is_foreign(&headers(lines), is_get, "https://a"), right, "{lines:?}");
         }
+    }
+
+    #[test]
+    fn an_app_sets_cookies_only_for_itself() {
+        let mut all = headers(&[("set-cookie", "a=1; Domain=apps; Path=/;\tdOMAIN = x"), ("set-cookie", "domain=2")]);
+        confine_cookies(&mut all);
+        assert_eq!(all, headers(&[("set-cookie", "a=1; Path=/"), ("set-cookie", "domain=2")]));
     }
 
     #[test]

@@ -12,6 +12,7 @@ use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, DuplexStream};
 
+use crate::apps::Place;
 use crate::desk::{self, Kept};
 use crate::headers;
 use crate::site::Site;
@@ -25,6 +26,9 @@ pub const HEAD_WAIT: Duration = Duration::from_secs(20);
 
 /// How long a request is held while its job moves or wakes. An error would make JupyterLab show a dialog.
 const HOLD: Duration = Duration::from_secs(30);
+
+/// How often an open connection is checked for whether its browser is still let in.
+const ADMISSION_CHECK: Duration = Duration::from_secs(1);
 
 /// The longest that browsers keep a cookie, in seconds. It counts only as long as the job lives.
 const COOKIE_S: u64 = 400 * 86_400;
@@ -59,12 +63,13 @@ impl Gate {
         let _ = server.serve_connection(TokioIo::new(stream), service).with_upgrades().await;
     }
 
-    async fn answer(&self, mut request: Request<Incoming>) -> Response {
+    async fn answer(self: &Arc<Self>, mut request: Request<Incoming>) -> Response {
         let label = request.headers().get(HOST).and_then(|host| self.site.label(host.to_str().ok()?));
         let Some(label) = label else { return page(StatusCode::NOT_FOUND, "No app has this host name.", &[]) };
         let is_get = request.method() == Method::GET;
         let cookies = headers::take_cookie(request.headers_mut(), self.site.cookie());
-        let place = cookies.iter().find_map(|cookie| self.apps.look().admit(&label, cookie).cloned());
+        let visit = Visit { gate: self.clone(), label: label.clone(), cookies };
+        let place = visit.admitted_to();
         if headers::is_foreign(request.headers(), is_get, &self.site.origin(&label)) {
             return page(StatusCode::FORBIDDEN, "Another page may not send requests to this app.", &[]);
         }
@@ -96,7 +101,7 @@ impl Gate {
         headers::pass_on(request.headers_mut(), self.site.scheme());
         let failed =
             |error| page(StatusCode::BAD_GATEWAY, &format!("The app in job {job} gave no answer: {error}."), &[]);
-        forward(request, stream).await.unwrap_or_else(failed)
+        forward(request, stream, visit).await.unwrap_or_else(failed)
     }
 
     /// A browser that is in already may open a used link again, from its history.
@@ -114,18 +119,43 @@ impl Gate {
     }
 }
 
-async fn forward(mut request: Request<Incoming>, stream: DuplexStream) -> hyper::Result<Response> {
+/// A browser's claim to an app. A WebSocket or a long answer lasts only as long as that holds.
+#[derive(Clone)]
+struct Visit {
+    gate: Arc<Gate>,
+    label: String,
+    cookies: Vec<String>,
+}
+
+impl Visit {
+    fn admitted_to(&self) -> Option<Place> {
+        self.cookies.iter().find_map(|cookie| self.gate.apps.look().admit(&self.label, cookie).cloned())
+    }
+
+    /// Runs a transfer until it ends or the browser is shut out.
+    async fn while_admitted(self, transfer: impl Future) {
+        let mut transfer = std::pin::pin!(transfer);
+        while self.admitted_to().is_some() {
+            if tokio::time::timeout(ADMISSION_CHECK, &mut transfer).await.is_ok() {
+                return;
+            }
+        }
+    }
+}
+
+async fn forward(mut request: Request<Incoming>, stream: DuplexStream, visit: Visit) -> hyper::Result<Response> {
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(connection.with_upgrades());
+    tokio::spawn(visit.clone().while_admitted(connection.with_upgrades()));
     let browser = hyper::upgrade::on(&mut request);
     let mut response = sender.send_request(request).await?;
+    headers::confine_cookies(response.headers_mut());
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let app = hyper::upgrade::on(&mut response);
         // No frame is looked at, so a WebSocket is never closed in order by us: JupyterLab opens again only one that broke.
-        tokio::spawn(async {
+        tokio::spawn(visit.while_admitted(async {
             let (browser, app) = tokio::try_join!(browser, app).map_err(std::io::Error::other)?;
             tokio::io::copy_bidirectional(&mut TokioIo::new(browser), &mut TokioIo::new(app)).await
-        });
+        }));
     } else {
         response.headers_mut().remove(CONNECTION);
     }

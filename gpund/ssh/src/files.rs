@@ -137,7 +137,13 @@ impl Handler for Files {
     }
 
     async fn close(&mut self, id: u32, handle: String) -> Answer<Status> {
-        done(id, self.open.remove(&handle).map(drop).ok_or_else(|| io::Error::other("it is not open")))
+        let closed = match self.open.remove(&handle) {
+            // NFS may report a full disk or quota only now.
+            Some(Open::File(file)) => nix::unistd::close(file).map_err(io::Error::from),
+            Some(Open::Folder(_)) => Ok(()),
+            None => Err(io::Error::other("it is not open")),
+        };
+        done(id, closed)
     }
 
     async fn read(&mut self, id: u32, handle: String, offset: u64, most: u32) -> Answer<Data> {
