@@ -89,7 +89,7 @@ fn what_queries_refuse() {
         ("scontrol foo", ran(1, "", "invalid keyword: foo\n")),
         (
             "gpun why 999",
-            ran(1, "", "gpun why: no job 999 is known: it never was, or it ended more than a few minutes ago\n"),
+            ran(1, "", "gpun why: no job 999 is in the queue or in the history; `sacct` lists your jobs\n"),
         ),
         ("gpun nosuch", ran(2, "", "gpun: there is no command `nosuch`\nCommands are listed by `gpun --help`.\n")),
         (

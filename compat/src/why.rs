@@ -6,6 +6,7 @@ use gpun_core::{
     JobId, TimeMs,
     depot::Undelivered,
     job::{Job, JobState, Reason},
+    moves::{Course, Move},
     session::Obstacle,
     view::{Cause, WhyView},
 };
@@ -46,7 +47,7 @@ pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
             if run.is_some_and(|run| run.launched.is_none()) {
                 let _ = write!(out, " was placed on {nodes} at {started}, and has not started there yet.");
             } else {
-                let _ = write!(out, " runs since {started} on {nodes}.");
+                let _ = write!(out, " started on {nodes} at {started}.");
             }
             match job.runs_until() {
                 Some(end) => {
@@ -78,8 +79,12 @@ pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
         Some(moved) if moved.attempt == job.attempt && job.state.is_final() && job.run.is_some() => {
             let _ = write!(out, "\n  {}.", upper(&printable(&moved.cause())));
         }
+        Some(moved) if job.state.is_final() && job.run.is_none() => {
+            let _ = write!(out, "\n  It had left its node, and did not run again: {}.", printable(&moved.cause()));
+        }
         Some(moved) => {
-            let _ = write!(out, "\n  Last move: {}. From there it {}.", printable(&moved.cause()), moved.outcome(""));
+            let outcome = if job.state.is_final() { past_outcome(moved) } else { moved.outcome("") };
+            let _ = write!(out, "\n  Last move: {}. From there it {outcome}.", printable(&moved.cause()));
             if job.restarts > 1 {
                 let _ = write!(
                     out,
@@ -95,6 +100,21 @@ pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
     }
     out.push('\n');
     out
+}
+
+fn past_outcome(moved: &Move) -> String {
+    match moved.course {
+        Course::Continues => "continued where it was".to_owned(),
+        Course::GoesBack => format!("went back {} s to a checkpoint", moved.lost_s),
+        Course::StartsAgain => moved.outcome("").replacen("starts", "started", 1),
+    }
+}
+
+/// Returns how long an ended job has run, with the time before its checkpoint.
+fn run_time_s(job: &Job) -> Option<u64> {
+    let run = job.run.as_ref()?;
+    let last_s = job.ended?.since_s(run.launched.unwrap_or(run.placed));
+    Some(last_s.saturating_add(run.resumed_s.unwrap_or(0)))
 }
 
 fn over(job: &Job, state: JobState, zone: &TimeZone) -> String {
@@ -126,8 +146,7 @@ fn over(job: &Job, state: JobState, zone: &TimeZone) -> String {
         }
         _ => String::new(),
     };
-    let ran = job.run.as_ref().zip(job.ended).map(|(run, ended)| ended.since_s(run.launched.unwrap_or(run.placed)));
-    let ran = ran.map(|seconds| format!(", after {}", time::short(seconds))).unwrap_or_default();
+    let ran = run_time_s(job).map(|seconds| format!(", after {}", time::short(seconds))).unwrap_or_default();
     format!(" {how}{ended}{ran}.{cleaning}")
 }
 
@@ -139,11 +158,11 @@ fn waiting(answer: &WhyView, zone: &TimeZone) -> String {
     let view = &answer.job;
     let mut out = format!(" waits.{}", causes(answer, zone));
     if answer.causes.is_empty() {
-        out.push_str("\n  Nothing stands before it: it starts with the next plan, within moments.");
+        out.push_str("\n  Nothing keeps it from starting: it starts with the next plan, within moments.");
     }
     if answer.ahead > 0 {
-        let stand = if answer.ahead == 1 { "job stands" } else { "jobs stand" };
-        let _ = write!(out, "\n  {} {stand} before it in the queue.", answer.ahead);
+        let jobs_are = if answer.ahead == 1 { "job is" } else { "jobs are" };
+        let _ = write!(out, "\n  {} {jobs_are} ahead of it in the queue.", answer.ahead);
         let _ = write!(out, " Its own priority is {}.", view.job.priority);
         for (job, user, priority) in answer.ahead_first.iter().take(NAMED_MAX) {
             let _ = write!(out, "\n    job {job} of {}, priority {priority}", printable(user));
@@ -214,7 +233,8 @@ pub fn sentence(cause: &Cause, zone: &TimeZone) -> String {
                     format!("{} {run} other jobs, and it wants whole nodes.", upper(&which))
                 }
                 ("kept for jobs before it", _) => format!("What is free on {which} is kept for jobs before it."),
-                (other, _) => format!("Not enough {other} is free on {which}."),
+                (gres, _) if gres.starts_with("gres/") => format!("Not enough {gres} is free on {which}."),
+                (other, one) => format!("{} {} {other}.", upper(&which), if one { "lacks" } else { "lack" }),
             }
         }
         Cause::Limit { what } => format!("{}.", upper(what.trim_end_matches('.'))),

@@ -67,7 +67,7 @@ fn a_job_is_submitted_watched_moved_and_cancelled() {
     guest.until(&["#SBATCH --job-name='<img", "#SBATCH --time=1:00:00"]);
     guest.screenshot("submit");
     guest.activate("Submit job");
-    guest.until(&["Job 1", "runs since", &format!("{MARKUP}\nstep 1\nstep 2\n")]);
+    guest.until(&["Job 1", "started on", &format!("{MARKUP}\nstep 1\nstep 2\n")]);
     assert_only_text(&guest);
     assert_safe_eq!(cluster.field(1, "%u %j").unwrap(), format!("alice {MARKUP}"));
     guest.activate("Extend");

@@ -245,6 +245,8 @@ fn a_gpu_that_fails_is_drained_alone_and_its_job_requeued() {
     let states =
         || devices(&world, "n1").iter().map(|one| one["state"].as_str().unwrap().to_owned()).collect::<Vec<_>>();
     assert_eq!(states(), ["used", "fault", "fault", "used"]);
+    let large = cluster.sbatch(ALICE, &["--gpus=4", "--wrap", "true"]);
+    world.until(&["why", &large.to_string()], "GPU 1 of n1 is faulty: ");
 
     // The numbers hold over a restart of the daemon, though the driver lists one GPU less.
     cluster.kill("nodes/n1/gpund.pid");

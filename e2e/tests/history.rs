@@ -26,6 +26,8 @@ fn jobs_are_remembered_after_they_left_the_queue() {
         let queue = cluster.run(User::Root, "squeue", &["-h", "-t", "all", "-o", "%A"]);
         (queue.out.trim() == waiting.to_string()).then_some(())
     });
+    assert!(cluster.sh(ALICE, &format!("gpun why {bad}")).contains("failed with exit code 3"));
+    assert_eq!(cluster.sh(ALICE, &format!("gpun why {array}; gpun why {array}_1")).matches("completed").count(), 3);
     let want = format!(
         "{good}|good|COMPLETED|0:0\n{good}.batch|batch|COMPLETED|0:0\n{bad}|bad|FAILED|3:0\n{bad}.batch|batch|FAILED|3:0\n\
          {array}_1|many|COMPLETED|0:0\n{array}_1.batch|batch|COMPLETED|0:0\n\

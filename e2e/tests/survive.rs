@@ -103,7 +103,7 @@ fn everybody_is_told_that_a_job_starts_again_and_why() {
     }
     assert_eq!(finish(&cluster, whole, "deleted", 1).1, "", "its standard output is that of an undisturbed run");
     assert_says(&cluster.read("errors"), &["*** JOB", "continues on n", "taken back by the owner"]);
-    assert_says(&gpun(&cluster, &format!("why {whole}")), &["completed", "continues where it was"]);
+    assert_says(&gpun(&cluster, &format!("why {whole}")), &["completed", "continued where it was"]);
     assert_says(&history(&cluster, whole)[0], &["n1|PREEMPTED|", "; 0 s of its work lost; it continues"]);
 }
 

@@ -2,7 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gpun_core::{JobId, NodeId, State, TimeMs, job::Job, need::Memory, partition::Partition};
+use gpun_core::{
+    JobId, NodeId, State, TimeMs,
+    job::{Job, Reason},
+    need::Memory,
+    partition::Partition,
+};
 
 use crate::{
     Plan, Verdict,
@@ -106,7 +111,10 @@ impl Why {
         let is_here = |turn: &Turn<'_>| turn.only.is_none_or(|only| only.name == partition.name);
         let waits = |other: &Job| {
             let has_begun = other.id == job.id || other.spec.begin.is_none_or(|begin| begin <= now);
-            has_begun && state.partitions_of(other).any(|theirs| theirs.name == partition.name)
+            let is_throttled = other.id != job.id
+                && other.array.is_some()
+                && plan.verdict(state, other).is_some_and(|verdict| verdict.reason == Reason::ArrayTaskLimit);
+            has_begun && !is_throttled && state.partitions_of(other).any(|theirs| theirs.name == partition.name)
         };
         let turns: Vec<Turn<'_>> = Queue::new(state, &ranking, &ranking.tree, waits).filter(is_here).collect();
         let Some(at) = turns.iter().position(|turn| turn.job.id == job.id) else { return };
@@ -191,10 +199,8 @@ fn shortage(table: &Table<'_>, shape: &Shape<'_>, slot: u32) -> Option<Shortage>
         let sets: Vec<String> = request.need.feature_sets.iter().map(|set| set.join("&")).collect();
         return Some(Shortage::Feature(sets.join("|")));
     }
-    if shape.barred.contains(&slot) {
-        return Some(Shortage::Terms);
-    }
-    if shape.excluded.binary_search(&slot).is_ok() || request.failed_on.contains(&node.id) {
+    let is_barred = shape.barred.contains(&slot);
+    if (shape.excluded.binary_search(&slot).is_ok() && !is_barred) || request.failed_on.contains(&node.id) {
         return Some(Shortage::Excluded);
     }
     if request.other_user.contains(&node.id) {
@@ -217,6 +223,10 @@ fn shortage(table: &Table<'_>, shape: &Shape<'_>, slot: u32) -> Option<Shortage>
     let whole = whole(node);
     if !request.admits(node) || request.tasks_on(node, &whole.level, &whole.gres, false) == 0 {
         return Some(Shortage::TooSmall);
+    }
+    // An owner's terms are the cause only on a node that could otherwise run the job.
+    if is_barred {
+        return Some(Shortage::Terms);
     }
     if !table.slots[at].usable {
         return Some(if node.is_drained() { Shortage::Drained } else { Shortage::Down });

@@ -12,11 +12,13 @@ use gpun_depot::{client::Depot, error::DepotError};
 use gpun_proto::{
     core::{
         JobId,
+        command::JobRef,
         moves::Course,
         view::{Cause, WhyView},
     },
     decode, encode,
     pb::{self, DepotJobStatuses, depot_ask::Ask},
+    quick::Quick,
 };
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
@@ -31,7 +33,7 @@ const STATUSES_MAX: usize = 50;
 
 /// Say why a job waits, when it will start and what would help; or how it ended.
 ///
-/// The answer comes from the scheduler's last plan.
+/// The answer comes from the scheduler's last plan, or from the history.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun why 17", "what job 17 waits for"),
@@ -53,10 +55,14 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let wanted = jobid::parse(text)
         .with_context(|| format!("`{text}` is not a job id: write 17, 17_3 or 17_[1-4]"))?
         .reference();
-    let reply = controller::connect()?.why(&pb::WhyRequest { job: encode(&wanted) })?;
-    let answers: Vec<WhyView> = reply.answers.iter().map(|answer| decode(answer)).collect::<Result<_, _>>()?;
+    let mut quick = controller::connect()?;
+    let reply = quick.why(&pb::WhyRequest { job: encode(&wanted) })?;
+    let mut answers: Vec<WhyView> = reply.answers.iter().map(|answer| decode(answer)).collect::<Result<_, _>>()?;
     if answers.is_empty() {
-        bail!("no job {text} is known: it never was, or it ended more than a few minutes ago");
+        answers = from_history(&mut quick, &wanted)?;
+    }
+    if answers.is_empty() {
+        bail!("no job {text} is in the queue or in the history; `sacct` lists your jobs");
     }
     if args.json {
         let list: Vec<Value> = answers.iter().map(as_json).collect();
@@ -75,6 +81,28 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         }
     }
     Ok(0)
+}
+
+/// Returns the jobs that have ended and left the queue.
+fn from_history(quick: &mut Quick, wanted: &JobRef) -> anyhow::Result<Vec<WhyView>> {
+    let request = pb::ListRecordsRequest { jobs: vec![encode(wanted)], ..pb::ListRecordsRequest::default() };
+    let mut answers = Vec::new();
+    controller::each_records(quick, &request, |found| {
+        for mut record in found.records {
+            // The record was written at the job's end. Only the depot knows whether files are still missing.
+            record.view.job.make_mut().undelivered = None;
+            answers.push(WhyView {
+                job: record.view,
+                causes: Vec::new(),
+                ahead: 0,
+                ahead_first: Vec::new(),
+                is_promised: false,
+                hints: Vec::new(),
+                checkpoint_every_s: 0,
+            });
+        }
+    })?;
+    Ok(answers)
 }
 
 /// Returns the depot's lines on the missing files of sealed jobs that have ended or started again. It tells only a job's own user.

@@ -237,7 +237,7 @@ impl Controller for Service {
     type ListRecordsStream = Records;
 
     async fn list_records(&self, _: Request<pb::ListRecordsRequest>) -> Answer<Records> {
-        Err(Status::unimplemented("the history is not here"))
+        Ok(Response::new(Box::pin(tokio_stream::empty())))
     }
 
     type ListJobsStream = Jobs;

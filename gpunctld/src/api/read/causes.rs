@@ -5,7 +5,6 @@ use gpun_core::{
     JobId, State,
     accounting::PreemptMode,
     dependency::{Condition, Dependency, Kind},
-    job::JobState,
     job::{Hold, Job, Reason},
     layout::GPU,
     lending::Bar,
@@ -47,6 +46,7 @@ pub fn of(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
             of: why.nodes_total,
             names: names(nodes),
         }));
+        causes.extend(withheld_gpus(state, why));
         causes.extend(less_memory(state, job, why));
         causes.extend(free_apart(state, job, why));
     }
@@ -55,13 +55,15 @@ pub fn of(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
 
 /// What a plain job could have if it were sealed.
 fn free_apart(state: &State, job: &Job, why: &Why) -> Option<Cause> {
-    let apart = why.shortages.iter().filter(|(shortage, _)| *shortage == Shortage::Apart).flat_map(|(_, nodes)| nodes);
-    let open = apart.filter_map(|node| state.node(*node)).filter(|node| node.takes_jobs() && node.inventory.seals);
+    let apart = nodes_short_of(state, why, &Shortage::Apart).into_iter();
+    let open = apart
+        .filter(|node| state.bar(&node.inventory, job, state.now()).is_none())
+        .filter(|node| node.takes_jobs() && node.inventory.seals);
     let free = |node: &Node| match job.spec.gpus_of_job() {
         0 => u64::from(node.cpus_free()),
         _ => u64::from(node.gres_count(GPU, None)).saturating_sub(node.gres_busy(GPU).len()),
     };
-    let count: u64 = open.map(|node| free(node)).sum();
+    let count: u64 = open.map(free).sum();
     let what = if job.spec.gpus_of_job() == 0 { "CPUs" } else { "GPUs" };
     (count > 0)
         .then(|| limit(format!("free {what} on machines without your home: {count}; --workspace=sync opens them")))
@@ -98,8 +100,40 @@ pub fn depot(job: &Job) -> Option<Cause> {
     }
 }
 
-/// The nodes whose owners do not take a waiting job.
-pub fn barred(state: &State, job: &Job) -> Vec<Cause> {
+fn nodes_short_of<'a>(state: &'a State, why: &Why, wanted: &Shortage) -> Vec<&'a Node> {
+    let ids = why.shortages.iter().filter(|(shortage, _)| shortage == wanted).flat_map(|(_, nodes)| nodes);
+    ids.filter_map(|id| state.node(*id)).map(|node| &**node).collect()
+}
+
+/// Names the GPUs that no job gets, on the nodes that have too few free ones.
+fn withheld_gpus(state: &State, why: &Why) -> Vec<Cause> {
+    let mut causes = Vec::new();
+    for node in nodes_short_of(state, why, &Shortage::Gres(GPU.to_owned())) {
+        for position in node.gres_withheld(GPU).iter() {
+            let cause = match node.inventory.gpus.get(position as usize).and_then(|gpu| gpu.fault.as_ref()) {
+                Some(fault) => format!("is faulty: {fault}"),
+                None => "is kept by its owner".to_owned(),
+            };
+            causes.push(limit(format!("GPU {position} of {} {cause}", node.name)));
+        }
+    }
+    causes.truncate(CONDITIONS_MAX);
+    causes
+}
+
+/// Says that a running job's node is drained by its owner. Only the node knows whether the job may finish there.
+pub(super) fn drained(state: &State, job: &Job) -> Option<Cause> {
+    let mut nodes =
+        job.run.as_ref()?.held().filter_map(|alloc| state.node(alloc.node).filter(|node| node.is_left_by(alloc)));
+    let name = &nodes.next()?.name;
+    Some(limit(format!(
+        "the owner of {name} has taken it back: the job is being moved, unless the owner lets it finish"
+    )))
+}
+
+/// The nodes that could run a waiting job, but whose owners do not take it.
+pub fn barred(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
+    let nodes = nodes_short_of(state, why, &Shortage::Terms);
     let whys = [
         (Bar::Who, "jobs of other users or accounts"),
         (Bar::Time, "jobs with a shorter --time"),
@@ -107,11 +141,11 @@ pub fn barred(state: &State, job: &Job) -> Vec<Cause> {
     ];
     let cause = |(bar, what): (Bar, &str)| {
         let nodes =
-            state.nodes().filter(|node| !node.is_gone() && state.bar(&node.inventory, job, state.now()) == Some(bar));
+            nodes.iter().filter(|node| !node.is_gone() && state.bar(&node.inventory, job, state.now()) == Some(bar));
         let names = hostlist::compress(nodes.map(|node| node.name.as_str()));
         (!names.is_empty()).then(|| limit(format!("the owner of {names} takes only {what}")))
     };
-    whys.into_iter().filter(|_| job.state == JobState::Pending).filter_map(cause).collect()
+    whys.into_iter().filter_map(cause).collect()
 }
 
 /// The nodes that are closed to the job's user, whether the job waits or has gone elsewhere.

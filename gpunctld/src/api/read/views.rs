@@ -178,7 +178,8 @@ fn why_job(state: &State, plan: &Plan, job: &Shared<Job>) -> WhyView {
     let causes = causes
         .chain(causes::depot(job))
         .chain(causes::preemption(state, job))
-        .chain(causes::barred(state, job))
+        .chain(why.iter().flat_map(|why| causes::barred(state, job, why)))
+        .chain(causes::drained(state, job))
         .chain(causes::other_user(state, job))
         .chain(causes::gpus(state, job))
         .collect();
