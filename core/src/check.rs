@@ -203,10 +203,10 @@ impl State {
 
 /// True if a node has still to end a part of the job, or of another component of a job that has ended.
 fn awaits_a_node(state: &State, job: &Job) -> bool {
-    match job.het {
-        Some(het) if job.state.is_final() => state.components_of(het.leader).any(|one| one.has_parts_left()),
-        _ => job.has_parts_left(),
+    if job.has_parts_left() {
+        return true;
     }
+    job.state.is_final() && job.het.is_some_and(|het| state.components_of(het.leader).any(|one| one.has_parts_left()))
 }
 
 fn check_job(state: &State, id: JobId, job: &Job) -> Result<(), Broken> {

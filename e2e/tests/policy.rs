@@ -6,7 +6,7 @@ use std::fs;
 
 use gpun_e2e::{
     COUNT, Campus, Cluster, User, assert_counted,
-    gpus::{World, gpu},
+    gpus::{World, gpu, uuid},
 };
 
 const ALICE: User = User::Guest(61001);
@@ -198,7 +198,7 @@ fn the_owners_program_frees_its_gpu_and_no_other() {
     cluster.wait_state(jobs[1], "RUNNING");
     assert_eq!(jobs.map(|job| cluster.shown(job, "Restarts")), ["0", "1"]);
     let visible = cluster.sh(User::Root, "gpun take --gpu 1 -- printenv CUDA_VISIBLE_DEVICES");
-    assert!(visible.starts_with("GPU-") && visible.ends_with("2\n"), "{visible}");
+    assert_eq!(visible.trim(), uuid(1));
 }
 
 #[test]

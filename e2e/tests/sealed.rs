@@ -363,6 +363,8 @@ fn a_machine_with_the_only_copy_of_results_leaves_only_by_force() {
     home.gpun("machines remove m2");
     assert!(lab.gpun("leave --force").contains("has left the cluster"));
     assert_eq!((lab.leftovers(), processes(&["gpund-shim", "nodes/m2"])), Default::default());
+    // The second time gives the node up at once.
+    home.sh(User::Root, &"scontrol update nodename=m2 state=down reason=gone;".repeat(2));
     home.wait("its user is told", || home.read("p/out").contains("m2 has left the cluster").then_some(()));
     home.wait_state(job, "FAILED");
 }

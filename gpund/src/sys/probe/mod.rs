@@ -278,12 +278,13 @@ pub(crate) fn machine_memory() -> Option<MachineMemory> {
     if !text.contains("MemAvailable:") {
         return None;
     }
-    let available = meminfo(&text, "MemAvailable") + zfs_cache_mib(&read("/proc/spl/kstat/zfs/arcstats"));
+    let available = meminfo(&text, "MemAvailable") + zfs_cache_mib();
     Some(MachineMemory { total: MemoryMib(meminfo(&text, "MemTotal")), available: MemoryMib(available) })
 }
 
 /// Returns how much ZFS can drop of its cache, which the kernel does not count as available.
-fn zfs_cache_mib(stats: &str) -> u64 {
+fn zfs_cache_mib() -> u64 {
+    let stats = std::fs::read_to_string("/proc/spl/kstat/zfs/arcstats").unwrap_or_default();
     let [size, least] = ["size ", "c_min "].map(|name| {
         let row = stats.lines().find(|line| line.starts_with(name));
         row.and_then(|row| row.split_whitespace().last()?.parse::<u64>().ok()).unwrap_or(0)
