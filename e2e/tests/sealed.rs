@@ -367,4 +367,5 @@ fn a_machine_with_the_only_copy_of_results_leaves_only_by_force() {
     home.sh(User::Root, &"scontrol update nodename=m2 state=down reason=gone;".repeat(2));
     home.wait("its user is told", || home.read("p/out").contains("m2 has left the cluster").then_some(()));
     home.wait_state(job, "FAILED");
+    lab.join(home, "--apart");
 }
