@@ -291,3 +291,28 @@ fn requests_that_are_too_large_or_too_slow_are_refused_and_keep_nobody_out() {
     let _idle: Vec<_> = (0..1500).map(|_| send("")).collect();
     root.ok("GET slurm/ping", None);
 }
+
+#[test]
+fn a_token_over_the_sites_lifespan_is_neither_made_nor_accepted() {
+    let toml = format!("[controller]\nrest_address = \"{ADDRESS}\"\nrest_token_max_s = 3600\n");
+    let cluster = Cluster::up(&["--nodes", "1"], &toml);
+    for line in ["scontrol token lifespan=3601", "scontrol token lifespan=infinite", "gpun token --for=2h"] {
+        let said = cluster.sh(User::Root, &format!("! {line} 2>&1"));
+        assert!(said.contains("at most 3600 seconds"), "{line}: {said}");
+    }
+    let longest = Client::of(&cluster.sh(User::Root, "scontrol token lifespan=3600"));
+    assert_eq!(longest.call_with(Version(42), "GET slurm/ping", &[], None).status, 200);
+
+    let key = cluster.sh(User::Root, "gpun token --key");
+    let soon_s = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs() + 1800;
+    let rows = [
+        (json!({"sun": "root", "exp": soon_s}), 200),
+        (json!({"sun": "root", "exp": soon_s, "iat": 1}), 401),
+        (json!({"sun": "root", "exp": u64::MAX}), 401),
+        (json!({"sun": "root", "exp": u64::MAX, "iat": u64::MAX}), 401),
+    ];
+    for (claims, status) in rows {
+        let client = Client(token::sign(key.as_bytes(), &claims));
+        assert_eq!(client.call_with(Version(42), "GET slurm/ping", &[], None).status, status, "{claims}");
+    }
+}

@@ -84,6 +84,8 @@ struct Controller {
     rest_certificate_key: Option<std::path::PathBuf>,
     rest_url: Option<String>,
     rest_jwt_key: Option<std::path::PathBuf>,
+    /// Zero for no limit.
+    rest_token_max_s: Option<u64>,
     min_free_disk_mib: Option<u64>,
     log_batch_max: Option<usize>,
 }

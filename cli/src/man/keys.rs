@@ -151,6 +151,12 @@ const CONTROLLER: &[Key] = &[
         "from the cluster's key",
         "The key that signs tokens, such as the jwt_key of a Slurm. To replace the file revokes all tokens.",
     ),
+    (
+        "rest_token_max_s",
+        "seconds",
+        "0",
+        "The longest lifespan of a token, also for root. Longer ones are neither made nor accepted. 0: no limit.",
+    ),
     ("min_free_disk_mib", "MiB", "256", "Changes are refused while less than this is free on the disk of the state."),
     ("log_batch_max", "number", "1024", "Most commands that are written to the log in one go."),
 ];

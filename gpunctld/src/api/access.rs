@@ -54,6 +54,15 @@ impl Access {
         Self { settings, links: Mutex::default() }
     }
 
+    fn check_lifespan(&self, lifespan_s: u64) -> Result<(), String> {
+        match self.settings.token_max_s {
+            Some(max_s) if lifespan_s > max_s => Err(format!(
+                "a token may last at most {max_s} seconds here, not {lifespan_s}: use `scontrol token lifespan={max_s}`"
+            )),
+            _ => Ok(()),
+        }
+    }
+
     fn add(&self, secret: &str, login: Login, now_s: u64) {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         links.retain(|_, own| own.back().is_some_and(|(_, newest)| newest.exp > now_s));
@@ -77,6 +86,13 @@ pub fn read_key(path: &Path) -> io::Result<Vec<u8>> {
     let wrong = |why: String| io::Error::other(format!("rest_jwt_key {} cannot be used: {why}", path.display()));
     let key = std::fs::read(path).map_err(|error| wrong(error.to_string()))?;
     if key.len() < KEY_MIN_BYTES { Err(wrong(format!("it has fewer than {KEY_MIN_BYTES} bytes"))) } else { Ok(key) }
+}
+
+/// Returns the lifespan of a token. Without a time of issue in the past, it counts from now.
+fn lifespan_s(claims: &serde_json::Value, now_s: u64) -> u64 {
+    let issued_s = claims["iat"].as_f64().map_or(now_s, |seconds| now_s.min(seconds as u64));
+    let expires_s = claims["exp"].as_f64().map_or(u64::MAX, |seconds| seconds as u64);
+    expires_s.saturating_sub(issued_s)
 }
 
 fn secret() -> String {
@@ -121,6 +137,7 @@ impl Service {
         if uid != caller.uid() && caller.uid() != 0 {
             return Err(Refusal::AccessDenied.into());
         }
+        self.access.check_lifespan(request.lifespan_s).map_err(Error::Invalid)?;
         let now_s = clock_now().as_s();
         let claims = json!({"exp": now_s + request.lifespan_s.min(u32::MAX.into()), "iat": now_s, "sun": name});
         Ok(token::sign(&self.token_key().await?, &claims))
@@ -139,6 +156,7 @@ impl Service {
     pub async fn caller_of_token(&self, text: &str) -> Result<Caller, Error> {
         let claims = token::verify(&self.token_key().await?, text, clock_now().as_s());
         let claims = claims.map_err(|why| Error::Nobody(format!("{why}: `scontrol token` makes a new one")))?;
+        self.access.check_lifespan(lifespan_s(&claims, clock_now().as_s())).map_err(Error::Nobody)?;
         let name = claims["sun"].as_str().or(claims["username"].as_str());
         let name = name.ok_or_else(|| Error::Nobody("the token names no user in the claim sun".to_owned()))?;
         Ok(Caller::signed(User { who: self.identity_of(name).await?, lent: None }))

@@ -18,6 +18,8 @@ pub struct Rest {
     pub url: Option<String>,
     /// The file of the key that signs tokens.
     pub jwt_key: Option<PathBuf>,
+    /// The longest lifespan of a token. `None` means unlimited.
+    pub token_max_s: Option<u64>,
 }
 
 impl Rest {
@@ -44,7 +46,8 @@ impl Rest {
             url.as_deref().is_none_or(|url| host(url) == Some(false)),
             "controller.rest_url is an address without a path, such as https://gpunion.example.edu"
         );
-        Ok(Self { address: file.rest_address, tls, url, jwt_key: file.rest_jwt_key.clone() })
+        let token_max_s = file.rest_token_max_s.filter(|seconds| *seconds > 0);
+        Ok(Self { address: file.rest_address, tls, url, jwt_key: file.rest_jwt_key.clone(), token_max_s })
     }
 
     /// What browsers open; `host` is this machine's name. None: nothing is served.
