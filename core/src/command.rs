@@ -25,7 +25,7 @@ use crate::{
 /// [`crate::version`] says what changed with each.
 ///
 /// Whatever an older build could not decode, or would apply otherwise, needs a new version: that is how the older build knows to stop.
-pub const ENTRY_VERSION: u16 = crate::version::DEPARTURES;
+pub const ENTRY_VERSION: u16 = crate::version::CHECKED_CHANGES;
 
 /// One entry of the replicated log: a batch of commands with the leader's time.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]

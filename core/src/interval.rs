@@ -3,7 +3,7 @@
 //! A checkpoint costs `C`, and a machine leaves without notice every `M` on average. Then the least time is lost with an interval
 //! of √(2·C·M) (J. W. Young, *A first order approximation to the optimum checkpoint interval*, 1974).
 
-use crate::{State, TimeLimit, TimeMs, checkpoint::Wanted, job::Job, node::Node};
+use crate::{State, TimeLimit, TimeMs, checkpoint::Wanted, job::Job, node::Node, savable::Unsavable};
 
 /// The shortest interval, and the first: it measures the cost, and shows early whether the job can be saved. In seconds.
 pub const LEAST_S: u64 = 300;
@@ -60,10 +60,7 @@ impl State {
         let is_worth_it = job.time_limit > TimeLimit::Seconds(2 * LEAST_S);
         // Going back repeats work, which only a job that may be requeued has agreed to.
         let is_timed = wanted.timed.unwrap_or(is_lent && is_worth_it && job.may_requeue());
-        let can_be_saved = run.allocs.len() == 1
-            && job.het.is_none()
-            && !wanted.by_itself
-            && gpus().all(|gpu| gpu.unsaved.is_none() && !job.gpu_unsavable);
+        let can_be_saved = matches!(self.why_unsavable(job, &node.inventory), None | Some(Unsavable::LastTryFailed));
         let every_s = match job.checkpoint.as_ref().and_then(|last| last.took_ms) {
             _ if job.spec.client.is_some() || self.is_vault_full(job.owner.uid) => 0,
             _ if wanted.every_s > 0 || !is_timed || !can_be_saved => wanted.every_s,

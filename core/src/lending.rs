@@ -2,7 +2,7 @@
 
 use minicbor::{Decode, Encode};
 
-use crate::{IndexSet, MemoryMib, State, TimeMs, job::Job, node::Inventory};
+use crate::{IndexSet, MemoryMib, State, TimeMs, job::Job, node::Inventory, version};
 
 /// Minutes in a week.
 pub const WEEK: u32 = 7 * 24 * 60;
@@ -55,16 +55,25 @@ impl State {
         let is_named = |name: &str| terms.accounts.iter().any(|one| one.eq_ignore_ascii_case(name));
         let has_account = |own: &str| is_named(own) || self.book().line(own).any(|above| is_named(&above.name));
         let end = job.time_limit.end_after(now);
-        let keeps_gpus = !job.gpu_unsavable && node.gpus.iter().all(|gpu| gpu.unsaved.is_none());
-        let can_be_saved = job.spec.nodes_min() == 1 && (keeps_gpus || job.spec.gpus_of_job() == 0);
         let is_after = |moment: TimeMs| end.is_none_or(|end| end > moment);
         if !terms.takes(&job.owner.user, job.spec.account.as_deref().is_some_and(has_account)) {
             Some(Bar::Who)
         } else if terms.job_time_s.is_some_and(|most| is_after(now.plus_s(most))) {
             Some(Bar::Time)
+        } else if terms.closes.is_some_and(is_after) && !self.may_outlast_hours(node, job) {
+            Some(Bar::Hours)
         } else {
-            (!can_be_saved && terms.closes.is_some_and(is_after)).then_some(Bar::Hours)
+            None
         }
+    }
+
+    fn may_outlast_hours(&self, node: &Inventory, job: &Job) -> bool {
+        if self.entry_version() >= version::CHECKED_CHANGES {
+            return self.why_unsavable(job, node).is_none();
+        }
+        // Placements in earlier logs replay by this rule.
+        let keeps_gpus = !job.gpu_unsavable && node.gpus.iter().all(|gpu| gpu.unsaved.is_none());
+        job.spec.nodes_min() == 1 && (keeps_gpus || job.spec.gpus_of_job() == 0)
     }
 }
 

@@ -14,7 +14,7 @@
 //! | [`accounting`] | accounts, users, associations, qualities of service |
 //! | [`priority`], [`share`], [`preempt`] | the site's weights, what users have used, and who gives way to whom |
 //! | [`queue`] | the index of waiting jobs |
-//! | [`interval`] | how often a job is saved |
+//! | [`savable`], [`interval`] | whether and how often a job is saved |
 //! | [`command`], [`outcome`] | what may change it, and the answers |
 //! | [`state`], [`apply`] | the whole, and how an entry changes it |
 //! | [`authz`] | who may do what |
@@ -68,6 +68,7 @@ pub mod queue;
 pub mod quota;
 pub mod reservation;
 pub mod run;
+pub mod savable;
 pub mod session;
 pub mod settings;
 pub mod share;

@@ -1,13 +1,16 @@
 //! Which job gives way to which, and how: the one rule that the planner and `apply` share.
 
+use std::collections::BTreeSet;
+
 use minicbor::{Decode, Encode};
 
 use crate::{
-    JobId, State, TimeMs,
-    accounting::{PreemptMode, Qos},
+    JobId, QosId, Refusal, State, TimeMs,
+    accounting::{Book, PreemptMode, Qos},
     job::{Job, JobState},
     node::Node,
     partition::Partition,
+    version,
 };
 
 /// How long a preempted job may take to be saved unless it has a grace time, in seconds.
@@ -16,6 +19,9 @@ pub const SAVE_S: u64 = 120;
 const SAVE_PATIENCE_S: u64 = 15;
 /// For so long the CPUs of a suspended job are left to the job that asked for them.
 const HANDOVER_S: u64 = 10;
+
+/// The `what` of the [`Refusal::Invalid`] for qualities of service that would preempt each other.
+pub const PREEMPTION_LOOP: &str = "a QOS preemption loop";
 
 /// What lets one job preempt another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
@@ -95,7 +101,50 @@ impl Job {
     }
 }
 
+impl Book {
+    /// Returns whether a chain of preemptions leads from one quality of service to another, or both are the same.
+    fn preemption_reaches(&self, from: QosId, to: QosId) -> bool {
+        let mut seen = BTreeSet::new();
+        let mut open = vec![from];
+        while let Some(id) = open.pop() {
+            if id == to {
+                return true;
+            }
+            if seen.insert(id)
+                && let Some(qos) = self.qos(id)
+            {
+                open.extend(&qos.preempt);
+            }
+        }
+        false
+    }
+
+    /// Refuses a loop that was closed since `before`. A loop from an earlier version does not prevent other changes.
+    pub(crate) fn refuse_new_preemption_loop(&self, before: &Self) -> Result<(), Refusal> {
+        for qos in self.all_qos() {
+            for victim in &qos.preempt {
+                let is_new = before.qos(qos.id).is_none_or(|old| !old.preempt.contains(victim));
+                if is_new && self.preemption_reaches(*victim, qos.id) {
+                    return Err(Refusal::Invalid { what: PREEMPTION_LOOP.to_owned() });
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
 impl State {
+    /// Earlier versions accepted loops, in which jobs would take turns for ever. Nobody preempts within one.
+    fn qos_preempts(&self, preemptor: &Qos, victim: &Qos) -> bool {
+        if !preemptor.preempt.contains(&victim.id) {
+            return false;
+        }
+        if self.entry_version() < version::CHECKED_CHANGES {
+            return !victim.preempt.contains(&preemptor.id);
+        }
+        !self.book.preemption_reaches(victim.id, preemptor.id)
+    }
+
     /// The quality of service that a job is charged to.
     pub fn qos_of(&self, job: &Job) -> Option<&Qos> {
         self.book.qos(job.charge?.qos?).map(|qos| &**qos)
@@ -136,9 +185,7 @@ impl State {
         let (mode, grace_s) = match rules.by {
             By::Qos => {
                 let (own, its) = self.qos_of(job).zip(its_qos)?;
-                // Two that name each other would take turns for ever.
-                (own.preempt.contains(&its.id) && !its.preempt.contains(&own.id))
-                    .then_some((its.preempt_mode, its.grace_s))?
+                self.qos_preempts(own, its).then_some((its.preempt_mode, its.grace_s))?
             }
             By::Partition => {
                 let its = self.partition(&run.partition).filter(|its| its.tier() < partition.tier())?;

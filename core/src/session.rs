@@ -7,6 +7,8 @@ use crate::{
     accounting::Policy,
     job::{Job, JobState},
     reservation::Flag,
+    savable::Unsavable,
+    version,
 };
 
 /// After so many idle seconds a session sleeps, unless the site says otherwise.
@@ -39,7 +41,7 @@ pub enum Obstacle {
     /// Its own reservation ends.
     #[n(3)]
     ReservationEnds,
-    /// The terms on which this node is lent.
+    /// The terms on which this node is lent, or its drain.
     #[n(4)]
     Owner(#[n(0)] String),
     /// This waiting job would start later.
@@ -87,9 +89,19 @@ impl Job {
 impl State {
     /// After how many idle seconds a job is put to sleep; none: never.
     pub fn idle_s(&self, job: &Job) -> Option<u64> {
-        let can_be_saved = !job.spec.checkpoint.is_some_and(|wanted| wanted.by_itself);
-        let may = job.spec.session && can_be_saved && job.state == JobState::Running && job.end_order.is_none();
-        Some(self.settings.session_idle_s.unwrap_or(IDLE_S)).filter(|idle_s| may && *idle_s > 0)
+        let is_running_session = job.spec.session && job.state == JobState::Running && job.end_order.is_none();
+        let idle_s = self.settings.session_idle_s.unwrap_or(IDLE_S);
+        (is_running_session && idle_s > 0 && self.may_sleep(job)).then_some(idle_s)
+    }
+
+    fn may_sleep(&self, job: &Job) -> bool {
+        if self.entry_version() < version::CHECKED_CHANGES {
+            // Reports in earlier logs replay by this rule.
+            return !job.spec.checkpoint.is_some_and(|wanted| wanted.by_itself);
+        }
+        let Some(node) = job.run.as_ref().and_then(|run| self.node(run.allocs.first()?.node)) else { return false };
+        // An idle session may well have no program on its GPU, so that is worth a try.
+        matches!(self.why_unsavable(job, &node.inventory), None | Some(Unsavable::Gpu | Unsavable::LastTryFailed))
     }
 
     /// A copy in which a job has another limit, to plan with.
@@ -104,7 +116,9 @@ impl State {
 
     /// What stands against a longer limit, apart from other jobs.
     pub fn against_limit(&self, job: &Job, limit: TimeLimit) -> Option<Obstacle> {
-        if let Some(partition) = self.used_by(job).find(|partition| limit > partition.max_time) {
+        if let Some(partition) =
+            self.used_by(job).find(|partition| limit > partition.max_time || !partition.takes_submissions())
+        {
             return Some(Obstacle::Partition(partition.name.clone()));
         }
         let longer = Job { time_limit: limit, ..job.clone() };
@@ -116,12 +130,16 @@ impl State {
         if own.is_some_and(|own| !own.has(Flag::Flex) && until.is_none_or(|until| until > own.end)) {
             return Some(Obstacle::ReservationEnds);
         }
-        run.held().filter_map(|alloc| self.node(alloc.node)).find_map(|node| {
+        for alloc in run.held() {
+            let Some(node) = self.node(alloc.node) else { continue };
             let others = self.reservations().filter(|one| job.spec.reservation.as_ref() != Some(&one.name));
             if others.filter(|one| one.overlaps(from, until)).any(|one| one.nodes.contains(&node.name)) {
                 return Some(Obstacle::Reserved(node.name.clone()));
             }
-            self.bar(&node.inventory, &longer, run.placed).map(|_| Obstacle::Owner(node.name.clone()))
-        })
+            if node.is_drained() || node.is_left_by(alloc) || self.bar(&node.inventory, &longer, run.placed).is_some() {
+                return Some(Obstacle::Owner(node.name.clone()));
+            }
+        }
+        None
     }
 }

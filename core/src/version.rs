@@ -60,6 +60,11 @@ pub const SESSIONS: u16 = 20;
 /// its workspace, a job whose copy is lost is held, and the reason why a job's files wait can change.
 pub const DEPARTURES: u16 = 21;
 
+/// The rules of a submission hold for a user's later changes, and a coordinator grants no more than the account has. Qualities of
+/// service do not preempt each other in a loop. [`crate::savable`] decides which jobs may run into the end of lending hours, and which
+/// sessions sleep. No command has changed, so none is lowered.
+pub const CHECKED_CHANGES: u16 = 22;
+
 /// What a controller or a node reads that does not say so. Those of [`CONTROLLERS`] and later do.
 pub const UNSAID: u16 = HET_CONTAINERS;
 

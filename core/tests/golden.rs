@@ -50,7 +50,7 @@ use gpun_core::{
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 24] = [
+const FILES: [&str; 25] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -75,6 +75,7 @@ const FILES: [&str; 24] = [
     "entries_v22",
     "entries_v23",
     "entries_v24",
+    "entries_v25",
 ];
 
 fn golden(name: &str) -> PathBuf {

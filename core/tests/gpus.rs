@@ -13,6 +13,7 @@ use gpun_core::{
     moves::Course,
     node::{GresInventory, Inventory},
     partition::Partition,
+    savable::Unsavable,
     spec::{GresRequest, JobSpec},
 };
 
@@ -120,5 +121,22 @@ fn only_its_user_has_a_job_on_a_gpu_saved_periodically() {
         let job = world.submit(spec);
         world.place(job, &["n1"]);
         assert_eq!(desired(&world.state, id).jobs[0].checkpoint.every_s, right);
+    }
+}
+
+#[test]
+fn a_gpu_that_cannot_be_saved_counts_before_and_after_the_start() {
+    for (spec, why) in
+        [(asking("gpu"), Some(Unsavable::Gpu)), (asking("shard"), Some(Unsavable::Gpu)), (tasks(1), None)]
+    {
+        let mut unproven = node("595");
+        unproven.gpus[0].unsaved = Some("not proven".into());
+        let mut world = World::new();
+        world.register("n1", unproven.clone());
+        let job = world.submit(spec);
+        assert_eq!(world.state.why_unsavable(world.job(job), &node("595")), None);
+        assert_eq!(world.state.why_unsavable(world.job(job), &unproven), why);
+        world.place(job, &["n1"]);
+        assert_eq!(world.state.why_unsavable(world.job(job), &unproven), why);
     }
 }

@@ -9,6 +9,7 @@
 //! | [`limit`] | what can be limited, and to how much |
 //! | [`book`] | all records together, and how they are found |
 //! | [`change`], `apply` | what may change them, and how |
+//! | `delegation` | how much a coordinator may grant |
 //! | [`usage`] | what jobs use, counted as they come and go |
 //! | [`policy`] | what of it keeps a job from being taken or started |
 
@@ -17,6 +18,7 @@ mod apply;
 pub mod association;
 pub mod book;
 pub mod change;
+mod delegation;
 pub mod limit;
 pub mod policy;
 pub mod qos;

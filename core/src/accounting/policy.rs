@@ -240,29 +240,39 @@ impl State {
     }
 
     /// Refuses a submission that limits never let in: too many jobs, or over a limit of a quality of service that says so at once.
-    pub(crate) fn admit_charge(&self, charge: Charge, owner: &Owner, spec: &JobSpec) -> Result<(), Refusal> {
+    /// `new_jobs` is the number of jobs that are not counted yet.
+    pub(crate) fn admit_charge(
+        &self,
+        charge: Charge,
+        owner: &Owner,
+        spec: &JobSpec,
+        new_jobs: u64,
+    ) -> Result<(), Refusal> {
         if !self.settings.enforce.limits {
             return Ok(());
         }
         let by_default = self.default_partition().filter(|_| spec.partitions.is_empty());
         let partitions = spec.partitions.iter().filter_map(|name| self.partition(name)).chain(by_default);
         let mut charges = self.charges(charge, partitions.map(|one| &**one)).into_iter();
-        charges.try_for_each(|charge| self.admit_within(&Bounds::new(self, charge, owner.uid), spec))
+        charges.try_for_each(|charge| self.admit_within(&Bounds::new(self, charge, owner.uid), spec, new_jobs))
     }
 
-    fn admit_within(&self, bounds: &Bounds<'_>, spec: &JobSpec) -> Result<(), Refusal> {
-        let count = spec.array.as_ref().map_or(1, |array| array.tasks.len());
-        let more = Used { jobs: 0, submitted: count, tres: BTreeMap::new() };
-        let over = bounds.jobs_over(&Ask { state: self, tally: None, more: &more }, true).or_else(|| {
-            bounds.qos.filter(|qos| qos.has(QosFlag::DenyOnLimit))?;
-            let asked = asked(self, spec);
-            let nodes = u64::from(spec.nodes_min());
-            bounds.job_over(&asked, nodes, spec.time_limit).or_else(|| {
-                // Alone, without what others have.
-                let empty = Self::default();
-                let more = Used { jobs: 1, submitted: 0, tres: asked };
-                bounds.tres_over(&Ask { state: &empty, tally: None, more: &more })
-            })
+    fn admit_within(&self, bounds: &Bounds<'_>, spec: &JobSpec, new_jobs: u64) -> Result<(), Refusal> {
+        let more = Used { submitted: new_jobs, ..Used::default() };
+        if new_jobs > 0
+            && let Some(policy) = bounds.jobs_over(&Ask { state: self, tally: None, more: &more }, true)
+        {
+            return Err(Refusal::Policy(policy));
+        }
+        if !bounds.qos.is_some_and(|qos| qos.has(QosFlag::DenyOnLimit)) {
+            return Ok(());
+        }
+        let asked = asked(self, spec);
+        let over = bounds.job_over(&asked, u64::from(spec.nodes_min()), spec.time_limit).or_else(|| {
+            // Alone, without what others have.
+            let empty = Self::default();
+            let more = Used { jobs: 1, submitted: 0, tres: asked };
+            bounds.tres_over(&Ask { state: &empty, tally: None, more: &more })
         });
         over.map_or(Ok(()), |policy| Err(Refusal::Policy(policy)))
     }

@@ -93,7 +93,7 @@ impl Book {
 }
 
 /// How many jobs a record stands for.
-fn count_of(job: &Job) -> u64 {
+pub(crate) fn count_of(job: &Job) -> u64 {
     match &job.array {
         Some(ArrayRole::Waiting { tasks }) => tasks.len(),
         _ => 1,
@@ -248,6 +248,23 @@ impl State {
                 self.derived.used.insert(holder, used);
             }
         }
+    }
+
+    /// Returns a copy in which no limit that a running job counts for is used up. A waiting job that is over a limit now, and not in
+    /// the copy, waits for that job or others like it.
+    #[must_use]
+    pub fn without_usage_shared_with(&self, job: &Job) -> Self {
+        let mut trial = self.clone();
+        let (Some(charge), Some(run)) = (job.charge, &job.run) else { return trial };
+        let resources = held(job, &run.allocs);
+        for holder in self.holders(job, charge) {
+            if let Some(used) = trial.derived.used.get_mut(&holder) {
+                let used = used.make_mut();
+                used.jobs = 0;
+                used.tres.retain(|tres, _| !resources.contains_key(tres));
+            }
+        }
+        trial
     }
 
     /// Counts all jobs anew: the tree that they count up has changed.

@@ -3,6 +3,7 @@
 use super::Applying;
 use crate::{
     JobId, Refusal,
+    accounting::usage::count_of,
     authz::{decide, is_operator},
     command::{Act, Identity, JobRef},
     job::{ArrayRole, EndCause, EndOrder, ExitStatus, Hold, Job, JobState, Reason, SignalOrder, SignalScope},
@@ -59,7 +60,7 @@ impl Applying<'_> {
             return Ok(());
         }
         may(act, job)?;
-        self.may_change(who, act, job)?;
+        self.may_change(who, act, job, task)?;
         if self.version >= version::LIMITS_AND_PARTS && task.is_some() {
             // A record of its own takes as much as the array's.
             self.state.admit_bytes(who.uid, job.owner.uid, u64::from(job.footprint.record))?;
@@ -74,14 +75,14 @@ impl Applying<'_> {
             Act::SignalStep { step, signal, .. } => self.signal_step(who, id, *step, *signal),
             Act::Hold { as_user, .. } => self.hold(who, id, *as_user),
             Act::Release(_) => self.release(id),
-            Act::Requeue { hold, .. } => self.requeue_job(id, *hold, false),
-            Act::RequeueWith { hold, special_exit, .. } => self.requeue_job(id, *hold, *special_exit),
+            Act::Requeue { hold, .. } => self.requeue_by(who, id, *hold, false),
+            Act::RequeueWith { hold, special_exit, .. } => self.requeue_by(who, id, *hold, *special_exit),
             Act::Suspend(_) => self.suspend(id),
             Act::Save(_) => self.save(who, id),
             Act::Restore { back, .. } => self.restore(id, *back),
             Act::Resume(_) => self.resume(id),
             Act::Finish { exit, .. } => self.finish_allocation(id, *exit),
-            Act::UpdateJob { change, .. } => self.update_job(id, change, self.hold_by(who)),
+            Act::UpdateJob { change, .. } => self.update_job(id, change, who),
             Act::UpdateNode { .. }
             | Act::UpdatePartition { .. }
             | Act::CreatePartition { .. }
@@ -98,7 +99,7 @@ impl Applying<'_> {
     }
 
     /// What only the job's present values decide. Asked before a task is split off: a refused act changes nothing.
-    fn may_change(&self, who: &Identity, act: &Act, job: &Job) -> Result<(), Refusal> {
+    fn may_change(&self, who: &Identity, act: &Act, job: &Job, task: Option<u32>) -> Result<(), Refusal> {
         match act {
             Act::Save(_) | Act::Restore { .. } if job.spec.client.is_some() && self.version >= version::MOVES => {
                 Err(Refusal::Invalid {
@@ -109,8 +110,15 @@ impl Applying<'_> {
             Act::Signal { .. } | Act::SignalStep { .. } if job.signals.len() >= SIGNALS_MAX => {
                 Err(Refusal::Invalid { what: "one more signal for this run".to_owned() })
             }
+            Act::Requeue { .. } | Act::RequeueWith { .. } if job.state.is_final() && self.is_bound_by_rules(who) => {
+                let new_jobs = if task.is_some() { 1 } else { count_of(job) };
+                self.state.admit_request(&job.owner, &job.spec, new_jobs).map(drop)
+            }
             Act::UpdateJob { change, .. } => {
-                let changed = self.changed_job(job.id, change, self.hold_by(who))?;
+                let changed = self.changed_job(job.id, change, who)?;
+                if self.is_bound_by_rules(who) {
+                    self.state.admit_change(job, &changed, change, task)?;
+                }
                 let more = changed.spec.footprint().saturating_sub(job.spec.footprint());
                 if self.version < version::LIMITS_AND_PARTS || more == 0 {
                     return Ok(());
@@ -119,10 +127,6 @@ impl Applying<'_> {
             }
             _ => Ok(()),
         }
-    }
-
-    fn hold_by(&self, who: &Identity) -> Hold {
-        if is_operator(self.state, who) { Hold::Admin } else { Hold::User }
     }
 
     /// The records that a reference means, each perhaps with a task to split off first.
@@ -271,6 +275,20 @@ impl Applying<'_> {
             }
         })
         .ok_or(Refusal::UnknownJob)
+    }
+
+    fn requeue_by(&mut self, who: &Identity, id: JobId, hold: bool, special_exit: bool) -> Result<(), Refusal> {
+        if !self.is_bound_by_rules(who) {
+            return self.requeue_job(id, hold, special_exit);
+        }
+        let mut job = self.state.job(id).ok_or(Refusal::UnknownJob)?.clone();
+        if job.state.is_final() {
+            // The job's association may have been replaced since its end.
+            self.state.update_charge(job.make_mut())?;
+            self.change(id, |stored| stored.clone_from(&job));
+        }
+        // A user's hold never replaces an operator's.
+        self.requeue_job(id, hold && job.hold != Hold::Admin, special_exit)
     }
 
     pub(super) fn requeue_job(&mut self, id: JobId, hold: bool, special_exit: bool) -> Result<(), Refusal> {

@@ -20,6 +20,7 @@ mod node;
 mod partition;
 mod place;
 mod preempt;
+mod readmit;
 mod report;
 mod reserve;
 mod shrink;
@@ -186,12 +187,19 @@ impl Applying<'_> {
 
     /// Adds what a run has used to the records of its payers.
     fn pay(&mut self, ran: &Job) {
-        let half_life_s = self.state.weights().half_life_s;
-        for (payer, used) in ran.open().map(|(payer, open)| (payer, open.at(self.now))).filter(|(_, used)| *used > 0) {
-            let spent = self.state.spent.entry(payer.clone()).or_default();
-            *spent = Spent { amount: spent.left_at(self.now, half_life_s).saturating_add(used), at: self.now };
-            self.dirty.spent.insert(payer);
+        for (payer, open) in ran.open() {
+            self.add_usage(payer, open.at(self.now));
         }
+    }
+
+    fn add_usage(&mut self, payer: Payer, used: u64) {
+        if used == 0 {
+            return;
+        }
+        let half_life_s = self.state.weights().half_life_s;
+        let spent = self.state.spent.entry(payer.clone()).or_default();
+        *spent = Spent { amount: spent.left_at(self.now, half_life_s).saturating_add(used), at: self.now };
+        self.dirty.spent.insert(payer);
     }
 
     /// Writes the history's record where a change ended the job, or an attempt of it.

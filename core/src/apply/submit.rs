@@ -261,20 +261,28 @@ pub(super) fn admit(state: &State, owner: &Owner, spec: &JobSpec) -> Result<Time
     accepted.ok_or(refusal.unwrap_or(Refusal::UnknownPartition))
 }
 
+impl Partition {
+    /// Refuses a user to whom the partition is closed, and a job without the reservation that it requires.
+    pub fn check_access(&self, owner: &Owner, spec: &JobSpec) -> Result<(), Refusal> {
+        let root = owner.uid == 0;
+        if (self.root_only && !root) || (self.no_root && root) {
+            return Err(Refusal::PartitionAccess);
+        }
+        if self.needs_reservation && spec.reservation.is_none() {
+            return Err(Refusal::PartitionAccess);
+        }
+        if !root && !self.takes_groups(owner.gid, &owner.groups) {
+            return Err(Refusal::PartitionGroup);
+        }
+        Ok(())
+    }
+}
+
 fn admit_to(state: &State, owner: &Owner, spec: &JobSpec, partition: &Partition) -> Result<TimeLimit, Refusal> {
     if !partition.takes_submissions() {
         return Err(Refusal::PartitionInactive);
     }
-    let root = owner.uid == 0;
-    if (partition.root_only && !root) || (partition.no_root && root) {
-        return Err(Refusal::PartitionAccess);
-    }
-    if partition.needs_reservation && spec.reservation.is_none() {
-        return Err(Refusal::PartitionAccess);
-    }
-    if !root && !partition.takes_groups(owner.gid, &owner.groups) {
-        return Err(Refusal::PartitionGroup);
-    }
+    partition.check_access(owner, spec)?;
     for name in spec.node_list.iter().chain(&spec.exclude) {
         if state.node_named(name).is_none() {
             return Err(Refusal::UnknownNodeName { name: name.clone() });
@@ -450,11 +458,17 @@ impl State {
         if let Some(dependency) = &spec.dependency {
             admit_dependency(self, None, dependency)?;
         }
+        self.admit_request(owner, spec, spec.array.as_ref().map_or(1, |array| array.tasks.len()))
+    }
+
+    /// Decides whether a user may ask for this, in a submission or by a later change, and returns its time limit.
+    /// `new_jobs` is the number of jobs that limits do not count yet.
+    pub(super) fn admit_request(&self, owner: &Owner, spec: &JobSpec, new_jobs: u64) -> Result<TimeLimit, Refusal> {
         // A partition that is not known stands before an account that is not.
         let partitions_known = spec.partitions.iter().all(|name| self.partition(name).is_some());
         let charged = if partitions_known { self.charged(owner, spec)? } else { None };
         let limit = admit(self, owner, spec)?;
-        charged.map_or(Ok(()), |charged| self.admit_charge(charged.charge, owner, spec))?;
+        charged.map_or(Ok(()), |charged| self.admit_charge(charged.charge, owner, spec, new_jobs))?;
         Ok(limit)
     }
 }

@@ -8,8 +8,9 @@ use super::{
 };
 use crate::{
     JobId, Refusal, Shared, TimeLimit,
+    authz::is_operator,
     bounds::check_spec,
-    command::JobChange,
+    command::{Identity, JobChange},
     job::{Hold, Job, JobState},
     spec::MemoryRequest,
     step::StepPartEnd,
@@ -17,8 +18,9 @@ use crate::{
 };
 
 impl Applying<'_> {
-    /// What a job would be after a change, or why it can't be. A priority of 0 holds it as `hold` says.
-    pub(super) fn changed_job(&self, id: JobId, change: &JobChange, hold: Hold) -> Result<Shared<Job>, Refusal> {
+    /// Returns the job as it would be after a change.
+    pub(super) fn changed_job(&self, id: JobId, change: &JobChange, who: &Identity) -> Result<Shared<Job>, Refusal> {
+        let hold = if is_operator(self.state, who) { Hold::Admin } else { Hold::User };
         let job = self.state.job(id).ok_or(Refusal::UnknownJob)?;
         let shrinks = job.state != JobState::Pending && self.version >= version::SHRINKING && resizes(change);
         if job.state != JobState::Pending && (needs_pending(change) || (resizes(change) && !shrinks)) {
@@ -45,17 +47,12 @@ impl Applying<'_> {
         if change.time_min.is_some() && changed.spec.time_min.is_some_and(|least| least > changed.time_limit) {
             return Err(Refusal::TimeMin);
         }
-        if change.account.is_some() || change.qos.is_some() || change.partitions.is_some() {
-            let job = changed.make_mut();
-            if let Some(charged) = self.state.charged(&job.owner, &job.spec)? {
-                let spec = job.spec.make_mut();
-                (spec.account, spec.qos) = (charged.account, charged.qos);
-                job.charge = Some(charged.charge);
-            }
+        let is_readmitted = self.is_bound_by_rules(who) && job.state == JobState::Pending && change.affects_admission();
+        if is_readmitted || change.account.is_some() || change.qos.is_some() || change.partitions.is_some() {
+            self.state.update_charge(changed.make_mut())?;
         }
         // A job that was once taken is looked at again only for what concerns its place: its nodes may be away for now.
-        let again = needs_pending(change) || resizes(change) || change.time_limit.is_some() || change.account.is_some();
-        if job.state == JobState::Pending && again {
+        if job.state == JobState::Pending && change.affects_placement() {
             let limit = admit(self.state, &changed.owner, &changed.spec)?;
             if change.time_limit.is_some() || (change.partitions.is_some() && changed.spec.time_limit.is_none()) {
                 changed.make_mut().time_limit = limit;
@@ -70,9 +67,9 @@ impl Applying<'_> {
         Ok(changed)
     }
 
-    pub(super) fn update_job(&mut self, id: JobId, change: &JobChange, hold: Hold) -> Result<(), Refusal> {
+    pub(super) fn update_job(&mut self, id: JobId, change: &JobChange, who: &Identity) -> Result<(), Refusal> {
         let now = self.now;
-        let mut changed = self.changed_job(id, change, hold)?;
+        let mut changed = self.changed_job(id, change, who)?;
         if self.version >= version::LIMITS_AND_PARTS {
             let record = changed.spec.footprint();
             changed.make_mut().footprint.record = record;
@@ -90,6 +87,17 @@ impl Applying<'_> {
             self.consider_new(id);
         }
         Ok(())
+    }
+}
+
+impl JobChange {
+    fn affects_placement(&self) -> bool {
+        needs_pending(self) || resizes(self) || self.time_limit.is_some() || self.account.is_some()
+    }
+
+    /// Returns whether the change touches anything for which a submission can be refused by a partition or by accounting.
+    pub(super) fn affects_admission(&self) -> bool {
+        self.affects_placement() || self.qos.is_some()
     }
 }
 

@@ -1,0 +1,64 @@
+//! Decides whether a job can be saved. Lending hours, periodic checkpoints, idle sessions and preemption all ask here.
+
+use crate::{State, gpu::SHARD, job::Job, layout::GPU, node::Inventory, spec::JobSpec};
+
+/// The reason why a job cannot be saved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Unsavable {
+    /// The job or its partition says `signal` or `none`.
+    TurnedOff,
+    /// The job has several nodes, or is heterogeneous.
+    SeveralNodes,
+    /// Programs on the job's GPUs cannot be saved. Its other processes can.
+    Gpu,
+    /// The last checkpoint of this run failed. The next may succeed.
+    LastTryFailed,
+}
+
+impl JobSpec {
+    /// Returns whether the job asks for GPUs, whole or in shards.
+    pub fn uses_gpus(&self) -> bool {
+        self.gres_of_job().iter().any(|(name, _, count)| [GPU, SHARD].contains(name) && *count > 0)
+    }
+}
+
+impl State {
+    /// Returns the first reason why a job cannot be saved on `node`.
+    ///
+    /// A running job is judged by what it has. A waiting job is judged by the fewest nodes that it takes, and by every partition and
+    /// GPU that it may get.
+    pub fn why_unsavable(&self, job: &Job, node: &Inventory) -> Option<Unsavable> {
+        let has_several_nodes = match &job.run {
+            Some(run) => run.allocs.len() > 1,
+            None => job.spec.nodes_min() > 1,
+        };
+        if self.has_checkpoints_off(job) {
+            Some(Unsavable::TurnedOff)
+        } else if has_several_nodes || job.het.is_some() {
+            Some(Unsavable::SeveralNodes)
+        } else if has_unsavable_gpu(job, node) {
+            Some(Unsavable::Gpu)
+        } else if job.run.is_some() && job.unsaved.is_some() {
+            Some(Unsavable::LastTryFailed)
+        } else {
+            None
+        }
+    }
+
+    fn has_checkpoints_off(&self, job: &Job) -> bool {
+        match job.spec.checkpoint {
+            Some(wanted) => wanted.by_itself,
+            None => self.used_by(job).filter_map(|partition| partition.checkpoint).any(|wanted| wanted.by_itself),
+        }
+    }
+}
+
+fn has_unsavable_gpu(job: &Job, node: &Inventory) -> bool {
+    let Some(alloc) = job.run.as_ref().and_then(|run| run.allocs.first()) else {
+        return (job.gpu_unsavable || node.gpus.iter().any(|gpu| gpu.unsaved.is_some())) && job.spec.uses_gpus();
+    };
+    let positions = node.gpus_used(&alloc.gres);
+    let mut gpus = positions.iter().filter_map(|position| node.gpus.get(position as usize));
+    (job.gpu_unsavable && !positions.is_empty()) || gpus.any(|gpu| gpu.unsaved.is_some())
+}
