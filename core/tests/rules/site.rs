@@ -1,0 +1,154 @@
+//! A site with two labs and enforced limits, which applies commands by the rules of a chosen entry version.
+
+use gpun_core::{
+    Command, Entry, JobId, Outcome, Refusal, TimeLimit,
+    accounting::{
+        Change, Limit, QosChange, QosFlag, QosListChange, Rule, RuleChange, Tres, change::Place, limit::LimitEdit,
+    },
+    command::{Act, EndedHow, Identity, JobEvent, JobReport},
+    mirror::Discard,
+    partition::Partition,
+    settings::{Enforce, Settings},
+    spec::JobSpec,
+};
+
+use crate::build::*;
+
+pub const NODES: [&str; 2] = ["n1", "n2"];
+
+/// Alice coordinates `lab`, which has `team` below it. She and Bob are in both, and in `other`.
+#[derive(Clone)]
+pub struct Site {
+    pub world: World,
+    pub version: u16,
+}
+
+impl Site {
+    pub fn new(version: u16) -> Self {
+        let mut site = Self { world: World::bare(), version };
+        let enforce = Enforce { associations: true, limits: true, qos: true };
+        let partitions = vec![
+            Partition::all_nodes("batch"),
+            Partition { qos: Some("single".into()), is_default: false, ..Partition::all_nodes("debug") },
+            Partition { root_only: true, is_default: false, ..Partition::all_nodes("admin") },
+        ];
+        site.apply(Command::Configure { settings: Box::new(Settings { enforce, ..settings() }), partitions }).unwrap();
+        for name in NODES {
+            site.apply(Command::RegisterNode { name: name.into(), inventory: Box::new(cpus(64)) }).unwrap();
+        }
+        let mut changes = vec![add_account("lab", "root"), add_account("team", "lab"), add_account("other", "root")];
+        changes.extend(["short", "single", "wide", "urgent"].map(|name| Change::AddQos { name: name.into() }));
+        changes.extend([
+            deny_over("normal", vec![limit_on(Rule::MaxTres, Tres::Cpu, 4)]),
+            deny_over("short", vec![limit(Rule::MaxWallMin, Some(10)), limit(Rule::MaxJobsPerUser, Some(1))]),
+            deny_over("single", vec![limit(Rule::MaxSubmitPerUser, Some(1))]),
+            deny_over("wide", vec![limit_on(Rule::MinTres, Tres::Node, 2)]),
+            modify("root", None, more_qos(&["short", "single", "wide"])),
+            modify("lab", None, set_limit(Rule::MaxWallMin, Some(60))),
+            modify("lab", None, set_limit(Rule::GrpSubmit, Some(5))),
+            modify("other", None, more_qos(&["urgent"])),
+        ]);
+        for user in [&ALICE, &BOB] {
+            changes.push(add_user(user));
+            changes.extend(
+                ["other", "lab", "team"].map(|account| Change::AddAssociation { place: place(account, Some(user)) }),
+            );
+        }
+        changes.push(Change::AddCoordinator { account: "lab".into(), user: name_of(&ALICE) });
+        site.act(&ROOT, Act::Account(changes)).unwrap();
+        site
+    }
+
+    pub fn apply(&mut self, command: Command) -> Result<Outcome, Refusal> {
+        let entry = Entry { version: self.version, stamp: self.world.now, commands: vec![command] };
+        match self.world.state.apply(entry, &mut Discard).remove(0) {
+            Outcome::Refused(refusal) => Err(refusal),
+            outcome => Ok(outcome),
+        }
+    }
+
+    pub fn act(&mut self, who: &Identity, act: Act) -> Result<(), Refusal> {
+        let outcome = self.apply(Command::Act { who: who.clone(), act });
+        self.world.state.check().unwrap();
+        outcome.map(drop)
+    }
+
+    pub fn manage(&mut self, who: &Identity, change: Change) -> Result<(), Refusal> {
+        self.act(who, Act::Account(vec![change]))
+    }
+
+    pub fn submit(&mut self, who: &Identity, spec: JobSpec) -> Result<JobId, Refusal> {
+        let submission = self.world.submission(who, spec);
+        submitted(self.apply(Command::Submit(Box::new(submission)))?)
+    }
+
+    pub fn start(&mut self, job: JobId) -> Result<(), Refusal> {
+        let nodes = &NODES[..self.world.job(job).spec.nodes_min() as usize];
+        self.apply(Command::Place(self.world.placement(job, None, nodes))).map(drop)
+    }
+
+    pub fn end(&mut self, job: JobId) {
+        let record = self.world.job(job).clone();
+        for alloc in record.run.iter().flat_map(|run| run.held()) {
+            let event = JobEvent::Ended(ended(self.world.now, EndedHow::Exited, (0, 0)));
+            let reports = vec![JobReport { job, attempt: record.attempt, event }];
+            self.apply(Command::Report { node: alloc.node, reports }).unwrap();
+        }
+    }
+}
+
+pub fn request(account: &str, qos: &str, minutes: u64) -> JobSpec {
+    let time_limit = Some(TimeLimit::Seconds(minutes * 60));
+    JobSpec { account: Some(account.into()), qos: Some(qos.into()), time_limit, ..JobSpec::default() }
+}
+
+pub fn name_of(user: &Identity) -> String {
+    format!("u{}", user.uid)
+}
+
+pub fn place(account: &str, user: Option<&Identity>) -> Place {
+    Place { account: account.into(), user: user.map(name_of), partition: None }
+}
+
+pub fn add_user(user: &Identity) -> Change {
+    Change::AddUser { name: name_of(user), uid: Some(user.uid) }
+}
+
+pub fn add_account(name: &str, parent: &str) -> Change {
+    Change::AddAccount {
+        name: name.into(),
+        description: String::new(),
+        organization: String::new(),
+        parent: Some(parent.into()),
+    }
+}
+
+pub fn move_account(name: &str, parent: &str) -> Change {
+    Change::ChangeAccount { name: name.into(), description: None, organization: None, parent: Some(parent.into()) }
+}
+
+pub fn modify(account: &str, user: Option<&Identity>, change: RuleChange) -> Change {
+    Change::ChangeAssociation { place: place(account, user), change: Box::new(change) }
+}
+
+pub fn set_limit(rule: Rule, value: Option<u64>) -> RuleChange {
+    RuleChange { limits: vec![limit(rule, value)], ..RuleChange::default() }
+}
+
+pub fn more_qos(names: &[&str]) -> RuleChange {
+    let add = names.iter().map(ToString::to_string).collect();
+    RuleChange { qos: QosListChange::Differ { add, remove: Vec::new() }, ..RuleChange::default() }
+}
+
+fn limit(rule: Rule, value: Option<u64>) -> LimitEdit {
+    LimitEdit { limit: Limit { rule, tres: None }, value }
+}
+
+fn limit_on(rule: Rule, tres: Tres, value: u64) -> LimitEdit {
+    LimitEdit { limit: Limit { rule, tres: Some(tres) }, value: Some(value) }
+}
+
+fn deny_over(qos: &str, limits: Vec<LimitEdit>) -> Change {
+    let change = QosChange { limits, flags_add: vec![QosFlag::DenyOnLimit], ..QosChange::default() };
+    Change::ChangeQos { name: qos.into(), change: Box::new(change) }
+}
