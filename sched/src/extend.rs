@@ -1,10 +1,21 @@
 //! How much more time a job can have without a cost to anybody else.
+//!
+//! The queue is planned with the present limit and with the longer one, and the expected starts are compared. A plan has no start for
+//! a job that waits for a licence or a limit, or far back in the queue. Such a job counts as delayed if it could use what the running
+//! job holds.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use gpun_core::{JobId, State, TimeLimit, TimeMs, job::Job, session::Obstacle};
+use gpun_core::{
+    JobId, State, TimeLimit, TimeMs,
+    job::{Job, Reason},
+    session::Obstacle,
+};
 
-use crate::{Plan, PlanLimits, plan_after};
+use crate::{
+    Plan, PlanLimits, limits::Work, pick::pick_in, plan_after, request::Request, reserved::Reserved, shape::Shape,
+    standing, table::Table, timeline::Window, view::View,
+};
 
 /// Plans that are made for one question, besides the first.
 const TRIALS: usize = 4;
@@ -26,6 +37,11 @@ pub fn extension(state: &State, last: &Plan, job: &Job, wanted_s: u64, now: Time
         let until_then_s = has_s.saturating_add(start.since_s(ends));
         limit_s = if until_then_s < limit_s && trials_left > 0 { until_then_s } else { has_s };
         obstacle = Some(Obstacle::Waiting(waiting));
+    }
+    if limit_s > has_s
+        && let Some(waiting) = first_unplanned_rival(state, &before, job, ends.plus_s(limit_s - has_s))
+    {
+        return (job.time_limit, Some(Obstacle::Waiting(waiting)));
     }
     (TimeLimit::Seconds(limit_s), obstacle)
 }
@@ -53,4 +69,96 @@ fn first_delayed(before: &Plan, after: &Plan) -> Option<(TimeMs, JobId)> {
         expected.is_some_and(|expected| expected <= *start) || after.placements.iter().any(|one| one.job == *job)
     };
     starts.filter(|start| !is_kept(start)).min()
+}
+
+/// Returns a waiting job without an expected start that could use something of `running` before `new_end`.
+fn first_unplanned_rival(state: &State, plan: &Plan, running: &Job, new_end: TimeMs) -> Option<JobId> {
+    let placements = plan.placements.iter().chain(plan.together.iter().flatten());
+    let starting: BTreeSet<JobId> = placements.filter(|one| one.task.is_none()).map(|one| one.job).collect();
+    let relieved = state.without_usage_shared_with(running);
+    let mut nodes = HeldNodes::new(state, running, plan.made_at, new_end);
+    for waiting in state.queue().filter(|job| job.is_ready() && !starting.contains(&job.id)) {
+        let Some(verdict) = plan.verdict(state, waiting) else { continue };
+        let is_rival = match verdict.reason {
+            Reason::Policy(_) => {
+                state.policy_of(waiting, None).is_some() && relieved.policy_of(waiting, None).is_none()
+            }
+            Reason::None | Reason::Resources | Reason::Priority | Reason::Licenses => {
+                if state.licenses_free_for(waiting) {
+                    verdict.start_estimate.is_none() && !verdict.needs_down_nodes && nodes.could_run(waiting)
+                } else {
+                    lacks_license_of(state, waiting, running)
+                }
+            }
+            _ => false,
+        };
+        if is_rival {
+            return Some(waiting.id);
+        }
+    }
+    None
+}
+
+fn lacks_license_of(state: &State, waiting: &Job, running: &Job) -> bool {
+    let held = running.spec.licenses_needed();
+    waiting.spec.licenses_needed().into_iter().any(|(name, count)| {
+        let total = u64::from(state.license_total(name).unwrap_or(0));
+        held.contains_key(name) && count <= total && state.license_used(name) + count > total
+    })
+}
+
+/// The nodes of a running job, as they would be in the last moment of an extension that it does not get.
+struct HeldNodes<'a> {
+    table: Table<'a>,
+    reserved: Reserved<'a>,
+    slots: Vec<u32>,
+    last_moment: Window<'static>,
+    /// The nodes of each partition that was looked at.
+    views: BTreeMap<&'a str, View>,
+    /// Requests that were looked at, with their partitions. Most of a long queue asks for the same.
+    tried: BTreeSet<(&'a str, Request<'a>)>,
+}
+
+impl<'a> HeldNodes<'a> {
+    fn new(state: &'a State, running: &Job, now: TimeMs, new_end: TimeMs) -> Self {
+        let table = Table::new(state, now);
+        let allocs = running.run.iter().flat_map(|run| run.held());
+        Self {
+            reserved: Reserved::new(state, &table),
+            slots: allocs.filter_map(|alloc| table.slot_of(alloc.node)).collect(),
+            last_moment: Window::new(TimeMs(new_end.0.saturating_sub(1)), new_end),
+            views: BTreeMap::new(),
+            tried: BTreeSet::new(),
+            table,
+        }
+    }
+
+    /// Returns whether the job would fit by then, and could have tasks on one of the nodes.
+    fn could_run(&mut self, job: &'a Job) -> bool {
+        let table = &self.table;
+        let state = table.state;
+        let Ok((closed, within)) = self.reserved.of(state, job, table.now) else { return false };
+        let barred = self.reserved.barred(state, job, table.now);
+        for partition in state.partitions_of(job) {
+            let request = Request::new(state, job, partition).reserved(closed, within, barred);
+            if standing::of_partition(job, partition).is_some() || !self.tried.insert((&partition.name, request)) {
+                continue;
+            }
+            let view = self.views.entry(&partition.name);
+            let view = view.or_insert_with(|| View::new(table, table.slots_of(state, partition.named_nodes())));
+            let shape = Shape::new(state, table, view, &self.reserved, request);
+            let takes_others = shape.required.is_empty() || !request.needs_one_node() || request.nodes_min > 1;
+            let could_use_one = self.slots.iter().any(|slot| {
+                view.place_of(*slot).is_some()
+                    && (takes_others || shape.required.contains(slot))
+                    && table.tasks_on(&shape, *slot, self.last_moment, false) > 0
+            });
+            let mut work = Work::default();
+            work.begin(PlanLimits::default().job_tests_max);
+            if could_use_one && pick_in(table, (view, None), &shape, self.last_moment, &mut work).is_some() {
+                return true;
+            }
+        }
+        false
+    }
 }

@@ -6,12 +6,17 @@ mod build;
 
 use build::*;
 use gpun_core::{
-    JobId, TimeLimit,
-    command::{Act, JobChange, JobRef},
+    Command, IndexSet, JobId, TimeLimit,
+    accounting::{Limit, QosChange, QosFlag, Rule, Tres, limit::LimitEdit},
+    checkpoint::EvictionNotice,
+    command::{Act, JobChange, JobRef, NodeChange, PartitionChange},
     lending::Terms,
     node::Inventory,
+    partition::PartitionState,
     reservation::Reservation,
     session::Obstacle,
+    settings::License,
+    spec::{JobSpec, LicenseRequest},
 };
 use gpun_sched::extension;
 
@@ -68,4 +73,71 @@ fn no_waiting_job_is_expected_later() {
         }
     }
     assert!(whole > 0 && part > 0, "{whole} {part}");
+}
+
+fn taken_back(positions: IndexSet) -> Command {
+    let notice = EvictionNotice { since: START, until: None, uid: 0, reason: String::new(), gpus: positions };
+    let inventory = Inventory { taken_back: Some(Box::new(notice)), ..gpus(2, &[("a", 2)]) };
+    Command::RegisterNode { name: "n1".into(), inventory: Box::new(inventory) }
+}
+
+#[test]
+fn there_is_no_more_time_where_no_new_job_would_be_taken() {
+    let owner = Some(Obstacle::Owner("n1".into()));
+    let drain_node = Act::UpdateNode { name: "n1".into(), change: NodeChange::Drain { reason: "repair".into() } };
+    let change = Box::new(PartitionChange { state: Some(PartitionState::Drain), ..PartitionChange::default() });
+    let drain_partition = Act::UpdatePartition { name: "batch".into(), change };
+    let rows = [
+        (taken_back(IndexSet::new()), 100, owner.clone()),
+        (taken_back(IndexSet::from_iter([0])), 100, owner.clone()),
+        (taken_back(IndexSet::from_iter([1])), 900, None),
+        (Command::Act { who: ROOT, act: drain_node }, 100, owner),
+        (Command::Act { who: ROOT, act: drain_partition }, 100, Some(Obstacle::Partition("batch".into()))),
+    ];
+    for (command, limit_s, obstacle) in rows {
+        let mut cluster = Cluster::of(1, gpus(2, &[("a", 2)]));
+        let job = cluster.submit(with_gpus(tasks(1, 100), None, 1));
+        cluster.run_plan();
+        cluster.done(command.clone());
+        assert_eq!(ask(&cluster, job, 900), (TimeLimit::Seconds(limit_s), obstacle), "{command:?}");
+    }
+}
+
+fn licensed(name: &str, spec: JobSpec) -> JobSpec {
+    JobSpec { licenses: vec![LicenseRequest { name: name.into(), count: None }], ..spec }
+}
+
+fn in_qos(name: &str, spec: JobSpec) -> JobSpec {
+    JobSpec { qos: Some(name.into()), ..spec }
+}
+
+#[test]
+fn a_waiting_job_without_an_expected_start_is_not_delayed() {
+    let rows = [
+        ("its licence", licensed("own", tasks(1, 50)), true),
+        ("another licence", licensed("other", tasks(1, 50)), false),
+        ("a release", JobSpec { hold: true, ..licensed("own", tasks(1, 50)) }, false),
+        ("a shared limit", in_qos("one-cpu", tasks(1, 50)), true),
+        ("a limit that it is over alone", in_qos("one-cpu", tasks(2, 50)), false),
+        ("its node", in_qos("unplanned", nodes(1, 2, 50)), true),
+        ("another node", in_qos("unplanned", on(nodes(1, 2, 50), &["n2"])), false),
+        ("a job that ends later", in_qos("unplanned", nodes(2, 2, 50)), false),
+    ];
+    for (waits_for, spec, is_delayed) in rows {
+        let mut cluster = Cluster::of(2, cpus(2));
+        cluster.configure(|settings| {
+            settings.licenses = ["other", "own"].map(|name| License { name: name.into(), total: 1 }).into();
+            settings.enforce.limits = true;
+        });
+        let one_cpu = LimitEdit { limit: Limit { rule: Rule::GrpTres, tres: Some(Tres::Cpu) }, value: Some(1) };
+        cluster.qos("one-cpu", QosChange { limits: vec![one_cpu], ..QosChange::default() });
+        cluster.qos("unplanned", QosChange { flags_add: vec![QosFlag::NoReserve], ..QosChange::default() });
+        let job = cluster.submit(in_qos("one-cpu", licensed("own", on(tasks(1, 100), &["n1"]))));
+        cluster.submit(licensed("other", on(tasks(1, 5000), &["n2"])));
+        cluster.run_plan();
+        let waiting = cluster.submit_as(2000, spec);
+        let (limit, obstacle) = ask(&cluster, job, 900);
+        assert_eq!(obstacle, is_delayed.then_some(Obstacle::Waiting(waiting)), "{waits_for}");
+        assert_eq!(limit, TimeLimit::Seconds(if is_delayed { 100 } else { 900 }), "{waits_for}");
+    }
 }

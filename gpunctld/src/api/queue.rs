@@ -92,15 +92,22 @@ impl Service {
         if job.state.is_final() {
             return Err(Refusal::AlreadyDone.into());
         }
+        refuse_drained_by_operator(&state, &job)?;
+        if job.charge.is_some() && !is_operator(&state, caller.identity()) {
+            // The user may have lost the job's quality of service since the submission.
+            state.charged(&job.owner, &job.spec)?;
+        }
+        // The log lets no user raise the limit of a running job: it does not know the plan. So it also refuses a job that waits now
+        // and has started by then.
+        let who = if job.state == JobState::Pending { caller.identity().clone() } else { Identity::ROOT };
         let (before, wanted_s) = (job.time_limit, wanted_s.min(LIMIT_MAX_S));
         let found =
             tokio::task::spawn_blocking(move || gpun_sched::extension(&state, &last, &job, wanted_s, clock_now()));
         let (limit, obstacle) = found.await.map_err(Error::internal)?;
         if limit != before {
-            // The log lets no user raise the limit of a running job: it does not know the plan.
             let change = Box::new(JobChange { time_limit: Some(limit), ..JobChange::default() });
             let act = Act::UpdateJob { jobs: JobRef { job: id, tasks: None, component: None }, change };
-            if let Outcome::Refused(refusal) = self.proposer.propose(Command::Act { who: Identity::ROOT, act }).await? {
+            if let Outcome::Refused(refusal) = self.proposer.propose(Command::Act { who, act }).await? {
                 return Err(refusal.into());
             }
         }
@@ -115,6 +122,15 @@ fn visible_shares(state: &State, caller: &Caller) -> Vec<ShareView> {
         shares.retain(|share| Some(&share.account) == lab && share.user.is_none() && share.uid.is_none());
     }
     shares
+}
+
+/// [`Obstacle::Owner`] covers this too, but its text names the owner.
+fn refuse_drained_by_operator(state: &State, job: &Job) -> Result<(), Refusal> {
+    let mut nodes = job.run.iter().flat_map(|run| run.held()).filter_map(|alloc| state.node(alloc.node));
+    match nodes.find(|node| node.drain.is_some()) {
+        Some(node) => Err(Refusal::Invalid { what: format!("more time on the drained node {}", node.name) }),
+        None => Ok(()),
+    }
 }
 
 /// True if a user asks for more than the priority that a job is shown with. The log would take that as a bound without effect.
