@@ -22,7 +22,8 @@ pub(crate) fn pick_now(
     }
     let until = table.horizon(until);
     let mut from = shape.search.passed.range(..=until).map(|(_, place)| *place).max().unwrap_or(0);
-    let found = Pick { table, view, shape, window: Window::new(table.now, until), work }.pick(&mut from);
+    let found = Pick { table, view, shape, window: Window::new(table.now, until), work, has_several_nodes: false }
+        .pick(&mut from);
     shape.search.passed.insert(until, from);
     if found.is_none() && !work.is_over() {
         shape.search.over = Some(until);
@@ -38,7 +39,7 @@ pub(crate) fn pick_in(
     window: Window<'_>,
     work: &mut Work,
 ) -> Option<Picked> {
-    Pick { table, view, shape, window, work }.pick_scanning(places)
+    Pick { table, view, shape, window, work, has_several_nodes: false }.pick_scanning(places)
 }
 
 struct Pick<'p, 'a> {
@@ -47,11 +48,13 @@ struct Pick<'p, 'a> {
     shape: &'p Shape<'a>,
     window: Window<'p>,
     work: &'p mut Work,
+    /// Set once the job is known to get more than one node.
+    has_several_nodes: bool,
 }
 
 impl Pick<'_, '_> {
     fn tasks_on(&mut self, slot: u32) -> u32 {
-        self.test(slot, false)
+        if self.has_several_nodes && self.shape.needs_to_be_alone_on(slot) { 0 } else { self.test(slot, false) }
     }
 
     /// As [`Self::tasks_on`], for a node that takes part alone.
@@ -84,7 +87,7 @@ impl Pick<'_, '_> {
             match one {
                 Some((place, slot)) => {
                     *from = place;
-                    if self.is_lightest(slot) || request.nodes_max <= 1 || tasks <= 1 {
+                    if self.is_best_alone(slot, tasks) {
                         return Some(vec![(slot, tasks)]);
                     }
                 }
@@ -96,7 +99,7 @@ impl Pick<'_, '_> {
         let mut next = |pick: &mut Self, from: usize| {
             view.find(from, &bound, |slot| Some(pick.tasks_on(slot)).filter(|tasks| *tasks > 0))
         };
-        self.pick_many(&mut next)
+        self.pick_within_hours(&mut next)
     }
 
     fn pick_scanning(mut self, only: Option<&[usize]>) -> Option<Picked> {
@@ -109,7 +112,7 @@ impl Pick<'_, '_> {
             let tasks = request.tasks_on_one();
             let one = places(0).map(|place| &view.slots[place]).find(|slot| self.tasks_alone_on(**slot) >= tasks);
             match one {
-                Some(slot) if self.is_lightest(*slot) || request.nodes_max <= 1 || tasks <= 1 => {
+                Some(slot) if self.is_best_alone(*slot, tasks) => {
                     return Some(vec![(*slot, tasks)]);
                 }
                 Some(_) => {}
@@ -123,11 +126,39 @@ impl Pick<'_, '_> {
                 tasks => Some((place, tasks)),
             })
         };
-        self.pick_many(&mut next)
+        self.pick_within_hours(&mut next)
+    }
+
+    /// Returns whether a node on which the whole job fits is taken without a look at several lighter ones.
+    fn is_best_alone(&self, slot: u32, tasks: u32) -> bool {
+        self.is_lightest(slot) || self.shape.request.nodes_max <= 1 || tasks <= 1 || !self.shape.only_alone.is_empty()
+    }
+
+    /// A job on several nodes cannot be saved, so it is picked again without the nodes whose hours end before it does.
+    fn pick_within_hours(mut self, next: &mut impl FnMut(&mut Self, usize) -> Option<(usize, u32)>) -> Option<Picked> {
+        let picked = self.pick_many(next)?;
+        if picked.len() == 1 || !picked.iter().any(|(slot, _)| self.shape.needs_to_be_alone_on(*slot)) {
+            return Some(picked);
+        }
+        self.has_several_nodes = true;
+        self.pick_many(next).or_else(|| self.pick_one_of(&picked))
+    }
+
+    /// Returns one of the nodes for a job that would rather have several, such as `--nodes=1-4`.
+    fn pick_one_of(&mut self, picked: &Picked) -> Option<Picked> {
+        let shape = self.shape;
+        let tasks = shape.request.tasks_on_one();
+        for &(slot, _) in picked {
+            let is_enough = shape.request.nodes_min <= 1 && shape.required.iter().all(|required| *required == slot);
+            if is_enough && self.tasks_alone_on(slot) >= tasks {
+                return Some(vec![(slot, tasks)]);
+            }
+        }
+        None
     }
 
     /// Required nodes first, then others by weight: as few as will do, the first ones where it makes no difference.
-    fn pick_many(mut self, next: &mut impl FnMut(&mut Self, usize) -> Option<(usize, u32)>) -> Option<Picked> {
+    fn pick_many(&mut self, next: &mut impl FnMut(&mut Self, usize) -> Option<(usize, u32)>) -> Option<Picked> {
         let request = &self.shape.request;
         if self.shape.required_missing || self.shape.required.len() > request.nodes_max as usize {
             return None;
@@ -156,7 +187,7 @@ impl Pick<'_, '_> {
             if let Some(chosen) = self.enough(&must, &others, false, false) {
                 return Some(self.spread(chosen));
             }
-            let found = next(&mut self, from);
+            let found = next(self, from);
             let new_weight = found.map(|(place, _)| self.weight(self.view.slots[place]));
             if new_weight != weight
                 && let Some(chosen) = self.enough(&must, &others, true, found.is_none())
@@ -249,7 +280,7 @@ impl Pick<'_, '_> {
 
     /// The first run of neighbours, without a gap, that will do.
     fn pick_neighbours(
-        mut self,
+        &mut self,
         must: Picked,
         next: &mut impl FnMut(&mut Self, usize) -> Option<(usize, u32)>,
     ) -> Option<Picked> {
@@ -257,7 +288,7 @@ impl Pick<'_, '_> {
         let (least, most) = (request.nodes_wanted.max(1) as usize, request.nodes_max as usize);
         let mut run: Vec<(usize, u32, u32)> = Vec::new();
         let mut from = 0;
-        while let Some((place, tasks)) = next(&mut self, from) {
+        while let Some((place, tasks)) = next(self, from) {
             from = place + 1;
             if run.last().is_some_and(|(last, _, _)| last + 1 != place) {
                 run.clear();

@@ -141,7 +141,11 @@ impl<'a> Planner<'a> {
                 let tier =
                     victim.job.run.as_ref().and_then(|run| state.partition(&run.partition)).map(|one| one.tier());
                 let rank = (state.qos_of(victim.job).map(|qos| qos.priority), tier);
-                (loses_work(victim), rank, Reverse((victim.job.run.as_ref().map(|run| run.placed), victim.job.id)))
+                (
+                    loses_work(&self.table, victim),
+                    rank,
+                    Reverse((victim.job.run.as_ref().map(|run| run.placed), victim.job.id)),
+                )
             });
             all.into()
         });
@@ -212,13 +216,11 @@ fn given(table: &crate::table::Table<'_>, victim: &Victim<'_>) -> Option<Release
     Some(if victim.how.mode == PreemptMode::Suspend { Release { share: cpus, ..all } } else { all })
 }
 
-fn loses_work(victim: &Victim<'_>) -> bool {
-    let job = victim.job;
-    let saves_itself = job.spec.checkpoint.is_some_and(|wanted| wanted.by_itself);
-    let is_wide = job.run.as_ref().is_some_and(|run| run.allocs.len() > 1);
+fn loses_work(table: &crate::table::Table<'_>, victim: &Victim<'_>) -> bool {
+    let node = table.slots[victim.slot as usize].node;
     match victim.how.mode {
         PreemptMode::Suspend => false,
-        PreemptMode::Checkpoint => saves_itself || is_wide || job.unsaved.is_some() || job.gpu_unsavable,
+        PreemptMode::Checkpoint => table.state.why_unsavable(victim.job, &node.inventory).is_some(),
         _ => true,
     }
 }

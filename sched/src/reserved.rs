@@ -5,7 +5,7 @@ use std::{cell::RefCell, collections::BTreeMap};
 use gpun_core::{
     State, TimeLimit, TimeMs,
     job::{Job, Reason},
-    node::Node,
+    node::{Inventory, Node},
     reservation::{Flag, Reservation, Unusable},
 };
 
@@ -22,13 +22,46 @@ pub(crate) struct Reserved<'a> {
     barred: RefCell<Barred>,
 }
 
-/// All that [`State::bar`] looks at of a job.
-type Guest = (String, Option<String>, TimeLimit, [bool; 3]);
+/// The properties of a job that decide which owners take it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Guest {
+    user: String,
+    account: Option<String>,
+    time_limit: TimeLimit,
+    is_savable_somewhere: bool,
+    uses_gpus: bool,
+    /// The rule of earlier entry versions, which holds during an upgrade, reads these instead.
+    before_upgrade: [bool; 3],
+    may_spread: bool,
+}
+
+impl Guest {
+    fn of(state: &State, job: &Job) -> Self {
+        let spec = &job.spec;
+        Self {
+            user: job.owner.user.clone(),
+            account: spec.account.clone(),
+            time_limit: job.time_limit,
+            is_savable_somewhere: state.why_unsavable(job, &Inventory::default()).is_none(),
+            uses_gpus: spec.uses_gpus(),
+            before_upgrade: [spec.nodes_min() == 1, spec.gpus_of_job() == 0, job.gpu_unsavable],
+            may_spread: spec.nodes_max.map_or(spec.tasks() > 1 || !spec.gres_total.is_empty(), |most| most > 1),
+        }
+    }
+}
+
+/// The slots whose owners restrict a job.
+#[derive(Default, PartialEq)]
+struct Restrictions {
+    closed: Vec<u32>,
+    /// The hours of these end before the job does. It could not be saved if it had further nodes.
+    only_alone: Vec<u32>,
+}
 
 /// The sets of slots that are closed to some job, each once: jobs with the same one share their shapes.
 #[derive(Default)]
 struct Barred {
-    sets: Vec<Vec<u32>>,
+    sets: Vec<Restrictions>,
     of_guest: BTreeMap<Guest, Option<usize>>,
 }
 
@@ -46,23 +79,42 @@ impl<'a> Reserved<'a> {
     /// The number of the set of slots whose owners do not take a job that starts now; none: all take it.
     pub fn barred(&self, state: &State, job: &Job, now: TimeMs) -> Option<usize> {
         self.on_terms.first()?;
-        let kind = [job.spec.nodes_min() == 1, job.spec.gpus_of_job() == 0, job.gpu_unsavable];
-        let guest = (job.owner.user.clone(), job.spec.account.clone(), job.time_limit, kind);
         let Barred { sets, of_guest } = &mut *self.barred.borrow_mut();
-        *of_guest.entry(guest).or_insert_with(|| {
-            let against = self.on_terms.iter().filter(|(node, _)| state.bar(&node.inventory, job, now).is_some());
-            let slots: Vec<u32> = against.flat_map(|(_, slots)| slots).copied().collect();
-            slots.first()?;
-            sets.iter().position(|set| *set == slots).or_else(|| {
-                sets.push(slots);
+        *of_guest.entry(Guest::of(state, job)).or_insert_with_key(|guest| {
+            let restrictions = self.restrictions(state, job, guest, now);
+            if restrictions == Restrictions::default() {
+                return None;
+            }
+            sets.iter().position(|set| *set == restrictions).or_else(|| {
+                sets.push(restrictions);
                 Some(sets.len() - 1)
             })
         })
     }
 
+    fn restrictions(&self, state: &State, job: &Job, guest: &Guest, now: TimeMs) -> Restrictions {
+        let end = job.time_limit.end_after(now);
+        let mut restrictions = Restrictions::default();
+        for (node, slots) in &self.on_terms {
+            let closes = node.inventory.terms.as_ref().and_then(|terms| terms.closes);
+            if state.bar(&node.inventory, job, now).is_some() {
+                restrictions.closed.extend(slots);
+            } else if guest.may_spread && closes.is_some_and(|closes| end.is_none_or(|end| end > closes)) {
+                restrictions.only_alone.extend(slots);
+            }
+        }
+        restrictions.only_alone.sort_unstable();
+        restrictions
+    }
+
     /// The slots whose owners do not take a request.
     pub fn barred_slots(&self, request: &Request<'_>) -> Vec<u32> {
-        request.barred.map(|set| self.barred.borrow().sets[set].clone()).unwrap_or_default()
+        request.barred.map(|set| self.barred.borrow().sets[set].closed.clone()).unwrap_or_default()
+    }
+
+    /// Returns the slots whose owners take a request only if it has no other node, ascending.
+    pub fn only_alone_slots(&self, request: &Request<'_>) -> Vec<u32> {
+        request.barred.map(|set| self.barred.borrow().sets[set].only_alone.clone()).unwrap_or_default()
     }
 
     /// What reservations mean for a job that starts now: bits of those that are closed to it, and the one that it runs in.

@@ -22,6 +22,8 @@ pub(crate) struct Shape<'a> {
     pub excluded: Vec<u32>,
     /// Those of them whose owners do not take it.
     pub barred: Vec<u32>,
+    /// Slots whose owners take it only if it has no other node, ascending.
+    pub only_alone: Vec<u32>,
     /// Some required node is not in the partition or not in the cluster.
     pub required_missing: bool,
     /// How far searches for a start now have come.
@@ -67,6 +69,7 @@ impl<'a> Shape<'a> {
         reserved.exclude(&request, table.slots.len() as u32, &mut excluded);
         Self {
             barred: reserved.barred_slots(&request),
+            only_alone: reserved.only_alone_slots(&request),
             least: request.bound(request.tasks_least()),
             request,
             required,
@@ -75,6 +78,10 @@ impl<'a> Shape<'a> {
             search: Default::default(),
             never: None,
         }
+    }
+
+    pub fn needs_to_be_alone_on(&self, slot: u32) -> bool {
+        self.only_alone.binary_search(&slot).is_ok()
     }
 
     /// True if nothing but other jobs and the node's health could keep this request from it.

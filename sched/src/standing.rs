@@ -54,6 +54,10 @@ pub(crate) fn of_partition(job: &Job, partition: &Partition) -> Option<Reason> {
     if !partition.takes_account(job.spec.account.as_deref()) {
         return Some(Reason::AccountNotAllowed);
     }
+    // A job is accepted if one of its partitions is open to its user. The others may not be.
+    if job.spec.partitions.len() > 1 && partition.check_access(&job.owner, &job.spec).is_err() {
+        return Some(Reason::AccountNotAllowed);
+    }
     if !partition.takes_qos(job.spec.qos.as_deref()) {
         return Some(Reason::QosNotAllowed);
     }

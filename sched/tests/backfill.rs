@@ -7,7 +7,7 @@ mod build;
 use build::*;
 use gpun_core::{
     JobId,
-    checkpoint::EvictionNotice,
+    checkpoint::{EvictionNotice, Wanted},
     command::Act,
     job::Reason,
     lending::Terms,
@@ -97,4 +97,42 @@ fn a_promise_holds_against_fair_share_and_yields_to_what_the_site_ranks_higher()
         assert_eq!(cluster.run_plan().placements.len(), usize::from(starts), "{waited_s} {nice}");
         assert_eq!(expected(&mut cluster, [large]), [Some(if starts { waited_s + 2000 } else { 1000 })]);
     }
+}
+
+#[test]
+fn only_a_job_that_can_be_saved_runs_past_the_owners_hours() {
+    let off = Some(Wanted { by_itself: true, ..Wanted::default() });
+    // The partition's checkpoints, the job's components, and the nodes that it gets. The hours of n1 end after 600 s.
+    let rows = [
+        (None, vec![tasks(2, 900)], "n1"),
+        (None, vec![on(tasks(2, 900), &["n1"])], "n1"),
+        (None, vec![JobSpec { checkpoint: off, ..tasks(1, 900) }], "n2"),
+        (None, vec![JobSpec { checkpoint: off, ..tasks(1, 600) }], "n1"),
+        (off, vec![tasks(1, 900)], "n2"),
+        (off, vec![JobSpec { checkpoint: Some(Wanted::default()), ..tasks(1, 900) }], "n1"),
+        (None, vec![tasks(2, 900), tasks(2, 900)], "n2,n3"),
+        (None, vec![tasks(4, 900)], "n2,n3"),
+        (None, vec![tasks(4, 600)], "n1,n2"),
+        (None, vec![tasks(6, 900)], ""),
+        (None, vec![on(JobSpec { nodes_max: Some(3), ..nodes(1, 1, 900) }, &["n1"])], "n1"),
+    ];
+    for (row, (checkpoint, components, expected)) in rows.into_iter().enumerate() {
+        let terms = Some(Box::new(Terms { closes: Some(START.plus_s(600)), ..Terms::default() }));
+        let machines = vec![("n1", Inventory { terms, ..cpus(2) }), ("n2", cpus(2)), ("n3", cpus(2))];
+        let mut cluster = Cluster::new(machines, vec![Partition { checkpoint, ..Partition::all_nodes("batch") }]);
+        cluster.submit_het(&components);
+        cluster.run_plan();
+        let busy = cluster.state.nodes().filter(|node| !node.taken.jobs.is_empty());
+        assert_eq!(busy.map(|node| node.name.as_str()).collect::<Vec<_>>().join(","), expected, "row {row}");
+    }
+}
+
+#[test]
+fn a_closed_partition_is_not_opened_by_naming_another_beside_it() {
+    let closed = Partition { root_only: true, is_default: false, ..partition("closed", &["n2"]) };
+    let mut cluster = Cluster::new(vec![("n1", cpus(1)), ("n2", cpus(1))], vec![partition("open", &["n1"]), closed]);
+    let spec = JobSpec { partitions: vec!["closed".into(), "open".into()], ..tasks(1, 100) };
+    cluster.submit(spec.clone());
+    let second = cluster.submit(spec);
+    assert_eq!(expected(&mut cluster, [second]), [Some(100)]);
 }
