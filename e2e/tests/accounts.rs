@@ -91,3 +91,57 @@ fn limits_hold_back_and_let_go_also_after_a_crash() {
     cluster.wait_over(second);
     cluster.wait_clean();
 }
+
+#[test]
+fn a_refused_change_prints_only_the_refusal() {
+    const DENIED: &str = " Error with request: Access/permission denied\n";
+    let cluster = cluster();
+    cluster.sh(User::Root, "sacctmgr -i add coordinator account=physics names=nobody");
+    cluster.sh(User::Root, "sacctmgr -i add user daemon account=physics adminlevel=admin");
+    cluster.sh(User::Root, "sacctmgr -i add qos urgent preempt=low");
+    let rows = [
+        (NOBODY, "modify account physics set fairshare=100000", DENIED),
+        (NOBODY, "modify user nobody set qos+=urgent", DENIED),
+        (NOBODY, "delete user daemon", DENIED),
+        (User::Root, "modify qos low set preempt=urgent", " Error with request: QOS Preemption loop detected\n"),
+    ];
+    for (user, words, message) in rows {
+        for line in [format!("-i {words}"), words.to_owned()] {
+            let ran = cluster.run(user, "sacctmgr", &line.split(' ').collect::<Vec<_>>());
+            assert_eq!((ran.code, ran.out.as_str(), ran.err.as_str()), (1, "", message), "{line}");
+        }
+    }
+    for line in ["sacctmgr -i modify user daemon set maxjobs=1", "echo y | sacctmgr modify user daemon set maxjobs=2"] {
+        assert_eq!(cluster.sh(NOBODY, line).matches(" Modified user associations...").count(), 1, "{line}");
+    }
+
+    let job = cluster.sbatch(NOBODY, &["-q", "low", "-t", "60", "-w", "n1", "--wrap", "sleep 3600"]);
+    cluster.wait_state(job, "RUNNING");
+    let said = cluster.sh(NOBODY, &format!("! scontrol update job={job} qos=tiny 2>&1"));
+    assert_eq!(said, format!("Job is no longer pending execution for job {job}\n"));
+    let held = cluster.sbatch(NOBODY, &["-H", "-t", "60", "--wrap", "true"]);
+    cluster.sh(NOBODY, &format!("gpun extend {held} 1h"));
+    let rows = [
+        ("gpun drain --node n1", "the owner of n1"),
+        ("sacctmgr -i modify user nobody set qos=normal", "quality of service"),
+        ("scontrol update nodename=n1 state=drain reason=repair", "drained node n1"),
+    ];
+    for (order, words) in rows {
+        cluster.sh(User::Root, order);
+        let said = cluster.sh(NOBODY, &format!("! gpun extend {job} 1h 2>&1"));
+        assert!(said.contains(words), "{order}: {said}");
+    }
+    cluster.sh(NOBODY, &format!("scancel {job} {held}"));
+    cluster.wait_clean();
+}
+
+#[test]
+fn up_warns_if_anybody_can_preempt() {
+    for (enforce, warns) in [("limits", true), ("qos", false)] {
+        let cluster =
+            Cluster::up(&["--nodes", "1"], &format!("[preempt]\nby = 'qos'\n[accounting]\nenforce = ['{enforce}']\n"));
+        let args = cluster.up_args();
+        let ran = cluster.run(User::Root, "gpun", &args.iter().map(String::as_str).collect::<Vec<_>>());
+        assert_eq!(ran.err.contains("any user can preempt"), warns, "{ran:?}");
+    }
+}

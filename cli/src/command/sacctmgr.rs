@@ -21,14 +21,14 @@ use gpun_compat::{
     text::{printable::printable_lines, saved},
 };
 use gpun_proto::{
-    core::{Outcome, Refusal, command::Act},
+    core::{Outcome, Refusal, command::Act, preempt::PREEMPTION_LOOP},
     quick::Quick,
 };
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::{
     controller,
-    out::{Out, complain},
+    out::{Out, complain, hint},
     slurm::slurm_version,
 };
 
@@ -159,7 +159,7 @@ fn command(parsed: &Parsed, options: &Options) -> u8 {
         _ => return 1,
     };
     match proposal {
-        Ok(proposal) => commit(&mut quick, &proposal, options),
+        Ok(proposal) => commit(&mut quick, &world, &proposal, options),
         Err(stop) => stopped(&stop),
     }
 }
@@ -245,30 +245,48 @@ fn dumped(world: &World, words: &[String]) -> u8 {
 }
 
 /// Asks, and makes the change.
-fn commit(quick: &mut Quick, proposal: &Proposal, options: &Options) -> u8 {
-    let mut out = Out::default();
-    if !options.quiet {
-        out.text(&printable_lines(&proposal.text));
+fn commit(quick: &mut Quick, world: &World, proposal: &Proposal, options: &Options) -> u8 {
+    if !options.immediate && !proposal.is_announced_first() {
+        // The question needs the text before the controller can be asked.
+        let user = if world.is_operator { None } else { Some(world.caller.as_str()) };
+        if let Err(refusal) = world.book.rehearse(user, &proposal.changes) {
+            return refused(world, proposal, &refusal);
+        }
     }
-    out.flush();
+    let text = printable_lines(if options.quiet { "" } else { &proposal.text });
+    let prints_first = !options.immediate || proposal.is_announced_first();
+    let mut out = Out::default();
+    if prints_first {
+        out.text(&text);
+        out.flush();
+    }
     if !options.immediate && !confirmed() {
         return print(DISCARDED, 0);
     }
     match controller::act(quick, &Act::Account(proposal.changes.clone())) {
-        Ok(Outcome::Refused(refusal)) => {
-            complain(&format!("{}{}", proposal.trouble, refused(&refusal)));
-            1
+        Ok(Outcome::Refused(refusal)) => refused(world, proposal, &refusal),
+        Ok(_) => {
+            if !prints_first {
+                out.text(&text);
+            }
+            out.finish(0)
         }
-        Ok(_) => out.finish(0),
         Err(error) => failed(&error),
     }
 }
 
-fn refused(refusal: &Refusal) -> String {
-    match refusal {
+/// Reports a refusal, and returns the exit status.
+fn refused(world: &World, proposal: &Proposal, refusal: &Refusal) -> u8 {
+    let reason = match refusal {
         Refusal::AccessDenied => "Access/permission denied".to_owned(),
+        Refusal::Invalid { what } if what == PREEMPTION_LOOP => "QOS Preemption loop detected".to_owned(),
         other => other.to_string(),
+    };
+    complain(&format!("{}{reason}", proposal.trouble));
+    if *refusal == Refusal::AccessDenied && world.is_coordinator() && !world.is_operator {
+        hint("a coordinator can only divide what the account has among those below it: ask an operator for more");
     }
+    1
 }
 
 /// Asks on standard output; no answer in time means no.

@@ -86,12 +86,26 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     // Virtual nodes are for trying things out: they are not worth the trial's time.
     let is_real = nodefile::read(&dir, &host)?.iter().any(|node| node.name == host);
     checks::warn("gpun up", &dir, is_real && !stays);
+    if lets_anybody_preempt(&fs::read_to_string(dir.join(cluster::CONFIG_FILE)).unwrap_or_default()) {
+        complain(
+            "gpun up: any user can preempt others by naming a QOS: set enforce = [\"qos\"] under [accounting] in gpunion.toml",
+        );
+    }
     if stays {
         stay(&dir, &host)?;
     } else if service::exists(&dir) {
         service::start_if_enabled()?;
     }
     Ok(status)
+}
+
+/// Returns whether a configuration preempts by quality of service, and does not enforce who may use which.
+fn lets_anybody_preempt(config: &str) -> bool {
+    let Ok(config) = config.parse::<toml::Table>() else { return false };
+    let qos = toml::Value::from("qos");
+    let preempts_by = config.get("preempt").and_then(|preempt| preempt.get("by"));
+    let enforced = config.get("accounting").and_then(|accounting| accounting.get("enforce")?.as_array());
+    preempts_by == Some(&qos) && !enforced.is_some_and(|enforced| enforced.contains(&qos))
 }
 
 /// Starts again what has died, until `gpun down` has stopped all of it.

@@ -377,7 +377,7 @@ pub const COMMANDS: &[Prose] = &[
             `accounting.enforce` of gpunion.toml(5).\n\n\
             ENTITY is `account`, `association`, `cluster`, `coordinator`, `problem`, `qos`, `runawayjobs`, `tres` or `user`. A change is \
             shown first and made once it is confirmed, or at once with `--immediate`. Changes need an operator or the superuser; \
-            coordinators may change what is below their accounts.\n\n\
+            coordinators may change what is below their accounts, within what those have.\n\n\
             `archive`, `clear` and `shutdown` are refused: the controller keeps accounting itself.",
         variables: &[GPUN_DIR],
         files: &[SOCKET],

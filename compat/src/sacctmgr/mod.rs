@@ -74,6 +74,15 @@ pub struct Proposal {
     pub trouble: &'static str,
 }
 
+impl Proposal {
+    /// Returns whether the text is printed even if the change is then refused, as Slurm does for a few commands.
+    pub fn is_announced_first(&self) -> bool {
+        [" Adding QOS", " Adding Coordinator", " Removing Coordinators"]
+            .iter()
+            .any(|start| self.text.starts_with(start))
+    }
+}
+
 /// What ends a command without a change.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Stop {
