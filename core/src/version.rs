@@ -65,6 +65,9 @@ pub const DEPARTURES: u16 = 21;
 /// sessions sleep. No command has changed, so none is lowered.
 pub const CHECKED_CHANGES: u16 = 22;
 
+/// An exit code is also taken back in a heterogeneous job, and when a node is lost that has not reported the end of its tasks.
+pub(crate) const CONFIRMED_RESULTS: u16 = CHECKED_CHANGES;
+
 /// What a controller or a node reads that does not say so. Those of [`CONTROLLERS`] and later do.
 pub const UNSAID: u16 = HET_CONTAINERS;
 
@@ -78,6 +81,3 @@ pub fn said(number: u32) -> u16 {
 pub fn common(written: u16, members: impl IntoIterator<Item = u16>) -> u16 {
     members.into_iter().min().unwrap_or(UNSAID).max(written)
 }
-
-/// TEMP
-pub(crate) const LATE: u16 = DEPARTURES;

@@ -213,6 +213,23 @@ pub struct WhyView {
     pub checkpoint_every_s: u64,
 }
 
+impl WhyView {
+    /// Returns the answer for a job that has left the queue.
+    pub fn of_history(mut job: JobView) -> Self {
+        // The record was written at the job's end. Only the depot knows whether files are still missing.
+        job.job.make_mut().undelivered = None;
+        Self {
+            job,
+            causes: Vec::new(),
+            ahead: 0,
+            ahead_first: Vec::new(),
+            is_promised: false,
+            hints: Vec::new(),
+            checkpoint_every_s: 0,
+        }
+    }
+}
+
 /// One thing that keeps a job from starting.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Cause {

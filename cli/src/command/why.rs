@@ -88,19 +88,7 @@ fn from_history(quick: &mut Quick, wanted: &JobRef) -> anyhow::Result<Vec<WhyVie
     let request = pb::ListRecordsRequest { jobs: vec![encode(wanted)], ..pb::ListRecordsRequest::default() };
     let mut answers = Vec::new();
     controller::each_records(quick, &request, |found| {
-        for mut record in found.records {
-            // The record was written at the job's end. Only the depot knows whether files are still missing.
-            record.view.job.make_mut().undelivered = None;
-            answers.push(WhyView {
-                job: record.view,
-                causes: Vec::new(),
-                ahead: 0,
-                ahead_first: Vec::new(),
-                is_promised: false,
-                hints: Vec::new(),
-                checkpoint_every_s: 0,
-            });
-        }
+        answers.extend(found.records.into_iter().map(|record| WhyView::of_history(record.view)));
     })?;
     Ok(answers)
 }

@@ -74,7 +74,7 @@ impl Applying<'_> {
         // `gpun drain --kill` and nodes of earlier versions announce nothing.
         if ended.how == EndedHow::Released {
             self.take_back_result(id);
-            if self.version >= version::LATE && self.state.job(id).is_some_and(|job| !job.runs_script()) {
+            if self.version >= version::CONFIRMED_RESULTS && self.state.job(id).is_some_and(|job| !job.runs_script()) {
                 self.begin_departure(id, 0);
             }
         }
@@ -89,7 +89,9 @@ impl Applying<'_> {
     /// Takes back a job's result if tasks of it have not been reported as ended by a node that is given up. Its owner may have ended
     /// them while no controller was in reach. A job with `--no-kill` has said that its script deals with lost nodes.
     pub(super) fn doubt_result(&mut self, id: JobId, lost: NodeId) {
-        if self.version < version::LATE || self.state.job(id).is_none_or(|job| job.spec.no_kill == Some(true)) {
+        if self.version < version::CONFIRMED_RESULTS
+            || self.state.job(id).is_none_or(|job| job.spec.no_kill == Some(true))
+        {
             return;
         }
         let live_steps = self.state.steps_of(id).filter(|step| step.is_live());
@@ -100,7 +102,9 @@ impl Applying<'_> {
 
     /// True if a node of another component may still report that it has sent the job away.
     pub(super) fn awaits_other_components(&self, id: JobId) -> bool {
-        if self.version < version::LATE || !self.state.job(id).is_some_and(|job| job.het.is_some_and(|het| het.holds)) {
+        if self.version < version::CONFIRMED_RESULTS
+            || !self.state.job(id).is_some_and(|job| job.het.is_some_and(|het| het.holds))
+        {
             return false;
         }
         let components = self.state.whole_job(id);
@@ -128,7 +132,7 @@ impl Applying<'_> {
     fn take_back_result(&mut self, id: JobId) {
         let Some(job) = self.state.job(id) else { return };
         let has_several_parts = match job.het {
-            Some(het) => het.holds && job.cancelled_by.is_none() && self.version >= version::LATE,
+            Some(het) => het.holds && job.cancelled_by.is_none() && self.version >= version::CONFIRMED_RESULTS,
             None => job.run.as_ref().is_some_and(|run| run.allocs.len() > 1),
         };
         let mut components = self.state.whole_job(id);

@@ -176,17 +176,8 @@ pub async fn detail(browser: Browser, Path(id): Path<u32>) -> Answer {
     let explain = async {
         let answer =
             service.why(caller, scancel::meant(job, &[])).await?.into_iter().find(|one| one.job.job.id == job.id);
-        // It has left the queue.
-        let past = || WhyView {
-            job: view.clone(),
-            causes: Vec::new(),
-            ahead: 0,
-            ahead_first: Vec::new(),
-            is_promised: false,
-            hints: Vec::new(),
-            checkpoint_every_s: 0,
-        };
-        Ok(why::sentences(&answer.unwrap_or_else(past), &http.zone))
+        let answer = answer.unwrap_or_else(|| WhyView::of_history(view.clone()));
+        Ok(why::sentences(&answer, &http.zone))
     };
     let why = http.kept.why.get((job.id, job.restarts, job.state.number()), Duration::from_secs(3), explain).await?;
     let stays = attempts.iter().filter_map(|Record { view, .. }| {
