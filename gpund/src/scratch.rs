@@ -220,7 +220,7 @@ fn look(jobs: &Path, percent: u32, meter: &mut Meter) -> io::Result<()> {
     for entry in fs::read_dir(jobs)? {
         let dir = JobDir::new(entry?.path());
         // Without it nothing was started, or it is gone.
-        let Ok(spec) = dir.read_launch() else { continue };
+        let Ok(spec) = dir.read_launch_outline() else { continue };
         let asked = spec.limits.tmp_mib.saturating_mul(1 << 20);
         let mut limit = disk.limit(percent, asked);
         limit.bytes = limit.bytes.min(spec.limits.disk_max.unwrap_or(u64::MAX));

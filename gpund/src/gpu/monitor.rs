@@ -91,8 +91,7 @@ pub(crate) fn guests<'a>(
 ) -> impl Iterator<Item = (JobDir, &'a LaunchSpec, &'a Given)> + use<'a> {
     let mut before = std::mem::take(known);
     for path in fs::read_dir(node_dir.join("jobs")).into_iter().flatten().flatten().map(|entry| entry.path()) {
-        let read = || JobDir::new(&path).read_launch().ok().map(|spec| spec.gpus.is_some().then_some(spec));
-        if let Some(spec) = before.remove(&path).or_else(read) {
+        if let Some(spec) = before.remove(&path).or_else(|| read_if_on_gpus(&path).ok()) {
             known.insert(path, spec);
         }
     }
@@ -100,6 +99,11 @@ pub(crate) fn guests<'a>(
         .iter()
         .filter_map(|(path, spec)| Some((JobDir::new(path), spec.as_ref()?, spec.as_ref()?.gpus.as_ref()?)));
     all.filter(|(dir, ..)| !dir.exit().exists())
+}
+
+fn read_if_on_gpus(job_dir: &Path) -> io::Result<Option<LaunchSpec>> {
+    let spec = JobDir::new(job_dir).read_launch_outline()?;
+    Ok(spec.gpus.is_some().then_some(spec))
 }
 
 fn used_file(dir: &JobDir) -> PathBuf {

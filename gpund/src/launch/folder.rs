@@ -110,6 +110,11 @@ impl JobDir {
         read_json(&self.launch())
     }
 
+    /// Reads `launch.json` without the script's arguments and environment, which take megabytes for each job that a caller keeps.
+    pub(crate) fn read_launch_outline(&self) -> io::Result<LaunchSpec> {
+        Ok(LaunchSpec { args: Vec::new(), env: Vec::new(), ..self.read_launch()? })
+    }
+
     /// Checks that process 1 of the container understands this version's orders for steps.
     ///
     /// # Errors
