@@ -13,8 +13,8 @@ use gpun_proto::{
     MESSAGE_MAX_BYTES, folders,
     meter::Metered,
     pb::{
-        controller_server::ControllerServer, members_server::MembersServer, node_link_server::NodeLinkServer,
-        queue_server::QueueServer, web_server::WebServer,
+        controller_server::ControllerServer, lists_server::ListsServer, members_server::MembersServer,
+        node_link_server::NodeLinkServer, queue_server::QueueServer, web_server::WebServer,
     },
 };
 use gpun_raft_store::{Member, ProposeError, Role, Store};
@@ -171,6 +171,7 @@ impl Leadership {
         tasks.spawn(http::serve(service.0.clone(), visitors, self.limits));
         let web = WebServer::new(service.clone());
         let (members, queue) = (MembersServer::new(service.clone()), QueueServer::new(service.clone()));
+        let lists = ListsServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES);
         let rpc = ControllerServer::new(service)
             .max_decoding_message_size(MESSAGE_MAX_BYTES)
             .max_encoding_message_size(MESSAGE_MAX_BYTES);
@@ -180,10 +181,13 @@ impl Leadership {
         let ((users, callers), (nodes, dialling)) = (mpsc::channel(1), mpsc::channel(1));
         let mut servers = JoinSet::new();
         let shutdown = stopped(stopping.clone());
-        let serving = server(CLIENT_CALLS_MAX).add_service(Metered::new(rpc, volatile.clone()));
-        let serving = serving.add_service(Metered::new(members, volatile.clone()));
-        let serving = serving.add_service(Metered::new(web, volatile.clone()));
-        let serving = serving.add_service(Metered::new(queue, volatile));
+        let rpc = Metered::new(rpc, volatile);
+        let serving = server(CLIENT_CALLS_MAX)
+            .add_service(rpc.beside(lists))
+            .add_service(rpc.beside(members))
+            .add_service(rpc.beside(web))
+            .add_service(rpc.beside(queue))
+            .add_service(rpc);
         servers.spawn(serving.serve_with_incoming_shutdown(ReceiverStream::new(callers), shutdown));
         let serving = server(NODE_CALLS_MAX).add_service(link);
         servers.spawn(serving.serve_with_incoming_shutdown(ReceiverStream::new(dialling), stopped(stopping)));

@@ -18,9 +18,9 @@ use gpun_node::phase::{ExitKind, Leaving, Phase, Running};
 use gpun_node::{self, Act, Node, Now, shimlink};
 use gpun_proto::pb::{self, FromNode, Guest, OwnerAnswer, from_node, owner_ask};
 use nix::unistd::{SysconfVar, sysconf};
-use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch as watch_channel;
+use tokio::sync::{Notify, Semaphore};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
@@ -417,6 +417,7 @@ impl Daemon {
             event::LinkEvent::Taken(number) => self.tell(gpun_node::Event::Taken(number)),
             event::LinkEvent::Measure(number, job) => self.measure(number, job),
             event::LinkEvent::Asked(asked) => self.answer_dashboard(asked),
+            event::LinkEvent::Deferred(jobs) => self.node.ledger.defer(&jobs),
             event::LinkEvent::Sync(desired, launches) => {
                 let as_of = desired.as_of;
                 self.porters.send_if_modified(|have| std::mem::replace(have, desired.porters.clone()) != *have);
@@ -612,12 +613,9 @@ impl Daemon {
         match self.disk.to_trash(key) {
             Ok(folder) => {
                 self.tell(gpun_node::Event::Forgotten(key, as_of));
-                folder.into_iter().for_each(|folder| {
-                    drop(spawn_blocking(move || {
-                        give_back(key, &JobDir::new(&folder), cause);
-                        remove(&folder);
-                    }));
-                });
+                if let Some(folder) = folder {
+                    tokio::spawn(clean_up(key, folder, cause));
+                }
             }
             Err(error) => {
                 tracing::error!(job = %key, %error, "its folder can't be removed");
@@ -680,6 +678,18 @@ fn empty(trash: &Path) {
     }
 }
 
+/// Releases the checkpoints of a forgotten attempt, and removes its folder from the trash.
+async fn clean_up(key: Key, folder: PathBuf, cause: Option<Cause>) {
+    /// Each clean-up takes a thread and holds a job's environment, and all tasks of an array may end together.
+    static TURNS: Semaphore = Semaphore::const_new(16);
+    let _turn = TURNS.acquire().await;
+    let _ = spawn_blocking(move || {
+        give_back(key, &JobDir::new(&folder), cause);
+        remove(&folder);
+    })
+    .await;
+}
+
 fn remove(folder: &Path) {
     if let Err(error) = tree::remove(folder) {
         tracing::warn!(path = %folder.display(), %error, "cannot remove a job's folder; the next start tries again");
@@ -704,6 +714,9 @@ fn give_back(key: Key, dir: &JobDir, cause: Option<Cause>) {
     if has_left {
         // It is the one before now.
         old.pop();
+    }
+    if old.is_empty() {
+        return;
     }
     if has_left || (is_over && exit.leaving.is_none()) {
         let vault = Vault::open(&spec.means.vault);

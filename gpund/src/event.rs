@@ -1,5 +1,6 @@
 //! Everything that can happen to the daemon's loop.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::os::unix::net::UnixStream as StdStream;
 use std::time::Duration;
@@ -50,6 +51,8 @@ pub enum LinkEvent {
     Asked(pb::NodeAsk),
     /// The stream is gone.
     Down,
+    /// Jobs on the last document whose launches come later.
+    Deferred(BTreeSet<JobId>),
 }
 
 /// What the daemon hears of one job.

@@ -1,7 +1,7 @@
 //! What this node holds, as a state machine: which attempts, how far each is, and what of it the replicated log has. Pure:
 //! `gpund` keeps it, and reports are derived from it, so none is lost whenever the daemon is killed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::bounds::shorten;
 use gpun_core::checkpoint::Checkpoint;
@@ -227,6 +227,11 @@ impl<L> Ledger<L> {
             }
         }
         Some(changed)
+    }
+
+    /// Waits without a deadline for the launches of these jobs, until the next document.
+    pub fn defer(&mut self, jobs: &BTreeSet<JobId>) {
+        self.view.missing.retain(|key, _| !jobs.contains(&key.job));
     }
 
     /// Records that an act is about to be carried out. True: the attempt's record changed.

@@ -4,7 +4,7 @@
 //! [`client`] dials controllers, [`quick`] does so for a command that asks once; [`trust`] tells machines from each other;
 //! [`step`] frames what srun and a step's node say, [`outbox`] keeps it for another connection, [`seal`] keeps it from others;
 //! [`admission`] limits who may hold how many connections, [`meter`] how much memory; [`folders`] says where controllers are found, [`errand`] what others want of them.
-//! [`peers`] asks the leader in the name of a controller's machine.
+//! [`peers`] asks the leader in the name of a controller's machine. [`pieces`] keeps messages small.
 //! [`mod@file`], [`log`] and [`gres`] are what the daemons and the commands have to do in the same way.
 
 pub mod admission;
@@ -21,6 +21,7 @@ pub mod log;
 pub mod meter;
 pub mod outbox;
 pub mod peers;
+pub mod pieces;
 pub mod quick;
 pub mod relay;
 pub mod seal;

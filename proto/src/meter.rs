@@ -83,7 +83,7 @@ impl Drop for Bill {
 #[derive(Clone, Copy)]
 struct AnswerBytes(usize);
 
-/// An answer of a single message, which counts as long as the client does not read it.
+/// An answer that is made at once, and counts as long as the client does not read it.
 pub fn weighed<M: Message>(message: M) -> Response<M> {
     let bytes = AnswerBytes(message.encoded_len());
     let mut answer = Response::new(message);
@@ -131,6 +131,11 @@ impl<S> Metered<S> {
     /// Counts the calls of this service.
     pub fn new(service: S, watch: Arc<dyn Watch>) -> Self {
         Self { service, meter: Meter::default(), watch }
+    }
+
+    /// Counts the calls of another service towards the same limit.
+    pub fn beside<T>(&self, service: T) -> Metered<T> {
+        Metered { service, meter: self.meter.clone(), watch: self.watch.clone() }
     }
 }
 

@@ -5,14 +5,16 @@ use std::{pin::Pin, sync::Arc};
 
 use gpun_core::{JobId, RequestId};
 use gpun_proto::{
+    MESSAGE_MAX_BYTES,
     admission::{Handle, Peer},
     decode, encode,
     known::User,
     meter::weighed,
     pb::{
-        self, controller_server::Controller, create_step_reply, members_server::Members, queue_server::Queue,
-        submit_reply, web_server::Web,
+        self, controller_server::Controller, create_step_reply, lists_server::Lists, members_server::Members,
+        queue_server::Queue, submit_reply, web_server::Web,
     },
+    pieces::cut_reply,
 };
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
@@ -34,6 +36,7 @@ pub struct Grpc(pub Arc<Service>);
 
 /// A long answer.
 type Chunks<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ReplyPieces = Chunks<pb::ReplyPiece>;
 type Answer<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
@@ -128,8 +131,16 @@ impl Controller for Grpc {
     async fn why(&self, request: Request<pb::WhyRequest>) -> Answer<pb::WhyReply> {
         let caller = caller(&request)?;
         let wanted = decode(&request.into_inner().job).map_err(Error::unreadable)?;
-        let answers = self.0.why(&caller, wanted).await?;
-        Ok(weighed(pb::WhyReply { answers: answers.iter().map(encode).collect() }))
+        let mut reply = pb::WhyReply::default();
+        let mut bytes = 0;
+        for answer in self.0.why(&caller, wanted).await?.iter().map(encode) {
+            bytes += answer.len();
+            if bytes > MESSAGE_MAX_BYTES {
+                return Err(Status::out_of_range("the answer is too long for this gpun: upgrade it, or name one task"));
+            }
+            reply.answers.push(answer);
+        }
+        Ok(weighed(reply))
     }
 
     async fn show_script(&self, request: Request<pb::ShowScriptRequest>) -> Answer<pb::ShowScriptReply> {
@@ -179,7 +190,7 @@ impl Controller for Grpc {
     }
 
     async fn show_members(&self, _: Request<pb::ShowMembersRequest>) -> Answer<pb::ShowMembersReply> {
-        Ok(Response::new(pb::ShowMembersReply { members: self.0.members(), machines: self.0.machines() }))
+        Ok(weighed(pb::ShowMembersReply { members: self.0.members(), machines: self.0.machines() }))
     }
 
     async fn change_member(&self, request: Request<pb::ChangeMemberRequest>) -> Answer<pb::ChangeMemberReply> {
@@ -271,6 +282,57 @@ impl Web for Grpc {
     async fn make_link(&self, request: Request<pb::MakeLinkRequest>) -> Answer<pb::MakeLinkReply> {
         Ok(Response::new(self.0.make_link(&caller_on_own_jobs(&request)?, request.into_inner())?))
     }
+}
+
+#[tonic::async_trait]
+impl Lists for Grpc {
+    type ListNodesStream = ReplyPieces;
+    type ListPartitionsStream = ReplyPieces;
+    type ListReservationsStream = ReplyPieces;
+    type ShowAccountingStream = ReplyPieces;
+    type MeasureJobsStream = ReplyPieces;
+    type ShowMembersStream = ReplyPieces;
+    type ShowContactStream = ReplyPieces;
+    type WhyStream = ReplyPieces;
+
+    async fn list_nodes(&self, request: Request<pb::ListNodesRequest>) -> Answer<ReplyPieces> {
+        Controller::list_nodes(self, request).await.map(in_pieces)
+    }
+
+    async fn list_partitions(&self, request: Request<pb::ListPartitionsRequest>) -> Answer<ReplyPieces> {
+        Controller::list_partitions(self, request).await.map(in_pieces)
+    }
+
+    async fn list_reservations(&self, request: Request<pb::ListReservationsRequest>) -> Answer<ReplyPieces> {
+        Controller::list_reservations(self, request).await.map(in_pieces)
+    }
+
+    async fn show_accounting(&self, request: Request<pb::ShowAccountingRequest>) -> Answer<ReplyPieces> {
+        Controller::show_accounting(self, request).await.map(in_pieces)
+    }
+
+    async fn measure_jobs(&self, request: Request<pb::MeasureJobsRequest>) -> Answer<ReplyPieces> {
+        Controller::measure_jobs(self, request).await.map(in_pieces)
+    }
+
+    async fn show_members(&self, request: Request<pb::ShowMembersRequest>) -> Answer<ReplyPieces> {
+        Controller::show_members(self, request).await.map(in_pieces)
+    }
+
+    async fn show_contact(&self, request: Request<pb::ShowContactRequest>) -> Answer<ReplyPieces> {
+        Members::show_contact(self, request).await.map(in_pieces)
+    }
+
+    async fn why(&self, request: Request<pb::WhyRequest>) -> Answer<ReplyPieces> {
+        let caller = caller(&request)?;
+        let wanted = decode(&request.get_ref().job).map_err(Error::unreadable)?;
+        Ok(self.send(self.0.why_in_pieces(&caller, wanted).await?, connection(&request)))
+    }
+}
+
+/// Streams a reply. It keeps its weight, and so counts towards its user's limit until it is read.
+fn in_pieces<M: prost::Message + 'static>(reply: Response<M>) -> Response<ReplyPieces> {
+    reply.map(|reply| Box::pin(tokio_stream::iter(cut_reply(reply).map(Ok))) as ReplyPieces)
 }
 
 impl Grpc {

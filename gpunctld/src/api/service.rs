@@ -13,7 +13,7 @@ use gpun_core::{
     stats::StatsView,
     view::{ClusterView, NodeView, PartitionView, ReservationView, WhyView},
 };
-use gpun_proto::{encode, pb};
+use gpun_proto::{encode, pb, pieces::cut_reply};
 use gpun_raft_store::Store;
 use tokio::sync::mpsc;
 
@@ -280,6 +280,21 @@ impl Service {
     pub async fn why(&self, caller: &Caller, wanted: JobRef) -> Result<Vec<WhyView>, Error> {
         // It looks at every job, as a listing does.
         let _slot = self.listings.slot(caller.uid()).await?;
+        self.why_views(wanted).await
+    }
+
+    /// Returns [`Service::why`] as a listing. The tasks of an array share their request in memory, but each encoded answer repeats it.
+    pub async fn why_in_pieces(&self, caller: &Caller, wanted: JobRef) -> Result<Listing<pb::ReplyPiece>, Error> {
+        let slot = self.listings.slot(caller.uid()).await?;
+        let views = self.why_views(wanted).await?;
+        let mut pieces = views.into_iter().flat_map(|view| cut_reply(pb::WhyReply { answers: vec![encode(&view)] }));
+        Ok(Listing::new(slot, move || match pieces.next() {
+            Some(piece) => Ok(Chunk::Part(piece)),
+            None => Ok(Chunk::Last(pb::ReplyPiece::default())),
+        }))
+    }
+
+    async fn why_views(&self, wanted: JobRef) -> Result<Vec<WhyView>, Error> {
         let (state, volatile) = (self.fresh_view().await?, self.volatile.clone());
         let answers = tokio::task::spawn_blocking(move || views::why(&state, &volatile.plan.load(), &wanted));
         answers.await.map_err(Error::internal)

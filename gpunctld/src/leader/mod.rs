@@ -1,12 +1,17 @@
 //! What only the leader does: its loop, launches, mail, and the state that is not replicated.
 
 pub mod event;
+pub mod feed;
 pub mod launch;
+mod launch_queue;
 pub mod mail;
 mod pending;
 mod planner;
 mod reports;
 pub mod retention;
 pub mod shell;
+mod start_faults;
 pub mod stats;
+#[cfg(test)]
+mod tests;
 pub mod volatile;

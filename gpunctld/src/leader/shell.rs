@@ -11,11 +11,9 @@ use std::{
 };
 
 use gpun_control::{Act, Leader, Now, StreamId};
-use gpun_core::{
-    Attempt, Command, JobId, NodeId, Outcome, State, TimeMs, bounds::shorten, command::JobReport, desired::Desired,
-};
+use gpun_core::{Command, JobId, NodeId, Outcome, State, TimeMs, bounds::shorten, command::JobReport};
 use gpun_proto::{
-    decode, encode,
+    decode,
     log::with_causes,
     pb::{self, to_node},
 };
@@ -25,11 +23,13 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{
     event::{Answers, Event},
+    feed::{NodeFeed, attempt_of},
     launch::launch,
     mail::{self, Mail},
     pending::Pending,
     planner::Planner,
     reports,
+    start_faults::{self, StartWatch},
     volatile::{Health, Volatile},
 };
 use crate::{
@@ -44,6 +44,10 @@ use crate::{
 pub const EVENTS_MAX: usize = 4096;
 /// Jobs whose letters are sent at a time.
 const LETTERS_TOGETHER: usize = 100;
+/// Between two looks at whether nodes start their jobs.
+const START_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// A node that has been silent for longer is not expected to start jobs.
+const SILENT_S: u64 = 60;
 
 /// The loop around the leader.
 pub struct Shell {
@@ -57,6 +61,10 @@ pub struct Shell {
     wake: Option<Instant>,
     /// The ways to nodes.
     ways: BTreeMap<NodeId, (StreamId, mpsc::Sender<pb::ToNode>)>,
+    /// Each node in `ways` has a feed.
+    feeds: BTreeMap<NodeId, NodeFeed>,
+    start_watches: BTreeMap<NodeId, StartWatch>,
+    starts_checked: Instant,
     /// The tasks that write each node's reports into the log.
     recorders: BTreeMap<NodeId, mpsc::UnboundedSender<reports::Message>>,
     /// Where nodes find the controllers, as they were told.
@@ -104,6 +112,9 @@ impl Shell {
             leader: Leader::new(Now { ms: 0, wall: clock_now() }),
             wake: Some(started),
             ways: BTreeMap::new(),
+            feeds: BTreeMap::new(),
+            start_watches: BTreeMap::new(),
+            starts_checked: started,
             recorders: BTreeMap::new(),
             controllers: Vec::new(),
             questions: Pending::new(Answers::is_closed),
@@ -139,8 +150,13 @@ impl Shell {
             Event::Leader(event) => {
                 if matches!(event, gpun_control::Event::Second) {
                     self.look_at_members();
+                    self.check_starts();
                 }
+                let is_applied = matches!(event, gpun_control::Event::Applied);
                 self.lead(event);
+                if is_applied {
+                    self.send_waiting_launches();
+                }
             }
             Event::Planned { number, plan } => {
                 for job in &plan.costly {
@@ -158,6 +174,8 @@ impl Shell {
                 if self.ways.get(&node).is_none_or(|(have, _)| *have <= stream) {
                     let _ = to_node.try_send(self.where_controllers_are());
                     self.ways.insert(node, (stream, to_node));
+                    self.feeds.insert(node, NodeFeed::new(node, greeting.sync_format));
+                    self.start_watches.entry(node).or_default().note_new_stream();
                 }
                 self.heard(node, None);
                 if let Ok(mut known) = self.volatile.health.lock() {
@@ -255,9 +273,13 @@ impl Shell {
         pb::ToNode { message: Some(to_node::Message::Controllers(known)) }
     }
 
+    fn now(&self) -> Now {
+        Now { ms: self.started.elapsed().as_millis() as u64, wall: clock_now() }
+    }
+
     /// Tells the leader of an event and does what it wants.
     fn lead(&mut self, event: gpun_control::Event) {
-        let now = Now { ms: self.started.elapsed().as_millis() as u64, wall: clock_now() };
+        let now = self.now();
         let view = self.store.view().view.clone();
         if matches!(event, gpun_control::Event::Second) && view.now() <= now.wall {
             self.proposer.follow_machine();
@@ -299,7 +321,14 @@ impl Shell {
                 );
                 self.lead(gpun_control::Event::PlanFailed { number, job });
             }
-            Act::Send { node, stream, document, launches } => self.send(view, node, stream, &document, &launches),
+            Act::Send { node, stream, document, launches } => {
+                if self.leader.listens_to(node, stream)
+                    && let Some(feed) = self.feeds.get_mut(&node)
+                {
+                    feed.update(view, *document, &launches);
+                    self.send(view, node);
+                }
+            }
         }
     }
 
@@ -376,6 +405,11 @@ impl Shell {
                 return;
             }
         };
+        for report in &decoded {
+            if let Some(cause) = self.start_watches.entry(node).or_default().note_report(report) {
+                self.drain_faulty(node, &cause);
+            }
+        }
         let recorder = self.recorders.entry(node).or_insert_with(|| {
             let (recorder, messages) = mpsc::unbounded_channel();
             let proposer = self.proposer.clone();
@@ -402,6 +436,7 @@ impl Shell {
     fn detach(&mut self, node: NodeId, stream: StreamId) {
         if self.ways.get(&node).is_some_and(|(have, _)| *have == stream) {
             self.ways.remove(&node);
+            self.feeds.remove(&node);
             tracing::info!(node = node.0, "node detached");
         }
         self.lead(gpun_control::Event::Detached { node, stream });
@@ -426,27 +461,81 @@ impl Shell {
         by.and_then(|by| self.volatile.health_of(by).steps_at).map(|at| at.to_string()).unwrap_or_default()
     }
 
-    /// Sends a node its document with the launches that it lacks.
-    fn send(&mut self, view: &State, node: NodeId, stream: StreamId, document: &Desired, wanted: &[(JobId, Attempt)]) {
-        let Some((_, to_node)) = self.ways.get(&node).filter(|(have, _)| *have == stream) else { return };
-        let mirror = self.store.mirror();
-        let mut launches = Vec::new();
-        for (job, _) in wanted {
-            match launch(view, *job, node, &*mirror, &self.cluster_dir) {
-                Ok(launch) => {
-                    let (hosts, resume_at) = (self.hosts_of(view, *job), self.saved_at(view, *job, node));
-                    launches.push(pb::Launch { hosts, resume_at, ..launch });
-                }
-                Err(error) => {
-                    tracing::error!(job = job.0, error = %with_causes(&error), "a job can't be sent to its node");
-                }
+    fn assemble(&self, view: &State, job: JobId, node: NodeId) -> Option<pb::Launch> {
+        match launch(view, job, node, &*self.store.mirror(), &self.cluster_dir) {
+            Ok(launch) => Some(pb::Launch {
+                hosts: self.hosts_of(view, job),
+                resume_at: self.saved_at(view, job, node),
+                ..launch
+            }),
+            Err(error) => {
+                tracing::error!(job = job.0, error = %with_causes(&error), "a job can't be sent to its node");
+                None
             }
         }
-        let sync = pb::Sync { desired: encode(document), launches };
-        let message = pb::ToNode { message: Some(to_node::Message::Sync(sync)) };
-        if to_node.try_send(message).is_err() {
-            tracing::warn!(node = node.0, "node is not reading its stream; disconnecting it");
-            self.detach(node, stream);
+    }
+
+    /// Sends a node its document if that has changed, and the launches that it has room for.
+    ///
+    /// Documents and beats share one queue. A beat that overtook a document would let the node resume a job that runs elsewhere.
+    fn send(&mut self, view: &State, node: NodeId) {
+        let Some((stream, to_node)) = self.ways.get(&node).cloned() else { return };
+        let Some(mut feed) = self.feeds.remove(&node) else { return };
+        let launches = feed.take_launches(view, |(job, _)| self.assemble(view, job, node));
+        for launch in &launches {
+            if !feed.is_inherited(attempt_of(launch)) {
+                self.start_watches.entry(node).or_default().note_sent(launch);
+            }
+        }
+        let messages = feed.messages(launches);
+        self.feeds.insert(node, feed);
+        let messages = match messages {
+            Ok(messages) => messages,
+            Err(error) => {
+                self.drain_faulty(node, &error.to_string());
+                return self.detach(node, stream);
+            }
+        };
+        for message in messages {
+            if to_node.try_send(pb::ToNode { message: Some(message) }).is_err() {
+                tracing::warn!(node = node.0, "node is not reading its stream; disconnecting it");
+                return self.detach(node, stream);
+            }
+        }
+    }
+
+    /// Uses the room that started jobs have left. A start does not change its node's document, so the leader asks for nothing.
+    fn send_waiting_launches(&mut self) {
+        let waiting = self.feeds.iter().filter(|(_, feed)| feed.has_waiting_launches());
+        let nodes: Vec<NodeId> = waiting.map(|(node, _)| *node).collect();
+        let applied = self.store.view();
+        for node in nodes {
+            self.send(&applied.view, node);
+        }
+    }
+
+    fn drain_faulty(&self, node: NodeId, cause: &str) {
+        if let Some(node) = self.store.view().view.node(node)
+            && let Some(command) = start_faults::drain(node, cause)
+        {
+            self.propose(command);
+        }
+    }
+
+    fn check_starts(&mut self) {
+        if self.starts_checked.elapsed() < START_CHECK_INTERVAL {
+            return;
+        }
+        self.starts_checked = Instant::now();
+        let now = self.now();
+        let applied = self.store.view();
+        for node in applied.view.nodes() {
+            if now.wall.since_s(self.volatile.health_of(node.id).last_contact) > SILENT_S {
+                self.start_watches.remove(&node.id);
+            } else if let Some(command) = self.start_watches.entry(node.id).or_default().check(&applied.view, node, now)
+            {
+                self.propose(command);
+            }
         }
     }
 

@@ -14,7 +14,7 @@ use gpun_core::{
 };
 use gpun_sched::Plan;
 
-use super::stats::Stats;
+use super::{feed::SyncFormat, stats::Stats};
 
 /// What a node's stream last said.
 #[derive(Debug, Clone, Default)]
@@ -40,6 +40,7 @@ pub struct Greeting {
     pub version: u16,
     /// The cluster's key that it trusts, if it says so.
     pub cluster: Option<gpun_proto::trust::PublicKey>,
+    pub sync_format: SyncFormat,
 }
 
 /// What the loop knows and readers show; none of it is replicated.

@@ -18,6 +18,7 @@ use gpun_proto::{
     decode,
     known::Node,
     pb::{self, from_node, node_link_server::NodeLink, to_node},
+    pieces::is_paced,
     step::RELAYED_MAX,
     trust::PublicKey,
 };
@@ -30,7 +31,7 @@ use super::relay::Ends;
 use crate::{
     api::Error,
     keys::Keys,
-    leader::{event::Event, volatile::Greeting},
+    leader::{event::Event, feed::SyncFormat, volatile::Greeting},
     log::{
         app::{App, version_to_write},
         propose::Proposer,
@@ -93,6 +94,7 @@ impl NodeLink for Link {
             store: self.store.clone(),
             keys: self.keys.clone(),
             node: node(&request)?,
+            sync_format: if is_paced(&request) { SyncFormat::Paced } else { SyncFormat::Whole },
             welcome: pb::Welcome {
                 cluster_name: self.cluster_name.clone(),
                 beat_ms: self.beat.as_millis() as u32,
@@ -122,6 +124,7 @@ struct Conversation {
     keys: Arc<Keys>,
     welcome: pb::Welcome,
     node: Node,
+    sync_format: SyncFormat,
     stream: StreamId,
     to_node: mpsc::Sender<pb::ToNode>,
 }
@@ -137,11 +140,17 @@ impl Conversation {
         self.events.send(attached).await.map_err(gone)?;
         // From here on only the loop holds the stream's way out: it drops it to end the stream.
         let Self { events, to_node, store, keys, node: machine, .. } = self;
+        let way_out = to_node.downgrade();
         drop(to_node);
         let result = loop {
             let message = from_node.message().await;
             if !belongs(&store, &machine) {
                 break Err(dismissed(&machine));
+            }
+            if way_out.strong_count() == 0 {
+                break Err(Status::unavailable(
+                    "the controller sends nothing more on this stream; the node attaches again",
+                ));
             }
             // The next stream brings the node the new key, and the log all of the node's inventory.
             if version_to_write(&store) > written || keys.authority().public() != key {
@@ -206,7 +215,7 @@ impl Conversation {
             welcome.certificate = authority.certify(&self.node.who).map_err(Error::internal)?.to_vec();
         }
         self.send(to_node::Message::Welcome(welcome)).await?;
-        let greeting = Greeting { version: version::said(hello.version), cluster };
+        let greeting = Greeting { version: version::said(hello.version), cluster, sync_format: self.sync_format };
         Ok((node, u16::try_from(hello.step_port).unwrap_or(0), greeting))
     }
 

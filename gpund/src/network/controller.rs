@@ -15,6 +15,7 @@ use gpun_core::{JobId, version};
 use gpun_proto::folders::{self, BADGE_FILE, CLUSTER_KEY_FILE, CLUSTER_PUBLIC_FILE};
 use gpun_proto::log::with_causes;
 use gpun_proto::pb::{self, FromNode, ToNode, from_node, to_node};
+use gpun_proto::pieces::{SyncReader, paced_request};
 use gpun_proto::trust::{Badge, PublicKey, Tls};
 use gpun_proto::{WIRE_VERSION, client};
 use thiserror::Error;
@@ -209,7 +210,7 @@ impl Link {
     ) -> Result<std::convert::Infallible, LinkError> {
         let mut client = client::connect_link(address, &self.tls).await?;
         let (out, outbound) = unbounded_channel();
-        let attached = in_time(client.attach(UnboundedReceiverStream::new(outbound))).await?;
+        let attached = in_time(client.attach(paced_request(UnboundedReceiverStream::new(outbound)))).await?;
         let mut inbound = Inbound(attached?.into_inner());
         let mut gpus = self.gpus.described.subscribe();
         let terms = RegisteredTerms {
@@ -263,11 +264,12 @@ impl Link {
         out: &UnboundedSender<FromNode>,
         beat: Duration,
     ) -> Result<std::convert::Infallible, LinkError> {
+        let mut pieces = SyncReader::default();
         let mut beats = interval(beat);
         beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                message = inbound.next() => self.hear(address, message?)?,
+                message = inbound.next() => self.hear(address, message?, &mut pieces)?,
                 changed = self.taken_back.changed() => return Err(if changed.is_ok() { LinkError::Changed } else { LinkError::Stop }),
                 Ok(()) = self.offer.changed() => return Err(LinkError::Changed),
                 _ = beats.tick() => send(out, from_node::Message::Health(health(&self.gpus)))?,
@@ -275,7 +277,7 @@ impl Link {
         }
     }
 
-    fn hear(&mut self, address: &str, message: to_node::Message) -> Result<(), LinkError> {
+    fn hear(&mut self, address: &str, message: to_node::Message, pieces: &mut SyncReader) -> Result<(), LinkError> {
         match message {
             to_node::Message::Controllers(known) => {
                 if let Err(error) = self.take_addresses(address, known.addresses) {
@@ -283,10 +285,12 @@ impl Link {
                 }
                 Ok(())
             }
-            to_node::Message::Sync(sync) => {
-                let desired = gpun_proto::decode(&sync.desired).map_err(|e| LinkError::Document(e.into()))?;
-                self.tell(LinkEvent::Sync(desired, sync.launches))
-            }
+            to_node::Message::Sync(sync) => self.hear_sync(sync, &[]),
+            to_node::Message::SyncPiece(piece) => match pieces.push(&piece) {
+                Ok(Some(paced)) => self.hear_sync(paced.sync.unwrap_or_default(), &paced.deferred),
+                Ok(None) => Ok(()),
+                Err(error) => Err(LinkError::Document(error.into())),
+            },
             to_node::Message::ReportsTaken(number) => self.tell(LinkEvent::Taken(number)),
             to_node::Message::Beat(beat) => self.tell(LinkEvent::Answered(beat.said)),
             to_node::Message::Measure(asked) => self.tell(LinkEvent::Measure(asked.number, JobId(asked.job_id))),
@@ -299,6 +303,12 @@ impl Link {
             }
             to_node::Message::Welcome(_) => Err(LinkError::OutOfPlace("a welcome")),
         }
+    }
+
+    fn hear_sync(&self, sync: pb::Sync, deferred: &[u32]) -> Result<(), LinkError> {
+        let desired = gpun_proto::decode(&sync.desired).map_err(|error| LinkError::Document(error.into()))?;
+        self.tell(LinkEvent::Sync(desired, sync.launches))?;
+        self.tell(LinkEvent::Deferred(deferred.iter().copied().map(JobId).collect()))
     }
 
     fn tell(&self, news: LinkEvent) -> Result<(), LinkError> {

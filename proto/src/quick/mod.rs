@@ -129,6 +129,26 @@ impl Quick {
         })
     }
 
+    /// Makes the call of the service `Lists` that replaces `method`, or `method` itself if the controller is of an earlier version.
+    fn in_pieces<Q: Message, R: Message + Default>(&mut self, method: &str, request: &Q) -> Result<R, CallError> {
+        let name = method.rsplit('/').next().unwrap_or(method);
+        let streamed = format!("Lists/{name}");
+        match self.until_let_in(|this| (this.join_pieces(&streamed, request), Twice::Harmless)) {
+            Err(error) if error.code() == Some(Code::Unimplemented) => self.unary(method, request, Twice::Harmless),
+            joined => R::decode(joined?.as_slice()).map_err(CallError::unreadable),
+        }
+    }
+
+    fn join_pieces(&mut self, method: &str, request: &impl Message) -> Result<Vec<u8>, CallError> {
+        let (connection, patience) = self.connection()?;
+        let mut call = connection.wait(patience, Call::start(connection.sender.clone(), method, body_of(request)))?;
+        let mut joined = Vec::new();
+        while let Some(piece) = connection.wait(patience, call.next::<pb::ReplyPiece>())? {
+            joined.extend(piece.bytes);
+        }
+        Ok(joined)
+    }
+
     fn call<Q: Message, R: Message + Default>(
         &mut self,
         method: &str,
@@ -264,30 +284,39 @@ impl Quick {
         /// A change of jobs, nodes or partitions.
         act, "Act", ActRequest, ActReply, Twice::Never
     );
-    unary!(
-        /// Nodes, by name.
-        list_nodes, "ListNodes", ListNodesRequest, ListNodesReply
-    );
-    unary!(
-        /// Partitions, by name.
-        list_partitions, "ListPartitions", ListPartitionsRequest, ListPartitionsReply
-    );
-    unary!(
-        /// Reservations, in the order in which they were made.
-        list_reservations, "ListReservations", ListReservationsRequest, ListReservationsReply
-    );
+    /// Nodes, by name.
+    pub fn list_nodes(&mut self, request: &pb::ListNodesRequest) -> Result<pb::ListNodesReply, CallError> {
+        self.in_pieces("ListNodes", request)
+    }
+    /// Partitions, by name.
+    pub fn list_partitions(
+        &mut self,
+        request: &pb::ListPartitionsRequest,
+    ) -> Result<pb::ListPartitionsReply, CallError> {
+        self.in_pieces("ListPartitions", request)
+    }
+    /// Reservations, in the order in which they were made.
+    pub fn list_reservations(
+        &mut self,
+        request: &pb::ListReservationsRequest,
+    ) -> Result<pb::ListReservationsReply, CallError> {
+        self.in_pieces("ListReservations", request)
+    }
     unary!(
         /// Settings and the controller itself.
         show_cluster, "ShowCluster", ShowClusterRequest, ShowClusterReply
     );
-    unary!(
-        /// Accounts, users, associations and qualities of service.
-        show_accounting, "ShowAccounting", ShowAccountingRequest, ShowAccountingReply
-    );
-    unary!(
-        /// Why a job waits.
-        why, "Why", WhyRequest, WhyReply
-    );
+    /// Accounts, users, associations and qualities of service.
+    pub fn show_accounting(
+        &mut self,
+        request: &pb::ShowAccountingRequest,
+    ) -> Result<pb::ShowAccountingReply, CallError> {
+        self.in_pieces("ShowAccounting", request)
+    }
+    /// Why a job waits.
+    pub fn why(&mut self, request: &pb::WhyRequest) -> Result<pb::WhyReply, CallError> {
+        self.in_pieces("Why", request)
+    }
     unary!(
         /// A job's batch script.
         show_script, "ShowScript", ShowScriptRequest, ShowScriptReply
@@ -300,18 +329,18 @@ impl Quick {
         /// Where a step runs.
         find_step, "FindStep", FindStepRequest, FindStepReply
     );
-    unary!(
-        /// What running jobs use at this moment.
-        measure_jobs, "MeasureJobs", MeasureJobsRequest, MeasureJobsReply
-    );
+    /// Returns what running jobs use at this moment.
+    pub fn measure_jobs(&mut self, request: &pb::MeasureJobsRequest) -> Result<pb::MeasureJobsReply, CallError> {
+        self.in_pieces("MeasureJobs", request)
+    }
     unary!(
         /// A copy of the whole state.
         backup, "Backup", BackupRequest, BackupReply, Twice::Never
     );
-    unary!(
-        /// The consensus group.
-        show_members, "ShowMembers", ShowMembersRequest, ShowMembersReply
-    );
+    /// The consensus group.
+    pub fn show_members(&mut self, request: &pb::ShowMembersRequest) -> Result<pb::ShowMembersReply, CallError> {
+        self.in_pieces("ShowMembers", request)
+    }
     unary!(
         /// Another consensus group.
         change_member, "ChangeMember", ChangeMemberRequest, ChangeMemberReply
@@ -324,10 +353,10 @@ impl Quick {
         /// Takes in a machine.
         admit, "Admit", AdmitRequest, AdmitReply
     );
-    unary!(
-        /// What the leader has heard of the other controllers and of the nodes.
-        show_contact, "Members/ShowContact", ShowContactRequest, ShowContactReply
-    );
+    /// Returns what the leader has heard of the other controllers and of the nodes.
+    pub fn show_contact(&mut self, request: &pb::ShowContactRequest) -> Result<pb::ShowContactReply, CallError> {
+        self.in_pieces("Members/ShowContact", request)
+    }
     unary!(
         /// A number for a new controller.
         take_number, "Members/TakeNumber", TakeNumberRequest, TakeNumberReply

@@ -264,6 +264,10 @@ fn a_forgotten_attempt_never_comes_back_by_an_older_document() {
     assert_eq!(again.ledger.view.missing[&key(3)], 77);
     assert!(again.desire(&document(501, &[(3, None)]), 99));
     assert_eq!(again.ledger.view.missing[&key(3)], 77, "since the first time");
+    again.ledger.defer(&[key(3).job].into());
+    assert!(again.ledger.view.missing.is_empty(), "a deferred launch has no deadline");
+    assert!(again.desire(&document(501, &[(3, None)]), 100));
+    assert_eq!(again.ledger.view.missing[&key(3)], 100, "until a document no longer defers it");
     again.ledger.accept(launch(3));
     again.desire(&document(502, &[(3, None)]), 100);
     assert!(again.ledger.view.missing.is_empty());

@@ -1,0 +1,259 @@
+//! Launches and start faults, on a state with one node.
+
+use std::collections::BTreeSet;
+
+use gpun_control::Now;
+use gpun_core::{
+    Attempt, Command, Digest, Entry, JobId, MemoryMib, NodeId, Outcome, RequestId, State, TimeMs,
+    bounds::{ENVIRONMENT_MAX, SCRIPT_MAX},
+    command::{Act, Blob, ENTRY_VERSION, Ended, EndedHow, Identity, JobEvent, JobRef, JobReport, NodeChange, Submit},
+    desired::{Desired, desired},
+    job::Owner,
+    mirror::Discard,
+    node::{Inventory, Node},
+    partition::Partition,
+    spec::{JobSpec, MemoryRequest},
+};
+use gpun_proto::{
+    MESSAGE_MAX_BYTES, decode,
+    pb::{self, to_node},
+    pieces::SyncReader,
+};
+use gpun_sched::{Plan, PlanLimits};
+
+use super::{
+    feed::{NodeFeed, SyncFormat},
+    launch_queue::AttemptId,
+    start_faults::{RETRY_S, STALL_MS, StartWatch, drain},
+};
+
+const NODE: NodeId = NodeId(1);
+const START: TimeMs = TimeMs(1000);
+
+fn apply(state: &mut State, command: Command) {
+    let outcomes = state.apply(Entry { version: ENTRY_VERSION, stamp: START, commands: vec![command] }, &mut Discard);
+    assert!(!matches!(outcomes[..], [Outcome::Refused(_)]), "{outcomes:?}");
+}
+
+fn submit(state: &mut State) {
+    let digest = Digest([1; 32]);
+    let submit = Submit {
+        request: RequestId(u128::from(state.next_job().0).to_be_bytes()),
+        owner: Owner::default(),
+        spec: JobSpec { memory: MemoryRequest::PerNode(MemoryMib(50)), ..JobSpec::default() },
+        script: digest,
+        environment: digest,
+        blobs: vec![Blob { digest, bytes: Vec::new() }],
+        components: Vec::new(),
+        submitter: None,
+    };
+    apply(state, Command::Submit(Box::new(submit)));
+}
+
+/// Returns a state in which the jobs 1 to `count` are placed.
+fn placed(count: u32) -> State {
+    let mut state = State::default();
+    let partition = Partition { is_default: true, ..Partition::all_nodes("debug") };
+    apply(&mut state, Command::Configure { settings: Box::default(), partitions: vec![partition] });
+    let inventory = Box::new(Inventory { cpus: 100, memory: MemoryMib(10_000), ..Inventory::default() });
+    apply(&mut state, Command::RegisterNode { name: "n1".to_owned(), inventory });
+    for _ in 0..count {
+        submit(&mut state);
+    }
+    let limits = PlanLimits::default();
+    let mut plan = gpun_sched::plan_after(&Plan::default(), &state, START, &limits, &BTreeSet::new(), &mut |_| true);
+    for command in plan.take_commands() {
+        apply(&mut state, command);
+    }
+    state
+}
+
+fn node(state: &State) -> &Node {
+    state.node(NODE).unwrap()
+}
+
+fn report(job: u32, event: JobEvent) -> JobReport {
+    JobReport { job: JobId(job), attempt: Attempt(1), event }
+}
+
+fn record(state: &mut State, job: u32, event: JobEvent) {
+    apply(state, Command::Report { node: NODE, reports: vec![report(job, event)] });
+}
+
+fn offer_all(feed: &mut NodeFeed, state: &State) {
+    let document = desired(state, NODE);
+    let launches: Vec<AttemptId> = document.jobs.iter().map(|job| (job.job, job.attempt)).collect();
+    feed.update(state, document, &launches);
+}
+
+fn largest_launch((job, attempt): AttemptId) -> Option<pb::Launch> {
+    let script = vec![0; SCRIPT_MAX + ENVIRONMENT_MAX];
+    Some(pb::Launch { job_id: job.0, attempt: attempt.0, script, ..pb::Launch::default() })
+}
+
+/// Returns a line for each document that the node gets now.
+fn received(feed: &mut NodeFeed, state: &State) -> Vec<String> {
+    let launches = feed.take_launches(state, largest_launch);
+    let mut reader = SyncReader::default();
+    let mut lines = Vec::new();
+    for message in feed.messages(launches).unwrap() {
+        assert!(message.encoded_len() <= MESSAGE_MAX_BYTES);
+        let whole = match message {
+            to_node::Message::Sync(sync) => Some(pb::PacedSync { sync: Some(sync), deferred: Vec::new() }),
+            to_node::Message::SyncPiece(piece) => reader.push(&piece).unwrap(),
+            other => panic!("{other:?}"),
+        };
+        let Some(pb::PacedSync { sync: Some(sync), deferred }) = whole else { continue };
+        let named: Vec<u32> = decode::<Desired>(&sync.desired).unwrap().jobs.iter().map(|job| job.job.0).collect();
+        let launched: Vec<u32> = sync.launches.iter().map(|launch| launch.job_id).collect();
+        lines.push(format!("names {named:?}, launches {launched:?}, defers {deferred:?}"));
+    }
+    lines
+}
+
+#[test]
+fn launches_follow_as_the_node_begins_them_and_a_cancelled_one_never_does() {
+    let mut state = placed(4);
+    let mut feed = NodeFeed::new(NODE, SyncFormat::Paced);
+    offer_all(&mut feed, &state);
+    assert_eq!(received(&mut feed, &state), ["names [1, 2, 3, 4], launches [1, 2], defers [3, 4]"]);
+    record(&mut state, 1, JobEvent::Launched { at: START });
+    assert!(received(&mut feed, &state).is_empty());
+    record(&mut state, 2, JobEvent::Launching { at: START });
+    let act = Act::Cancel(JobRef { job: JobId(3), tasks: None, component: None });
+    apply(&mut state, Command::Act { who: Identity::ROOT, act });
+    assert_eq!(received(&mut feed, &state), ["names [1, 2, 3, 4], launches [4], defers []"]);
+}
+
+#[test]
+fn an_earlier_version_hears_of_a_new_job_only_with_its_launch() {
+    let mut feed = NodeFeed::new(NODE, SyncFormat::Whole);
+    offer_all(&mut feed, &placed(0));
+    assert_eq!(received(&mut feed, &placed(0)), ["names [], launches [], defers []"]);
+    let state = placed(4);
+    offer_all(&mut feed, &state);
+    assert_eq!(
+        received(&mut feed, &state),
+        ["names [1], launches [1], defers []", "names [1, 2], launches [2], defers []"]
+    );
+}
+
+#[test]
+fn no_document_hides_a_job_that_an_earlier_stream_may_have_started() {
+    let state = placed(8);
+    let mut feed = NodeFeed::new(NODE, SyncFormat::Whole);
+    offer_all(&mut feed, &state);
+    let lines = received(&mut feed, &state);
+    assert_eq!(lines.len(), 6);
+    assert!(lines.iter().all(|line| line.starts_with("names [1, 2, 3, 4, 5, 6, 7, 8],")), "{lines:?}");
+}
+
+#[test]
+fn only_an_earlier_version_cannot_get_a_document_above_the_message_limit() {
+    for (format, fits) in [(SyncFormat::Paced, true), (SyncFormat::Whole, false)] {
+        let porters = vec![Owner { home: "x".repeat(MESSAGE_MAX_BYTES), ..Owner::default() }];
+        let mut feed = NodeFeed::new(NODE, format);
+        feed.update(&State::default(), Desired { porters, ..Desired::default() }, &[]);
+        assert_eq!(feed.messages(Vec::new()).is_ok(), fits, "{format:?}");
+    }
+}
+
+/// Sends a launch that is then lost, in the way that `case` names.
+fn lose_launch(watch: &mut StartWatch, case: &str) -> Option<String> {
+    let mut launch = pb::Launch { job_id: 1, attempt: 1, ..pb::Launch::default() };
+    let mut ended = Ended {
+        at: START,
+        how: EndedHow::Lost,
+        exit: Default::default(),
+        text: Some("no runtime".to_owned()),
+        usage: Default::default(),
+        drain: None,
+        checkpoint: None,
+        ran_ms: None,
+    };
+    match case {
+        "image" => launch.image = Some(pb::Image::default()),
+        "other user" => launch.user = Some(pb::User { uid: 7, ..pb::User::default() }),
+        "bad request" => ended.how = EndedHow::LaunchFailed,
+        "prolog" => ended.drain = Some("Prolog error".to_owned()),
+        _ => {}
+    }
+    watch.note_sent(&launch);
+    match case {
+        "started" => assert_eq!(watch.note_report(&report(1, JobEvent::Launched { at: START })), None),
+        "reboot" => watch.note_new_stream(),
+        _ => {}
+    }
+    watch.note_report(&report(1, JobEvent::Ended(ended)))
+}
+
+#[test]
+fn lost_launches_count_against_a_node_unless_something_else_explains_them() {
+    let rows: [(&[&str], bool); 9] = [
+        (&["plain"; 2], false),
+        (&["plain"; 3], true),
+        (&["plain", "plain", "started", "plain"], false),
+        (&["image"; 9], false),
+        (&["image", "image", "other user"], true),
+        (&["image", "plain", "plain", "plain"], true),
+        (&["bad request"; 3], false),
+        (&["prolog"; 3], false),
+        (&["reboot"; 3], false),
+    ];
+    for (cases, is_faulty) in rows {
+        let mut watch = StartWatch::default();
+        let cause = cases.iter().find_map(|case| lose_launch(&mut watch, case));
+        assert_eq!(cause.as_deref(), is_faulty.then_some("no runtime"), "{cases:?}");
+    }
+}
+
+/// Lets the watch look at the node, and returns the reason of its drain afterwards.
+fn reason_at(watch: &mut StartWatch, state: &mut State, ms: u64) -> Option<String> {
+    if let Some(command) = watch.check(state, node(state), Now { ms, wall: TimeMs(START.0 + ms) }) {
+        apply(state, command);
+    }
+    node(state).drain.as_ref().map(|mark| mark.reason.clone())
+}
+
+#[test]
+fn a_node_that_begins_nothing_is_drained_until_it_does() {
+    let mut state = placed(2);
+    let mut watch = StartWatch::default();
+    submit(&mut state);
+    assert_eq!(reason_at(&mut watch, &mut state, 0), None);
+    record(&mut state, 1, JobEvent::Launched { at: START });
+    assert_eq!(reason_at(&mut watch, &mut state, STALL_MS), None);
+    for ms in [2 * STALL_MS, 3 * STALL_MS] {
+        let reason = reason_at(&mut watch, &mut state, ms).unwrap();
+        assert_eq!(reason, "cannot start jobs: job 2 has not begun after 120 s; see the log of its gpund");
+    }
+    record(&mut state, 2, JobEvent::Launched { at: START });
+    assert_eq!(reason_at(&mut watch, &mut state, 4 * STALL_MS), None);
+}
+
+#[test]
+fn a_slow_image_is_no_fault() {
+    let mut state = placed(2);
+    let mut watch = StartWatch::default();
+    record(&mut state, 1, JobEvent::Launching { at: START });
+    for ms in [0, 10 * STALL_MS] {
+        assert_eq!(reason_at(&mut watch, &mut state, ms), None);
+    }
+}
+
+#[test]
+fn a_faulty_node_is_tried_again_for_a_waiting_job_and_an_operators_drain_stays() {
+    let mut state = placed(0);
+    let mut watch = StartWatch::default();
+    let command = drain(node(&state), &"𝕏".repeat(2000)).unwrap();
+    apply(&mut state, command);
+    assert!(reason_at(&mut watch, &mut state, RETRY_S * 1000).is_some());
+    submit(&mut state);
+    assert!(reason_at(&mut watch, &mut state, RETRY_S * 1000 - 1).is_some());
+    assert_eq!(reason_at(&mut watch, &mut state, RETRY_S * 1000), None);
+
+    let act = Act::UpdateNode { name: "n1".to_owned(), change: NodeChange::Drain { reason: "fan".to_owned() } };
+    apply(&mut state, Command::Act { who: Identity::ROOT, act });
+    assert_eq!(drain(node(&state), "no runtime"), None);
+    assert_eq!(reason_at(&mut watch, &mut state, STALL_MS).as_deref(), Some("fan"));
+}
