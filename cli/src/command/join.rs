@@ -149,6 +149,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         args.lab.is_none() || (!has_joined && for_controller.is_none()),
         "--lab is for a machine that joins as a node: set `lab` with `gpun policy edit` instead"
     );
+    ensure!(nix::unistd::geteuid().is_root(), "only root can start a node: run the same command with `sudo`");
     let first_policy = first_policy(args.lab.as_deref())?;
     let node = match args.import.as_deref() {
         _ if has_joined => None,

@@ -70,14 +70,17 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         forgive("cannot send the jobs elsewhere", sent)?;
     }
     for node in &nodes {
-        forgive("results of jobs would be lost", outbox::check_empty(&dir, &node.name))?;
+        let loss = if force { "results of jobs are lost" } else { "results of jobs would be lost" };
+        forgive(loss, outbox::check_empty(&dir, &node.name))?;
     }
     for node in &nodes {
         let dismiss = || {
             let mut quick = controller::connect_to(&dir, controller::QUERY_PATIENCE)?;
             membership::change(&mut quick, &Act::Dismiss { name: node.name.clone() })
         };
-        forgive("cannot notify the controller", dismiss())?;
+        let advice =
+            format!("cannot notify the controller, so an operator must run `gpun machines remove {}`", node.name);
+        forgive(if force { &advice } else { "cannot notify the controller" }, dismiss())?;
     }
     if service::exists(&dir) {
         forgive("the service can't be disabled", service::disable())?;

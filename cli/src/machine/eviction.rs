@@ -170,7 +170,7 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, out: &mut Out) -> 
         out.line(&printable(&format!("Job {} of {} is still being moved.", guest.job_id, guest.user)));
     }
     if quick.is_none() && !guests.is_empty() {
-        out.line("No controller can be reached: it hears of the jobs when the network is back.");
+        out.line("No controller can be reached, so the cluster has not heard of this.");
     }
     Ok(())
 }

@@ -65,7 +65,7 @@ fn free_apart(state: &State, job: &Job, why: &Why) -> Option<Cause> {
     };
     let count: u64 = open.map(free).sum();
     let what = if job.spec.gpus_of_job() == 0 { "CPUs" } else { "GPUs" };
-    (count > 0)
+    (count > 0 && job.spec.nodes_min() == 1 && job.het.is_none())
         .then(|| limit(format!("free {what} on machines without your home: {count}; --workspace=sync opens them")))
 }
 
