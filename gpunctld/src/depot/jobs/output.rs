@@ -93,7 +93,7 @@ impl JobFiles {
                 stream.is_displaced = false;
                 stream.tried_at = None;
             }
-            let repeats_output = stream.is_displaced && stream.delivered > length;
+            let repeats_output = (appends || stream.is_displaced) && stream.delivered > length;
             let may_have_more_at_home = length < present || had_last_lines;
             if stream.delivered > length || stream.delivered == 0 || (may_have_more_at_home && !appends) {
                 stream.delivered = stream.delivered.min(length);
@@ -103,7 +103,7 @@ impl JobFiles {
                 }
             }
             if repeats_output {
-                self.note_stream(number, "was changed here, so output from after the checkpoint is in it twice");
+                self.note_stream(number, "is only appended to, so output from after the checkpoint is in it twice");
             }
         }
         Ok(())

@@ -1,19 +1,18 @@
 //! Gives a job that its user has requeued what was changed at home meanwhile, such as corrected code.
 //!
-//! The porter sends a new copy of the workspace. A path that the job has not touched takes its entry from that copy, in all of the
-//! job's lists at once. The job then seems to have been sent that version, so no later merge undoes the change. All other paths stay
-//! as the job has left them, because a program that requeues itself continues from them.
+//! The porter sends a new copy of the workspace. A path that the job has not touched since it was sent or pulled takes its entry from
+//! that copy, in all of the job's lists at once. The job then seems to have been sent that version,
+//! so no later merge undoes the change. All other paths stay as the job has left them, because a program that requeues itself continues from them.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     fs::File,
-    os::unix::ffi::OsStrExt,
     path::Path,
     time::{Duration, Instant},
 };
 
 use gpun_core::{Attempt, Digest, job::Job};
-use gpun_depot::{client::name, error::DepotError, list};
+use gpun_depot::{client::name, error::DepotError, list, merge::Diversions};
 use gpun_proto::{
     file::{self, gone_is_fine},
     pb::{FileEntry, FileList, file_entry::Kind},
@@ -21,13 +20,16 @@ use gpun_proto::{
 use prost::Message;
 
 use super::{JobFiles, record::JobRecord, status::first_and_more};
-use crate::depot::store::read_list;
+use crate::depot::{chains, store::read_list};
 
 /// How long an attempt waits until a porter begins to send the copy.
 const PORTER_WAIT: Duration = Duration::from_secs(60);
 
 /// How long it waits in all. Its node gives up after ten minutes.
 const SENDING_WAIT: Duration = Duration::from_secs(420);
+
+/// How many changes that an attempt does not get have a line each.
+const NAMED_MAX: usize = 50;
 
 /// An attempt's request for a new copy of the workspace.
 pub(super) struct RefreshRequest {
@@ -69,13 +71,17 @@ impl JobFiles {
         let attempt = job.attempt.0;
         match self.await_copy(job)? {
             Ok(copy) => {
-                let changes = self.take_changes_of(copy)?;
+                let changes = self.take_changes_of(job, copy)?;
                 if let Some(files) = name_files(&changes.taken) {
                     self.add_note(&format!(
                         "after the requeue, attempt {attempt} got the changes made here to {files}"
                     ));
                 }
-                if let Some(files) = name_files(&changes.refused) {
+                let mut refused = changes.refused.into_iter();
+                let mut named: Vec<String> =
+                    refused.by_ref().take(NAMED_MAX).map(|path| first_and_more(&path, 1)).collect();
+                named.extend(name_files(&refused.collect()));
+                for files in named {
                     self.add_note(&format!(
                         "attempt {attempt} did not get the changes made here to {files}: the job had changed the same file or folder; \
                          a new job would get them"
@@ -83,7 +89,7 @@ impl JobFiles {
                 }
             }
             Err(why) => self.add_note(&format!(
-                "attempt {attempt} got no changes that were made here before the requeue, as a new job would: {why}"
+                "attempt {attempt} ran without the changes made here since the submission, because {why}"
             )),
         }
         Ok(())
@@ -109,7 +115,7 @@ impl JobFiles {
         Err(DepotError::Unavailable("the job's workspace is being sent to the depot again".to_owned()))
     }
 
-    fn take_changes_of(&mut self, copy: Digest) -> Result<HomeChanges, DepotError> {
+    fn take_changes_of(&mut self, job: &Job, copy: Digest) -> Result<HomeChanges, DepotError> {
         let mut at_home = by_path(&read_list(&self.store.file(self.key.uid, copy))?);
         let mut record = self.record.clone();
         let mut reader = self.lists();
@@ -117,14 +123,7 @@ impl JobFiles {
         for list_name in workspace_lists(&mut record) {
             lists.push(by_path(&*reader.get(list_name)?));
         }
-        // The job's own output is no change by its user.
-        for stream in &record.streams {
-            if let Ok(path) = Path::new(&stream.path).strip_prefix(record.workspace()) {
-                let path = path.as_os_str().as_bytes();
-                at_home.remove(path);
-                at_home.extend(lists[0].get(path).map(|sent| (path.to_vec(), sent.clone())));
-            }
-        }
+        self.hide_false_changes(job, &lists[0], &mut at_home)?;
         let changes = take_home_changes(&mut lists, &at_home);
         let lists: Vec<FileList> =
             lists.into_iter().map(|one| FileList { entries: one.into_values().collect() }).collect();
@@ -132,11 +131,13 @@ impl JobFiles {
             *list_name = self.store_list(list)?;
         }
 
-        // The collector reads the base among the user's files, and keeps only what it names. The job may have copied the rest.
-        let base = &lists[0];
-        file::replace(&self.store.file(self.key.uid, name(&record.base)?), &base.encode_to_vec(), 0o600)?;
-        let still_sent: HashSet<Digest> = list::contents(base).collect();
-        for content in self.sent_contents().difference(&still_sent) {
+        // The collector reads the base among the user's files, and keeps only what it names. So the job gets its own links to the
+        // new contents, and to the old ones, which it may have copied.
+        if record.delivered.is_empty() {
+            file::replace(&self.store.file(self.key.uid, name(&record.base)?), &lists[0].encode_to_vec(), 0o600)?;
+        }
+        let contents: HashSet<Digest> = list::contents(&lists[0]).collect();
+        for content in self.sent_contents().symmetric_difference(&contents) {
             self.adopt(*content)?;
         }
         gone_is_fine(File::open(self.folder.join("files")).and_then(|folder| folder.sync_all()))?;
@@ -147,18 +148,40 @@ impl JobFiles {
         self.record = record;
         Ok(changes)
     }
+
+    /// Makes a copy equal to the list that was last at home, in the paths that differ although the user has not changed them.
+    fn hide_false_changes(
+        &self,
+        job: &Job,
+        before: &EntriesByPath,
+        copy: &mut EntriesByPath,
+    ) -> Result<(), DepotError> {
+        let base = by_path(&*self.lists().get(&self.record.base)?);
+        let inherited = by_path(&chains::inherit(&self.store, job)?);
+        let diversions = Diversions::new(&self.record.diversions);
+        let paths: BTreeSet<Vec<u8>> = before.keys().chain(copy.keys()).cloned().collect();
+        for path in paths {
+            let location = Path::new(self.record.workspace()).join(list::as_path(&path));
+            let is_output = self.record.streams.iter().any(|stream| Path::new(&stream.path) == location);
+            // The copy may lack a result that is still at home: it has no `.env`, and an ignored path only if that is inherited.
+            let is_inherited = inherited.contains_key(&path) && !list::split_path(&path).1.starts_with(b".env");
+            let is_left_behind = !copy.contains_key(&path) && !base.contains_key(&path) && !is_inherited;
+            if is_output || is_left_behind || diversions.home_path(&path) != path {
+                copy.remove(&path);
+                copy.extend(before.get(&path).map(|entry| (path, entry.clone())));
+            }
+        }
+        Ok(())
+    }
 }
 
 fn name_files(paths: &BTreeSet<Vec<u8>>) -> Option<String> {
     Some(first_and_more(paths.first()?, paths.len() as u64))
 }
 
-/// Returns the names of the lists that describe the workspace, that of the base first.
+/// Returns the names of the lists that describe the workspace: first the one that was last at home, and last the job's whole one.
 fn workspace_lists(record: &mut JobRecord) -> Vec<&mut Vec<u8>> {
-    let mut names = vec![&mut record.base];
-    if !record.delivered.is_empty() {
-        names.push(&mut record.delivered);
-    }
+    let mut names = vec![if record.delivered.is_empty() { &mut record.base } else { &mut record.delivered }];
     if let Some(snapshot) = &mut record.snapshot {
         names.extend([&mut snapshot.results, &mut snapshot.workspace, &mut snapshot.restart]);
     }
@@ -172,8 +195,8 @@ fn by_path(list: &FileList) -> EntriesByPath {
 /// Applies to all lists what differs between the first of them and the folder at home, as far as the lists agree on it.
 fn take_home_changes(lists: &mut [EntriesByPath], at_home: &EntriesByPath) -> HomeChanges {
     let mut changed: BTreeSet<Vec<u8>> = lists[0].keys().chain(at_home.keys()).cloned().collect();
-    // A version that one of the lists has was sent, or is the job's own.
-    changed.retain(|path| !lists.iter().any(|list| is_same(list.get(path), at_home.get(path))));
+    let known = [&lists[0], &lists[lists.len() - 1]];
+    changed.retain(|path| !known.iter().any(|list| is_same(list.get(path), at_home.get(path))));
     let mut files = changed.clone();
     files.retain(|path| [lists[0].get(path), at_home.get(path)].into_iter().flatten().any(|one| !is_folder(one)));
 

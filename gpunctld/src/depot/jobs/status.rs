@@ -92,7 +92,9 @@ fn withheld_lines(targets: &Targets, label: &str) -> Vec<String> {
             1 => format!("{} ({})", quoted(path), size(group.bytes)),
             _ => format!("{} ({amount})", quoted(path)),
         };
-        lines.push(format!("{subject} did not come home: {}", reason_text(*reason, label)));
+        let is_older = matches!(reason, WithheldReason::Earlier(_)) && !path.is_empty();
+        let version = if is_older { "an earlier version of " } else { "" };
+        lines.push(format!("{version}{subject} did not come home: {}", reason_text(*reason, label)));
     }
     if !names_each_file || groups.len() > LINES_MAX {
         let all = file_count(targets.withheld.len() as u64);

@@ -311,13 +311,7 @@ fn a_requeued_job_gets_the_changes_at_home_and_keeps_its_own_files() {
     }
     fs::remove_file(home.join("unused")).unwrap();
 
-    world.place();
-    let second = world.attempt(job, 2);
-    world.with_depot(|| {
-        assert!(matches!(second.start(own_ids()), Err(DepotError::Unavailable(_))));
-        world.run_porter().and_then(|()| second.start(own_ids())).unwrap();
-    });
-    world.launched(&second);
+    let second = start_after_requeue(&world, job);
     world.end(&second, EndedHow::Lost);
     world.with_depot(|| second.deposit(DepotOccasion::Rescued)).unwrap();
     // The new versions also outlast the collector.
@@ -332,6 +326,45 @@ fn a_requeued_job_gets_the_changes_at_home_and_keeps_its_own_files() {
     for words in ["got the changes made here to \"code\" and 2 more", "did not get the changes made here to \"both\""] {
         assert!(world.output().contains(words), "{}", world.output());
     }
+}
+
+#[test]
+fn a_requeued_job_gets_what_was_done_to_its_pulled_files() {
+    let (_temp, world) = World::create();
+    let home = world.workspace();
+    for (path, text) in [(".gitignore", "out"), ("reverted", "old"), ("both", "old")] {
+        write(&home, path, text);
+    }
+    let job = world.submit(JobSpec::default());
+    let first = world.start();
+    let paths = ["out/bad", "out/good", "out/edited", "reverted", ".env", "both"];
+    for path in paths {
+        write(&first.files.workspace, path, "job");
+    }
+    write(&home, "both", "mine");
+    world.act(Act::Requeue { jobs: JobRef { job, tasks: None, component: None }, hold: false });
+    world.end(&first, EndedHow::Ordered);
+    world.deliver(&first);
+    world.with_depot(|| world.pull(&first, PullScope::Results)).unwrap();
+    fs::remove_file(home.join("out/bad")).unwrap();
+    write(&home, "out/edited", "new");
+    write(&home, "reverted", "old");
+
+    let second = start_after_requeue(&world, job);
+    assert_eq!(paths.map(|path| read(&second.files.workspace, path)), ["", "job", "new", "old", "job", "job"]);
+    finish(&world, &second);
+    assert_eq!(paths.map(|path| read(&home, path)), ["", "job", "new", "old", "job", "mine"]);
+}
+
+fn start_after_requeue(world: &World, job: JobId) -> SealedAttempt {
+    world.place();
+    let attempt = world.attempt(job, 2);
+    world.with_depot(|| {
+        assert!(matches!(attempt.start(own_ids()), Err(DepotError::Unavailable(_))));
+        world.run_porter().and_then(|()| attempt.start(own_ids())).unwrap();
+    });
+    world.launched(&attempt);
+    attempt
 }
 
 fn set_age(top: &Path, age: Duration) {
