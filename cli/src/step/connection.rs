@@ -39,6 +39,7 @@ const NEWS_WAIT: Duration = Duration::from_secs(5);
 /// Carries this process's standard streams to the job's SSH server. Waits for a job that does not run yet, and wakes one that sleeps.
 pub fn carry(id: u32) -> anyhow::Result<u8> {
     let (made, mut link) = open(id)?;
+    let first_attempt = named::look(id, &job::reference(id)).ok().map(|job| job.attempt.0);
     link.is_silent = true;
     let places = [(link.node.clone(), vec![0])];
     let names = Names { job: id, array: None, step: made.step, name: "", user: "", nodes: &places };
@@ -57,7 +58,7 @@ pub fn carry(id: u32) -> anyhow::Result<u8> {
     let rules = Rules { step: format!("job {id}"), tasks: 1, quiet: true, is_connection: true, ..Rules::default() };
     let status = Session::new(vec![link], rules, None).run(vec![launch], &signals, streams, input);
     if status != 0 && status != crate::out::GONE {
-        eprint!("\r\ngpun: {}\r\n", printable(&what_became_of(id)));
+        eprint!("\r\ngpun: {}\r\n", printable(&what_became_of(id, first_attempt)));
     }
     Ok(status.min(1))
 }
@@ -115,14 +116,13 @@ fn make(id: u32, token: &[u8]) -> anyhow::Result<Option<StepMade>> {
     }
 }
 
-/// Why a connection has ended that its client did not end.
-fn what_became_of(id: u32) -> String {
+/// Why a connection has ended that its client did not end. Any setback since `first_attempt`, in which the connection began,
+/// is the cause, also if the job already runs again.
+fn what_became_of(id: u32, first_attempt: Option<u32>) -> String {
     let begun = Instant::now();
     while let Ok(job) = named::look(id, &job::reference(id)) {
         let set_back = job.moved.as_ref().filter(|moved| moved.course != Course::Continues);
-        match set_back
-            .filter(|moved| moved.attempt == job.attempt || job.run.as_ref().is_some_and(|run| run.launched.is_none()))
-        {
+        match set_back.filter(|moved| moved.attempt.0 >= first_attempt.unwrap_or(job.attempt.0)) {
             _ if job.state.is_final() => return job::ended(&job),
             Some(moved) => return format!("job {id} {}: {}", moved.outcome(""), moved.cause()),
             None if job.state != JobState::Running || begun.elapsed() > NEWS_WAIT => break,
