@@ -4,12 +4,13 @@ mod build;
 
 use build::*;
 use gpun_core::{
-    JobId, TimeMs,
+    JobId, TimeLimit, TimeMs,
     checkpoint::{Checkpoint, Wanted},
     command::{Ended, EndedHow, JobEvent},
     desired::desired,
     gpu::{Gpu, Model, Saved},
     job::Hold,
+    lending::{Bar, Terms},
     moves::Course,
     node::{GresInventory, Inventory},
     partition::Partition,
@@ -108,6 +109,41 @@ fn a_gpu_is_given_whole_or_in_shards_and_not_at_all_with_a_fault() {
         world.register("n1", faulty);
         let job = world.submit(asking(name));
         assert!(world.try_place(world.placement(job, None, &["n1"])).is_err(), "{name}");
+    }
+}
+
+#[test]
+fn hours_periodic_checkpoints_and_sleep_agree_on_what_can_be_saved() {
+    let off = Some(Wanted { by_itself: true, ..Wanted::default() });
+    let two_nodes = JobSpec { nodes_min: Some(2), ..tasks(2) };
+    // The partition's checkpoints, the job, and why it cannot be saved.
+    let rows = [
+        (None, tasks(1), None),
+        (None, JobSpec { checkpoint: off, ..tasks(1) }, Some(Unsavable::TurnedOff)),
+        (off, tasks(1), Some(Unsavable::TurnedOff)),
+        (off, JobSpec { checkpoint: Some(Wanted::default()), ..tasks(1) }, None),
+        (None, two_nodes, Some(Unsavable::SeveralNodes)),
+        (None, asking("gpu"), Some(Unsavable::Gpu)),
+    ];
+    for (checkpoint, spec, why) in rows {
+        let mut lent = Inventory { lab: Some("lab".into()), ..node("595") };
+        lent.gpus[0].unsaved = Some("not proven".into());
+        let mut world = World::new();
+        world.configure(settings(), vec![Partition { checkpoint, ..Partition::all_nodes("batch") }]);
+        let id = world.register("n1", lent.clone());
+        world.register("n2", lent.clone());
+        let nodes = &["n1", "n2"][..spec.nodes_min() as usize];
+        let job =
+            world.submit(JobSpec { session: nodes.len() == 1, time_limit: Some(TimeLimit::Seconds(3600)), ..spec });
+        let closing =
+            Inventory { terms: Some(Box::new(Terms { closes: Some(world.now), ..Terms::default() })), ..lent };
+        assert_eq!(world.state.why_unsavable(world.job(job), &closing), why);
+        assert_eq!(world.state.bar(&closing, world.job(job), world.now), why.map(|_| Bar::Hours));
+        world.place(job, nodes);
+        assert_eq!(desired(&world.state, id).jobs[0].checkpoint.every_s > 0, why.is_none(), "{why:?}");
+        // An idle session may have no program on its GPU.
+        let may_sleep = matches!(why, None | Some(Unsavable::Gpu));
+        assert_eq!(world.state.idle_s(world.job(job)).is_some(), may_sleep, "{why:?}");
     }
 }
 

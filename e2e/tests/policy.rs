@@ -2,11 +2,12 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use std::fs;
+use std::{fs, process::Command};
 
 use gpun_e2e::{
     COUNT, Campus, Cluster, User, assert_counted,
     gpus::{World, gpu, uuid},
+    processes,
 };
 
 const ALICE: User = User::Guest(61001);
@@ -181,6 +182,53 @@ fn take_waits_for_no_promise_and_lends_again() {
 }
 
 #[test]
+fn a_plain_drain_lets_jobs_finish_and_ends_when_its_time_is_over() {
+    let cluster = cluster();
+    set(&cluster, "");
+    let job = counter(&cluster, &[]);
+    cluster.sh(User::Root, "gpun drain --node n1");
+    let [bound, free] = ["n1", "n2"].map(|node| cluster.sbatch(ALICE, &["-w", node, "--wrap", "true"]));
+    assert_eq!(cluster.wait_over(free), "COMPLETED");
+    runs_on(&cluster, job, "n1");
+    finish(&cluster, &[job]);
+    assert_eq!((cluster.shown(job, "Restarts"), cluster.state(bound)), ("0".to_owned(), "PENDING".to_owned()));
+    cluster.sh(User::Root, "gpun drain --node n1 --for 1s");
+    assert_eq!(cluster.wait_over(bound), "COMPLETED");
+}
+
+/// Makes a logind that has one desktop session, whose further properties are in `/run/session`.
+const LOGIND: &str = r#"set -e
+mount -t tmpfs -o mode=755 empty /run; mkdir -p /run/systemd/seats; echo LockedHint=yes > /run/session
+mount -t tmpfs -o mode=755 empty /usr/local/sbin; cd /usr/local/sbin
+cat > loginctl <<'END'
+#!/bin/sh
+[ $1 = list-sessions ] && exec echo 7 1000 carol
+printf 'Name=carol\nClass=user\nType=wayland\n'; cat /run/session
+END
+printf '#!/bin/sh\nwhile read -r line; do :; done\n' > systemd-inhibit
+chmod +x loginctl systemd-inhibit"#;
+
+#[test]
+fn a_login_takes_the_machine_back_and_guests_keep_it_from_suspending() {
+    assert!(Command::new("sh").args(["-c", LOGIND]).status().unwrap().success());
+    let cluster = cluster();
+    let locks = || processes(&["systemd-inhibit", "--what=sleep", "--mode=block"]).len();
+    set(&cluster, "reclaim = \"login\"\nquiet = \"1s\"");
+    assert_eq!(locks(), 0);
+    let job = counter(&cluster, &["-w", "n1"]);
+    cluster.wait("suspend is blocked", || (locks() == 1).then_some(()));
+
+    fs::write("/run/session", "LockedHint=no\n").unwrap();
+    cluster.wait_state(job, "PENDING");
+    let status = cluster.sh(User::Root, "gpun status");
+    assert!(status.contains("somebody works at it (carol in session 7 "), "{status}");
+    cluster.wait("the machine may suspend", || (locks() == 0).then_some(()));
+    fs::write("/run/session", "LockedHint=yes\n").unwrap();
+    runs_on(&cluster, job, "n1");
+    finish(&cluster, &[job]);
+}
+
+#[test]
 fn the_owners_program_frees_its_gpu_and_no_other() {
     let world = World::up(&[("n1", "", gpu("A100", 128, 0, 1) + &gpu("A100", 128, 1, 2))], "", "");
     let cluster = &world.cluster;
@@ -191,7 +239,10 @@ fn the_owners_program_frees_its_gpu_and_no_other() {
         job
     });
     let ini = fs::read_to_string(world.path("machines/n1/machine.ini")).unwrap();
-    world.edit("n1", |ini| format!("{ini}compute_pids = {}\n", std::process::id()));
+    // This process stands for a desktop on GPU 0, and for the owner's program on GPU 1.
+    let pid = std::process::id();
+    let with_desktop = ini.replacen("[gpu]\n", &format!("[gpu]\ngraphics_pids = {pid}\n"), 1);
+    world.edit("n1", |_| format!("{with_desktop}compute_pids = {pid}\n"));
     cluster.wait_state(jobs[1], "PENDING");
     assert!(world.gpun(&["status"]).contains("The policy keeps back GPU 1."));
     world.edit("n1", |_| ini);
@@ -201,11 +252,19 @@ fn the_owners_program_frees_its_gpu_and_no_other() {
     assert_eq!(visible.trim(), uuid(1));
 }
 
+/// Returns the CPU time that a running job may take in each tenth of a second.
+fn cpu_quota_us(cluster: &Cluster, job: u32) -> Option<u64> {
+    let groups = cluster.leftovers().cgroups.into_iter().filter(|group| group.ends_with(&format!("/job_{job}")));
+    let mut files = groups.flat_map(|group| ["cpu.max", "cpu.cfs_quota_us"].map(|file| format!("{group}/{file}")));
+    files.find_map(|file| fs::read_to_string(file).ok())?.split_whitespace().next()?.parse().ok()
+}
+
 #[test]
 fn guests_leave_when_memory_is_short_and_are_the_kernels_first_choice() {
     let cluster = cluster();
     set(&cluster, "quiet = \"1s\"\npromise = \"1h\"");
     let job = counter(&cluster, &[]);
+    assert_eq!(cpu_quota_us(&cluster, job), Some(100_000), "the node's CPUs are stated, and the job has one");
     let score = format!("srun -Q --overlap --jobid {job} cat /proc/self/oom_score_adj");
     assert_eq!(cluster.sh(ALICE, &score), "1000\n");
 

@@ -235,7 +235,7 @@ pub struct Limits {
 pub struct CpuLimit {
     /// How many CPUs: the weight among the node's jobs.
     pub count: u32,
-    /// Whether `count` CPUs are also the most it gets. False on a virtual node whose CPUs are only stated.
+    /// Whether `count` CPUs are also the most it gets. False on a node whose CPUs are only stated, unless it has a policy.
     pub quota: bool,
     /// The CPUs it is bound to, as `0-3,8`; none: any. Only where the CPUs are real.
     pub list: Option<String>,

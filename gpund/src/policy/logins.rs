@@ -179,4 +179,20 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn a_terminal_that_was_just_read_keeps_its_session_in_use() {
+        let terminal = nix::pty::openpty(None, None).unwrap();
+        let input = fs::File::from(terminal.slave);
+        let mut shell = Command::new("sleep").arg("1000").stdin(input.try_clone().unwrap()).spawn().unwrap();
+        let cgroup = tempfile::tempdir().unwrap();
+        fs::write(cgroup.path().join("cpu.stat"), "usage_usec 0\n").unwrap();
+        fs::write(cgroup.path().join("cgroup.procs"), shell.id().to_string()).unwrap();
+        let is_active = [Duration::ZERO, 2 * ACTIVITY_WINDOW].map(|ago| {
+            input.set_times(fs::FileTimes::new().set_accessed(std::time::SystemTime::now() - ago)).unwrap();
+            is_text_session_active(cgroup.path(), &mut CpuMeter { window: None, was_idle: true })
+        });
+        shell.kill().and_then(|()| shell.wait()).unwrap();
+        assert_eq!(is_active, [true, false]);
+    }
 }

@@ -14,7 +14,7 @@ use gpun_core::lending::{InForce, Policy, WEEK};
 use gpun_core::{MemoryMib, TimeMs};
 use gpun_node::agent::Key;
 use gpun_node::memory::{MachineMemory, MemoryGuard};
-use gpun_node::policy::{Decision, Hours, Sight, Tenant, WORKED_AT, decide};
+use gpun_node::policy::{Decision, GRACE_S, Hours, Sight, Tenant, WORKED_AT, decide};
 use gpun_proto::pb::OwnerAnswer;
 use jiff::tz::TimeZone;
 
@@ -25,7 +25,7 @@ use crate::sys::probe;
 /// Between two looks at the clock, the GPUs, the memory and the logins.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// What the controller's view of the machine depends on: the policy, and when the present hours end.
+/// What the controller is told: the policy, and when jobs are sent away because the present hours end.
 pub type Offer = (Policy, Option<TimeMs>);
 
 fn file(node_dir: &Path) -> PathBuf {
@@ -117,7 +117,7 @@ impl Lender {
         gpun_proto::file::replace(&file(&self.node_dir), &gpun_proto::encode(&self.force), 0o600)
     }
 
-    /// Gives a launch the offers that it asks for by these features, and its share of the disk.
+    /// Gives a launch the offers that it asks for by these features, and the limits of a lent machine.
     pub fn furnish(&self, spec: &mut LaunchSpec, features: &[String]) {
         let policy = &self.force.policy;
         if let Some(sealed) = &mut spec.sealed {
@@ -125,6 +125,12 @@ impl Lender {
         }
         spec.limits.disk_max = policy.disk.map(|most| most.0.saturating_mul(1 << 20));
         spec.limits.image_cache = spec.limits.image_cache.into_iter().chain(spec.limits.disk_max).min();
+        // A node whose CPUs were stated binds no job to CPUs. Without a quota its guests could take those that the owner keeps.
+        if self.has_policy()
+            && let Some(cpu) = &mut spec.limits.cpu
+        {
+            cpu.quota = true;
+        }
     }
 
     /// A job with these GPUs is here since then.
@@ -223,7 +229,11 @@ impl Lender {
 
     /// Brings an offer up to date. True if it has changed.
     pub fn update(&self, offer: &mut Offer) -> bool {
-        let closes = if let Hours::Open(end) = self.hours.1 { end } else { None };
+        // A job that cannot be saved has to end before the saving begins, which would end it.
+        let closes = match self.hours.1 {
+            Hours::Open(Some(end)) => Some(TimeMs(end.0.saturating_sub(GRACE_S * 1000))),
+            Hours::Open(None) | Hours::Closed(_) => None,
+        };
         let mut policy = self.force.policy.clone();
         if self.has_policy() {
             policy.memory = policy.memory.or(self.lendable_memory);
@@ -245,6 +255,78 @@ impl Lender {
         (answer.policy, answer.hours_change_ms) = (gpun_proto::encode(&self.force), change.map_or(0, |at| at.0));
         for guest in &mut answer.guests {
             guest.sent_away = self.leaving().contains(&Key::new(guest.job_id, guest.attempt));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::launch::spec::CpuLimit;
+    use crate::launch::testing::spec;
+
+    const NOW: TimeMs = TimeMs(1_800_000_000_000);
+
+    fn lender(policy: &Policy) -> Lender {
+        let without = Lender::open(Path::new("/no/such/node"), 1).unwrap();
+        without.under(&gpun_proto::encode(policy), 0, NOW).unwrap()
+    }
+
+    fn lending() -> Policy {
+        Policy { reclaims_gpu: true, ..Policy::default() }
+    }
+
+    fn offer_of(lender: &Lender) -> Offer {
+        let mut offer = Offer::default();
+        lender.update(&mut offer);
+        offer
+    }
+
+    #[test]
+    fn no_job_is_sent_away_before_the_moment_that_the_controller_is_told() {
+        let mut lender = lender(&Policy { hours: vec![(0, WEEK - 1)], ..Policy::default() });
+        lender.admit(&spec(), &BTreeSet::new(), NOW);
+        lender.look(NOW, Vec::new);
+        let closes = offer_of(&lender).1.unwrap();
+        for (moment, leaving) in [(TimeMs(closes.0 - 1), 0), (closes, 1)] {
+            lender.look(moment, Vec::new);
+            assert_eq!(lender.leaving().len(), leaving);
+        }
+    }
+
+    #[test]
+    fn a_policy_limits_the_cpu_time_and_the_disk_of_each_job() {
+        let capped = Policy { disk: Some(MemoryMib(5)), ..Policy::default() };
+        // The policy → whether the job has a CPU quota, and the bytes for its own files and for unused images.
+        let rows = [
+            (Policy::default(), false, None, 1 << 30),
+            (lending(), true, None, 1 << 30),
+            (capped, true, Some(5 << 20), 5 << 20),
+        ];
+        for (policy, has_quota, disk_max, image_cache) in rows {
+            let mut spec = spec();
+            spec.limits.cpu = Some(CpuLimit { count: 2, quota: false, list: None });
+            spec.limits.image_cache = Some(1 << 30);
+            lender(&policy).furnish(&mut spec, &[]);
+            assert_eq!(spec.limits.cpu.unwrap().quota, has_quota);
+            assert_eq!((spec.limits.disk_max, spec.limits.image_cache), (disk_max, Some(image_cache)));
+        }
+    }
+
+    #[test]
+    fn only_a_machine_with_a_policy_keeps_a_reserve_and_reclaims() {
+        let lendable = probe::machine_memory().unwrap().lendable();
+        let all = Policy { memory: Some(MemoryMib(u64::MAX)), ..lending() };
+        // The policy → the most memory that is offered, and whether a GPU on which the owner computes is kept back.
+        let rows = [
+            (Policy::default(), None, false),
+            (lending(), Some(lendable), true),
+            (all, Some(MemoryMib(u64::MAX)), true),
+        ];
+        for (policy, memory, is_reclaimed) in rows {
+            let mut lender = lender(&policy);
+            lender.look(NOW, || vec![0]);
+            assert_eq!((offer_of(&lender).0.memory, lender.notice(None).is_some()), (memory, is_reclaimed));
         }
     }
 }
