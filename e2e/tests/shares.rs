@@ -3,7 +3,7 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use gpun_e2e::{Cluster, User};
+use gpun_e2e::{Cluster, User, processes};
 
 const TOML: &str = "[cluster]\nname = \"shares\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
 const ALICE: User = User::Guest(61001);
@@ -132,4 +132,25 @@ fn the_tasks_of_an_mpi_program_find_each_other() {
     assert!(out.contains("task 1 ended before MPI_Init, and the others wait for it\n"), "{out}");
     assert!(out.ends_with("\n3\n"), "{out}");
     cluster.wait_clean();
+}
+
+#[test]
+fn pmix_has_a_secret_name_and_runs_as_the_user_within_the_jobs_limits() {
+    let cluster = Cluster::up(&["--nodes", "1", "--cpus", "4", "--mem", "4000"], TOML);
+    let step = "srun --mpi=pmix sh -c 'echo ${PMIX_NAMESPACE##*.} >> secrets; sleep $0'";
+    let job = cluster.sbatch(ALICE, &["--wrap", &format!("{step} 0; {step} 1000")]);
+    cluster.wait("the second step runs", || {
+        assert_ne!(cluster.state(job), "FAILED", "{}", cluster.read("slurm-1.out"));
+        (cluster.read("secrets").lines().count() == 2).then_some(())
+    });
+    let secrets = cluster.read("secrets");
+    let [first, second] = [0, 1].map(|line| secrets.lines().nth(line).unwrap());
+    assert!(first != second && first.len() == 32 && u128::from_str_radix(first, 16).is_ok(), "{secrets}");
+
+    let helper = cluster.wait("one helper is left", || <[i32; 1]>::try_from(processes(&["gpund-shim\0pmix"])).ok())[0];
+    let read = |name: &str| std::fs::read_to_string(format!("/proc/{helper}/{name}")).unwrap();
+    assert!(read("status").contains("Uid:\t61001\t61001\t61001"), "{}", read("status"));
+    let groups = read("cgroup");
+    let limiting = groups.lines().find(|line| line.contains(":memory:")).or(groups.lines().next()).unwrap();
+    assert!(limiting.contains(&format!("/job_{job}")), "{groups}");
 }

@@ -140,12 +140,16 @@ pub async fn start(
     user: &Identity,
     adopt: impl FnOnce(u32) -> io::Result<()>,
 ) -> io::Result<(BTreeMap<u32, Vec<Vec<u8>>>, Pmi)> {
-    let mut command = Command::new(std::env::current_exe()?);
+    // The program's own path may be closed to the user, or lead to a later version after an upgrade.
+    let mut command = Command::new("/proc/self/exe");
     command
+        .arg0("gpund-shim")
         .arg(ShimMode::Pmix.word())
         .env_clear()
         .env("PMIX_MCA_gds", "hash")
         .env("PATH", "/usr/bin:/bin")
+        // Without it the library crashes for a user who has no account on this machine.
+        .env("HOME", user.home.as_path())
         .current_dir("/");
     command.uid(user.uid).gid(user.gid).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn()?;
