@@ -666,6 +666,20 @@ fn a_machine_that_its_owner_has_takes_no_jobs() {
     assert!(world.state.node_named("n1").expect("node").takes_jobs());
 }
 
+#[test]
+fn a_job_is_shown_without_the_keys_of_its_checkpoints() {
+    let mut world = World::new();
+    let job = running(&mut world, tasks(1));
+    for key in [7, 8] {
+        world.report("n1", job, 1, JobEvent::Saved(Checkpoint { manifest: digest(key), ..checkpoint() }));
+    }
+    let keys =
+        |job: &gpun_core::job::Job| [0, 1].map(|back| job.checkpoint.as_ref()?.back(back).map(|saved| saved.manifest));
+    let stored = world.state.job(job).expect("job");
+    assert_eq!(keys(stored), [Some(digest(8)), Some(digest(7))]);
+    assert_eq!(keys(&gpun_core::view::shown(stored)), [Some(gpun_core::Digest([0; 32])); 2]);
+}
+
 /// Who has too much in the vault is saved no more, until some of it is gone.
 #[test]
 fn what_a_users_checkpoints_take_is_limited() {

@@ -2,7 +2,7 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use std::{fs, process::Stdio, time::Duration};
+use std::{fs, net::UdpSocket, process::Stdio, time::Duration};
 
 use gpun_e2e::{COUNT, Cluster, Machine, Network, User, assert_counted, assert_safe};
 
@@ -15,6 +15,35 @@ fn machines() -> (Cluster, [Machine; 2]) {
     let cluster = Cluster::up(&["--nodes", "2", "--cpus", "4", "--mem", "4000"], TOML);
     let machines = [network.machine(&cluster, "n1", 1), network.machine(&cluster, "n2", 2)];
     (cluster, machines)
+}
+
+/// Writes all frames on the cable of this machine to standard output, and makes a file once it does.
+const RECORD: &str = "import os, socket, sys
+cable = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
+cable.bind(('eth0', 0)); open(sys.argv[1], 'w')
+while True: os.write(1, cable.recv(1 << 17))";
+
+#[test]
+fn scripts_and_the_streams_of_steps_cross_the_network_encrypted() {
+    let (cluster, [machine, _other]) = machines();
+    let frames = fs::File::create(cluster.work().join("frames")).unwrap();
+    let mut recorder = machine.command();
+    recorder.args(["python3", "-c", RECORD]).arg(cluster.work().join("records"));
+    let mut recorder = recorder.stdout(frames).spawn().unwrap();
+    cluster.wait("it records", || cluster.read_if("records"));
+    cluster.sh(ALICE, "sbatch -W -w n1 --wrap 'echo private script'");
+    let step = "echo private input | srun -w n1 sh -c 'cat; echo private command'";
+    assert_eq!(cluster.sh(ALICE, step), "private input\nprivate command\n");
+    UdpSocket::bind("0.0.0.0:0").unwrap().send_to(b"open text", (machine.address(), 9)).unwrap();
+    cluster.wait("open text is recorded", || cluster.read("frames").contains("open text").then_some(()));
+    recorder.kill().and_then(|()| recorder.wait()).unwrap();
+    assert_safe!(!cluster.read("frames").contains("private "));
+
+    let link = fs::read_to_string(cluster.dir().join("link.addr")).unwrap();
+    for (version, is_spoken) in [("-tls1_3", true), ("-tls1_2", false)] {
+        let said = cluster.sh(ALICE, &format!("openssl s_client {version} -connect {} 2>&1 || true", link.trim()));
+        assert_eq!(said.contains("BEGIN CERTIFICATE"), is_spoken, "{said}");
+    }
 }
 
 #[test]

@@ -13,7 +13,9 @@ use std::{
     time::Duration,
 };
 
+use gpun_core::{Digest, view::JobView};
 use gpun_e2e::{Cluster, User, assert_safe, assert_safe_eq, small_image, wait_for};
+use gpun_proto::{CONTROLLER_SOCKET, decode, pb, quick::Quick};
 
 const TOML: &str = "[cluster]\nname = \"doors\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
 const ALICE: User = User::Guest(61001);
@@ -56,11 +58,30 @@ fn images_and_the_clusters_state_are_closed_to_users() {
     for shell in shells {
         assert_safe!(!as_guest(61001, &shell.to_string_lossy(), &["true"]), "{}", shell.display());
     }
-    let closed =
-        |path: &PathBuf| path.starts_with(cluster.dir().join("state")) || path.starts_with(cluster.dir().join("nodes"));
-    for file in files(cluster.dir()).iter().filter(|path| closed(path)) {
-        assert_safe!(!as_guest(61001, "/usr/bin/head", &["-c1", &file.to_string_lossy()]), "{}", file.display());
+
+    // A checkpoint fills the vault, and a sealed job the depot.
+    cluster.sh(ALICE, &format!("mkdir p; cd p; sbatch -H --workspace=sync {container} --wrap true"));
+    let saved = cluster.sbatch(ALICE, &["--wrap", "touch runs; sleep 1000"]);
+    cluster.wait("it runs", || cluster.read_if("runs"));
+    cluster.sh(ALICE, &format!("gpun checkpoint --wait {saved}"));
+    let is_readable = |file: &Path| as_guest(61001, "/usr/bin/head", &["-c1", &file.to_string_lossy()]);
+    assert!(is_readable(&cluster.dir().join("cluster.pub")));
+    let all = files(cluster.dir());
+    for name in ["state", "nodes", "cluster.key", "vault", "depot"] {
+        let closed: Vec<_> = all.iter().filter(|path| path.starts_with(cluster.dir().join(name))).collect();
+        assert!(!closed.is_empty(), "{name}");
+        for file in closed {
+            assert_safe!(!is_readable(file), "{}", file.display());
+        }
     }
+    let mut controller = Quick::connect(&cluster.dir().join(CONTROLLER_SOCKET)).unwrap();
+    let mut keys = Vec::new();
+    let listed = controller.list_jobs(&pb::ListJobsRequest::default(), |reply| {
+        let views = reply.jobs.iter().map(|bytes| decode::<JobView>(bytes).unwrap());
+        keys.extend(views.filter_map(|view| Some(view.job.checkpoint.as_ref()?.manifest)));
+    });
+    listed.unwrap();
+    assert_safe_eq!(keys, [Digest([0; 32])], "a listing has the key of a checkpoint");
 }
 
 #[test]

@@ -156,9 +156,19 @@ fn a_lab_lends_its_machine_and_takes_it_back() {
     assert!(!joined && said.contains("used already"), "an invitation is for once: {said}");
     assert!(!cluster.run(ALICE, "sinfo", &["-h", "-N"]).out.contains("lab"), "the node went with its machine");
     let again = invitation(&cluster, &[]);
-    let line = format!("{} join {again} --dir {} --name lab", program("gpun").display(), lab.dir.display());
+    let carol =
+        "echo carol:x:61009:61009::/:/bin/sh >> /etc/passwd; echo carol:x:61009: >> /etc/group; SUDO_USER=carol";
+    let line = format!("{carol} {} join {again} --dir {} --name lab", program("gpun").display(), lab.dir.display());
     let (joined, said) = lab.shell(0, &line);
     assert!(joined, "it may come back: {said}");
+
+    // Without sizes it lends all but the reserve. The caller of sudo is its owner.
+    let all = lab.shell(0, "nproc; awk '/^MemTotal/ { print int($2 / 1024) }' /proc/meminfo").1;
+    let [cpus, memory_mib] = [0, 1].map(|line| all.lines().nth(line).unwrap().parse::<u64>().unwrap());
+    let lent_mib = memory_mib - (memory_mib / 10).min(8 << 10);
+    assert_eq!(cluster.sh(ALICE, "sinfo -h -n lab -o '%c %m'"), format!("{cpus} {lent_mib}\n"));
+    assert!(lab.shell(61009, "gpun policy show").1.contains("reclaim = [\"gpu\"]"));
+    assert_eq!([61001, 61009].map(|uid| lab.shell(uid, "gpun drain").0), [false, true]);
 }
 
 #[test]

@@ -145,9 +145,8 @@ fn a_private_image_is_its_users_alone_and_her_password_stays_with_her() {
     for name in [&name, "127.0.0.1:5000/private:1"] {
         assert!(refusal(&cluster, BOB, name).contains("gpun login"));
     }
-    let search = format!(
-        "p={}; ! grep -rlsF -D skip -e $p -e $(printf alice:$p | base64) $GPUN_DIR | grep .",
-        Registry::PASSWORD
-    );
-    cluster.sh(User::Root, &search);
+    let search = format!("p={}; grep -rlsF -D skip -e $p -e $(printf alice:$p | base64)", Registry::PASSWORD);
+    let files_with_it = |folder: &str| cluster.sh(User::Root, &format!("{search} {folder} || true"));
+    assert_ne!(files_with_it("alice"), "");
+    assert_eq!(files_with_it("$GPUN_DIR"), "");
 }

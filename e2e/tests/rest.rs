@@ -6,6 +6,7 @@ use std::{
     fs,
     io::{Read, Write},
     net::TcpStream,
+    time::{Duration, Instant},
 };
 
 use gpun_compat::rest::{Version, shapes};
@@ -290,6 +291,45 @@ fn requests_that_are_too_large_or_too_slow_are_refused_and_keep_nobody_out() {
     }
     let _idle: Vec<_> = (0..1500).map(|_| send("")).collect();
     root.ok("GET slurm/ping", None);
+}
+
+/// Sends the head of a submission whose body has that many bytes, and returns once the controller begins to read the body.
+fn begin_submission(client: &Client, body_bytes: usize) -> TcpStream {
+    let mut stream = TcpStream::connect(ADDRESS).unwrap();
+    stream.set_read_timeout(Some(DEADLINE)).unwrap();
+    let fixed = "POST /slurm/v0.0.42/job/submit HTTP/1.1\r\nContent-Type: application/json\r\nExpect: 100-continue";
+    write!(stream, "{fixed}\r\nX-SLURM-USER-TOKEN: {}\r\nContent-Length: {body_bytes}\r\n\r\n", client.0).unwrap();
+    let mut answer = [0; 25];
+    stream.read_exact(&mut answer).unwrap();
+    assert_eq!(String::from_utf8_lossy(&answer), "HTTP/1.1 100 Continue\r\n\r\n");
+    stream
+}
+
+/// An unfinished request keeps its place for ten seconds. One over a limit is served no sooner, however slow the machine is.
+#[test]
+fn a_user_has_sixteen_requests_under_way_and_all_together_eight_large_ones() {
+    const KEPT_FOR: Duration = Duration::from_secs(10);
+    let cluster = Cluster::up(&["--nodes", "1"], &format!("[controller]\nrest_address = \"{ADDRESS}\"\n"));
+    let [alice, bob] = [("alice", 61001), ("bob", 61002)]
+        .map(|(name, uid)| Client::of(&Account::new(&cluster, name, uid).sh("scontrol token")));
+    let begun = Instant::now();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let _unfinished: Vec<_> = (0..16).map(|_| begin_submission(&alice, 1)).collect();
+            begin_submission(&alice, 1);
+            assert!(begun.elapsed() >= KEPT_FOR, "the seventeenth request has not waited");
+        });
+        // This is more than the sockets hold, so the controller has read some of it when it is written.
+        let body = vec![b' '; 16 << 20];
+        let send_large = |unsent: usize| {
+            let mut stream = begin_submission(&bob, body.len());
+            stream.write_all(&body[unsent..]).unwrap();
+            stream
+        };
+        let _unfinished: Vec<_> = (0..8).map(|_| send_large(1)).collect();
+        send_large(0).read_exact(&mut [0]).unwrap();
+        assert!(begun.elapsed() >= KEPT_FOR, "the ninth large body has not waited");
+    });
 }
 
 #[test]

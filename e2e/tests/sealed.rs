@@ -4,8 +4,8 @@
 
 use std::{
     fs,
-    io::Write,
-    net::{TcpListener, UdpSocket},
+    io::{BufRead, BufReader, Write},
+    net::{TcpListener, TcpStream, UdpSocket},
     os::{
         linux::net::SocketAddrExt,
         unix::{
@@ -13,7 +13,7 @@ use std::{
             net::{SocketAddr, UnixListener},
         },
     },
-    process::Command,
+    process::{Command, Stdio},
     thread,
     time::{Instant, SystemTime},
 };
@@ -51,6 +51,12 @@ fn submit(home: &Site, user: User, options: &str, script: &str) -> u32 {
     home.sh(user, &line).trim().parse().unwrap()
 }
 
+fn invitation(home: &Site, options: &str) -> String {
+    let said = home.gpun(format!("invite {options}").trim_end());
+    assert!(said.contains("within one hour"), "{said}");
+    said.split_whitespace().last().unwrap().to_owned()
+}
+
 fn greet(listener: TcpListener) {
     thread::spawn(move || listener.incoming().flatten().for_each(|mut stream| drop(stream.write_all(b"reached"))));
 }
@@ -82,31 +88,50 @@ fn a_guest_reaches_the_internet_and_nothing_of_the_lab() {
     resolve(lab.machine.within(|| UdpSocket::bind("127.0.0.53:53")).unwrap());
     let _open = lab.machine.within(|| UnixListener::bind_addr(&SocketAddr::from_abstract_name("of-the-lab")?)).unwrap();
     lab.touch("of-the-lab");
+    lab.sh(User::Root, "echo > private; chmod 640 private; grep -x 'apart = true' $GPUN_DIR/gpund.toml");
     lab.machine.run("ip address add 198.51.100.2/24 dev eth0");
 
     let places = format!("127.0.0.1 169.254.77.1 10.77.2.2 198.51.100.2 10.77.2.1 10.77.0.1 {INTERNET}");
     let script = format!(
         "{REACH}; id -u; [ $(awk '{{ print $2; exit }}' /proc/self/uid_map) -gt 2000000000 ] || echo it is not mapped\n\
-         find / -name of-the-lab -o -name proc -prune -false -o -name sys -prune -false 2> /dev/null\n\
+         touch /tmp/of-the-lab; ls -d /usr /sys/kernel /opt/*/bin/srun 2> /dev/null; grep -s ^daemon: /etc/passwd\n\
+         find / -path /proc -prune -o -path /sys -prune -o -name of-the-lab -print 2> /dev/null\n\
          grep of-the-lab /proc/net/unix; reach {places}\n\
          nslookup -type=a some.name | grep -c {INTERNET}; srun sh -c 'echo a step'"
     );
     for (user, id) in [(ALICE, 61001), (User::Root, 0)] {
         let job = submit(home, user, "", &script);
         assert_eq!(home.wait_over(job), "COMPLETED", "{}{}", home.read("p/out"), lab.logs());
-        assert_eq!(home.read("p/out"), format!("{id}\n{INTERNET}\n1\na step\n"));
+        assert_eq!(
+            home.read("p/out"),
+            format!("{id}\n/opt/gpunion/bin/srun\n/sys/kernel\n/tmp/of-the-lab\n{INTERNET}\n1\na step\n")
+        );
         assert_eq!(home.shown(job, "BatchHost"), "m2");
+    }
+    // The lab's own programs reach all that, in spite of the guests' rules.
+    lab.machine.run("grep of-the-lab /proc/net/unix");
+    lab.machine.run("grep ^daemon: /etc/passwd");
+    for place in places.split(' ').filter(|place| !place.starts_with("169.254.")) {
+        lab.machine.within(|| TcpStream::connect((place, 7000))).expect(place);
     }
 
     let offer = format!("offer = {{ data = {:?} }}", lab.work());
     let neighbour = format!("10.77.2.1\n{INTERNET}\n");
-    for (network, reached) in [("10.77.2.1", &*neighbour), ("10.77.2.0/24", &neighbour), ("none", "")] {
+    let own_address = format!("10.77.2.2\n{INTERNET}\n");
+    let rows = [
+        (ALICE, "10.77.2.1", &*neighbour),
+        (ALICE, "10.77.2.0/24", &neighbour),
+        (User::Root, "10.77.2.2", &own_address),
+        (ALICE, "none", ""),
+    ];
+    for (user, network, reached) in rows {
         lab.sh(User::Root, &format!("echo 'network = \"{network}\"\n{offer}' | gpun policy edit -"));
         home.wait("it is offered", || (home.sh(ALICE, "sinfo -h -n m2 -o %f") == "data\n").then_some(()));
         let script = format!(
-            "{REACH}; reach 10.77.2.1 10.77.2.2 {INTERNET}; ls /offers/data | grep lab; ! touch /offers/data/x 2> /dev/null"
+            "{REACH}; reach 10.77.2.1 10.77.2.2 {INTERNET}; cd /offers/data; ls | grep lab\n\
+             cat of-the-lab && test -e private && ! cat private 2> /dev/null && ! touch x 2> /dev/null"
         );
-        let job = submit(home, ALICE, "-C data", &script);
+        let job = submit(home, user, "-C data", &script);
         assert_eq!(
             (home.wait_over(job), home.read("p/out")),
             ("COMPLETED".to_owned(), format!("{reached}of-the-lab\n"))
@@ -114,7 +139,9 @@ fn a_guest_reaches_the_internet_and_nothing_of_the_lab() {
     }
 
     // The lab reloads its firewall. Whoever has alice's number there is somebody else.
-    let job = submit(home, ALICE, "-o waits", "echo waits; sleep 1000");
+    lab.sh(User::Root, "echo | gpun policy edit -");
+    let listens = "nc -l -p 5000 -e true & until grep -q :1388 /proc/net/tcp*; do sleep 0.02; done";
+    let job = submit(home, ALICE, "-o waits", &format!("{listens}; echo waits; sleep 1000"));
     home.wait("it runs", || home.read("p/waits").contains("waits").then_some(()));
     lab.machine.run("nft flush ruleset");
     let tables = || lab.machine.command().args(["nft", "list", "tables"]).output().unwrap().stdout;
@@ -126,6 +153,7 @@ fn a_guest_reaches_the_internet_and_nothing_of_the_lab() {
         lab.machine.run(&format!("nft {change}"));
         home.wait(&change, || (rules() == whole).then_some(()));
     }
+    assert!(lab.machine.within(|| TcpStream::connect("127.0.0.1:5000")).is_err(), "the job has a port of the machine");
     assert_ne!(lab.run(ALICE, "scancel", &[&job.to_string()]).code, 0);
     assert_eq!(home.state(job), "RUNNING");
     home.sh(ALICE, &format!("scancel {job}"));
@@ -137,9 +165,13 @@ fn a_guest_reaches_the_internet_and_nothing_of_the_lab() {
     let plain = home.sbatch(ALICE, &["--wrap", "true"]);
     home.wait("it is told", || home.sh(ALICE, &format!("gpun why {plain}")).contains("--workspace=sync").then_some(()));
 
+    let join_as_shared = format!("join {} --name m2", invitation(home, ""));
+    assert!(lab.try_gpun(&join_as_shared).err.contains("is apart: `gpun leave` first"));
     lab.gpun("leave");
     assert_eq!((tables(), lab.leftovers()), Default::default());
     assert_eq!(lab.sh(User::Root, "find /run -maxdepth 1 -lname \"$GPUN_DIR/*\""), "");
+    lab.sh(User::Root, "mkdir $GPUN_DIR; echo 'apart = true' > $GPUN_DIR/gpund.toml");
+    assert!(lab.try_gpun(&join_as_shared).err.contains("says `apart = true`"));
     lab.join(home, "--apart");
 }
 
@@ -147,6 +179,9 @@ fn a_guest_reaches_the_internet_and_nothing_of_the_lab() {
 fn a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_files() {
     let campus = campus(2);
     let [home, first, second, _] = &campus.0;
+    for lab in [first, second] {
+        lab.machine.run("iptables -A INPUT -i eth0 -p tcp --syn -j DROP");
+    }
     second.gpun("drain");
     let script = format!(
         "echo start >> starts; nc -l -p 5000 -e sh -c 'cat > received' & until grep -q :1388 /proc/net/tcp*; do sleep 0.02; done\n\
@@ -188,11 +223,15 @@ fn mount_empty(folder: &str) {
 }
 
 fn replace_pasta(script: &str) {
+    replace_program(OWN_PASTA, script);
+}
+
+fn replace_program(path: &str, script: &str) {
     mount_empty("/usr/local/sbin");
-    let new = format!("{OWN_PASTA}.new");
+    let new = format!("{path}.new");
     fs::write(&new, format!("#!/bin/sh\n{script}\n")).unwrap();
     fs::set_permissions(&new, fs::Permissions::from_mode(0o755)).unwrap();
-    fs::rename(new, OWN_PASTA).unwrap();
+    fs::rename(new, path).unwrap();
 }
 
 /// Submits a job that never runs, and returns whether some node could run it.
@@ -213,6 +252,15 @@ fn a_node_offers_sealed_jobs_only_while_one_starts() {
     assert!(ill.code == 1 && ill.out.contains("pasta does not start: no way out"), "{ill:?}");
     assert!(ill.out.ends_with("cannot run jobs with --workspace=sync.\nThis machine can save jobs.\n"), "{ill:?}");
 
+    let lab = &campus.0[1];
+    lab.sh(User::Root, "echo 'criu = \"/bin/false\"' > $GPUN_DIR/gpund.toml");
+    let warned = lab.try_gpun(&format!("join {} --name m2", invitation(home, "--apart"))).err;
+    for words in ["this machine cannot run jobs with --workspace=sync", "this machine cannot save jobs"] {
+        assert!(warned.contains(words), "{warned}");
+    }
+    lab.gpun("leave");
+    fs::create_dir(lab.dir()).unwrap();
+
     // This one fails for a reason outside of its file, as after a change of its profile.
     replace_pasta("[ ! -e /etc/refused ] && exec /usr/bin/pasta \"$@\"");
     home.wait("a new pasta is tried", || is_sealing_offered(home).then_some(()));
@@ -222,6 +270,38 @@ fn a_node_offers_sealed_jobs_only_while_one_starts() {
     fs::remove_file("/etc/refused").unwrap();
     home.gpun("doctor");
     home.wait("the doctor's success restores it", || is_sealing_offered(home).then_some(()));
+}
+
+#[test]
+fn each_job_has_ids_of_its_own_and_no_network_without_the_firewall() {
+    const FIRST_ID: u32 = 2_013_265_920;
+    mount_empty("/run");
+    // The lab's own containers leave three ranges, which follow the one of pasta.
+    let free = [1, 2, 3].map(|slot| FIRST_ID + (slot << 16));
+    fs::write("/etc/subuid", format!("carol:{}:{}\n", FIRST_ID + (4 << 16), 1000 << 16)).unwrap();
+    fs::write("/etc/subgid", format!("carol:{}:{}\n", FIRST_ID + (1004 << 16), 1044 << 16)).unwrap();
+    replace_program("/usr/local/sbin/nft", "[ ! -e /etc/refused ] && exec /usr/sbin/nft \"$@\"");
+    let campus = campus(0);
+    let home = &campus.0[0];
+    let mut maps = [1, 2, 3].map(|number| {
+        submit(home, ALICE, &format!("-o {number}"), "xargs < /proc/self/uid_map; sleep 1000");
+        home.wait("it runs", || home.read_if(&format!("p/{number}")).filter(|map| map.ends_with('\n')))
+    });
+    maps.sort();
+    assert_eq!(maps, free.map(|first| format!("0 {first} 65535\n")));
+    home.sh(ALICE, "scancel 2 3");
+    let connected = |count| (processes(&["pasta", "--netns"]).len() == count).then_some(());
+    home.wait("one job is left", || connected(1));
+
+    fs::write("/etc/refused", "").unwrap();
+    home.machine.run("/usr/sbin/nft flush ruleset");
+    home.wait("the job is disconnected", || connected(0));
+    let refused = submit(home, ALICE, "-o refused", "echo started");
+    home.wait("the next job does not start", || (!is_sealing_offered(home)).then_some(()));
+    assert!(!home.read("p/refused").contains("started"));
+    home.sh(ALICE, &format!("scancel {refused}"));
+    fs::remove_file("/etc/refused").unwrap();
+    home.wait("the job is connected again", || connected(1));
 }
 
 /// The script refuses what AppArmor's profile for pasta refuses, and clears the parent-death signal as AppArmor does.
@@ -336,11 +416,40 @@ fn an_owner_who_is_not_root_is_told_of_every_guest_and_of_the_labs_earnings() {
     home.kill("ctl.pid");
     let status = lab.run(owner, "gpun", &["status"]).out;
     assert!(status.starts_with("m2 on this machine, lent") && status.matches(" 200M").count() == 2, "{status}");
+    assert!(status.contains("HERE FOR") && status.matches(" 61001 ").count() == 2, "{status}");
     home.gpun("up");
     let said = lab.sh(owner, "gpun drain --now");
     for words in ["was saved, and can continue", "was ended without being saved: checkpoints are turned off"] {
         assert_eq!(said.matches(words).count(), 1, "{said}");
     }
+}
+
+/// Returns the first line that a command of the owner's prints, without waiting for what it then asks a controller.
+fn first_line(lab: &Site, line: &str) -> String {
+    let mut command = lab.shell(User::Root, &format!("exec {line}")).stdout(Stdio::piped()).spawn().unwrap();
+    let mut first = String::new();
+    BufReader::new(command.stdout.as_mut().unwrap()).read_line(&mut first).unwrap();
+    command.kill().and_then(|()| command.wait()).unwrap();
+    first
+}
+
+#[test]
+fn an_owner_needs_no_network_and_the_guest_goes_back_to_its_checkpoint() {
+    let campus = campus(1);
+    let [home, lab, ..] = &campus.0;
+    let job = submit(home, ALICE, "", &format!("echo start >> starts; {COUNT}"));
+    home.wait_more_lines("p/out", 2);
+    home.sh(ALICE, &format!("gpun checkpoint --wait {job}"));
+    lab.machine.cut();
+    assert_eq!(first_line(lab, "gpun status"), "m2 on this machine, lent\n");
+    let said = first_line(lab, "gpun drain --now --grace 1s");
+    assert!(said.starts_with("m2 is yours: free of 1 job after "), "{said}");
+    assert_eq!(lab.leftovers().cgroups, [""; 0]);
+    lab.machine.mend();
+    home.wait("it continues at home", || (home.field(job, "%N %T")? == "m1 RUNNING").then_some(()));
+    home.wait_more_lines("p/out", 2);
+    home.sh(ALICE, &format!("srun -Q --overlap --jobid {job} --chdir $PWD/p sh -c ': > stop'"));
+    assert_eq!((home.wait_over(job), home.read("p/starts")), ("COMPLETED".to_owned(), "start\n".to_owned()));
 }
 
 #[test]

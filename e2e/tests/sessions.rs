@@ -185,11 +185,12 @@ fn two_sessions_with_one_home_keep_their_editors_apart() {
 
 /// Tells what it was asked; `/count` counts until the file `stop` exists, on a connection that is upgraded.
 const APP: &str = r#"import http.server, os, time
+wide = "Set-Cookie: wide=1; Domain=apps.localhost; Path=/\r\n"
 class App(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         print(self.path, file=open("asked", "a"))
         if self.path != "/count":
-            self.wfile.write(f"HTTP/1.0 200 OK\r\n\r\n{os.environ['SLURM_JOB_ID']} {self.path} {self.headers['Cookie']}".encode())
+            self.wfile.write(f"HTTP/1.0 200 OK\r\n{wide if self.path == '/wide' else ''}\r\n{os.environ['SLURM_JOB_ID']} {self.path} {self.headers['Cookie']}".encode())
             return
         self.wfile.write(b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n")
         count = 0
@@ -237,8 +238,10 @@ fn an_app_is_open_only_to_browsers_that_had_a_link_and_follows_its_job() {
         "openssl req -x509 -newkey ed25519 -nodes -keyout key -out certificate -subj /CN=apps -addext 'subjectAltName=DNS:*.apps.localhost' 2>&1",
     );
     let gate = || {
-        let mut gate = cluster.command_of(User::Root, &program("gpun-gate"));
-        gate.args([
+        // As on a login node, it does not have the cluster's key.
+        let mut gate = cluster.command_of(User::Root, "unshare".as_ref());
+        gate.args(["--mount", "sh", "-c", "mount --bind /dev/null $GPUN_DIR/cluster.key && exec \"$0\" \"$@\""]);
+        gate.arg(program("gpun-gate")).args([
             "--url=https://*.apps.localhost",
             "--listen=127.0.0.1:443",
             "--certificate=certificate",
@@ -268,6 +271,8 @@ fn an_app_is_open_only_to_browsers_that_had_a_link_and_follows_its_job() {
         assert_safe!(curl(who, &args).ends_with(" 403"), "{args}");
     }
     assert_safe_eq!(cluster.read("alice/asked"), "/\n", "nothing else has reached the job");
+    let head = alice.sh(&format!("curl -si --cacert ../certificate -b jar {demo}/wide"));
+    assert_safe!(head.contains("wide=1; Path=/\r\n"), "{head}");
     assert_says(&bob.run(&format!("gpun publish {job} 7000")).err, &["another user's"]);
 
     let line = format!(

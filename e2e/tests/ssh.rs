@@ -52,6 +52,7 @@ fn commands_files_and_forwardings_work_as_with_openssh() {
             "1 kept alice none\n7\n",
         ),
         ("gpun ssh 1 pwd", &home),
+        ("ssh gpun-1 'find /.gpun/ssh.d -type s -exec dirname {} + | uniq | xargs stat -c \"%a %U\"'", "700 alice\n"),
         ("gpun ssh gpun-1 'echo a; echo b >&2' 2>&1 > /dev/null", "b\n"),
         ("echo typed | ssh gpun-1 tr a-z A-Z", "TYPED\n"),
         // More than all windows and buffers hold, in both directions at once, to a reader that begins late.
@@ -113,6 +114,11 @@ fn commands_files_and_forwardings_work_as_with_openssh() {
         let ran = bob.run(line);
         assert_safe!(ran.code != 0 && ran.out.is_empty() && ran.err.contains(words), "{line}: {ran:?}");
     }
+    let bobs = bob.session("");
+    let host_key =
+        |who: Account<'_>, job: u32| who.sh(&format!("ssh -v gpun-{job} true 2>&1 | grep 'Server host key'"));
+    assert_safe!(host_key(alice, 1) != host_key(bob, bobs), "two users have one host key");
+    bob.sh("gpun session stop");
     // A signal for the steps is not for the server.
     alice.sh("scancel --full --signal=USR1 2 || true; scancel --signal=USR1 1");
     assert_eq!(alice.sh("ssh -N -L 7006:localhost:7001 gpun-1 & python3 call.py 7006; kill $!"), "HELLO\n");

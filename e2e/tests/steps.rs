@@ -2,7 +2,10 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use std::{io::Write, os::unix::net::UnixStream};
+use std::{
+    io::{Read, Write},
+    os::unix::net::UnixStream,
+};
 
 use gpun_core::step::StepSpec;
 use gpun_e2e::{Cluster, User, assert_safe_eq};
@@ -10,8 +13,9 @@ use gpun_proto::{
     CONTROLLER_SOCKET, encode,
     pb::{self, to_step::Message},
     quick::Quick,
-    step::{PIECE_BYTES, frame},
+    step::{PIECE_BYTES, RELAY_SOCKET, frame},
 };
+use nix::unistd::{Uid, seteuid};
 
 const TOML: &str = "[cluster]\nname = \"steps\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";
 const ALICE: User = User::Guest(61001);
@@ -188,6 +192,18 @@ fn nobody_else_gets_in() {
     assert_safe_eq!(other.out, "");
     let text = format!("srun: error: Unable to create step for job {job}: Access/permission denied\n");
     assert_eq!((other.code, other.err.as_str()), (1, text.as_str()));
+    let relayed = |uid: u32| {
+        // The kernel notes who connects.
+        seteuid(Uid::from_raw(uid)).unwrap();
+        let connected = UnixStream::connect(cluster.dir().join(RELAY_SOCKET));
+        seteuid(Uid::from_raw(0)).unwrap();
+        let mut stream = connected.unwrap();
+        stream.write_all(&frame(&pb::RelayTo { job_id: job.parse().unwrap(), node: "n1".into() })).unwrap();
+        let mut answer = [0; 1024];
+        let length = stream.read(&mut answer).unwrap();
+        length > 0 && !String::from_utf8_lossy(&answer).contains("you have no job")
+    };
+    assert_safe_eq!([61001, 61002].map(relayed), [true, false]);
     let gone = cluster.run(ALICE, "srun", &["--jobid", "4000", "id"]);
     let text = "srun: error: Unable to confirm allocation for job 4000: Invalid job id specified\n\
                 srun: Check SLURM_JOB_ID environment variable. Expired or invalid job 4000\n";

@@ -140,7 +140,7 @@ fn a_job_continues_although_its_programs_and_inputs_were_replaced() {
         let ran = cluster.shell(User::Root, line).env("SYSTEM", system.path()).output().unwrap();
         assert!(ran.status.success(), "{line}: {ran:?}");
     };
-    shell("chmod 755 $SYSTEM; cp /bin/bash $SYSTEM/sh; echo input > input; echo first > growing");
+    shell("chmod 755 $SYSTEM; install -o 61001 -m 4755 /bin/bash $SYSTEM/sh; echo input > input; echo first > growing");
     fs::write(cluster.work().join("run.sh"), format!("{COUNT}\n")).unwrap();
     let line = format!("{}/sh run.sh", system.path().display());
     let script = cluster.sbatch(ALICE, &["--mem=100", "-o", "counted", "--wrap", &line]);
@@ -154,6 +154,8 @@ fn a_job_continues_although_its_programs_and_inputs_were_replaced() {
         shell(change);
         gpun(&cluster, "resume");
         ["counted", "renamed"].iter().for_each(|file| cluster.wait_more_lines(file, 3));
+        let copies = format!("stat -c '%u %a' $GPUN_DIR/nodes/n1/jobs/{script}.*/run/carried-* | uniq");
+        assert_safe_eq!(cluster.sh(User::Root, &copies), "0 555\n");
     }
     finish(&cluster, reader, "renamed", 1);
     assert_eq!(cluster.wait_over(script), "COMPLETED");

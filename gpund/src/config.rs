@@ -354,7 +354,13 @@ mod tests {
 
     #[test]
     fn the_machines_file_has_defaults_and_names_the_line() {
-        assert_eq!(Machine::parse("").unwrap(), Machine::default());
+        let usual = Machine::parse("").unwrap();
+        assert_eq!(usual, Machine::default());
+        assert_eq!(
+            (usual.pids_max, usual.tmp_percent, usual.image_percent, usual.image_cache_percent),
+            (16_384, 25, 50, 25)
+        );
+        assert_eq!(usual.writable, ["/home", "/scratch", "/data"].map(PathBuf::from));
         let some = Machine::parse("pids_max = 5\nwritable = [\"/w\"]\n").unwrap();
         assert_eq!((some.pids_max, some.writable), (5, vec![PathBuf::from("/w")]));
         for (text, words) in [("pids_max = 5\npid = 3\n", "line 2"), ("\n\npids_max = -1", "line 3"), ("x", "line 1")] {

@@ -442,6 +442,16 @@ mod tests {
     }
 
     #[test]
+    fn the_machines_file_says_whether_it_is_apart_and_who_starts_its_jobs() {
+        let cluster = tempfile::tempdir().unwrap();
+        let rows = [("", false, true), ("direct_start = false", false, false), ("apart = true", true, true)];
+        for (text, is_apart, starts_directly) in rows {
+            let site = Site::new(&toml::from_str(text).unwrap(), cluster.path(), "n1", &Inventory::default()).unwrap();
+            assert_eq!((site.spec(&launch()) == Err(BadLaunch::Apart), site.direct_start), (is_apart, starts_directly));
+        }
+    }
+
+    #[test]
     fn all_jobs_together_leave_process_numbers_to_others() {
         // CPUs of the job and the node, processes of the machine, most of the job
         let rows = [

@@ -166,7 +166,55 @@ fn to_abandon(parcels: &[(Duration, u64)], limit: u64) -> Vec<usize> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::{self, File};
+    use std::time::SystemTime;
+
+    use gpun_proto::pb::DepotOccasion;
+
     use super::*;
+    use crate::launch::folder::JobDir;
+    use crate::shim::workspace::send_parcel;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    /// Returns the parcel of a job that has written 1 MiB and ended so long ago. No depot answers for it.
+    fn parcel(node_dir: &Path, job: u32, age: Duration) -> Parcel {
+        let dir = JobDir::new(node_dir.join(format!("jobs/{job}.1")));
+        fs::create_dir_all(dir.workspace()).unwrap();
+        fs::create_dir_all(node_dir.join("trash")).unwrap();
+        fs::write(dir.workspace().join("result"), vec![1; 1 << 20]).unwrap();
+        let mut spec = crate::launch::testing::spec();
+        spec.depot = node_dir.join("depot.sock");
+        Parcel::prepare(&dir, &spec).unwrap();
+        let parcel = Parcel::pack(&dir, DepotOccasion::Ended).unwrap();
+        let ending = File::open(parcel.path().join(DepotOccasion::Ended.as_str_name())).unwrap();
+        ending.set_modified(SystemTime::now() - age).unwrap();
+        parcel
+    }
+
+    fn stays_after_a_round(parcel: &Parcel) -> bool {
+        let _ = send_parcel(parcel.path(), Duration::ZERO, |_| {});
+        parcel.path().exists()
+    }
+
+    #[test]
+    fn unsent_results_stay_for_fourteen_days_and_within_the_owners_cap() {
+        let node = tempfile::tempdir_in("/dev/shm").unwrap();
+        let parcels =
+            [(1, 14 * 24 + 1), (2, 14 * 24 - 1), (3, 2)].map(|(job, hours)| parcel(node.path(), job, HOUR * hours));
+        assert_eq!(parcels.each_ref().map(stays_after_a_round), [false, true, true]);
+
+        let outbox =
+            Outbox { node_dir: node.path().into(), shim: PathBuf::new(), disk_percent: 100, job_ended: Arc::default() };
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        runtime.block_on(async { outbox.limit_size(Parcel::all(node.path()), Some(MemoryMib(1))) });
+        let begun = Instant::now();
+        while stays_after_a_round(&parcels[1]) {
+            assert!(begun.elapsed() < Duration::from_secs(120), "the older parcel is not given up");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        assert!(stays_after_a_round(&parcels[2]));
+    }
 
     #[test]
     fn the_oldest_parcels_go_until_the_rest_fits() {

@@ -291,6 +291,8 @@ fn the_launchs_wishes_are_honoured() {
     let script = format!("#!/bin/sh\n(echo x > /etc/x) 2>/dev/null || echo ro\nls -d {home} /mnt/etc/passwd\n");
     let (exit, text) = node.run(&s, &script);
     assert_eq!((exit.code, text), (0, format!("ro\n/mnt/etc/passwd\n{home}\n")));
+    let without_home = format!("#!/bin/sh\ntest -e {home} || echo no home\n");
+    assert_eq!(node.run(&spec(&node, image(&path)), &without_home).1, "no home\n");
 
     // What a job writes into its root is its own.
     let mut s = spec(&node, image(&path));

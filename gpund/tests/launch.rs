@@ -54,6 +54,36 @@ fn the_job_is_the_user_and_nobody_more() {
 }
 
 #[test]
+fn a_job_has_its_own_processes_and_shared_memory_and_only_roots_has_capabilities() {
+    let node = Node::new();
+    let in_memory = tempfile::NamedTempFile::new_in("/dev/shm").unwrap();
+    let script = format!(
+        "#!/bin/sh\ngrep ^CapEff /proc/self/status; xargs < /proc/self/uid_map; awk '/^Uid/ {{ print $2 }}' /proc/1/status\n\
+         ls {} 2> /dev/null; readlink /proc/self/ns/user /proc/self/ns/ipc /proc/self/ns/pid /proc/self/ns/net\n",
+        in_memory.path().display()
+    );
+    for (uid, capabilities) in [(UID, 0), (0, 9)] {
+        let mut spec = node.spec();
+        spec.identity.uid = uid;
+        let (_, out) = node.run(&spec, &script);
+        let [effective, map, of_process_1, namespaces @ ..] = &out.lines().collect::<Vec<_>>()[..] else {
+            panic!("{out}")
+        };
+        let effective = u64::from_str_radix(effective.trim_start_matches("CapEff:\t"), 16).unwrap();
+        assert_eq!((effective.count_ones(), *of_process_1), (capabilities, &*uid.to_string()), "{out}");
+        assert!(map.starts_with("0 0 "), "{out}");
+        let shared: Vec<bool> = namespaces.iter().map(|name| is_namespace_of_node(name)).collect();
+        assert_eq!(shared, [uid == 0, false, false, true], "{out}");
+    }
+}
+
+/// `name` is such as `net:[4026531840]`.
+fn is_namespace_of_node(name: &str) -> bool {
+    let kind = name.split(':').next().unwrap();
+    fs::read_link(format!("/proc/self/ns/{kind}")).unwrap().as_os_str() == name
+}
+
+#[test]
 fn a_root_submitter_has_the_files_of_all_and_nothing_of_the_kernels() {
     let node = Node::new();
     let mut spec = node.spec();
@@ -64,7 +94,8 @@ fn a_root_submitter_has_the_files_of_all_and_nothing_of_the_kernels() {
         (echo 1 > /proc/sys/kernel/panic) 2>/dev/null || echo no kernel\n\
         mknod /tmp/disk b 8 0 2>/dev/null || echo no device\n\
         mount -t tmpfs x /mnt 2>/dev/null || echo no mount\n\
-        touch /usr/x 2>/dev/null || echo no system\n\
+        test -w /usr || test -w /etc || test -w /opt || echo no system\n\
+        touch /usr/x 2>/dev/null && echo wrote\n\
         touch theirs && chown 7001 theirs && stat -c %u theirs\n";
     // The work directory is another user's.
     let (exit, out) = node.run(&spec, script);

@@ -99,4 +99,11 @@ mod tests {
             assert_eq!((decision.closed.is_some(), &jobs[..]), (is_closed, leaving), "{second}");
         }
     }
+
+    #[test]
+    fn the_reserve_is_a_tenth_and_at_most_eight_gib() {
+        for (total, lent) in [(1000, 900), (80 << 10, 72 << 10), (512 << 10, 504 << 10)] {
+            assert_eq!(MachineMemory { total: MemoryMib(total), available: MemoryMib(0) }.lendable(), MemoryMib(lent));
+        }
+    }
 }

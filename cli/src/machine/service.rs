@@ -76,3 +76,20 @@ fn order(words: &[&str]) -> anyhow::Result<()> {
 fn systemctl(words: &[&str]) -> anyhow::Result<Output> {
     Command::new("systemctl").args(words).stdin(Stdio::null()).output().context("cannot run systemctl")
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_service_starts_at_boot_spares_jobs_and_delays_a_shutdown_by_five_minutes_at_most() {
+        let unit = include_str!("../../../packaging/gpunion.service");
+        let settings = [
+            "WantedBy=multi-user.target",
+            "KillMode=process",
+            "ExecStop=/usr/bin/gpun down --service",
+            "TimeoutStopSec=5min",
+        ];
+        for setting in settings {
+            assert!(unit.lines().any(|line| line == setting), "docs/owners.md relies on {setting}");
+        }
+    }
+}

@@ -88,6 +88,7 @@ fn nothing_of_the_users_is_lost_and_nothing_outside_is_touched() {
         ("d/ d/b=old", "d>../x", "d/ d/b=job", "d>../x d.job-7/ d.job-7/b=job", "is a link or a file here"),
         ("", "a>../x/b", "a=job", "a>../x/b a.job-7=job", "is a link here"),
         ("", ".git/", ".git/ .git/config=job d/ d/.GIT=job", ".git/ d/", "nothing comes back into .git"),
+        ("", ".ssh/", ".ssh/ .ssh/authorized_keys=job", ".ssh/", "nothing comes back into"),
         ("", "", ".gpun-job-7.part/ .gpun-job-7.part/journal=job", "", "was left out"),
         ("", "", "a>/etc b>../x c>.git/config", "", "may lead out"),
     ];

@@ -160,4 +160,32 @@ mod tests {
             assert_eq!(view.place(Path::new(name)), right, "{name}");
         }
     }
+
+    #[test]
+    fn a_file_is_opened_as_the_user_and_through_no_link() {
+        use std::os::unix::fs::{PermissionsExt, symlink};
+        let shared = tempfile::tempdir().unwrap();
+        let at = |name: &str| shared.path().join(name);
+        for (name, mode) in [("open", 0o644), ("closed", 0o600)] {
+            fs::write(at(name), "text").unwrap();
+            fs::set_permissions(at(name), fs::Permissions::from_mode(mode)).unwrap();
+        }
+        fs::set_permissions(shared.path(), fs::Permissions::from_mode(0o755)).unwrap();
+        symlink("open", at("link")).unwrap();
+        symlink(".", at("folder")).unwrap();
+        let mounts = vec![Mount { destination: "/data".into(), source: shared.path().into() }];
+        let view = View { mounts, private: Vec::new(), who: crate::container::tests::spec().identity };
+        // The name, and whether it is opened for writing → whether it opens.
+        let rows = [
+            ("open", false, true),
+            ("open", true, false),
+            ("closed", false, false),
+            ("link", false, false),
+            ("folder/open", false, false),
+        ];
+        for (name, writes, opens) in rows {
+            let opened = view.open(&Path::new("/data").join(name), File::options().read(true).write(writes));
+            assert_eq!(opened.is_ok(), opens, "{name} {writes}: {opened:?}");
+        }
+    }
 }

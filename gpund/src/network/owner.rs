@@ -85,8 +85,14 @@ mod tests {
 
     #[test]
     fn root_speaks_for_the_owner_and_whoever_is_in_his_group() {
-        let rows =
-            [(0, None, true), (0, Some("none-such"), true), (65_534, None, false), (65_534, Some("nogroup"), true)];
+        let rows = [
+            (0, None, true),
+            (0, Some("none-such"), true),
+            (65_534, None, false),
+            (65_534, Some("nogroup"), true),
+            (65_534, Some("root"), false),
+            (65_534, Some("none-such"), false),
+        ];
         for (uid, owners, right) in rows {
             assert_eq!(may(uid, owners), right, "{uid} {owners:?}");
         }

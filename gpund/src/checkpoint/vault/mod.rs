@@ -459,6 +459,43 @@ mod tests {
     }
 
     #[test]
+    fn the_vault_shows_neither_contents_nor_names_nor_keys() {
+        fn all_bytes(folder: &Path) -> Vec<u8> {
+            let mut bytes = Vec::new();
+            for path in fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+                bytes.extend(path.as_os_str().as_encoded_bytes());
+                bytes.extend(if path.is_dir() { all_bytes(&path) } else { fs::read(&path).unwrap() });
+            }
+            bytes
+        }
+        let shows = |folder: &Path, part: &[u8]| all_bytes(folder).windows(part.len()).any(|some| some == part);
+        let dir = tempfile::tempdir().unwrap();
+        let [from, vault] = ["from", "vault"].map(|name| dir.path().join(name));
+        // Compression leaves such bytes as they are.
+        let mut contents = [0; 4096];
+        blake3::Hasher::new().finalize_xof().fill(&mut contents);
+        let name = "Zq8-private_Name";
+        fs::create_dir_all(from.join("tmp")).unwrap();
+        fs::write(from.join("tmp").join(name), contents).unwrap();
+        let stored = Vault::open(&Place::folder(vault.clone())).unwrap().store(&from, &["tmp"], None).unwrap();
+        for part in [&contents[100..132], name.as_bytes()] {
+            assert_eq!((shows(&from, part), shows(&vault, part)), (true, false));
+        }
+        assert!(all_bytes(&vault).len() > contents.len() && !shows(&vault, stored.manifest.as_bytes()));
+    }
+
+    #[test]
+    fn a_fifth_of_the_free_space_is_kept_for_jobs_that_must_leave() {
+        let dir = tempfile::tempdir().unwrap();
+        let vault = Vault::open(&Place::folder(dir.path().join("vault"))).unwrap();
+        for (percent, is_periodic, fits) in [(70, true, true), (90, true, false), (90, false, true)] {
+            let disk = nix::sys::statvfs::statvfs(dir.path()).unwrap();
+            let bytes = disk.blocks_available() * disk.fragment_size() / 100 * percent;
+            assert_eq!(vault.expect(bytes, is_periodic).is_ok(), fits, "{percent} {is_periodic}");
+        }
+    }
+
+    #[test]
     fn small_files_share_chunks() {
         let dir = tempfile::tempdir().unwrap();
         let [from, to] = ["from", "to"].map(|name| dir.path().join(name));
