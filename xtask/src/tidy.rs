@@ -1,6 +1,7 @@
 //! Invariants by absence, at the level of text: what no file may hold.
 
 mod manifests;
+mod promises;
 mod rings;
 mod source;
 mod text;
@@ -47,6 +48,7 @@ fn findings(files: &Files) -> Vec<Finding> {
     let mut found: Vec<Finding> = files.iter().flat_map(|(path, text)| source::check(path, text)).collect();
     found.extend(manifests::check(files));
     found.extend(rings::check(files));
+    found.extend(promises::check(files));
     let built = files.keys().filter(|path| path.split('/').rev().skip(1).any(|folder| folder == "target"));
     let message = "it is build output; take it out with `git rm --cached`";
     found.extend(built.map(|path| Finding { path: path.clone(), line: 1, message: message.to_owned() }));
