@@ -239,7 +239,7 @@ fn the_owners_program_frees_its_gpu_and_no_other() {
         job
     });
     let ini = fs::read_to_string(world.path("machines/n1/machine.ini")).unwrap();
-    // This process stands for a desktop on GPU 0, and for the owner's program on GPU 1.
+    // The driver reports this process as a desktop on GPU 0, and as the owner's program on GPU 1.
     let pid = std::process::id();
     let with_desktop = ini.replacen("[gpu]\n", &format!("[gpu]\ngraphics_pids = {pid}\n"), 1);
     world.edit("n1", |_| format!("{with_desktop}compute_pids = {pid}\n"));

@@ -305,6 +305,14 @@ fn begin_submission(client: &Client, body_bytes: usize) -> TcpStream {
     stream
 }
 
+/// Sends a body of 16 MiB, except for `unsent_bytes`. That is more than the sockets hold, so the controller has read some of it.
+fn send_large(client: &Client, unsent_bytes: usize) -> TcpStream {
+    let body = vec![b' '; 16 << 20];
+    let mut stream = begin_submission(client, body.len());
+    stream.write_all(&body[unsent_bytes..]).unwrap();
+    stream
+}
+
 /// An unfinished request keeps its place for ten seconds. One over a limit is served no sooner, however slow the machine is.
 #[test]
 fn a_user_has_sixteen_requests_under_way_and_all_together_eight_large_ones() {
@@ -319,15 +327,8 @@ fn a_user_has_sixteen_requests_under_way_and_all_together_eight_large_ones() {
             begin_submission(&alice, 1);
             assert!(begun.elapsed() >= KEPT_FOR, "the seventeenth request has not waited");
         });
-        // This is more than the sockets hold, so the controller has read some of it when it is written.
-        let body = vec![b' '; 16 << 20];
-        let send_large = |unsent: usize| {
-            let mut stream = begin_submission(&bob, body.len());
-            stream.write_all(&body[unsent..]).unwrap();
-            stream
-        };
-        let _unfinished: Vec<_> = (0..8).map(|_| send_large(1)).collect();
-        send_large(0).read_exact(&mut [0]).unwrap();
+        let _unfinished: Vec<_> = (0..8).map(|_| send_large(&bob, 1)).collect();
+        send_large(&bob, 0).read_exact(&mut [0]).unwrap();
         assert!(begun.elapsed() >= KEPT_FOR, "the ninth large body has not waited");
     });
 }

@@ -183,6 +183,19 @@ fn steps_go_on_while_the_daemons_are_killed() {
     cluster.wait_clean();
 }
 
+/// True if the controller relays a connection of that user to the job's node.
+fn is_relayed(cluster: &Cluster, uid: u32, job_id: u32) -> bool {
+    // The kernel notes who connects.
+    seteuid(Uid::from_raw(uid)).unwrap();
+    let connected = UnixStream::connect(cluster.dir().join(RELAY_SOCKET));
+    seteuid(Uid::from_raw(0)).unwrap();
+    let mut stream = connected.unwrap();
+    stream.write_all(&frame(&pb::RelayTo { job_id, node: "n1".into() })).unwrap();
+    let mut answer = [0; 1024];
+    let length = stream.read(&mut answer).unwrap();
+    length > 0 && !String::from_utf8_lossy(&answer).contains("you have no job")
+}
+
 #[test]
 fn nobody_else_gets_in() {
     let cluster = cluster();
@@ -192,18 +205,7 @@ fn nobody_else_gets_in() {
     assert_safe_eq!(other.out, "");
     let text = format!("srun: error: Unable to create step for job {job}: Access/permission denied\n");
     assert_eq!((other.code, other.err.as_str()), (1, text.as_str()));
-    let relayed = |uid: u32| {
-        // The kernel notes who connects.
-        seteuid(Uid::from_raw(uid)).unwrap();
-        let connected = UnixStream::connect(cluster.dir().join(RELAY_SOCKET));
-        seteuid(Uid::from_raw(0)).unwrap();
-        let mut stream = connected.unwrap();
-        stream.write_all(&frame(&pb::RelayTo { job_id: job.parse().unwrap(), node: "n1".into() })).unwrap();
-        let mut answer = [0; 1024];
-        let length = stream.read(&mut answer).unwrap();
-        length > 0 && !String::from_utf8_lossy(&answer).contains("you have no job")
-    };
-    assert_safe_eq!([61001, 61002].map(relayed), [true, false]);
+    assert_safe_eq!([61001, 61002].map(|uid| is_relayed(&cluster, uid, job.parse().unwrap())), [true, false]);
     let gone = cluster.run(ALICE, "srun", &["--jobid", "4000", "id"]);
     let text = "srun: error: Unable to confirm allocation for job 4000: Invalid job id specified\n\
                 srun: Check SLURM_JOB_ID environment variable. Expired or invalid job 4000\n";

@@ -177,7 +177,7 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3600);
 
-    /// Returns the parcel of a job that has written 1 MiB and ended so long ago. No depot answers for it.
+    /// Returns the parcel of a job that has written 1 MiB and ended `age` ago. Its depot is out of reach.
     fn parcel(node_dir: &Path, job: u32, age: Duration) -> Parcel {
         let dir = JobDir::new(node_dir.join(format!("jobs/{job}.1")));
         fs::create_dir_all(dir.workspace()).unwrap();

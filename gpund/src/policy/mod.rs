@@ -25,7 +25,7 @@ use crate::sys::probe;
 /// Between two looks at the clock, the GPUs, the memory and the logins.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// What the controller is told: the policy, and when jobs are sent away because the present hours end.
+/// The controller is told the policy, and when jobs are sent away because the present hours end.
 pub type Offer = (Policy, Option<TimeMs>);
 
 fn file(node_dir: &Path) -> PathBuf {
@@ -117,7 +117,7 @@ impl Lender {
         gpun_proto::file::replace(&file(&self.node_dir), &gpun_proto::encode(&self.force), 0o600)
     }
 
-    /// Gives a launch the offers that it asks for by these features, and the limits of a lent machine.
+    /// Adds to a launch the offers that these features name, and the limits of a lent machine.
     pub fn furnish(&self, spec: &mut LaunchSpec, features: &[String]) {
         let policy = &self.force.policy;
         if let Some(sealed) = &mut spec.sealed {

@@ -17,18 +17,21 @@ pub fn check(files: &Files) -> Vec<Finding> {
     let mut found = Vec::new();
     for (index, line) in page.lines().enumerate() {
         let Some((_, cell)) = line.strip_suffix(" |").and_then(|row| row.rsplit_once("| ")) else { continue };
-        let mut report = |message| found.push(Finding { path: PAGE.to_owned(), line: index + 1, message });
-        let names: Vec<&str> = cell.split('`').skip(1).step_by(2).collect();
-        if names.is_empty() && !["tests", "---"].contains(&cell) && !cell.contains("no test") {
-            report("the promise names no test; name one in backticks, or write \"no test\"".to_owned());
-        }
-        for name in names {
-            if name != "vm" && !tests.contains(name) {
-                report(format!("there is no test {name}; name the test that checks this promise now"));
-            }
+        for message in mistakes(cell, &tests) {
+            found.push(Finding { path: PAGE.to_owned(), line: index + 1, message });
         }
     }
     found
+}
+
+fn mistakes(cell: &str, tests: &BTreeSet<&str>) -> Vec<String> {
+    let names: Vec<&str> = cell.split('`').skip(1).step_by(2).collect();
+    let is_heading = ["tests", "---"].contains(&cell);
+    if names.is_empty() && !is_heading && !cell.contains("no test") {
+        return vec!["the promise names no test; name one in backticks, or write \"no test\"".to_owned()];
+    }
+    let unknown = names.into_iter().filter(|name| *name != "vm" && !tests.contains(name));
+    unknown.map(|name| format!("there is no test {name}; name the test that checks this promise now")).collect()
 }
 
 /// Returns the names of the functions that follow a test attribute.
