@@ -150,6 +150,7 @@ fn pmix_has_a_secret_name_and_runs_as_the_user_within_the_jobs_limits() {
     let helper = cluster.wait("one helper is left", || <[i32; 1]>::try_from(processes(&["gpund-shim\0pmix"])).ok())[0];
     let read = |name: &str| std::fs::read_to_string(format!("/proc/{helper}/{name}")).unwrap();
     assert!(read("status").contains("Uid:\t61001\t61001\t61001"), "{}", read("status"));
+    assert_eq!(read("comm"), "gpund-shim\n");
     let groups = read("cgroup");
     let limiting = groups.lines().find(|line| line.contains(":memory:")).or(groups.lines().next()).unwrap();
     assert!(limiting.contains(&format!("/job_{job}")), "{groups}");

@@ -104,6 +104,8 @@ impl Told for Teller {
 /// # Errors
 /// The library can't be used, which was also told; or standard input is damaged.
 pub fn run() -> io::Result<()> {
+    // Started as `/proc/self/exe`, it would be "exe" in `top`.
+    nix::sys::prctl::set_name(c"gpund-shim")?;
     let mut input = io::stdin().lock();
     let mut line = String::new();
     input.read_line(&mut line)?;
