@@ -215,6 +215,64 @@ fn a_job_moves_between_both_kinds_of_machine_with_its_connection_and_its_files()
     assert_eq!(home.read("p/starts"), "start\n");
 }
 
+/// Returns a file of the control group that the process with these arguments is in.
+fn cgroup_file(arguments: &[&str], controller: &str, v1_file: &str, v2_file: &str) -> Option<String> {
+    let groups = fs::read_to_string(format!("/proc/{}/cgroup", processes(arguments).first()?)).ok()?;
+    let path = match groups.lines().find_map(|line| line.split_once(&format!(":{controller}:"))) {
+        Some((_, group)) => format!("/sys/fs/cgroup/{controller}{group}/{v1_file}"),
+        None => format!("/sys/fs/cgroup{}/{v2_file}", groups.rsplit_once("0::")?.1.trim_end()),
+    };
+    Some(fs::read_to_string(path).ok()?.trim_end().to_owned())
+}
+
+#[test]
+fn a_guests_helpers_keep_to_the_caps_and_outlive_its_lack_of_memory() {
+    let campus = campus(1);
+    let [home, lab, ..] = &campus.0;
+    let wait_for_limits = |arguments: &[&str], mib: u64| {
+        home.wait(&format!("{arguments:?} has one CPU and {mib} MiB"), || {
+            let memory = cgroup_file(arguments, "memory", "memory.limit_in_bytes", "memory.max")?;
+            let cpus = cgroup_file(arguments, "cpuset", "cpuset.effective_cpus", "cpuset.cpus.effective")?;
+            (memory == (mib << 20).to_string() && cpus == "0").then_some(())
+        });
+    };
+    let set_cap = |mib: u64| {
+        lab.sh(User::Root, &format!("echo 'caps = {{ cpus = 1, memory = \"{mib}M\" }}' | gpun policy edit -"));
+    };
+    set_cap(700);
+    let script = "echo kept > result; echo runs; until [ -e stop ]; do sleep 0.1; done; tail /dev/zero";
+    let job = submit(home, ALICE, "-w m2", script);
+    home.wait("it runs", || home.read("p/out").contains("runs").then_some(()));
+    // The job has 200 MiB. The second cap leaves nothing, so the helpers get their minimum.
+    for (cap, left) in [(700, 500), (200, 192)] {
+        set_cap(cap);
+        wait_for_limits(&["pasta", "--netns"], left);
+        wait_for_limits(&["/proc/self/exe", "courier"], left);
+    }
+    home.sh(ALICE, &format!("srun -Q --overlap --jobid {job} --chdir $PWD/p sh -c ': > stop' || true"));
+    assert_eq!(home.wait_over(job), "OUT_OF_MEMORY");
+    assert_eq!(home.read("p/result"), "kept\n");
+
+    // The outbox's sender waits for a controller that is stopped.
+    home.sh(ALICE, "rm p/stop");
+    let job = submit(home, ALICE, "-w m2 -o second", "echo late > late; echo runs; exec sleep 4321");
+    home.wait("it runs", || home.read("p/second").contains("runs").then_some(()));
+    let controller = Pid::from_raw(home.pid("ctl.pid"));
+    let sleeper = home.wait("it sleeps", || processes(&["sleep", "4321"]).first().copied());
+    kill(controller, Signal::SIGSTOP).unwrap();
+    kill(Pid::from_raw(sleeper), Signal::SIGTERM).unwrap();
+    wait_for_limits(&["gpund-shim", "send"], 200);
+    kill(Pid::from_raw(processes(&["gpund-shim", "send"])[0]), Signal::SIGKILL).unwrap();
+    home.wait("a killed sender runs again without the limit", || {
+        let groups =
+            fs::read_to_string(format!("/proc/{}/cgroup", processes(&["gpund-shim", "send"]).first()?)).ok()?;
+        groups.contains("_m2/large_helpers").then_some(())
+    });
+    kill(controller, Signal::SIGCONT).unwrap();
+    home.wait_over(job);
+    assert_eq!(home.read("p/late"), "late\n");
+}
+
 /// Nodes find this file before the machine's pasta.
 const OWN_PASTA: &str = "/usr/local/sbin/pasta";
 

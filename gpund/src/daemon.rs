@@ -25,6 +25,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use crate::checkpoint::vault::Vault;
+use crate::container::helpers::{self, HelperLimits};
 use crate::disk_use::DiskUse;
 use crate::former_guests::FormerGuests;
 use crate::gpu::monitor::Faults;
@@ -88,6 +89,7 @@ pub struct Daemon {
     disk_use: DiskUse,
     /// What of the owner's policy the controller is to hear.
     offer: watch_channel::Sender<Offer>,
+    helper_limits: watch_channel::Sender<HelperLimits>,
     /// The users for whom a porter is to run.
     porters: watch_channel::Sender<Vec<Owner>>,
     job_ended: Arc<Notify>,
@@ -112,6 +114,7 @@ impl Daemon {
             former_guests: FormerGuests::default(),
             disk_use: DiskUse::default(),
             offer: watch_channel::Sender::default(),
+            helper_limits: watch_channel::Sender::default(),
             site,
             cgroups: Cgroups::detect(&Linux)?,
             shim,
@@ -185,6 +188,8 @@ impl Daemon {
             let porters = Porters { shim: self.shim.clone(), socket, node: self.site.node_name.clone() };
             tokio::spawn(porters.keep(self.porters.subscribe()));
         }
+        let limits = self.helper_limits.subscribe();
+        tokio::spawn(helpers::keep_limited(self.cgroups.clone(), self.site.cgroup_parent(), limits));
         loop {
             self.look_at_owner();
             let policy = self.look_at_policy();
@@ -251,6 +256,9 @@ impl Daemon {
         let taken_back = self.lender.notice(self.owner.as_ref().map(eviction::EvictionOrder::taken_back));
         self.taken_back.send_if_modified(|have| std::mem::replace(have, taken_back.clone()) != taken_back);
         self.offer.send_if_modified(|offer| self.lender.update(offer));
+        let limits =
+            HelperLimits::new(self.lender.cpu_cap(), self.lender.memory_cap(), &self.lender.memory_of_each_guest());
+        self.helper_limits.send_if_modified(|have| std::mem::replace(have, limits) != limits);
         if self.lender.has_policy() {
             self.disk_use.update(&self.site.node_dir);
         }

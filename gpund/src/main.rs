@@ -313,6 +313,7 @@ async fn serve(
 ) -> Result<()> {
     let gate = doors.gate;
     let node_dir = site.node_dir.clone();
+    let cgroup_parent = site.cgroup_parent();
     let (daemon, events) = Daemon::start(site, shim.to_owned(), launches_max).context("the ledger can't be read")?;
     let offer = daemon.offer();
     scratch::start_capped(node_dir.join("jobs"), tmp_percent, move || offer.borrow().0.disk)
@@ -320,6 +321,7 @@ async fn serve(
     let outbox = Outbox {
         node_dir: node_dir.clone(),
         shim: shim.to_owned(),
+        cgroup_parent,
         disk_percent: tmp_percent,
         job_ended: daemon.job_ended(),
     };

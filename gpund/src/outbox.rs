@@ -2,10 +2,14 @@
 //!
 //! A parcel that the depot cannot take stays for 14 days. All parcels together may take as much of the disk as one job. Beyond
 //! that the oldest are given up, and the depot is told.
+//!
+//! Senders run under the owner's caps. One whose lists of files exceed that memory is killed by the kernel. Its parcel is then sent
+//! without a memory limit, one such parcel at a time, because the results would otherwise be lost on a machine that stays full.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::Output;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,9 +19,9 @@ use tokio::sync::Notify;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep};
 
+use crate::container::helpers::HelperGroup;
 use crate::launch::parcel::{Parcel, ParcelMark};
-use crate::launch::shim_mode::ShimMode;
-use crate::shim::workspace::SENT_PART;
+use crate::shim::workspace::{SENT_PART, send_command, was_killed};
 use crate::sys::raw;
 use crate::sys::tree::{self, Amount};
 
@@ -39,6 +43,8 @@ pub struct Outbox {
     pub node_dir: PathBuf,
     /// `gpund-shim`.
     pub shim: PathBuf,
+    /// The node's control group.
+    pub cgroup_parent: String,
     /// The share of the disk that a job may take.
     pub disk_percent: u32,
     /// Notified when a job has ended.
@@ -50,6 +56,7 @@ struct ParcelRounds {
     /// `None` while a round runs.
     next: Option<Instant>,
     pause: Duration,
+    group: HelperGroup,
     /// The last error, which is logged only once.
     said: String,
 }
@@ -57,6 +64,7 @@ struct ParcelRounds {
 /// How a round ended.
 struct RoundEnd {
     has_advanced: bool,
+    was_killed: bool,
     said: String,
 }
 
@@ -74,16 +82,10 @@ impl Outbox {
                 self.limit_size(present.clone(), owners_cap());
             }
             for parcel in present {
-                let first = ParcelRounds { next: Some(Instant::now()), pause: RETRY_FIRST, said: String::new() };
-                parcels.entry(parcel).or_insert(first);
+                parcels.entry(parcel).or_insert_with(ParcelRounds::new);
             }
-            // The longest due goes first, so parcels that keep waiting do not hold up a new one for long.
-            let mut due: Vec<_> =
-                parcels.iter_mut().filter(|(_, state)| state.next.is_some_and(|at| at <= Instant::now())).collect();
-            due.sort_by_key(|(_, state)| state.next);
-            for (parcel, state) in due.into_iter().take(SENDERS_MAX - rounds.len()) {
-                state.next = None;
-                rounds.spawn(run_round(self.shim.clone(), parcel.clone()));
+            for (parcel, group) in begin_due_rounds(&mut parcels, Instant::now()) {
+                rounds.spawn(run_round(self.shim.clone(), self.cgroup_parent.clone(), parcel, group));
             }
             let pause = if parcels.is_empty() { RETRY_LONGEST } else { RETRY_FIRST };
             tokio::select! {
@@ -114,8 +116,35 @@ impl Outbox {
     }
 }
 
+/// Marks the rounds that may begin as running, and returns them.
+fn begin_due_rounds(parcels: &mut BTreeMap<Parcel, ParcelRounds>, now: Instant) -> Vec<(Parcel, HelperGroup)> {
+    let mut running: Vec<HelperGroup> =
+        parcels.values().filter(|state| state.next.is_none()).map(|state| state.group).collect();
+    // The longest due goes first, so parcels that keep waiting do not hold up a new one for long.
+    let mut due: Vec<_> = parcels.iter_mut().filter(|(_, state)| state.next.is_some_and(|at| at <= now)).collect();
+    due.sort_by_key(|(_, state)| state.next);
+    let mut begun = Vec::new();
+    for (parcel, state) in due {
+        let is_second_large = state.group == HelperGroup::Large && running.contains(&HelperGroup::Large);
+        if running.len() < SENDERS_MAX && !is_second_large {
+            state.next = None;
+            running.push(state.group);
+            begun.push((parcel.clone(), state.group));
+        }
+    }
+    begun
+}
+
 impl ParcelRounds {
+    fn new() -> Self {
+        Self { next: Some(Instant::now()), pause: RETRY_FIRST, group: HelperGroup::Small, said: String::new() }
+    }
+
     fn note_round(&mut self, parcel: &Parcel, end: RoundEnd) {
+        if end.was_killed && self.group == HelperGroup::Small {
+            tracing::warn!(path = %parcel.path().display(), "the sender of a job's files was killed; retrying without a memory limit");
+            self.group = HelperGroup::Large;
+        }
         if end.has_advanced {
             self.pause = RETRY_FIRST;
         }
@@ -128,18 +157,22 @@ impl ParcelRounds {
     }
 }
 
-async fn run_round(shim: PathBuf, parcel: Parcel) -> (Parcel, RoundEnd) {
-    let mut command = std::process::Command::new(shim);
-    command.arg(ShimMode::Send.word()).arg(parcel.path()).arg("0").env_clear().current_dir("/").stdin(Stdio::null());
-    raw::die_with_parent(&mut command);
-    let end = match Command::from(command).output().await {
+async fn run_round(shim: PathBuf, cgroup_parent: String, parcel: Parcel, group: HelperGroup) -> (Parcel, RoundEnd) {
+    let end = match run_sender(&shim, &cgroup_parent, &parcel, group).await {
         Ok(ran) => RoundEnd {
             has_advanced: ran.status.code() == Some(SENT_PART.into()),
+            was_killed: was_killed(ran.status),
             said: String::from_utf8_lossy(&ran.stderr).trim_end().to_owned(),
         },
-        Err(error) => RoundEnd { has_advanced: false, said: error.to_string() },
+        Err(error) => RoundEnd { has_advanced: false, was_killed: false, said: error.to_string() },
     };
     (parcel, end)
+}
+
+async fn run_sender(shim: &Path, cgroup_parent: &str, parcel: &Parcel, group: HelperGroup) -> io::Result<Output> {
+    let mut command = send_command(shim, parcel, Duration::ZERO, cgroup_parent, group)?;
+    raw::die_with_parent(&mut command);
+    Command::from(command).output().await
 }
 
 fn size_of(folder: &Path) -> u64 {
@@ -204,8 +237,13 @@ mod tests {
             [(1, 14 * 24 + 1), (2, 14 * 24 - 1), (3, 2)].map(|(job, hours)| parcel(node.path(), job, HOUR * hours));
         assert_eq!(parcels.each_ref().map(stays_after_a_round), [false, true, true]);
 
-        let outbox =
-            Outbox { node_dir: node.path().into(), shim: PathBuf::new(), disk_percent: 100, job_ended: Arc::default() };
+        let outbox = Outbox {
+            node_dir: node.path().into(),
+            shim: PathBuf::new(),
+            cgroup_parent: String::new(),
+            disk_percent: 100,
+            job_ended: Arc::default(),
+        };
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async { outbox.limit_size(Parcel::all(node.path()), Some(MemoryMib(1))) });
         let begun = Instant::now();
@@ -214,6 +252,26 @@ mod tests {
             std::thread::sleep(Duration::from_millis(10));
         }
         assert!(stays_after_a_round(&parcels[2]));
+    }
+
+    #[test]
+    fn parcels_whose_senders_were_killed_go_without_a_memory_limit_one_at_a_time() {
+        let parcel = |number: usize| Parcel::at(format!("/outbox/{number}").into());
+        let mut parcels: BTreeMap<_, _> =
+            (0..=SENDERS_MAX).map(|number| (parcel(number), ParcelRounds::new())).collect();
+        let later = Instant::now() + Duration::from_secs(3600);
+        assert_eq!(begin_due_rounds(&mut parcels, later).len(), SENDERS_MAX);
+        assert_eq!(begin_due_rounds(&mut parcels, later), []);
+        for killed in [parcel(0), parcel(1)] {
+            let end = RoundEnd { has_advanced: false, was_killed: true, said: String::new() };
+            parcels.get_mut(&killed).unwrap().note_round(&killed, end);
+        }
+        let right = [(parcel(SENDERS_MAX), HelperGroup::Small), (parcel(0), HelperGroup::Large)];
+        assert_eq!(begin_due_rounds(&mut parcels, later), right);
+        parcels.remove(&parcel(2));
+        assert_eq!(begin_due_rounds(&mut parcels, later), []);
+        parcels.remove(&parcel(0));
+        assert_eq!(begin_due_rounds(&mut parcels, later), [(parcel(1), HelperGroup::Large)]);
     }
 
     #[test]

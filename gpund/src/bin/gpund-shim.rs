@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
 use gpun_node::phase::ExitKind;
+use gpund::container::helpers::HelperGroup;
 use gpund::launch::folder::JobDir;
 use gpund::launch::shim_mode::ShimMode;
 use gpund::shim::supervisor::{self, Supervisor};
@@ -145,6 +146,7 @@ fn run_step(dir: &JobDir, step: u32, grant: &OsString, waits: bool) -> Result<()
 }
 
 fn fetch(dir: &JobDir) -> Result<()> {
+    HelperGroup::Large.join(dir)?;
     if dir.read_launch()?.has_depot() {
         workspace::fetch(dir)?;
     } else {
@@ -154,6 +156,7 @@ fn fetch(dir: &JobDir) -> Result<()> {
 }
 
 fn unpack(dir: &JobDir) -> Result<()> {
+    HelperGroup::Large.join(dir)?;
     // Some headers of an archive are read as a whole, however long they are.
     setrlimit(Resource::RLIMIT_AS, UNPACK_MEMORY, UNPACK_MEMORY)?;
     let spec = dir.read_launch().context("cannot read launch.json")?;

@@ -7,6 +7,7 @@ pub(crate) mod direct;
 pub(crate) mod editors;
 pub mod embed;
 pub(crate) mod gpus;
+pub mod helpers;
 pub mod hostroot;
 pub(crate) mod hosts;
 pub mod image;

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use nix::fcntl::OFlag;
 use nix::sched::{CloneFlags, setns};
 
+use super::helpers::HelperGroup;
 use super::hosts;
 use super::runtime_error::last_line;
 use crate::launch::spec::{LaunchSpec, Sealed};
@@ -66,6 +67,7 @@ pub struct Network {
     own: OwnedFd,
     machines: File,
     node_dir: PathBuf,
+    cgroup_parent: String,
     lifeline: Lifeline,
     /// pasta's output. Neither end blocks: a job can make pasta write, and what the pipe cannot hold is lost.
     messages: (PipeReader, PipeWriter),
@@ -89,6 +91,7 @@ impl Network {
             own,
             machines: File::open("/proc/thread-self/ns/net")?,
             node_dir,
+            cgroup_parent: spec.cgroup_parent.clone(),
             lifeline: Lifeline::new()?,
             messages: (reader.into(), writer.into()),
         };
@@ -161,6 +164,7 @@ impl Network {
         command.args(["-t", "none", "-u", "none", "-T", "none", "-U", "none"]);
         command.args(["--netns-only", "--no-netns-quit", "--netns"]).arg(&namespace);
         command.stdin(Stdio::null()).stdout(self.messages.1.try_clone()?).stderr(self.messages.1.try_clone()?);
+        HelperGroup::Small.place(&mut command, &self.cgroup_parent)?;
         self.lifeline.tie(&mut command);
         raw::as_root_of(&mut command, &self.users);
         // A mount namespace belongs to the thread that makes it, so the supervisor keeps its own.

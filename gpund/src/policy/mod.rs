@@ -199,6 +199,18 @@ impl Lender {
         self.force.policy != Policy::default()
     }
 
+    pub(crate) fn cpu_cap(&self) -> Option<u32> {
+        self.force.policy.cpus
+    }
+
+    pub(crate) fn memory_cap(&self) -> Option<MemoryMib> {
+        if self.has_policy() { self.force.policy.memory.or(self.lendable_memory) } else { None }
+    }
+
+    pub(crate) fn memory_of_each_guest(&self) -> Vec<MemoryMib> {
+        self.tenants.values().map(|tenant| MemoryMib(tenant.memory)).collect()
+    }
+
     pub(crate) fn has_guests(&self) -> bool {
         !self.tenants.is_empty()
     }
@@ -235,9 +247,7 @@ impl Lender {
             Hours::Open(None) | Hours::Closed(_) => None,
         };
         let mut policy = self.force.policy.clone();
-        if self.has_policy() {
-            policy.memory = policy.memory.or(self.lendable_memory);
-        }
+        policy.memory = self.memory_cap();
         let has_changed = (&offer.0, offer.1) != (&policy, closes);
         *offer = (policy, closes);
         has_changed

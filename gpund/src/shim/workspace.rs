@@ -2,7 +2,9 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
@@ -12,6 +14,7 @@ use gpun_depot::client::patiently;
 use gpun_proto::pb::DepotOccasion;
 
 use crate::checkpoint;
+use crate::container::helpers::HelperGroup;
 use crate::launch::folder::JobDir;
 use crate::launch::parcel::{Parcel, ParcelMark, running_attempt};
 use crate::launch::shim_mode::ShimMode;
@@ -50,6 +53,7 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
 
 /// Sends the output while the job runs, and its files whenever its user asks for them. It ends only when it is killed.
 pub fn courier(dir: &JobDir, log: impl Fn(&str)) -> io::Result<()> {
+    HelperGroup::Small.join(dir)?;
     let attempt = attempt_in(dir)?;
     let mut last_error = String::new();
     loop {
@@ -65,14 +69,40 @@ pub fn courier(dir: &JobDir, log: impl Fn(&str)) -> io::Result<()> {
 fn send_output(dir: &JobDir, attempt: &SealedAttempt) -> io::Result<std::convert::Infallible> {
     let mut uploader = attempt.open_output()?;
     loop {
-        if uploader.send()? {
-            // A child does this, so that the memory of its lists is free again afterwards.
-            let mut command = std::process::Command::new("/proc/self/exe");
-            raw::die_with_parent(&mut command);
-            command.arg(ShimMode::Return.word()).arg(dir.path()).status()?;
+        let wants_files = uploader.send()?;
+        if wants_files && was_killed(run_give_back(dir, HelperGroup::Small)?) {
+            run_give_back(dir, HelperGroup::Large)?;
         }
         std::thread::sleep(OUTPUT_INTERVAL);
     }
+}
+
+/// Runs [`give_back`] in a child, so that the memory of its lists is free again afterwards.
+fn run_give_back(dir: &JobDir, group: HelperGroup) -> io::Result<ExitStatus> {
+    let mut command = Command::new("/proc/self/exe");
+    raw::die_with_parent(&mut command);
+    group.place(&mut command, &dir.read_launch()?.cgroup_parent)?;
+    command.arg(ShimMode::Return.word()).arg(dir.path()).status()
+}
+
+/// True if a sender has ended as it does when its lists of files exceed its group's memory.
+pub(crate) fn was_killed(status: ExitStatus) -> bool {
+    status.signal() == Some(libc::SIGKILL)
+}
+
+/// Returns the command that runs [`send_parcel`] in one of the node's groups for helpers.
+pub(crate) fn send_command(
+    shim: &Path,
+    parcel: &Parcel,
+    patience: Duration,
+    cgroup_parent: &str,
+    group: HelperGroup,
+) -> io::Result<Command> {
+    let mut command = Command::new(shim);
+    command.arg(ShimMode::Send.word()).arg(parcel.path()).arg(patience.as_secs().to_string());
+    command.env_clear().current_dir("/").stdin(Stdio::null());
+    group.place(&mut command, cgroup_parent)?;
+    Ok(command)
 }
 
 /// Sends a running job's files and output as they are now.

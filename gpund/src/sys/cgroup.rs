@@ -161,6 +161,13 @@ impl Cgroups {
         files.iter().try_for_each(|file| sys.write(file, bytes.to_string().as_bytes()))
     }
 
+    /// Removes the memory limit of a group that has no limit of memory and swap together.
+    pub(crate) fn lift_memory_limit(&self, sys: &dyn Sys, group: &str) -> io::Result<()> {
+        let folder = self.folder("memory", group).ok_or(io::ErrorKind::NotFound)?;
+        let unlimited = if self.is_v2() { "max" } else { "-1" };
+        sys.write(&folder.join(self.memory_limit_file()), unlimited.as_bytes())
+    }
+
     /// [`Cgroups::set_memory`], once the group has given back what it had beyond that, or has had its time to.
     pub(crate) fn lower_memory(&self, sys: &dyn Sys, group: &str, bytes: u64) -> io::Result<()> {
         let stat = self.folder("memory", group).ok_or(io::ErrorKind::NotFound)?.join("memory.stat");

@@ -383,6 +383,22 @@ pub fn die_with_parent(command: &mut Command) {
     }
 }
 
+/// Moves this process into the control groups whose `cgroup.procs` these are.
+pub(crate) fn join_cgroups(member_lists: &[File]) -> io::Result<()> {
+    for list in member_lists {
+        nix::unistd::write(list, b"0")?;
+    }
+    Ok(())
+}
+
+/// Has a child call [`join_cgroups`] before its program starts.
+pub(crate) fn start_in_cgroups(command: &mut Command, member_lists: Vec<File>) {
+    // SAFETY: the closure calls only `write`, which is async-signal-safe, and allocates nothing.
+    unsafe {
+        command.pre_exec(move || join_cgroups(&member_lists));
+    }
+}
+
 /// Has the kernel kill a child when this is dropped, or when this process ends in any way.
 ///
 /// AppArmor clears the signal of [`die_with_parent`] when it confines a program, and leaves this one alone. A lifeline holds both ends

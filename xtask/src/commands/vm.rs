@@ -233,6 +233,7 @@ fn leave(n1: &Machine, n2: &Machine) -> Result<()> {
 /// bob's number is carol's on n2, and his folder is on n1 alone.
 fn apart(n1: &Machine, n2: &Machine) -> Result<()> {
     n2.run(n1.run("gpun invite --apart")?.lines().last().context("there is no invitation")?)?;
+    n2.run("echo 'caps = { cpus = 1, memory = \"700M\" }' | gpun policy edit -")?;
     n1.run(
         "install -d -o bob /var/tmp/bobs; cd /var/tmp/bobs; echo data > input\n\
          runuser -u bob -- sbatch --workspace=sync --container-image=/opt/sh.tar --mem=200 -J bobs -o out --wrap \\\n\
@@ -241,6 +242,7 @@ fn apart(n1: &Machine, n2: &Machine) -> Result<()> {
     let grows = "cd /var/tmp/bobs; before=$(wc -l < out); sleep 3; test $(wc -l < out) -gt $before";
     n1.until(grows)?;
     n2.run("grep -x 'pasta (enforce)' /proc/$(pgrep -f '^[/a-z]*pasta')/attr/current")?;
+    helpers_are_capped(n2)?;
     // The job's label names a profile that n1 then lacks, as Debian 12 does.
     n2.run("grep runc /proc/$(pgrep -f '^/.gpun/init')/attr/current")?;
     n1.run("apparmor_parser --remove /etc/apparmor.d/runc")?;
@@ -267,6 +269,18 @@ fn apart(n1: &Machine, n2: &Machine) -> Result<()> {
     let left =
         n2.run("gpun leave > /dev/null; nft list tables | grep gpunion || true; ls /run | grep gpunion-slot || true")?;
     ensure!(left.is_empty(), "something is left");
+    Ok(())
+}
+
+/// The sealed job has 200 MiB of the 700 that are lent. Its pasta and the sender of its output share the rest, and the lent CPU.
+fn helpers_are_capped(n2: &Machine) -> Result<()> {
+    n2.until("test $(cat /sys/fs/cgroup/gpun_*_n2/helpers/memory.max) = 524288000")?;
+    for helper in ["^[/a-z]*pasta", "^/proc/self/exe courier"] {
+        n2.run(&format!(
+            "pid=$(pgrep -f '{helper}')\ngrep -x '0::/gpun_.*_n2/helpers' /proc/$pid/cgroup\n\
+             grep -x 'Cpus_allowed_list:.0' /proc/$pid/status"
+        ))?;
+    }
     Ok(())
 }
 

@@ -88,7 +88,7 @@ pub fn make(sys: &dyn Sys, cgroups: &Cgroups, group: &str, resources: &Resources
 }
 
 /// Version 2: gives a group a controller, if the machine has it.
-fn enable(sys: &dyn Sys, group: &Path, controller: &str) {
+pub(in crate::container) fn enable(sys: &dyn Sys, group: &Path, controller: &str) {
     let Ok(listed) = sys.read(&group.join("cgroup.controllers")) else { return };
     if let Some(above) = group.parent()
         && !listed.split(u8::is_ascii_whitespace).any(|have| have == controller.as_bytes())
@@ -99,7 +99,7 @@ fn enable(sys: &dyn Sys, group: &Path, controller: &str) {
 }
 
 /// Version 1: a new group has no CPUs and no memory nodes. It gets those of the group above.
-fn inherit(sys: &dyn Sys, group: &Path, file: &str) -> io::Result<Vec<u8>> {
+pub(in crate::container) fn inherit(sys: &dyn Sys, group: &Path, file: &str) -> io::Result<Vec<u8>> {
     let path = group.join(file);
     let own = sys.read(&path).map_err(about(&path))?;
     let Some(above) = group.parent().filter(|_| own.trim_ascii().is_empty()) else { return Ok(own) };

@@ -3,7 +3,7 @@
 
 pub(crate) mod config;
 mod filters;
-mod groups;
+pub(super) mod groups;
 mod root;
 
 use std::convert::Infallible;

@@ -8,6 +8,7 @@ use gpun_node::phase::{ExitKind, ExitRecord, Leaving};
 use gpun_proto::pb::DepotOccasion;
 
 use super::Supervisor;
+use crate::container::helpers::HelperGroup;
 use crate::container::network::Network;
 use crate::container::runtime_error::last_line;
 use crate::launch::attempts::{end_cause, is_preempted};
@@ -144,13 +145,15 @@ impl Supervisor<'_> {
 
     /// Sends a parcel before the attempt's end is reported. The error says why some of it is left.
     fn send_now(&self, parcel: &Parcel, patience: Duration) -> Result<(), String> {
-        let path = parcel.path().to_string_lossy().into_owned();
-        match self.sys.run(Path::new("/proc/self/exe"), &[ShimMode::Send.word(), path, patience.as_secs().to_string()])
-        {
-            Ok((true, _)) => Ok(()),
-            Ok((false, said)) if said.is_empty() => Err("the depot has no room for all of them".to_owned()),
-            Ok((false, said)) => Err(last_line(&said).trim_start_matches("gpund-shim: ").to_owned()),
-            Err(error) => Err(error.to_string()),
+        let shim = Path::new("/proc/self/exe");
+        let command = workspace::send_command(shim, parcel, patience, &self.spec.cgroup_parent, HelperGroup::Large);
+        let ran = command.and_then(|mut command| command.output()).map_err(|error| error.to_string())?;
+        if ran.status.success() {
+            return Ok(());
         }
+        if ran.stderr.is_empty() {
+            return Err("the depot has no room for all of them".to_owned());
+        }
+        Err(last_line(&String::from_utf8_lossy(&ran.stderr)).trim_start_matches("gpund-shim: ").to_owned())
     }
 }
