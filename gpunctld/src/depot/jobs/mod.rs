@@ -12,6 +12,7 @@
 //! (checkpoints).
 
 mod attempts;
+mod changes;
 mod contents;
 mod delivery;
 mod output;
@@ -26,7 +27,7 @@ use std::{
     fs,
     io::{self, ErrorKind},
     path::{Path, PathBuf},
-    sync::{Arc, Condvar, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::{Duration, Instant, SystemTime},
 };
 
@@ -45,6 +46,7 @@ pub use self::{
     snapshots::{Admission, DepositTicket, WantedRoom},
 };
 use self::{
+    changes::UserChanges,
     contents::DeliveryPlan,
     record::{HomeRecord, JobRecord},
     refresh::RefreshRequest,
@@ -233,14 +235,12 @@ pub struct JobTable {
     store: Arc<BlobStore>,
     /// A record is read when it is first needed.
     loaded: Mutex<BTreeMap<JobKey, Arc<Mutex<Option<JobFiles>>>>>,
-    /// Counts the changes that may give a porter work.
-    changes: Mutex<u64>,
-    changed: Condvar,
+    changes: UserChanges,
 }
 
 impl JobTable {
     pub fn new(store: Arc<BlobStore>) -> Self {
-        Self { store, loaded: Mutex::default(), changes: Mutex::default(), changed: Condvar::new() }
+        Self { store, loaded: Mutex::default(), changes: UserChanges::default() }
     }
 
     /// Calls `act` with a job's lock held.
@@ -283,16 +283,14 @@ impl JobTable {
         keys
     }
 
-    /// Wakes the porters and pulls that wait.
-    pub fn notify(&self) {
-        *lock(&self.changes) += 1;
-        self.changed.notify_all();
+    /// Wakes a user's porters and pulls that wait.
+    pub fn notify(&self, uid: u32) {
+        self.changes.notify(uid);
     }
 
-    /// Waits until the number of changes differs from `seen`, for at most `longest`, and returns that number.
-    pub fn wait(&self, seen: u64, longest: Duration) -> u64 {
-        let waited = self.changed.wait_timeout_while(lock(&self.changes), longest, |changes| *changes == seen);
-        *waited.unwrap_or_else(PoisonError::into_inner).0
+    /// Waits until the number of a user's changes differs from `seen`, for at most `longest`, and returns that number.
+    pub fn wait(&self, uid: u32, seen: u64, longest: Duration) -> u64 {
+        self.changes.wait(uid, seen, longest)
     }
 
     /// Drops from memory the jobs that have left the state and are not in use.
@@ -301,5 +299,24 @@ impl JobTable {
             let is_busy = Arc::strong_count(slot) > 1 || lock(slot).as_ref().is_some_and(JobFiles::is_busy);
             is_busy || state.job(key.id).is_some()
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_jobs_lock_does_not_hold_up_another_job() {
+        let folder = tempfile::tempdir().unwrap();
+        let table = Arc::new(JobTable::new(Arc::new(BlobStore::new(folder.path().to_owned(), u64::MAX, 0))));
+        let key = |id| JobKey { uid: 1, id: JobId(id), submitted: TimeMs(0) };
+        let (done, is_done) = std::sync::mpsc::channel();
+        let other = table.clone();
+        let waited = table.with(key(1), |_| {
+            std::thread::spawn(move || done.send(other.with(key(2), |_| Ok(())).is_ok()));
+            Ok(is_done.recv_timeout(Duration::from_secs(120)))
+        });
+        assert_eq!(waited.unwrap(), Ok(true));
     }
 }

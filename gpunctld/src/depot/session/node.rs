@@ -100,7 +100,7 @@ impl Session<'_> {
             files.request_image(image);
             Ok(())
         })?;
-        self.depot.jobs.notify();
+        self.depot.jobs.notify(job.owner.uid);
         Err(DepotError::Unavailable("the job's image is being sent to the depot again".to_owned()))
     }
 
@@ -159,7 +159,7 @@ impl Session<'_> {
             files.begin(context, &job, &AttemptStart { lengths, promises_snapshot })?;
             Ok(reply(files))
         });
-        self.depot.jobs.notify();
+        self.depot.jobs.notify(job.owner.uid);
         begun
     }
 
@@ -185,7 +185,7 @@ impl Session<'_> {
             Ok(files.running_answer())
         })?;
         if !more.bytes.is_empty() {
-            self.depot.jobs.notify();
+            self.depot.jobs.notify(key.uid);
         }
         Ok(answer)
     }
@@ -194,7 +194,7 @@ impl Session<'_> {
         let state = self.depot.cluster.state();
         let job = self.running_sealed(&state)?;
         self.with_job(&state, JobKey::of(&job), |files, context| files.deposit_results(context, job.attempt.0, list))?;
-        self.depot.jobs.notify();
+        self.depot.jobs.notify(job.owner.uid);
         Ok(())
     }
 
@@ -227,7 +227,7 @@ impl Session<'_> {
             })?;
             self.scope = SessionScope::Deposit(key, ticket);
         }
-        self.depot.jobs.notify();
+        self.depot.jobs.notify(key.uid);
         admission.set_verdict(verdict);
         Ok(admission)
     }
@@ -353,7 +353,7 @@ impl Session<'_> {
         let state = self.depot.cluster.state();
         self.with_job(&state, key, |files, context| files.deposit(context, ticket, snapshot))?;
         self.set_scope(SessionScope::User);
-        self.depot.jobs.notify();
+        self.depot.jobs.notify(key.uid);
         Ok(())
     }
 }

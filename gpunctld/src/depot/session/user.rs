@@ -132,11 +132,12 @@ impl Session<'_> {
                 files.release_claim();
                 Ok(())
             });
-            self.depot.jobs.notify();
+            self.depot.jobs.notify(key.uid);
         }
     }
 
-    /// Calls `look` whenever the state or a job's files change, and each second, until it has a result or `longest` has passed.
+    /// Calls `look` whenever the state or the files of the caller's jobs change, and each second, until it has a result or
+    /// `longest` has passed.
     fn await_result<T>(
         &mut self,
         longest: Duration,
@@ -153,7 +154,7 @@ impl Session<'_> {
                     return Ok(Some(result));
                 }
             }
-            changes = self.depot.jobs.wait(changes, POLL_INTERVAL);
+            changes = self.depot.jobs.wait(self.user.who.uid, changes, POLL_INTERVAL);
         }
         Ok(None)
     }
@@ -325,7 +326,7 @@ impl Session<'_> {
         let state = self.depot.cluster.state();
         let key = self.own_job(&state, job_id)?;
         self.with_job(&state, key, |files, context| files.discard(context))?;
-        self.depot.jobs.notify();
+        self.depot.jobs.notify(key.uid);
         Ok(())
     }
 }

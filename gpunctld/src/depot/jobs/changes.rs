@@ -1,0 +1,53 @@
+//! Wakes the porters and pulls of one user when one of that user's jobs may have work for them.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Condvar, Mutex, PoisonError},
+    time::Duration,
+};
+
+use crate::depot::lock;
+
+#[derive(Default)]
+struct ChangeCounter {
+    count: Mutex<u64>,
+    changed: Condvar,
+}
+
+/// Counts changes for each user, so that one job's output does not make everybody's porter look at all its jobs.
+#[derive(Default)]
+pub(super) struct UserChanges(Mutex<BTreeMap<u32, Arc<ChangeCounter>>>);
+
+impl UserChanges {
+    fn counter(&self, uid: u32) -> Arc<ChangeCounter> {
+        lock(&self.0).entry(uid).or_default().clone()
+    }
+
+    pub(super) fn notify(&self, uid: u32) {
+        let counter = self.counter(uid);
+        *lock(&counter.count) += 1;
+        counter.changed.notify_all();
+    }
+
+    pub(super) fn wait(&self, uid: u32, seen: u64, longest: Duration) -> u64 {
+        let counter = self.counter(uid);
+        let waited = counter.changed.wait_timeout_while(lock(&counter.count), longest, |count| *count == seen);
+        *waited.unwrap_or_else(PoisonError::into_inner).0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_wakes_only_its_own_user() {
+        let changes = UserChanges::default();
+        std::thread::scope(|scope| {
+            let porter = scope.spawn(|| changes.wait(1, 0, Duration::from_secs(120)));
+            changes.notify(1);
+            assert_eq!(porter.join().unwrap(), 1);
+        });
+        assert_eq!(changes.wait(2, 0, Duration::ZERO), 0);
+    }
+}
