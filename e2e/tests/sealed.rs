@@ -255,7 +255,8 @@ fn a_guests_helpers_keep_to_the_caps_and_outlive_its_lack_of_memory() {
 
     // The outbox's sender waits for a controller that is stopped.
     home.sh(ALICE, "rm p/stop");
-    let job = submit(home, ALICE, "-w m2 -o second", "echo late > late; echo runs; exec sleep 4321");
+    let job =
+        submit(home, ALICE, "-w m2 -o second", "grep options /etc/resolv.conf > late; echo runs; exec sleep 4321");
     home.wait("it runs", || home.read("p/second").contains("runs").then_some(()));
     let controller = Pid::from_raw(home.pid("ctl.pid"));
     let sleeper = home.wait("it sleeps", || processes(&["sleep", "4321"]).first().copied());
@@ -270,7 +271,7 @@ fn a_guests_helpers_keep_to_the_caps_and_outlive_its_lack_of_memory() {
     });
     kill(controller, Signal::SIGCONT).unwrap();
     home.wait_over(job);
-    assert_eq!(home.read("p/late"), "late\n");
+    assert_eq!(home.read("p/late"), "options edns0\n");
 }
 
 /// Nodes find this file before the machine's pasta.

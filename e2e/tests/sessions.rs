@@ -181,6 +181,16 @@ fn two_sessions_with_one_home_keep_their_editors_apart() {
         assert_safe_eq!(in_job(job, "cat pid ../.cursor-server/pid; ls extensions/"), format!("{job}\n{job}\n1\n2\n"));
     }
     assert_eq!(cluster.read("alice/.vscode-server/pid"), "other\n");
+
+    // As VS Code installs its server. A later session finds the server, and not its process number.
+    in_job(
+        jobs[0],
+        "mkdir -p cli/servers/Stable-1.staging/server/bin; cd cli/servers; cp /bin/echo Stable-1.staging/server/bin; \
+         mv Stable-1.staging Stable-1; echo 77 > Stable-1/pid.txt",
+    );
+    let stored = cluster.work().join("alice/.local/share/gpunion/editors/vscode-server/servers/Stable-1");
+    cluster.wait("the server is stored", || stored.exists().then_some(()));
+    assert_eq!(in_job(alice.session(""), "cd cli/servers/Stable-1; ls; server/bin/echo runs"), "server\nruns\n");
 }
 
 /// Tells what it was asked; `/count` counts until the file `stop` exists, on a connection that is upgraded.

@@ -2,12 +2,16 @@
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
 
-use std::{fs, process::Child};
+use std::{
+    fs,
+    process::{Child, Stdio},
+};
 
 use gpun_e2e::{
     Account, COUNT, Campus, Cluster, Network, Terminal, User, assert_counted, assert_safe, assert_safe_eq, rounds,
     small_image,
 };
+use russh::{ChannelMsg, Sig, client, keys::PublicKeyOrCertificate};
 
 const TOML: &str = "[cluster]\nname = \"ssh\"\nkill_wait_s = 2\n";
 
@@ -37,6 +41,58 @@ const CALL: &str = "import socket, sys, time\nat = sys.argv[1]\nfor _ in range(2
     s.connect(('127.0.0.1', int(at)) if at.isdigit() else at); s.sendall(b'hello'); s.shutdown(1)\n        \
     if said := s.makefile().read(): print(said); break\n    except OSError: pass\n    time.sleep(0.05)\n";
 
+/// OpenSSH's client neither sends signals nor shows them.
+struct SignallingClient;
+
+impl client::Handler for SignallingClient {
+    type Error = russh::Error;
+
+    async fn check_server_key(&mut self, _: &PublicKeyOrCertificate) -> Result<bool, russh::Error> {
+        Ok(true)
+    }
+}
+
+/// Runs a command in job 1, sends the signals at its first output, and returns what the server says of its end.
+async fn end_after_signals(account: Account<'_>, command: &str, mut signals: Vec<Sig>) -> String {
+    let mut carrier = tokio::process::Command::from(account.shell("exec gpun ssh --stdio 1"));
+    let mut carrier = carrier.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let stream = tokio::io::join(carrier.stdout.take().unwrap(), carrier.stdin.take().unwrap());
+    let mut ssh = client::connect_stream(client::Config::default().into(), stream, SignallingClient).await.unwrap();
+    ssh.authenticate_none("alice").await.unwrap();
+    let mut channel = ssh.channel_open_session().await.unwrap();
+    channel.exec(true, command).await.unwrap();
+    let mut end = String::new();
+    while let Some(message) = channel.wait().await {
+        match message {
+            ChannelMsg::Data { .. } => {
+                for signal in signals.drain(..) {
+                    channel.signal(signal).await.unwrap();
+                }
+            }
+            ChannelMsg::ExitSignal { signal_name, .. } => end += &format!("{signal_name:?} "),
+            ChannelMsg::ExitStatus { exit_status } => end += &exit_status.to_string(),
+            _ => {}
+        }
+    }
+    ssh.disconnect(russh::Disconnect::ByApplication, "", "").await.unwrap();
+    carrier.wait().await.unwrap();
+    end
+}
+
+fn assert_signals_arrive(account: Account<'_>) {
+    let custom = |name: &str| Sig::Custom(name.to_owned());
+    let rows = [
+        // The channel stays open until `cat` has had the signal too.
+        ("sleep 1000 | { echo ready; cat; }", vec![Sig::TERM], "TERM 143"),
+        ("trap 'exit 3' USR2; echo ready; while :; do sleep 0.1; done", vec![custom("NONE"), custom("USR2")], "3"),
+        ("kill -VTALRM $$", vec![], "Custom(\"SIG@openssh.com\") 154"),
+    ];
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    for (command, signals, right) in rows {
+        assert_eq!(runtime.block_on(end_after_signals(account, command, signals)), right, "{command}");
+    }
+}
+
 #[test]
 fn commands_files_and_forwardings_work_as_with_openssh() {
     let cluster = cluster(&[]);
@@ -51,6 +107,7 @@ fn commands_files_and_forwardings_work_as_with_openssh() {
             "ssh gpun-1 'echo $SLURM_JOB_ID $MINE $(id -un) ${GPUN_SSH_KEY-none}; exit 7' 2> /dev/null; echo $?",
             "1 kept alice none\n7\n",
         ),
+        ("ssh gpun-1 'kill -KILL $$'; echo $?", "137\n"),
         ("gpun ssh 1 pwd", &home),
         ("ssh gpun-1 'find /.gpun/ssh.d -type s -exec dirname {} + | uniq | xargs stat -c \"%a %U\"'", "700 alice\n"),
         ("gpun ssh gpun-1 'echo a; echo b >&2' 2>&1 > /dev/null", "b\n"),
@@ -102,6 +159,7 @@ fn commands_files_and_forwardings_work_as_with_openssh() {
     for (line, right) in rows {
         assert_eq!(alice.sh(line), right, "{line}");
     }
+    assert_signals_arrive(alice);
     cluster.wait("all connections have ended well", || {
         let steps = alice.sh("sacct -nP -j 1 -o jobname,state | grep ssh | sort -u");
         (steps == "ssh|COMPLETED\n").then_some(())

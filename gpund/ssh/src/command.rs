@@ -5,18 +5,20 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use gpun_init::door;
 use gpun_ssh::flow::{Input, PIECE, send};
-use russh::{ChannelWriteHalf, server::Msg};
+use nix::unistd::Pid;
+use russh::ChannelWriteHalf;
+use russh::server::{Handle, Msg};
 use tokio::io::{AsyncReadExt, BufReader};
 use tokio::net::unix::pipe;
 use tokio::sync::oneshot;
 
 use crate::home::Home;
 use crate::terminal::{self, Terminal};
-use crate::{news, of_node};
+use crate::{news, of_node, signals};
 
 /// What is asked for.
 pub enum What<'a> {
@@ -35,8 +37,8 @@ pub struct Channel {
 }
 
 impl Channel {
-    /// Starts the program, and a task that carries its streams.
-    pub fn start(self, home: &Home, what: &What<'_>) -> io::Result<()> {
+    /// Starts the program, and a task that carries its streams. The returned pid lasts until the program has exited.
+    pub fn start(self, home: &Home, what: &What<'_>, connection: Handle) -> io::Result<Weak<Pid>> {
         let mut command = Command::new(of_node(door::PROGRAM));
         let mut login_name = OsString::from("-");
         login_name.push(home.shell.file_name().unwrap_or_default());
@@ -48,17 +50,23 @@ impl Channel {
         command.env_clear().envs(&home.variables).envs(self.variables.iter().cloned()).current_dir(&home.folder);
         let stream = || self.terminal.as_ref().map_or(Ok(Stdio::piped()), |one| one.other_side().map(Stdio::from));
         let child = command.stdin(stream()?).stdout(stream()?).stderr(stream()?).spawn()?;
-        tokio::spawn(self.attend(child, matches!(what, What::Shell)));
-        Ok(())
+        let pid = Arc::new(Pid::from_raw(child.id() as i32));
+        let while_running = Arc::downgrade(&pid);
+        tokio::spawn(self.attend(child, pid, connection, matches!(what, What::Shell)));
+        Ok(while_running)
     }
 
     /// When the client closes first, a program with a terminal gets SIGHUP, and others go on, as with OpenSSH.
-    async fn attend(self, mut child: Child, greets: bool) -> io::Result<()> {
+    async fn attend(self, mut child: Child, pid: Arc<Pid>, connection: Handle, greets: bool) -> io::Result<()> {
         let Self { input, output, closed, terminal, .. } = self;
         let pipes = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
         // In a thread: tokio would wait on a pidfd, which not every kernel lets CRIU save.
         let (tell, ended) = oneshot::channel();
-        std::thread::Builder::new().stack_size(64 << 10).spawn(move || tell.send(child.wait()))?;
+        std::thread::Builder::new().stack_size(64 << 10).spawn(move || {
+            let status = child.wait();
+            drop(pid);
+            tell.send(status)
+        })?;
         let ended = async { ended.await.map_err(io::Error::other)? };
         let carried = async {
             if let Some(terminal) = &terminal {
@@ -80,6 +88,15 @@ impl Channel {
             status = carried => status.ok(),
             _ = closed => return Ok(()),
         };
+        if let Some(status) = status
+            && let Some(signal) = status.signal()
+        {
+            let name = signals::name_of(signal);
+            let _ = connection
+                .exit_signal_request(output.id(), name, status.core_dumped(), String::new(), String::new())
+                .await;
+        }
+        // A killed program gets an exit status too, because OpenSSH's client and others ignore the signal's name.
         let code = status.and_then(|status| status.code().or(status.signal().map(|signal| 128 + signal)));
         let _ = output.exit_status(code.map_or(255, i32::unsigned_abs)).await;
         let _ = output.eof().await;

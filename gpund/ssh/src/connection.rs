@@ -8,13 +8,15 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 
 use gpun_ssh::flow::Flow;
+use nix::unistd::Pid;
 use russh::server::{Auth, ChannelOpenHandle, Handler, Msg, Session, VerifiedPublicKey};
-use russh::{ChannelId, Error, Pty};
+use russh::{ChannelId, Error, Pty, Sig};
 use tokio::net::UnixStream;
 
 use crate::command::{Channel, What};
 use crate::forward::{self, Listening};
 use crate::home::Home;
+use crate::signals;
 use crate::terminal::Terminal;
 
 type Done = Result<(), Error>;
@@ -25,6 +27,7 @@ pub struct Connection {
     /// Those on which nothing runs yet.
     channels: HashMap<ChannelId, Channel>,
     terminals: HashMap<ChannelId, Weak<Terminal>>,
+    programs: HashMap<ChannelId, Weak<Pid>>,
     /// By the address or path, and the port.
     listening: HashMap<(String, u32), Listening>,
     agent: Option<(PathBuf, Listening)>,
@@ -32,17 +35,30 @@ pub struct Connection {
 
 impl Connection {
     pub fn new(home: Arc<Home>) -> Self {
-        let (channels, terminals, listening) = Default::default();
-        Self { home, flow: Flow::default(), channels, terminals, listening, agent: None }
+        Self {
+            home,
+            flow: Flow::default(),
+            channels: HashMap::new(),
+            terminals: HashMap::new(),
+            programs: HashMap::new(),
+            listening: HashMap::new(),
+            agent: None,
+        }
     }
 
     fn start(&mut self, id: ChannelId, what: &What<'_>, session: &mut Session) -> Done {
         let Some(channel) = self.channels.remove(&id) else { return session.channel_failure(id) };
         session.channel_success(id)?;
-        if let Err(error) = channel.start(&self.home, what) {
-            session.extended_data(id, 1, format!("gpun ssh: no process can be started in the job: {error}\r\n"))?;
-            session.exit_status_request(id, 255)?;
-            session.close(id)?;
+        match channel.start(&self.home, what, session.handle()) {
+            Ok(pid) => {
+                self.programs.retain(|_, program| program.strong_count() > 0);
+                self.programs.insert(id, pid);
+            }
+            Err(error) => {
+                session.extended_data(id, 1, format!("gpun ssh: no process can be started in the job: {error}\r\n"))?;
+                session.exit_status_request(id, 255)?;
+                session.close(id)?;
+            }
         }
         Ok(())
     }
@@ -91,6 +107,7 @@ impl Handler for Connection {
 
     async fn channel_close(&mut self, id: ChannelId, _: &mut Session) -> Done {
         self.channels.remove(&id);
+        self.programs.remove(&id);
         self.terminals.retain(|_, terminal| terminal.strong_count() > 0);
         Ok(())
     }
@@ -130,6 +147,11 @@ impl Handler for Connection {
     async fn env_request(&mut self, id: ChannelId, name: &str, value: &str, session: &mut Session) -> Done {
         let set = self.channels.get_mut(&id).map(|channel| channel.variables.push((name.into(), value.into())));
         answer(session, id, set.is_some())
+    }
+
+    async fn signal(&mut self, id: ChannelId, name: Sig, session: &mut Session) -> Done {
+        let program = self.programs.get(&id).and_then(Weak::upgrade);
+        answer(session, id, program.is_some_and(|pid| signals::send(*pid, &name)))
     }
 
     async fn x11_request(&mut self, id: ChannelId, _: bool, _: &str, _: &str, _: u32, session: &mut Session) -> Done {

@@ -247,3 +247,24 @@ impl Handler for Files {
         done(id, result).map(Packet::Status)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A descriptor that is already closed simulates a file server that refuses the data at `close`.
+    #[test]
+    fn a_failed_close_is_reported() {
+        let mut files = Files { open: HashMap::new(), handles: 0, _serving: oneshot::channel().0 };
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        for fails in [false, true] {
+            // No other test gets so high a number meanwhile.
+            let file = File::from(rustix::io::fcntl_dupfd_cloexec(File::open("/dev/null").unwrap(), 900).unwrap());
+            if fails {
+                nix::unistd::close(file.as_raw_fd()).unwrap();
+            }
+            let handle = files.keep(1, Open::File(file)).handle;
+            assert_eq!(runtime.block_on(files.close(2, handle)).is_err(), fails);
+        }
+    }
+}

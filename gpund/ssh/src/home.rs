@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
 
 use gpun_init::{Task, door};
 use rustix::process::{Resource, Rlimit, getrlimit, getuid, setrlimit};
@@ -27,12 +27,6 @@ const STALE: [&str; 13] = [
     "SLURM_TASK_PID",
 ];
 
-/// What an editor keeps in its folder that all sessions share: programs, extensions and settings.
-const SHARED: [&str; 3] = ["bin", "extensions", "data"];
-
-/// Where that is, below the home.
-const SHARED_AT: &str = ".local/share/gpunion/editors";
-
 /// The same for all connections.
 pub struct Home {
     pub variables: BTreeMap<OsString, OsString>,
@@ -52,7 +46,10 @@ impl Home {
         let mut variables: BTreeMap<_, _> = std::env::vars_os().chain(of_script).collect();
         variables.retain(|name, _| !is_stale(&name.to_string_lossy()));
         let own = variables.get(OsStr::new("HOME")).map(PathBuf::from).filter(|home| home.is_dir());
-        own.iter().for_each(|home| share_editors(home));
+        if let Some(home) = &own {
+            let job = variables.get(OsStr::new("SLURM_JOB_ID")).map(|id| id.to_string_lossy().into_owned());
+            crate::editors::share(home, job.unwrap_or_default());
+        }
         // Only a sealed job has its output in the node's folder. Its home is empty, and only its workspace comes back.
         let is_sealed = crate::of_node("stdout").exists();
         let folder = match own {
@@ -84,27 +81,6 @@ fn is_stale(name: &str) -> bool {
 fn shell_of(accounts: &str, uid: u32) -> Option<PathBuf> {
     let own = accounts.lines().find(|line| line.split(':').nth(2).is_some_and(|id| id.parse() == Ok(uid)))?;
     own.split(':').nth(6).filter(|shell| !shell.ends_with("nologin") && !shell.ends_with("false")).map(PathBuf::from)
-}
-
-/// In a session each editor's folder is the job's own. Links in it lead to what is worth keeping.
-fn share_editors(home: &Path) {
-    let is_mounted = |folder: &Path| {
-        let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        let folder = fs::canonicalize(folder).unwrap_or_default();
-        let is_own = fs::metadata(&folder).is_ok_and(|meta| meta.uid() == getuid().as_raw());
-        is_own
-            && mounts
-                .lines()
-                .filter_map(|line| line.split(' ').nth(4))
-                .any(|at| Path::new(&at.replace("\\040", " ")) == folder)
-    };
-    for editor in door::EDITORS.into_iter().filter(|editor| is_mounted(&home.join(editor))) {
-        for name in SHARED {
-            let kept = home.join(SHARED_AT).join(editor.trim_start_matches('.')).join(name);
-            // Without the link the editor installs them anew.
-            let _ = fs::create_dir_all(&kept).and_then(|()| symlink(&kept, home.join(editor).join(name)));
-        }
-    }
 }
 
 #[cfg(test)]

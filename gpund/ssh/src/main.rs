@@ -10,12 +10,14 @@
 
 mod command;
 mod connection;
+mod editors;
 mod files;
 mod forward;
 mod home;
 mod join;
 mod news;
 mod server;
+mod signals;
 mod terminal;
 
 use std::io;
