@@ -12,6 +12,7 @@ use crate::{
     depot::News,
     history::Forget,
     job::{ExitStatus, NodeAlloc, Owner, SignalScope, Usage},
+    logins::{LoginId, LoginOwner},
     machine::Role,
     node::Inventory,
     partition::Partition,
@@ -25,7 +26,7 @@ use crate::{
 /// [`crate::version`] says what changed with each.
 ///
 /// Whatever an older build could not decode, or would apply otherwise, needs a new version: that is how the older build knows to stop.
-pub const ENTRY_VERSION: u16 = crate::version::CHECKED_CHANGES;
+pub const ENTRY_VERSION: u16 = crate::version::CALLERS;
 
 /// One entry of the replicated log: a batch of commands with the leader's time.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
@@ -697,5 +698,15 @@ pub enum Command {
         /// How many at most.
         #[n(0)]
         count: u32,
+    },
+    /// A browser has logged out of the dashboard.
+    #[n(48)]
+    EndLogin {
+        /// Whose login it was.
+        #[n(0)]
+        owner: LoginOwner,
+        /// Which of the owner's.
+        #[n(1)]
+        login: LoginId,
     },
 }

@@ -521,6 +521,9 @@ pub struct Job {
     /// Of a session that is idle.
     #[n(56)]
     pub sleep: Option<crate::session::Sleep>,
+    /// Of a sealed job that was renamed after a node had heard of it: its name until then. See [`Job::name_in_paths`].
+    #[n(57)]
+    pub first_name: Option<Box<str>>,
 }
 
 /// When and for how long a run was stopped.

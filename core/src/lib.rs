@@ -21,7 +21,7 @@
 //! | [`bounds`], [`footprint`] | how large a submission may be, and all jobs of a user together |
 //! | [`long`] | what of a request is kept on disk only |
 //! | [`check`] | every invariant |
-//! | [`machine`] | who belongs to the cluster |
+//! | [`machine`], [`logins`] | who belongs to the cluster, and who has logged out of the dashboard |
 //! | [`history`] | what is kept of ended jobs |
 //! | [`desired`] | what each node shall run |
 //! | [`stats`] | what was done so far |
@@ -52,6 +52,7 @@ pub mod job;
 pub mod job_ref;
 pub mod layout;
 pub mod lending;
+pub mod logins;
 pub mod long;
 mod lower;
 pub mod machine;

@@ -26,6 +26,9 @@ impl Command {
                 report.lower_departure(version);
             }
         }
+        if version < version::CALLERS && matches!(self, Self::EndLogin { .. }) {
+            return Err(Refusal::Upgrading);
+        }
         if version < version::DEPARTURES && matches!(self, Self::Act { act: Act::Depot(News::Held(..)), .. }) {
             return Err(Refusal::Upgrading);
         }
@@ -127,6 +130,7 @@ impl Command {
             | Self::Tick
             | Self::Join { .. }
             | Self::TurnBack { .. }
+            | Self::EndLogin { .. }
             | Self::TakeLetters { .. } => false,
         };
         if is_later { Err(Refusal::Upgrading) } else { Ok(()) }

@@ -4,7 +4,10 @@ use std::collections::BTreeMap;
 
 use minicbor::{Decode, Encode};
 
-use crate::{Digest, NodeId, TimeMs};
+use crate::{
+    Digest, NodeId, TimeMs,
+    logins::{LoginId, LoginOwner, Logouts},
+};
 
 /// Longest name of a machine, in bytes.
 const NAME_MAX: usize = 64;
@@ -91,12 +94,19 @@ pub struct Machines {
     /// tried again once it has registered anew.
     #[cbor(n(2), default, skip_if = "BTreeMap::is_empty")]
     pub(crate) other_users: BTreeMap<u32, Vec<NodeId>>,
+    #[cbor(n(3), default, skip_if = "Logouts::is_empty")]
+    pub(crate) logouts: Logouts,
 }
 
 impl Machines {
     /// The nodes that take no job of this user, since the number is another person's there; ascending.
     pub fn closed_to(&self, uid: u32) -> &[NodeId] {
         self.other_users.get(&uid).map_or(&[], Vec::as_slice)
+    }
+
+    /// True if this login of the dashboard was ended before its time.
+    pub fn is_logged_out(&self, owner: &LoginOwner, login: LoginId) -> bool {
+        self.logouts.contains(owner, login)
     }
 
     /// True if the machine of this name belongs to somebody else.

@@ -43,6 +43,7 @@ pub fn job() -> Job {
         full_limit: None,
         moved: None,
         undelivered: None,
+        first_name: None,
         preempted: None,
         priority_is_most: false,
         sleep: None,

@@ -68,6 +68,10 @@ pub const CHECKED_CHANGES: u16 = 22;
 /// An exit code is also taken back in a heterogeneous job, and when a node is lost that has not reported the end of its tasks.
 pub(crate) const CONFIRMED_RESULTS: u16 = CHECKED_CHANGES;
 
+/// A logout of the dashboard is recorded, and a new name no longer changes the files of a sealed job that has been placed. A controller
+/// that passes a connection on says which kind of caller it has.
+pub const CALLERS: u16 = 23;
+
 /// What a controller or a node reads that does not say so. Those of [`CONTROLLERS`] and later do.
 pub const UNSAID: u16 = HET_CONTAINERS;
 

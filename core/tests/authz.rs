@@ -4,9 +4,13 @@ mod build;
 
 use build::*;
 use gpun_core::{
-    Command, JobId, Outcome, Refusal, TimeLimit,
+    Command, Digest, JobId, Outcome, Refusal, TimeLimit,
+    authz::{Call, Caller, Denial, Grant, Subject, authorize, authorize_act},
     command::{Act, Identity, JobChange, NodeChange},
+    depot::{Pinned, Workspace},
     job::Hold,
+    machine::Role,
+    node::Inventory,
     partition::Partition,
     spec::JobSpec,
 };
@@ -203,4 +207,126 @@ fn the_default_identity_has_no_privilege() {
     use gpun_core::{State, authz::is_operator, command::Identity, job::Owner};
     assert!(is_operator(&State::default(), &Identity::ROOT) && !is_operator(&State::default(), &Identity::default()));
     assert_eq!((Owner::default().uid, Owner::default().gid), (Identity::NOBODY.uid, Identity::NOBODY.gid));
+}
+
+/// Returns a cluster with the lent machine `lab`, on which a plain and two sealed jobs of Alice run.
+fn lab_with_jobs() -> (World, [JobId; 3]) {
+    let mut world = World::new();
+    let admit = Act::Admit { name: "lab".into(), role: Role::Provider, key: Digest([5; 32]) };
+    assert_eq!(world.act(&ROOT, admit), Ok(1));
+    world.register("lab", Inventory { has_depot: true, seals: true, ..cpus(8) });
+    world.register("login", Inventory { has_depot: true, ..cpus(1) });
+    let plain = JobSpec { name: "first".into(), time_limit: Some(TimeLimit::Seconds(600)), ..tasks(1) };
+    let workspace = Some(Box::new(Workspace { porter: "login".into(), list: Some(digest(5)), bytes: 6 }));
+    let image = Pinned { digest: digest(4), bytes: 5, architectures: Vec::new(), is_sent: true, is_there: true };
+    let sealed = JobSpec {
+        workspace,
+        image: Some(Box::new(image)),
+        container_image: Some("/image.tar".into()),
+        nodes_max: Some(1),
+        ..plain.clone()
+    };
+    let jobs = [plain, sealed.clone(), sealed].map(|spec| world.submit(spec));
+    for job in jobs {
+        world.place(job, &["lab"]);
+    }
+    (world, jobs)
+}
+
+#[test]
+fn a_sealed_job_speaks_only_for_itself() {
+    let (world, jobs) = lab_with_jobs();
+    // A node of version 20 does not name the job.
+    for (job, wanted) in [(Some(jobs[1]), [false, true, false]), (None, [false, true, true])] {
+        let caller = Caller::SealedJob { user: ALICE, machine: "lab".into(), job };
+        let may_enter = |job| authorize(&world.state, &caller, Call::EnterJob, Subject::Job(world.job(job))).is_ok();
+        assert_eq!(jobs.map(may_enter), wanted);
+        assert_eq!(jobs.map(|job| authorize_act(&world.state, &caller, &Act::Cancel(one(job))).is_ok()), wanted);
+    }
+}
+
+#[test]
+fn a_lent_machine_changes_only_what_is_listed() {
+    let (world, [plain, sealed, _]) = lab_with_jobs();
+    let caller = Caller::LentMachine { user: ALICE, machine: "lab".into() };
+    let none = JobChange::default;
+    let rows = [
+        (JobChange { comment: Some("x".into()), name: Some("y".into()), ..none() }, true),
+        (JobChange { time_limit: Some(TimeLimit::Seconds(300)), ..none() }, true),
+        (JobChange { time_limit: Some(TimeLimit::Seconds(601)), ..none() }, false),
+        (JobChange { nice: Some(-1), ..none() }, false),
+        (JobChange { comment: Some("x".into()), account: Some("lab".into()), ..none() }, false),
+        (JobChange { std_out: Some("../x".into()), ..none() }, false),
+    ];
+    for (change, is_allowed) in rows {
+        for job in [plain, sealed] {
+            assert_eq!(
+                authorize_act(&world.state, &caller, &update(job, change.clone())).is_ok(),
+                is_allowed,
+                "{change:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_sealed_job_keeps_the_name_in_its_paths() {
+    let (mut world, [plain, sealed, _]) = lab_with_jobs();
+    for name in ["../second", "../third"] {
+        for job in [plain, sealed] {
+            assert_eq!(
+                world.act(&ALICE, update(job, JobChange { name: Some(name.into()), ..JobChange::default() })),
+                Ok(1)
+            );
+            assert_eq!(world.job(job).spec.name, name);
+        }
+        assert_eq!([plain, sealed].map(|job| world.job(job).name_in_paths()), [name, "first"]);
+    }
+}
+
+#[test]
+fn nobody_of_a_removed_machine_may_do_anything() {
+    let world = World::new();
+    let callers = [
+        Caller::LoginNode { user: ROOT, machine: "gone".into() },
+        Caller::LentMachine { user: ROOT, machine: "gone".into() },
+        Caller::SealedJob { user: ROOT, machine: "gone".into(), job: None },
+        Caller::DashboardLogin { user: ROOT, lent_machine: Some("gone".into()) },
+    ];
+    for caller in callers {
+        for call in Call::ALL {
+            assert_eq!(authorize(&world.state, &caller, *call, Subject::Any), Err(Denial::RemovedMachine));
+        }
+    }
+}
+
+fn word_in_manual(grant: Grant) -> &'static str {
+    match grant {
+        Grant::No => "-",
+        Grant::Yes => "yes",
+        Grant::Root => "root",
+        Grant::Operator => "operators",
+        Grant::Own => "own",
+        Grant::OwnOrOperator => "own, operators",
+        Grant::OwnHere => "own, here",
+        Grant::Guests => "guests",
+        Grant::Itself => "itself",
+        Grant::MachineRoot => "its root",
+        Grant::OwnLab => "its lab",
+        Grant::PlainJobHere => "with a job here",
+        Grant::Ticket => "its owner",
+    }
+}
+
+#[test]
+fn the_manual_prints_the_table_of_rights() {
+    let mut table = String::new();
+    for call in Call::ALL {
+        let row = call.rights();
+        let cells =
+            [row.user, row.token, row.login, row.lent_machine, row.lent_login, row.sealed_job].map(word_in_manual);
+        table += &format!("| {} | {} |\n", call.description(), cells.join(" | "));
+    }
+    let manual = include_str!("../../docs/security.md");
+    assert!(manual.contains(&format!("--- |\n{table}\n")), "docs/security.md should have these rows:\n{table}");
 }

@@ -37,6 +37,7 @@ use gpun_core::{
     job::{ExitStatus, GresAlloc, NodeAlloc, SignalScope, Usage},
     layout::Layout,
     lending::Terms,
+    logins::{LoginId, LoginOwner},
     machine::Role,
     mail::{Occasion, Wanted},
     mirror::{decode, encode},
@@ -50,7 +51,7 @@ use gpun_core::{
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 25] = [
+const FILES: [&str; 26] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -76,6 +77,7 @@ const FILES: [&str; 25] = [
     "entries_v23",
     "entries_v24",
     "entries_v25",
+    "entries_v26",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -596,8 +598,15 @@ fn entries() -> Vec<Entry> {
         entry(5002, shares::commands(inventory.clone(), &act, &submit)),
         entry(5002, sessions(&submit)),
         entry(5002, departures::commands()),
+        entry(5002, logouts()),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
+}
+
+fn logouts() -> Vec<Command> {
+    let login = LoginId { expires: START.plus_s(9000), number: 77 };
+    let owners = [LoginOwner::User(1000), LoginOwner::LentMachine("lab-1".into())];
+    owners.map(|owner| Command::EndLogin { owner, login }).into()
 }
 
 /// What came with sessions.
@@ -736,7 +745,7 @@ fn this_build_writes_the_newest_golden_file() {
 
 #[test]
 fn every_command_is_in_it() {
-    let mut seen = [false; 17];
+    let mut seen = [false; 18];
     for command in entries().iter().flat_map(|entry| &entry.commands) {
         // A new command does not compile here: add it to `entries` too.
         let at = match command {
@@ -757,10 +766,11 @@ fn every_command_is_in_it() {
             Command::UseControllerNumber { .. } => 14,
             Command::SkipJobNumbers { .. } => 15,
             Command::Preempt(_) => 16,
+            Command::EndLogin { .. } => 17,
         };
         seen[at] = true;
     }
-    assert_eq!(seen, [true; 17]);
+    assert_eq!(seen, [true; 18]);
 }
 
 /// The variants that a command uses, and the fields that it sets.

@@ -43,9 +43,14 @@ impl Site {
 
     /// Begins a cluster with these settings.
     pub fn begin(&self, toml: &str) {
+        self.begin_with(toml, "");
+    }
+
+    /// Begins a cluster with these settings, and with these lines in `[controller]`.
+    pub fn begin_with(&self, toml: &str, controller: &str) {
         let (address, name) = (self.machine.address(), &self.name);
         let own = format!(
-            "[controller]\nlink_address = \"{address}:6817\"\n[[node]]\nname = \"{name}\"\ncpus = 4\nmem = 2000\n"
+            "[controller]\n{controller}link_address = \"{address}:6817\"\n[[node]]\nname = \"{name}\"\ncpus = 4\nmem = 2000\n"
         );
         fs::write(self.dir().join("gpunion.toml"), format!("{toml}{own}")).expect("the folder takes a file");
         self.gpun("up");

@@ -235,7 +235,7 @@ fn tls_and_a_key_of_the_site_are_used() {
     fs::write(&jwt, [0xff; 32]).unwrap();
     let toml = format!(
         "[controller]\nrest_address = \"0.0.0.0:6820\"\nrest_url = \"https://localhost:6820\"\nrest_certificate = {certificate:?}\n\
-         rest_certificate_key = {key:?}\nrest_jwt_key = {jwt:?}\n"
+         rest_certificate_key = {key:?}\nrest_jwt_key = {jwt:?}\nrest_slurm_user = \"portal\"\n"
     );
     let cluster = Cluster::up(&["--nodes", "1"], &toml);
     let token = token::sign(&[0xff; 32], &json!({"sun": "root", "exp": u64::MAX}));
@@ -248,6 +248,18 @@ fn tls_and_a_key_of_the_site_are_used() {
         )
     };
     assert_safe_eq!((ping("https").status, ping("http").status), (200, 0));
+    // A portal signs as the site's SlurmUser, which is no user here, and names the person who uses it.
+    for (signer, named, wanted) in
+        [("portal", "nobody", Some("nobody")), ("portal", "portal", Some("root")), ("daemon", "nobody", None)]
+    {
+        let token = token::sign(&[0xff; 32], &json!({"sun": signer, "exp": u64::MAX}));
+        let name = format!("X-SLURM-USER-NAME: {named}");
+        let options = [&trust[..], &["--oauth2-bearer", &token, "--header", &name]].concat();
+        let reply = request("GET https://localhost:6820/slurm/v0.0.42/ping", &options, None);
+        let body: Value = serde_json::from_str(&reply.text).unwrap();
+        assert_safe_eq!(reply.status, if wanted.is_some() { 200 } else { 401 }, "{signer} as {named}");
+        assert_safe_eq!(body["meta"]["client"]["user"], wanted.unwrap_or_default());
+    }
     fs::write(&jwt, [0xfe; 32]).unwrap();
     assert_safe_eq!(ping("https").status, 401, "another file revokes all tokens");
     let said = cluster.sh(User::Root, "gpun web");

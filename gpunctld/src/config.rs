@@ -84,6 +84,7 @@ struct Controller {
     rest_certificate_key: Option<std::path::PathBuf>,
     rest_url: Option<String>,
     rest_jwt_key: Option<std::path::PathBuf>,
+    rest_slurm_user: Option<String>,
     /// Zero for no limit.
     rest_token_max_s: Option<u64>,
     min_free_disk_mib: Option<u64>,

@@ -26,7 +26,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Server;
 
 use crate::{
-    api::{access::Access, grpc::Grpc, hold::Holds, http, metrics, read::listing::Listings, service::Service},
+    api::{
+        access::Access, grpc::Grpc, guard::GuardedService, hold::Holds, http, metrics, read::listing::Listings,
+        service::Service,
+    },
     config::Config,
     keys::Keys,
     leader::{
@@ -167,7 +170,8 @@ impl Leadership {
             holds: Holds::new(events.clone(), stopping.clone()),
             events: events.clone(),
         };
-        let (service, (http, visitors)) = (Grpc(Arc::new(service)), mpsc::channel(1));
+        let service = Grpc(GuardedService::new(service));
+        let (http, visitors) = mpsc::channel(1);
         tasks.spawn(http::serve(service.0.clone(), visitors, self.limits));
         let web = WebServer::new(service.clone());
         let (members, queue) = (MembersServer::new(service.clone()), QueueServer::new(service.clone()));

@@ -5,17 +5,18 @@ use std::{io, time::Duration};
 use futures_util::future::select_ok;
 use gpun_core::command::Identity;
 use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
+    io::{AsyncRead, AsyncReadExt},
     time::{sleep, timeout},
 };
 
 use crate::{
+    caller::Opening,
     known::User,
-    trust::{Far, Purpose, Tls},
+    trust::{Far, Tls},
 };
 
 /// How long whoever dials may take to say what for.
-const ERRAND_WAIT: Duration = Duration::from_secs(2);
+pub(crate) const ERRAND_WAIT: Duration = Duration::from_secs(2);
 
 /// How much later the next controller is dialled.
 const STAGGER: Duration = Duration::from_millis(100);
@@ -37,7 +38,7 @@ pub enum Errand {
     Terms,
     /// A user's way to the depot. Root's is also that of the machine's jobs.
     Depot(User),
-    /// The calls of a sealed job. On whichever machine it runs, it is believed only as a lent one is.
+    /// The calls of a sealed job. See [`crate::caller::sealed_job_as_user`].
     SealedCalls(User),
     /// HTTP: of a user whom the kernel names, or of somebody who has to show a token.
     Http(Option<User>),
@@ -65,7 +66,7 @@ impl From<User> for Local {
 }
 
 impl Errand {
-    fn to_bytes(&self) -> Vec<u8> {
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let (kind, user) = match self {
             Self::Messages => (1, None),
             Self::Snapshot => (2, None),
@@ -84,7 +85,7 @@ impl Errand {
         [&[kind], &who.uid.to_be_bytes()[..], &who.gid.to_be_bytes(), &[lent.len() as u8], lent].concat()
     }
 
-    async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
+    pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
         let kind = from.read_u8().await?;
         match kind {
             1 => return Ok(Self::Messages),
@@ -115,10 +116,7 @@ impl Errand {
 /// # Errors
 /// Nobody is there, or somebody who is no controller of this cluster.
 pub async fn dial(address: &str, tls: &Tls, errand: &Errand) -> io::Result<Far> {
-    let mut stream = tls.dial(address, Purpose::Peer).await?;
-    stream.write_all(&errand.to_bytes()).await?;
-    stream.flush().await?;
-    Ok(stream)
+    Opening::Errand(errand.clone()).dial(address, tls).await
 }
 
 /// Dials the first of the controllers that answers, and says which. One whose machine is gone delays the next by a moment only.

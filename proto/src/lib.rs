@@ -8,6 +8,7 @@
 //! [`mod@file`], [`log`] and [`gres`] are what the daemons and the commands have to do in the same way.
 
 pub mod admission;
+pub mod caller;
 pub mod client;
 pub mod errand;
 pub mod file;

@@ -13,6 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gpun_core::authz::Caller;
 use http_body::{Frame, SizeHint};
 use prost::Message;
 use tonic::{
@@ -157,9 +158,8 @@ where
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        let peer = request.extensions().get::<Peer<User>>();
         // Who is not known shares one account, and is turned away by the service.
-        let uid = peer.map_or(u32::MAX, |peer| peer.info.who.uid);
+        let uid = uid_of(request.extensions()).unwrap_or(u32::MAX);
         let bill = match Bill::new(&self.meter, uid) {
             Ok(bill) => bill,
             Err(status) => return Box::pin(async move { Ok(status.into_http()) }),
@@ -211,6 +211,13 @@ impl HttpBody for Charged {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
+    }
+}
+
+fn uid_of(extensions: &http::Extensions) -> Option<u32> {
+    match extensions.get::<Peer<Caller>>() {
+        Some(peer) => Some(peer.info.uid()),
+        None => Some(extensions.get::<Peer<User>>()?.info.who.uid),
     }
 }
 

@@ -152,6 +152,12 @@ const CONTROLLER: &[Key] = &[
         "The key that signs tokens, such as the jwt_key of a Slurm. To replace the file revokes all tokens.",
     ),
     (
+        "rest_slurm_user",
+        "name",
+        "none",
+        "The SlurmUser of a Slurm, as which portals sign their tokens. Tokens with this name have root's rights. The user need not exist.",
+    ),
+    (
         "rest_token_max_s",
         "seconds",
         "0",

@@ -378,7 +378,7 @@ impl<'a> JobRow<'a> {
             job: job.id.0,
             array_job: job.array_id().map(|a| a.0),
             array_task: self.task.or_else(|| job.array_task()),
-            name: &job.spec.name,
+            name: job.name_in_paths(),
             user: &job.owner.user,
             ..Values::default()
         };

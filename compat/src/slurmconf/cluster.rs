@@ -23,6 +23,7 @@ const WEIGHTS: [&str; 6] =
 pub(super) fn table(key: &str) -> &'static str {
     match key {
         "enforce" => "accounting",
+        "rest_slurm_user" => "controller",
         "program" | "domain" => "mail",
         "exclusive" | "max_mem_per_node" => "partition",
         "by" | "mode" | "exempt_time" => "preempt",
@@ -45,8 +46,14 @@ pub(super) fn place(key: &str) -> String {
 pub(super) fn keys(conf: &[Line], nodes: &[(String, Node)], notes: &mut Vec<Note>) -> Vec<(&'static str, Value)> {
     let mut last: BTreeMap<&'static str, (usize, Setting<'_>)> = BTreeMap::new();
     let own = conf.iter().filter(|line| !["NodeName", "PartitionName", "NodeSet"].iter().any(|kind| line.is(kind)));
-    for (at, setting) in own.flat_map(setting::of).enumerate() {
-        let note = match becomes(setting.key) {
+    let settings: Vec<Setting<'_>> = own.flat_map(setting::of).collect();
+    let takes_tokens = settings.iter().any(enables_tokens);
+    for (at, setting) in settings.into_iter().enumerate() {
+        let mut fate = becomes(setting.key);
+        if takes_tokens && setting.key.eq_ignore_ascii_case("SlurmUser") && !setting.says(&["root"]) {
+            fate = Some(Becomes::Key("rest_slurm_user"));
+        }
+        let note = match fate {
             _ if setting.line.is("DownNodes") => Some(setting.note(Fate::NotCarried, DRAIN)),
             _ if setting.line.is("FrontendName") => Some(setting.note(Fate::NotCarried, "there are no front ends")),
             Some(Becomes::Key(ours)) => {
@@ -94,6 +101,11 @@ pub(super) fn keys(conf: &[Line], nodes: &[(String, Node)], notes: &mut Vec<Note
     keys
 }
 
+/// Returns whether a setting makes Slurm accept tokens. Only then do portals rely on the rights of `SlurmUser`.
+fn enables_tokens(setting: &Setting<'_>) -> bool {
+    setting.key.eq_ignore_ascii_case("AuthAltTypes") && setting.value.to_lowercase().contains("jwt")
+}
+
 /// The value of our key, and what still differs with it. `None`: the key is not needed.
 fn value(
     key: &str,
@@ -105,7 +117,7 @@ fn value(
     Ok(match key {
         // As Slurm does.
         "name" => Some(Value::Text(setting.value.to_lowercase())),
-        "program" | "domain" => text(),
+        "program" | "domain" | "rest_slurm_user" => text(),
         "licenses" => license::parse_totals(setting.value).map(|_| text()).map_err(|error| error.to_string())?,
         "requeue_exit" | "requeue_exit_hold" => {
             count::exit_codes(setting.value).map(|_| text()).ok_or("it has to be exit codes, such as 1-9,18")?

@@ -81,7 +81,7 @@ impl Imported {
         if self.nodes.is_empty() {
             out.push_str("\n# No node runs on this machine.\nnode = []\n");
         }
-        for table in ["cluster", "accounting", "priority", "preempt", "mail"] {
+        for table in ["cluster", "accounting", "priority", "preempt", "mail", "controller"] {
             let keys: Vec<_> = self.cluster.iter().filter(|(key, _)| cluster::table(key) == table).collect();
             if table == "cluster" || !keys.is_empty() {
                 let _ = writeln!(out, "\n[{table}]");
@@ -372,6 +372,20 @@ weight = 10
             "0 not understood",
         ] {
             assert!(report.contains(needle), "{needle}\n{report}");
+        }
+    }
+
+    #[test]
+    fn slurm_user_is_carried_over_where_it_signs_tokens() {
+        let rows = [
+            ("SlurmUser=slurm\nauthalttypes=auth/jwt", true),
+            ("SlurmUser=root\nAuthAltTypes=auth/jwt", false),
+            ("SlurmUser=slurm", false),
+        ];
+        for (conf, is_carried) in rows {
+            let toml = made(conf, "").to_toml("slurm.conf");
+            assert_eq!(toml.contains("[controller]\nrest_slurm_user = \"slurm\"\n"), is_carried, "{toml}");
+            assert_eq!(toml.contains("[controller]"), is_carried, "{toml}");
         }
     }
 

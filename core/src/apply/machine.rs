@@ -5,6 +5,7 @@ use crate::{
     Digest, NodeId, Outcome, Refusal,
     authz::decide,
     command::{Act, Identity},
+    logins::{LoginId, LoginOwner},
     machine::{Invitation, Machine, Role, is_name},
     version,
 };
@@ -57,6 +58,12 @@ impl Applying<'_> {
         }
         self.state.meta.last_controller = Some(number);
         Ok(Outcome::Done { count: 1 })
+    }
+
+    pub(super) fn end_login(&mut self, owner: LoginOwner, login: LoginId) -> Outcome {
+        self.state.machines.make_mut().logouts.add(owner, login, self.now);
+        self.dirty.machines = true;
+        Outcome::Done { count: 1 }
     }
 
     /// Keeps the jobs of a user from a node on which the number is another person's.

@@ -135,6 +135,7 @@ impl Applying<'_> {
             Command::Join { secret, name, key } => self.join(secret, &name, key).map(|role| Outcome::Joined { role }),
             Command::TurnBack { to } => Ok(self.turn_back(to)),
             Command::UseControllerNumber { number } => self.use_controller_number(number),
+            Command::EndLogin { owner, login } => Ok(self.end_login(owner, login)),
             Command::SkipJobNumbers { count } => Ok(self.skip_job_numbers(count)),
         };
         self.settle();

@@ -135,6 +135,7 @@ impl Applying<'_> {
             gpu_wait: None,
             special_exit: false,
             undelivered: None,
+            first_name: None,
             preempted: None,
             priority_is_most: false,
             sleep: None,

@@ -30,6 +30,10 @@ impl Applying<'_> {
             return Err(Refusal::Time);
         }
         let mut changed = job.clone();
+        let keeps_paths = job.spec.is_sealed() && job.attempt.0 > 0 && self.version >= version::CALLERS;
+        if change.name.is_some() && keeps_paths {
+            changed.make_mut().first_name = Some(job.name_in_paths().into());
+        }
         changed.make_mut().take_change(change, hold);
         if change.priority.is_some() && self.version >= version::SHARES {
             changed.make_mut().priority_is_most = hold == Hold::User;
@@ -147,6 +151,12 @@ fn set_some<T: Clone>(field: &mut Option<T>, new: &Option<T>) {
 }
 
 impl Job {
+    /// Returns the name that replaces `%x` in the job's file names. A sealed job's files are written at home, so a lent machine must not be
+    /// able to choose them by renaming the job.
+    pub fn name_in_paths(&self) -> &str {
+        self.first_name.as_deref().unwrap_or(&self.spec.name)
+    }
+
     fn take_change(&mut self, change: &JobChange, hold: Hold) {
         let spec = self.spec.make_mut();
         set(&mut spec.name, &change.name);

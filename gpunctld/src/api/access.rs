@@ -7,13 +7,18 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use gpun_core::{Refusal, command::Identity};
-use gpun_proto::{known::User, pb, token};
+use gpun_core::{
+    Command, Refusal, TimeMs,
+    authz::{Call, Caller, Subject, authorize},
+    command::Identity,
+    logins::{LoginId, LoginOwner},
+};
+use gpun_proto::{pb, token};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{Error, service::Service};
-use crate::{config::rest::Rest, log::propose::clock_now, network::identity::Caller, users::Users};
+use crate::{config::rest::Rest, log::propose::clock_now, users::Users};
 
 /// How long a link can be used, in seconds.
 const LINK_S: u64 = 300;
@@ -33,6 +38,9 @@ pub struct Login {
     gid: u32,
     /// The lent machine on which the link was made.
     lent: Option<String>,
+    /// When that machine joined, in milliseconds. It tells the machine from a later one of the same name.
+    #[serde(default)]
+    joined_ms: Option<u64>,
     /// By the name of each node that the user has shown to own.
     pub tickets: BTreeMap<String, String>,
     /// The digest of the proof. Cookies go to all ports of a host, and so to other users' servers; the proof does not.
@@ -40,12 +48,30 @@ pub struct Login {
     exp: u64,
 }
 
+impl Login {
+    fn owner(&self) -> LoginOwner {
+        match &self.lent {
+            Some(machine) => LoginOwner::LentMachine(machine.clone()),
+            None => LoginOwner::User(self.uid),
+        }
+    }
+
+    fn id(&self) -> LoginId {
+        let digest = blake3::hash(self.proof.as_bytes());
+        let number = u64::from_be_bytes(digest.as_bytes().first_chunk().copied().unwrap_or_default());
+        LoginId { expires: TimeMs(self.exp.saturating_mul(1000)), number }
+    }
+
+    pub fn caller(&self) -> Caller {
+        Caller::DashboardLogin { user: Identity { uid: self.uid, gid: self.gid }, lent_machine: self.lent.clone() }
+    }
+}
+
 /// The settings, and the links that were not used yet. A new leader knows none of them.
 #[derive(Default)]
 pub struct Access {
     settings: Rest,
-    /// By the lent machine that they were made on, else by user.
-    links: Mutex<BTreeMap<Result<u32, String>, VecDeque<(blake3::Hash, Login)>>>,
+    links: Mutex<BTreeMap<LoginOwner, VecDeque<(blake3::Hash, Login)>>>,
 }
 
 impl Access {
@@ -66,7 +92,7 @@ impl Access {
     fn add(&self, secret: &str, login: Login, now_s: u64) {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         links.retain(|_, own| own.back().is_some_and(|(_, newest)| newest.exp > now_s));
-        let own = links.entry(login.lent.clone().map_or(Ok(login.uid), Err)).or_default();
+        let own = links.entry(login.owner()).or_default();
         own.drain(..own.len().saturating_sub(LINKS_MAX - 1));
         own.push_back((blake3::hash(secret.as_bytes()), login));
     }
@@ -105,36 +131,21 @@ fn user_named(users: &Users, name: &str) -> Option<Identity> {
 }
 
 impl Service {
-    /// The file is read each time, so that to replace it revokes all tokens.
-    async fn token_key(&self) -> Result<Vec<u8>, Error> {
+    /// Returns the key that signs tokens. The file is read each time, so that to replace it revokes all tokens.
+    pub async fn token_key(&self) -> Result<Vec<u8>, Error> {
         let Some(path) = self.access.settings.jwt_key.clone() else { return Ok(self.keys.authority().token_key()) };
         super::blocking(move || read_key(&path)).await?.map_err(Error::internal)
     }
 
-    /// The key that signs tokens.
-    ///
-    /// # Errors
-    /// The caller is not root.
-    pub async fn show_token_key(&self, caller: &Caller) -> Result<Vec<u8>, Error> {
-        if caller.uid() != 0 {
-            return Err(Error::Denied("only root may have the key: with it, one can act as any user".to_owned()));
-        }
-        self.token_key().await
-    }
-
-    /// A token of the caller, or of the user that root names.
-    ///
-    /// # Errors
-    /// The user is not known, or is another.
+    /// Returns a token of the caller, or of the user that root names.
     pub async fn make_token(&self, caller: &Caller, request: pb::MakeTokenRequest) -> Result<String, Error> {
-        let own = self.owner(caller.identity().clone()).await?.user;
-        let name = if request.user.is_empty() { own.clone() } else { request.user };
-        if name != own && caller.uid() != 0 {
-            return Err(Refusal::AccessDenied.into());
+        let mut name = request.user;
+        if name.is_empty() {
+            name = self.owner(caller.identity().clone()).await?.user;
         }
-        let uid = self.identity_of(&name).await?.uid;
-        // Else the token would be that of whoever has this name.
-        if uid != caller.uid() && caller.uid() != 0 {
+        // A token with an unknown name would be of no use.
+        self.user_of_token(&name).await?;
+        if !self.may_act_as_another(caller) && !self.is_name_of(caller, &name).await? {
             return Err(Refusal::AccessDenied.into());
         }
         self.access.check_lifespan(request.lifespan_s).map_err(Error::Invalid)?;
@@ -143,46 +154,39 @@ impl Service {
         Ok(token::sign(&self.token_key().await?, &claims))
     }
 
-    async fn identity_of(&self, name: &str) -> Result<Identity, Error> {
-        let asked = name.to_owned();
-        let found = self.ask_users(move |users| user_named(users, &asked)).await?;
+    fn may_act_as_another(&self, caller: &Caller) -> bool {
+        authorize(&self.view(), caller, Call::ActAsAnother, Subject::Any).is_ok()
+    }
+
+    async fn look_up_user(&self, name: &str) -> Result<Option<Identity>, Error> {
+        let name = name.to_owned();
+        self.ask_users(move |users| user_named(users, &name)).await
+    }
+
+    async fn is_name_of(&self, caller: &Caller, name: &str) -> Result<bool, Error> {
+        Ok(self.look_up_user(name).await?.is_some_and(|user| user.uid == caller.uid()))
+    }
+
+    /// Returns whom a token with this name acts as. A site's `SlurmUser` acts as root, and need not exist here.
+    async fn user_of_token(&self, name: &str) -> Result<Identity, Error> {
+        if self.access.settings.slurm_user.as_deref() == Some(name) {
+            return Ok(Identity::ROOT);
+        }
+        let found = self.look_up_user(name).await?;
         found.ok_or_else(|| Error::Nobody(format!("the controller knows no user {name:.80}")))
     }
 
-    /// Whose token it is.
-    ///
-    /// # Errors
-    /// [`Error::Nobody`].
-    pub async fn caller_of_token(&self, text: &str) -> Result<Caller, Error> {
-        let claims = token::verify(&self.token_key().await?, text, clock_now().as_s());
-        let claims = claims.map_err(|why| Error::Nobody(format!("{why}: `scontrol token` makes a new one")))?;
-        self.access.check_lifespan(lifespan_s(&claims, clock_now().as_s())).map_err(Error::Nobody)?;
-        let name = claims["sun"].as_str().or(claims["username"].as_str());
-        let name = name.ok_or_else(|| Error::Nobody("the token names no user in the claim sun".to_owned()))?;
-        Ok(Caller::signed(User { who: self.identity_of(name).await?, lent: None }))
-    }
-
-    /// The user that a request names beside its caller: the same, or any if root calls.
-    ///
-    /// # Errors
-    /// [`Error::Nobody`].
-    pub async fn caller_named(&self, caller: Caller, name: &str) -> Result<Caller, Error> {
-        match self.identity_of(name).await? {
-            who if who.uid == caller.uid() => Ok(caller),
-            who if caller.uid() == 0 => Ok(Caller::signed(User { who, lent: None })),
-            _ => Err(Error::Nobody(format!("only root may act as another user, such as {name}"))),
-        }
-    }
-
-    /// What browsers open.
-    pub fn origin(&self) -> Option<String> {
+    /// Returns the address that browsers open.
+    fn origin(&self) -> Option<String> {
         self.access.settings.origin(&self.about.host)
     }
 
-    /// A link that logs one browser in as the caller.
-    ///
-    /// # Errors
-    /// The dashboard is not served.
+    /// Returns when a machine joined, in milliseconds, if it belongs to the cluster.
+    fn joined_ms(&self, machine: &str) -> Option<u64> {
+        self.view().machines().members.get(machine).map(|member| member.since.0)
+    }
+
+    /// Returns a link that logs one browser in as the caller.
     pub fn make_link(&self, caller: &Caller, request: pb::MakeLinkRequest) -> Result<pb::MakeLinkReply, Error> {
         let origin = self.origin().ok_or_else(|| {
             Error::NotFound(format!(
@@ -195,30 +199,93 @@ impl Service {
         if json!(tickets).to_string().len() > TICKETS_MAX_BYTES {
             return Err(Error::Invalid("this machine has too many nodes for one login".to_owned()));
         }
-        let (User { who, lent }, secret, now_s) = (caller.user().clone(), secret(), clock_now().as_s());
-        let login = Login { uid: who.uid, gid: who.gid, lent, tickets, proof: String::new(), exp: now_s + LINK_S };
+        let now_s = clock_now().as_s();
+        let login = Login {
+            uid: caller.uid(),
+            gid: caller.identity().gid,
+            lent: caller.confined_to().map(str::to_owned),
+            joined_ms: caller.confined_to().and_then(|machine| self.joined_ms(machine)),
+            tickets,
+            proof: String::new(),
+            exp: now_s + LINK_S,
+        };
+        let secret = secret();
         self.access.add(&secret, login, now_s);
         Ok(pb::MakeLinkReply { link: format!("{origin}/#login={secret}"), valid_s: LINK_S })
     }
 
-    /// Uses a link up, and gives the cookie and the proof of a login.
-    ///
-    /// # Errors
-    /// There is no such link.
-    pub fn log_in(&self, link: &str) -> Result<(String, String), Error> {
-        let (now_s, proof) = (clock_now().as_s(), secret());
-        let login = self.access.take(link, now_s);
-        let login = login.ok_or_else(|| Error::Nobody("This link does not work any more.".to_owned()))?;
-        let login = Login { proof: blake3::hash(proof.as_bytes()).to_string(), exp: now_s + LOGIN_S, ..login };
-        Ok((token::sign(&self.keys.authority().login_key(), &json!(login)), proof))
+    /// Ends a login for every later leader too. While older controllers are members, the log cannot record that.
+    pub async fn log_out(&self, login: &Login) -> Result<(), Error> {
+        self.proposer.propose(Command::EndLogin { owner: login.owner(), login: login.id() }).await?;
+        Ok(())
+    }
+}
+
+/// The part of the service that finds out who sends an HTTP request.
+#[derive(Clone, Copy)]
+pub struct Authenticator<'a>(&'a Service);
+
+impl<'a> Authenticator<'a> {
+    pub(super) fn new(service: &'a Service) -> Self {
+        Self(service)
     }
 
-    /// Whose cookie and proof they are.
-    pub fn logged_in(&self, cookie: &str, proof: &str) -> Option<(Caller, Login)> {
-        let claims = token::verify(&self.keys.authority().login_key(), cookie, clock_now().as_s()).ok()?;
+    /// Returns the caller that a valid token names.
+    pub async fn caller_of_token(self, text: &str) -> Result<Caller, Error> {
+        let claims = token::verify(&self.0.token_key().await?, text, clock_now().as_s());
+        let claims = claims.map_err(|why| Error::Nobody(format!("{why}: `scontrol token` makes a new one")))?;
+        self.0.access.check_lifespan(lifespan_s(&claims, clock_now().as_s())).map_err(Error::Nobody)?;
+        let name = claims["sun"].as_str().or(claims["username"].as_str());
+        let name = name.ok_or_else(|| Error::Nobody("the token names no user in the claim sun".to_owned()))?;
+        Ok(Caller::Token(self.0.user_of_token(name).await?))
+    }
+
+    /// Returns the user that a request names beside its caller: the same, or any if root calls.
+    pub async fn caller_named(self, caller: Caller, name: &str) -> Result<Caller, Error> {
+        if self.0.may_act_as_another(&caller) {
+            return Ok(Caller::Token(self.0.user_of_token(name).await?));
+        }
+        if self.0.is_name_of(&caller, name).await? {
+            return Ok(caller);
+        }
+        Err(Error::Nobody(format!("only root may act as another user, such as {name:.80}")))
+    }
+
+    /// Returns whether browsers reach the dashboard over TLS.
+    pub fn is_https(self) -> bool {
+        self.0.origin().is_some_and(|origin| origin.starts_with("https:"))
+    }
+
+    /// Uses a link up, and returns the cookie and the proof of a login.
+    pub fn log_in(self, link: &str) -> Result<(String, String), Error> {
+        let now_s = clock_now().as_s();
+        let Some(login) = self.0.access.take(link, now_s).filter(|login| self.is_valid(login)) else {
+            return Err(Error::Nobody("This link does not work any more.".to_owned()));
+        };
+        let proof = secret();
+        let login = Login { proof: blake3::hash(proof.as_bytes()).to_string(), exp: now_s + LOGIN_S, ..login };
+        Ok((token::sign(&self.0.keys.authority().login_key(), &json!(login)), proof))
+    }
+
+    /// Returns the login of a cookie and its proof.
+    pub fn logged_in(self, cookie: &str, proof: &str) -> Option<Login> {
+        let claims = token::verify(&self.0.keys.authority().login_key(), cookie, clock_now().as_s()).ok()?;
         let login: Login = serde_json::from_value(claims).ok()?;
-        let user = User { who: Identity { uid: login.uid, gid: login.gid }, lent: login.lent.clone() };
-        (login.proof == blake3::hash(proof.as_bytes()).to_string()).then(|| (Caller::signed(user), login))
+        if login.proof != blake3::hash(proof.as_bytes()).to_string() || !self.is_valid(&login) {
+            return None;
+        }
+        Some(login)
+    }
+
+    /// Returns whether a login still counts. It ends with its time, with a logout, and with the membership of its lent machine.
+    pub fn is_valid(self, login: &Login) -> bool {
+        if let Some(machine) = &login.lent {
+            let Some(joined_ms) = self.0.joined_ms(machine) else { return false };
+            if login.joined_ms.is_some_and(|at| at != joined_ms) {
+                return false;
+            }
+        }
+        login.exp > clock_now().as_s() && !self.0.view().machines().is_logged_out(&login.owner(), login.id())
     }
 }
 
@@ -232,6 +299,7 @@ mod tests {
             uid,
             gid: 1,
             lent: lent.map(str::to_owned),
+            joined_ms: None,
             tickets: BTreeMap::new(),
             proof: String::new(),
             exp: 10,

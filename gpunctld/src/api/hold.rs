@@ -11,6 +11,7 @@ use std::{
 use gpun_control::HoldId;
 use gpun_core::{
     JobId, Shared, State,
+    authz::{Call, Caller, Subject, authorize},
     job::{Job, JobState},
     run::Part,
 };
@@ -23,7 +24,6 @@ use super::{Error, read::views, service::Service};
 use crate::{
     leader::{event::Event, launch, volatile::Volatile},
     log::app::App,
-    network::identity::Caller,
 };
 
 /// The client hears at least this often: connections on which nothing moves are closed.
@@ -55,7 +55,7 @@ impl Service {
     ) -> Result<impl Stream<Item = Result<pb::HoldReply, Error>> + Send + use<>, Error> {
         let state = self.view();
         let job = state.job(id).ok_or_else(|| Error::NotFound(format!("no job {id}")))?;
-        if job.owner.uid != caller.uid() && caller.uid() != 0 {
+        if authorize(&state, caller, Call::HoldAllocation, Subject::Job(job)).is_err() {
             return Err(Error::Denied(format!("job {id} belongs to {}", job.owner.user)));
         }
         let call = HoldId(self.holds.count.fetch_add(1, Ordering::Relaxed));

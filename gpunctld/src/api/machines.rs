@@ -1,13 +1,10 @@
 //! Machines that root takes in from where the controller is: those of `gpun up`.
 
-use gpun_core::{Command, Digest, Outcome, command::Act, machine::Role};
+use gpun_core::{Command, Digest, Outcome, authz::Caller, command::Act, machine::Role};
 use gpun_proto::pb;
 
 use super::{Error, service::Service};
-use crate::network::{
-    identity::Caller,
-    join::{certify, key},
-};
+use crate::network::join::{certify, key};
 
 impl Service {
     /// The machines that were taken in, by name.
@@ -24,7 +21,7 @@ impl Service {
     /// Takes a machine in, and gives it its certificate.
     ///
     /// # Errors
-    /// The caller is not root, or the machine can't be taken in.
+    /// The machine can't be taken in.
     pub async fn admit(&self, caller: &Caller, request: pb::AdmitRequest) -> Result<pb::AdmitReply, Error> {
         let pb::AdmitRequest { name, role, key: public } = request;
         let role = Role::named(&role).filter(|role| *role != Role::Controller);

@@ -2,15 +2,20 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use gpun_core::{JobId, NodeId, Refusal, authz::is_operator, command::JobRef, node::Node};
+use gpun_core::{
+    JobId, NodeId, Refusal,
+    authz::{Call, Caller, Subject},
+    command::JobRef,
+    node::Node,
+};
 use gpun_proto::pb;
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, timeout_at},
 };
 
-use super::{Error, service::Service};
-use crate::{leader::event::Event, network::identity::Caller};
+use super::{Error, guard::require, service::Service};
+use crate::leader::event::Event;
 
 /// How long nodes may take to answer.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -45,9 +50,8 @@ impl Service {
         if meant.is_empty() {
             return Err(Refusal::UnknownJob.into());
         }
-        let may = |uid: u32| caller.uid() == 0 || caller.uid() == uid || is_operator(&view, caller.identity());
-        if meant.iter().any(|job| !may(job.owner.uid)) {
-            return Err(Refusal::AccessDenied.into());
+        for job in &meant {
+            require(&view, caller, Call::InspectJob, Subject::Job(job))?;
         }
         let running: Vec<(JobId, Vec<NodeId>)> = meant
             .iter()

@@ -2,7 +2,12 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use gpun_core::{Command, Outcome, Refusal, command::Act, settings::Settings, version};
+use gpun_core::{
+    Command, Outcome, Refusal,
+    command::{Act, Identity},
+    settings::Settings,
+    version,
+};
 use gpun_proto::{
     decode,
     errand::{Errand, dial},
@@ -16,7 +21,6 @@ use super::{Error, service::Service};
 use crate::{
     leader::event::Event,
     log::{app::App, propose::Proposer},
-    network::identity::Caller,
 };
 
 /// A controller that has not answered for so long counts as away.
@@ -92,11 +96,7 @@ impl Service {
     }
 
     /// See [`take_number`].
-    ///
-    /// # Errors
-    /// Also if the caller is not root.
-    pub async fn number_for_member(&self, caller: &Caller) -> Result<u64, Error> {
-        may_change(caller)?;
+    pub async fn number_for_member(&self) -> Result<u64, Error> {
         take_number(&self.store, &self.proposer).await
     }
 
@@ -104,9 +104,8 @@ impl Service {
     /// was at this address before is gone, and leaves.
     ///
     /// # Errors
-    /// The caller is not root, or the group does not change.
-    pub async fn add_member(&self, caller: &Caller, id: u64, address: String) -> Result<(), Error> {
-        may_change(caller)?;
+    /// The group does not change.
+    pub async fn add_member(&self, id: u64, address: String) -> Result<(), Error> {
         if id == 0 || !address.parse::<SocketAddr>().is_ok_and(|address| address.port() > 0) {
             return Err(Error::Invalid("controllers have numbers from 1, and an address such as 10.0.0.6:6817".into()));
         }
@@ -128,7 +127,7 @@ impl Service {
             return Err(Error::Invalid(text));
         }
         for gone in others.filter(|one| one.addr == new.addr) {
-            self.remove_member(caller, gone.node_id).await?;
+            self.remove_member(gone.node_id).await?;
         }
         self.store.add_learner(&new).await?;
         let voters = self.voters().chain([id]).collect::<Vec<_>>();
@@ -138,9 +137,8 @@ impl Service {
     /// Lets a controller leave the cluster.
     ///
     /// # Errors
-    /// The caller is not root, the controller is the one that leads, or the group does not change.
-    pub async fn remove_member(&self, caller: &Caller, id: u64) -> Result<(), Error> {
-        may_change(caller)?;
+    /// The controller is the one that leads, or the group does not change.
+    pub async fn remove_member(&self, id: u64) -> Result<(), Error> {
         let status = self.store.status();
         let Some(leaves) = status.members.iter().find(|one| one.member.node_id == id) else {
             return Err(Error::NotFound(format!("there is no controller {id}")));
@@ -171,9 +169,8 @@ impl Service {
     /// Records the settings that a controller on another machine has read.
     ///
     /// # Errors
-    /// The caller is not root, or they are refused.
-    pub async fn configure(&self, caller: &Caller, request: &pb::ConfigureRequest) -> Result<(), Error> {
-        may_change(caller)?;
+    /// They are refused.
+    pub async fn configure(&self, request: &pb::ConfigureRequest) -> Result<(), Error> {
         let settings: Settings = decode(&request.settings).map_err(Error::unreadable)?;
         let partitions = request.partitions.iter().map(|one| decode(one)).collect::<Result<_, _>>();
         // Mail is sent from here.
@@ -188,9 +185,8 @@ impl Service {
     /// Gives all controllers a new key, and ends all invitations. Nodes get the key with their next stream.
     ///
     /// # Errors
-    /// The caller is not root, or a controller does not take it.
-    pub async fn rekey(&self, caller: &Caller) -> Result<(), Error> {
-        may_change(caller)?;
+    /// A controller does not take it.
+    pub async fn rekey(&self) -> Result<(), Error> {
         let members = self.store.members().await?;
         let versions = members.iter().filter_map(|one| self.store.last_answer(one.node_id));
         if versions.map(|answer| version::said(answer.version)).any(|said| said < version::CONTROLLERS) {
@@ -204,7 +200,7 @@ impl Service {
         // Whoever had the old key may have invited themselves.
         for (secret, invitation) in self.view().machines().invited.clone() {
             let act = Act::Invite { secret, role: invitation.role, valid_s: 0 };
-            self.proposer.propose(Command::Act { who: caller.identity().clone(), act }).await?;
+            self.proposer.propose(Command::Act { who: Identity::ROOT, act }).await?;
         }
         Ok(())
     }
@@ -222,10 +218,6 @@ impl Service {
     fn voters(&self) -> impl Iterator<Item = u64> + use<> {
         self.store.status().members.into_iter().filter(|one| one.voter).map(|one| one.member.node_id)
     }
-}
-
-fn may_change(caller: &Caller) -> Result<(), Error> {
-    if caller.uid() == 0 { Ok(()) } else { Err(Error::Denied("only root may change the controllers".into())) }
 }
 
 impl From<MemberError> for Error {

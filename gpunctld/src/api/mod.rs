@@ -1,8 +1,11 @@
-//! What users may ask of the controller: [`service`] knows the caller and decides; [`grpc`] and [`http`] only translate.
+//! What users may ask of the controller.
+//!
+//! [`grpc`] and [`http`] translate, [`guard`] applies the table of rights, and [`service`] answers.
 
 pub mod access;
 mod copies;
 pub mod grpc;
+pub mod guard;
 pub mod hold;
 pub mod http;
 mod machines;

@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 
 use gpun_core::{
     Command, JobId, Outcome, Refusal, State,
-    authz::is_operator,
+    authz::{Call, Caller, Subject, authorize, is_operator},
     command::{Act, Identity, JobChange, JobRef},
     job::{Job, JobState},
     session::Obstacle,
@@ -15,10 +15,11 @@ use gpun_sched::Ranking;
 
 use super::{
     Error,
+    guard::require,
     read::listing::{Chunk, Listing},
     service::Service,
 };
-use crate::{log::propose::clock_now, network::identity::Caller};
+use crate::log::propose::clock_now;
 
 /// Jobs or branches in one chunk.
 const CHUNK: usize = 1000;
@@ -73,14 +74,13 @@ impl Service {
     pub async fn extend(&self, caller: &Caller, id: JobId, wanted_s: u64) -> Result<Option<Obstacle>, Error> {
         /// Two extensions that each leave a waiting job one way to start could together leave it none.
         static ONE_BY_ONE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-        self.may_speak_of(caller, id)?;
+        self.require_for_job(caller, Call::ControlJob, id)?;
         let _slot = self.listings.slot(caller.uid()).await?;
         let _turn = ONE_BY_ONE.lock().await;
         let (state, last) = (self.fresh_view().await?, self.volatile.plan.load_full());
         let job = state.job(id).ok_or(Refusal::UnknownJob)?.clone();
-        if job.owner.uid != caller.uid() && !is_operator(&state, caller.identity()) {
-            return Err(Refusal::AccessDenied.into());
-        }
+        // The job may have moved while this call waited for its turn.
+        require(&state, caller, Call::ControlJob, Subject::Job(&job))?;
         let what = match job.state {
             _ if job.het.is_some() || job.array.is_some() => {
                 Some("more time for a part of an array or a heterogeneous job")
@@ -117,10 +117,11 @@ impl Service {
 
 fn visible_shares(state: &State, caller: &Caller) -> Vec<ShareView> {
     let mut shares = Ranking::new(state, clock_now()).shares(state);
-    if let Some(machine) = &caller.user().lent {
-        let lab = state.node_named(machine).and_then(|node| node.inventory.lab.as_ref());
-        shares.retain(|share| Some(&share.account) == lab && share.user.is_none() && share.uid.is_none());
-    }
+    shares.retain(|share| {
+        let is_account = share.user.is_none() && share.uid.is_none();
+        let subject = if is_account { Subject::Account(&share.account) } else { Subject::Other };
+        authorize(state, caller, Call::ListShares, subject).is_ok()
+    });
     shares
 }
 

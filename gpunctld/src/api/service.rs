@@ -5,7 +5,7 @@ use std::sync::Arc;
 use gpun_core::{
     Command, JobId, Outcome, Refusal, Shared, State,
     accounting::book::BookView,
-    authz::{is_operator, may_read_script},
+    authz::{Call, Caller, Subject, authorize, authorize_act},
     command::{Act, Identity, JobRef},
     job::{Job, Owner},
     mirror::Table,
@@ -20,6 +20,7 @@ use tokio::sync::mpsc;
 use super::{
     Error,
     copies::{self, copy_state},
+    guard::require,
     hold::Holds,
     names,
     read::{
@@ -41,7 +42,6 @@ use crate::{
         long,
         propose::{Proposer, clock_now},
     },
-    network::identity::Caller,
     users::Users,
 };
 
@@ -78,12 +78,20 @@ pub enum JobFile {
     Environment,
 }
 
+/// Returns whether a job appears in the caller's lists.
+pub fn may_see(state: &State, caller: &Caller, job: &Job) -> bool {
+    authorize(state, caller, Call::ListJobs, Subject::Job(job)).is_ok()
+}
+
 impl Service {
     /// Changes something that exists.
     ///
     /// # Errors
     /// It was not written down. What the rules are against is an [`Outcome`].
     pub async fn act(&self, caller: &Caller, act: Act) -> Result<Outcome, Error> {
+        if authorize_act(&self.store.view().view, caller, &act).is_err() {
+            return Ok(Outcome::Refused(Refusal::AccessDenied));
+        }
         let act = if names::are_in(&act) {
             match self.ask_users(move |users| names::fill_in(act, users)).await? {
                 Ok(act) => act,
@@ -92,17 +100,6 @@ impl Service {
         } else {
             act
         };
-        // Its root may take a lent machine out of the cluster.
-        if matches!(&act, Act::Dismiss { name } if caller.is_root_of(name)) {
-            return Ok(self.proposer.propose(Command::Act { who: Identity::ROOT, act }).await?);
-        }
-        if caller.is_on_lent_machine() {
-            let state = self.view();
-            let meant = act.jobs().map(|jobs| state.jobs_meant(std::slice::from_ref(jobs))).unwrap_or_default();
-            if meant.is_empty() || !meant.into_iter().all(|job| caller.may_speak_of(&state, job)) {
-                return Ok(Outcome::Refused(Refusal::AccessDenied));
-            }
-        }
         if super::queue::raises_priority(&self.view(), caller.identity(), &act) {
             return Ok(Outcome::Refused(Refusal::AccessDenied));
         }
@@ -130,7 +127,7 @@ impl Service {
                     let (filter, unknown_users) = Filter::new(&request, &who, &users, &state)?;
                     (chunk.now_ms, chunk.unknown_users) = (now.0, unknown_users);
                     let wanted = filter.candidates(&state).filter(|job| filter.matches(job));
-                    let wanted = wanted.filter(|job| caller.may_see(&state, job)).cloned();
+                    let wanted = wanted.filter(|job| may_see(&state, &caller, job)).cloned();
                     none.insert(wanted.collect::<Vec<_>>().into_iter())
                 }
             };
@@ -227,9 +224,7 @@ impl Service {
     pub fn stats(&self, caller: &Caller, reset: bool) -> Result<StatsView, Error> {
         let state = self.view();
         if reset {
-            if !is_operator(&state, caller.identity()) {
-                return Err(Refusal::AccessDenied.into());
-            }
+            require(&state, caller, Call::ManageStats, Subject::Any)?;
             self.volatile.stats.reset(&state);
         }
         Ok(self.volatile.stats.view(&state))
@@ -238,13 +233,8 @@ impl Service {
     /// Copies the whole state into a folder; gives its path.
     ///
     /// # Errors
-    /// The caller is not root, or there is no room.
-    pub async fn backup(&self, caller: &Caller) -> Result<String, Error> {
-        if caller.identity().uid != 0 {
-            return Err(Error::Denied(
-                "only root may copy the state: it holds everybody's scripts and environments".into(),
-            ));
-        }
+    /// There is no room.
+    pub async fn backup(&self) -> Result<String, Error> {
         let (store, folder) = (self.store.clone(), format!("{}/state/backup", self.about.cluster_dir));
         let copied = tokio::task::spawn_blocking(move || copy_state(&store, std::path::Path::new(&folder)));
         copied
@@ -259,7 +249,7 @@ impl Service {
     /// As [`Service::backup`].
     pub async fn fetch_backup(&self, caller: &Caller) -> Result<Listing<pb::BackupPart>, Error> {
         let slot = self.listings.slot(caller.uid()).await?;
-        let mut copy = copies::Reader::open(self.backup(caller).await?.as_ref()).map_err(Error::internal)?;
+        let mut copy = copies::Reader::open(self.backup().await?.as_ref()).map_err(Error::internal)?;
         Ok(Listing::new(slot, move || copy.next().map_err(Error::internal)))
     }
 
@@ -312,7 +302,7 @@ impl Service {
             job => job,
         };
         let job = job.ok_or_else(|| Error::NotFound(format!("no job {id}")))?;
-        if !may_read_script(&state, caller.identity(), &job) {
+        if authorize(&state, caller, Call::InspectJob, Subject::Job(&job)).is_err() {
             return Err(Error::Denied(format!("the script of job {id} belongs to {}", job.owner.user)));
         }
         let digest = match file {
@@ -321,6 +311,12 @@ impl Service {
         };
         let bytes = mirror.get(Table::Blob as u8, &digest.0)?;
         bytes.ok_or_else(|| Error::internal("the script is missing from the store"))
+    }
+
+    /// Applies the table of rights to a job of the state. One that is not there is refused later, in the words of its call.
+    pub(super) fn require_for_job(&self, caller: &Caller, call: Call, id: JobId) -> Result<(), Error> {
+        let state = self.view();
+        require(&state, caller, call, state.job(id).map_or(Subject::Any, |job| Subject::Job(job)))
     }
 
     pub(super) fn view(&self) -> State {

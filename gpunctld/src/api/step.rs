@@ -3,6 +3,7 @@
 use gpun_compat::{submit::environment::gpus_of, text::masks};
 use gpun_core::{
     Command, Digest, JobId, Outcome, Refusal, RequestId,
+    authz::{Call, Caller, Subject},
     bounds::check_step,
     job::NodeAlloc,
     node::{Node, signature},
@@ -10,8 +11,8 @@ use gpun_core::{
 };
 use gpun_proto::{pb, step::token_digest};
 
-use super::{Error, service::Service};
-use crate::{leader::launch, network::identity::Caller};
+use super::{Error, guard::require, service::Service};
+use crate::leader::launch;
 
 /// Shorter tokens could be guessed.
 const TOKEN_BYTES_MIN: usize = 16;
@@ -33,7 +34,7 @@ impl Service {
         if token.len() < TOKEN_BYTES_MIN {
             return Err(Error::Invalid(format!("a step's token has at least {TOKEN_BYTES_MIN} bytes")));
         }
-        self.may_speak_of(caller, job)?;
+        self.require_for_job(caller, Call::EnterJob, job)?;
         let new = Box::new(NewStep { job, request, spec, token: token_digest(token) });
         match self.proposer.propose(Command::CreateStep { who: caller.identity().clone(), new }).await? {
             Outcome::StepMade { step, allocs } => Ok(self.made(job, step, &allocs)),
@@ -47,26 +48,15 @@ impl Service {
     /// # Errors
     /// There is none, or it is another user's.
     pub fn find_step(&self, caller: &Caller, job: JobId, step: u32) -> Result<(pb::StepMade, Digest), Error> {
-        self.may_speak_of(caller, job)?;
         let view = self.view();
+        require(&view, caller, Call::EnterJob, Subject::Job(view.job(job).ok_or(Refusal::UnknownJob)?))?;
         let found = view.steps_of(job).find(|one| one.number == step).ok_or(Refusal::UnknownJob)?;
-        let who = caller.identity().uid;
-        if who != 0 && view.job(job).is_none_or(|job| job.owner.uid != who) {
-            return Err(Refusal::AccessDenied.into());
-        }
         Ok((self.made(job, step, &found.allocs), found.token))
     }
 
     /// The host key of a job's SSH server; it is for those who may start a step in it.
     pub(super) fn ssh_key(&self, job: JobId) -> Vec<u8> {
         self.view().job(job).map(|job| self.keys.authority().ssh_key(job.owner.uid).to_vec()).unwrap_or_default()
-    }
-
-    pub(super) fn may_speak_of(&self, caller: &Caller, job: JobId) -> Result<(), Error> {
-        let view = self.view();
-        // What there is not is refused in its own words.
-        let may = view.job(job).is_none_or(|job| caller.may_speak_of(&view, job));
-        if may { Ok(()) } else { Err(Refusal::AccessDenied.into()) }
     }
 
     fn made(&self, job: JobId, step: u32, allocs: &[StepAlloc]) -> pb::StepMade {

@@ -3,6 +3,7 @@
 use gpun_compat::rest;
 use gpun_core::{
     Command, Digest, JobId, Outcome, Refusal, RequestId,
+    authz::{Call, Caller, Subject, authorize},
     bounds::check_submission,
     command::{Blob, Identity, Submit},
     job::Owner,
@@ -15,7 +16,7 @@ use super::{
     read::estimate::{Asked, Estimate, estimate},
     service::Service,
 };
-use crate::{log::propose::clock_now, network::identity::Caller, users::Users};
+use crate::{log::propose::clock_now, users::Users};
 
 /// A job, or several that start together, as a caller asks for it.
 #[derive(Debug)]
@@ -100,7 +101,7 @@ impl Service {
         if user.is_none() && group.is_none() {
             return self.owner(own).await;
         }
-        if own.uid != 0 {
+        if authorize(&self.view(), caller, Call::ActAsAnother, Subject::Any).is_err() {
             return Err(Refusal::AccessDenied.into());
         }
         let who = self.ask_users(move |users| {

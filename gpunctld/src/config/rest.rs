@@ -18,6 +18,8 @@ pub struct Rest {
     pub url: Option<String>,
     /// The file of the key that signs tokens.
     pub jwt_key: Option<PathBuf>,
+    /// The name whose tokens count as root's, as those of `SlurmUser` do in Slurm.
+    pub slurm_user: Option<String>,
     /// The longest lifespan of a token. `None` means unlimited.
     pub token_max_s: Option<u64>,
 }
@@ -47,7 +49,8 @@ impl Rest {
             "controller.rest_url is an address without a path, such as https://gpunion.example.edu"
         );
         let token_max_s = file.rest_token_max_s.filter(|seconds| *seconds > 0);
-        Ok(Self { address: file.rest_address, tls, url, jwt_key: file.rest_jwt_key.clone(), token_max_s })
+        let slurm_user = file.rest_slurm_user.clone().filter(|name| !name.is_empty());
+        Ok(Self { address: file.rest_address, tls, url, jwt_key: file.rest_jwt_key.clone(), slurm_user, token_max_s })
     }
 
     /// What browsers open; `host` is this machine's name. None: nothing is served.

@@ -31,12 +31,13 @@ use std::{
 
 use gpun_core::{
     State, TimeMs,
+    authz::Caller,
     command::Act,
     depot::{News, Undelivered},
     job::Job,
 };
 use gpun_depot::{KEPT_DAYS, KEPT_FOR, error::DepotError};
-use gpun_proto::{admission::Pass, encode, known::User, pb};
+use gpun_proto::{admission::Pass, encode, pb};
 use gpun_raft_store::{Member, Store};
 use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 
@@ -146,10 +147,10 @@ impl Depot {
     }
 
     /// Serves a connection on a thread of its own.
-    pub fn attend(self: Arc<Self>, stream: tokio::net::UnixStream, user: User, pass: Pass) -> io::Result<()> {
+    pub fn attend(self: Arc<Self>, stream: tokio::net::UnixStream, caller: Caller, pass: Pass) -> io::Result<()> {
         let stream = stream.into_std()?;
         std::thread::Builder::new().name("depot".to_owned()).spawn(move || {
-            let Err(error) = session::serve(&self, &stream, user);
+            let Err(error) = session::serve(&self, &stream, caller);
             tracing::debug!(%error, "a connection to the depot ended");
             drop(pass);
         })?;

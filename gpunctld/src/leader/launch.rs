@@ -237,7 +237,7 @@ fn paths(job: &Job, node: &Node) -> Paths {
         job: job.id.0,
         array_job: job.array_id().map(|id| id.0),
         array_task: job.array_task(),
-        name: &spec.name,
+        name: job.name_in_paths(),
         user: &job.owner.user,
         host: &node.name,
         node: 0,

@@ -46,6 +46,7 @@ pub fn frees_resources(command: &Command) -> bool {
         | Command::RegisterNode { .. }
         | Command::NodeLost { .. }
         | Command::ForgetHistory(_)
+        | Command::EndLogin { .. }
         | Command::Tick => true,
         Command::Submit(_)
         | Command::Join { .. }

@@ -7,11 +7,17 @@ use std::{
     time::Duration,
 };
 
-use gpun_core::{Digest, command::Identity};
+use gpun_core::{
+    Digest,
+    authz::{Call, Caller, Subject, authorize},
+    command::Identity,
+    version,
+};
 use gpun_proto::{
-    admission::{Connection, Gate, Handle, Limits, Newcomers, Pass, Patience},
-    errand::{self, Errand, Local},
-    known::{Node, NodeStream, User, UserStream, local_name},
+    admission::{Connection, Gate, Handle, Limits, Newcomers, Pass, Patience, Refused},
+    caller::{Opening, UserSocket},
+    errand::{Errand, Local},
+    known::{Known, Node, NodeStream, local_name},
     quick,
     trust::{Far, Purpose, Role, Who, carry, carry_until},
 };
@@ -25,6 +31,7 @@ use tokio::{
 };
 
 use super::{
+    callers::{Destination, Forwarded, forwarded},
     join::{self, Admission},
     peers, relay,
 };
@@ -54,7 +61,7 @@ pub type Accepted<S> = io::Result<Connection<S>>;
 #[derive(Clone)]
 pub struct LeaderServices {
     /// Users' calls.
-    pub users: mpsc::Sender<Accepted<UserStream>>,
+    pub users: mpsc::Sender<Accepted<Known<UnixStream, Caller>>>,
     /// Nodes' streams.
     pub nodes: mpsc::Sender<Accepted<NodeStream>>,
     /// Connections of HTTP.
@@ -89,7 +96,7 @@ pub struct Listeners {
 /// A user's connection.
 struct Incoming {
     stream: UnixStream,
-    errand: Errand,
+    destination: Destination,
     pass: Pass,
     /// Another controller passed the connection on: it goes no further.
     is_passed_on: bool,
@@ -135,7 +142,7 @@ impl Listeners {
         };
         loop {
             let (stream, pass) = self.calls.accept(&listener, refusal).await;
-            self.clone().let_in(stream, pass, Errand::Calls);
+            self.clone().let_in(stream, pass, UserSocket::Calls);
         }
     }
 
@@ -143,7 +150,7 @@ impl Listeners {
     pub async fn relays(self: Arc<Self>, listener: UnixListener) {
         loop {
             let (stream, pass) = self.relays.accept(&listener, relay::refusal).await;
-            self.clone().let_in(stream, pass, Errand::Relay);
+            self.clone().let_in(stream, pass, UserSocket::Relay);
         }
     }
 
@@ -151,7 +158,7 @@ impl Listeners {
     pub async fn depot(self: Arc<Self>, listener: UnixListener) {
         loop {
             let (stream, pass) = self.to_depot.accept(&listener, gpun_depot::client::refusal).await;
-            self.clone().let_in(stream, pass, Errand::Depot);
+            self.clone().let_in(stream, pass, UserSocket::Depot);
         }
     }
 
@@ -159,17 +166,17 @@ impl Listeners {
     pub async fn rest(self: Arc<Self>, listener: UnixListener) {
         loop {
             let (stream, pass) = self.http.accept(&listener, gpun_proto::http::refusal).await;
-            self.clone().let_in(stream, pass, |user| Errand::Http(Some(user)));
+            self.clone().let_in(stream, pass, UserSocket::Rest);
         }
     }
 
     /// Lets in a connection to `rest_address`.
     pub(super) async fn let_stranger_in(self: Arc<Self>, mut stream: UnixStream) {
-        let errand = Errand::Http(None);
-        match self.strangers.enter(0) {
-            Ok(pass) => self.route(Incoming { stream, errand, pass, is_passed_on: false }).await,
+        let destination = Destination::RestAddress;
+        match self.enter(&destination) {
+            Ok(pass) => self.route(Incoming { stream, destination, pass, is_passed_on: false }).await,
             // Nothing counts this connection, so it is closed at once.
-            Err(refused) => drop(stream.write_all(&refusal(&errand, &refused.to_string())).await),
+            Err(refused) => drop(stream.write_all(&refusal(&destination, &refused.to_string())).await),
         }
     }
 
@@ -203,11 +210,22 @@ impl Listeners {
         }
     }
 
-    fn let_in(self: Arc<Self>, stream: UnixStream, pass: Pass, errand: fn(User) -> Errand) {
+    fn let_in(self: Arc<Self>, stream: UnixStream, pass: Pass, socket: UserSocket) {
         // Without a known peer it is gone already.
         let Ok(peer) = stream.peer_cred() else { return };
-        let errand = errand(User { who: Identity { uid: peer.uid(), gid: peer.gid() }, lent: None });
-        tokio::spawn(self.route(Incoming { stream, errand, pass, is_passed_on: false }));
+        let destination = Destination::Socket(socket, Caller::User(Identity { uid: peer.uid(), gid: peer.gid() }));
+        tokio::spawn(self.route(Incoming { stream, destination, pass, is_passed_on: false }));
+    }
+
+    /// Counts a connection towards its user's limit.
+    fn enter(&self, destination: &Destination) -> Result<Pass, Refused> {
+        match destination {
+            Destination::Socket(UserSocket::Calls, caller) => self.calls.enter(caller.uid()),
+            Destination::Socket(UserSocket::Relay, caller) => self.relays.enter(caller.uid()),
+            Destination::Socket(UserSocket::Depot, caller) => self.to_depot.enter(caller.uid()),
+            Destination::Socket(UserSocket::Rest, caller) => self.http.enter(caller.uid()),
+            Destination::RestAddress => self.strangers.enter(0),
+        }
     }
 
     async fn attend(self: Arc<Self>, stream: TcpStream, pass: Pass) -> io::Result<()> {
@@ -228,50 +246,41 @@ impl Listeners {
             }
             _ => return Ok(()),
         };
-        let errand = errand::errand_of(&mut stream).await?;
-        let (errand, local) = match (who.role, errand) {
-            (Role::Controller, errand @ (Errand::Messages | Errand::Snapshot | Errand::Keys)) => {
+        let is_controller = who.role == Role::Controller;
+        let Forwarded { destination, local } = match Opening::receive(&mut stream).await? {
+            Opening::Errand(errand @ (Errand::Messages | Errand::Snapshot | Errand::Keys)) if is_controller => {
                 return tokio::select! {
                     served = self.serve_controller(errand, stream) => served,
                     () = outdated => Ok(()),
                 };
             }
-            (_, Errand::Terms) if self.belongs(&who) => return self.tell_terms(stream).await,
-            (Role::Controller, errand) => (errand, None),
-            (_, Errand::Calls(user)) => (Errand::Calls(self.admit_user(&who, &user)?), Some(Local::from(user))),
-            (_, Errand::Relay(user)) => (Errand::Relay(self.admit_user(&who, &user)?), Some(Local::from(user))),
-            (_, Errand::Depot(user)) => (Errand::Depot(self.admit_user(&who, &user)?), Some(Local::from(user))),
-            (_, Errand::Http(Some(user))) if !who.role.is_lent() => {
-                (Errand::Http(Some(self.admit_user(&who, &user)?)), Some(Local::from(user)))
-            }
-            (_, Errand::SealedCalls(user)) => {
-                (Errand::Calls(User { lent: Some(who.name.clone()), ..self.admit_user(&who, &user)? }), None)
-            }
-            _ => return Err(stranger()),
+            _ if !is_controller && !self.belongs(&who) => return Err(stranger()),
+            Opening::Errand(Errand::Terms) if !is_controller => return self.tell_terms(stream).await,
+            opening => forwarded(&who, opening).ok_or_else(stranger)?,
         };
-        let entered = match &errand {
-            Errand::Relay(user) => self.relays.enter(user.who.uid),
-            Errand::Calls(user) => self.calls.enter(user.who.uid),
-            Errand::Depot(user) => self.to_depot.enter(user.who.uid),
-            Errand::Http(Some(user)) => self.http.enter(user.who.uid),
-            Errand::Http(None) => self.strangers.enter(0),
-            _ => return Ok(()),
-        };
+        // A request on that socket could show a token or a login instead, so it is refused before any is read.
+        if let Destination::Socket(UserSocket::Rest, caller) = &destination
+            && authorize(&self.store.view().view, caller, Call::UseRest, Subject::Any).is_err()
+        {
+            return Err(stranger());
+        }
+        let entered = self.enter(&destination);
         if let Some(local) = local
             && let Err(why) = check_name(local, &who.name).await
         {
-            let words = if matches!(errand, Errand::Calls(_)) { quick::denial(&why) } else { refusal(&errand, &why) };
+            let is_grpc = matches!(destination, Destination::Socket(UserSocket::Calls, _));
+            let words = if is_grpc { quick::denial(&why) } else { refusal(&destination, &why) };
             return deny(stream, &words).await;
         }
-        let stream = if who.role == Role::Controller { carry_until(stream, outdated) } else { carry(stream) }?;
+        let stream = if is_controller { carry_until(stream, outdated) } else { carry(stream) }?;
         match entered {
             // Those of other controllers go no further; whoever else dials is brought to the leader.
             Ok(pass) => {
-                let is_passed_on = who.role == Role::Controller && who.name != gpun_proto::peers::NAME;
-                let routed = self.clone().route(Incoming { stream, errand, pass, is_passed_on });
+                let is_passed_on = is_controller && who.name != gpun_proto::peers::NAME;
+                let routed = self.clone().route(Incoming { stream, destination, pass, is_passed_on });
                 routed.await;
             }
-            Err(refused) => refuse(stream, &errand, &refused.to_string()).await,
+            Err(refused) => refuse(stream, &destination, &refused.to_string()).await,
         }
         Ok(())
     }
@@ -304,13 +313,16 @@ impl Listeners {
         self.store.view().view.machines().has(&machine.name, machine.role, Digest(machine.key.0))
     }
 
-    /// Accepts the user that a machine names, if the machine belongs to the cluster.
-    fn admit_user(&self, machine: &Who, user: &User) -> io::Result<User> {
-        if !self.belongs(machine) {
-            return Err(stranger());
-        }
-        let lent = machine.role.is_lent().then(|| machine.name.clone());
-        Ok(User { lent, who: user.who.clone() })
+    /// Opens the connection by which another controller serves a user.
+    async fn dial(&self, address: &str, destination: &Destination) -> io::Result<Far> {
+        let opening = match destination {
+            Destination::RestAddress => Opening::Errand(Errand::Http(None)),
+            Destination::Socket(socket, caller) if self.store.view().view.entry_version() >= version::CALLERS => {
+                Opening::PassedOn(*socket, caller.clone())
+            }
+            Destination::Socket(socket, caller) => Opening::Errand(socket.errand(caller)),
+        };
+        opening.dial(address, &self.keys.tls).await
     }
 
     async fn let_node_in(&self, stream: Far, node: Node, pass: Pass) -> io::Result<()> {
@@ -320,27 +332,27 @@ impl Listeners {
         services.nodes.send(Ok(connection)).await.map_err(io::Error::other)
     }
 
-    async fn route_to_depot(&self, mut incoming: Incoming, user: User) {
+    async fn route_to_depot(&self, mut incoming: Incoming, caller: Caller) {
         let Some(address) = self.depot.elsewhere() else {
-            if let Err(error) = self.depot.clone().attend(incoming.stream, user, incoming.pass) {
+            if let Err(error) = self.depot.clone().attend(incoming.stream, caller, incoming.pass) {
                 tracing::warn!(%error, "the depot cannot take a connection");
             }
             return;
         };
         let why = match incoming.is_passed_on {
             true => "the controllers do not agree yet which of them keeps the depot".to_owned(),
-            false => match errand::dial(&address, &self.keys.tls, &incoming.errand).await {
+            false => match self.dial(&address, &incoming.destination).await {
                 Ok(mut there) => return drop(copy_bidirectional(&mut incoming.stream, &mut there).await),
                 Err(error) => format!("the controller that keeps the depot, at {address}, does not answer: {error}"),
             },
         };
-        refuse(incoming.stream, &incoming.errand, &why).await;
+        refuse(incoming.stream, &incoming.destination, &why).await;
     }
 
     /// Passes a user's connection to the leader. During an election it waits.
     async fn route(self: Arc<Self>, incoming: Incoming) {
-        if let Errand::Depot(user) = incoming.errand.clone() {
-            return self.route_to_depot(incoming, user).await;
+        if let Destination::Socket(UserSocket::Depot, caller) = incoming.destination.clone() {
+            return self.route_to_depot(incoming, caller).await;
         }
         let too_late = Instant::now() + LEADER_WAIT;
         let (mut services, mut role) = (self.services.clone(), self.store.watch_role());
@@ -348,32 +360,33 @@ impl Listeners {
             let here = services.borrow_and_update().clone();
             let leader = role.borrow_and_update().leader.clone().filter(|leader| leader.node_id != self.number);
             if let Some(here) = here {
-                match &incoming.errand {
-                    Errand::Relay(user) => {
-                        if let Err(error) = here.relays.attend(incoming.stream, user, incoming.pass).await {
+                match &incoming.destination {
+                    Destination::Socket(UserSocket::Relay, caller) => {
+                        if let Err(error) = here.relays.attend(incoming.stream, caller, incoming.pass).await {
                             tracing::debug!(%error, "a relay broke");
                         }
                         return;
                     }
-                    Errand::Calls(user) => {
+                    Destination::Socket(UserSocket::Calls, caller) => {
                         // No place: this member just stopped leading.
                         if let Ok(place) = here.users.reserve().await {
-                            let stream = UserStream::new(incoming.stream, user.clone());
+                            let stream = Known::new(incoming.stream, caller.clone());
                             place.send(Ok(Connection::new(stream, incoming.pass, PATIENCE)));
                             return;
                         }
                     }
-                    Errand::Http(user) => {
+                    Destination::Socket(UserSocket::Rest, _) | Destination::RestAddress => {
                         if let Ok(place) = here.http.reserve().await {
-                            place.send((Connection::new(incoming.stream, incoming.pass, PATIENCE), user.clone()));
+                            let caller = incoming.destination.caller().cloned();
+                            place.send((Connection::new(incoming.stream, incoming.pass, PATIENCE), caller));
                             return;
                         }
                     }
-                    _ => return,
+                    Destination::Socket(UserSocket::Depot, _) => return,
                 }
             } else if let Some(leader) = leader.filter(|_| !incoming.is_passed_on) {
                 let dialled = tokio::select! {
-                    dialled = errand::dial(&leader.addr, &self.keys.tls, &incoming.errand) => dialled,
+                    dialled = self.dial(&leader.addr, &incoming.destination) => dialled,
                     // One that hangs takes its time, and another leads meanwhile.
                     changed = role.changed() => if changed.is_ok() { continue } else { return },
                 };
@@ -388,7 +401,7 @@ impl Listeners {
                 () = sleep(LEADER_RETRY) => {}
                 () = sleep_until(too_late) => {
                     let why = "no controller leads: a majority of them does not answer; try again later";
-                    return refuse(incoming.stream, &incoming.errand, why).await;
+                    return refuse(incoming.stream, &incoming.destination, why).await;
                 }
             }
         }
@@ -438,19 +451,19 @@ fn stranger() -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, "the machine does not belong to the cluster, or not for that")
 }
 
-fn refusal(errand: &Errand, why: &str) -> Vec<u8> {
-    match errand {
-        Errand::Relay(_) => relay::refusal(why),
-        Errand::Depot(_) => gpun_depot::client::refusal(why),
-        Errand::Http(_) => gpun_proto::http::refusal(why),
-        _ => quick::refusal(why),
+fn refusal(destination: &Destination, why: &str) -> Vec<u8> {
+    match destination {
+        Destination::Socket(UserSocket::Calls, _) => quick::refusal(why),
+        Destination::Socket(UserSocket::Relay, _) => relay::refusal(why),
+        Destination::Socket(UserSocket::Depot, _) => gpun_depot::client::refusal(why),
+        Destination::Socket(UserSocket::Rest, _) | Destination::RestAddress => gpun_proto::http::refusal(why),
     }
 }
 
-async fn refuse(mut stream: UnixStream, errand: &Errand, why: &str) {
+async fn refuse(mut stream: UnixStream, destination: &Destination, why: &str) {
     // Whoever is gone needs no answer.
-    let _ = stream.write_all(&refusal(errand, why)).await;
-    if matches!(errand, Errand::Http(_)) {
+    let _ = stream.write_all(&refusal(destination, why)).await;
+    if matches!(destination, Destination::Socket(UserSocket::Rest, _) | Destination::RestAddress) {
         http::close(stream).await;
     }
 }

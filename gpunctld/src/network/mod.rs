@@ -1,7 +1,7 @@
 //! Who comes in, and as whom: users, nodes, other controllers and machines that join.
 
+mod callers;
 pub mod http;
-pub mod identity;
 pub mod join;
 pub mod listeners;
 pub mod nodes;

@@ -5,10 +5,12 @@
 
 use std::{io, time::Duration};
 
-use gpun_core::{JobId, NodeId};
+use gpun_core::{
+    JobId, NodeId,
+    authz::{Call, Caller, Subject, authorize},
+};
 use gpun_proto::{
     admission::Pass,
-    known::User,
     pb::{FromStep, RelayTo, Relayed, from_step},
     relay,
     step::{first_frame, frame},
@@ -22,7 +24,6 @@ use tokio::{
 };
 use tonic::{Status, Streaming};
 
-use super::identity::may_speak_of;
 use crate::{leader::event::Event, log::app::App};
 
 /// How long srun may take to say where it wants to go.
@@ -53,9 +54,9 @@ pub struct RelayService {
 
 impl RelayService {
     /// Serves one srun of this user.
-    pub async fn attend(&self, mut stream: UnixStream, user: &User, _pass: Pass) -> io::Result<()> {
+    pub async fn attend(&self, mut stream: UnixStream, caller: &Caller, _pass: Pass) -> io::Result<()> {
         let wanted: RelayTo = timeout(HELLO_WAIT, first_frame(&mut stream, HELLO_MAX_BYTES)).await??;
-        let opened = match self.find(user, &wanted) {
+        let opened = match self.find(caller, &wanted) {
             Ok(node) => {
                 self.open(node).await.ok_or_else(|| format!("node {} does not answer the controller", wanted.node))
             }
@@ -68,11 +69,11 @@ impl RelayService {
     }
 
     /// The node, if one of the caller's jobs runs there.
-    fn find(&self, user: &User, wanted: &RelayTo) -> Result<NodeId, String> {
+    fn find(&self, caller: &Caller, wanted: &RelayTo) -> Result<NodeId, String> {
         let view = self.store.view();
-        let (state, uid) = (&view.view, user.who.uid);
-        let job = state.job(JobId(wanted.job_id)).filter(|job| uid == 0 || job.owner.uid == uid);
-        let job = job.filter(|job| may_speak_of(state, user, job));
+        let state = &view.view;
+        let job = state.job(JobId(wanted.job_id));
+        let job = job.filter(|job| authorize(state, caller, Call::EnterJob, Subject::Job(job)).is_ok());
         let node = state.node_named(&wanted.node).map(|node| node.id);
         let runs = |node: &NodeId| job.and_then(|job| job.run.as_ref()).is_some_and(|run| run.holds(*node));
         node.filter(runs).ok_or_else(|| format!("you have no job {} on node {}", wanted.job_id, wanted.node))

@@ -6,8 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::TryFutureExt;
+use gpun_core::JobId;
 use gpun_core::command::Identity;
 use gpun_proto::admission::{Gate, Pass};
+use gpun_proto::caller::sealed_job_as_user;
 use gpun_proto::errand::{Errand, Local, dial_any};
 use gpun_proto::folders::CLUSTER_KEY_FILE;
 use gpun_proto::known::{User, local_name};
@@ -85,11 +87,12 @@ fn person(who: Identity, way: &Way) -> io::Result<Local> {
     }
 }
 
-/// Whoever calls from inside of a sealed job is that job's user.
+/// Names the sealed job that a caller is in, and that job's user.
 fn guest(who: Identity, _: &Way) -> io::Result<Local> {
     let job = slot::holder(who.uid).ok_or_else(|| io::Error::other("it is no job's"))?;
-    let (uid, gid) = JobDir::new(job).read_launch()?.user();
-    Ok(Local { who: Identity { uid, gid }, name: None })
+    let launch = JobDir::new(job).read_launch()?;
+    let (uid, gid) = launch.user();
+    Ok(sealed_job_as_user(Identity { uid, gid }, JobId(launch.job_id)).into())
 }
 
 /// Opens the sockets of the node's sealed jobs, and gives them to those that run.

@@ -1,4 +1,4 @@
-//! HTTP on the leader: Slurm's REST interface (`rest`) and the dashboard (`web`). Both only translate; [`Service`] decides.
+//! HTTP on the leader: Slurm's REST interface (`rest`) and the dashboard (`web`). Both only translate.
 //! This module has the connections and the limits of requests.
 
 mod rest;
@@ -16,10 +16,8 @@ use axum::{
     response::Response,
 };
 use gpun_compat::{format::Shown, option::Context, rest::fields, text::moment::Style};
-use gpun_proto::{
-    admission::{Connection, Gate, Handle, Limits, Newcomers, Pass, Peer},
-    known::User,
-};
+use gpun_core::authz::Caller;
+use gpun_proto::admission::{Connection, Gate, Handle, Limits, Newcomers, Pass};
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use jiff::tz::TimeZone;
@@ -36,10 +34,11 @@ use tower::ServiceExt;
 
 use super::{
     Error,
+    guard::GuardedService,
     read::listing::{Listings, Slot},
     service::Service,
 };
-use crate::{log::propose::clock_now, network::identity::Caller, users::Users};
+use crate::{log::propose::clock_now, users::Users};
 
 /// How long a client may take for the head of a request, and then for its body.
 pub const SEND_WAIT: Duration = Duration::from_secs(10);
@@ -62,11 +61,11 @@ const HEADERS: [(header::HeaderName, &str); 4] = [
 ];
 
 /// A connection, and its user if the kernel names one.
-pub type Visitor = (Connection<UnixStream>, Option<User>);
+pub type Visitor = (Connection<UnixStream>, Option<Caller>);
 
 /// What all requests share.
 struct Http {
-    service: Arc<Service>,
+    service: GuardedService,
     zone: TimeZone,
     /// Counts the requests under way, for each user.
     requests: Listings,
@@ -79,13 +78,14 @@ struct Http {
 /// The connection of a request.
 #[derive(Clone)]
 struct Visit {
-    peer: Option<Peer<User>>,
+    /// The caller on `rest.sock`. A connection to `rest_address` has none.
+    peer: Option<Caller>,
     connection: Handle,
     pass: Arc<OnceLock<Pass>>,
 }
 
 /// Serves the connections that come, until it is dropped.
-pub async fn serve(service: Arc<Service>, mut visitors: mpsc::Receiver<Visitor>, limits: Limits) {
+pub async fn serve(service: GuardedService, mut visitors: mpsc::Receiver<Visitor>, limits: Limits) {
     let http = Http {
         service,
         zone: TimeZone::system(),
@@ -96,12 +96,11 @@ pub async fn serve(service: Arc<Service>, mut visitors: mpsc::Receiver<Visitor>,
     };
     let router = web::routes().fallback(rest::answer).with_state(Arc::new(http));
     let (mut visits, mut strangers) = (JoinSet::new(), Newcomers::new(limits.total / 4));
-    while let Some((mut stream, user)) = visitors.recv().await {
+    while let Some((mut stream, peer)) = visitors.recv().await {
         let connection = stream.handle();
-        if user.is_none() {
+        if peer.is_none() {
             strangers.add(connection.clone());
         }
-        let peer = user.map(|info| Peer { info, connection: connection.clone() });
         let (visit, router) = (Visit { peer, connection, pass: Arc::default() }, router.clone());
         let answer = service_fn(move |mut request: hyper::Request<_>| {
             request.extensions_mut().insert(visit.clone());
@@ -179,14 +178,14 @@ impl Http {
         Ok((parsed.map_err(wrong)?, permit))
     }
 
-    fn surroundings(&self, caller: &Caller) -> Surroundings {
-        let state = self.service.view();
+    fn surroundings(&self, service: &Service, caller: &Caller) -> Surroundings {
+        let state = service.view();
         Surroundings {
             cluster: state.settings().cluster_name.clone(),
             def_mem_per_cpu_mib: state.settings().def_mem_per_cpu.map(|memory| memory.0),
             now_s: clock_now().as_s().try_into().unwrap_or(i64::MAX),
             zone: self.zone.clone(),
-            users: self.service.users.clone(),
+            users: service.users.clone(),
             is_root: caller.uid() == 0,
         }
     }

@@ -1,9 +1,11 @@
 //! One connection to the depot: its framing, who is calling, and the transfer of files.
 //!
 //! A user gets only their own files. A node gets only what its running jobs name, and may deposit only for attempts that it has run.
-//! The requests of each are in [`user`] and [`node`], and a job's checkpoints in [`vault`].
+//! [`rights`] checks each request against the table of rights. The requests of each are in [`user`] and [`node`], and a job's
+//! checkpoints in [`vault`].
 
 mod node;
+mod rights;
 mod user;
 mod vault;
 
@@ -17,15 +19,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gpun_core::{Digest, State};
+use gpun_core::{Digest, State, authz::Caller};
 use gpun_depot::{
     client::{BUFFER, NAMES_MAX, name, names, read_frame},
     error::DepotError,
     list,
 };
 use gpun_proto::{
-    known::User,
-    pb::{DepotAnswer, DepotAsk, DepotJob, depot_ask::Ask},
+    pb::{DepotAnswer, DepotAsk, DepotJob, depot_ask::Ask, depot_object::Act as ObjectAct},
     step::frame,
 };
 use prost::Message;
@@ -98,7 +99,7 @@ enum Upload {
 
 struct Session<'a> {
     depot: &'a Depot,
-    user: User,
+    caller: Caller,
     reader: BufReader<&'a UnixStream>,
     writer: BufWriter<&'a UnixStream>,
     scope: SessionScope,
@@ -128,13 +129,13 @@ impl Drop for Session<'_> {
 }
 
 /// Answers requests until the connection ends.
-pub fn serve(depot: &Depot, stream: &UnixStream, user: User) -> io::Result<Infallible> {
+pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<Infallible> {
     stream.set_nonblocking(false)?;
     stream.set_read_timeout(Some(IDLE_MAX))?;
     stream.set_write_timeout(Some(IDLE_MAX))?;
     let mut session = Session {
         depot,
-        user,
+        caller,
         reader: BufReader::with_capacity(BUFFER, stream),
         writer: BufWriter::with_capacity(BUFFER, stream),
         scope: SessionScope::User,
@@ -147,14 +148,7 @@ pub fn serve(depot: &Depot, stream: &UnixStream, user: User) -> io::Result<Infal
     };
     loop {
         match read_frame::<DepotAsk>(&mut session.reader)?.ask {
-            Some(Ask::Put(file)) => session.put(file.size, Upload::File)?,
-            Some(Ask::PutList(list)) => session.put(list.size, Upload::List)?,
-            Some(Ask::Get(all)) => session.get(&all)?,
-            Some(Ask::Object(object)) => session.object(&object)?,
-            Some(ask) => {
-                let reply = session.answer(ask);
-                session.reply(reply)?;
-            }
+            Some(ask) => session.serve_request(ask)?,
             None => session.reply(Err(DepotError::UnknownRequest))?,
         }
         session.writer.flush()?;
@@ -170,13 +164,32 @@ fn missing() -> DepotError {
 }
 
 impl Session<'_> {
+    fn serve_request(&mut self, ask: Ask) -> io::Result<()> {
+        // A request that bytes follow has to read them also when it is denied.
+        match (self.permit(&ask), ask) {
+            (permit, Ask::Put(file)) => self.put(file.size, permit.map(|()| Upload::File)),
+            (permit, Ask::PutList(list)) => self.put(list.size, permit.map(|()| Upload::List)),
+            (Err(denial), Ask::Object(object)) if object.act() == ObjectAct::Put => {
+                self.skip(object.size)?;
+                self.reply(Err(denial))
+            }
+            (Err(denial), _) => self.reply(Err(denial)),
+            (Ok(()), Ask::Get(all)) => self.get(&all),
+            (Ok(()), Ask::Object(object)) => self.object(&object),
+            (Ok(()), ask) => {
+                let reply = self.answer(ask);
+                self.reply(reply)
+            }
+        }
+    }
+
     fn answer(&mut self, ask: Ask) -> Result<Reply, DepotError> {
         Ok(match ask {
             Ask::Terms(_) => self.terms().into(),
             Ask::Pin(pin) => self.pin_image(pin)?.into(),
             Ask::Login(login) => self.log_in(login)?.into(),
-            Ask::Progress(digest) => self.image_progress(name(&digest)?)?.into(),
-            Ask::Latest(folder) => Reply::with_names(self.latest_list(&folder)?),
+            Ask::Progress(digest) => self.image_progress(name(&digest)?).into(),
+            Ask::Latest(folder) => Reply::with_names(self.latest_list(&folder)),
             Ask::Settle(_) => Reply::with_names(self.settle()?),
             Ask::Enter(enter) if matches!(self.scope, SessionScope::User) => self.enter_users_list(&enter)?.into(),
             Ask::Enter(enter) => self.enter_results(name(&enter.list)?)?.into(),
@@ -220,16 +233,6 @@ impl Session<'_> {
         self.image_blobs.clear();
     }
 
-    /// Returns the caller's uid, unless a lent machine claims it.
-    fn uid(&self) -> Result<u32, DepotError> {
-        match &self.user.lent {
-            Some(machine) => {
-                Err(denied(&format!("{machine} is a lent machine: this works only where jobs are submitted")))
-            }
-            None => Ok(self.user.who.uid),
-        }
-    }
-
     /// Calls `act` with a job's lock held, and with what the state says of the job.
     fn with_job<T>(
         &self,
@@ -253,14 +256,14 @@ impl Session<'_> {
     }
 
     /// Stores the bytes that follow a request. A refusal is the answer to the next Settle, and skips the files until then.
-    fn put(&mut self, size: u64, upload: Upload) -> io::Result<()> {
+    fn put(&mut self, size: u64, upload: Result<Upload, DepotError>) -> io::Result<()> {
         let refusal = match &self.unsettled {
             Err(_) => return self.skip(size),
             Ok(files) if files.len() >= NAMES_MAX => {
                 self.skip(size)?;
                 DepotError::Invalid("too many files are not settled".to_owned())
             }
-            Ok(_) => match self.receive(size, Ok(upload))? {
+            Ok(_) => match self.receive(size, upload)? {
                 Ok(file) => {
                     if let Ok(files) = &mut self.unsettled {
                         files.push(file);
@@ -308,7 +311,7 @@ impl Session<'_> {
         };
         let uid = match job {
             Some(key) => key.uid,
-            None => self.uid()?,
+            None => self.caller.uid(),
         };
         if job.is_none() {
             self.begin_upload(uid);
@@ -352,7 +355,7 @@ impl Session<'_> {
     /// Returns the path of a file that the caller may have.
     fn locate(&mut self, name: Digest) -> Result<PathBuf, DepotError> {
         match self.scope {
-            SessionScope::User => Ok(self.depot.store.file(self.uid()?, name)),
+            SessionScope::User => Ok(self.depot.store.file(self.caller.uid(), name)),
             SessionScope::OwnJob(key) => self.depot.jobs.with(key, |files| Ok(files.locate(name))),
             SessionScope::Running(_) => self.locate_for_node(name),
             SessionScope::Deposit(..) => Err(denied("a node that deposits files fetches none")),

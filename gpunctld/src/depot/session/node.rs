@@ -47,17 +47,12 @@ impl Session<'_> {
         }
     }
 
-    /// True if the caller is root on that node's machine, or on one that the cluster trusts.
-    fn speaks_for(&self, node: &str) -> bool {
-        self.user.who.uid == 0 && self.user.lent.as_ref().is_none_or(|machine| machine == node)
-    }
-
     /// Returns the job of the connection, if the caller's machine runs that attempt now.
     fn running(&self, state: &State) -> Result<Shared<Job>, DepotError> {
         if let SessionScope::Running(about) = self.scope
             && let Some(job) = state.job(JobId(about.job_id))
             && let Some(run) = job.run.as_ref().filter(|run| !run.released && job.attempt.0 == about.attempt)
-            && run.held().filter_map(|alloc| state.node(alloc.node)).any(|node| self.speaks_for(&node.name))
+            && run.held().filter_map(|alloc| state.node(alloc.node)).any(|node| self.speaks_for(state, &node.name))
         {
             return Ok(job.clone());
         }
@@ -235,9 +230,6 @@ impl Session<'_> {
     /// Finds the job of a deposit, and checks that the caller's machine has run that attempt.
     fn authorise_deposit(&self, asked: DepotAttempt) -> Result<(State, JobKey), DepotError> {
         let not_here = || denied("the depot knows of no such attempt of the job on this machine");
-        if self.user.who.uid != 0 {
-            return Err(not_here());
-        }
         let mut state = self.depot.cluster.state();
         let id = JobId(asked.job_id);
         let submitted = match (asked.submitted_ms, state.job(id)) {
@@ -259,11 +251,15 @@ impl Session<'_> {
             let present = context.job.filter(|job| job.attempt.0 == asked.attempt);
             let may_have_run = asked.occasion() != DepotOccasion::NotStarted;
             if let (Some(job), true) = (present, may_have_run)
-                && context.node().is_some_and(|node| self.speaks_for(node))
+                && context.node().is_some_and(|node| self.speaks_for(&state, node))
             {
                 files.recover_attempt(context, job)?;
             }
-            files.node_of(asked.attempt).is_some_and(|node| self.speaks_for(node)).then_some(()).ok_or_else(not_here)
+            files
+                .node_of(asked.attempt)
+                .is_some_and(|node| self.speaks_for(&state, node))
+                .then_some(())
+                .ok_or_else(not_here)
         })?;
         Ok((state, key))
     }

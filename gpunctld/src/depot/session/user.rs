@@ -53,17 +53,8 @@ impl Session<'_> {
         DepotAnswer { terms: Some(terms), ..DepotAnswer::default() }
     }
 
-    /// Returns the caller's uid. A lent machine is believed only if that user has a plain job on it.
-    fn uid_for_images(&self) -> Result<u32, DepotError> {
-        let state = self.depot.cluster.state();
-        let uid = self.user.who.uid;
-        let node = self.user.lent.as_deref().and_then(|machine| state.node_named(machine));
-        let mut jobs = node.iter().flat_map(|node| &node.taken.jobs).filter_map(|id| state.job(*id));
-        if jobs.any(|job| job.owner.uid == uid && !job.spec.is_sealed()) { Ok(uid) } else { self.uid() }
-    }
-
     pub(super) fn pin_image(&self, pin: DepotPin) -> Result<DepotAnswer, DepotError> {
-        let uid = self.uid_for_images()?;
+        let uid = self.caller.uid();
         let name = Name::parse(&pin.name).map_err(DepotError::Invalid)?;
         let login = Login { user: pin.user, password: pin.password };
         let pinned = self.depot.images.pin(uid, &name, login, &images::architectures(&self.depot.cluster.state()));
@@ -74,24 +65,23 @@ impl Session<'_> {
 
     pub(super) fn log_in(&self, pin: DepotPin) -> Result<(), DepotError> {
         let login = Login { user: pin.user, password: pin.password };
-        Ok(self.depot.images.log_in(self.uid()?, &registry(&pin.name), &login)?)
+        Ok(self.depot.images.log_in(self.caller.uid(), &registry(&pin.name), &login)?)
     }
 
-    pub(super) fn image_progress(&self, digest: Digest) -> Result<DepotAnswer, DepotError> {
-        self.uid_for_images()?;
-        Ok(DepotAnswer { progress: Some(self.depot.images.progress(digest)), ..DepotAnswer::default() })
+    pub(super) fn image_progress(&self, digest: Digest) -> DepotAnswer {
+        DepotAnswer { progress: Some(self.depot.images.progress(digest)), ..DepotAnswer::default() }
     }
 
-    pub(super) fn latest_list(&mut self, folder: &[u8]) -> Result<Option<Digest>, DepotError> {
-        let uid = self.uid()?;
+    pub(super) fn latest_list(&mut self, folder: &[u8]) -> Option<Digest> {
+        let uid = self.caller.uid();
         self.begin_upload(uid);
         let latest = self.depot.store.latest(uid, folder);
-        Ok(touch(&latest).and_then(|()| name(&fs::read(latest)?)).ok())
+        touch(&latest).and_then(|()| name(&fs::read(latest)?)).ok()
     }
 
     /// Makes a list the latest of a user's folder, and keeps its contents for the job that is about to be submitted.
     pub(super) fn enter_users_list(&mut self, enter: &DepotEnter) -> Result<(), DepotError> {
-        let uid = self.uid()?;
+        let uid = self.caller.uid();
         let store = &self.depot.store;
         let list_name = name(&enter.list)?;
         self.depot.charge(uid, BLOCK_BYTES, 0)?;
@@ -108,7 +98,7 @@ impl Session<'_> {
 
     /// Finds a sealed job of the caller's, in the state or else among the folders that the depot keeps.
     fn own_job(&self, state: &State, job_id: u32) -> Result<JobKey, DepotError> {
-        let uid = self.uid()?;
+        let uid = self.caller.uid();
         if let Some(job) = state.job(JobId(job_id)).filter(|job| job.owner.uid == uid && job.spec.is_sealed()) {
             return Ok(JobKey::of(job));
         }
@@ -154,7 +144,7 @@ impl Session<'_> {
                     return Ok(Some(result));
                 }
             }
-            changes = self.depot.jobs.wait(self.user.who.uid, changes, POLL_INTERVAL);
+            changes = self.depot.jobs.wait(self.caller.uid(), changes, POLL_INTERVAL);
         }
         Ok(None)
     }
@@ -175,7 +165,7 @@ impl Session<'_> {
     /// Waits for the tasks of the caller's porter on that node.
     pub(super) fn claim(&mut self, node: &str, knows_deliveries: bool) -> Result<DepotAnswer, DepotError> {
         self.release_claims();
-        let uid = self.uid()?;
+        let uid = self.caller.uid();
         let claimant = Claimant { is_pull: false, knows_deliveries };
         let tasks = self.await_result(self.depot.cluster.idle_wait(), |session, state| {
             let mut tasks = Vec::new();
@@ -292,7 +282,7 @@ impl Session<'_> {
     /// Returns the caller's jobs of a name, or for an empty name all that have files in the depot or on a node.
     pub(super) fn statuses(&self, job_name: &str) -> Result<DepotJobStatuses, DepotError> {
         let state = self.depot.cluster.state();
-        let uid = self.uid()?;
+        let uid = self.caller.uid();
         let mut keys = self.depot.jobs.keys_of(uid);
         // A job that has not begun has no folder.
         let number = job_name.split('_').next().and_then(|number| number.parse().ok());

@@ -16,9 +16,11 @@ use std::{
 
 use gpun_core::{
     Command, Digest, Entry, JobId, MemoryMib, Outcome, RequestId, State, TimeMs,
+    authz::Caller,
     command::{Act, Blob, ENTRY_VERSION, Ended, EndedHow, Identity, JobEvent, JobReport, Submit},
     depot::{News, Pinned, Workspace},
     job::{ExitStatus, Job, Owner, Usage},
+    machine::Role,
     mirror::Discard,
     node::Inventory,
     partition::Partition,
@@ -32,7 +34,7 @@ use gpun_depot::{
     send,
     walk::{Way, walk},
 };
-use gpun_proto::{decode, encode, known::User, pb::DepotOccasion};
+use gpun_proto::{decode, encode, pb::DepotOccasion};
 
 use crate::{
     depot::{ClusterLink, Depot, session, settings::Settings},
@@ -91,6 +93,8 @@ impl World {
             let inventory =
                 Inventory { cpus: 8, memory: MemoryMib(100), has_depot: true, seals, ..Inventory::default() };
             world.apply(Command::RegisterNode { name: name.to_owned(), inventory: Box::new(inventory) });
+            let act = Act::Admit { name: name.to_owned(), role: Role::Submit, key: gpun_core::Digest([0; 32]) };
+            world.apply(Command::Act { who: ROOT, act });
         }
         (temp, world)
     }
@@ -316,7 +320,11 @@ impl World {
 }
 
 pub fn serve(depot: &Depot, stream: &UnixStream, lent: Option<&str>) {
-    let Err(_) = session::serve(depot, stream, User { who: ROOT, lent: lent.map(str::to_owned) });
+    let caller = match lent {
+        Some(machine) => Caller::LentMachine { user: ROOT, machine: machine.to_owned() },
+        None => Caller::User(ROOT),
+    };
+    let Err(_) = session::serve(depot, stream, caller);
 }
 
 fn modified_ms(path: &Path) -> u64 {

@@ -17,7 +17,7 @@ use gpun_core::{command::Act, job::JobState};
 use gpun_proto::{encode, pb};
 use serde_json::{Value, json};
 
-use super::{Answered, Call, UNSUPPORTED};
+use super::{Answered, Handler, UNSUPPORTED};
 use crate::api::blocking;
 
 /// Filters of Slurm that have no effect here.
@@ -28,20 +28,22 @@ fn unserved() -> Problem {
     Problem::new(UNSUPPORTED, "This operation is not served")
 }
 
-impl Call<'_> {
+impl Handler<'_> {
     pub(super) async fn records(&self, id: Option<&str>) -> Answered {
-        let (mut rest, query) = (Answer::default(), &self.query);
+        let mut rest = Answer::default();
+        let query = &self.request.query;
         for name in IGNORED.into_iter().filter(|name| query.text(name).is_some()) {
             rest = rest.warned(format!("The filter \"{name}\" is ignored"));
         }
         let clusters = query.list("cluster");
         let mut none = Answer { warnings: rest.warnings.clone(), ..Answer::of(json!({"jobs": []})) };
         none = none.warned("slurmdb_jobs_get(0x0) found nothing");
-        if !clusters.is_empty() && !clusters.contains(&self.around.cluster) {
+        if !clusters.is_empty() && !clusters.contains(&self.request.around.cluster) {
             return Ok(none.into());
         }
-        let (slot, records) = self.service.records(&self.caller, self.request(id)?).await?.records();
-        let (around, skips_steps) = (self.around.clone(), query.flag("skip_steps"));
+        let (slot, records) = self.service.records(&self.request.caller, self.records_request(id)?).await?.records();
+        let around = self.request.around.clone();
+        let skips_steps = query.flag("skip_steps");
         let jobs = records.flat_map(move |record| match record {
             Ok(record) => around.show(|shown| objects::record(&record, shown)).into_iter().map(Ok).collect(),
             Err(error) => vec![Err(error)],
@@ -54,8 +56,10 @@ impl Call<'_> {
     }
 
     /// With the defaults of `sacct --allusers`.
-    fn request(&self, id: Option<&str>) -> Result<pb::ListRecordsRequest, Problem> {
-        let (query, now_s, zone) = (&self.query, self.around.now_s, &self.around.zone);
+    fn records_request(&self, id: Option<&str>) -> Result<pb::ListRecordsRequest, Problem> {
+        let query = &self.request.query;
+        let now_s = self.request.around.now_s;
+        let zone = &self.request.around.zone;
         let named = id.map_or_else(|| query.list("step"), |id| vec![id.to_owned()]);
         let named = named.iter().map(|id| selector(id)).collect::<Result<Vec<_>, _>>()?;
         let state = |name: &String| {
@@ -97,7 +101,7 @@ impl Call<'_> {
         path: &[&str],
         work: impl FnOnce(&[&str], &World) -> Option<T> + Send + 'static,
     ) -> Result<T, Problem> {
-        let view = self.service.accounting(&self.caller).await?;
+        let view = self.service.accounting(&self.request.caller).await?;
         let path: Vec<String> = path.iter().map(|part| (*part).to_owned()).collect();
         blocking(move || work(&Vec::from_iter(path.iter().map(String::as_str)), &view.into()))
             .await?
@@ -105,7 +109,8 @@ impl Call<'_> {
     }
 
     pub(super) async fn read_book(&self, path: &[&str]) -> Answered {
-        let (state, query) = (self.service.view(), self.query.clone());
+        let state = self.service.view();
+        let query = self.request.query.clone();
         let controller = Controller { host: self.service.about.host.clone(), port: 0 };
         let read = move |path: &[&str], world: &World| {
             let site = Site::new(controller, &Vec::from_iter(state.nodes().map(|node| &**node)));
@@ -116,7 +121,7 @@ impl Call<'_> {
 
     /// A POST with its body, or a DELETE.
     pub(super) async fn change_book(&self, path: &[&str], body: Option<Value>) -> Answered {
-        let query = self.query.clone();
+        let query = self.request.query.clone();
         let propose = move |path: &[&str], world: &World| match body {
             Some(body) => accounts::post(path, &query, body, world),
             None => accounts::delete(path, &query, &book::associations(&query, world), world),

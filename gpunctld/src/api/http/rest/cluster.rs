@@ -7,17 +7,21 @@ use gpun_compat::{
         objects, reservation, update,
     },
 };
-use gpun_core::{Outcome, authz::is_operator, command::Act};
+use gpun_core::{
+    Outcome,
+    authz::{Call, Subject, authorize, is_operator},
+    command::Act,
+};
 use serde_json::{Value, json};
 
-use super::{Answered, Call};
+use super::{Answered, Handler};
 use crate::api::blocking;
 
 fn listed(name: Option<&str>) -> Vec<String> {
     name.into_iter().map(str::to_owned).collect()
 }
 
-impl Call<'_> {
+impl Handler<'_> {
     /// The leader has answered, whichever controller was asked.
     pub(super) fn ping(&self, root: &str) -> Answer {
         let mut ping = json!({"hostname": self.service.about.host, "responding": true, "latency": 0, "primary": true});
@@ -28,14 +32,14 @@ impl Call<'_> {
     }
 
     pub(super) async fn diag(&self, root: &str) -> Answered {
-        let stats = self.service.stats(&self.caller, false)?;
+        let stats = self.service.stats(&self.request.caller, false)?;
         if root == "slurm" {
             return self.write(move |shown| json!({"statistics": objects::diag(&stats, shown)})).await;
         }
-        Ok(match is_operator(&self.service.view(), self.caller.identity()) {
-            true => Answer::of(json!({"statistics": objects::db_diag(&stats)})).into(),
-            false => Answer::of(json!({"statistics": {}})).failed(Problem::new(2002, "stats query failed")).into(),
-        })
+        if authorize(&self.service.view(), &self.request.caller, Call::ManageStats, Subject::Any).is_err() {
+            return Ok(Answer::of(json!({"statistics": {}})).failed(Problem::new(2002, "stats query failed")).into());
+        }
+        Ok(Answer::of(json!({"statistics": objects::db_diag(&stats)})).into())
     }
 
     pub(super) async fn conf(&self) -> Answered {
@@ -49,8 +53,8 @@ impl Call<'_> {
     }
 
     pub(super) async fn shares(&self) -> Answered {
-        let book = self.service.accounting(&self.caller).await?;
-        let (_slot, views) = self.service.shares(&self.caller).await?.entries(|chunk| Ok(chunk.shares));
+        let book = self.service.accounting(&self.request.caller).await?;
+        let (_slot, views) = self.service.shares(&self.request.caller).await?.entries(|chunk| Ok(chunk.shares));
         let views = blocking(move || views.collect::<Result<Vec<_>, _>>()).await??;
         self.write(move |_| json!({"shares": objects::shares(&views, &book)})).await
     }
@@ -92,7 +96,7 @@ impl Call<'_> {
             return Err(Problem::invalid(format!("Unable to find partition {name}")));
         }
         let sees_hidden =
-            name.is_some() || self.wants_all()? || is_operator(&self.service.view(), self.caller.identity());
+            name.is_some() || self.wants_all()? || is_operator(&self.service.view(), self.request.caller.identity());
         all.retain(|view| sees_hidden || !view.partition.hidden);
         let nodes = self.service.nodes(&[]).await?;
         self.write(move |_| {
@@ -117,7 +121,7 @@ impl Call<'_> {
         let (mut names, mut answer) = (Vec::new(), Answer::default());
         for act in acts {
             let changed = if let Act::UpdateReservation { name, .. } = &act { Some(name.clone()) } else { None };
-            match self.service.act(&self.caller, act).await? {
+            match self.service.act(&self.request.caller, act).await? {
                 Outcome::Refused(refusal) => {
                     answer.errors.push(Problem::refused(
                         &refusal,

@@ -15,7 +15,7 @@ use gpun_core::{Refusal, RequestId, command::JobRef, view::JobView};
 use gpun_proto::{encode, pb};
 use serde_json::{Value, json};
 
-use super::{Answered, Call, number};
+use super::{Answered, Handler, number};
 use crate::api::{Error, blocking};
 
 /// Jobs that are signalled together, so that they share entries of the log.
@@ -35,7 +35,7 @@ fn status(refusal: &Refusal, id: &str, jobs: &JobRef) -> Value {
     })
 }
 
-impl Call<'_> {
+impl Handler<'_> {
     pub(super) async fn jobs(&self, id: Option<&str>) -> Answered {
         let named = Vec::from_iter(id.map(selector).transpose()?.as_ref().map(Selector::reference));
         let planned = self.service.volatile.plan.load().made_at.as_s().try_into().ok();
@@ -50,7 +50,8 @@ impl Call<'_> {
         }
         let request =
             pb::ListJobsRequest { long: true, no_hidden: id.is_none() && !self.wants_all()?, ..request(&named) };
-        let ((slot, views), around) = (self.service.jobs(&self.caller, request).await?.views(), self.around.clone());
+        let ((slot, views), around) =
+            (self.service.jobs(&self.request.caller, request).await?.views(), self.request.around.clone());
         let jobs = views.map(move |view| view.map(|view| around.show(|shown| objects::job(&view, shown))));
         Ok(self.stream(slot, jobs, fields(&[])).await?.unwrap_or_else(|| match id {
             Some(id) => none.failed(Problem::new(2017, format!("Unable to query JobId={id}"))).into(),
@@ -59,9 +60,9 @@ impl Call<'_> {
     }
 
     pub(super) async fn job_states(&self) -> Answered {
-        let named = self.query.list("job_id");
+        let named = self.request.query.list("job_id");
         let named = named.iter().map(|id| Ok(selector(id)?.reference())).collect::<Result<Vec<_>, Problem>>()?;
-        let (slot, views) = self.service.jobs(&self.caller, request(&named)).await?.views();
+        let (slot, views) = self.service.jobs(&self.request.caller, request(&named)).await?.views();
         let states = views.flat_map(|view| match view {
             Ok(view) => objects::job_state(&view).map(Ok).collect(),
             Err(error) => vec![Err(error)],
@@ -70,7 +71,8 @@ impl Call<'_> {
     }
 
     pub(super) async fn resources(&self, id: &str) -> Answered {
-        let (_slot, mut views) = self.service.jobs(&self.caller, request(&[selector(id)?.reference()])).await?.views();
+        let (_slot, mut views) =
+            self.service.jobs(&self.request.caller, request(&[selector(id)?.reference()])).await?.views();
         let view = blocking(move || views.next()).await?.transpose()?;
         let view: JobView = view.ok_or_else(|| Problem::new(2017, format!("Unable to query JobId={id}")))?;
         Ok(Answer::of(objects::resources(&view).into()).into())
@@ -78,15 +80,15 @@ impl Call<'_> {
 
     pub(super) async fn submit(&mut self, body: Value) -> Answered {
         let job = self.read(|context, warnings| submit::read(body, context, warnings)).await?;
-        let id = match &self.key {
+        let id = match &self.request.key {
             Some(key) => {
-                let material = [&self.caller.uid().to_be_bytes(), key.as_bytes()].concat();
+                let material = [&self.request.caller.uid().to_be_bytes(), key.as_bytes()].concat();
                 let digest = blake3::derive_key("gpunion 2026-12 Idempotency-Key", &material);
                 RequestId(digest.first_chunk().copied().unwrap_or_default())
             }
             None => RequestId(rand::random()),
         };
-        let job = self.service.submit_read(&self.caller, id, job).await.map_err(|error| match error {
+        let job = self.service.submit_read(&self.request.caller, id, job).await.map_err(|error| match error {
             Error::Refused(refusal) => {
                 let why = submit::advice(&refusal).map_or_else(|| refusal.to_string(), str::to_owned);
                 let doing = if refusal == Refusal::AccessDenied { Doing::Change } else { Doing::Submit };
@@ -99,7 +101,7 @@ impl Call<'_> {
 
     pub(super) async fn update_job(&mut self, id: &str, body: Value) -> Answered {
         let jobs = selector(id)?.reference();
-        let is_own = self.service.view().job(jobs.job).is_some_and(|job| job.owner.uid == self.caller.uid());
+        let is_own = self.service.view().job(jobs.job).is_some_and(|job| job.owner.uid == self.request.caller.uid());
         let acts = self.read(move |context, warnings| update::job(&jobs, body, context, warnings)).await?;
         let answer = Answer::of(json!({"results": null}));
         let Some(refusal) = self.act(acts).await? else { return Ok(answer.into()) };
@@ -109,7 +111,7 @@ impl Call<'_> {
     }
 
     pub(super) async fn signal_job(&self, id: &str) -> Answered {
-        self.signal(update::signal_one(selector(id)?, &self.query)).await
+        self.signal(update::signal_one(selector(id)?, &self.request.query)).await
     }
 
     pub(super) async fn signal_jobs(&mut self, body: Value) -> Answered {
@@ -152,7 +154,7 @@ impl Call<'_> {
             all_states: false,
             ..request(&refs)
         };
-        let ((_slot, views), asked) = (self.service.jobs(&self.caller, request).await?.views(), asked.clone());
+        let ((_slot, views), asked) = (self.service.jobs(&self.request.caller, request).await?.views(), asked.clone());
         let views = views.filter(move |view| view.as_ref().ok().is_none_or(|view| asked.lets_through(view)));
         let target = move |view: JobView| (shown_id(&view.job), scancel::meant(&view.job, &refs), None);
         Ok(blocking(move || views.map(|view| view.map(&target)).collect::<Result<_, _>>()).await??)

@@ -25,16 +25,17 @@ use gpun_compat::{
         shapes,
     },
 };
-use gpun_core::{Outcome, Refusal, command::Act};
+use gpun_core::{
+    Outcome, Refusal,
+    authz::{Call, Caller},
+    command::Act,
+};
 use gpun_proto::admission::Handle;
 use serde_json::{Value, json};
 
 use self::reply::{Form, Reply};
 use super::{BODY_MAX_BYTES, Http, Surroundings, Unread, Visit, text};
-use crate::{
-    api::{Error, blocking, service::Service},
-    network::identity::Caller,
-};
+use crate::api::{Error, access::Authenticator, blocking, guard::GuardedService, service::Service};
 
 /// Slurm's number for `Requested operation not supported on this system`.
 const UNSUPPORTED: i32 = 2036;
@@ -42,8 +43,7 @@ const UNSUPPORTED: i32 = 2036;
 static OPENAPI: LazyLock<String> = LazyLock::new(|| shapes::openapi(SLURM_SPOKEN).to_string());
 
 /// One request of a known caller.
-struct Call<'a> {
-    service: &'a Service,
+struct RestRequest {
     caller: Caller,
     around: Surroundings,
     query: Query,
@@ -52,6 +52,24 @@ struct Call<'a> {
     /// The header `Idempotency-Key`.
     key: Option<String>,
     warnings: Vec<Warning>,
+}
+
+/// A request whose row in the table of rights is not known yet.
+struct Unchecked<'a> {
+    service: &'a GuardedService,
+    request: &'a mut RestRequest,
+}
+
+impl<'a> Unchecked<'a> {
+    fn permit(self, call: Call) -> Result<Handler<'a>, Error> {
+        Ok(Handler { service: self.service.permit(&self.request.caller, call)?, request: self.request })
+    }
+}
+
+/// A request that the table of rights has allowed. Its methods are the operations.
+struct Handler<'a> {
+    service: &'a Service,
+    request: &'a mut RestRequest,
 }
 
 type Answered = Result<Reply, Problem>;
@@ -108,7 +126,7 @@ pub(super) async fn answer(
     if !is_document && refusal.is_none() && operation.is_none() {
         return plain(StatusCode::NOT_FOUND, "Unable find requested URL. Please view /openapi/v3 for API reference.");
     }
-    let Some(caller) = caller(&http.service, &visit, headers).await else {
+    let Some(caller) = caller(http.service.authenticator(), &visit, headers).await else {
         return plain(StatusCode::UNAUTHORIZED, "Authentication failure");
     };
     let version = version.unwrap_or(Version::ALL[0]);
@@ -116,9 +134,12 @@ pub(super) async fn answer(
     let Some(form) = Form::new(headers, version, operation, meta) else {
         return plain(StatusCode::UNSUPPORTED_MEDIA_TYPE, "Accept content type is unknown");
     };
-    let admitted =
-        async { Ok::<_, Error>((http.admit(&visit, caller.as_ref().map_err(Error::clone)?).await?, caller?)) };
-    let (_slot, caller) = match admitted.await {
+    let admitted = async {
+        let caller = caller?;
+        let around = http.surroundings(http.service.permit(&caller, Call::UseRest)?, &caller);
+        Ok::<_, Error>((http.admit(&visit, &caller).await?, caller, around))
+    };
+    let (_slot, caller, around) = match admitted.await {
         Ok(admitted) => admitted,
         Err(error) => return form.whole(Problem::from(error).into()).await,
     };
@@ -132,9 +153,8 @@ pub(super) async fn answer(
         Ok(read) => read,
         Err(Unread(status, why)) => return plain(status, format!("Unable to parse query: {why}.")),
     };
-    let mut call = Call {
-        service: &http.service,
-        around: http.surroundings(&caller),
+    let mut request = RestRequest {
+        around,
         caller,
         query: Query(form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes()).into_owned().collect()),
         form,
@@ -142,33 +162,35 @@ pub(super) async fn answer(
         key: text(headers, "idempotency-key").map(str::to_owned),
         warnings: Vec::new(),
     };
-    match call.run(method, &path, body).await.unwrap_or_else(|problem| Answer::from(problem).into()) {
+    let unchecked = Unchecked { service: &http.service, request: &mut request };
+    match dispatch(unchecked, method, &path, body).await.unwrap_or_else(|problem| Answer::from(problem).into()) {
         Reply::Begun(response) => response,
         Reply::Whole(mut answer) => {
-            answer.warnings.append(&mut call.warnings);
-            call.form.whole(answer).await
+            answer.warnings.append(&mut request.warnings);
+            request.form.whole(answer).await
         }
     }
 }
 
 /// None: the request does not say who calls, or says it in two ways.
-async fn caller(service: &Service, visit: &Visit, headers: &HeaderMap) -> Option<Result<Caller, Error>> {
+async fn caller(authenticator: Authenticator<'_>, visit: &Visit, headers: &HeaderMap) -> Option<Result<Caller, Error>> {
     let bearer = |text: &str| text.get(..7).is_some_and(|scheme| scheme.eq_ignore_ascii_case("bearer "));
     let caller = match (text(headers, "x-slurm-user-token"), text(headers, "authorization")) {
-        (Some(token), None) => service.caller_of_token(token).await,
-        (None, Some(text)) if bearer(text) => service.caller_of_token(text[7..].trim()).await,
-        (None, None) => Caller::on(Some(visit.peer.as_ref()?)),
+        (Some(token), None) => authenticator.caller_of_token(token).await,
+        (None, Some(text)) if bearer(text) => authenticator.caller_of_token(text[7..].trim()).await,
+        (None, None) => Ok(visit.peer.clone()?),
         _ => return None,
     };
     Some(match (caller, text(headers, "x-slurm-user-name").filter(|name| !name.is_empty())) {
-        (Ok(caller), Some(name)) => service.caller_named(caller, name).await,
+        (Ok(caller), Some(name)) => authenticator.caller_named(caller, name).await,
         (caller, _) => caller,
     })
 }
 
-async fn meta(service: &Service, caller: Option<&Caller>, version: Version, root: &str) -> Value {
+async fn meta(guarded: &GuardedService, caller: Option<&Caller>, version: Version, root: &str) -> Value {
     let (mut user, mut group, mut cluster) = Default::default();
     if let Some(caller) = caller
+        && let Ok(service) = guarded.permit(caller, Call::UseRest)
         && let Ok(owner) = service.owner(caller.identity().clone()).await
     {
         (user, group, cluster) = (owner.user, owner.group, service.view().settings().cluster_name.clone());
@@ -181,62 +203,74 @@ async fn meta(service: &Service, caller: Option<&Caller>, version: Version, root
     meta
 }
 
-impl Call<'_> {
-    /// The path is one of the table, without its version.
-    async fn run(&mut self, method: &str, path: &[&str], body: Value) -> Answered {
-        match (method, path) {
-            ("GET", ["slurm", "jobs"]) => self.jobs(None).await,
-            ("GET", ["slurm", "job", id]) => self.jobs(Some(id)).await,
-            ("GET", ["slurm", "jobs", "state"]) => self.job_states().await,
-            ("GET", ["slurm", "resources", id]) => self.resources(id).await,
-            ("POST", ["slurm", "job", "submit"]) => self.submit(body).await,
-            ("POST", ["slurm", "job", id]) => self.update_job(id, body).await,
-            ("DELETE", ["slurm", "job", id]) => self.signal_job(id).await,
-            ("DELETE", ["slurm", "jobs"]) => self.signal_jobs(body).await,
-            ("GET", ["slurm", "nodes" | "node", name @ ..]) => self.nodes(name.first().copied()).await,
-            ("POST", ["slurm", "nodes" | "node", name @ ..]) => self.update_nodes(name.first().copied(), body).await,
-            ("GET", ["slurm", "partitions" | "partition", name @ ..]) => self.partitions(name.first().copied()).await,
-            ("GET", ["slurm", "reservations" | "reservation", name @ ..]) => {
-                self.reservations(name.first().copied()).await
-            }
-            ("POST", ["slurm", "reservations" | "reservation"]) => self.reserve(body).await,
-            ("DELETE", ["slurm", "reservation", name]) => self.delete_reservation(name).await,
-            ("GET", ["slurm", "licenses"]) => self.licenses().await,
-            ("GET", ["slurm", "shares"]) => self.shares().await,
-            ("GET", ["slurm", "conf"]) => self.conf().await,
-            ("GET", [root, "ping"]) => Ok(self.ping(root).into()),
-            ("GET", [root, "diag"]) => self.diag(root).await,
-            ("GET", ["slurmdb", "jobs" | "job", id @ ..]) => {
-                let failed = |problem| Answer::of(json!({"jobs": []})).failed(problem).into();
-                Ok(self.records(id.first().copied()).await.unwrap_or_else(failed))
-            }
-            ("GET", ["slurmdb", rest @ ..]) => self.read_book(rest).await,
-            (_, ["slurmdb", rest @ ..]) => self.change_book(rest, (method == "POST").then_some(body)).await,
-            _ => Err(Problem::new(UNSUPPORTED, "This operation is not served")),
+/// Runs the operation of a path, which is given without its version.
+///
+/// Changes of nodes and reservations name [`Call::UseRest`] here. Each of their acts is checked against its own row, and the operation
+/// words that refusal as Slurm does.
+async fn dispatch(request: Unchecked<'_>, method: &str, path: &[&str], body: Value) -> Answered {
+    match (method, path) {
+        ("GET", ["slurm", "jobs"]) => request.permit(Call::ListJobs)?.jobs(None).await,
+        ("GET", ["slurm", "job", id]) => request.permit(Call::ListJobs)?.jobs(Some(id)).await,
+        ("GET", ["slurm", "jobs", "state"]) => request.permit(Call::ListJobs)?.job_states().await,
+        ("GET", ["slurm", "resources", id]) => request.permit(Call::ListJobs)?.resources(id).await,
+        ("POST", ["slurm", "job", "submit"]) => request.permit(Call::Submit)?.submit(body).await,
+        ("POST", ["slurm", "job", id]) => request.permit(Call::ControlJob)?.update_job(id, body).await,
+        ("DELETE", ["slurm", "job", id]) => request.permit(Call::ControlJob)?.signal_job(id).await,
+        ("DELETE", ["slurm", "jobs"]) => request.permit(Call::ControlJob)?.signal_jobs(body).await,
+        ("GET", ["slurm", "nodes" | "node", name @ ..]) => {
+            request.permit(Call::ShowCluster)?.nodes(name.first().copied()).await
         }
+        ("POST", ["slurm", "nodes" | "node", name @ ..]) => {
+            request.permit(Call::UseRest)?.update_nodes(name.first().copied(), body).await
+        }
+        ("GET", ["slurm", "partitions" | "partition", name @ ..]) => {
+            request.permit(Call::ShowCluster)?.partitions(name.first().copied()).await
+        }
+        ("GET", ["slurm", "reservations" | "reservation", name @ ..]) => {
+            request.permit(Call::ShowCluster)?.reservations(name.first().copied()).await
+        }
+        ("POST", ["slurm", "reservations" | "reservation"]) => request.permit(Call::UseRest)?.reserve(body).await,
+        ("DELETE", ["slurm", "reservation", name]) => request.permit(Call::UseRest)?.delete_reservation(name).await,
+        ("GET", ["slurm", "licenses"]) => request.permit(Call::ShowCluster)?.licenses().await,
+        ("GET", ["slurm", "shares"]) => request.permit(Call::ListShares)?.shares().await,
+        ("GET", ["slurm", "conf"]) => request.permit(Call::ShowCluster)?.conf().await,
+        ("GET", [root, "ping"]) => Ok(request.permit(Call::ShowCluster)?.ping(root).into()),
+        ("GET", [root, "diag"]) => request.permit(Call::ShowRecords)?.diag(root).await,
+        ("GET", ["slurmdb", "jobs" | "job", id @ ..]) => {
+            let failed = |problem| Answer::of(json!({"jobs": []})).failed(problem).into();
+            Ok(request.permit(Call::ShowRecords)?.records(id.first().copied()).await.unwrap_or_else(failed))
+        }
+        ("GET", ["slurmdb", rest @ ..]) => request.permit(Call::ShowRecords)?.read_book(rest).await,
+        (_, ["slurmdb", rest @ ..]) => {
+            request.permit(Call::ChangeAccounts)?.change_book(rest, (method == "POST").then_some(body)).await
+        }
+        _ => Err(Problem::new(UNSUPPORTED, "This operation is not served")),
     }
+}
 
+impl Handler<'_> {
     /// Reads a body off the runtime's threads, and keeps the warnings.
     async fn read<T: Send + 'static>(
         &mut self,
         read: impl FnOnce(&Context<'_>, &Warnings) -> Result<T, Problem> + Send + 'static,
     ) -> Result<T, Problem> {
-        let (around, warnings) = (self.around.clone(), Warnings::default());
+        let around = self.request.around.clone();
+        let warnings = Warnings::default();
         let (read, warnings) = blocking(move || (read(&around.context(), &warnings), warnings.into_list())).await?;
-        self.warnings.extend(warnings);
+        self.request.warnings.extend(warnings);
         read
     }
 
     /// Builds the fields of an answer off the runtime's threads.
     async fn write(&self, write: impl FnOnce(&Shown<'_>) -> Value + Send + 'static) -> Answered {
-        let around = self.around.clone();
+        let around = self.request.around.clone();
         Ok(Answer::of(blocking(move || around.show(write)).await?).into())
     }
 
     /// Makes changes in their order, up to the first that is refused.
     async fn act(&self, acts: Vec<Act>) -> Result<Option<Refusal>, Problem> {
         for act in acts {
-            if let Outcome::Refused(refusal) = self.service.act(&self.caller, act).await? {
+            if let Outcome::Refused(refusal) = self.service.act(&self.request.caller, act).await? {
                 return Ok(Some(refusal));
             }
         }
@@ -245,7 +279,7 @@ impl Call<'_> {
 
     /// True if the query has `update_time`, and nothing has changed since.
     fn is_unchanged(&self) -> Result<bool, Problem> {
-        let since = self.query.time("update_time", self.around.now_s, &self.around.zone)?;
+        let since = self.request.query.time("update_time", self.request.around.now_s, &self.request.around.zone)?;
         let changed = self.service.view().now().max(self.service.volatile.plan.load().made_at);
         Ok(since.and_then(|since| u64::try_from(since).ok()) > Some(changed.as_s()))
     }
@@ -254,12 +288,14 @@ impl Call<'_> {
     fn wants_all(&self) -> Result<bool, Problem> {
         const FLAGS: [&str; 7] = ["ALL", "DETAIL", "MIXED", "LOCAL", "SIBLING", "FEDERATION", "FUTURE"];
         let warnings = Warnings::default();
-        Ok(Fields::of(json!({"flags": self.query.list("flags")}), &warnings)?.words("flags", &FLAGS)?.contains(&0))
+        Ok(Fields::of(json!({"flags": self.request.query.list("flags")}), &warnings)?
+            .words("flags", &FLAGS)?
+            .contains(&0))
     }
 
     /// `last_update`.
     fn now(&self) -> Value {
-        number(Some(self.around.now_s))
+        number(Some(self.request.around.now_s))
     }
 }
 

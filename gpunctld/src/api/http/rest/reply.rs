@@ -12,7 +12,7 @@ use gpun_compat::rest::{Version, answer::Answer, shapes::Operation};
 use serde_json::{Map, Value};
 use tokio_stream::StreamExt;
 
-use super::{Call, text};
+use super::{Handler, text};
 use crate::api::{
     Error, blocking,
     read::listing::{CHUNK_BYTES, Chunk, Listing, Slot},
@@ -105,7 +105,7 @@ impl Packer {
     }
 }
 
-impl Call<'_> {
+impl Handler<'_> {
     /// Sends `jobs` as they are made, with the other fields of `rest`; none if there is no job. After an error in the middle the
     /// connection is cut, so that the list does not look complete.
     pub(super) async fn stream(
@@ -114,7 +114,8 @@ impl Call<'_> {
         jobs: impl Iterator<Item = Result<Value, Error>> + Send + 'static,
         rest: Answer,
     ) -> Result<Option<Reply>, Error> {
-        let (form, mut jobs) = (self.form.clone(), jobs.peekable());
+        let form = self.request.form.clone();
+        let mut jobs = jobs.peekable();
         let (is_any, mut jobs) = blocking(move || (jobs.peek().is_some(), jobs)).await?;
         if !is_any {
             return Ok(None);
@@ -134,9 +135,9 @@ impl Call<'_> {
             }
             packer.pack(bytes, false).map(Chunk::Part).map_err(Error::internal)
         };
-        let mut chunks = self.service.listings.send(Listing::new(slot, next), self.connection.clone());
+        let mut chunks = self.service.listings.send(Listing::new(slot, next), self.request.connection.clone());
         let first = chunks.next().await.transpose()?.map(Ok);
         let body = Body::from_stream(tokio_stream::iter(first).chain(chunks));
-        Ok(Some(Reply::Begun(self.form.response(200, body))))
+        Ok(Some(Reply::Begun(self.request.form.response(200, body))))
     }
 }

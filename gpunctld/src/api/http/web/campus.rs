@@ -5,6 +5,7 @@ use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 use gpun_compat::names::node_state;
 use gpun_core::{
     State,
+    authz::{Call, Caller},
     history::Record,
     job::{Job, JobState, NodeAlloc},
     node::{Liveness, Node},
@@ -13,20 +14,22 @@ use gpun_core::{
 use gpun_proto::pb;
 use serde_json::{Value, json};
 
-use super::{Answer, Browser, Json, jobs};
+use super::{Answer, Browser, Json, LoggedIn, jobs};
 use crate::{
-    api::{Error, blocking},
+    api::{Error, blocking, service::may_see},
     log::propose::clock_now,
-    network::identity::Caller,
 };
 
 /// The chart has this many steps of this many seconds.
 const STEPS: (usize, u64) = (96, 900);
 
-pub async fn me(Browser { http, caller, login, .. }: Browser) -> Answer {
-    let state = http.service.view();
-    let owner =
-        if caller.is_on_lent_machine() { None } else { Some(http.service.owner(caller.identity().clone()).await?) };
+pub async fn me(request: LoggedIn) -> Answer {
+    let Browser { service, caller, login, .. } = request.permit(Call::UseDashboard)?;
+    let state = service.view();
+    let owner = match caller.confined_to() {
+        Some(_) => None,
+        None => Some(service.owner(caller.identity().clone()).await?),
+    };
     let mut partitions: Vec<_> = state.partitions().filter(|one| !one.hidden).collect();
     partitions.sort_by_key(|one| (!one.is_default, one.rank));
     let gres = state.nodes().flat_map(|node| &node.inventory.gres).filter(|gres| gres.name == "gpu");
@@ -40,11 +43,15 @@ pub async fn me(Browser { http, caller, login, .. }: Browser) -> Answer {
     })))
 }
 
-pub async fn campus(Browser { http, caller, _slot, .. }: Browser) -> Answer {
-    let (nodes, state) = (http.service.nodes(&[]).await?, http.service.view());
-    let (plan, around) = (http.service.volatile.plan.load_full(), http.surroundings(&caller));
+pub async fn campus(request: LoggedIn) -> Answer {
+    let browser = request.permit(Call::UseDashboard)?;
+    let nodes = browser.service.nodes(&[]).await?;
+    let state = browser.service.view();
+    let plan = browser.service.volatile.plan.load_full();
+    let around = browser.surroundings();
+    let caller = browser.caller.clone();
     blocking(move || {
-        let mut queue: Vec<_> = state.jobs().filter(|job| !job.is_over() && caller.may_see(&state, job)).collect();
+        let mut queue: Vec<_> = state.jobs().filter(|job| !job.is_over() && may_see(&state, &caller, job)).collect();
         let priority = |job: &Job| (job.state == JobState::Pending).then(|| plan.ranking.priority(&state, job));
         queue.sort_by_cached_key(|job| (Reverse(priority(job)), job.id));
         let nodes = nodes.iter().filter(|view| !view.node.is_gone()).map(|view| node(&state, &caller, view));
@@ -63,7 +70,7 @@ fn node(state: &State, caller: &Caller, view: &NodeView) -> Value {
     let note = node_state::mark(view).map(|mark| mark.reason).unwrap_or_default();
     let mut holders = Vec::new();
     for job in node.taken.jobs.iter().filter_map(|id| state.job(*id)) {
-        let user = if caller.may_see(state, job) { job.owner.user.as_str() } else { "a guest" };
+        let user = if may_see(state, caller, job) { job.owner.user.as_str() } else { "a guest" };
         let allocs = job.run.iter().flat_map(|run| &run.allocs).filter(|alloc| alloc.node == node.id);
         holders.extend(allocs.flat_map(|alloc| gpus_of(node, alloc)).map(|index| (index, user)));
     }
@@ -91,13 +98,15 @@ fn node(state: &State, caller: &Caller, view: &NodeView) -> Value {
     })
 }
 
-pub async fn usage(Browser { http, caller, _slot, .. }: Browser) -> Answer {
+pub async fn usage(request: LoggedIn) -> Answer {
+    let Browser { http, service, caller, _slot, .. } = request.permit(Call::UseDashboard)?;
     let make = async {
-        let (now, state) = (clock_now(), http.service.view());
+        let now = clock_now();
+        let state = service.view();
         let start = now.as_s().saturating_sub(STEPS.0 as u64 * STEPS.1);
         let request =
             pb::ListRecordsRequest { from_ms: start * 1000, until_ms: now.0, duplicates: true, ..Default::default() };
-        let (_slot, records) = http.service.records(&caller, request).await?.records();
+        let (_slot, records) = service.records(&caller, request).await?.records();
         blocking(move || {
             let (mut gpus, mut cpus) = ([0.0; STEPS.0], [0.0; STEPS.0]);
             for record in records {

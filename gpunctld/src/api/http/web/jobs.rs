@@ -13,7 +13,7 @@ use gpun_compat::{
 };
 use gpun_core::{
     JobId, Outcome, Refusal, RequestId, Shared, State, TimeMs,
-    authz::is_operator,
+    authz::{Call, Subject, authorize},
     command::{Act, JobRef},
     history::{AttemptEnd, Record},
     job::{Job, JobState},
@@ -28,7 +28,7 @@ use gpun_sched::Plan;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{super::Surroundings, Answer, Browser, Json, Sent, campus::gpus_of};
+use super::{super::Surroundings, Answer, Browser, Json, LoggedIn, Sent, campus::gpus_of};
 use crate::{
     api::{Error, blocking, read::views::job_view},
     log::propose::clock_now,
@@ -75,23 +75,14 @@ pub fn stay(job: &Job) -> Option<(u64, Option<u64>)> {
 }
 
 impl Browser {
-    /// A lent machine is not believed about its users.
-    fn as_user(&self) -> Result<(), Error> {
-        match self.caller.is_on_lent_machine() {
-            true => Err(Error::Denied("This login was made on a lent machine, and has no jobs.".to_owned())),
-            false => Ok(()),
-        }
-    }
-
     /// The attempts of a job, oldest first, and how it is now.
     async fn find(&self, id: u32) -> Result<(Vec<Record>, JobView), Error> {
-        self.as_user()?;
         let request = pb::ListRecordsRequest {
             jobs: vec![encode(&reference(JobId(id)))],
             duplicates: true,
             ..Default::default()
         };
-        let (_slot, records) = self.http.service.records(&self.caller, request).await?.records();
+        let (_slot, records) = self.service.records(&self.caller, request).await?.records();
         // The number of an array also means its tasks.
         let own = records.filter(move |record| record.as_ref().ok().is_none_or(|record| record.view.job.id.0 == id));
         let mut all = blocking(move || own.collect::<Result<Vec<_>, _>>()).await??;
@@ -100,18 +91,22 @@ impl Browser {
         Ok((all, view))
     }
 
-    /// Output and notebooks are the user's own, as they are in a shell.
-    fn owns(&self, job: &Job) -> Result<(), Error> {
-        match [0, job.owner.uid].contains(&self.caller.uid()) {
-            true => Ok(()),
-            false => Err(Error::Denied(format!("Job {} belongs to {}.", job.id, job.owner.user))),
+    fn may(&self, call: Call, job: &Job) -> bool {
+        authorize(&self.service.view(), &self.caller, call, Subject::Job(job)).is_ok()
+    }
+
+    fn require_output_of(&self, job: &Job) -> Result<(), Error> {
+        if !self.may(Call::ReadOutput, job) {
+            return Err(Error::Denied(format!("Job {} belongs to {}.", job.id, job.owner.user)));
         }
+        Ok(())
     }
 
     /// Asks the web proxy of this machine, or else that of the machine where the job was submitted.
     async fn app(&self, job: &Job, wants_link: bool) -> Result<Option<pb::Published>, Error> {
-        self.owns(job)?;
-        let (service, again) = (&self.http.service, Some(pb::PublishAgain { uid: job.owner.uid, wants_link }));
+        self.require_output_of(job)?;
+        let service = &self.service;
+        let again = Some(pb::PublishAgain { uid: job.owner.uid, wants_link });
         let request =
             pb::Publish { name: gate::notebook_name(job.id.0), job_id: job.id.0, again, ..Default::default() };
         let (dir, asked) = (service.about.cluster_dir.clone(), request.clone());
@@ -132,15 +127,16 @@ fn submitted_on<'a>(state: &'a State, job: &Job) -> Option<&'a Node> {
     state.nodes().map(|node| &**node).find(|node| is_it(node))
 }
 
-pub async fn list(browser: Browser) -> Answer {
-    browser.as_user()?;
-    let Browser { http, caller, .. } = &browser;
-    let (uid, around) = (caller.uid(), http.surroundings(caller));
+pub async fn list(request: LoggedIn) -> Answer {
+    let browser = request.permit(Call::ShowRecords)?;
+    let Browser { http, service, caller, .. } = &browser;
+    let uid = caller.uid();
+    let around = browser.surroundings();
     let make = async {
         let (now, around) = (clock_now(), around.clone());
         let (users, from_ms) = (vec![uid.to_string()], now.0.saturating_sub(ENDED_S * 1000));
         let request = pb::ListRecordsRequest { users, from_ms, until_ms: now.0, ..Default::default() };
-        let (_slot, records) = http.service.records(caller, request).await?.records();
+        let (_slot, records) = service.records(caller, request).await?.records();
         blocking(move || {
             let mut newest = BTreeMap::new();
             for record in records {
@@ -153,7 +149,8 @@ pub async fn list(browser: Browser) -> Answer {
         .await?
     };
     let ended: Vec<Value> = http.kept.ended.get(uid, Duration::from_secs(30), make).await?;
-    let (state, plan) = (http.service.fresh_view().await?, http.service.volatile.plan.load_full());
+    let state = service.fresh_view().await?;
+    let plan = service.volatile.plan.load_full();
     blocking(move || {
         let mut own: Vec<_> = state.jobs().filter(|job| job.owner.uid == uid).collect();
         own.sort_by_key(|job| (job.state.is_final(), Reverse(job.id)));
@@ -169,10 +166,12 @@ pub async fn list(browser: Browser) -> Answer {
     .await
 }
 
-pub async fn detail(browser: Browser, Path(id): Path<u32>) -> Answer {
+pub async fn detail(request: LoggedIn, Path(id): Path<u32>) -> Answer {
+    let browser = request.permit(Call::ShowRecords)?;
     let (attempts, view) = browser.find(id).await?;
-    let (Browser { http, caller, .. }, job) = (&browser, &*view.job);
-    let (service, state) = (&http.service, http.service.view());
+    let Browser { http, service, caller, .. } = &browser;
+    let job = &*view.job;
+    let state = service.view();
     let explain = async {
         let answer =
             service.why(caller, scancel::meant(job, &[])).await?.into_iter().find(|one| one.job.job.id == job.id);
@@ -184,7 +183,7 @@ pub async fn detail(browser: Browser, Path(id): Path<u32>) -> Answer {
         let (start, end) = stay(&view.job)?;
         Some(json!({"nodes": hostlist::compress(&view.nodes), "start": start, "end": end}))
     });
-    let is_yours = job.owner.uid == caller.uid() || is_operator(&state, caller.identity());
+    let is_yours = browser.may(Call::InspectJob, job);
     let mut gpus = Vec::new();
     for alloc in job.run.iter().filter(|_| job.holds_resources()).flat_map(|run| &run.allocs) {
         let Some(node) = state.node(alloc.node) else { continue };
@@ -198,7 +197,7 @@ pub async fn detail(browser: Browser, Path(id): Path<u32>) -> Answer {
         }));
     }
     let has_notebook = !job.state.is_final() && matches!(browser.app(job, false).await, Ok(Some(_)));
-    let around = http.surroundings(caller);
+    let around = browser.surroundings();
     Ok(Json(json!({
         "now": around.now_s, "job": row(&view, &around), "comment": job.spec.comment.as_deref().unwrap_or_default(),
         "why": Vec::from_iter(why.lines().map(str::trim)), "stays": Value::from_iter(stays), "gpus": gpus,
@@ -206,10 +205,13 @@ pub async fn detail(browser: Browser, Path(id): Path<u32>) -> Answer {
     })))
 }
 
-pub async fn output(browser: Browser, Path(id): Path<u32>, RawQuery(query): RawQuery) -> Answer {
+pub async fn output(request: LoggedIn, Path(id): Path<u32>, RawQuery(query): RawQuery) -> Answer {
+    let browser = request.permit(Call::ReadOutput)?;
     let (attempts, view) = browser.find(id).await?;
-    let (service, job, row) = (&browser.http.service, &*view.job, JobRow::new(&view));
-    browser.owns(job)?;
+    let service = &browser.service;
+    let job = &*view.job;
+    let row = JobRow::new(&view);
+    browser.require_output_of(job)?;
     let (state, path) = (service.view(), row.expanded(&row.std_out()));
     let from = query.and_then(|query| query.strip_prefix("from=")?.parse().ok());
     let last = attempts.iter().rev().find_map(|record| state.node(record.view.job.run.as_ref()?.script_node()?));
@@ -248,10 +250,11 @@ pub struct Script {
     directory: String,
 }
 
-pub async fn submit(browser: Browser, Sent(Script { script, directory }): Sent<Script>) -> Answer {
-    browser.as_user()?;
-    let Browser { http, caller, .. } = &browser;
-    let (owner, around) = (http.service.owner(caller.identity().clone()).await?, http.surroundings(caller));
+pub async fn submit(request: LoggedIn, Sent(Script { script, directory }): Sent<Script>) -> Answer {
+    let browser = request.permit(Call::Submit)?;
+    let Browser { service, caller, .. } = &browser;
+    let owner = service.owner(caller.identity().clone()).await?;
+    let around = browser.surroundings();
     let login = [
         ("HOME", &*owner.home),
         ("USER", &owner.user),
@@ -261,15 +264,16 @@ pub async fn submit(browser: Browser, Sent(Script { script, directory }): Sent<S
     let variables = login.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
     let job =
         blocking(move || of_script(script, &directory, variables, &around.context())).await?.map_err(Error::Invalid)?;
-    match http.service.submit_read(caller, RequestId(rand::random()), job).await {
+    match service.submit_read(caller, RequestId(rand::random()), job).await {
         Err(Error::Refused(refusal)) if let Some(advice) = advice(&refusal) => Err(Error::Invalid(advice.to_owned())),
         submitted => Ok(Json(json!({"id": submitted?.0}))),
     }
 }
 
-pub async fn cancel(browser: Browser, Path(id): Path<u32>) -> Answer {
+pub async fn cancel(request: LoggedIn, Path(id): Path<u32>) -> Answer {
+    let browser = request.permit(Call::ControlJob)?;
     let (_, view) = browser.find(id).await?;
-    match browser.http.service.act(&browser.caller, Act::Cancel(scancel::meant(&view.job, &[]))).await? {
+    match browser.service.act(&browser.caller, Act::Cancel(scancel::meant(&view.job, &[]))).await? {
         Outcome::Refused(refusal) => Err(refusal.into()),
         _ => Ok(Json(json!({}))),
     }
@@ -280,9 +284,9 @@ pub struct More {
     seconds: u64,
 }
 
-pub async fn extend(browser: Browser, Path(id): Path<u32>, Sent(More { seconds }): Sent<More>) -> Answer {
-    browser.as_user()?;
-    let service = &browser.http.service;
+pub async fn extend(request: LoggedIn, Path(id): Path<u32>, Sent(More { seconds }): Sent<More>) -> Answer {
+    let browser = request.permit(Call::ControlJob)?;
+    let service = &browser.service;
     let limit = async || {
         Ok::<_, Error>(service.fresh_view().await?.job(JobId(id)).ok_or(Refusal::UnknownJob)?.time_limit.seconds())
     };
@@ -297,7 +301,8 @@ pub async fn extend(browser: Browser, Path(id): Path<u32>, Sent(More { seconds }
     Ok(Json(json!({"message": message})))
 }
 
-pub async fn notebook(browser: Browser, Path(id): Path<u32>) -> Answer {
+pub async fn notebook(request: LoggedIn, Path(id): Path<u32>) -> Answer {
+    let browser = request.permit(Call::ReadOutput)?;
     let (_, view) = browser.find(id).await?;
     let none = || Error::NotFound(format!("The job has no notebook: `gpun notebook {id}` starts one."));
     Ok(Json(json!({"link": browser.app(&view.job, true).await?.ok_or_else(none)?.link})))

@@ -2,7 +2,7 @@
 
 use axum::extract::Path;
 use gpun_compat::policy;
-use gpun_core::{State, lending::InForce};
+use gpun_core::{State, authz::Call, lending::InForce};
 use gpun_proto::{
     EVICTION_GRACE_S, decode, encode,
     pb::{self, node_answer, node_ask, owner_ask::Ask},
@@ -11,7 +11,7 @@ use gpun_sched::Ranking;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{Answer, Browser, Json, Sent};
+use super::{Answer, Browser, Json, LoggedIn, Sent};
 use crate::{
     api::{Error, blocking},
     log::propose::clock_now,
@@ -20,11 +20,12 @@ use crate::{
 impl Browser {
     async fn ask_as_owner(&self, name: &str, ask: Ask) -> Result<(pb::OwnerAnswer, InForce), Error> {
         let not_yours = || Error::Denied(format!("Only its owner may do that: run `gpun web` on {name} itself."));
-        let (ticket, state) = (self.login.tickets.get(name).ok_or_else(not_yours)?.clone(), self.http.service.view());
+        let ticket = self.login.tickets.get(name).ok_or_else(not_yours)?.clone();
+        let state = self.service.view();
         let node = state.node_named(name).ok_or_else(|| Error::NotFound(format!("{name} is not in the cluster.")))?;
         let ask = node_ask::Ask::Owner(pb::ByTicket { ticket, ask: Some(pb::OwnerAsk { ask: Some(ask) }) });
         let advice = |error| Error::Invalid(format!("{error} On the machine itself, `gpun drain --now` always works."));
-        match self.http.service.ask_node(node, ask).await.map_err(advice)? {
+        match self.service.ask_node(node, ask).await.map_err(advice)? {
             node_answer::Answer::Owner(answer) if answer.refused.is_empty() => {
                 let force = decode(&answer.policy).map_err(Error::unreadable)?;
                 Ok((answer, force))
@@ -36,7 +37,7 @@ impl Browser {
 
     async fn machine(&self, name: String, ask: Ask) -> Answer {
         let (answer, InForce { policy, .. }) = self.ask_as_owner(&name, ask).await?;
-        let state = self.http.service.view();
+        let state = self.service.view();
         let time = |ms: u64| (ms > 0).then_some(ms / 1000);
         blocking(move || {
             let guest = |guest: &pb::Guest| {
@@ -73,17 +74,20 @@ fn earned(state: &State, lab: &str) -> Value {
     json!({"lab": lab, "gpu_hours": own / 3600.0, "priority": (own / most * f64::from(state.weights().lent)).round()})
 }
 
-pub async fn look(browser: Browser, Path(name): Path<String>) -> Answer {
+pub async fn look(request: LoggedIn, Path(name): Path<String>) -> Answer {
+    let browser = request.permit(Call::OrderMachine)?;
     browser.machine(name, Ask::Look(pb::OwnerLook {})).await
 }
 
-pub async fn take_back(browser: Browser, Path(name): Path<String>) -> Answer {
+pub async fn take_back(request: LoggedIn, Path(name): Path<String>) -> Answer {
+    let browser = request.permit(Call::OrderMachine)?;
     let drain =
         pb::OwnerDrain { leave: pb::OwnerLeave::Saved.into(), within_s: EVICTION_GRACE_S, ..Default::default() };
     browser.machine(name, Ask::Drain(drain)).await
 }
 
-pub async fn lend(browser: Browser, Path(name): Path<String>) -> Answer {
+pub async fn lend(request: LoggedIn, Path(name): Path<String>) -> Answer {
+    let browser = request.permit(Call::OrderMachine)?;
     browser.machine(name, Ask::Resume(pb::OwnerResume {})).await
 }
 
@@ -92,7 +96,8 @@ pub struct Hours {
     hours: Vec<String>,
 }
 
-pub async fn hours(browser: Browser, Path(name): Path<String>, Sent(Hours { hours }): Sent<Hours>) -> Answer {
+pub async fn hours(request: LoggedIn, Path(name): Path<String>, Sent(Hours { hours }): Sent<Hours>) -> Answer {
+    let browser = request.permit(Call::OrderMachine)?;
     let (_, force) = browser.ask_as_owner(&name, Ask::Look(pb::OwnerLook {})).await?;
     let policy = policy::with_hours(&force.policy, &hours).map_err(|error| Error::Invalid(error.to_string()))?;
     browser.machine(name, Ask::Policy(pb::OwnerPolicy { policy: encode(&policy), is_test: false })).await

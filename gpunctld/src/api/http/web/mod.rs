@@ -15,20 +15,22 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use gpun_core::{JobId, Refusal};
+use futures_util::{StreamExt, stream};
+use gpun_core::{
+    JobId, Refusal,
+    authz::{Call, Caller},
+};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use self::cache::Cache;
-use super::{Http, Unread, Visit, text};
-use crate::{
-    api::{
-        Error,
-        access::{LOGIN_S, Login},
-        read::listing::Slot,
-    },
-    network::identity::Caller,
+use super::{Http, Surroundings, Unread, Visit, text};
+use crate::api::{
+    Error,
+    access::{LOGIN_S, Login},
+    read::listing::Slot,
+    service::Service,
 };
 
 const COOKIE: &str = "gpunion";
@@ -130,15 +132,37 @@ impl<T: DeserializeOwned> FromRequest<Arc<Http>> for Sent<T> {
     }
 }
 
-/// A request of a browser that is logged in.
+/// A request of a browser that is logged in. It reaches the service only through [`LoggedIn::permit`].
+struct LoggedIn {
+    http: Arc<Http>,
+    login: Login,
+    slot: Slot,
+}
+
+/// A request of a browser that the table of rights has allowed.
 struct Browser {
     http: Arc<Http>,
+    service: Arc<Service>,
     caller: Caller,
     login: Login,
     _slot: Slot,
 }
 
-impl FromRequestParts<Arc<Http>> for Browser {
+impl LoggedIn {
+    fn permit(self, call: Call) -> Result<Browser, Error> {
+        let caller = self.login.caller();
+        let service = self.http.service.permit(&caller, call)?.clone();
+        Ok(Browser { http: self.http, service, caller, login: self.login, _slot: self.slot })
+    }
+}
+
+impl Browser {
+    fn surroundings(&self) -> Surroundings {
+        self.http.surroundings(&self.service, &self.caller)
+    }
+}
+
+impl FromRequestParts<Arc<Http>> for LoggedIn {
     type Rejection = Error;
 
     async fn from_request_parts(head: &mut Parts, http: &Arc<Http>) -> Result<Self, Error> {
@@ -146,16 +170,15 @@ impl FromRequestParts<Arc<Http>> for Browser {
         // Another server of this host may have set a cookie of the same name.
         let cookies = text(&head.headers, "cookie").unwrap_or_default().split(';');
         let mut cookies = cookies.filter_map(|one| one.trim().strip_prefix(COOKIE)?.strip_prefix('='));
-        let found = cookies.find_map(|cookie| http.service.logged_in(cookie, proof));
-        let (caller, login) =
-            found.ok_or_else(|| Error::Nobody("You are not logged in: run `gpun web`.".to_owned()))?;
+        let found = cookies.find_map(|cookie| http.service.authenticator().logged_in(cookie, proof));
+        let login = found.ok_or_else(|| Error::Nobody("You are not logged in: run `gpun web`.".to_owned()))?;
         let visit: &Visit = head.extensions.get().ok_or_else(|| Error::internal("a request without a connection"))?;
-        Ok(Self { http: http.clone(), _slot: http.admit(visit, &caller).await?, caller, login })
+        Ok(Self { http: http.clone(), slot: http.admit(visit, &login.caller()).await?, login })
     }
 }
 
 fn set_cookie(http: &Http, value: &str, seconds: u64) -> [(header::HeaderName, String); 1] {
-    let secure = if http.service.origin().is_some_and(|origin| origin.starts_with("https:")) { "; Secure" } else { "" };
+    let secure = if http.service.authenticator().is_https() { "; Secure" } else { "" };
     [(
         header::SET_COOKIE,
         format!("{COOKIE}={value}; Path=/gpunion/v1; Max-Age={seconds}; HttpOnly; SameSite=Strict{secure}"),
@@ -168,26 +191,34 @@ struct Link {
 }
 
 async fn log_in(State(http): State<Arc<Http>>, Sent(Link { link }): Sent<Link>) -> Result<impl IntoResponse, Error> {
-    let (cookie, proof) = http.service.log_in(&link)?;
+    let (cookie, proof) = http.service.authenticator().log_in(&link)?;
     Ok((set_cookie(&http, &cookie, LOGIN_S), Json(json!({"proof": proof}))))
 }
 
-async fn log_out(browser: Browser) -> impl IntoResponse {
-    set_cookie(&browser.http, "", 0)
+async fn log_out(request: LoggedIn) -> Result<impl IntoResponse, Error> {
+    let browser = request.permit(Call::UseDashboard)?;
+    browser.service.log_out(&browser.login).await?;
+    Ok(set_cookie(&browser.http, "", 0))
 }
 
-/// One line at once, one after each change of the state, and one in between to show that the controller is there.
-async fn changes(browser: Browser) -> impl IntoResponse {
-    let applied = browser.http.service.store.watch_applied();
-    let lines = futures_util::stream::unfold((applied, true), async |(mut applied, is_first)| {
-        if !is_first {
-            sleep(CHANGES.0).await;
-            timeout(CHANGES.1 - CHANGES.0, applied.changed()).await.unwrap_or(Ok(())).ok()?;
-        }
+/// Sends one line at once, one after each change of the state, and one in between to show that the controller is there. The answer ends
+/// with the login.
+async fn changes(request: LoggedIn) -> Result<impl IntoResponse, Error> {
+    const LINE: Result<&str, Infallible> = Ok("change\n");
+    let Browser { http, service, login, .. } = request.permit(Call::UseDashboard)?;
+    let mut applied = service.store.watch_applied();
+    applied.mark_unchanged();
+    let later = stream::unfold((applied, http, login), async |(mut applied, http, login)| {
+        sleep(CHANGES.0).await;
+        timeout(CHANGES.1 - CHANGES.0, applied.changed()).await.unwrap_or(Ok(())).ok()?;
         applied.mark_unchanged();
-        Some((Ok::<_, Infallible>("change\n"), (applied, false)))
+        if !http.service.authenticator().is_valid(&login) {
+            return None;
+        }
+        Some((LINE, (applied, http, login)))
     });
-    ([("content-type", "text/plain"), ("x-accel-buffering", "no")], Body::from_stream(lines))
+    let lines = stream::iter([LINE]).chain(later);
+    Ok(([("content-type", "text/plain"), ("x-accel-buffering", "no")], Body::from_stream(lines)))
 }
 
 #[cfg(test)]

@@ -1,5 +1,17 @@
-//! Who may do what: one pure function, tested as a table.
+//! Authorization of all calls to the controller and the depot.
+//!
+//! Each [`Call`] has a row in the table of [`Rights`], which [`authorize`] applies to a [`Caller`] before the controller or the depot
+//! serves it. The functions of this file run when an entry of the log is applied. They add the rules that depend on a change's values.
 
+mod authorize;
+mod caller;
+mod table;
+
+pub use self::{
+    authorize::{Denial, Subject, authorize, authorize_act},
+    caller::Caller,
+    table::{Call, Grant, Rights},
+};
 use crate::{
     Refusal, State, TimeLimit,
     accounting::{AdminLevel, Book, Change},
@@ -20,57 +32,27 @@ pub fn is_operator(state: &State, who: &Identity) -> bool {
 /// # Errors
 /// [`Refusal::AccessDenied`]; [`Refusal::JobHeld`] for a priority that would end a hold.
 pub fn decide(state: &State, who: &Identity, act: &Act, job: Option<&Job>) -> Result<(), Refusal> {
-    let is_roots = matches!(act, Act::Invite { .. } | Act::Admit { .. } | Act::Dismiss { .. } | Act::Depot(_));
-    // Root of a machine may become every user whom that machine knows.
-    if who.uid == 0 || (!is_roots && is_operator(state, who)) {
-        return Ok(());
+    let subject = job.map_or(Subject::Other, Subject::Job);
+    authorize(state, &Caller::User(who.clone()), Call::of_act(act), subject).map_err(|_| Refusal::AccessDenied)?;
+    match (act, job) {
+        (Act::UpdateJob { change, .. }, Some(job)) if !is_operator(state, who) => decide_own_change(state, job, change),
+        _ => Ok(()),
     }
-    let owns = job.is_some_and(|job| job.owner.uid == who.uid);
-    let allowed = match act {
-        Act::Cancel(_)
-        | Act::Signal { .. }
-        | Act::Hold { .. }
-        | Act::Release(_)
-        | Act::Requeue { .. }
-        | Act::RequeueWith { .. }
-        | Act::Save(_)
-        | Act::Restore { .. }
-        | Act::Finish { .. }
-        | Act::SignalStep { .. } => owns,
-        // What a user may change of an own job is decided field by field, against the job's present values.
-        Act::UpdateJob { change, .. } if owns && job.is_some_and(|job| wants_out_of_hold(job, change)) => {
-            return Err(Refusal::JobHeld);
-        }
-        Act::UpdateJob { change, .. } => {
-            owns && job.is_some_and(|job| {
-                let pending = job.state == JobState::Pending;
-                let standing = Standing { nice: job.spec.nice, priority: job.priority };
-                reserved(change.admin_comment.is_some(), change.nice, change.priority, standing).is_none()
-                    && (!pending || (change.oversubscribe.is_none() && change.ntasks_per_node.is_none()))
-                    && change
-                        .end_time
-                        .is_none_or(|end| job.limit_to_end_at(end).is_none_or(|new| new <= job.time_limit))
-                    && change.deadline.is_none()
-                    && change.contiguous.is_none()
-                    && change.time_limit.is_none_or(|limit| limit <= job.time_limit || may_grow_to(state, job, limit))
-            })
-        }
-        // Each change is decided for itself.
-        Act::Account(_) => true,
-        Act::Suspend(_)
-        | Act::Resume(_)
-        | Act::UpdateNode { .. }
-        | Act::UpdatePartition { .. }
-        | Act::CreatePartition { .. }
-        | Act::DeletePartition { .. }
-        | Act::CreateReservation(_)
-        | Act::UpdateReservation { .. }
-        | Act::DeleteReservation { .. }
-        | Act::Invite { .. }
-        | Act::Admit { .. }
-        | Act::Dismiss { .. }
-        | Act::Depot(_) => false,
-    };
+}
+
+/// Decides field by field, against the job's present values, what a user may change of an own job.
+fn decide_own_change(state: &State, job: &Job, change: &JobChange) -> Result<(), Refusal> {
+    if wants_out_of_hold(job, change) {
+        return Err(Refusal::JobHeld);
+    }
+    let pending = job.state == JobState::Pending;
+    let standing = Standing { nice: job.spec.nice, priority: job.priority };
+    let allowed = reserved(change.admin_comment.is_some(), change.nice, change.priority, standing).is_none()
+        && (!pending || (change.oversubscribe.is_none() && change.ntasks_per_node.is_none()))
+        && change.end_time.is_none_or(|end| job.limit_to_end_at(end).is_none_or(|new| new <= job.time_limit))
+        && change.deadline.is_none()
+        && change.contiguous.is_none()
+        && change.time_limit.is_none_or(|limit| limit <= job.time_limit || may_grow_to(state, job, limit));
     if allowed { Ok(()) } else { Err(Refusal::AccessDenied) }
 }
 
@@ -136,7 +118,7 @@ fn may_grow_to(state: &State, job: &Job, limit: TimeLimit) -> bool {
 
 /// True if `who` may see the script and the environment of a job.
 pub fn may_read_script(state: &State, who: &Identity, job: &Job) -> bool {
-    is_operator(state, who) || job.owner.uid == who.uid
+    authorize(state, &Caller::User(who.clone()), Call::InspectJob, Subject::Job(job)).is_ok()
 }
 
 /// Decides whether `who` may do a change of accounting. Operators may do everything, but raise nobody above themselves;

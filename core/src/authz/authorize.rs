@@ -1,0 +1,200 @@
+//! Applies the table of rights to a caller and to what the call is about.
+
+use super::{Call, Caller, Grant, is_operator};
+use crate::{
+    State,
+    command::{Act, JobChange},
+    job::Job,
+    node::Node,
+    version,
+};
+
+/// The job, machine or account that a call reads or changes.
+#[derive(Debug, Clone, Copy)]
+pub enum Subject<'a> {
+    /// Nothing, or nothing that is known yet. A grant that depends on the subject passes, and is checked again with it.
+    Any,
+    /// A job, also one from the history.
+    Job(&'a Job),
+    /// A machine, or its node.
+    Machine(&'a str),
+    /// The line of an account in the fair tree, without those of its users.
+    Account(&'a str),
+    /// Something that belongs to no job, machine or lab.
+    Other,
+}
+
+/// Why a call is not allowed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Denial {
+    /// The machine that vouches for the caller has been removed from the cluster.
+    RemovedMachine,
+    /// No caller of this kind may make the call.
+    WrongKind,
+    /// Only root may.
+    NotRoot,
+    /// Only operators may.
+    NotOperator,
+    /// The caller may make the call, but not about this subject.
+    WrongSubject,
+}
+
+impl Denial {
+    /// Returns the message for the caller.
+    pub fn explain(self, caller: &Caller, call: Call) -> String {
+        let what = call.description();
+        let machine = caller.machine().unwrap_or_default();
+        match (self, caller) {
+            (Self::RemovedMachine, _) => format!("{machine} does not belong to the cluster any more"),
+            (Self::NotRoot, _) => format!("only root may {what}"),
+            (Self::NotOperator, _) => format!("only operators may {what}"),
+            (_, Caller::SealedJob { .. }) => {
+                format!("a sealed job speaks only for itself, and may not {what}: do that where you submit jobs")
+            }
+            (_, Caller::LentMachine { .. }) => {
+                format!("{machine} is a lent machine, whose users may not {what}: do that where you submit jobs")
+            }
+            (_, Caller::DashboardLogin { lent_machine: Some(_), .. }) => {
+                format!(
+                    "this login was made on a lent machine, and may not {what}: run `gpun web` where you submit jobs"
+                )
+            }
+            (Self::WrongSubject, _) => format!("only the job's user may {what}"),
+            (Self::WrongKind, _) => format!("this kind of caller may not {what}"),
+        }
+    }
+}
+
+/// Decides whether `caller` may make `call` about `subject`.
+pub fn authorize(state: &State, caller: &Caller, call: Call, subject: Subject<'_>) -> Result<(), Denial> {
+    // A connection or a login can outlast the machine's membership.
+    if caller.machine().is_some_and(|machine| !state.machines().members.contains_key(machine)) {
+        return Err(Denial::RemovedMachine);
+    }
+    let grant = call.rights().of(caller);
+    match grant {
+        Grant::No => Err(Denial::WrongKind),
+        Grant::Root | Grant::MachineRoot if caller.uid() != 0 => Err(Denial::NotRoot),
+        Grant::Operator if !is_operator(state, caller.identity()) => Err(Denial::NotOperator),
+        Grant::PlainJobHere if !has_plain_job_here(state, caller) => Err(Denial::WrongKind),
+        _ if covers(state, caller, grant, subject) => Ok(()),
+        _ => Err(Denial::WrongSubject),
+    }
+}
+
+/// Decides whether an act may be proposed to the log.
+///
+/// The log knows the user but not the kind of caller. It decides job by job for users of the cluster, so that an act on an array is
+/// done to the tasks that allow it. All that depends on the kind is decided here.
+pub fn authorize_act(state: &State, caller: &Caller, act: &Act) -> Result<(), Denial> {
+    let call = Call::of_act(act);
+    if caller.confined_to().is_none() {
+        return match authorize(state, caller, call, Subject::Any) {
+            Err(Denial::NotRoot | Denial::NotOperator) => Ok(()),
+            decided => decided,
+        };
+    }
+    if let Act::Dismiss { name } = act {
+        return authorize(state, caller, call, Subject::Machine(name));
+    }
+    let meant = match act.jobs() {
+        Some(jobs) => state.jobs_meant(std::slice::from_ref(jobs)),
+        None => Vec::new(),
+    };
+    if meant.is_empty() {
+        return authorize(state, caller, call, Subject::Other);
+    }
+    for job in meant {
+        authorize(state, caller, call, Subject::Job(job))?;
+        if let Act::UpdateJob { change, .. } = act
+            && !is_change_for_own_node(state, job, change)
+        {
+            return Err(Denial::WrongSubject);
+        }
+    }
+    Ok(())
+}
+
+fn covers(state: &State, caller: &Caller, grant: Grant, subject: Subject<'_>) -> bool {
+    let is_root = caller.uid() == 0;
+    match (grant, subject) {
+        (Grant::Yes | Grant::Root | Grant::Operator | Grant::PlainJobHere | Grant::Ticket, _) | (_, Subject::Any) => {
+            true
+        }
+        (Grant::Own | Grant::OwnOrOperator, Subject::Job(job)) if owns(caller, job) => true,
+        (Grant::Own, _) => is_root,
+        (Grant::OwnOrOperator, _) => is_operator(state, caller.identity()),
+        (Grant::OwnHere, Subject::Job(job)) => owns(caller, job) && runs_here(state, caller, job),
+        // An owner may ask where the evicted jobs went.
+        (Grant::Guests, Subject::Job(job)) => {
+            (is_root || owns(caller, job)) && (runs_here(state, caller, job) || was_saved_here(state, caller, job))
+        }
+        (Grant::Itself, Subject::Job(job)) => is_itself(caller, job) && runs_here(state, caller, job),
+        (Grant::MachineRoot, Subject::Machine(name)) => caller.machine() == Some(name),
+        (Grant::OwnLab, Subject::Account(account)) => {
+            node_of(state, caller).is_some_and(|node| node.inventory.lab.as_deref() == Some(account))
+        }
+        _ => false,
+    }
+}
+
+fn owns(caller: &Caller, job: &Job) -> bool {
+    job.owner.uid == caller.uid()
+}
+
+fn is_itself(caller: &Caller, job: &Job) -> bool {
+    let Caller::SealedJob { job: own, .. } = caller else { return false };
+    owns(caller, job) && job.spec.is_sealed() && own.is_none_or(|own| own == job.id)
+}
+
+fn node_of<'a>(state: &'a State, caller: &Caller) -> Option<&'a Node> {
+    state.node_named(caller.machine()?).map(|node| &**node)
+}
+
+fn runs_here(state: &State, caller: &Caller, job: &Job) -> bool {
+    match (node_of(state, caller), &job.run) {
+        (Some(node), Some(run)) => run.holds(node.id),
+        _ => false,
+    }
+}
+
+fn was_saved_here(state: &State, caller: &Caller, job: &Job) -> bool {
+    match (node_of(state, caller), &job.checkpoint) {
+        (Some(node), Some(checkpoint)) => checkpoint.node == Some(node.id),
+        _ => false,
+    }
+}
+
+fn has_plain_job_here(state: &State, caller: &Caller) -> bool {
+    let Some(node) = node_of(state, caller) else { return false };
+    let mut jobs = node.taken.jobs.iter().filter_map(|id| state.job(*id));
+    jobs.any(|job| owns(caller, job) && !job.spec.is_sealed())
+}
+
+/// Returns whether a lent machine or a sealed job may make this change: to a job's labels, or to give up time, priority or nodes.
+///
+/// The fields are listed, because the job's state does not protect the others. A job that runs now may be back in the queue when the
+/// change is applied, and its output files could then be changed. The limits are compared here, because the log would let an operator's
+/// job raise them.
+fn is_change_for_own_node(state: &State, job: &Job, change: &JobChange) -> bool {
+    let mut allowed = JobChange {
+        comment: change.comment.clone(),
+        extra: change.extra.clone(),
+        wckey: change.wckey.clone(),
+        requeue: change.requeue,
+        ..JobChange::default()
+    };
+    if !job.spec.is_sealed() || state.entry_version() >= version::CALLERS {
+        allowed.name.clone_from(&change.name);
+    }
+    if !job.spec.is_sealed() {
+        allowed.node_list.clone_from(&change.node_list);
+        allowed.nodes_min = change.nodes_min;
+        allowed.nodes_max = change.nodes_max;
+    }
+    allowed.time_limit = change.time_limit.filter(|limit| *limit <= job.time_limit);
+    allowed.end_time = change.end_time.filter(|end| job.limit_to_end_at(*end).is_some_and(|new| new <= job.time_limit));
+    allowed.nice = change.nice.filter(|nice| *nice >= job.spec.nice);
+    allowed.priority = change.priority.filter(|priority| *priority <= job.priority);
+    allowed == *change
+}

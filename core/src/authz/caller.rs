@@ -1,0 +1,97 @@
+//! The kinds of caller. A caller is made from what the kernel, a certificate or a signature says, never from a request's body.
+
+use minicbor::{Decode, Encode};
+
+use crate::{JobId, command::Identity};
+
+/// The user who makes a call, together with the source of that identity.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub enum Caller {
+    /// A user of a controller's machine, named by its kernel.
+    #[n(0)]
+    User(#[n(0)] Identity),
+    /// A user of a login node. The cluster believes such a machine as it does its own kernel.
+    #[n(1)]
+    LoginNode {
+        /// The user that the machine names.
+        #[n(0)]
+        user: Identity,
+        /// The name in the machine's certificate.
+        #[n(1)]
+        machine: String,
+    },
+    /// A user or a plain job on a lent machine. Root there can name any user, so this counts only for what that root controls anyway.
+    #[n(2)]
+    LentMachine {
+        /// The user that the machine names.
+        #[n(0)]
+        user: Identity,
+        /// The name in the machine's certificate.
+        #[n(1)]
+        machine: String,
+    },
+    /// A process of a sealed job. On any machine it may come from a checkpoint that some lab has made.
+    #[n(3)]
+    SealedJob {
+        /// The job's user.
+        #[n(0)]
+        user: Identity,
+        /// The name in the certificate of the job's machine.
+        #[n(1)]
+        machine: String,
+        /// `None` from a node of version 20, which does not say. Each sealed job of the user on that node then counts as the caller.
+        #[n(2)]
+        job: Option<JobId>,
+    },
+    /// The user that a token of the REST interface names.
+    #[n(4)]
+    Token(#[n(0)] Identity),
+    /// A browser that has used a link of `gpun web`.
+    #[n(5)]
+    DashboardLogin {
+        /// The user who asked for the link.
+        #[n(0)]
+        user: Identity,
+        /// The machine on which the link was made, if that is lent.
+        #[n(1)]
+        lent_machine: Option<String>,
+    },
+}
+
+impl Caller {
+    /// Returns the user as the log records it.
+    pub fn identity(&self) -> &Identity {
+        match self {
+            Self::User(user)
+            | Self::Token(user)
+            | Self::LoginNode { user, .. }
+            | Self::LentMachine { user, .. }
+            | Self::SealedJob { user, .. }
+            | Self::DashboardLogin { user, .. } => user,
+        }
+    }
+
+    /// Returns the user id. Of a lent machine it is only a claim, so ask [`super::authorize`] before acting on it.
+    pub fn uid(&self) -> u32 {
+        self.identity().uid
+    }
+
+    /// Returns the machine that vouches for the caller, unless that is a controller.
+    pub fn machine(&self) -> Option<&str> {
+        match self {
+            Self::User(_) | Self::Token(_) => None,
+            Self::LoginNode { machine, .. } | Self::LentMachine { machine, .. } | Self::SealedJob { machine, .. } => {
+                Some(machine)
+            }
+            Self::DashboardLogin { lent_machine, .. } => lent_machine.as_deref(),
+        }
+    }
+
+    /// Returns the machine to whose jobs the caller is confined. `None` means that the caller is a user of the whole cluster.
+    pub fn confined_to(&self) -> Option<&str> {
+        match self {
+            Self::LoginNode { .. } => None,
+            _ => self.machine(),
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! The table of rights: one row for each call, and one column for each kind of caller.
+//!
+//! gRPC, REST, the dashboard and the depot reach what they serve only by naming a [`Call`], and a call without a row does not compile.
+//! `docs/security.md` prints the table, and a test keeps the two equal.
+//!
+//! The log applies the first column to each [`Act`] when it is replayed. A change of that column in a row that [`Call::of_act`] returns
+//! therefore needs a new entry version.
+
+use super::Caller;
+use crate::command::Act;
+
+/// For whom, or for what, a kind of caller may make a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Grant {
+    /// Never.
+    No,
+    /// Always.
+    Yes,
+    /// Only root.
+    Root,
+    /// Root and operators.
+    Operator,
+    /// The job's user, and root.
+    Own,
+    /// The job's user, root and operators.
+    OwnOrOperator,
+    /// The job's user, while the job runs on the caller's machine.
+    OwnHere,
+    /// The job's user and root, if the job runs on the caller's machine or has left its checkpoint there.
+    Guests,
+    /// A sealed job, about itself and while it runs.
+    Itself,
+    /// Root of the caller's machine, about that machine.
+    MachineRoot,
+    /// Anybody on the caller's machine, about the account of its lab.
+    OwnLab,
+    /// A user who has a plain job on the caller's machine, and therefore a home there.
+    PlainJobHere,
+    /// Whoever shows a ticket that the machine has given to its owner. The machine checks it.
+    Ticket,
+}
+
+/// A row of the table, which has a grant for each kind of caller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Rights {
+    /// For [`Caller::User`] and [`Caller::LoginNode`].
+    pub user: Grant,
+    /// For [`Caller::Token`].
+    pub token: Grant,
+    /// For a [`Caller::DashboardLogin`] of the cluster's own machines.
+    pub login: Grant,
+    /// For [`Caller::LentMachine`].
+    pub lent_machine: Grant,
+    /// For a [`Caller::DashboardLogin`] of a lent machine.
+    pub lent_login: Grant,
+    /// For [`Caller::SealedJob`].
+    pub sealed_job: Grant,
+}
+
+impl Rights {
+    /// Returns the cell of the caller's column.
+    pub fn of(&self, caller: &Caller) -> Grant {
+        match caller {
+            Caller::User(_) | Caller::LoginNode { .. } => self.user,
+            Caller::Token(_) => self.token,
+            Caller::DashboardLogin { lent_machine: None, .. } => self.login,
+            Caller::LentMachine { .. } => self.lent_machine,
+            Caller::DashboardLogin { lent_machine: Some(_), .. } => self.lent_login,
+            Caller::SealedJob { .. } => self.sealed_job,
+        }
+    }
+}
+
+/// Declares [`Call`] from its rows, so that the list of calls, their descriptions and their rights cannot differ.
+macro_rules! rights_table {
+    ($($call:ident $user:ident $token:ident $login:ident $lent:ident $lent_login:ident $sealed:ident $what:literal)*) => {
+        /// Something that a caller asks of the controller or the depot.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        #[non_exhaustive]
+        pub enum Call {
+            $(#[doc = concat!("To ", $what, ".")] $call,)*
+        }
+
+        impl Call {
+            /// All calls, in the order of the table.
+            pub const ALL: &[Self] = &[$(Self::$call),*];
+
+            /// Returns the call's row.
+            pub fn rights(self) -> Rights {
+                match self {
+                    $(Self::$call => Rights {
+                        user: Grant::$user,
+                        token: Grant::$token,
+                        login: Grant::$login,
+                        lent_machine: Grant::$lent,
+                        lent_login: Grant::$lent_login,
+                        sealed_job: Grant::$sealed,
+                    },)*
+                }
+            }
+
+            /// Returns what the call does, in words that can follow "may".
+            pub fn description(self) -> &'static str {
+                match self {
+                    $(Self::$call => $what,)*
+                }
+            }
+        }
+    };
+}
+
+rights_table! {
+    // call         user          token         login         lent machine  its login  sealed job
+    ShowCluster     Yes           Yes           Yes           Yes           Yes        Yes     "see nodes, partitions, reservations and settings"
+    ListJobs        Yes           Yes           Yes           Guests        Guests     Itself  "see jobs in the queue"
+    ShowRecords     Yes           Yes           Yes           No            No         No      "see past jobs, why jobs wait, accounts and statistics"
+    ListShares      Yes           Yes           No            OwnLab        No         No      "see fair shares"
+    Submit          Yes           Yes           Yes           No            No         No      "submit jobs"
+    ControlJob      OwnOrOperator OwnOrOperator OwnOrOperator OwnHere       No         Itself  "cancel, signal, hold, requeue, save, change or extend a job"
+    SuspendJob      Operator      Operator      No            No            No         No      "suspend or resume a job"
+    InspectJob      OwnOrOperator No            OwnOrOperator No            No         No      "read a job's script, environment or present use"
+    EnterJob        Own           No            No            OwnHere       No         Itself  "start or join a step, also for SSH"
+    HoldAllocation  Own           No            No            No            No         No      "keep the allocation of srun or salloc"
+    ReadOutput      No            No            Own           No            No         No      "read a job's output or open its notebook in the dashboard"
+    ChangeCluster   Operator      Operator      No            No            No         No      "change nodes, partitions or reservations"
+    ManageStats     Operator      Operator      No            No            No         No      "reset the statistics, or see those of accounting"
+    ChangeAccounts  Yes           Yes           No            No            No         No      "change accounts, as far as the user's role goes"
+    ActAsAnother    Root          Root          No            No            No         No      "act as another user"
+    ManageCluster   Root          No            No            No            No         No      "admit machines, or change controllers and settings"
+    RemoveMachine   Root          No            No            MachineRoot   No         No      "remove a machine"
+    ReadSecrets     Root          No            No            No            No         No      "copy the state, or read the key of tokens"
+    MakeToken       Yes           No            No            No            No         No      "make a token"
+    UseRest         Yes           Yes           No            No            No         No      "use the REST interface"
+    MakeLoginLink   Yes           No            No            Yes           No         No      "get a link to the dashboard"
+    UseDashboard    No            No            Yes           No            Yes        No      "see the campus in the dashboard"
+    OrderMachine    No            No            Ticket        No            Ticket     No      "take a machine back in the dashboard"
+    ReachDepot      Yes           No            No            Yes           No         No      "see the depot's limits"
+    UseOwnFiles     Yes           No            No            No            No         No      "send and fetch their own files, or log in to a registry"
+    PinImage        Yes           No            No            PlainJobHere  No         No      "have the depot fetch an image"
+    MoveJobFiles    Root          No            No            MachineRoot   No         No      "fetch and deposit the files of a node's jobs"
+}
+
+impl Call {
+    /// Returns the row of an act.
+    pub fn of_act(act: &Act) -> Self {
+        match act {
+            Act::Cancel(_)
+            | Act::Signal { .. }
+            | Act::Hold { .. }
+            | Act::Release(_)
+            | Act::Requeue { .. }
+            | Act::RequeueWith { .. }
+            | Act::Save(_)
+            | Act::Restore { .. }
+            | Act::Finish { .. }
+            | Act::SignalStep { .. }
+            | Act::UpdateJob { .. } => Self::ControlJob,
+            Act::Suspend(_) | Act::Resume(_) => Self::SuspendJob,
+            Act::UpdateNode { .. }
+            | Act::UpdatePartition { .. }
+            | Act::CreatePartition { .. }
+            | Act::DeletePartition { .. }
+            | Act::CreateReservation(_)
+            | Act::UpdateReservation { .. }
+            | Act::DeleteReservation { .. } => Self::ChangeCluster,
+            Act::Account(_) => Self::ChangeAccounts,
+            Act::Invite { .. } | Act::Admit { .. } | Act::Depot(_) => Self::ManageCluster,
+            Act::Dismiss { .. } => Self::RemoveMachine,
+        }
+    }
+}

@@ -1,0 +1,208 @@
+//! Each method of the gRPC services. A request that is allowed either changes nothing or is invalid, so the scene stays as it is.
+
+use std::{collections::BTreeSet, fs, path::Path};
+
+use gpun_core::{
+    Digest, JobId, Outcome, Refusal,
+    authz::Call,
+    command::{Act, JobChange, JobRef},
+    job::SignalScope,
+    machine::Role,
+    step::StepSpec,
+};
+use gpun_proto::{
+    decode, encode,
+    pb::{self, create_step_reply},
+};
+use hyper_util::rt::TokioIo;
+use prost::Message;
+use tokio::{net::UnixStream, runtime::Runtime};
+use tonic::{
+    Code, Request, Status,
+    transport::{Channel, Endpoint},
+};
+use tonic_prost::ProstCodec;
+
+use crate::{
+    Findings,
+    scene::{Actor, Job, Kind, LAB, Scene, as_uid},
+    table_allows,
+};
+
+/// The methods that are about no job, and are tried with an empty request.
+const WITHOUT_JOB: &[(Call, &[&str])] = &[
+    (Call::Submit, &["Controller/Submit"]),
+    (Call::ShowCluster, &["Controller/ListNodes", "Controller/ListPartitions", "Controller/ListReservations"]),
+    (Call::ShowCluster, &["Lists/ListNodes", "Lists/ListPartitions", "Lists/ListReservations"]),
+    (Call::ShowCluster, &["Controller/ShowCluster", "Controller/ShowMembers", "Lists/ShowMembers"]),
+    (Call::ShowCluster, &["Members/ShowContact", "Lists/ShowContact"]),
+    (Call::ShowRecords, &["Controller/ListRecords", "Controller/ShowAccounting", "Lists/ShowAccounting"]),
+    (Call::ShowRecords, &["Controller/Why", "Lists/Why", "Controller/ShowStats", "Queue/ListPriorities"]),
+    (Call::ListShares, &["Queue/ListShares"]),
+    (Call::ManageCluster, &["Controller/ChangeMember", "Controller/Admit", "Members/TakeNumber"]),
+    (Call::ManageCluster, &["Members/Configure", "Members/Rekey"]),
+    (Call::ReadSecrets, &["Controller/Backup", "Members/FetchBackup", "Web/ShowTokenKey"]),
+    (Call::MakeToken, &["Web/MakeToken"]),
+    (Call::MakeLoginLink, &["Web/MakeLink"]),
+];
+
+struct Client<'a> {
+    runtime: Runtime,
+    channel: Channel,
+    actor: &'a Actor,
+    findings: &'a mut Findings,
+    methods_called: BTreeSet<String>,
+}
+
+pub fn try_all(scene: &Scene, actor: &Actor, findings: &mut Findings) {
+    let (socket, kernel_uid) = scene.controller_socket(actor);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let dial = tower::service_fn(move |_| {
+        let stream = as_uid(kernel_uid, || std::os::unix::net::UnixStream::connect(&socket)).unwrap();
+        stream.set_nonblocking(true).unwrap();
+        async { UnixStream::from_std(stream).map(TokioIo::new) }
+    });
+    let channel = runtime.block_on(Endpoint::from_static("http://controller").connect_with_connector(dial)).unwrap();
+    let mut client = Client { runtime, channel, actor, findings, methods_called: BTreeSet::new() };
+
+    for (call, methods) in WITHOUT_JOB {
+        for method in *methods {
+            client.probe(method, *call, None, (), |(): ()| true);
+        }
+    }
+    client.probe("Controller/ShowStats", Call::ManageStats, None, pb::ShowStatsRequest { reset: true }, |(): ()| true);
+    let token_of_another = pb::MakeTokenRequest { user: "daemon".to_owned(), ..Default::default() };
+    client.probe("Web/MakeToken", Call::ActAsAnother, None, token_of_another, |(): ()| true);
+    client.try_acts_on_cluster();
+    for job in &scene.jobs {
+        client.try_job(job);
+    }
+    assert_eq!(client.methods_called, methods_for_users());
+}
+
+impl Client<'_> {
+    /// Calls a method, and records whether it was allowed. `reply_allows` decides that from the first message of the answer.
+    fn probe<Q, R>(
+        &mut self,
+        method: &str,
+        call: Call,
+        job: Option<&Job>,
+        request: Q,
+        reply_allows: impl FnOnce(R) -> bool,
+    ) where
+        Q: Message + 'static,
+        R: Message + Default + 'static,
+    {
+        let answer = self.runtime.block_on(first_message(self.channel.clone(), method, request));
+        let was_allowed = match answer {
+            Ok(reply) => reply_allows(reply.unwrap_or_default()),
+            Err(status) => {
+                assert!(![Code::Unimplemented, Code::Unknown].contains(&status.code()), "{method}: {status}");
+                status.code() != Code::PermissionDenied && status.message() != Refusal::AccessDenied.to_string()
+            }
+        };
+        self.methods_called.insert(method.to_owned());
+        self.findings.record(self.actor, method, call, job, was_allowed);
+    }
+
+    fn act(&mut self, call: Call, job: Option<&Job>, act: &Act) {
+        self.probe("Controller/Act", call, job, pb::ActRequest { act: encode(act) }, |reply: pb::ActReply| {
+            decode::<Outcome>(&reply.outcome).unwrap() != Outcome::Refused(Refusal::AccessDenied)
+        });
+    }
+
+    fn try_acts_on_cluster(&mut self) {
+        self.act(Call::ChangeCluster, None, &Act::DeletePartition { name: "none".to_owned() });
+        self.act(Call::ChangeAccounts, None, &Act::Account(Vec::new()));
+        self.act(Call::ManageCluster, None, &Act::Invite { secret: Digest([1; 32]), role: Role::Provider, valid_s: 1 });
+        // The scene still needs the lab, so only callers who will be refused name it. Its own root removes it at the end of the test.
+        if !table_allows(self.actor, Call::RemoveMachine, None) {
+            self.act(Call::RemoveMachine, None, &Act::Dismiss { name: LAB.to_owned() });
+        } else if self.actor.kind != Kind::LentMachine {
+            self.act(Call::RemoveMachine, None, &Act::Dismiss { name: "none".to_owned() });
+        }
+    }
+
+    fn try_job(&mut self, job: &Job) {
+        let about = Some(job);
+        let job_id = job.id;
+        let jobs = JobRef { job: JobId(job_id), tasks: None, component: None };
+
+        let listing = pb::ListJobsRequest { jobs: vec![encode(&jobs)], ..Default::default() };
+        self.probe("Controller/ListJobs", Call::ListJobs, about, listing, |reply: pb::ListJobsReply| {
+            !reply.jobs.is_empty()
+        });
+
+        let change = Box::new(JobChange { comment: Some("tried".to_owned()), ..JobChange::default() });
+        self.act(Call::ControlJob, about, &Act::UpdateJob { jobs: jobs.clone(), change });
+        self.act(
+            Call::ControlJob,
+            about,
+            &Act::Signal { jobs: jobs.clone(), signal: libc::SIGWINCH, scope: SignalScope::Batch },
+        );
+        self.act(Call::SuspendJob, about, &Act::Resume(jobs.clone()));
+        let extension = pb::ExtendRequest { job_id, limit_s: 3600 };
+        self.probe("Queue/Extend", Call::ControlJob, about, extension, |reply: pb::ExtendReply| {
+            !is_denial(&reply.refusal)
+        });
+
+        let script = pb::ShowScriptRequest { job_id, ..Default::default() };
+        self.probe("Controller/ShowScript", Call::InspectJob, about, script, |(): ()| true);
+        let usage = pb::MeasureJobsRequest { job: encode(&jobs) };
+        let usage_is_shown = |reply: pb::MeasureJobsReply| !is_denial(&reply.refusal);
+        self.probe("Controller/MeasureJobs", Call::InspectJob, about, usage.clone(), usage_is_shown);
+        self.probe("Lists/MeasureJobs", Call::InspectJob, about, usage, |piece: pb::ReplyPiece| {
+            usage_is_shown(Message::decode(&piece.bytes[..]).unwrap())
+        });
+
+        // No job has room for 1,000 tasks, so the step is never made.
+        let spec = encode(&StepSpec { ntasks: Some(1000), ..StepSpec::default() });
+        let request_id = rand::random::<[u8; 16]>().to_vec();
+        let step = pb::CreateStepRequest { request_id, job_id, spec, token: vec![0; 32], ssh: false };
+        self.probe("Controller/CreateStep", Call::EnterJob, about, step, is_let_in);
+        let step = pb::FindStepRequest { job_id, step: 0 };
+        self.probe("Controller/FindStep", Call::EnterJob, about, step, |reply: pb::FindStepReply| {
+            is_let_in(reply.found.unwrap())
+        });
+        self.probe("Controller/Hold", Call::HoldAllocation, about, pb::HoldRequest { job_id }, |(): ()| true);
+    }
+}
+
+fn is_denial(refusal: &[u8]) -> bool {
+    refusal == encode(&Refusal::AccessDenied)
+}
+
+fn is_let_in(reply: pb::CreateStepReply) -> bool {
+    !matches!(reply.result, Some(create_step_reply::Result::Refusal(refusal)) if is_denial(&refusal))
+}
+
+async fn first_message<Q, R>(channel: Channel, method: &str, request: Q) -> Result<Option<R>, Status>
+where
+    Q: Message + 'static,
+    R: Message + Default + 'static,
+{
+    let mut grpc = tonic::client::Grpc::new(channel);
+    grpc.ready().await.unwrap();
+    let path = format!("/gpunion.v1.{method}").parse().unwrap();
+    let answer = grpc.server_streaming(Request::new(request), path, ProstCodec::<Q, R>::default()).await?;
+    answer.into_inner().message().await
+}
+
+/// Returns each `Service/Method` of the protocol's files, except for the link that only nodes have.
+fn methods_for_users() -> BTreeSet<String> {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto/proto/gpunion/v1");
+    let mut methods = BTreeSet::new();
+    for file in fs::read_dir(folder).unwrap() {
+        let text = fs::read_to_string(file.unwrap().path()).unwrap();
+        let mut service = "";
+        for line in text.lines() {
+            let words: Vec<&str> = line.trim().split([' ', '(']).collect();
+            match words[..] {
+                ["service", name, ..] => service = name,
+                ["rpc", name, ..] if service != "NodeLink" => drop(methods.insert(format!("{service}/{name}"))),
+                _ => {}
+            }
+        }
+    }
+    methods
+}

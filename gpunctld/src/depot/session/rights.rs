@@ -1,0 +1,60 @@
+//! Each request's row in the table of rights.
+
+use gpun_core::{
+    State,
+    authz::{Call, Denial, Subject, authorize},
+};
+use gpun_depot::error::DepotError;
+use gpun_proto::pb::depot_ask::Ask;
+
+use super::{Session, SessionScope};
+
+fn call_of(ask: &Ask, scope: SessionScope) -> Call {
+    match ask {
+        // Settle only reports what became of this connection's own uploads.
+        Ask::Terms(_) | Ask::Settle(_) => Call::ReachDepot,
+        Ask::Pin(_) | Ask::Progress(_) => Call::PinImage,
+        Ask::Job(job) if job.attempt == 0 => Call::UseOwnFiles,
+        Ask::Login(_)
+        | Ask::Latest(_)
+        | Ask::Due(_)
+        | Ask::Claim(_)
+        | Ask::Merged(_)
+        | Ask::Done(_)
+        | Ask::Inherited(_)
+        | Ask::Pull(_)
+        | Ask::Jobs(_)
+        | Ask::Discard(_) => Call::UseOwnFiles,
+        Ask::Job(_)
+        | Ask::Image(_)
+        | Ask::Begin(_)
+        | Ask::Start(_)
+        | Ask::Append(_)
+        | Ask::Object(_)
+        | Ask::Attempt(_)
+        | Ask::Needs(_)
+        | Ask::Deposit(_)
+        | Ask::SpareRoom(_) => Call::MoveJobFiles,
+        Ask::Put(_) | Ask::PutList(_) | Ask::Enter(_) | Ask::Get(_) => match scope {
+            SessionScope::User | SessionScope::OwnJob(_) => Call::UseOwnFiles,
+            SessionScope::Running(_) | SessionScope::Deposit(..) => Call::MoveJobFiles,
+        },
+    }
+}
+
+impl Session<'_> {
+    pub(super) fn permit(&self, ask: &Ask) -> Result<(), DepotError> {
+        let call = call_of(ask, self.scope);
+        match authorize(&self.depot.cluster.state(), &self.caller, call, Subject::Any) {
+            Ok(()) => Ok(()),
+            // This member may not have heard of a new machine yet, and a node that is denied would stop trying to send its files.
+            Err(denial @ Denial::RemovedMachine) => Err(DepotError::Unavailable(denial.explain(&self.caller, call))),
+            Err(denial) => Err(DepotError::Denied(denial.explain(&self.caller, call))),
+        }
+    }
+
+    /// Returns whether the caller may fetch and deposit the files of that node's jobs.
+    pub(super) fn speaks_for(&self, state: &State, node: &str) -> bool {
+        authorize(state, &self.caller, Call::MoveJobFiles, Subject::Machine(node)).is_ok()
+    }
+}

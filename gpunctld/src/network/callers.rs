@@ -1,0 +1,108 @@
+//! Turns what a machine says at the start of a user's connection into a [`Caller`].
+
+use gpun_core::authz::Caller;
+use gpun_proto::{
+    caller::{Opening, UserSocket, caller_from_controller, sealed_job_from_node},
+    errand::{Errand, Local},
+    trust::{Role, Who},
+};
+
+/// The service that a user's or a browser's connection is meant for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Destination {
+    /// One of the users' sockets, on this machine or another.
+    Socket(UserSocket, Caller),
+    /// `rest_address`, where each request says by a token or a login who calls.
+    RestAddress,
+}
+
+impl Destination {
+    pub fn caller(&self) -> Option<&Caller> {
+        match self {
+            Self::Socket(_, caller) => Some(caller),
+            Self::RestAddress => None,
+        }
+    }
+}
+
+/// A user's connection that another machine passes on.
+pub struct Forwarded {
+    pub destination: Destination,
+    /// The name that a node has for its user, which has to be the cluster's too.
+    pub local: Option<Local>,
+}
+
+/// Returns what `machine` is believed about a connection, or `None` if it may not open one in this way. Only a controller can choose
+/// the kind of caller: for a node it follows from the certificate.
+pub fn forwarded(machine: &Who, opening: Opening) -> Option<Forwarded> {
+    if machine.role == Role::Controller {
+        return Some(Forwarded { destination: from_controller(opening)?, local: None });
+    }
+    let name = machine.name.clone();
+    match opening {
+        Opening::PassedOn(..) => None,
+        Opening::Errand(Errand::SealedCalls(user)) => {
+            let caller = sealed_job_from_node(user, name);
+            Some(Forwarded { destination: Destination::Socket(UserSocket::Calls, caller), local: None })
+        }
+        Opening::Errand(errand) => {
+            let (socket, user) = UserSocket::of(errand)?;
+            let local = Local::from(user);
+            let user = local.who.clone();
+            let caller = if machine.role.is_lent() {
+                Caller::LentMachine { user, machine: name }
+            } else {
+                Caller::LoginNode { user, machine: name }
+            };
+            Some(Forwarded { destination: Destination::Socket(socket, caller), local: Some(local) })
+        }
+    }
+}
+
+fn from_controller(opening: Opening) -> Option<Destination> {
+    match opening {
+        Opening::PassedOn(socket, caller) => Some(Destination::Socket(socket, caller)),
+        Opening::Errand(Errand::Http(None)) => Some(Destination::RestAddress),
+        Opening::Errand(errand) => {
+            let (socket, user) = UserSocket::of(errand)?;
+            Some(Destination::Socket(socket, caller_from_controller(user)))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gpun_core::{JobId, command::Identity};
+    use gpun_proto::{caller::sealed_job_as_user, known::User, trust::PublicKey};
+
+    use super::*;
+
+    #[test]
+    fn a_node_cannot_choose_the_kind_of_its_caller() {
+        const ROOT: Identity = Identity::ROOT;
+        let lab = "lab".to_owned();
+        let calls = Opening::Errand(Errand::Calls(User { who: ROOT, lent: None }));
+        let sealed = Opening::Errand(Errand::SealedCalls(sealed_job_as_user(ROOT, JobId(7))));
+        let passed_on = Opening::PassedOn(UserSocket::Calls, Caller::User(ROOT));
+        let rows = [
+            (Role::Controller, &calls, Some(Caller::User(ROOT))),
+            (Role::Controller, &passed_on, Some(Caller::User(ROOT))),
+            (Role::Submit, &calls, Some(Caller::LoginNode { user: ROOT, machine: lab.clone() })),
+            (Role::Submit, &sealed, Some(Caller::SealedJob { user: ROOT, machine: lab.clone(), job: Some(JobId(7)) })),
+            (Role::Submit, &passed_on, None),
+            (Role::Provider, &calls, Some(Caller::LentMachine { user: ROOT, machine: lab.clone() })),
+            (Role::Apart, &calls, Some(Caller::LentMachine { user: ROOT, machine: lab.clone() })),
+            (Role::Apart, &passed_on, None),
+            (Role::Apart, &Opening::Errand(Errand::Http(None)), None),
+        ];
+        for (role, opening, wanted) in rows {
+            let machine = Who { role, name: lab.clone(), key: PublicKey([0; 32]) };
+            let got = forwarded(&machine, opening.clone()).map(|forwarded| forwarded.destination);
+            assert_eq!(
+                got,
+                wanted.map(|caller| Destination::Socket(UserSocket::Calls, caller)),
+                "{role:?} {opening:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! A user's connection between machines: which socket it came to, and who calls.
+//!
+//! A node says only which user calls, in an [`Errand`], and its certificate gives the kind of [`Caller`]. A controller that passes the
+//! connection on states the whole caller.
+
+use std::io;
+
+use gpun_core::{JobId, authz::Caller, command::Identity};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
+    time::timeout,
+};
+
+use crate::{
+    decode, encode,
+    errand::{ERRAND_WAIT, Errand},
+    known::User,
+    trust::{Far, Purpose, Tls},
+};
+
+/// The first byte of [`Opening::PassedOn`]. Those of an [`Errand`] are lower.
+const PASSED_ON: u8 = 32;
+
+/// The sockets that users have in the cluster's folder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UserSocket {
+    /// gRPC.
+    Calls = 0,
+    /// The way to a step on a node that `srun` cannot reach.
+    Relay = 1,
+    /// The depot.
+    Depot = 2,
+    /// The REST interface.
+    Rest = 3,
+}
+
+impl UserSocket {
+    const ALL: [Self; 4] = [Self::Calls, Self::Relay, Self::Depot, Self::Rest];
+
+    /// Returns the socket of an errand that is a user's, and that user.
+    pub fn of(errand: Errand) -> Option<(Self, User)> {
+        match errand {
+            Errand::Calls(user) => Some((Self::Calls, user)),
+            Errand::Relay(user) => Some((Self::Relay, user)),
+            Errand::Depot(user) => Some((Self::Depot, user)),
+            Errand::Http(Some(user)) => Some((Self::Rest, user)),
+            _ => None,
+        }
+    }
+
+    /// Returns the errand by which a controller before version 23 hears of this caller. It takes a sealed job for a lent machine.
+    pub fn errand(self, caller: &Caller) -> Errand {
+        let user = User { who: caller.identity().clone(), lent: caller.confined_to().map(str::to_owned) };
+        match self {
+            Self::Calls => Errand::Calls(user),
+            Self::Relay => Errand::Relay(user),
+            Self::Depot => Errand::Depot(user),
+            Self::Rest => Errand::Http(Some(user)),
+        }
+    }
+}
+
+/// Returns the caller that a controller means by the user of an errand.
+pub fn caller_from_controller(user: User) -> Caller {
+    match user.lent {
+        Some(machine) => Caller::LentMachine { user: user.who, machine },
+        None => Caller::User(user.who),
+    }
+}
+
+/// Returns the user of an [`Errand::SealedCalls`]. The job's number takes the place of [`User::lent`], which controllers before
+/// version 23 ignore there.
+pub fn sealed_job_as_user(who: Identity, job: JobId) -> User {
+    User { who, lent: Some(job.0.to_string()) }
+}
+
+/// Returns the caller that a node means by the user of an [`Errand::SealedCalls`].
+pub fn sealed_job_from_node(user: User, machine: String) -> Caller {
+    let job = user.lent.and_then(|number| number.parse().ok()).map(JobId);
+    Caller::SealedJob { user: user.who, machine, job }
+}
+
+/// The first bytes on a connection to a controller.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Opening {
+    /// Every version understands this form.
+    Errand(Errand),
+    /// From another controller, once all read version 23.
+    PassedOn(UserSocket, Caller),
+}
+
+impl Opening {
+    fn to_bytes(&self) -> Vec<u8> {
+        match self {
+            Self::Errand(errand) => errand.to_bytes(),
+            Self::PassedOn(socket, caller) => {
+                // A machine's name has at most 64 bytes.
+                let caller = encode(caller);
+                [&[PASSED_ON, *socket as u8, caller.len() as u8], &caller[..]].concat()
+            }
+        }
+    }
+
+    async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
+        let kind = from.read_u8().await?;
+        if kind != PASSED_ON {
+            return Errand::read(&mut [kind].as_slice().chain(from)).await.map(Self::Errand);
+        }
+        let socket = UserSocket::ALL.get(usize::from(from.read_u8().await?));
+        let socket = *socket.ok_or_else(|| io::Error::other("it names a socket that this version does not know"))?;
+        let mut caller = vec![0; from.read_u8().await?.into()];
+        from.read_exact(&mut caller).await?;
+        Ok(Self::PassedOn(socket, decode(&caller).map_err(io::Error::other)?))
+    }
+
+    /// Waits for the opening of a connection that TLS has accepted.
+    pub async fn receive(stream: &mut Far) -> io::Result<Self> {
+        timeout(ERRAND_WAIT, Self::read(stream)).await?
+    }
+
+    /// Dials a controller, and sends the opening.
+    pub async fn dial(&self, address: &str, tls: &Tls) -> io::Result<Far> {
+        let mut stream = tls.dial(address, Purpose::Peer).await?;
+        stream.write_all(&self.to_bytes()).await?;
+        stream.flush().await?;
+        Ok(stream)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ALICE: Identity = Identity { uid: u32::MAX - 2, gid: 4_000_000_000 };
+
+    #[tokio::test]
+    async fn a_caller_keeps_its_kind_between_controllers() {
+        let machine = "m".repeat(64);
+        let callers = [
+            Caller::User(ALICE),
+            Caller::LoginNode { user: ALICE, machine: machine.clone() },
+            Caller::LentMachine { user: ALICE, machine: machine.clone() },
+            Caller::SealedJob { user: ALICE, machine, job: Some(JobId(u32::MAX)) },
+        ];
+        for caller in callers {
+            for socket in UserSocket::ALL {
+                for opening in [Opening::PassedOn(socket, caller.clone()), Opening::Errand(socket.errand(&caller))] {
+                    assert_eq!(Opening::read(&mut &*opening.to_bytes()).await.unwrap(), opening);
+                }
+                let (former_socket, user) = UserSocket::of(socket.errand(&caller)).unwrap();
+                assert_eq!(former_socket, socket);
+                assert_eq!(caller_from_controller(user).confined_to(), caller.confined_to());
+            }
+        }
+    }
+
+    #[test]
+    fn a_node_of_version_20_names_no_sealed_job() {
+        for (user, job) in
+            [(sealed_job_as_user(ALICE, JobId(7)), Some(JobId(7))), (User { who: ALICE, lent: None }, None)]
+        {
+            let wanted = Caller::SealedJob { user: ALICE, machine: "lab".to_owned(), job };
+            assert_eq!(sealed_job_from_node(user, "lab".to_owned()), wanted);
+        }
+    }
+}
