@@ -12,6 +12,7 @@ use gpun_proto::core::{
     job::Hold,
     spec::{MemoryRequest, WarnSignal},
 };
+use tonic::Status;
 
 /// Only ends a hang.
 const HANG: Duration = Duration::from_secs(120);
@@ -200,6 +201,23 @@ fn a_controller_that_comes_back_gets_the_same_request_once() {
     assert_eq!(held.state.job_count(), 1);
     let id = &held.requests[0].request_id;
     assert!(lost.windows(16).any(|window| window == id.as_slice()), "the first try carried another request id");
+}
+
+#[test]
+fn after_a_lost_answer_it_says_that_the_job_may_exist() {
+    let fake = Fake::start();
+    // Whatever the later tries are told, the first has made the job.
+    fake.held.lock().unwrap().submit_errors = vec![Status::resource_exhausted("disk full"), Status::aborted("deposed")];
+    let submit = || common::Ran::from(fake.command(&["sbatch", "-J", "fit", "--wrap", "true"]).output().unwrap());
+    let text = "sbatch: error: The submission is not confirmed: disk full\n\
+        sbatch: error: The job may exist. Before you submit it again, look for \"fit\" in `squeue --me --states=all`\n";
+    assert_eq!(submit(), ran(1, "", text));
+    assert_eq!(fake.held.lock().unwrap().state.job_count(), 1);
+
+    fake.held.lock().unwrap().submit_errors =
+        vec![Status::resource_exhausted("disk full"), Status::unavailable("busy")];
+    assert_eq!(submit(), ran(1, "", "sbatch: error: Batch job submission failed: disk full\n"));
+    assert_eq!(fake.held.lock().unwrap().state.job_count(), 1);
 }
 
 #[test]

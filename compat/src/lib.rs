@@ -11,6 +11,7 @@
 //! | [`sprio`], [`sshare`], [`sreport`] | priorities, shares and usage |
 //! | [`rest`] | requests and answers of `slurmrestd` |
 //! | [`slurmconf`] | `slurm.conf` and `gres.conf`, for `gpun import` |
+//! | [`cluster_keys`] | how the `gpunion.toml` of two machines differ |
 //! | [`option`] | what all option tables share: parser, help, environment, refusals |
 //! | [`mod@format`] | what all output shares: columns, templates, JSON |
 //! | [`names`] | states of jobs and nodes, reasons, error texts |
@@ -30,6 +31,7 @@
 // Documents have more than a hundred names.
 #![recursion_limit = "512"]
 
+pub mod cluster_keys;
 pub mod format;
 mod former;
 pub mod names;

@@ -32,6 +32,11 @@ impl Command {
         if version < version::DEPARTURES && matches!(self, Self::Act { act: Act::Depot(News::Held(..)), .. }) {
             return Err(Refusal::Upgrading);
         }
+        if version < version::SETTINGS_SOURCE
+            && let Self::Configure { settings, .. } = self
+        {
+            settings.source = None;
+        }
         if version < version::SESSIONS && self.has_sessions() {
             return Err(Refusal::Upgrading);
         }

@@ -96,6 +96,21 @@ pub struct Settings {
     /// After so many idle seconds a session sleeps; 0: never. If not given, [`crate::session::IDLE_S`].
     #[n(54)]
     pub session_idle_s: Option<u64>,
+    /// `None` if a version before [`crate::version::SETTINGS_SOURCE`] recorded these settings.
+    #[n(55)]
+    pub source: Option<SettingsSource>,
+}
+
+/// The text that settings and partitions were read from, with which each machine compares its own file.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[cbor(map)]
+pub struct SettingsSource {
+    /// Settings replace only those of the revision before, so two machines cannot overwrite each other unawares.
+    #[n(0)]
+    pub revision: u64,
+    /// The tables of `gpunion.toml` that hold for the whole cluster. Every user can read them.
+    #[n(1)]
+    pub text: String,
 }
 
 /// What a job gets for each of its GPUs unless it asks for something else.
@@ -182,6 +197,7 @@ impl Default for Settings {
             priority: None,
             preempt: None,
             session_idle_s: None,
+            source: None,
         }
     }
 }

@@ -72,6 +72,9 @@ pub(crate) const CONFIRMED_RESULTS: u16 = CHECKED_CHANGES;
 /// that passes a connection on says which kind of caller it has.
 pub const CALLERS: u16 = 23;
 
+/// Settings have the text that they were read from, and replace only the revision before theirs.
+pub const SETTINGS_SOURCE: u16 = CALLERS;
+
 /// What a controller or a node reads that does not say so. Those of [`CONTROLLERS`] and later do.
 pub const UNSAID: u16 = HET_CONTAINERS;
 

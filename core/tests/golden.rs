@@ -44,14 +44,14 @@ use gpun_core::{
     node::{GresInventory, Inventory},
     partition::{MemoryLimit, Partition, PartitionState},
     reservation::{Flag, Reservation, ReservationChange},
-    settings::{Enforce, GpuDefaults, License, Settings},
+    settings::{Enforce, GpuDefaults, License, Settings, SettingsSource},
     spec::{ArrayRequest, GresRequest, JobSpec, LicenseRequest, MemoryRequest, OpenMode, WarnSignal},
     step::{NewStep, StepSpec},
     version::UNSAID,
 };
 
 /// All recorded logs, the newest last.
-const FILES: [&str; 26] = [
+const FILES: [&str; 27] = [
     "entries_v1",
     "entries_v2",
     "entries_v3",
@@ -78,6 +78,7 @@ const FILES: [&str; 26] = [
     "entries_v24",
     "entries_v25",
     "entries_v26",
+    "entries_v27",
 ];
 
 fn golden(name: &str) -> PathBuf {
@@ -599,8 +600,14 @@ fn entries() -> Vec<Entry> {
         entry(5002, sessions(&submit)),
         entry(5002, departures::commands()),
         entry(5002, logouts()),
+        entry(5002, [1, 1, 2].map(configure_revision).into()),
         entry(5001, vec![configure_keep, Command::ForgetHistory(vec![forget])]),
     ]
+}
+
+fn configure_revision(revision: u64) -> Command {
+    let source = Some(SettingsSource { revision, text: "[cluster]\n".to_owned() });
+    Command::Configure { settings: Box::new(Settings { source, ..Settings::default() }), partitions: Vec::new() }
 }
 
 fn logouts() -> Vec<Command> {

@@ -12,7 +12,7 @@ use gpun_core::{
     moves::Course,
     node::Inventory,
     partition::Partition,
-    settings::Settings,
+    settings::{Settings, SettingsSource},
     spec::{JobSpec, WarnSignal},
     version,
 };
@@ -678,6 +678,18 @@ fn a_job_is_shown_without_the_keys_of_its_checkpoints() {
     let stored = world.state.job(job).expect("job");
     assert_eq!(keys(stored), [Some(digest(8)), Some(digest(7))]);
     assert_eq!(keys(&gpun_core::view::shown(stored)), [Some(gpun_core::Digest([0; 32])); 2]);
+}
+
+#[test]
+fn settings_replace_only_the_revision_before_theirs() {
+    let mut world = World::new();
+    for (revision, kill_wait_s, in_effect) in [(1, 7, 7), (1, 8, 7), (3, 9, 7), (2, 10, 10)] {
+        let source = Some(SettingsSource { revision, text: String::new() });
+        let settings = Box::new(Settings { source, kill_wait_s, ..settings() });
+        let outcome = world.apply(Command::Configure { settings, partitions: Vec::new() });
+        assert_eq!(matches!(outcome, Outcome::Refused(_)), kill_wait_s != in_effect);
+        assert_eq!(world.state.settings().kill_wait_s, in_effect);
+    }
 }
 
 /// Who has too much in the vault is saved no more, until some of it is gone.

@@ -15,6 +15,7 @@ use gpun_proto::{folders::CLUSTER_KEY_FILE, pb, peers};
 
 const TOML: &str = "[cluster]\nname = \"three\"\nnode_down_s = 10\nmin_job_age_s = 3600\ndef_mem_per_cpu = 100\n";
 const ALICE: User = User::Guest(61001);
+const BOB: User = User::Guest(61002);
 const HELD: &[&str] = &["-H", "-o", "/dev/null", "--wrap", "true"];
 
 fn out(site: &Site, command: &str, args: &str) -> String {
@@ -216,6 +217,108 @@ fn a_node_becomes_a_controller_and_settings_are_changed_on_any_machine() {
     login.wait("it is missed", || out(login, "gpun", "controller list").contains(" silent ").then_some(()));
     let said = login.try_gpun("controller remove 2").err;
     assert!(said.contains("controller 3 does not answer"), "{said}");
+}
+
+#[test]
+fn users_of_a_machine_whose_controller_is_down_are_served_by_the_others() {
+    let campus = Campus::empty();
+    let [first, second, third, login] = &campus.0;
+    first.begin(TOML);
+    login.join(first, "--submit");
+    third.join(first, "--for 1h");
+    assert_safe!(third.run(ALICE, "sbatch", HELD).code != 0, "a lent machine's user has submitted");
+    second.join(first, "--controller");
+    third.join(first, "--controller");
+    campus.wait_whole(3);
+
+    // The leader's machine, and one that was lent before.
+    for site in [first, third] {
+        site.kill("ctl.pid");
+        site.wait("its users are served", || (site.run(ALICE, "sinfo", &[]).code == 0).then_some(()));
+        let job = site.sbatch(ALICE, HELD);
+        assert_safe_eq!(out(login, "squeue", &format!("-h -j {job} -o %U")), "61001\n");
+        assert_safe!(site.run(BOB, "scancel", &[&job.to_string()]).code != 0, "another user has cancelled it");
+        assert_safe!(site.run(ALICE, "gpun", &["invite"]).code != 0, "a user has invited a machine");
+        out(site, "scancel", &job.to_string());
+        assert_eq!(site.sh(ALICE, &format!("srun -w {} id -u", site.name)).trim(), "61001");
+        let ping = site.sh(ALICE, "curl -s --unix-socket $GPUN_DIR/rest.sock http://any/slurm/v0.0.42/ping");
+        assert!(ping.contains(r#""pinged":"UP""#), "{ping}");
+        site.gpun("up");
+        campus.wait_whole(3);
+    }
+    // The controller has its sockets back.
+    third.kill("run/gpund-m3.pid");
+    third.sbatch(ALICE, HELD);
+    third.gpun("up");
+
+    // The key that a removed controller leaves behind does not let its users in.
+    third.kill("ctl.pid");
+    third.wait("its users are served", || (third.run(ALICE, "sinfo", &[]).code == 0).then_some(()));
+    first.gpun("controller remove 3");
+    first.gpun("machines remove m3");
+    third.wait("its users are shut out", || (third.run(ALICE, "sinfo", &[]).code != 0).then_some(()));
+}
+
+/// Adds a line to `[cluster]`, restarts the machine's daemons, and returns the warnings of `gpun up`.
+fn add_and_restart(site: &Site, line: &str) -> String {
+    let file = site.dir().join("gpunion.toml");
+    let changed = fs::read_to_string(&file).unwrap().replace("[cluster]\n", &format!("[cluster]\n{line}\n"));
+    fs::write(file, changed).unwrap();
+    site.gpun("down --keep-jobs");
+    let ran = site.try_gpun("up");
+    assert_eq!(ran.code, 0, "{ran:?}");
+    ran.err
+}
+
+fn has_setting(site: &Site, key: &str, value: &str) -> bool {
+    let shown = site.run(User::Root, "scontrol", &["show", "config"]).out;
+    shown.lines().any(|line| line.split_whitespace().take(3).eq([key, "=", value]))
+}
+
+#[test]
+fn an_outdated_file_does_not_undo_newer_settings() {
+    let campus = Campus::up(TOML);
+    let [first, second, third, login] = &campus.0;
+    let said = add_and_restart(second, "kill_wait_s = 7");
+    assert!(!said.contains("not in effect"), "{said}");
+    login.wait("the change is in effect", || has_setting(login, "KillWait", "7").then_some(()));
+
+    let difference = "[cluster] kill_wait_s: 7 in the cluster, not set in the file";
+    let said = add_and_restart(first, "max_array_size = 77");
+    assert!(said.contains(difference) && said.contains("`gpun controller settings --force`"), "{said}");
+    first.wait("its controller refuses the file", || first.logs().contains(difference).then_some(()));
+    let compared = first.try_gpun("controller settings");
+    assert!(
+        compared.code == 1 && compared.out.contains("max_array_size: not set in the cluster, 77 in"),
+        "{compared:?}"
+    );
+    assert_safe!(
+        has_setting(login, "KillWait", "7") && !has_setting(login, "MaxArraySize", "77"),
+        "an outdated file is in effect"
+    );
+
+    let said = add_and_restart(first, "kill_wait_s = 7");
+    assert!(!said.contains("not in effect"), "{said}");
+    login.wait("both changes are in effect", || {
+        (has_setting(login, "KillWait", "7") && has_setting(login, "MaxArraySize", "77")).then_some(())
+    });
+    first.gpun("controller settings");
+
+    assert_ne!(third.run(ALICE, "gpun", &["controller", "settings", "--force"]).code, 0);
+    assert!(third.gpun("controller settings --force").contains(difference));
+    assert!(has_setting(login, "KillWait", "30") && !has_setting(login, "MaxArraySize", "77"));
+
+    // The file in this backup is outdated, and its machine leads alone after the restore.
+    let backup = second.work().join("backup").display().to_string();
+    second.gpun(&format!("controller backup {backup}"));
+    for site in [first, second, third] {
+        site.power_off();
+    }
+    fs::remove_dir_all(second.dir()).unwrap();
+    second.gpun(&format!("controller restore {backup}"));
+    let said = second.try_gpun("up").err;
+    assert!(said.contains("kill_wait_s: not set in the cluster, 7 in the file"), "{said}");
+    login.wait("the restored cluster has its settings", || has_setting(login, "KillWait", "30").then_some(()));
 }
 
 #[test]

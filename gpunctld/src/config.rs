@@ -1,11 +1,13 @@
 //! `gpunion.toml`: read once at the start; what the cluster's state needs of it is proposed to the log.
 
+pub mod offer;
 mod order;
 pub mod rest;
 
 use std::{net::SocketAddr, num::NonZeroU32, path::Path, time::Duration};
 
 use anyhow::{Context, bail};
+use gpun_compat::cluster_keys::ClusterKeys;
 use gpun_core::{
     Digest, IndexSet, MemoryMib, TimeLimit,
     checkpoint::Wanted,
@@ -22,9 +24,6 @@ use crate::{
 
 /// The file's name below the cluster's folder.
 pub const FILE: &str = "gpunion.toml";
-
-/// Beside it: the digest of [`Config::shared`] when the cluster last had it from this machine.
-const RECORDED_FILE: &str = "gpunion.toml.recorded";
 
 /// The configuration, as written. Unknown names are refused, with their line.
 #[derive(Debug, Default, Deserialize)]
@@ -246,8 +245,10 @@ pub struct Config {
     pub mailer: Option<Mailer>,
     /// Of the depot, where this controller keeps it.
     pub depot: depot::settings::Settings,
-    /// The file without what concerns this machine alone, and without comments.
+    /// The file without `[controller]`, `[[node]]` and comments.
     pub shared: String,
+    /// The part of it that holds for the whole cluster.
+    keys: ClusterKeys,
 }
 
 impl Config {
@@ -256,29 +257,7 @@ impl Config {
     /// # Errors
     /// The file can't be read or says something that can't be; the message names the line.
     pub fn read(dir: &Path) -> anyhow::Result<Self> {
-        let path = dir.join(FILE);
-        let text = match std::fs::read_to_string(&path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-            Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
-        };
-        Self::parse(&text).with_context(|| format!("{} is invalid", path.display()))
-    }
-
-    /// True if the file was changed on this machine since the cluster last had it from here. If not, another machine's may be newer.
-    pub fn is_news(&self, dir: &Path) -> bool {
-        let recorded = std::fs::read_to_string(dir.join(RECORDED_FILE)).unwrap_or_default();
-        recorded != blake3::hash(self.shared.as_bytes()).to_string()
-    }
-
-    /// Notes that the cluster has it.
-    pub fn note_recorded(&self, dir: &Path) {
-        let digest = blake3::hash(self.shared.as_bytes()).to_string();
-        if self.is_news(dir)
-            && let Err(error) = gpun_proto::file::replace(&dir.join(RECORDED_FILE), digest.as_bytes(), 0o600)
-        {
-            tracing::warn!(%error, "cannot write {RECORDED_FILE}");
-        }
+        Self::parse(&read_text(dir)?).with_context(|| format!("{} is invalid", dir.join(FILE).display()))
     }
 
     /// Reads the text of a configuration.
@@ -329,6 +308,7 @@ impl Config {
         shared.retain(|key, _| key != "controller" && key != "node");
         Ok(Self {
             shared: shared.to_string(),
+            keys: text.parse()?,
             settings,
             partitions,
             link_address,
@@ -340,6 +320,14 @@ impl Config {
             mailer,
             depot: file.depot,
         })
+    }
+}
+
+fn read_text(dir: &Path) -> anyhow::Result<String> {
+    let path = dir.join(FILE);
+    match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
+        read => read.with_context(|| format!("cannot read {}", path.display())),
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
 use anyhow::Context;
 use gpun_core::{Command, Outcome, Refusal, settings::Settings};
 use gpun_proto::{
-    MESSAGE_MAX_BYTES, folders,
+    MESSAGE_MAX_BYTES,
     meter::Metered,
     pb::{
         controller_server::ControllerServer, lists_server::ListsServer, members_server::MembersServer,
@@ -30,7 +30,10 @@ use crate::{
         access::Access, grpc::Grpc, guard::GuardedService, hold::Holds, http, metrics, read::listing::Listings,
         service::Service,
     },
-    config::Config,
+    config::{
+        Config,
+        offer::{self, FileStatus},
+    },
     keys::Keys,
     leader::{
         event::Event,
@@ -233,35 +236,42 @@ fn server(calls_max: u32) -> Server {
     Server::builder().max_concurrent_streams(calls_max).http2_max_header_list_size(HEADERS_MAX_BYTES)
 }
 
-/// Proposes the configuration where the file changed since it was last proposed.
+/// Proposes the file if it counts, and otherwise keeps the cluster's settings.
 async fn configure(store: &Store<App>, proposer: &Proposer, config: &Config, dir: &Path) -> anyhow::Result<()> {
     let begun = tokio::time::Instant::now();
-    let state = store.view().view.clone();
-    let is_older = !folders::peers(dir).is_empty() && !config.is_news(dir);
-    let is_same = is_older || state.settings().config_digest == config.settings.config_digest;
-    // What a command changed stays as long as the file does. Whether mail can be sent depends on the machine.
-    let (settings, partitions) = match is_same {
-        true => (Settings { mail: config.settings.mail, ..state.settings().clone() }, Vec::new()),
-        false => (config.settings.clone(), config.partitions.clone()),
-    };
-    if is_same && settings == *state.settings() {
-        config.note_recorded(dir);
-        return Ok(());
-    }
-    let command = Command::Configure { settings: Box::new(settings), partitions };
     loop {
-        match proposer.propose(command.clone()).await {
+        let present = store.view().view.settings().clone();
+        let (settings, partitions, base) = match config.status(dir, &present) {
+            FileStatus::Changed | FileStatus::Touched => {
+                let source = Some(config.source_after(&present));
+                (Settings { source: source.clone(), ..config.settings.clone() }, config.partitions.clone(), source)
+            }
+            _ if present.mail == config.settings.mail => return Ok(()),
+            // Whether mail can be sent depends on the leader's machine.
+            _ => {
+                let mut settings = Settings { mail: config.settings.mail, ..present };
+                if let Some(source) = &mut settings.source {
+                    source.revision = source.revision.saturating_add(1);
+                }
+                (settings, Vec::new(), None)
+            }
+        };
+        match proposer.propose(Command::Configure { settings: Box::new(settings), partitions }).await {
+            // The state had a later revision than was read.
+            Ok(Outcome::Refused(Refusal::RecordExists { .. })) => tokio::time::sleep(PAUSE).await,
             // The others may not have said their versions yet.
             Ok(Outcome::Refused(Refusal::Upgrading)) if begun.elapsed() < VERSIONS_WAIT => {
                 tokio::time::sleep(PAUSE).await
             }
             Ok(Outcome::Refused(refusal @ Refusal::Upgrading)) => {
-                tracing::warn!(%refusal, "gpunion.toml takes effect with the next leader after the upgrade");
+                tracing::warn!(%refusal, "gpunion.toml takes effect after the upgrade");
                 return Ok(());
             }
             Ok(Outcome::Refused(refusal)) => anyhow::bail!("the configuration is refused: {refusal}"),
             Ok(_) => {
-                config.note_recorded(dir);
+                if let Some(base) = &base {
+                    offer::set_base(dir, base);
+                }
                 return Ok(());
             }
             // A controller that can't write still answers questions; the settings follow when the disk has room.

@@ -14,6 +14,7 @@ use gpun_proto::{
     CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET, file,
     folders::{self, LINK_FILE, RESTORED_FILE, controller_dir, has_several_controllers, is_joining, started_mark},
     host_name,
+    sockets::SocketsLock,
     step::RELAY_SOCKET,
     trust::Tls,
 };
@@ -88,10 +89,11 @@ async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
             start.number
         );
     }
+    config.adopt_former_digest(cluster);
     if is_joining(cluster, start.number) {
         // Others are told of a cluster by one that is in it, and its settings with it.
         if !folders::peers(cluster).is_empty() {
-            config.note_recorded(cluster);
+            config.take_as_base(cluster);
         }
     } else if dir == cluster && members.is_empty() {
         store.initialize_single(&link_address).await.context("cannot set up the consensus group")?;
@@ -117,13 +119,13 @@ async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
     let mut listening = JoinSet::new();
     listening.spawn(listeners.clone().network(link));
     listening.spawn(depot.run());
-    listening.spawn(listeners.clone().depot(listen_local(&dir.join(DEPOT_SOCKET))?));
-    listening.spawn(listeners.clone().rest(listen_local(&dir.join(REST_SOCKET))?));
+    listening.spawn(listeners.clone().depot(listen_local(dir, DEPOT_SOCKET)?));
+    listening.spawn(listeners.clone().rest(listen_local(dir, REST_SOCKET)?));
     if let Some(address) = leadership.config.rest.address {
         listening.spawn(http::serve(listeners.clone(), address, tls));
     }
-    listening.spawn(listeners.clone().calls(listen_local(&dir.join(CONTROLLER_SOCKET))?));
-    listening.spawn(listeners.relays(listen_local(&dir.join(RELAY_SOCKET))?));
+    listening.spawn(listeners.clone().calls(listen_local(dir, CONTROLLER_SOCKET)?));
+    listening.spawn(listeners.relays(listen_local(dir, RELAY_SOCKET)?));
     tracing::info!(dir = %dir.display(), nodes = link_address, "the controller serves");
 
     let (stop, stopping) = watch::channel(false);
@@ -137,16 +139,18 @@ async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
         })?,
         () = standing::removal(&store, cluster, start.number) => true,
         never = standing::keep_peers(&store, cluster, start.number) => match never {},
-        never = standing::hand_over_settings(cluster, &leadership.config) => match never {},
+        never = standing::hand_over_settings(&leadership, cluster) => match never {},
     };
     tracing::info!(is_removed, "stopping; jobs run on");
+    // Once the listeners are closed, these names may be those of a node's daemon that stands in.
+    for name in [CONTROLLER_SOCKET, RELAY_SOCKET, DEPOT_SOCKET, REST_SOCKET] {
+        let _ = fs::remove_file(dir.join(name));
+    }
     listening.shutdown().await;
     stop.send_replace(true);
     turns.await?;
     store.shutdown().await;
-    for name in [CONTROLLER_SOCKET, RELAY_SOCKET, DEPOT_SOCKET, REST_SOCKET, PID_FILE] {
-        let _ = fs::remove_file(dir.join(name));
-    }
+    let _ = fs::remove_file(dir.join(PID_FILE));
     if is_removed {
         folders::retire_controller(cluster, start.number).context("cannot put away what this controller had")?;
     }
@@ -299,11 +303,9 @@ fn lock(dir: &Path) -> anyhow::Result<fs::File> {
 }
 
 /// Everyone on the machine may ask; who asks is known from the kernel, and what they may do is decided in the core.
-fn listen_local(path: &Path) -> anyhow::Result<UnixListener> {
-    file::gone_is_fine(fs::remove_file(path))?;
-    let listener = UnixListener::bind(path).with_context(|| format!("cannot listen on {}", path.display()))?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
-    Ok(listener)
+fn listen_local(dir: &Path, name: &str) -> anyhow::Result<UnixListener> {
+    let listener = SocketsLock::take(dir).and_then(|lock| lock.listen(name));
+    listener.with_context(|| format!("cannot listen on {}", dir.join(name).display()))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gpun_core::{partition::Partition, settings::Settings, version};
 use gpun_proto::{
     encode, folders, pb, peers,
     quick::{CallError, Quick},
@@ -13,12 +14,18 @@ use gpun_proto::{
 use gpun_raft_store::Store;
 use tokio::{sync::oneshot, time::sleep};
 
-use crate::{config::Config, log::app::App};
+use crate::{
+    config::offer::{self, FileStatus},
+    leadership::Leadership,
+    log::app::{App, version_to_write},
+};
 
 /// Between two looks at the members.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// A member that no leader has spoken to for so long asks whether it is one. It asks again after so long.
 const ASK_AFTER: Duration = Duration::from_secs(3);
+/// Between two comparisons of `gpunion.toml` with the cluster's settings.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps [`folders::peers`] up to date.
 pub async fn keep_peers(store: &Store<App>, cluster: &Path, number: u64) -> std::convert::Infallible {
@@ -39,21 +46,62 @@ pub async fn keep_peers(store: &Store<App>, cluster: &Path, number: u64) -> std:
     }
 }
 
-/// Has the leader record this machine's settings, if they were changed here. The leader may be on another machine for good.
-pub async fn hand_over_settings(cluster: &Path, config: &Config) -> std::convert::Infallible {
-    while !folders::peers(cluster).is_empty() && config.is_news(cluster) {
-        let partitions = config.partitions.iter().map(encode).collect();
-        let request = pb::ConfigureRequest { settings: encode(&config.settings), partitions };
-        match ask(cluster, folders::peers(cluster), move |quick| quick.configure(&request)).await {
-            Ok(_) => {
-                config.note_recorded(cluster);
-                break;
-            }
-            Err(error) => tracing::warn!(%error, "the changed gpunion.toml is not in effect yet"),
+/// Has the leader record this machine's file whenever it counts. The leader may be on another machine for good.
+pub async fn hand_over_settings(leadership: &Leadership, cluster: &Path) -> std::convert::Infallible {
+    let mut logged = None;
+    loop {
+        let role = leadership.store.status().role;
+        // A new leader first records its own file.
+        let is_served = if role.is_leader { leadership.services.borrow().is_some() } else { role.leader.is_some() };
+        if !is_served || folders::is_joining(cluster, leadership.member.node_id) {
+            sleep(LOOK_EVERY).await;
+            continue;
         }
-        sleep(ASK_AFTER).await;
+        let problem = offer_file(leadership, cluster).await.err().map(|error| error.to_string());
+        if let Some(why) = &problem
+            && problem != logged
+        {
+            tracing::warn!(why, "gpunion.toml is not in effect; the cluster keeps its settings");
+        }
+        logged = problem;
+        sleep(COMPARE_INTERVAL).await;
     }
-    std::future::pending().await
+}
+
+async fn offer_file(leadership: &Leadership, cluster: &Path) -> anyhow::Result<()> {
+    let Leadership { store, config, .. } = leadership;
+    let present = store.view().view.settings().clone();
+    if present.config_digest.is_none() {
+        // This member has not applied the first settings yet.
+        return Ok(());
+    }
+    offer::follow_cluster(cluster, &present);
+    // An earlier version recorded this very file. With its text, the other machines can compare theirs.
+    let lacks_source = present.source.is_none()
+        && present.config_digest == config.settings.config_digest
+        && version_to_write(store) >= version::SETTINGS_SOURCE;
+    let (settings, partitions): (&Settings, &[Partition]) = match config.status(cluster, &present) {
+        FileStatus::Changed => (&config.settings, &config.partitions),
+        FileStatus::Outdated(undone) => {
+            let undone: Vec<String> = undone.iter().map(ToString::to_string).collect();
+            anyhow::bail!(
+                "it would undo changes that were made on another machine ({}). Put the cluster's values into it and restart, or \
+                 run `gpun controller settings --force`",
+                undone.join("; ")
+            );
+        }
+        _ if lacks_source => (&present, &[]),
+        FileStatus::NothingNew | FileStatus::Touched => return Ok(()),
+    };
+    let source = config.source_after(&present);
+    let request = pb::ConfigureRequest {
+        settings: encode(&Settings { source: Some(source.clone()), ..settings.clone() }),
+        partitions: partitions.iter().map(encode).collect(),
+    };
+    let addresses = store.status().members.into_iter().map(|one| one.member.addr).collect();
+    ask(cluster, addresses, move |quick| quick.configure(&request)).await?;
+    offer::set_base(cluster, &source);
+    Ok(())
 }
 
 /// Ends when the leader says that this controller is no member.

@@ -350,7 +350,6 @@ async fn serve(
     let (dir, way) = doors.users;
     users::serve_guests(&node_dir, &gate, &way, daemon.events()).context("sealed jobs can't be let in")?;
     if dir.join(CLUSTER_KEY_FILE).exists() {
-        // Where a controller runs, it has these doors itself.
         tokio::spawn(users::serve_after_controllers(dir, gate.clone(), way));
     } else {
         users::serve(&dir, &gate, &way).with_context(|| format!("users can't be let in at {}", dir.display()))?;

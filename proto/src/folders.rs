@@ -5,6 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use gpun_core::settings::SettingsSource;
+
 use crate::file::{self, gone_is_fine};
 
 /// Below the cluster's folder: a folder for each controller but the first, by number.
@@ -15,6 +17,10 @@ pub const NUMBER_FILE: &str = "number";
 
 /// Below the cluster's folder: see [`peers`].
 const PEERS_FILE: &str = "peers";
+
+/// Below the cluster's folder: see [`settings_base`]. The first line is [`REVISION_PREFIX`] and the revision.
+const SETTINGS_BASE_FILE: &str = "gpunion.toml.base";
+const REVISION_PREFIX: &str = "# revision ";
 
 /// Below the folder of a machine that has joined a cluster, and has no controller: where controllers were then.
 pub const JOINED_FILE: &str = "joined";
@@ -115,6 +121,24 @@ pub fn set_peers(cluster: &Path, addresses: &[String]) -> io::Result<()> {
         return Ok(());
     }
     file::replace(&cluster.join(PEERS_FILE), addresses.join("\n").as_bytes(), 0o644)
+}
+
+/// Returns the cluster's settings as they were when this machine's `gpunion.toml` last agreed with them.
+pub fn settings_base(cluster: &Path) -> Option<SettingsSource> {
+    let kept = fs::read_to_string(cluster.join(SETTINGS_BASE_FILE)).ok()?;
+    let (revision, text) = kept.strip_prefix(REVISION_PREFIX)?.split_once('\n')?;
+    Some(SettingsSource { revision: revision.parse().ok()?, text: text.to_owned() })
+}
+
+/// Sets what [`settings_base`] returns.
+pub fn set_settings_base(cluster: &Path, base: &SettingsSource) -> io::Result<()> {
+    let kept = format!("{REVISION_PREFIX}{}\n{}", base.revision, base.text);
+    file::replace(&cluster.join(SETTINGS_BASE_FILE), kept.as_bytes(), 0o644)
+}
+
+/// Removes the base, when `gpunion.toml` is replaced by a file of unknown age.
+pub fn forget_settings_base(cluster: &Path) -> io::Result<()> {
+    gone_is_fine(fs::remove_file(cluster.join(SETTINGS_BASE_FILE)))
 }
 
 /// True if another controller may answer when one does not.

@@ -5,6 +5,7 @@
 //! [`step`] frames what srun and a step's node say, [`outbox`] keeps it for another connection, [`seal`] keeps it from others;
 //! [`admission`] limits who may hold how many connections, [`meter`] how much memory; [`folders`] says where controllers are found, [`errand`] what others want of them.
 //! [`peers`] asks the leader in the name of a controller's machine. [`pieces`] keeps messages small.
+//! [`sockets`] passes users' sockets between a controller and a node's daemon.
 //! [`mod@file`], [`log`] and [`gres`] are what the daemons and the commands have to do in the same way.
 
 pub mod admission;
@@ -26,6 +27,7 @@ pub mod pieces;
 pub mod quick;
 pub mod relay;
 pub mod seal;
+pub mod sockets;
 pub mod step;
 pub mod token;
 pub mod trust;

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use clap::Args;
 use gpun_proto::{folders, pb};
 use serde_json::json;
@@ -17,7 +17,7 @@ use crate::{
     machine::{
         backup, controllers,
         daemon::{self, Daemon},
-        start,
+        settings, start,
     },
     out::Out,
 };
@@ -35,6 +35,9 @@ const KEY_WAIT: Duration = Duration::from_secs(12);
 /// `backup FILE` writes jobs, history, accounts, configuration and key into one file while the cluster runs. `restore
 /// FILE` puts them into a folder without a state, and `gpun up` starts it. `rekey` gives the cluster a new key, after which
 /// the one in earlier backups opens nothing; all controllers have to run for it.
+///
+/// `settings` shows where this machine's gpunion.toml differs from the cluster's settings, and then exits with 1. A file that
+/// would undo a change made on another machine is refused; `settings --force` puts it into effect all the same.
 #[derive(Args)]
 #[command(after_help = examples(&[
     ("gpun controller list --json", "for scripts"),
@@ -43,11 +46,14 @@ const KEY_WAIT: Duration = Duration::from_secs(12);
     ("gpun controller rekey", "after a backup got into the wrong hands"),
 ]))]
 pub struct Options {
-    /// list, add, remove, replace, backup, restore or rekey
+    /// list, add, remove, replace, backup, restore, rekey or settings
     action: String,
     /// The controller's number for remove and replace, the file for backup and restore
     #[arg(value_name = "N_OR_FILE")]
     operand: Option<String>,
+    /// With settings: replace the cluster's settings with those of this machine's file
+    #[arg(long)]
+    force: bool,
     /// Print JSON; fields are added, never changed
     #[arg(long)]
     json: bool,
@@ -59,12 +65,15 @@ pub struct Options {
 /// Nobody answers, or there is no such action.
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let action = &args.action;
+    ensure!(!args.force || action == "settings", "--force is only for `gpun controller settings`");
     match (action.as_str(), &args.operand) {
         ("list", None) => {}
         ("add", None) => return controllers::add(out),
         ("remove", Some(number)) => return controllers::remove(number, out),
         ("replace", Some(number)) => return replace(number, out),
         ("rekey", None) => return rekey(out),
+        ("settings", None) if args.force => return settings::force(out),
+        ("settings", None) => return settings::compare(out),
         ("backup", Some(file)) => return backup::save(Path::new(file), out),
         ("restore", Some(file)) => return backup::restore(Path::new(file), out),
         ("backup" | "restore", None) => bail!("`gpun controller {action}` needs a file's name"),
@@ -72,7 +81,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
             bail!("`gpun controller {action}` needs a controller's number, as `gpun controller list` has it")
         }
         _ => bail!(
-            "there is no action `{action}`: write list, add, remove N, replace N, backup FILE, restore FILE or rekey"
+            "there is no action `{action}`: write list, add, remove N, replace N, backup FILE, restore FILE, rekey or settings"
         ),
     }
     let mut quick = controller::connect()?;

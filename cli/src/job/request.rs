@@ -12,7 +12,7 @@ use gpun_proto::{
     core::{Refusal, partition::Partition, spec::JobSpec},
     decode,
     pb::{self, submit_reply},
-    quick::{CallError, Quick},
+    quick::{CallError, Code, Quick},
 };
 use nix::sys::resource::{Resource, getrlimit};
 
@@ -99,7 +99,7 @@ pub enum Failure {
 /// Sends a job; while nobody answers, again and again with the same request id, so that it becomes one job.
 ///
 /// # Errors
-/// [`Failure`].
+/// [`Failure::Text`] if the job may exist all the same. After [`Failure::Call`] it does not.
 pub fn send(
     program: &str,
     clusters: Option<&str>,
@@ -107,22 +107,47 @@ pub fn send(
     dir: &Path,
 ) -> Result<(Quick, pb::SubmitReply), Failure> {
     let started = Instant::now();
+    let mut may_exist = false;
     loop {
-        let tried = match connect(dir) {
+        let error = match connect(dir) {
             Ok(mut quick) => {
-                slurm::check_clusters(&mut quick, program, clusters).map_err(Failure::Text)?;
-                quick.submit(request).map(|reply| (quick, reply))
+                // After a try that may have made the job, the name has been checked.
+                if !may_exist {
+                    slurm::check_clusters(&mut quick, program, clusters).map_err(Failure::Text)?;
+                }
+                match quick.submit(request) {
+                    Ok(reply) => return Ok((quick, reply)),
+                    Err(error) => {
+                        may_exist |= quick.is_in_doubt() && !request.test_only;
+                        error
+                    }
+                }
             }
-            Err(error) => Err(error),
+            Err(error) => error,
         };
-        match tried {
-            Ok(done) => return Ok(done),
-            Err(error) if error.is_unreachable() && started.elapsed() < PATIENCE && dir.exists() => {
-                thread::sleep(PAUSE)
-            }
-            Err(error) => return Err(Failure::Call(error)),
+        if error.is_unreachable() && started.elapsed() < PATIENCE && dir.exists() {
+            thread::sleep(PAUSE);
+        } else if may_exist {
+            controller::hint(&error);
+            return Err(Failure::Text(unconfirmed(program, request, &error)));
+        } else {
+            return Err(Failure::Call(error));
         }
     }
+}
+
+/// Returns the lines for a submission that may have made a job. `error` is that of the last try.
+fn unconfirmed(program: &str, request: &pb::SubmitRequest, error: &CallError) -> String {
+    // The controller's own words for these advise another try, which could make a second job.
+    let is_leaderless =
+        matches!(error, CallError::Busy(_)) || matches!(error.code(), Some(Code::Aborted | Code::Unavailable));
+    let cause = if is_leaderless { "No controller answered in time".to_owned() } else { controller::words(error) };
+    let name = decode::<JobSpec>(&request.spec).map(|spec| spec.name).unwrap_or_default();
+    let owner = request.user.map_or_else(|| "--me".to_owned(), |uid| format!("--user={uid}"));
+    format!(
+        "{program}: error: The submission is not confirmed: {cause}\n\
+         {program}: error: The job may exist. Before you submit it again, look for {name:?} in `squeue {owner} --states=all`"
+    )
 }
 
 /// Which part of a refused request no node has: for people, so only on a terminal.

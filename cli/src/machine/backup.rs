@@ -181,6 +181,10 @@ fn put_files(backup: &Path, dir: &Path) -> anyhow::Result<()> {
             fs::rename(&path, &kept)?;
             complain(&format!("gpun controller: {name} was another cluster's, and is {} now", kept.display()));
         }
+        if *name == cluster::CONFIG_FILE {
+            // The file in a backup may be older than the settings in its state.
+            folders::forget_settings_base(dir)?;
+        }
         fs::rename(backup.join(name), path)?;
     }
     Ok(())

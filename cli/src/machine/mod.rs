@@ -15,6 +15,7 @@ pub mod nodefile;
 pub(crate) mod outbox;
 pub mod progress;
 pub(crate) mod service;
+pub(crate) mod settings;
 pub mod slurmconf;
 pub mod start;
 pub mod stop;

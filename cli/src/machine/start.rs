@@ -29,7 +29,7 @@ use super::{
     hostnames, membership,
     nodefile::{self, Node},
     progress::Progress,
-    stop,
+    settings, stop,
 };
 use crate::{
     cluster, controller,
@@ -91,6 +91,9 @@ pub(crate) fn start_locked(
         complain(&format!("gpun up: programs do not find the nodes by their names: /etc/hosts: {error}"));
     }
     progress.done();
+    if !is_guest {
+        settings::warn_if_outdated(dir, &mut quick);
+    }
     if json {
         let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
         out.line(&json!({ "dir": dir, "nodes": names, "bin": dir.join("bin") }).to_string());

@@ -503,6 +503,9 @@ fn gpunion() -> Page {
         "A TOML file in the cluster's folder. gpunctld(8) reads it when it starts, and `gpun up` reads from it which nodes to start on \
          this machine. Every key may be left out, and so may the file, unless the text says otherwise. An unknown key is an error \
          that names its line.\n\n\
+         Each controller's machine has its own file. Except for [controller], [[node]], [mail] and [depot], a changed file replaces the \
+         settings of the whole cluster, unless it lacks a change that was made on another machine. `gpun controller settings` shows \
+         the differences.\n\n\
          Sizes are texts such as \"512M\" or \"4G\", or numbers of MiB. Times are minutes, or \"H:M:S\", or \"D-H:M:S\", or \
          \"infinite\".\n\n\
          `gpun import` makes such a file of a slurm.conf.",

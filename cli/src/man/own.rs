@@ -161,6 +161,7 @@ fn gpunctld() -> Page {
         "FILES",
         &[
             ("DIR/gpunion.toml", "the configuration: gpunion.toml(5)"),
+            ("DIR/gpunion.toml.base", "the cluster's settings when that file last agreed with them"),
             ("DIR/state", "log and state"),
             ("DIR/ctl.sock", "where commands come in"),
             ("DIR/rest.sock", "the REST interface, without tokens"),

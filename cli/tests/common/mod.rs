@@ -49,6 +49,8 @@ pub struct Held {
     scripts: Vec<(Digest, Vec<u8>)>,
     /// Stands behind every text of what is listed.
     pub tail: String,
+    /// The answers to the next submissions, last first. Only one that is `aborted` makes its job.
+    pub submit_errors: Vec<Status>,
 }
 
 /// Appends `tail` to every text of an encoded record, whatever field it is in.
@@ -212,6 +214,12 @@ type Jobs = Pin<Box<dyn Stream<Item = Result<pb::ListJobsReply, Status>> + Send>
 impl Controller for Service {
     async fn submit(&self, request: Request<pb::SubmitRequest>) -> Answer<pb::SubmitReply> {
         let mut held = self.0.lock().unwrap();
+        if let Some(status) = held.submit_errors.pop() {
+            if status.code() == tonic::Code::Aborted {
+                held.submit(request.get_ref());
+            }
+            return Err(status);
+        }
         let result = match held.submit(request.get_ref()) {
             Outcome::Submitted { job } => submit_reply::Result::JobId(job.0),
             Outcome::Refused(refusal) => submit_reply::Result::Refusal(encode(&refusal)),

@@ -201,6 +201,11 @@ impl Applying<'_> {
         if settings.first_job_id == 0 || settings.max_job_id <= settings.first_job_id {
             return Err(Refusal::Invalid { what: "the range of job numbers".to_owned() });
         }
+        if let (Some(present), Some(new)) = (&self.state.settings.source, &settings.source)
+            && new.revision != present.revision.saturating_add(1)
+        {
+            return Err(Refusal::RecordExists { what: format!("revision {} of the settings", present.revision) });
+        }
         if *self.state.settings != settings {
             self.state.settings = Shared::new(settings);
             self.dirty.settings = true;

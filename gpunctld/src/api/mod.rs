@@ -47,7 +47,7 @@ pub enum Error {
     /// The log takes or gives nothing now.
     #[error("{0}")]
     Unavailable(String),
-    /// The leader changed meanwhile: it may or may not have been done.
+    /// The leader changed, or its disk failed, meanwhile: it may or may not have been done.
     #[error("{0}")]
     Uncertain(String),
     /// A fault of this program or of its disk.
@@ -82,9 +82,12 @@ impl From<ProposeError> for Error {
     fn from(error: ProposeError) -> Self {
         let text = error.to_string();
         match error {
-            ProposeError::DiskFull { .. } => Self::Full(text),
+            ProposeError::DiskFull { maybe_applied: false, .. } => Self::Full(text),
             ProposeError::TooLarge { .. } => Self::Invalid(text),
-            ProposeError::Uncertain { .. } | ProposeError::Shutdown => Self::Uncertain(text),
+            ProposeError::DiskFull { .. }
+            | ProposeError::Uncertain { .. }
+            | ProposeError::Storage(_)
+            | ProposeError::Shutdown => Self::Uncertain(text),
             _ => Self::Unavailable(text),
         }
     }

@@ -13,6 +13,7 @@ use tokio::{io::AsyncWriteExt, time::timeout};
 
 use crate::{
     api::members::take_number,
+    config::offer,
     keys::Keys,
     log::{app::App, propose::Proposer},
 };
@@ -89,7 +90,8 @@ impl Admission {
             return Err(gpun_core::Refusal::Invitation.to_string());
         }
         let number = take_number(&self.store, &self.proposer).await.map_err(|error| error.to_string())?;
-        Ok(pb::Joined { number, keys: authority.to_text(), settings: self.settings.clone(), ..joined })
+        let settings = offer::for_new_controller(&self.settings, self.store.view().view.settings());
+        Ok(pb::Joined { number, keys: authority.to_text(), settings, ..joined })
     }
 }
 

@@ -5,5 +5,6 @@ pub mod dashboard;
 mod leaders;
 pub mod owner;
 pub mod relay;
+mod stand_in;
 pub mod steps;
 pub mod users;

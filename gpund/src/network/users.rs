@@ -11,7 +11,6 @@ use gpun_core::command::Identity;
 use gpun_proto::admission::{Gate, Pass};
 use gpun_proto::caller::sealed_job_as_user;
 use gpun_proto::errand::{Errand, Local, dial_any};
-use gpun_proto::folders::CLUSTER_KEY_FILE;
 use gpun_proto::known::{User, local_name};
 use gpun_proto::pb::{FromStep, from_step};
 use gpun_proto::step::{RELAY_SOCKET, frame};
@@ -24,7 +23,7 @@ use tokio::sync::watch::Receiver;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-use super::steps;
+use super::{stand_in, steps};
 use crate::container::sealed;
 use crate::event::Event;
 use crate::launch::folder::JobDir;
@@ -35,9 +34,6 @@ const CONTROLLER_WAIT: Duration = Duration::from_secs(8);
 
 /// Between two rounds of controllers.
 const PAUSE: Duration = Duration::from_millis(200);
-
-/// Between two looks whether this machine still has a controller.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// The way to the controllers.
 #[derive(Clone)]
@@ -55,11 +51,37 @@ const STRANGER: Identity = Identity { uid: u32::MAX - 1, gid: u32::MAX - 1 };
 
 /// What one of the sockets is for.
 #[derive(Clone, Copy)]
-struct Kind {
+pub(super) struct Kind {
     /// Whom a caller is passed on as. It may wait for a directory server.
     caller: fn(Identity, &Way) -> io::Result<Local>,
     errand: fn(User) -> Errand,
     refusal: fn(&str) -> Vec<u8>,
+}
+
+/// A socket that a controller has for users.
+#[derive(Clone, Copy)]
+pub(super) struct ClusterSocket {
+    pub name: &'static str,
+    pub errand: fn(User) -> Errand,
+    pub refusal: fn(&str) -> Vec<u8>,
+}
+
+impl ClusterSocket {
+    /// Returns how a node lets its machine's users in at this socket.
+    pub(super) fn for_persons(self) -> Kind {
+        Kind { caller: person, errand: self.errand, refusal: self.refusal }
+    }
+}
+
+pub(super) const SOCKETS: [ClusterSocket; 4] = [
+    ClusterSocket { name: CONTROLLER_SOCKET, errand: Errand::Calls, refusal: quick::refusal },
+    ClusterSocket { name: RELAY_SOCKET, errand: Errand::Relay, refusal: relay_refusal },
+    ClusterSocket { name: DEPOT_SOCKET, errand: Errand::Depot, refusal: gpun_depot::client::refusal },
+    ClusterSocket { name: REST_SOCKET, errand: |user| Errand::Http(Some(user)), refusal: gpun_proto::http::refusal },
+];
+
+fn relay_refusal(why: &str) -> Vec<u8> {
+    frame(&FromStep { message: Some(from_step::Message::Busy(why.to_owned())) })
 }
 
 /// Opens the sockets that a controller would have in the cluster's folder.
@@ -67,15 +89,11 @@ struct Kind {
 /// # Errors
 /// One can't be listened on.
 pub fn serve(dir: &Path, gate: &Gate, way: &Way) -> io::Result<()> {
-    let no_step = |why: &str| frame(&FromStep { message: Some(from_step::Message::Busy(why.to_owned())) });
-    let kinds = [
-        (CONTROLLER_SOCKET, Kind { caller: person, errand: Errand::Calls, refusal: quick::refusal }),
-        (RELAY_SOCKET, Kind { caller: person, errand: Errand::Relay, refusal: no_step }),
-        (DEPOT_SOCKET, Kind { caller: person, errand: Errand::Depot, refusal: gpun_depot::client::refusal }),
-    ];
-    let rest = Kind { caller: person, errand: |user| Errand::Http(Some(user)), refusal: gpun_proto::http::refusal };
-    for (name, kind) in kinds.into_iter().chain((!way.apart).then_some((REST_SOCKET, rest))) {
-        tokio::spawn(let_in(steps::open(&dir.join(name))?, gate.clone(), way.clone(), kind));
+    for socket in SOCKETS {
+        if way.apart && socket.name == REST_SOCKET {
+            continue;
+        }
+        tokio::spawn(let_in(steps::open(&dir.join(socket.name))?, gate.clone(), way.clone(), socket.for_persons()));
     }
     Ok(())
 }
@@ -112,11 +130,9 @@ pub fn serve_guests(node_dir: &Path, gate: &Gate, way: &Way, news: UnboundedSend
     Ok(())
 }
 
-/// As [`serve`], once this machine's controllers have all left the cluster.
+/// Stands in for this machine's controller whenever it is down. Once its controllers have all left the cluster, as [`serve`].
 pub async fn serve_after_controllers(dir: PathBuf, gate: Gate, way: Way) {
-    while dir.join(CLUSTER_KEY_FILE).exists() {
-        sleep(LOOK_EVERY).await;
-    }
+    stand_in::run(&dir, &gate, &way).await;
     if let Err(error) = serve(&dir, &gate, &way) {
         tracing::error!(%error, "users can't be let in");
     }
@@ -132,8 +148,8 @@ async fn let_in(listener: UnixListener, gate: Gate, way: Way, kind: Kind) {
     }
 }
 
-async fn pass_on(mut stream: UnixStream, _pass: Pass, way: Way, kind: Kind, who: Identity) {
-    let (begun, uid) = (Instant::now(), who.uid);
+pub(super) async fn pass_on(mut stream: UnixStream, _pass: Pass, way: Way, kind: Kind, who: Identity) {
+    let uid = who.uid;
     let asked = way.clone();
     let errand = match spawn_blocking(move || (kind.caller)(who, &asked)).await.map_err(io::Error::other).flatten() {
         Ok(caller) => (kind.errand)(caller.into()),
@@ -142,9 +158,15 @@ async fn pass_on(mut stream: UnixStream, _pass: Pass, way: Way, kind: Kind, who:
             return;
         }
     };
+    forward(stream, &way, &errand, kind.refusal).await;
+}
+
+/// Carries a user's connection to a controller, until one side closes it or another controller leads.
+pub(super) async fn forward(mut stream: UnixStream, way: &Way, errand: &Errand, refusal: fn(&str) -> Vec<u8>) {
+    let begun = Instant::now();
     loop {
         let controllers = way.controllers.borrow().clone();
-        match dial_any(&controllers, &way.tls, &errand).await {
+        match dial_any(&controllers, &way.tls, errand).await {
             Ok((address, mut there)) => {
                 // A leader's machine that is gone closes nothing.
                 let led = controllers.first() == Some(address);
@@ -161,7 +183,7 @@ async fn pass_on(mut stream: UnixStream, _pass: Pass, way: Way, kind: Kind, who:
         }
         if begun.elapsed() > CONTROLLER_WAIT {
             let why = format!("no controller can be reached from this machine, at {}", controllers.join(", "));
-            let _ = stream.write_all(&(kind.refusal)(&why)).await;
+            let _ = stream.write_all(&refusal(&why)).await;
             return;
         }
         sleep(PAUSE).await;

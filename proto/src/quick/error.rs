@@ -62,6 +62,11 @@ impl CallError {
         matches!(self, Self::Connect { .. } | Self::Busy(_)) || self.code() == Some(Code::Unavailable)
     }
 
+    /// True if the request may have been carried out all the same.
+    pub(super) fn leaves_doubt(&self) -> bool {
+        matches!(self, Self::Io(_) | Self::Protocol(_)) || self.code() == Some(Code::Aborted)
+    }
+
     pub(super) fn unreadable(why: impl ToString) -> Self {
         Self::Protocol(why.to_string())
     }

@@ -35,6 +35,8 @@ const BUSY_PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::f
 const GREETING_WAIT: Duration = Duration::from_millis(500);
 /// An election, and some.
 const LEADER_WAIT: Duration = Duration::from_secs(8);
+/// How long a node's daemon may take to stand in for this machine's controller.
+const STAND_IN_WAIT: Duration = Duration::from_secs(3);
 
 /// A connection to the controller on this machine.
 pub struct Quick {
@@ -46,6 +48,7 @@ pub struct Quick {
     has_others: bool,
     /// Made by the first call.
     connection: Option<Connection>,
+    is_in_doubt: bool,
 }
 
 impl fmt::Debug for Quick {
@@ -96,7 +99,12 @@ impl Quick {
 
     /// Speaks to whoever is at the stream's other end. Nothing is sent before the first call.
     pub fn over(stream: UnixStream) -> Self {
-        Self { stream, socket: None, has_others: false, connection: None }
+        Self { stream, socket: None, has_others: false, connection: None, is_in_doubt: false }
+    }
+
+    /// True if a try of the last call may have been carried out without an answer. The call's error is only that of its last try.
+    pub fn is_in_doubt(&self) -> bool {
+        self.is_in_doubt
     }
 
     /// The longest wait for the peer, for every later call; `None` for no end.
@@ -181,8 +189,10 @@ impl Quick {
     ) -> Result<T, CallError> {
         let started = Instant::now();
         let mut pause = BUSY_PAUSE.0;
+        self.is_in_doubt = false;
         loop {
             let (result, twice) = call(self);
+            self.is_in_doubt |= result.as_ref().is_err_and(CallError::leaves_doubt);
             let (Err(error), Some(socket)) = (&result, &self.socket) else { return result };
             let may_be_elsewhere = || has_others(socket);
             let again = match error {
@@ -196,9 +206,19 @@ impl Quick {
             }
             thread::sleep(pause);
             pause = (pause * 3 / 2).min(BUSY_PAUSE.1);
-            let again = Self::connect(socket)?;
+            let again = Self::reconnect(socket)?;
             again.set_timeout(self.stream.read_timeout()?)?;
-            *self = again;
+            *self = Self { is_in_doubt: self.is_in_doubt, ..again };
+        }
+    }
+
+    fn reconnect(socket: &Path) -> Result<Self, CallError> {
+        let started = Instant::now();
+        loop {
+            match Self::connect(socket) {
+                Err(_) if has_others(socket) && started.elapsed() < STAND_IN_WAIT => thread::sleep(BUSY_PAUSE.0),
+                connected => return connected,
+            }
         }
     }
 

@@ -1,0 +1,103 @@
+//! Compares this machine's `gpunion.toml` with the cluster's settings, and lets it replace them.
+
+use std::{
+    fs,
+    path::Path,
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context, ensure};
+use gpun_compat::cluster_keys::{ClusterKeys, Difference};
+use gpun_proto::{core::settings::SettingsSource, folders, quick::Quick};
+
+use super::daemon::PAUSE;
+use crate::{
+    cluster, controller,
+    out::{Out, complain},
+};
+
+/// How long this machine's controller may take to have its file recorded.
+const RECORD_WAIT: Duration = Duration::from_secs(30);
+
+/// Warns if the controller refuses the file because it is outdated.
+pub(crate) fn warn_if_outdated(dir: &Path, quick: &mut Quick) {
+    // The base is read first: the controller moves it once the cluster has the file.
+    let base = folders::settings_base(dir);
+    let (Ok(file), Ok(source)) = (file_keys(dir), cluster_source(quick)) else { return };
+    let Ok(cluster_keys) = source.text.parse() else { return };
+    let base_keys = base.and_then(|base| base.text.parse().ok());
+    let undone = file.undone(&cluster_keys, base_keys.as_ref());
+    if undone.is_empty() {
+        return;
+    }
+    complain(&format!(
+        "gpun up: {} is not in effect, because it would undo changes that were made on another machine:\n{}\
+         Put the cluster's values into the file, then run `gpun down --keep-jobs && gpun up`.\n\
+         To replace them with the file's instead, run `gpun controller settings --force`.",
+        dir.join(cluster::CONFIG_FILE).display(),
+        lines(&undone)
+    ));
+}
+
+/// `gpun controller settings`. The exit status is 1 if the file differs.
+pub(crate) fn compare(out: &mut Out) -> anyhow::Result<u8> {
+    let dir = cluster::dir();
+    let file = file_keys(&dir)?;
+    let source = cluster_source(&mut controller::connect()?)?;
+    let differences = file.differences(&source.text.parse()?);
+    let path = dir.join(cluster::CONFIG_FILE);
+    if differences.is_empty() {
+        out.line(&format!("{} has the cluster's settings", path.display()));
+        return Ok(0);
+    }
+    out.text(&format!("{} differs from the cluster's settings:\n{}", path.display(), lines(&differences)));
+    Ok(1)
+}
+
+/// `gpun controller settings --force`. It declares the file to be based on the cluster's settings, so the controller records it.
+pub(crate) fn force(out: &mut Out) -> anyhow::Result<u8> {
+    let dir = cluster::dir();
+    let file = file_keys(&dir)?;
+    let mut quick = controller::connect()?;
+    let source = cluster_source(&mut quick)?;
+    let differences = file.differences(&source.text.parse()?);
+    folders::set_settings_base(&dir, &source)
+        .with_context(|| format!("cannot write in {}: run this as root", dir.display()))?;
+    let begun = Instant::now();
+    while !file.differences(&cluster_source(&mut quick)?.text.parse()?).is_empty() {
+        ensure!(
+            begun.elapsed() < RECORD_WAIT,
+            "the file is not in effect yet: this machine's controller reads it when it starts, so run \
+             `gpun down --keep-jobs && gpun up`. If you have, see the controller's log in {}",
+            dir.join("log").display()
+        );
+        thread::sleep(PAUSE * 10);
+    }
+    out.line(&format!("{} is in effect", dir.join(cluster::CONFIG_FILE).display()));
+    if !differences.is_empty() {
+        out.text(&format!("The differences were:\n{}", lines(&differences)));
+    }
+    Ok(0)
+}
+
+fn file_keys(dir: &Path) -> anyhow::Result<ClusterKeys> {
+    ensure!(
+        !dir.join(folders::JOINED_FILE).exists(),
+        "this machine has no controller, so its file has none of the cluster's settings: run this on one that has"
+    );
+    let path = dir.join(cluster::CONFIG_FILE);
+    let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    text.parse().with_context(|| format!("{} is invalid", path.display()))
+}
+
+fn cluster_source(quick: &mut Quick) -> anyhow::Result<SettingsSource> {
+    controller::show_cluster(quick)?.settings.source.context(
+        "an earlier version recorded the cluster's settings, so they cannot be compared: upgrade all controllers. If you have, \
+         the next change of gpunion.toml is taken unchecked",
+    )
+}
+
+fn lines(differences: &[Difference]) -> String {
+    differences.iter().map(|difference| format!("  {difference}\n")).collect()
+}

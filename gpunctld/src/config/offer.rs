@@ -1,0 +1,187 @@
+//! Decides whether this machine's `gpunion.toml` replaces the cluster's settings.
+//!
+//! The state has the text that its settings were read from, with a revision. Each machine keeps the revision that its file last
+//! agreed with: the base ([`folders::settings_base`]). A file counts if it has changed since then, and undoes nothing that other
+//! machines have changed. Each proposal carries the next revision, so the log refuses one that was decided on an older state.
+
+use std::{fs, path::Path};
+
+use gpun_compat::cluster_keys::{ClusterKeys, Difference};
+use gpun_core::settings::{Settings, SettingsSource};
+use gpun_proto::folders;
+
+use super::{Config, read_text};
+
+/// Earlier versions kept the digest of [`Config::shared`] in this file, instead of a base.
+const FORMER_DIGEST_FILE: &str = "gpunion.toml.recorded";
+
+/// The result of comparing the file with the cluster's settings.
+#[derive(Debug, PartialEq)]
+pub enum FileStatus {
+    /// The cluster's settings stay.
+    NothingNew,
+    /// The keys are those of the base, but the text or a group's number is not the cluster's. Only a machine that has all
+    /// controllers records that, which resets what `scontrol` has changed.
+    Touched,
+    /// The file replaces the cluster's settings.
+    Changed,
+    /// The file is refused, because it would undo these changes.
+    Outdated(Vec<Difference>),
+}
+
+impl Config {
+    pub fn status(&self, dir: &Path, cluster: &Settings) -> FileStatus {
+        if cluster.config_digest.is_none() {
+            return FileStatus::Changed;
+        }
+        // A file that has changed since this controller read it may have been recorded by another controller.
+        if cluster.config_digest == self.settings.config_digest || keys_on_disk(dir).as_ref() != Some(&self.keys) {
+            return FileStatus::NothingNew;
+        }
+        let base = folders::settings_base(dir);
+        let base_keys = base.as_ref().and_then(keys_of);
+        let is_alone = folders::peers(dir).is_empty();
+        let if_current = match base_keys.as_ref() == Some(&self.keys) {
+            true if is_alone => FileStatus::Touched,
+            true => FileStatus::NothingNew,
+            false => FileStatus::Changed,
+        };
+        // Settings that an earlier version recorded cannot be compared.
+        let Some(source) = &cluster.source else { return if_current };
+        // No other machine has changed anything. A base is ahead of a cluster that was restored from a backup.
+        if is_alone && base.is_some_and(|base| base.revision >= source.revision) {
+            return if_current;
+        }
+        let cluster_keys = keys_of(source).unwrap_or_default();
+        if cluster_keys == self.keys {
+            return FileStatus::NothingNew;
+        }
+        let undone = self.keys.undone(&cluster_keys, base_keys.as_ref());
+        if undone.is_empty() { if_current } else { FileStatus::Outdated(undone) }
+    }
+
+    /// Returns this file as the revision that follows the cluster's.
+    pub fn source_after(&self, cluster: &Settings) -> SettingsSource {
+        let revision = cluster.source.as_ref().map_or(0, |source| source.revision);
+        SettingsSource { revision: revision.saturating_add(1), text: self.keys.to_string() }
+    }
+
+    /// Takes the file as it is for the base. Any revision of the cluster is later.
+    pub fn take_as_base(&self, dir: &Path) {
+        set_base(dir, &SettingsSource { revision: 0, text: self.keys.to_string() });
+    }
+
+    /// Sets the base of a file that an earlier version has recorded.
+    pub fn adopt_former_digest(&self, dir: &Path) {
+        let recorded = fs::read_to_string(dir.join(FORMER_DIGEST_FILE)).unwrap_or_default();
+        if folders::settings_base(dir).is_none() && recorded == blake3::hash(self.shared.as_bytes()).to_string() {
+            self.take_as_base(dir);
+        }
+    }
+}
+
+/// Moves the base forward if the file on disk agrees with the cluster, as after a copy from another machine.
+pub fn follow_cluster(dir: &Path, cluster: &Settings) {
+    let Some(source) = &cluster.source else { return };
+    let is_behind = folders::settings_base(dir).is_none_or(|base| base.revision < source.revision);
+    if is_behind && keys_on_disk(dir) == keys_of(source) {
+        set_base(dir, source);
+    }
+}
+
+pub fn set_base(dir: &Path, base: &SettingsSource) {
+    if let Err(error) = folders::set_settings_base(dir, base) {
+        tracing::warn!(%error, "cannot note which settings gpunion.toml is based on");
+    }
+}
+
+/// Returns the settings for a new controller's machine: the cluster's, with `[mail]` and `[depot]` of this one's `shared`.
+pub fn for_new_controller(shared: &str, cluster: &Settings) -> String {
+    let Some(source) = &cluster.source else { return shared.to_owned() };
+    let mut own: toml::Table = shared.parse().unwrap_or_default();
+    own.retain(|name, _| name == "mail" || name == "depot");
+    format!("{}\n{own}", source.text)
+}
+
+fn keys_of(source: &SettingsSource) -> Option<ClusterKeys> {
+    source.text.parse().ok()
+}
+
+fn keys_on_disk(dir: &Path) -> Option<ClusterKeys> {
+    read_text(dir).ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::FILE, *};
+
+    const OLD: &str = "[cluster]\nkill_wait_s = 1\n";
+    const NEW: &str = "[cluster]\nkill_wait_s = 7\n";
+    const OLD_AND_MORE: &str = "[cluster]\nkill_wait_s = 1\nrequeue = false\n";
+    const NEW_AND_MORE: &str = "[cluster]\nkill_wait_s = 7\nrequeue = false\n";
+
+    /// The settings that another machine has recorded as revision 2.
+    fn cluster() -> Settings {
+        let settings = Config::parse(&format!("# elsewhere\n{NEW}")).unwrap().settings;
+        Settings { source: Some(SettingsSource { revision: 2, text: NEW.to_owned() }), ..settings }
+    }
+
+    fn machine(file: &str, base: Option<(u64, &str)>, peers: usize) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(FILE), file).unwrap();
+        if let Some((revision, text)) = base {
+            set_base(dir.path(), &SettingsSource { revision, text: text.to_owned() });
+        }
+        folders::set_peers(dir.path(), &vec!["elsewhere".to_owned(); peers]).unwrap();
+        dir
+    }
+
+    fn status(dir: &Path, cluster: &Settings) -> FileStatus {
+        Config::read(dir).unwrap().status(dir, cluster)
+    }
+
+    #[test]
+    fn a_file_counts_if_it_has_changed_and_undoes_nothing() {
+        let rows = [
+            (OLD, Some((1, OLD)), 2, "Outdated"),
+            (OLD_AND_MORE, Some((1, OLD)), 2, "Outdated"),
+            (OLD_AND_MORE, None, 2, "Outdated"),
+            (NEW, Some((1, OLD)), 2, "NothingNew"),
+            (NEW_AND_MORE, Some((1, OLD)), 2, "Changed"),
+            (OLD, Some((2, NEW)), 2, "Changed"),
+            // The other controllers were removed.
+            (OLD, Some((1, OLD)), 0, "Outdated"),
+            (NEW, Some((2, NEW)), 0, "Touched"),
+            // The cluster was restored.
+            (OLD, Some((3, OLD)), 0, "Touched"),
+            (OLD, None, 0, "Outdated"),
+        ];
+        for (file, base, peers, expected) in rows {
+            let found = format!("{:?}", status(machine(file, base, peers).path(), &cluster()));
+            assert!(found.starts_with(expected), "{file:?}, {base:?}, {peers} peers: {found}");
+        }
+    }
+
+    #[test]
+    fn a_copied_file_becomes_the_base_and_the_file_read_before_is_not_offered() {
+        let dir = machine(OLD, Some((1, OLD)), 0);
+        let running = Config::read(dir.path()).unwrap();
+        follow_cluster(dir.path(), &cluster());
+        assert_eq!(folders::settings_base(dir.path()).unwrap().revision, 1);
+        fs::write(dir.path().join(FILE), NEW).unwrap();
+        follow_cluster(dir.path(), &cluster());
+        assert_eq!(folders::settings_base(dir.path()), cluster().source);
+        assert_eq!(running.status(dir.path(), &cluster()), FileStatus::NothingNew);
+    }
+
+    #[test]
+    fn a_file_that_an_earlier_version_recorded_is_not_offered_again() {
+        let dir = machine(OLD, None, 2);
+        let config = Config::read(dir.path()).unwrap();
+        let cluster = Settings { source: None, ..cluster() };
+        assert_eq!(status(dir.path(), &cluster), FileStatus::Changed);
+        fs::write(dir.path().join(FORMER_DIGEST_FILE), blake3::hash(config.shared.as_bytes()).to_string()).unwrap();
+        config.adopt_former_digest(dir.path());
+        assert_eq!(status(dir.path(), &cluster), FileStatus::NothingNew);
+    }
+}
