@@ -303,3 +303,22 @@ fn a_document_has_what_clients_read() {
         assert_eq!(value.pointer(at).map(ToString::to_string).as_deref(), Some(want), "{at}");
     }
 }
+
+#[test]
+fn a_batch_step_that_never_ran_is_not_completed() {
+    let rows = [
+        (JobState::Failed, Reason::LaunchFailure, None, "FAILED"),
+        (JobState::Failed, Reason::LaunchFailure, Some(at(1)), "FAILED"),
+        (JobState::Cancelled, Reason::None, None, "CANCELLED"),
+        (JobState::Cancelled, Reason::None, Some(at(1)), "COMPLETED"),
+        (JobState::Completed, Reason::None, None, "COMPLETED"),
+    ];
+    for (state, reason, launched, expected) in rows {
+        let mut record = ended(13, state, (0, 0));
+        let job = record.view.job.make_mut();
+        job.reason = reason;
+        job.run.as_mut().unwrap().launched = launched;
+        let lines = printed("-n -P -o JobID,State", &[record]).unwrap();
+        assert!(lines.ends_with(&format!("13.batch|{expected}\n")), "{state:?} {launched:?}: {lines}");
+    }
+}

@@ -3,7 +3,7 @@
 use gpun_core::{
     IndexSet, TimeMs,
     history::{AttemptEnd, Record, StepId, StepRecord},
-    job::{ArrayRole, ExitStatus, JobState, Usage},
+    job::{ArrayRole, ExitStatus, JobState, Reason, Usage},
 };
 
 use super::{
@@ -178,11 +178,21 @@ impl<'a> Line<'a> {
     fn batch_state(&self) -> &'static str {
         let job = &self.record.view.job;
         let ended = self.ended().is_some() && self.cut.is_none() || job.state.is_final();
+        let was_launched = job.run.as_ref().is_some_and(|run| run.launched.is_some());
         let state = match (job.state, job.exit) {
             (state @ (JobState::Running | JobState::Suspended), _) if !ended => state,
             (state @ (JobState::NodeFail | JobState::OutOfMemory), _) => state,
             _ if self.record.end == AttemptEnd::NodeFail => JobState::NodeFail,
             _ if self.record.end == AttemptEnd::Requeued => JobState::Cancelled,
+            // A script that never ran has the exit status 0:0 too.
+            (JobState::Failed, ExitStatus { signal: 0, .. })
+                if !was_launched || job.reason == Reason::LaunchFailure =>
+            {
+                JobState::Failed
+            }
+            (state, ExitStatus { code: 0, signal: 0 }) if !was_launched && state != JobState::Completed => {
+                JobState::Cancelled
+            }
             (_, ExitStatus { code: 0, signal: 0 }) => JobState::Completed,
             (_, ExitStatus { signal: 0, .. }) => JobState::Failed,
             _ => JobState::Cancelled,
