@@ -123,8 +123,11 @@ fn compressed_layout(layers: &[Vec<u8>], suffix: &str) -> Vec<(String, Vec<u8>)>
 }
 
 fn saved(layers: &[Vec<u8>]) -> Vec<(String, Vec<u8>)> {
+    saved_with_config_name(layers, format!("{}.json", digest(&config(layers)).trim_start_matches("sha256:")))
+}
+
+fn saved_with_config_name(layers: &[Vec<u8>], name: String) -> Vec<(String, Vec<u8>)> {
     let config = config(layers);
-    let name = format!("{}.json", digest(&config).trim_start_matches("sha256:"));
     let names: Vec<String> = (0..layers.len()).map(|i| format!("l{i}/layer.tar")).collect();
     let manifest = json!([{"Config": name, "RepoTags": ["busy:latest"], "Layers": names}]);
     let mut files = vec![(name, config), ("manifest.json".into(), manifest.to_string().into_bytes())];
@@ -203,7 +206,9 @@ fn every_form_of_an_image_gives_the_same_job() {
         root.join("saved.tar"),
         write_folder(&root.join("zstd"), &compressed_layout(&layers, "+zstd")),
         root.join("oci.tar.zst"),
+        root.join("by-hand.tar"),
     ];
+    fs::write(&forms[6], archive(&saved_with_config_name(&layers, "config.json".into()))).unwrap();
     fs::write(&forms[1], archive(&oci)).unwrap();
     fs::write(&forms[2], gzip(&archive(&oci))).unwrap();
     fs::write(&forms[3], archive(&saved(&layers))).unwrap();

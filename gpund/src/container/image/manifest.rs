@@ -182,7 +182,15 @@ pub fn saved_config(manifest: &[u8], tag: Option<&str>) -> Result<(String, Vec<S
     };
     let mut fitting = saved.iter().filter(fits);
     match (fitting.next(), fitting.next()) {
-        (Some(one), None) => Ok((one.config.clone(), one.layers.clone())),
+        (Some(one), None) => {
+            // Root reads the images that were sent to the depot, so a name must not lead out of the image's folder.
+            for name in one.layers.iter().chain([&one.config]) {
+                if name.starts_with('/') || name.split('/').any(|part| part == "..") {
+                    return bad(format!("its manifest.json names {name:?}, which is outside the image; save it again"));
+                }
+            }
+            Ok((one.config.clone(), one.layers.clone()))
+        }
         (None, _) => bad(format!("there is no image with the tag {}", tag.unwrap_or("(none)"))),
         _ => bad("the archive holds several images; name one by its tag"),
     }
@@ -265,6 +273,18 @@ mod tests {
             }
         }
         assert!(choose(b"{", None).unwrap_err().to_string().contains("damaged"));
+    }
+
+    #[test]
+    fn a_saved_image_names_only_its_own_files() {
+        let names = |config: &str, layer: &str| {
+            saved_config(format!(r#"[{{"Config":"{config}","Layers":["{layer}"]}}]"#).as_bytes(), None)
+        };
+        assert!(names("config.json", "l/layer.tar").is_ok());
+        for outside in ["/x.json", "../x.json", "l/../../x"] {
+            assert!(names(outside, "layer.tar").is_err(), "{outside}");
+            assert!(names("config.json", outside).is_err(), "{outside}");
+        }
     }
 
     #[test]

@@ -113,7 +113,7 @@ impl<'a> Source<'a> {
 
     fn verified(&self, name: &str, digest: &str) -> Result<Vec<u8>, BadImage> {
         let bytes = self.text(name)?;
-        let found = format!("sha256:{}", to_hex(&Sha256::digest(&bytes)));
+        let found = digest_of(&bytes);
         if found == digest { Ok(bytes) } else { Err(corrupt(name, digest, &found)) }
     }
 
@@ -126,7 +126,16 @@ impl<'a> Source<'a> {
         manifest::from_oci(digest, &manifest, &self.by_digest(&manifest::config_digest(&manifest)?)?)
     }
 
-    /// Reads what image it is; every text but the index is verified by its digest.
+    /// Returns the digest and text of the configuration in a `docker save` archive. It may have any name; one that is a digest is verified.
+    fn saved_config(&self, name: &str) -> Result<(String, Vec<u8>), BadImage> {
+        let stem = name.rsplit('/').next().unwrap_or_default().trim_end_matches(".json");
+        let stated = format!("sha256:{stem}");
+        let config =
+            if manifest::blob_path(&stated).is_ok() { self.verified(name, &stated)? } else { self.text(name)? };
+        Ok((digest_of(&config), config))
+    }
+
+    /// Reads what image it is; every text that is named by a digest is verified.
     pub fn image(&self, wanted: &ImageRoot) -> Result<Image, BadImage> {
         let tag = wanted.tag.as_deref();
         let image = if let Self::Depot { image, .. } = self {
@@ -140,10 +149,8 @@ impl<'a> Source<'a> {
             self.of_manifest(chosen.digest())?
         } else if self.has("manifest.json") {
             let (config_name, layers) = manifest::saved_config(&self.text("manifest.json")?, tag)?;
-            let hex = config_name.rsplit('/').next().unwrap_or_default().trim_end_matches(".json");
-            let digest = format!("sha256:{hex}");
-            manifest::blob_path(&digest)?;
-            manifest::from_saved(&digest, layers, &self.verified(&config_name, &digest)?)?
+            let (digest, config) = self.saved_config(&config_name)?;
+            manifest::from_saved(&digest, layers, &config)?
         } else {
             return Err(BadImage(
                 "it is neither an OCI layout, nor an archive of one, nor made by `docker save`".into(),
@@ -156,6 +163,10 @@ impl<'a> Source<'a> {
             _ => Ok(image),
         }
     }
+}
+
+fn digest_of(bytes: &[u8]) -> String {
+    format!("sha256:{}", to_hex(&Sha256::digest(bytes)))
 }
 
 /// Fetches an image that its user has sent to the depot into a new folder, and gives its path there.
