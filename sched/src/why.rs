@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use gpun_core::{
     JobId, NodeId, State, TimeMs,
     job::{Job, Reason},
-    need::Memory,
+    need::{Ground, Memory, Need},
     partition::Partition,
 };
 
@@ -206,12 +206,13 @@ fn shortage(table: &Table<'_>, shape: &Shape<'_>, slot: u32) -> Option<Shortage>
     if request.other_user.contains(&node.id) {
         return Some(Shortage::OtherUser);
     }
+    // A missing home is the cause only on a node that could run the job if it were sealed.
+    let lacks_home = inventory.apart && !request.need.ground.is_sealed;
+    let ground = Ground { is_sealed: true, ..request.need.ground };
+    let sealed = Request { need: Need { ground, ..request.need }, ..*request };
+    let request = if lacks_home { &sealed } else { request };
     if !request.need.ground.admits(inventory) {
-        return Some(if inventory.apart && !request.need.ground.is_sealed {
-            Shortage::Apart
-        } else {
-            Shortage::Ground
-        });
+        return Some(if lacks_home && !inventory.seals { Shortage::Apart } else { Shortage::Ground });
     }
     if let Some(name) = request.need.lacking(inventory) {
         return Some(Shortage::Processor(name.to_owned()));
@@ -223,6 +224,9 @@ fn shortage(table: &Table<'_>, shape: &Shape<'_>, slot: u32) -> Option<Shortage>
     let whole = whole(node);
     if !request.admits(node) || request.tasks_on(node, &whole.level, &whole.gres, false) == 0 {
         return Some(Shortage::TooSmall);
+    }
+    if lacks_home {
+        return Some(Shortage::Apart);
     }
     // An owner's terms are the cause only on a node that could otherwise run the job.
     if is_barred {

@@ -450,3 +450,20 @@ fn a_job_that_would_take_less_time_starts_before_room_is_needed() {
     cluster.end(hasty);
     assert_eq!(limit(&cluster), TimeLimit::Seconds(7200), "the next run has what it asked for");
 }
+
+#[test]
+fn a_missing_home_is_the_cause_only_where_the_job_would_fit() {
+    let rows = [
+        (tasks(1, 600), Shortage::Apart),
+        (with_memory(tasks(1, 600), 5), Shortage::TooSmall),
+        (JobSpec { mincpus: Some(5), ..tasks(1, 600) }, Shortage::TooSmall),
+    ];
+    for (spec, expected) in rows {
+        let apart = Inventory { apart: true, seals: true, ..cpus(2) };
+        let mut cluster = Cluster::new(vec![("n1", cpus(8)), ("n2", apart)], vec![Partition::all_nodes("batch")]);
+        let job = cluster.submit(spec);
+        cluster.node("n1", NodeChange::Drain { reason: "its owner".to_owned() });
+        let shortages = why(&cluster.state, &cluster.plan(), job).expect("it waits").shortages;
+        assert!(shortages.iter().any(|(shortage, _)| *shortage == expected), "{shortages:?}");
+    }
+}
