@@ -1,5 +1,10 @@
 //! In sentences: why a job waits, how it ended, and what keeps it from getting more time.
 
+pub mod array;
+pub mod figures;
+#[cfg(test)]
+mod tests;
+
 use std::fmt::Write as _;
 
 use gpun_core::{
@@ -22,6 +27,9 @@ pub const FAR_S: u64 = 300 * 86_400;
 
 /// So many jobs are named, and the others counted.
 const NAMED_MAX: usize = 6;
+
+/// Slurm's signal number for a script that could not be started, for example because its output file could not be opened.
+const SIGNAL_NOT_STARTED: u8 = 53;
 
 fn clock(at: TimeMs, zone: &TimeZone) -> String {
     moment::show(i64::try_from(at.as_s()).unwrap_or(i64::MAX), 0, zone, &moment::Style::Standard)
@@ -71,7 +79,7 @@ pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
         JobState::Suspended => {
             let _ = write!(out, " is suspended on {nodes}.{}", causes(answer, zone));
         }
-        ended => out.push_str(&over(job, ended, zone)),
+        _ => out.push_str(&over(job, zone)),
     }
     let moved = job.moved.as_ref();
     match moved {
@@ -117,8 +125,9 @@ fn run_time_s(job: &Job) -> Option<u64> {
     Some(last_s.saturating_add(run.resumed_s.unwrap_or(0)))
 }
 
-fn over(job: &Job, state: JobState, zone: &TimeZone) -> String {
-    let how = match state {
+/// Returns how a job has ended.
+fn outcome(job: &Job) -> String {
+    match job.state {
         JobState::Completed => "completed".to_owned(),
         JobState::Cancelled => "was cancelled".to_owned(),
         JobState::Timeout => "reached its time limit and was ended".to_owned(),
@@ -129,10 +138,18 @@ fn over(job: &Job, state: JobState, zone: &TimeZone) -> String {
         JobState::OutOfMemory => "used more memory than it was given and was ended".to_owned(),
         _ => match (job.reason, job.exit) {
             (Reason::LaunchFailure, _) => "could not be started".to_owned(),
+            // A real signal of that number comes without a text.
+            (_, exit) if exit.signal == SIGNAL_NOT_STARTED && job.reason_text.is_some() => {
+                "could not be started".to_owned()
+            }
             (_, exit) if exit.signal > 0 => format!("was ended by signal {}", exit.signal),
             (_, exit) => format!("failed with exit code {}", exit.code),
         },
-    };
+    }
+}
+
+fn over(job: &Job, zone: &TimeZone) -> String {
+    let how = outcome(job);
     let ended = job.ended.map(|at| format!(" at {}", clock(at, zone))).unwrap_or_default();
     let cleaning = match &job.undelivered {
         _ if job.is_returning() => "\n  Its files are on their way home.".to_owned(),
@@ -214,27 +231,28 @@ pub fn sentence(cause: &Cause, zone: &TimeZone) -> String {
                 ("", _) => which,
                 (names, _) => names.to_owned(),
             };
+            let subject = if names.is_empty() { upper(&which) } else { names.clone() };
             match (what.as_str(), *nodes == 1 || *of == 1) {
-                ("drained", one) => format!("{} {} drained.", upper(&which), if one { "is" } else { "are" }),
-                ("down", one) => format!("{} {} down.", upper(&which), if one { "is" } else { "are" }),
+                ("drained", one) => format!("{subject} {} drained.", if one { "is" } else { "are" }),
+                ("down", one) => format!("{subject} {} down.", if one { "is" } else { "are" }),
                 ("excluded", one) => {
-                    format!("{} {} excluded by the job itself.", upper(&which), if one { "is" } else { "are" })
+                    format!("{subject} {} excluded by the job itself.", if one { "is" } else { "are" })
                 }
                 ("features", one) => {
-                    format!("{} {} not the features that it asks for.", upper(&which), if one { "has" } else { "have" })
+                    format!("{subject} {} not the features that it asks for.", if one { "has" } else { "have" })
                 }
                 ("cpus", _) => format!("Not enough CPUs are free on {which}."),
                 ("memory", _) => format!("Not enough memory is free on {which}."),
                 ("gres/gpu", _) => format!("Not enough GPUs are free on {which}."),
                 ("GPUs of its checkpoint", _) => format!("The GPUs that its checkpoint needs are not on {which}."),
-                ("size", one) => format!("{} {} too small for it.", upper(&which), if one { "is" } else { "are" }),
+                ("size", one) => format!("{subject} {} too small for it.", if one { "is" } else { "are" }),
                 ("whole nodes", one) => {
                     let run = if one { "runs" } else { "run" };
-                    format!("{} {run} other jobs, and it wants whole nodes.", upper(&which))
+                    format!("{subject} {run} other jobs, and it wants whole nodes.")
                 }
                 ("kept for jobs before it", _) => format!("What is free on {which} is kept for jobs before it."),
                 (gres, _) if gres.starts_with("gres/") => format!("Not enough {gres} is free on {which}."),
-                (other, one) => format!("{} {} {other}.", upper(&which), if one { "lacks" } else { "lack" }),
+                (other, one) => format!("{subject} {} {other}.", if one { "lacks" } else { "lack" }),
             }
         }
         Cause::Limit { what } => format!("{}.", upper(what.trim_end_matches('.'))),
@@ -258,42 +276,5 @@ pub fn obstacle(obstacle: &Obstacle) -> String {
         Obstacle::ReservationEnds => "then its reservation ends".to_owned(),
         Obstacle::Owner(node) => format!("the owner of {node} lends it for no longer"),
         Obstacle::Waiting(job) => format!("then job {job}, which waits, is to start"),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_cause_is_a_sentence() {
-        let at = TimeMs(1_796_097_214_000);
-        let jobs = |ids: &[u32]| ids.iter().map(|id| JobId(*id)).collect::<Vec<_>>();
-        let short = |what: &str, nodes, of| Cause::Short { what: what.to_owned(), nodes, of, names: String::new() };
-        let rows = [
-            (
-                Cause::WaitsFor { jobs: jobs(&[7]), until: Some(at) },
-                "What it needs is held by job 7; enough is free by 2026-12-01T03:53:34.",
-            ),
-            (
-                Cause::WaitsFor { jobs: jobs(&[1, 2, 3, 4, 5, 6, 7, 8]), until: None },
-                "What it needs is held by jobs 1, 2, 3, 4, 5, 6 and 2 more; at least one of them has no time limit, so \
-                 nobody knows until when.",
-            ),
-            (Cause::Behind { job: JobId(3) }, "Job 3 has a higher priority and goes first."),
-            (short("cpus", 3, 4), "Not enough CPUs are free on 3 of 4 nodes."),
-            (short("gres/gpu", 4, 4), "Not enough GPUs are free on all 4 nodes."),
-            (short("gres/fpga", 4, 4), "Not enough gres/fpga is free on all 4 nodes."),
-            (short("size", 2, 4), "2 of 4 nodes are too small for it."),
-            (short("memory", 1, 1), "Not enough memory is free on the only node."),
-            (short("drained", 1, 4), "1 of 4 nodes is drained."),
-            (short("features", 4, 4), "All 4 nodes have not the features that it asks for."),
-            (Cause::Limit { what: "the partition is down".into() }, "The partition is down."),
-            (Cause::Held { by_operator: true }, "It is held by an operator, who alone can release it."),
-            (Cause::Begin { at }, "It was asked to start not before 2026-12-01T03:53:34."),
-        ];
-        for (cause, right) in rows {
-            assert_eq!(sentence(&cause, &TimeZone::UTC), right, "{cause:?}");
-        }
     }
 }

@@ -5,14 +5,16 @@ use std::collections::BTreeMap;
 use anyhow::{Context, bail};
 use clap::Args;
 use gpun_compat::{
-    text::{jobid, printable::printable},
-    why::{self, sentence},
+    text::jobid,
+    why::{self, array, figures, sentence},
 };
 use gpun_depot::{client::Depot, error::DepotError};
 use gpun_proto::{
     core::{
         JobId,
+        accounting::book::Book,
         command::JobRef,
+        job::Job,
         moves::Course,
         view::{Cause, WhyView},
     },
@@ -64,6 +66,8 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if answers.is_empty() {
         bail!("no job {text} is in the queue or in the history; `sacct` lists your jobs");
     }
+    array::sort(&mut answers);
+    add_figures(&mut quick, &mut answers);
     if args.json {
         let list: Vec<Value> = answers.iter().map(as_json).collect();
         out.line(&json!({ "jobs": list }).to_string());
@@ -71,16 +75,40 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     }
     let zone = crate::zone::local();
     let statuses = depot_statuses(&answers);
-    for answer in &answers {
-        out.text(&why::sentences(answer, &zone));
-        for line in statuses.get(&answer.job.job.id).into_iter().flatten() {
-            out.line(&printable(&format!("  {line}")));
+    let depot_lines = |job: &Job| {
+        let mut lines = statuses.get(&job.id).cloned().unwrap_or_default();
+        if let Some(Ok(progress)) = job.awaited_image().map(depot::progress) {
+            lines.push(format!("Of its image, {}.", depot::progress_text(&progress)));
         }
-        if let Some(Ok(progress)) = answer.job.job.awaited_image().map(depot::progress) {
-            out.line(&printable(&format!("  Of its image, {}.", depot::progress_text(&progress))));
+        lines
+    };
+    out.text(&array::summary(&answers, &zone, depot_lines));
+    Ok(0)
+}
+
+/// Adds the sizes of nodes and the values of limits. The answers stand without them if the controller does not show those.
+fn add_figures(quick: &mut Quick, answers: &mut [WhyView]) {
+    if answers.iter().any(figures::lacks_sizes)
+        && let Ok((views, _)) = controller::list_nodes(quick, Vec::new())
+    {
+        for answer in &mut *answers {
+            let own =
+                views.iter().filter(|view| view.partitions.iter().any(|name| answer.job.partitions.contains(name)));
+            let nodes: Vec<_> = own.map(|view| &view.node).collect();
+            figures::add_sizes(answer, &nodes);
         }
     }
-    Ok(0)
+    if answers.iter().any(figures::lacks_limit)
+        && let Ok(book) = controller::show_accounting(quick)
+        && let Ok(views) = controller::list_partitions(quick, Vec::new())
+    {
+        let book = Book::from_view(&book);
+        for answer in answers {
+            let all = views.iter().map(|view| &view.partition);
+            let partitions: Vec<_> = all.filter(|partition| answer.job.partitions.contains(&partition.name)).collect();
+            figures::add_limit(answer, &book, &partitions);
+        }
+    }
 }
 
 /// Returns the jobs that have ended and left the queue.

@@ -1,0 +1,189 @@
+use gpun_core::{
+    MemoryMib, NodeId, QosId, Shared,
+    accounting::{Book, Charge, Limit, Policy, Qos, Rule, book::BookView, limit::LimitEdit},
+    job::{ArrayRole, ExitStatus, Owner},
+    node::{Inventory, Liveness, Node},
+    partition::Partition,
+    spec::{JobSpec, MemoryRequest},
+    view::JobView,
+};
+
+use super::*;
+
+fn answer(job: Job) -> WhyView {
+    let owner = Shared::new(Owner { user: "alice".to_owned(), ..Owner::default() });
+    let spec = Shared::new(JobSpec { name: "train".to_owned(), ..JobSpec::clone(&job.spec) });
+    WhyView::of_history(JobView {
+        reason: job.reason,
+        job: Shared::new(Job { owner, spec, ..job }),
+        nodes: Vec::new(),
+        start_estimate: None,
+        planned_nodes: Vec::new(),
+        partitions: Vec::new(),
+        last_evaluated: None,
+        memory_per_node: MemoryMib(1),
+        default_memory: MemoryRequest::Default,
+    })
+}
+
+fn node(name: &str, cpus: u32, memory_mib: u64) -> Node {
+    Node {
+        id: NodeId(1),
+        name: name.to_owned(),
+        inventory: Shared::new(Inventory { cpus, memory: MemoryMib(memory_mib), ..Inventory::default() }),
+        liveness: Liveness::Up,
+        down: None,
+        drain: None,
+        since: TimeMs(0),
+        last_busy: None,
+        silent: false,
+        comment: String::new(),
+        extra: String::new(),
+        failing: false,
+        stated: None,
+        available_features: None,
+        dismissed: false,
+        taken: Default::default(),
+        departures: Vec::new(),
+        watched_since: None,
+    }
+}
+
+fn cause_texts(answer: &WhyView) -> Vec<String> {
+    answer.causes.iter().map(|cause| sentence(cause, &TimeZone::UTC)).collect()
+}
+
+#[test]
+fn each_cause_is_a_sentence() {
+    let at = TimeMs(1_796_097_214_000);
+    let jobs = |ids: &[u32]| ids.iter().map(|id| JobId(*id)).collect::<Vec<_>>();
+    let short = |what: &str, nodes, of| Cause::Short { what: what.to_owned(), nodes, of, names: String::new() };
+    let rows = [
+        (
+            Cause::WaitsFor { jobs: jobs(&[7]), until: Some(at) },
+            "What it needs is held by job 7; enough is free by 2026-12-01T03:53:34.",
+        ),
+        (
+            Cause::WaitsFor { jobs: jobs(&[1, 2, 3, 4, 5, 6, 7, 8]), until: None },
+            "What it needs is held by jobs 1, 2, 3, 4, 5, 6 and 2 more; at least one of them has no time limit, so \
+                 nobody knows until when.",
+        ),
+        (Cause::Behind { job: JobId(3) }, "Job 3 has a higher priority and goes first."),
+        (short("cpus", 3, 4), "Not enough CPUs are free on 3 of 4 nodes."),
+        (short("gres/gpu", 4, 4), "Not enough GPUs are free on all 4 nodes."),
+        (short("gres/fpga", 4, 4), "Not enough gres/fpga is free on all 4 nodes."),
+        (short("size", 2, 4), "2 of 4 nodes are too small for it."),
+        (Cause::Short { what: "down".into(), nodes: 1, of: 1, names: "m5".into() }, "m5 is down."),
+        (short("memory", 1, 1), "Not enough memory is free on the only node."),
+        (short("drained", 1, 4), "1 of 4 nodes is drained."),
+        (short("features", 4, 4), "All 4 nodes have not the features that it asks for."),
+        (Cause::Limit { what: "the partition is down".into() }, "The partition is down."),
+        (Cause::Held { by_operator: true }, "It is held by an operator, who alone can release it."),
+        (Cause::Begin { at }, "It was asked to start not before 2026-12-01T03:53:34."),
+    ];
+    for (cause, right) in rows {
+        assert_eq!(sentence(&cause, &TimeZone::UTC), right, "{cause:?}");
+    }
+}
+
+#[test]
+fn a_node_that_is_too_small_is_told_with_the_resource_and_the_sizes() {
+    let cpus = JobSpec { cpus_per_task: Some(2), ..JobSpec::default() };
+    let memory = JobSpec { memory: MemoryRequest::PerNode(MemoryMib(500)), ..JobSpec::default() };
+    let rows = [
+        (cpus, "m5", ["m5 is too small for it.", "It needs 2 CPUs on a node, and m5 offers 1 CPU."]),
+        (
+            memory.clone(),
+            "m5",
+            ["m5 is too small for it.", "It needs 500M of memory on a node, and m5 offers 300M of memory."],
+        ),
+        (
+            memory,
+            "",
+            [
+                "2 of 3 nodes are too small for it.",
+                "It needs 500M of memory on a node, and m[4-5] each offer at most 400M of memory.",
+            ],
+        ),
+    ];
+    for (spec, names, expected) in rows {
+        let mut answer = answer(Job { spec: Shared::new(spec), ..gpun_core::testing::job() });
+        let (nodes, of) = if names.is_empty() { (2, 3) } else { (1, 1) };
+        answer.causes.push(Cause::Short { what: "size".to_owned(), nodes, of, names: names.to_owned() });
+        figures::add_sizes(&mut answer, &[&node("m3", 2, 1000), &node("m4", 1, 400), &node("m5", 1, 300)]);
+        assert_eq!(cause_texts(&answer), expected);
+    }
+}
+
+#[test]
+fn a_limit_is_told_with_its_value() {
+    let qos = |id, name, rule, value| {
+        let mut qos = Qos::new(QosId(id), name);
+        qos.limits.edit(&[LimitEdit { limit: Limit { rule, tres: None }, value: Some(value) }]);
+        Shared::new(qos)
+    };
+    let rows = [
+        (
+            Rule::MaxWallMin,
+            None,
+            "Quality of service soft allows a job at most 5:00; with --time=5:00 it is within that limit.",
+        ),
+        (
+            Rule::MaxWallMin,
+            Some("part"),
+            "Quality of service part allows a job at most 3:00; with --time=3:00 it is within that limit.",
+        ),
+        (Rule::MaxJobsPerUser, None, "For quality of service soft that limit is 5."),
+    ];
+    for (rule, partition_qos, expected) in rows {
+        let view = BookView { qos: vec![qos(1, "soft", rule, 5), qos(2, "part", rule, 3)], ..BookView::default() };
+        let partition = Partition { qos: partition_qos.map(str::to_owned), ..Partition::all_nodes("batch") };
+        let mut answer = answer(Job {
+            reason: Reason::Policy(Policy { of_qos: true, rule, tres: None }),
+            charge: Some(Charge { association: None, qos: Some(QosId(1)) }),
+            ..gpun_core::testing::job()
+        });
+        figures::add_limit(&mut answer, &Book::from_view(&view), &[&partition]);
+        assert_eq!(cause_texts(&answer), [expected]);
+    }
+}
+
+#[test]
+fn a_script_that_could_not_be_started_was_not_ended_by_a_signal() {
+    for (text, expected) in [(Some("cannot open /etc/x.out"), "could not be started"), (None, "was ended by signal 53")]
+    {
+        let job = Job {
+            state: JobState::Failed,
+            reason: Reason::RaisedSignal(53),
+            exit: ExitStatus { code: 0, signal: 53 },
+            reason_text: text.map(str::to_owned),
+            ..gpun_core::testing::job()
+        };
+        assert_eq!(outcome(&job), expected);
+    }
+}
+
+#[test]
+fn the_tasks_of_an_array_that_differ_stand_out() {
+    let mut answers = Vec::new();
+    for task in (1..=100).rev() {
+        answers.push(answer(Job {
+            id: JobId(200 - task),
+            array: Some(ArrayRole::Task { array: JobId(7), task }),
+            state: if task == 37 { JobState::Failed } else { JobState::Completed },
+            exit: ExitStatus { code: u8::from(task == 37), signal: 0 },
+            ended: Some(TimeMs(u64::from(task) * 1000)),
+            ..gpun_core::testing::job()
+        }));
+    }
+    array::sort(&mut answers);
+    let more_lines =
+        |job: &Job| Vec::from_iter((job.array_task() == Some(50)).then(|| "A file is missing.".to_owned()));
+    let expected = "\
+Each of the 98 tasks 7_[1-36,38-49,51-100] (train) of alice completed; the last ended at 1970-01-01T00:01:40.
+Job 7_37 (train) of alice failed with exit code 1 at 1970-01-01T00:00:37.
+Job 7_50 (train) of alice completed at 1970-01-01T00:00:50.
+  A file is missing.
+";
+    assert_eq!(array::summary(&answers, &TimeZone::UTC, more_lines), expected);
+}
