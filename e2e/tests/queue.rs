@@ -157,3 +157,18 @@ fn a_lab_takes_its_machine_from_a_guest_who_loses_nothing_and_the_report_says_so
     let simulated = cluster.sh(ALICE, "gpun sim --history");
     assert!(simulated.starts_with("Simulation: 2 jobs on 1 machines"), "{simulated}");
 }
+
+#[test]
+fn why_gives_the_figures_and_the_true_cause() {
+    let cluster = cluster(2, "[accounting]\nenforce = [\"limits\"]\n[[node]]\nname = \"m5\"\ncpus = 1\nmem = 300");
+    cluster.sh(User::Root, "sacctmgr -i add account physics && sacctmgr -i add qos soft MaxWall=5");
+    cluster.sh(User::Root, "sacctmgr -i add user nobody account=physics qos=normal,soft");
+    let told = |job: u32, words: &str| {
+        cluster.wait(words, || cluster.sh(NOBODY, &format!("gpun why {job}")).contains(words).then_some(()));
+    };
+    told(cluster.sbatch(NOBODY, &["-q", "soft", "-t", "8", "--wrap", "true"]), "with --time=5:00 it is within");
+    told(cluster.sbatch(NOBODY, &["-o", "/no/such/folder/out", "--wrap", "true"]), "could not be started");
+    cluster.sh(User::Root, "scontrol update nodename=n1 state=drain reason=test");
+    told(cluster.sbatch(NOBODY, &["--mem", "500", "--wrap", "true"]), "and m5 offers 300M of memory.");
+    cluster.sh(User::Root, "scancel -u nobody");
+}

@@ -86,7 +86,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     Ok(0)
 }
 
-/// Adds the sizes of nodes and the values of limits. The answers stand without them if the controller does not show those.
+/// Adds the sizes of nodes and the values of limits. They are left out if the controller refuses to show them.
 fn add_figures(quick: &mut Quick, answers: &mut [WhyView]) {
     if answers.iter().any(figures::lacks_sizes)
         && let Ok((views, _)) = controller::list_nodes(quick, Vec::new())
