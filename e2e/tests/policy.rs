@@ -103,6 +103,10 @@ fn lowered_caps_move_the_latest_job_and_a_mistake_changes_nothing() {
 fn only_those_come_whom_the_owner_takes() {
     let cluster = cluster();
     cluster.sh(User::Root, "sacctmgr -i add account physics; sacctmgr -i add account optics parent=physics");
+    let mistyped = "lab = \"phisics\"\naccounts = [\"optics\"]\nusers = [\"alcie\", \"root\"]";
+    let said = policy(&cluster, User::Root, "test", mistyped);
+    assert!(said.contains("no account phisics.") && said.contains("no user alcie."), "{said}");
+    assert_eq!(said.matches("Warning").count(), 2, "{said}");
     set(&cluster, "accounts = [\"physics\"]\nnot_users = [\"61002\"]\ncaps = { job_time = \"1:00:00\" }");
     let rows = [
         (ALICE, ["-A", "optics", "-t", "61"], "jobs with a shorter --time"),
@@ -126,6 +130,7 @@ fn the_owners_commands_return_when_the_controller_has_recorded_them() {
     let campus = Campus::empty();
     let [home, lab, ..] = &campus.0;
     home.begin("[cluster]\n");
+    lab.sh(User::Root, "mount --bind $GPUN_DIR $GPUN_DIR");
     lab.join(home, "--apart");
     home.slow_disk(true);
     let changes = [
@@ -138,6 +143,10 @@ fn the_owners_commands_return_when_the_controller_has_recorded_them() {
         assert_eq!(home.sh(ALICE, "sinfo -h -n m2 -o '%T %c'").trim_end(), right, "{line}");
     }
     home.slow_disk(false);
+
+    // A cluster's folder that is a mount point cannot be removed, and need not be.
+    lab.gpun("leave");
+    assert_eq!(lab.sh(User::Root, "ls -A $GPUN_DIR; umount --lazy $GPUN_DIR"), "");
 }
 
 #[test]
@@ -150,6 +159,9 @@ fn hours_hold_without_a_controller() {
     let [long, short] = ["4-0", "1"].map(|time| cluster.sbatch(ALICE, &["-N2", "-t", time, "--wrap", "true"]));
     assert_eq!(cluster.wait_over(short), "COMPLETED");
     assert!(cluster.sh(ALICE, &format!("gpun why {long}; scancel {long}")).contains("ends within its hours"));
+    let status = cluster.sh(User::Root, "gpun drain --node n1 --for 2h; gpun status");
+    assert!(status.contains("Lending resumes on ") && !status.contains("Lending stops"), "{status}");
+    assert!(cluster.sh(User::Root, "gpun resume --node n1").contains("Lending stops on "));
 
     cluster.kill("ctl.pid");
     set(&cluster, &days("$(date -d '3 days' +%a)"));

@@ -4,7 +4,7 @@
 
 use std::{
     fs,
-    io::{BufRead, BufReader, Write},
+    io::Write,
     net::{TcpListener, TcpStream, UdpSocket},
     os::{
         linux::net::SocketAddrExt,
@@ -13,7 +13,7 @@ use std::{
             net::{SocketAddr, UnixListener},
         },
     },
-    process::{Command, Stdio},
+    process::Command,
     thread,
     time::{Instant, SystemTime},
 };
@@ -470,6 +470,8 @@ fn an_owner_who_is_not_root_is_told_of_every_guest_and_of_the_labs_earnings() {
     assert!(status.contains("Lab vision has 0.0 lent") && status.contains("files and images, took"), "{status}");
     assert!(!status.contains("Jobs:") && home.gpun("status").contains("Jobs: 2 running"), "{status}");
     assert!(lab.sh(owner, "echo 'lab = \"visoin\"' | gpun policy edit - 2>&1").contains("no account visoin"));
+    let said = lab.sh(owner, "printf 'lab = \"phisics\"\nusers = [\"alcie\"]' | gpun policy test -");
+    assert!(said.contains("accounts were not checked: phisics") && said.contains("no user alcie"), "{said}");
     assert!(lab.run(owner, "gpun", &["leave"]).err.contains("sudo gpun leave"));
 
     home.kill("ctl.pid");
@@ -483,15 +485,6 @@ fn an_owner_who_is_not_root_is_told_of_every_guest_and_of_the_labs_earnings() {
     }
 }
 
-/// Returns the first line that a command of the owner's prints, without waiting for what it then asks a controller.
-fn first_line(lab: &Site, line: &str) -> String {
-    let mut command = lab.shell(User::Root, &format!("exec {line}")).stdout(Stdio::piped()).spawn().unwrap();
-    let mut first = String::new();
-    BufReader::new(command.stdout.as_mut().unwrap()).read_line(&mut first).unwrap();
-    command.kill().and_then(|()| command.wait()).unwrap();
-    first
-}
-
 #[test]
 fn an_owner_needs_no_network_and_the_guest_goes_back_to_its_checkpoint() {
     let campus = campus(1);
@@ -500,10 +493,17 @@ fn an_owner_needs_no_network_and_the_guest_goes_back_to_its_checkpoint() {
     home.wait_more_lines("p/out", 2);
     home.sh(ALICE, &format!("gpun checkpoint --wait {job}"));
     lab.machine.cut();
-    assert_eq!(first_line(lab, "gpun status"), "m2 on this machine, lent\n");
-    let said = first_line(lab, "gpun drain --now --grace 1s");
+    let status = lab.try_gpun("status");
+    assert!(status.out.starts_with("m2 on this machine, lent\n"), "{status:?}");
+    assert!(status.err.contains("only this machine is shown"), "{status:?}");
+    let said = lab.gpun("drain --now --grace 1s");
+    assert!(said.ends_with("the cluster has not heard of this.\n"), "{said}");
     assert!(said.starts_with("m2 is yours: free of 1 job after "), "{said}");
     assert_eq!(lab.leftovers().cgroups, [""; 0]);
+    for line in ["echo 'lab = \"vision\"' | gpun policy edit -", "gpun resume", "gpun drain"] {
+        let said = lab.sh(User::Root, line);
+        assert!(said.ends_with("the cluster has not heard of this.\n"), "{line}: {said}");
+    }
     lab.machine.mend();
     home.wait("it continues at home", || (home.field(job, "%N %T")? == "m1 RUNNING").then_some(()));
     home.wait_more_lines("p/out", 2);

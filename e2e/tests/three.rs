@@ -303,6 +303,15 @@ fn an_outdated_file_does_not_undo_newer_settings() {
         (has_setting(login, "KillWait", "7") && has_setting(login, "MaxArraySize", "77")).then_some(())
     });
     first.gpun("controller settings");
+    assert!(first.try_gpun("controller settings --json").err.contains("has no --json"));
+    let file = first.dir().join("gpunion.toml");
+    let right = fs::read_to_string(&file).unwrap();
+    fs::write(&file, right.replace("kill_wait_s", "kill_wiat_s")).unwrap();
+    for line in ["controller settings", "controller settings --force"] {
+        let ran = first.try_gpun(line);
+        assert!(ran.code == 1 && ran.err.contains("unknown field `kill_wiat_s`"), "{ran:?}");
+    }
+    fs::write(&file, right).unwrap();
 
     assert_ne!(third.run(ALICE, "gpun", &["controller", "settings", "--force"]).code, 0);
     assert!(third.gpun("controller settings --force").contains(difference));
@@ -356,4 +365,9 @@ fn after_a_rekey_the_old_key_opens_nothing() {
         leader.gpun("up");
         campus.0.iter().for_each(|site| _ = run_a_job_on(site, login));
     });
+
+    // The last machine has no majority, and needs none because it has no job.
+    for site in [first, second, third] {
+        assert!(site.gpun("down").contains(" is down"));
+    }
 }

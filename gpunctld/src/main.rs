@@ -16,7 +16,11 @@ mod serve;
 mod standing;
 mod users;
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{
+    io::Write,
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
 
 use anyhow::Context;
 use clap::Parser;
@@ -41,6 +45,9 @@ struct Args {
     /// Goes on with what stands before a damaged place of the log; what was taken after it is lost. Asked for once, by hand.
     #[arg(long)]
     cut_damaged_log: bool,
+    /// Checks DIR/gpunion.toml and exits: with 1 and the mistake if it has one.
+    #[arg(long)]
+    check_config: bool,
     /// Logs as lines of JSON.
     #[arg(long)]
     log_json: bool,
@@ -55,6 +62,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    if args.check_config {
+        return check_config(&args.dir);
+    }
     gpun_proto::log::start(args.log_json);
     // On a machine that also runs jobs it waits for its turn behind none of them. The mail programs that it starts run as it does.
     if let Err(error) = rustix::process::setpriority_process(None, PRIORITY) {
@@ -68,6 +78,13 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error),
     }
+}
+
+fn check_config(dir: &Path) -> ExitCode {
+    let Err(error) = config::Config::read(dir) else { return ExitCode::SUCCESS };
+    // The exit status tells even if nobody reads this.
+    let _ = writeln!(std::io::stderr(), "{error:#}");
+    ExitCode::FAILURE
 }
 
 /// Ends at once: work that hangs on a broken disk, and the closing of the store, would keep the process.

@@ -66,6 +66,10 @@ pub struct Options {
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let action = &args.action;
     ensure!(!args.force || action == "settings", "--force is only for `gpun controller settings`");
+    ensure!(
+        !args.json || action != "settings",
+        "`gpun controller settings` has no --json; it exits with 1 if the file differs"
+    );
     match (action.as_str(), &args.operand) {
         ("list", None) => {}
         ("add", None) => return controllers::add(out),

@@ -16,7 +16,7 @@ use gpun_proto::{
         view::JobView,
     },
     folders, pb,
-    quick::Quick,
+    quick::{CallError, Quick},
 };
 use serde_json::json;
 
@@ -87,7 +87,11 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let running = controllers.iter().any(|daemon| daemon.pid().is_some());
     let mut requeued = 0;
     if running && !args.keep_jobs && !for_service {
-        requeued = clear(&dir).context("running jobs can't be put back; `gpun down --keep-jobs` stops without that")?;
+        requeued = match clear(&dir) {
+            // The last of several controllers has no majority.
+            Err(error) if error.downcast_ref().is_some_and(CallError::is_unreachable) && has_no_jobs(&dir) => 0,
+            cleared => cleared.context("running jobs can't be put back; `gpun down --keep-jobs` stops without that")?,
+        };
     }
     let stopped = stop::stop(&dir)?;
     if args.json {
@@ -138,6 +142,12 @@ fn clear(dir: &Path) -> anyhow::Result<usize> {
         }
         thread::sleep(PAUSE);
     }
+}
+
+/// True if each node of this machine says that it has no job. One whose daemon does not answer may have some.
+fn has_no_jobs(dir: &Path) -> bool {
+    let Ok(nodes) = nodefile::read(dir, &gpun_proto::host_name()) else { return false };
+    nodes.iter().all(|node| eviction::look(dir, &node.name).is_ok_and(|answer| answer.guests.is_empty()))
 }
 
 fn is_running(view: &JobView) -> bool {

@@ -11,7 +11,10 @@ use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain, OwnerLeave, owner_ask::Ask}
 
 use crate::{
     catalog::examples,
-    machine::eviction::{GRACE_S, WhichNode, follow, wait_while},
+    machine::{
+        eviction::{GRACE_S, WhichNode, follow, wait_while},
+        reach::{NOT_HEARD, Reach, ReachProbe},
+    },
     out::Out,
 };
 
@@ -81,11 +84,12 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     };
     let started = Instant::now();
     let mut node = args.node.connect()?;
+    // The probe begins before checkpoints can fill a slow network.
+    let probe = ReachProbe::start();
     let mut now = node.ask(Ask::Drain(drain))?;
     let guests: Vec<Guest> = now.guests.iter().filter(|guest| guest.in_the_way).cloned().collect();
     let what = what(&now);
     if leave == OwnerLeave::Stay {
-        node.wait_until_registered()?;
         out.line(&format!(
             "{what} {} no more jobs.{}",
             if now.gpus.len() > 1 { "take" } else { "takes" },
@@ -95,6 +99,10 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
                 many => format!(" {many} still run there; with --now they are sent elsewhere."),
             }
         ));
+        out.flush();
+        if node.wait_until_heard(probe)? == Reach::Silent {
+            out.line(NOT_HEARD);
+        }
         return Ok(0);
     }
     wait_while(&mut node, &mut now, |guest| guest.in_the_way && !guest.gone)?;
@@ -106,8 +114,8 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         out.line(&format!("{what} {is} yours: free of {jobs} after {:.1} s.", started.elapsed().as_secs_f32()));
     }
     out.flush();
-    follow(&guests, &mut node, out)?;
-    node.wait_until_registered()?;
+    let reach = node.wait_until_heard(probe)?;
+    follow(&guests, &mut node, reach, out)?;
     Ok(0)
 }
 

@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    io::ErrorKind,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -97,12 +98,16 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     Ok(0)
 }
 
-/// Removes the folder, but nothing that is mounted into it.
+/// Removes the folder, but nothing that is mounted into it. A folder that is a mount point stays, empty.
 fn remove(dir: &Path) -> anyhow::Result<()> {
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let mounted = mounts.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
     if let Some(inside) = mounted.into_iter().find(|path| path != dir && path.starts_with(dir)) {
         bail!("{} is still mounted: end what uses it, then remove {}", inside.display(), dir.display());
     }
-    fs::remove_dir_all(dir).with_context(|| format!("cannot remove {}", dir.display()))
+    let is_empty = || fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none());
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() == ErrorKind::ResourceBusy && is_empty() => Ok(()),
+        removed => removed.with_context(|| format!("cannot remove {}", dir.display())),
+    }
 }

@@ -15,10 +15,10 @@ use gpun_proto::pb::{OwnerAnswer, OwnerLook, owner_ask::Ask};
 
 use crate::{
     catalog::examples,
-    cluster,
     machine::{
         eviction::{NodeSocket, WhichNode, in_force, policy_lines},
-        lab,
+        policy_names::{self, PolicyStage},
+        reach::{NOT_HEARD, Reach, ReachProbe},
     },
     out::{Out, complain},
 };
@@ -75,7 +75,7 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
             .with_context(|| file.display().to_string())?;
         let answer = policy::parse(&bytes)
             .map_err(anyhow::Error::from)
-            .and_then(|policy| args.node.connect()?.set_policy(&policy, is_test));
+            .and_then(|policy| args.node.connect()?.send_policy(&policy, is_test));
         answer.with_context(|| format!("{} is refused, and the old policy stays", file.display()))
     };
     let (answer, head) = match &args.verb {
@@ -89,15 +89,24 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
         Verb::Edit { file: None } => {
             (edit(&mut args.node.connect()?, |file| send(file, false))?, "# The policy is in force.")
         }
-        Verb::Test { file } => (send(file, true)?, "# The policy has no mistake, and nothing was changed. With it:"),
+        Verb::Test { file } => (send(file, true)?, "# The policy is valid, and nothing was changed. With it:"),
     };
     out.line(head);
     let lines = policy_lines(&answer);
     let lines = if lines.is_empty() { vec!["Nothing is kept back now.".to_owned()] } else { lines };
     lines.iter().for_each(|line| out.line(&printable(&format!("# {line}"))));
-    if let (Verb::Edit { .. }, Some(lab)) = (&args.verb, in_force(&answer).policy.lab) {
-        out.flush();
-        lab::warn_if_unknown(&cluster::dir(), &lab);
+    out.flush();
+    let policy = in_force(&answer).policy;
+    let notes = match args.verb {
+        Verb::Show => Vec::new(),
+        Verb::Test { .. } => policy_names::warnings(policy, &answer.node, PolicyStage::Draft),
+        Verb::Edit { .. } => match args.node.connect()?.wait_until_heard(ReachProbe::start())? {
+            Reach::Answers => policy_names::warnings(policy, &answer.node, PolicyStage::InForce),
+            Reach::Silent => vec![NOT_HEARD.to_owned()],
+        },
+    };
+    for note in notes {
+        out.line(&printable(&format!("# {note}")));
     }
     Ok(0)
 }

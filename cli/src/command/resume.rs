@@ -6,7 +6,10 @@ use gpun_proto::pb::{OwnerResume, owner_ask::Ask};
 
 use crate::{
     catalog::examples,
-    machine::eviction::{WhichNode, policy_lines},
+    machine::{
+        eviction::{WhichNode, policy_lines},
+        reach::{NOT_HEARD, Reach, ReachProbe},
+    },
     out::Out,
 };
 
@@ -29,8 +32,11 @@ pub struct Options {
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     let mut node = args.node.connect()?;
     let now = node.ask(Ask::Resume(OwnerResume {}))?;
-    node.wait_until_registered()?;
     out.line(&format!("{} is lent again.", now.node));
     policy_lines(&now).iter().for_each(|line| out.line(&printable(line)));
+    out.flush();
+    if node.wait_until_heard(ReachProbe::start())? == Reach::Silent {
+        out.line(NOT_HEARD);
+    }
     Ok(0)
 }

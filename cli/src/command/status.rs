@@ -1,5 +1,6 @@
 //! `gpun status`: the cluster at a glance.
 
+use anyhow::ensure;
 use clap::Args;
 use gpun_compat::text::{gres, memory, printable::printable};
 use gpun_proto::{
@@ -22,6 +23,7 @@ use crate::{
         daemon::Daemon,
         eviction,
         lab::{LabStanding, NO_LAB},
+        reach::{Reach, ReachProbe},
     },
     out::Out,
 };
@@ -49,6 +51,10 @@ pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if !guests.is_empty() {
         out.text(&format!("{guests}\n"));
         out.flush();
+        if cluster::dir().join(JOINED_FILE).exists() {
+            let reach = ReachProbe::start().finish();
+            ensure!(reach == Reach::Answers, "no controller can be reached, so only this machine is shown");
+        }
     }
     let mut quick = controller::connect().inspect_err(|error| {
         controller::hint(error);

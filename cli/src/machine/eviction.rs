@@ -4,6 +4,7 @@ use std::{
     collections::BTreeMap,
     io::{Read, Write},
     os::unix::net::UnixStream,
+    path::Path,
     thread,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
@@ -24,7 +25,10 @@ use gpun_proto::{
     step::{Frames, SOCKET_FOLDER, by_folder, frame},
 };
 
-use super::{handover, outbox};
+use super::{
+    handover, outbox,
+    reach::{NOT_HEARD, Reach, ReachProbe},
+};
 use crate::{
     cluster::{self, local_nodes as names},
     controller,
@@ -110,7 +114,9 @@ fn see_off(mut node: NodeSocket, mut now: OwnerAnswer, patience: Duration, out: 
         }
         now = look_again(&mut node)?;
     }
-    follow(&guests, &mut node, out)?;
+    if !guests.is_empty() {
+        follow(&guests, &mut node, ReachProbe::start().finish(), out)?;
+    }
     outbox::wait(&cluster::dir(), &now.node, out);
     handover::wait(&now.node, out)
 }
@@ -138,11 +144,16 @@ fn look_again(node: &mut NodeSocket) -> anyhow::Result<OwnerAnswer> {
 }
 
 /// Says what has become of each guest. A controller knows where it went; otherwise the node tells whether it was saved.
-pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, out: &mut Out) -> anyhow::Result<()> {
+pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, reach: Reach, out: &mut Out) -> anyhow::Result<()> {
     let mut left: Vec<&Guest> = guests.iter().collect();
     let started = Instant::now();
     let mut pending_since = BTreeMap::new();
-    let mut quick = controller::connect_to(&cluster::dir(), Duration::ZERO).ok();
+    let mut quick = match reach {
+        Reach::Answers => controller::connect_to(&cluster::dir(), Duration::ZERO).ok(),
+        Reach::Silent => None,
+    };
+    // A lent machine that reaches no controller does not reach the depot either, so waiting for its guests' work is of no use.
+    let is_cut_off = reach == Reach::Silent && cluster::dir().join(JOINED_FILE).exists();
     while !left.is_empty() && started.elapsed() < FOLLOW {
         let asked: Vec<JobRef> =
             left.iter().map(|guest| JobRef { job: JobId(guest.job_id), tasks: None, component: None }).collect();
@@ -164,13 +175,18 @@ pub(crate) fn follow(guests: &[Guest], node: &mut NodeSocket, out: &mut Out) -> 
             }
         }
         out.flush();
+        if is_cut_off {
+            break;
+        }
         thread::sleep(PAUSE);
     }
+    let fate =
+        if is_cut_off { "has stopped here, but its work has not been passed on" } else { "is still being moved" };
     for guest in left {
-        out.line(&printable(&format!("Job {} of {} is still being moved.", guest.job_id, guest.user)));
+        out.line(&printable(&format!("Job {} of {} {fate}.", guest.job_id, guest.user)));
     }
-    if quick.is_none() && !guests.is_empty() {
-        out.line("No controller can be reached, so the cluster has not heard of this.");
+    if reach == Reach::Silent {
+        out.line(NOT_HEARD);
     }
     Ok(())
 }
@@ -239,10 +255,15 @@ fn has_restarted(job: &Job, guest: &Guest) -> bool {
     job.attempt.0 > guest.attempt && job.run.as_ref().is_some_and(|run| run.resumed_s.is_none())
 }
 
+/// Asks a node of the cluster in `dir` for its state.
+pub(crate) fn look(dir: &Path, node: &str) -> anyhow::Result<OwnerAnswer> {
+    NodeSocket::open_in(dir, node)?.ask(Ask::Look(OwnerLook {}))
+}
+
 /// Asks the nodes of this machine. Only an owner gets answers.
 pub(crate) fn local_nodes() -> Vec<OwnerAnswer> {
-    let names = names(&cluster::dir()).unwrap_or_default();
-    names.iter().filter_map(|name| NodeSocket::open(name).ok()?.ask(Ask::Look(OwnerLook {})).ok()).collect()
+    let dir = cluster::dir();
+    names(&dir).unwrap_or_default().iter().filter_map(|name| look(&dir, name).ok()).collect()
 }
 
 /// Who is on this machine: a table for each of its nodes, empty where nobody may ask or nothing runs.
@@ -264,17 +285,47 @@ pub(crate) fn in_force(answer: &OwnerAnswer) -> InForce {
 pub(crate) fn policy_lines(answer: &OwnerAnswer) -> Vec<String> {
     let mut lines =
         Vec::from_iter((!answer.withheld.is_empty()).then(|| format!("The policy keeps back {}.", answer.withheld)));
-    let change = jiff::Timestamp::from_millisecond(answer.hours_change_ms as i64).ok();
-    if let Some(at) = change.filter(|_| answer.hours_change_ms > 0).map(|at| at.to_zoned_datetime(crate::zone::local()))
-    {
-        let change = if answer.withheld.ends_with("outside of its hours") { "begins" } else { "stops" };
-        lines.push(format!("Lending {change} on {}.", at.strftime("%A at %H:%M %Z")));
-    }
+    lines.extend(drain_end_line(answer));
+    lines.extend(hours_line(answer));
     let leaving = answer.guests.iter().filter(|guest| guest.sent_away);
     lines.extend(leaving.map(|guest| format!("The policy sends job {} of {} away.", guest.job_id, guest.user)));
     let broken = in_force(answer).promises_broken;
     lines.extend((broken > 0).then(|| format!("Jobs that a drain has sent away within the promised time: {broken}.")));
     lines
+}
+
+/// Says when the owner's drain ends, if there is one.
+fn drain_end_line(answer: &OwnerAnswer) -> Option<String> {
+    if answer.taken_ms == 0 {
+        return None;
+    }
+    let lending = if answer.gpus.is_empty() { "Lending" } else { "Lending of the drained GPUs" };
+    let when = match local_time(answer.until_ms, "%A, %Y-%m-%d at %H:%M %Z") {
+        Some(at) => format!("on {at}"),
+        None => "with `gpun resume`".to_owned(),
+    };
+    let limit = if in_force(answer).policy.hours.is_empty() { "" } else { ", as far as the policy's hours allow" };
+    Some(format!("{lending} resumes {when}{limit}."))
+}
+
+/// Says when the policy's hours next begin or end. That changes nothing for a machine that is drained.
+fn hours_line(answer: &OwnerAnswer) -> Option<String> {
+    let at = local_time(answer.hours_change_ms, "%A at %H:%M %Z")?;
+    let is_drained = answer.taken_ms > 0 && answer.gpus.is_empty();
+    let change = match (is_drained, answer.withheld.ends_with("outside of its hours")) {
+        (false, true) => "Lending begins",
+        (false, false) => "Lending stops",
+        (true, true) => "The policy's hours begin",
+        (true, false) => "The policy's hours end",
+    };
+    Some(format!("{change} on {at}."))
+}
+
+/// Returns `None` for 0, which means never, and for a time beyond the calendar.
+fn local_time(unix_ms: u64, format: &str) -> Option<String> {
+    let unix_ms = i64::try_from(unix_ms).ok().filter(|ms| *ms > 0)?;
+    let at = jiff::Timestamp::from_millisecond(unix_ms).ok()?.to_zoned_datetime(crate::zone::local());
+    Some(at.strftime(format).to_string())
 }
 
 fn table(answer: &OwnerAnswer) -> String {
@@ -352,7 +403,11 @@ impl NodeSocket {
     }
 
     pub(crate) fn open(node: &str) -> anyhow::Result<Self> {
-        let path = cluster::dir().join(SOCKET_FOLDER).join(gpun_proto::step::owner_socket_name(node));
+        Self::open_in(&cluster::dir(), node)
+    }
+
+    fn open_in(dir: &Path, node: &str) -> anyhow::Result<Self> {
+        let path = dir.join(SOCKET_FOLDER).join(gpun_proto::step::owner_socket_name(node));
         let stream = by_folder(&path, UnixStream::connect)
             .with_context(|| format!("the daemon of node {node} does not answer at {}", path.display()))?;
         stream.set_read_timeout(Some(ANSWER_WAIT))?;
@@ -360,9 +415,14 @@ impl NodeSocket {
     }
 
     /// Puts a policy in force, or asks what it would do.
-    pub(crate) fn set_policy(&mut self, policy: &Policy, is_test: bool) -> anyhow::Result<OwnerAnswer> {
+    pub(crate) fn send_policy(&mut self, policy: &Policy, is_test: bool) -> anyhow::Result<OwnerAnswer> {
         let policy = gpun_proto::encode(policy);
-        let answer = self.ask(Ask::Policy(gpun_proto::pb::OwnerPolicy { policy, is_test }))?;
+        self.ask(Ask::Policy(gpun_proto::pb::OwnerPolicy { policy, is_test }))
+    }
+
+    /// Like [`Self::send_policy`], and waits until a controller has recorded the change.
+    pub(crate) fn set_policy(&mut self, policy: &Policy, is_test: bool) -> anyhow::Result<OwnerAnswer> {
+        let answer = self.send_policy(policy, is_test)?;
         if !is_test {
             self.wait_until_registered()?;
         }
@@ -371,12 +431,18 @@ impl NodeSocket {
 
     /// Waits until a controller has recorded the owner's last change, so that no job that is submitted later is placed by the former
     /// terms. The daemon ends the wait after some seconds if no controller is in reach.
-    pub(crate) fn wait_until_registered(&mut self) -> anyhow::Result<()> {
+    fn wait_until_registered(&mut self) -> anyhow::Result<()> {
         let begun = Instant::now();
         while self.ask(Ask::Look(OwnerLook {}))?.is_registering && begun.elapsed() < ANSWER_WAIT {
             thread::sleep(REGISTERING_PAUSE);
         }
         Ok(())
+    }
+
+    /// Like [`Self::wait_until_registered`], and says whether a controller was in reach. The daemon's answer does not tell.
+    pub(crate) fn wait_until_heard(&mut self, probe: ReachProbe) -> anyhow::Result<Reach> {
+        self.wait_until_registered()?;
+        Ok(probe.finish())
     }
 
     pub(crate) fn ask(&mut self, ask: Ask) -> anyhow::Result<OwnerAnswer> {

@@ -1,10 +1,11 @@
 //! Tells an owner what lending has earned the machine's lab.
 
-use std::{path::Path, time::Duration};
+use std::path::Path;
 
 use gpun_proto::{core::view::ShareView, decode, quick::Quick};
 
-use crate::{controller, out::complain};
+use super::reach;
+use crate::out::complain;
 
 pub(crate) const NO_LAB: &str = "Lending earns nothing yet: name your lab's account as `lab` in `gpun policy edit`.";
 
@@ -43,9 +44,9 @@ impl LabStanding {
 
 /// Warns of a lab that is no account, if a controller of the cluster in that folder answers at once.
 pub(crate) fn warn_if_unknown(dir: &Path, lab: &str) {
-    let Ok(mut quick) = controller::connect_to(dir, Duration::ZERO) else { return };
-    let _ = quick.set_timeout(Some(Duration::from_secs(3)));
-    if let Some(unknown @ LabStanding::NoSuchAccount) = LabStanding::ask(&mut quick, lab) {
+    let asked = lab.to_owned();
+    let standing = reach::ask_briefly(dir, move |quick| LabStanding::ask(quick, &asked)).flatten();
+    if let Some(unknown @ LabStanding::NoSuchAccount) = standing {
         complain(&unknown.sentence(lab));
     }
 }

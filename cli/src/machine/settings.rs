@@ -3,6 +3,7 @@
 use std::{
     fs,
     path::Path,
+    process::Command,
     thread,
     time::{Duration, Instant},
 };
@@ -11,7 +12,7 @@ use anyhow::{Context, ensure};
 use gpun_compat::cluster_keys::{ClusterKeys, Difference};
 use gpun_proto::{core::settings::SettingsSource, folders, quick::Quick};
 
-use super::daemon::PAUSE;
+use super::daemon::{self, PAUSE};
 use crate::{
     cluster, controller,
     out::{Out, complain},
@@ -43,7 +44,7 @@ pub(crate) fn warn_if_outdated(dir: &Path, quick: &mut Quick) {
 /// `gpun controller settings`. The exit status is 1 if the file differs.
 pub(crate) fn compare(out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
-    let file = file_keys(&dir)?;
+    let file = valid_file_keys(&dir)?;
     let source = cluster_source(&mut controller::connect()?)?;
     let differences = file.differences(&source.text.parse()?);
     let path = dir.join(cluster::CONFIG_FILE);
@@ -58,7 +59,7 @@ pub(crate) fn compare(out: &mut Out) -> anyhow::Result<u8> {
 /// `gpun controller settings --force`. It declares the file to be based on the cluster's settings, so the controller records it.
 pub(crate) fn force(out: &mut Out) -> anyhow::Result<u8> {
     let dir = cluster::dir();
-    let file = file_keys(&dir)?;
+    let file = valid_file_keys(&dir)?;
     let mut quick = controller::connect()?;
     let source = cluster_source(&mut quick)?;
     let differences = file.differences(&source.text.parse()?);
@@ -79,6 +80,15 @@ pub(crate) fn force(out: &mut Out) -> anyhow::Result<u8> {
         out.text(&format!("The differences were:\n{}", lines(&differences)));
     }
     Ok(0)
+}
+
+/// Like [`file_keys`], but fails with the controller's own words if it would not start with the file.
+fn valid_file_keys(dir: &Path) -> anyhow::Result<ClusterKeys> {
+    let keys = file_keys(dir)?;
+    let mut check = Command::new(daemon::program("gpunctld")?);
+    let checked = check.arg("--check-config").arg("--dir").arg(dir).output().context("cannot start gpunctld")?;
+    ensure!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr).trim());
+    Ok(keys)
 }
 
 fn file_keys(dir: &Path) -> anyhow::Result<ClusterKeys> {

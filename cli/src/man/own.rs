@@ -113,6 +113,7 @@ const GPUNCTLD: &[(&str, &str)] = &[
         "Start with what can still be read of a damaged state; jobs that were accepted last may be lost. A backup is the better way: \
          see `gpun controller restore`.",
     ),
+    ("--check-config", "Check DIR/gpunion.toml and exit: with 1 and the mistake if it has one."),
     LOG_JSON,
     HELP,
     VERSION,

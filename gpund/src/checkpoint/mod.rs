@@ -82,7 +82,13 @@ fn result(dir: &JobDir) -> PathBuf {
 /// # Errors
 /// Why it cannot be saved, for its user. [`go_on`] lets it go on then.
 pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing> {
-    dump_into(&Reservation::open(dir)?, dir, within, stays).inspect_err(|_| discard(dir))
+    dump_into(&Reservation::open(dir)?, dir, dump_time(within), stays).inspect_err(|_| discard(dir))
+}
+
+/// Returns how much of a grace its dump may take. The node kills the job when the grace is over, so a dump that is too slow gives up
+/// just before, while it can still say why.
+pub(crate) fn dump_time(grace: Duration) -> Duration {
+    grace.saturating_sub((grace / 10).min(Duration::from_millis(500)))
 }
 
 /// Frees the disk of a dump that has failed. CRIU's log stays.

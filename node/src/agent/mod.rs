@@ -581,7 +581,7 @@ fn unfinished_eviction(held: &Held, wish: &Instructions) -> Option<Eviction> {
     (held.done.released_ms.is_some() && !wish.ends_without_saving()).then_some(Eviction::Saved { within_s })
 }
 
-/// How long a supervisor may take beyond what it was given to save a job.
+/// How long a supervisor may take beyond what it was given to save a job that returns.
 const RELEASE_PATIENCE_S: u64 = 5;
 
 /// Lets an attempt go because the machine's owner wants it back. False: it has ended, or nothing is known of it yet.
@@ -608,7 +608,7 @@ fn leaving(
             Farewell { key, held, wish, grace: Some(Grace { since_ms, within_s }), now_ms }.advance(step);
         }
         (Stage::Running { .. }, Eviction::Saved { within_s }, Some(since_ms)) if may_save => {
-            if step.due(after(since_ms, within_s.saturating_add(RELEASE_PATIENCE_S)), now_ms) {
+            if step.due(after(since_ms, within_s), now_ms) {
                 kill(step, key, held, cause, now_ms);
             }
         }

@@ -511,7 +511,7 @@ fn when_the_owner_wants_his_machine_each_job_leaves_as_it_can() {
         ("never started", saved, at(Stage::Ready), &[kill(Cause::Released)], None),
         ("being started", saved, at(Stage::Creating), &[kill(Cause::Released)], None),
         ("running", saved, at(RUNNING), &[release], None),
-        ("being saved", saved, done(|_| ()), &[], Some(155_000)),
+        ("being saved", saved, done(|_| ()), &[], Some(150_000)),
         (
             "being saved for too long",
             saved,

@@ -98,6 +98,8 @@ pub struct Supervisor<'a> {
     pub(super) shuts_down: bool,
     /// The deadline of an eviction that waits for [`Work::PutOnGpus`].
     leaves_by: Option<Instant>,
+    /// When the dump of the latest eviction gives up.
+    dump_deadline: Option<Instant>,
     /// The restored container, while it waits for [`Work::PutOnGpus`].
     arrived: Option<Running>,
     /// Why the last checkpoint of the running job failed.
@@ -138,6 +140,7 @@ impl<'a> Supervisor<'a> {
             unrestored: Some(Leaving::NotRestored),
             shuts_down: false,
             leaves_by: None,
+            dump_deadline: None,
             arrived: None,
             keep_failure: None,
             evicted: None,
@@ -213,6 +216,7 @@ impl<'a> Supervisor<'a> {
         let mode = if keep { ShimMode::Keep } else { ShimMode::Dump };
         let pid = self.in_network(|| self.start_own(mode, &[within_s.to_string()])).map_err(|e| e.reason)?;
         self.child = Some((pid, Work::Dump { keep }));
+        self.dump_deadline = (!keep).then(|| Instant::now() + checkpoint::dump_time(Duration::from_secs(within_s)));
         Ok(())
     }
 
@@ -601,6 +605,10 @@ impl<'a> Supervisor<'a> {
 
     fn kill(&mut self) -> Result<(), String> {
         self.killed = true;
+        let is_late = self.dump_deadline.is_some_and(|deadline| deadline <= Instant::now());
+        if is_late && self.work() == Some(Work::Dump { keep: false }) {
+            self.unsaved = Some("saving it took too long".to_owned());
+        }
         // The child first: a process that CRIU traces does not die.
         if let Some(pid) = self.take_dumper().or(self.child.map(|(pid, _)| pid)) {
             self.sys.kill(pid, libc::SIGKILL).map_err(|e| e.to_string())?;

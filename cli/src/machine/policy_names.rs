@@ -1,0 +1,73 @@
+//! Checks the users and accounts that a policy names against the cluster, as far as this machine may ask.
+
+use gpun_proto::{core::lending::Policy, pb, quick::Quick};
+
+use super::{lab::LabStanding, reach};
+use crate::{cluster, controller};
+
+/// The controller tells a lent machine only of the lab in the policy that is in force.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PolicyStage {
+    Draft,
+    InForce,
+}
+
+/// Returns a sentence for each name that the cluster does not know, and for names that could not be checked.
+pub(crate) fn warnings(policy: Policy, node: &str, stage: PolicyStage) -> Vec<String> {
+    if policy.lab.is_none() && policy.terms.accounts.is_empty() && users(&policy).is_empty() {
+        return Vec::new();
+    }
+    let node = node.to_owned();
+    let checked = reach::ask_briefly(&cluster::dir(), move |quick| {
+        let mut warnings = check_accounts(quick, &policy, stage);
+        warnings.extend(check_users(quick, users(&policy), node));
+        warnings
+    });
+    checked.unwrap_or_else(|| vec!["Its names were not checked, because no controller can be reached.".to_owned()])
+}
+
+fn users(policy: &Policy) -> Vec<String> {
+    policy.terms.users.iter().chain(&policy.terms.not_users).cloned().collect()
+}
+
+fn check_users(quick: &mut Quick, users: Vec<String>, node: String) -> Vec<String> {
+    if users.is_empty() {
+        return Vec::new();
+    }
+    // Only the unknown users of the answer matter. Naming the node keeps its list of jobs short.
+    let request = pb::ListJobsRequest { users, nodes: vec![node], ..Default::default() };
+    match controller::list_jobs(quick, &request) {
+        Ok(listed) => {
+            listed.unknown_users.iter().map(|user| format!("Warning: the cluster has no user {user}.")).collect()
+        }
+        Err(error) => vec![format!("These users were not checked: {} ({error}).", request.users.join(", "))],
+    }
+}
+
+fn check_accounts(quick: &mut Quick, policy: &Policy, stage: PolicyStage) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let mut names = policy.terms.accounts.clone();
+    if let Some(lab) = &policy.lab {
+        let standing = if stage == PolicyStage::InForce { LabStanding::ask(quick, lab) } else { None };
+        match standing {
+            Some(LabStanding::Lent { .. }) => {}
+            Some(unknown) => warnings.push(unknown.sentence(lab)),
+            None => names.push(lab.clone()),
+        }
+    }
+    if names.is_empty() {
+        return warnings;
+    }
+    match controller::show_accounting(quick) {
+        Ok(book) => {
+            names.retain(|name| !book.accounts.iter().any(|account| account.name.eq_ignore_ascii_case(name)));
+            warnings.extend(names.iter().map(|name| format!("Warning: the cluster has no account {name}.")));
+        }
+        Err(error) => {
+            let why =
+                if error.is_refusal() { "a lent machine may not list them".to_owned() } else { error.to_string() };
+            warnings.push(format!("These accounts were not checked: {} ({why}).", names.join(", ")));
+        }
+    }
+    warnings
+}
