@@ -10,6 +10,7 @@ use std::{
 
 use gpun_proto::{
     core::{
+        authz::ASK_ELSEWHERE,
         command::{Act, JobRef},
         history::Record,
         outcome::Outcome,
@@ -83,6 +84,9 @@ pub fn words(error: &CallError) -> String {
         }
         CallError::Connect { .. } | CallError::Io(_) => UNREACHABLE.to_owned(),
         CallError::Status { message, .. } => match error.code() {
+            Some(Code::PermissionDenied) if message.ends_with(ASK_ELSEWHERE) => {
+                format!("Access/permission denied ({message})")
+            }
             Some(Code::PermissionDenied) => "Access/permission denied".to_owned(),
             Some(Code::NotFound) => "Invalid job id specified".to_owned(),
             Some(Code::Unimplemented) => "The controller is of an older version than this command".to_owned(),
@@ -139,6 +143,8 @@ pub struct Jobs {
     pub unknown_users: Vec<String>,
     /// Instead of the jobs, where [`each_jobs`] was asked for them.
     pub lines: Option<pb::JobLines>,
+    /// The caller is a sealed job or on a lent machine, so jobs elsewhere are left out.
+    pub(crate) is_confined: bool,
 }
 
 /// Asks for jobs.
@@ -152,6 +158,7 @@ pub fn list_jobs(quick: &mut Quick, request: &pb::ListJobsRequest) -> Result<Job
             all.now_ms = chunk.now_ms;
         }
         all.unknown_users.extend(chunk.unknown_users);
+        all.is_confined |= chunk.is_confined;
         all.jobs.extend(chunk.jobs);
     })?;
     Ok(all)
@@ -168,7 +175,16 @@ pub fn each_jobs(
 ) -> Result<(), CallError> {
     let mut bad = None;
     quick.list_jobs(request, |chunk| match chunk.jobs.iter().map(|job| decode(job)).collect() {
-        Ok(jobs) => each(Jobs { jobs, now_ms: chunk.now_ms, unknown_users: chunk.unknown_users, lines: chunk.lines }),
+        Ok(_) if !chunk.denial.is_empty() => {
+            bad = Some(CallError::Status { code: Code::PermissionDenied as u32, message: chunk.denial });
+        }
+        Ok(jobs) => each(Jobs {
+            jobs,
+            now_ms: chunk.now_ms,
+            unknown_users: chunk.unknown_users,
+            lines: chunk.lines,
+            is_confined: chunk.is_confined,
+        }),
         Err(error) => bad = Some(unreadable(error)),
     })?;
     bad.map_or(Ok(()), Err)

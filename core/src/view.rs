@@ -404,10 +404,12 @@ pub struct ShareView {
 /// A job as everybody may see it: without what opens its checkpoints and the steps in them, and with the priority of its start.
 pub fn shown(job: &Shared<Job>) -> Shared<Job> {
     let mut shown = job.clone();
-    if let Some(priority) =
-        job.run.as_ref().and_then(|run| run.bill.as_ref()?.priority).filter(|_| job.fixed_priority().is_none())
-    {
-        shown.make_mut().priority = priority;
+    if let Some(at_start) = job.run.as_ref().and_then(|run| run.bill.as_ref()?.priority) {
+        shown.make_mut().priority = match job.fixed_priority() {
+            Some(most) if job.priority_is_most => most.min(at_start),
+            Some(fixed) => fixed,
+            None => at_start,
+        };
     }
     if job.moved.as_ref().is_some_and(|moved| moved.latest.is_some()) {
         shown.make_mut().moved.iter_mut().for_each(|moved| moved.latest = None);

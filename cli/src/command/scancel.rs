@@ -13,6 +13,7 @@ use gpun_compat::{
 use gpun_proto::{
     core::{
         Outcome, Refusal,
+        authz::ASK_ELSEWHERE,
         command::{Act, JobRef},
         view::JobView,
     },
@@ -113,6 +114,14 @@ fn targets(quick: &mut Quick, asked: &Options) -> Result<Vec<Target>, u8> {
     }
     let targets: Vec<Target> =
         found.jobs.iter().filter(|view| asked.lets_through(view)).map(|view| target(view, &refs)).collect();
+    if found.is_confined {
+        complain(&format!(
+            "scancel: warning: jobs that run elsewhere or wait are not cancelled from here: {ASK_ELSEWHERE}"
+        ));
+        if targets.is_empty() {
+            return Err(1);
+        }
+    }
     if targets.is_empty() && asked.verbose > 0 {
         complain(&format!("scancel: error: No active jobs match ALL job filters, including: {}", filters(asked)));
     }

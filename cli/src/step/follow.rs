@@ -32,7 +32,12 @@ enum Place {
 fn job(id: u32) -> Option<Option<Shared<Job>>> {
     let mut quick = controller::connect_to(&cluster::dir(), Duration::ZERO).ok()?;
     let asked = controller::request_jobs(&[JobRef { job: JobId(id), tasks: None, component: None }]);
-    let jobs = controller::list_jobs(&mut quick, &asked).ok()?.jobs;
+    let jobs = match controller::list_jobs(&mut quick, &asked) {
+        Ok(listed) => listed.jobs,
+        // The job has left this lent machine.
+        Err(error) if error.is_refusal() => Vec::new(),
+        Err(_) => return None,
+    };
     Some(jobs.into_iter().find(|view| view.job.id.0 == id).map(|view| view.job))
 }
 

@@ -187,7 +187,7 @@ impl Held {
             jobs: chosen.map(|job| self.shown(&encode(&self.job_view(job)))).collect(),
             now_ms: NOW.0,
             unknown_users: request.users.iter().filter(|user| *user != "alice").cloned().collect(),
-            lines: None,
+            ..Default::default()
         }
     }
 }

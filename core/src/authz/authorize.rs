@@ -37,7 +37,12 @@ pub enum Denial {
     NotOperator,
     /// The caller may make the call, but not about this subject.
     WrongSubject,
+    /// A lent machine or a sealed job may change this job, but not in this way.
+    WrongChange,
 }
+
+/// Ends each message that denies something because of where it is asked. Commands show such a message beside Slurm's words.
+pub const ASK_ELSEWHERE: &str = "do that where you submit jobs";
 
 impl Denial {
     /// Returns the message for the caller.
@@ -48,11 +53,20 @@ impl Denial {
             (Self::RemovedMachine, _) => format!("{machine} does not belong to the cluster any more"),
             (Self::NotRoot, _) => format!("only root may {what}"),
             (Self::NotOperator, _) => format!("only operators may {what}"),
-            (_, Caller::SealedJob { .. }) => {
-                format!("a sealed job speaks only for itself, and may not {what}: do that where you submit jobs")
+            (Self::WrongChange, _) => format!(
+                "on {machine} a job may get labels, lower limits, or more time by `gpun extend`, but not this change: {ASK_ELSEWHERE}"
+            ),
+            (Self::WrongSubject, Caller::SealedJob { .. }) => {
+                format!("a sealed job speaks only for itself: {ASK_ELSEWHERE}")
             }
+            (Self::WrongSubject, Caller::LentMachine { .. }) => {
+                format!(
+                    "{machine} is a lent machine, whose users reach only their own jobs that run there: {ASK_ELSEWHERE}"
+                )
+            }
+            (_, Caller::SealedJob { .. }) => format!("a sealed job may not {what}: {ASK_ELSEWHERE}"),
             (_, Caller::LentMachine { .. }) => {
-                format!("{machine} is a lent machine, whose users may not {what}: do that where you submit jobs")
+                format!("{machine} is a lent machine, whose users may not {what}: {ASK_ELSEWHERE}")
             }
             (_, Caller::DashboardLogin { lent_machine: Some(_), .. }) => {
                 format!(
@@ -109,7 +123,7 @@ pub fn authorize_act(state: &State, caller: &Caller, act: &Act) -> Result<(), De
         if let Act::UpdateJob { change, .. } = act
             && !is_change_for_own_node(state, job, change)
         {
-            return Err(Denial::WrongSubject);
+            return Err(Denial::WrongChange);
         }
     }
     Ok(())

@@ -8,7 +8,7 @@ mod caller;
 mod table;
 
 pub use self::{
-    authorize::{Denial, Subject, authorize, authorize_act},
+    authorize::{ASK_ELSEWHERE, Denial, Subject, authorize, authorize_act},
     caller::Caller,
     table::{Call, Grant, Rights},
 };

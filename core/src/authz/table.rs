@@ -112,7 +112,7 @@ macro_rules! rights_table {
 rights_table! {
     // call         user          token         login         lent machine  its login  sealed job
     ShowCluster     Yes           Yes           Yes           Yes           Yes        Yes     "see nodes, partitions, reservations and settings"
-    ListJobs        Yes           Yes           Yes           Guests        Guests     Itself  "see jobs in the queue"
+    ListJobs        Yes           Yes           Yes           Guests        Guests     Itself  "see jobs in the queue, with their steps"
     ShowRecords     Yes           Yes           Yes           No            No         No      "see past jobs, why jobs wait, accounts and statistics"
     ListShares      Yes           Yes           No            OwnLab        No         No      "see fair shares"
     Submit          Yes           Yes           Yes           No            No         No      "submit jobs"

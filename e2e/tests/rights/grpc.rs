@@ -133,6 +133,11 @@ impl Client<'_> {
             !reply.jobs.is_empty()
         });
 
+        let records = pb::ListRecordsRequest { jobs: vec![encode(&jobs)], ..Default::default() };
+        self.probe("Controller/ListRecords", Call::ListJobs, about, records, |reply: pb::ListRecordsReply| {
+            !reply.records.is_empty()
+        });
+
         let change = Box::new(JobChange { comment: Some("tried".to_owned()), ..JobChange::default() });
         self.act(Call::ControlJob, about, &Act::UpdateJob { jobs: jobs.clone(), change });
         self.act(

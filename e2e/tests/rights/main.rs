@@ -82,6 +82,7 @@ fn every_call_by_every_kind_of_caller_follows_the_table() {
     assert_eq!(findings.tried, Call::ALL.iter().map(|call| format!("{call:?}")).collect());
 
     a_sealed_job_starts_steps_only_in_itself(&scene);
+    commands_on_a_lent_machine_work_or_say_why_not(&scene);
     a_lent_machine_cannot_choose_where_output_goes(&scene);
     logins_end_with_a_logout_and_with_their_machine(&scene);
 }
@@ -97,6 +98,35 @@ fn a_sealed_job_starts_steps_only_in_itself(scene: &Scene) {
     let job = scene.submit_sealed(ALICE, "-o steps.out", &format!("{script}true"));
     assert_eq!(home.wait_over(job), "COMPLETED");
     assert_safe_eq!(home.read(&format!("p{ALICE}/steps.out")), "own step\n");
+}
+
+fn commands_on_a_lent_machine_work_or_say_why_not(scene: &Scene) {
+    let elsewhere = scene.jobs[0].id;
+    let here = scene.jobs[1].id;
+    let on_lab = |line: &str| scene.lab().sh(User::Guest(ALICE), line);
+    assert!(on_lab(&format!("sacct -nP -o jobid -j {here}")).contains(&format!("{here}.batch\n")));
+    let steps = on_lab("squeue -hs -o %i");
+    assert!(steps.contains(&format!("{here}.batch\n")), "{steps}");
+    assert_safe!(!steps.contains(&format!("{elsewhere}.")), "{steps}");
+    on_lab(&format!("scontrol update job={here} timelimit-=1 priority=5"));
+    assert_eq!(on_lab(&format!("squeue -hj {here} -o '%l %Q'")), "59:00 5\n");
+
+    let refused = [
+        "sbatch --wrap true".to_owned(),
+        "srun true".to_owned(),
+        "sacct".to_owned(),
+        "scontrol token".to_owned(),
+        "scancel --name=elsewhere".to_owned(),
+        format!("scancel {elsewhere}"),
+        format!("squeue -j {elsewhere}"),
+        format!("sacct -j {elsewhere}"),
+        format!("scontrol show job {elsewhere}"),
+        format!("scontrol update job={here} timelimit=2:00:00"),
+    ];
+    for line in refused {
+        let said = on_lab(&format!("! {line} 2>&1"));
+        assert!(said.contains("do that where you submit jobs"), "{line}: {said}");
+    }
 }
 
 fn a_lent_machine_cannot_choose_where_output_goes(scene: &Scene) {

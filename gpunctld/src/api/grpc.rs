@@ -6,6 +6,7 @@ use std::pin::Pin;
 use gpun_core::{
     JobId, RequestId,
     authz::{Call, Caller},
+    job::JobState,
 };
 use gpun_proto::{
     MESSAGE_MAX_BYTES,
@@ -98,7 +99,11 @@ impl Controller for Grpc {
     }
 
     async fn list_records(&self, request: Request<pb::ListRecordsRequest>) -> Answer<Self::ListRecordsStream> {
-        let (service, caller) = self.permit(&request, Call::ShowRecords)?;
+        // `squeue --steps` and `sacct --jobs` work inside a job. A report over all jobs would be wrong if some were left out.
+        let asked = request.get_ref();
+        let is_about_queue = !asked.jobs.is_empty() || asked.states == [JobState::Running.number()];
+        let (service, caller) =
+            self.permit(&request, if is_about_queue { Call::ListJobs } else { Call::ShowRecords })?;
         let connection = connection(&request);
         Ok(send(service, service.records(&caller, request.into_inner()).await?, connection))
     }

@@ -40,7 +40,9 @@ impl GuardedService {
 pub fn require(state: &State, caller: &Caller, call: Call, subject: Subject<'_>) -> Result<(), Error> {
     match authorize(state, caller, call, subject) {
         Ok(()) => Ok(()),
-        Err(Denial::NotOperator | Denial::WrongSubject) => Err(Refusal::AccessDenied.into()),
+        Err(Denial::NotOperator | Denial::WrongSubject) if caller.confined_to().is_none() => {
+            Err(Refusal::AccessDenied.into())
+        }
         Err(denial) => Err(Error::Denied(denial.explain(caller, call))),
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use gpun_core::{
     Command, JobId, Outcome, Refusal, Shared, State,
     accounting::book::BookView,
-    authz::{Call, Caller, Subject, authorize, authorize_act},
+    authz::{Call, Caller, Denial, Subject, authorize, authorize_act},
     command::{Act, Identity, JobRef},
     job::{Job, Owner},
     mirror::Table,
@@ -13,7 +13,7 @@ use gpun_core::{
     stats::StatsView,
     view::{ClusterView, NodeView, PartitionView, ReservationView, WhyView},
 };
-use gpun_proto::{encode, pb, pieces::cut_reply};
+use gpun_proto::{decode, encode, pb, pieces::cut_reply};
 use gpun_raft_store::Store;
 use tokio::sync::mpsc;
 
@@ -83,13 +83,30 @@ pub fn may_see(state: &State, caller: &Caller, job: &Job) -> bool {
     authorize(state, caller, Call::ListJobs, Subject::Job(job)).is_ok()
 }
 
+/// Refuses a listing of which a lent machine or a sealed job may see none of the named jobs. An empty answer would say that they have
+/// ended.
+fn require_a_visible_job(state: &State, caller: &Caller, named: &[Vec<u8>]) -> Result<(), Error> {
+    if caller.confined_to().is_none() || named.is_empty() {
+        return Ok(());
+    }
+    let named: Vec<JobRef> =
+        named.iter().map(|job| decode(job)).collect::<Result<_, _>>().map_err(Error::unreadable)?;
+    if state.jobs_meant(&named).into_iter().any(|job| may_see(state, caller, job)) {
+        return Ok(());
+    }
+    Err(Error::Denied(Denial::WrongSubject.explain(caller, Call::ListJobs)))
+}
+
 impl Service {
     /// Changes something that exists.
     ///
     /// # Errors
     /// It was not written down. What the rules are against is an [`Outcome`].
     pub async fn act(&self, caller: &Caller, act: Act) -> Result<Outcome, Error> {
-        if authorize_act(&self.store.view().view, caller, &act).is_err() {
+        if let Err(denial) = authorize_act(&self.store.view().view, caller, &act) {
+            if caller.confined_to().is_some() {
+                return Err(Error::Denied(denial.explain(caller, Call::of_act(&act))));
+            }
             return Ok(Outcome::Refused(Refusal::AccessDenied));
         }
         let act = if names::are_in(&act) {
@@ -126,6 +143,10 @@ impl Service {
                 none => {
                     let (filter, unknown_users) = Filter::new(&request, &who, &users, &state)?;
                     (chunk.now_ms, chunk.unknown_users) = (now.0, unknown_users);
+                    chunk.is_confined = caller.confined_to().is_some();
+                    if let Err(denial) = require_a_visible_job(&state, &caller, &request.jobs) {
+                        chunk.denial = denial.to_string();
+                    }
                     let wanted = filter.candidates(&state).filter(|job| filter.matches(job));
                     let wanted = wanted.filter(|job| may_see(&state, &caller, job)).cloned();
                     none.insert(wanted.collect::<Vec<_>>().into_iter())
@@ -153,18 +174,36 @@ impl Service {
         Ok(Listing::new(slot, next))
     }
 
-    /// Records for accounting.
-    ///
-    /// # Errors
-    /// As [`Service::jobs`].
+    /// Lists the records for accounting that the caller may see.
     pub async fn records(
         &self,
         caller: &Caller,
         request: pb::ListRecordsRequest,
     ) -> Result<Listing<pb::ListRecordsReply>, Error> {
+        require_a_visible_job(&self.view(), caller, &request.jobs)?;
+        self.list_records(caller, request, records::Visibility::Of(caller.clone())).await
+    }
+
+    /// Lists the records of all jobs, for sums that name none of them.
+    pub async fn records_for_sums(
+        &self,
+        caller: &Caller,
+        request: pb::ListRecordsRequest,
+    ) -> Result<Listing<pb::ListRecordsReply>, Error> {
+        self.list_records(caller, request, records::Visibility::All).await
+    }
+
+    async fn list_records(
+        &self,
+        caller: &Caller,
+        request: pb::ListRecordsRequest,
+        visibility: records::Visibility,
+    ) -> Result<Listing<pb::ListRecordsReply>, Error> {
         let slot = self.listings.slot(caller.uid()).await?;
-        let (state, plan) = (self.fresh_view().await?, self.volatile.plan.load_full());
-        let mut records = records::Listing::new(request, self.users.clone(), state, plan, self.store.mirror());
+        let state = self.fresh_view().await?;
+        let plan = self.volatile.plan.load_full();
+        let mut records =
+            records::Listing::new(request, visibility, self.users.clone(), state, plan, self.store.mirror());
         Ok(Listing::new(slot, move || records.next()))
     }
 

@@ -19,14 +19,12 @@ pub(super) fn parse(words: &[String], context: &Context<'_>) -> Result<Update, U
             // As Slurm: nobody can change whose job it is, and nothing is said about it.
             _ if key_is(key, "JobId", 3) || key_is(key, "UserID", 4) => {}
             _ if key_is(key, "JobName", 4) || key_is(key, "Name", 4) => name = Some(value.to_owned()),
-            _ if key_is(key, "TimeLimit", 5) => match value.strip_prefix(['+', '-']).filter(|_| value != "-1") {
-                Some(rest) => {
-                    let limit = time_limit(rest).map_err(|_| bad_time())?;
-                    let seconds = limit.seconds().and_then(|s| i64::try_from(s).ok()).ok_or_else(bad_time)?;
-                    by_s = Some(if value.starts_with('-') { -seconds } else { seconds });
-                }
-                None => change.time_limit = Some(time_limit(value).map_err(|_| bad_time())?),
-            },
+            _ if let Some((sign, amount)) = relative_time_limit(key, value) => {
+                let limit = time_limit(amount).map_err(|_| bad_time())?;
+                let seconds = limit.seconds().and_then(|s| i64::try_from(s).ok()).ok_or_else(bad_time)?;
+                by_s = Some(sign * seconds);
+            }
+            _ if key_is(key, "TimeLimit", 5) => change.time_limit = Some(time_limit(value).map_err(|_| bad_time())?),
             _ => set_job(&mut change, key, value, word, context)?,
         }
     }
@@ -42,6 +40,22 @@ pub(super) fn parse(words: &[String], context: &Context<'_>) -> Result<Update, U
         return refuse("No changes specified");
     }
     Ok(Update::Jobs { jobs, change: Box::new(change), time_limit_by_s: by_s })
+}
+
+/// Returns the sign and the amount of `TimeLimit=+5` or `TimeLimit+=5`. `TimeLimit=-1` is no such change: it means no limit.
+fn relative_time_limit<'a>(key: &str, value: &'a str) -> Option<(i64, &'a str)> {
+    for (symbol, sign) in [('+', 1), ('-', -1)] {
+        if key.strip_suffix(symbol).is_some_and(|key| key_is(key, "TimeLimit", 5)) {
+            return Some((sign, value));
+        }
+        if key_is(key, "TimeLimit", 5)
+            && value != "-1"
+            && let Some(amount) = value.strip_prefix(symbol)
+        {
+            return Some((sign, amount));
+        }
+    }
+    None
 }
 
 fn bad_time() -> UpdateError {

@@ -240,6 +240,8 @@ mod tests {
             }
         }
         let relative = read("jobid=17 timelimit=-2").unwrap();
+        assert_eq!(read("jobid=17 timelimit-=2").unwrap(), relative);
+        assert!(matches!(read("jobid=17 timelimit-=1"), Ok(Update::Jobs { time_limit_by_s: Some(-60), .. })));
         assert!(matches!(relative, Update::Jobs { time_limit_by_s: Some(-120), .. }), "{relative:?}");
         let by_name = read("jobname=two timelimit=6").unwrap();
         assert!(matches!(by_name, Update::Jobs { jobs: JobsMeant::Named(name), .. } if name == "two"));

@@ -8,6 +8,7 @@ use std::{
 
 use gpun_core::{
     JobId, Shared, State, TimeLimit, TimeMs,
+    authz::{Call, Caller, Subject, authorize},
     history::{AttemptEnd, Record, RecordKey, STEPS_KEPT, StepId, StepRecord, step_key},
     job::{ArrayRole, Job, JobState},
     mirror::Table,
@@ -40,10 +41,26 @@ enum Place {
     },
 }
 
+/// The jobs whose records a listing may contain.
+pub enum Visibility {
+    All,
+    Of(Caller),
+}
+
+impl Visibility {
+    fn includes(&self, state: &State, job: &Job) -> bool {
+        match self {
+            Self::All => true,
+            Self::Of(caller) => authorize(state, caller, Call::ListJobs, Subject::Job(job)).is_ok(),
+        }
+    }
+}
+
 /// What a request asks for, a chunk at a time. Only places are kept until the order is known; records are read again as they
 /// are sent.
 pub struct Listing {
     request: pb::ListRecordsRequest,
+    visibility: Visibility,
     users: Arc<Users>,
     state: Arc<State>,
     plan: Arc<Plan>,
@@ -55,12 +72,13 @@ impl Listing {
     /// Nothing is looked at before the first chunk.
     pub fn new(
         request: pb::ListRecordsRequest,
+        visibility: Visibility,
         users: Arc<Users>,
         state: Arc<State>,
         plan: Arc<Plan>,
         mirror: Arc<dyn MirrorRead + Send + Sync>,
     ) -> Self {
-        Self { request, users, state, plan, mirror, places: None }
+        Self { request, visibility, users, state, plan, mirror, places: None }
     }
 
     /// The next chunk.
@@ -78,7 +96,7 @@ impl Listing {
                 if !chunk.unknown_users.is_empty() || !chunk.unknown_groups.is_empty() {
                     return Ok(Chunk::Last(chunk));
                 }
-                none.insert(places(&filter, state, plan, mirror)?.into_iter())
+                none.insert(places(&filter, &self.visibility, state, plan, mirror)?.into_iter())
             }
         };
         let long = self.request.long;
@@ -160,11 +178,17 @@ fn whole(mut record: Record, state: &State, mirror: &dyn MirrorRead, long: bool)
 }
 
 /// The places of all records that are asked for, in order.
-fn places(filter: &Filter, state: &State, plan: &Plan, mirror: &dyn MirrorRead) -> Result<Vec<Place>, Error> {
+fn places(
+    filter: &Filter,
+    visibility: &Visibility,
+    state: &State,
+    plan: &Plan,
+    mirror: &dyn MirrorRead,
+) -> Result<Vec<Place>, Error> {
     let mut chosen: BTreeMap<(Order, u64, u32), Place> = BTreeMap::new();
     let mut last: BTreeMap<JobId, (u64, u32)> = BTreeMap::new();
     let mut take = |record: &Record, ended: u64, place: Place| {
-        if filter.matches(record) {
+        if filter.matches(record) && visibility.includes(state, &record.view.job) {
             let (job, life) = (&record.view.job, (ended, record.view.job.restarts));
             chosen.insert((order(job), life.0, life.1), place);
             let newest = last.entry(job.id).or_insert(life);

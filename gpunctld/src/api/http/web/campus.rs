@@ -106,7 +106,7 @@ pub async fn usage(request: LoggedIn) -> Answer {
         let start = now.as_s().saturating_sub(STEPS.0 as u64 * STEPS.1);
         let request =
             pb::ListRecordsRequest { from_ms: start * 1000, until_ms: now.0, duplicates: true, ..Default::default() };
-        let (_slot, records) = service.records(&caller, request).await?.records();
+        let (_slot, records) = service.records_for_sums(&caller, request).await?.records();
         blocking(move || {
             let (mut gpus, mut cpus) = ([0.0; STEPS.0], [0.0; STEPS.0]);
             for record in records {
