@@ -1,5 +1,11 @@
-//! What this node holds, as a state machine: which attempts, how far each is, and what of it the replicated log has. Pure:
-//! `gpund` keeps it, and reports are derived from it, so none is lost whenever the daemon is killed.
+//! Tracks the attempts on this node: the stage of each, and which of its events are in the replicated log.
+//!
+//! Reports are derived from the ledger rather than queued, and the ledger is rebuilt from the attempts' folders when
+//! the daemon starts. So no report is lost, whenever the daemon is killed or a stream breaks.
+//!
+//! An attempt is *settled* when its end is in the log and its supervisor has exited. Only then may its folder be
+//! removed. Removing a folder raises the *floor*: documents older than that are ignored, because one from a deposed
+//! leader could start the forgotten attempt again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,39 +16,32 @@ use gpun_core::desired::Desired;
 use gpun_core::gpu::GpuUsage;
 use gpun_core::id::JobId;
 use gpun_core::job::{ExitStatus, Usage};
-use gpun_core::{Attempt, Digest, MemoryMib, TimeMs};
+use gpun_core::{Digest, MemoryMib, TimeMs};
 use serde::{Deserialize, Serialize};
 
 use crate::agent::{AgentAction, Cause, Held, Instructions, Key, Sent, Stage, View, Warning};
 use crate::phase::{ExitKind, ExitRecord, Leaving};
 
-/// Attempts that were forgotten and are still remembered in memory as past.
+/// The most jobs whose newest attempt is remembered after it was forgotten.
 const PAST_MAX: usize = 100_000;
 
-/// The signal's number.
 const SIGKILL: u8 = 9;
 
-/// Texts for the job's standard error; `{time}` stands for the moment.
+/// Messages for the job's standard error, by the reason for its end. `{time}` is replaced with the current time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notices {
-    /// It is cancelled.
     pub cancelled: String,
-    /// It reached its limit.
     pub time_limit: String,
-    /// The kernel killed a process of it because memory ran out.
     pub out_of_memory: String,
-    /// It goes back into the queue.
     pub requeued: String,
-    /// It lost another of its nodes.
     #[serde(default)]
     pub node_fail: String,
-    /// It is ended for another job.
     #[serde(default)]
     pub preempted: String,
 }
 
 impl Notices {
-    /// The text for that cause; `None`: nothing is said.
+    /// Returns the message for a cause, if there is one.
     pub fn of(&self, cause: Cause) -> Option<&str> {
         let text = match cause {
             Cause::TimeLimit => &self.time_limit,
@@ -51,62 +50,52 @@ impl Notices {
             Cause::NodeFail => &self.node_fail,
             Cause::Unwanted | Cause::Missing | Cause::Released => return None,
         };
-        (!text.is_empty()).then_some(text)
+        if text.is_empty() { None } else { Some(text) }
     }
 }
 
-/// What was asked for and done, as it is kept on disk (`agent.json`).
+/// The agent's state for one attempt, as stored in `agent.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// What the last desired document said.
     pub wish: Instructions,
-    /// Signal before the limit.
     pub warning: Option<Warning>,
-    /// Texts for the job's standard error.
     pub notices: Notices,
-    /// What was done.
     pub done: Sent,
 }
 
-/// A launch that came, with what the node itself needs to know of it.
+/// A launch that has arrived from the controller.
 #[derive(Clone, Debug)]
 pub struct Arrived<L> {
-    /// The attempt.
     pub key: Key,
-    /// Signal before the limit.
     pub warning: Option<Warning>,
-    /// Texts for the job's standard error.
     pub notices: Notices,
-    /// What the container is made from.
+    /// The description from which the container is created.
     pub launch: L,
 }
 
 /// An attempt that was found on disk.
 #[derive(Clone, Debug)]
 pub struct Saved {
-    /// The attempt.
     pub key: Key,
-    /// What was asked for and done.
     pub record: Record,
-    /// How it ended, if it has.
+    /// `None` if the attempt has not ended.
     pub exit: Option<ExitRecord>,
 }
 
-/// What the node knows of an attempt beside what the agent decides by.
+/// The facts about an attempt that the agent does not need: its launch, its messages and its reports.
 #[derive(Clone, Debug)]
 pub struct Entry<L> {
-    /// Its launch, until it is started.
+    /// The launch, until the attempt is started.
     launch: Option<L>,
-    /// Texts for the job's standard error.
     pub notices: Notices,
-    /// When its script started, by the node's clock.
+    /// When the script started, by the wall clock.
     pub started: Option<TimeMs>,
     start_taken: bool,
-    /// What was last said of a checkpoint. Told on each new stream: who hears it twice knows it.
-    kept: Option<JobEvent>,
+    /// The result of the last checkpoint. It is repeated on each new stream, and the controller ignores duplicates.
+    last_checkpoint: Option<JobEvent>,
     exit: Option<ExitRecord>,
     exit_taken: bool,
-    /// Its supervisor is gone.
+    /// The supervisor has exited.
     closed: bool,
 }
 
@@ -117,7 +106,7 @@ impl<L> Entry<L> {
             notices,
             started: None,
             start_taken: false,
-            kept: None,
+            last_checkpoint: None,
             exit: None,
             exit_taken: false,
             closed: false,
@@ -125,10 +114,9 @@ impl<L> Entry<L> {
     }
 }
 
-/// What this node holds.
+/// The attempts on this node.
 #[derive(Clone, Debug)]
 pub struct Ledger<L> {
-    /// What the agent decides by.
     pub view: View,
     /// The features of this machine's processor, which checkpoints record.
     pub processor: Vec<String>,
@@ -138,7 +126,7 @@ pub struct Ledger<L> {
 }
 
 impl<L> Ledger<L> {
-    /// The ledger of a daemon that starts: with what was found on disk.
+    /// Creates a ledger from the attempts found on disk.
     pub fn new(launches_max: usize, floor: TimeMs, saved: Vec<Saved>) -> Self {
         let view = View { launches_max, ..View::default() };
         let mut ledger = Self { view, processor: Vec::new(), entries: BTreeMap::new(), floor };
@@ -154,40 +142,41 @@ impl<L> Ledger<L> {
         ledger
     }
 
-    /// What is known of an attempt.
     pub fn entry(&self, key: Key) -> Option<&Entry<L>> {
         self.entries.get(&key)
     }
 
-    /// All attempts.
     pub fn keys(&self) -> Vec<Key> {
         self.entries.keys().copied().collect()
     }
 
-    /// Lets attempts start again that a document names although an earlier one made this node forget them: the controller was
-    /// restored from a backup, and counts attempts from there.
+    /// Allows the jobs of a document that is newer than the floor to start again with attempt numbers that were used
+    /// before. A controller that was restored from a backup counts attempts from there.
     pub fn rewind(&mut self, desired: &Desired) {
         if desired.as_of > self.floor {
-            desired.jobs.iter().for_each(|job| self.allow_again(job.job));
+            for job in &desired.jobs {
+                self.allow_again(job.job);
+            }
         }
     }
 
     /// Forgets which attempts of a job were started, if none is held.
     pub(crate) fn allow_again(&mut self, job: JobId) {
-        let attempts = Key { job, attempt: Attempt(0) }..=Key { job, attempt: Attempt(u32::MAX) };
-        if self.view.held.range(attempts).next().is_none() {
+        if self.view.held.range(Key::all_attempts(job)).next().is_none() {
             self.view.newest.remove(&job);
         }
     }
 
-    /// Records that the supervisor has paused an attempt, since then by the boot clock.
+    /// Records that the supervisor paused an attempt at `since_ms` on the boot clock.
     pub fn paused(&mut self, key: Key, since_ms: u64) {
-        if let Some(held) = self.view.held.get_mut(&key).filter(|held| !held.done.frozen) {
+        if let Some(held) = self.view.held.get_mut(&key)
+            && !held.done.frozen
+        {
             held.record(&AgentAction::Freeze { key, on: true }, since_ms);
         }
     }
 
-    /// Takes a launch in. False: it is known, or past, and changes nothing.
+    /// Adds a launch. Returns false and changes nothing if the attempt is already held or past.
     pub fn accept(&mut self, arrived: Arrived<L>) -> bool {
         let Arrived { key, warning, notices, launch } = arrived;
         if self.view.is_past(key) || self.view.held.contains_key(&key) {
@@ -198,25 +187,25 @@ impl<L> Ledger<L> {
         true
     }
 
-    /// Takes a desired document in. Returns the attempts whose record changed; `None`: it is older than one by which an attempt
-    /// was forgotten (a deposed leader's), and is not to be obeyed.
+    /// Applies a desired document, and returns the attempts whose record changed. Returns `None` if the document is
+    /// older than the floor and must be ignored.
     pub fn desire(&mut self, desired: &Desired, now_ms: u64) -> Option<Vec<Key>> {
         if desired.as_of < self.floor {
             return None;
         }
-        self.view
-            .missing
-            .retain(|key, _| desired.jobs.iter().any(|job| job.job == key.job && job.attempt == key.attempt));
+        self.view.missing.retain(|key, _| desired.jobs.iter().any(|job| Key::of(job) == *key));
         let mut changed = Vec::new();
         for job in &desired.jobs {
-            let key = Key { job: job.job, attempt: job.attempt };
+            let key = Key::of(job);
             let wish = Instructions::of(job, desired);
             match self.view.held.get_mut(&key) {
                 Some(held) => {
                     self.view.missing.remove(&key);
                     if held.wish != wish {
                         // A session that could not be saved is tried again when it is idle once more.
-                        held.done.stays &= wish.returns;
+                        if !wish.returns {
+                            held.done.stays = false;
+                        }
                         held.wish = wish;
                         changed.push(key);
                     }
@@ -234,7 +223,7 @@ impl<L> Ledger<L> {
         self.view.missing.retain(|key, _| !jobs.contains(&key.job));
     }
 
-    /// Records that an act is about to be carried out. True: the attempt's record changed.
+    /// Records that an action is about to be carried out. Returns true if the attempt's record changed.
     pub fn record(&mut self, act: &AgentAction, now_ms: u64) -> bool {
         let key = act.key();
         let Some(held) = self.view.held.get_mut(&key) else { return false };
@@ -250,12 +239,14 @@ impl<L> Ledger<L> {
         changed
     }
 
-    /// What of an attempt is kept on disk; `None`: it has no folder.
+    /// Returns the record to store for an attempt, or `None` if the attempt has no folder.
     pub fn saved(&self, key: Key) -> Option<Record> {
-        let (held, entry) = (self.view.held.get(&key)?, self.entries.get(&key)?);
-        let record =
-            Record { wish: held.wish.clone(), warning: held.warning, notices: entry.notices.clone(), done: held.done };
-        (held.stage != Stage::Ready).then_some(record)
+        let held = self.view.held.get(&key)?;
+        let entry = self.entries.get(&key)?;
+        if held.stage == Stage::Ready {
+            return None;
+        }
+        Some(Record { wish: held.wish.clone(), warning: held.warning, notices: entry.notices.clone(), done: held.done })
     }
 
     /// Takes the launch out of an attempt that is about to be started.
@@ -263,7 +254,7 @@ impl<L> Ledger<L> {
         self.entries.get_mut(&key)?.launch.take()
     }
 
-    /// Its container is being made.
+    /// Records that an attempt found on disk is still creating its container.
     pub fn creating(&mut self, key: Key) {
         if let Some(held) = self.view.held.get_mut(&key)
             && held.stage == Stage::Found
@@ -272,27 +263,27 @@ impl<L> Ledger<L> {
         }
     }
 
-    /// The script runs, since `started` by the node's clock and `since_ms` by the boot clock.
+    /// Records that the script has run since `started` on the wall clock and `since_ms` on the boot clock.
     pub fn running(&mut self, key: Key, started: TimeMs, since_ms: u64) {
-        let (Some(held), Some(entry)) = (self.view.held.get_mut(&key), self.entries.get_mut(&key)) else { return };
+        let Some(held) = self.view.held.get_mut(&key) else { return };
+        let Some(entry) = self.entries.get_mut(&key) else { return };
         if matches!(held.stage, Stage::Creating | Stage::Found) {
             held.stage = Stage::Running { since_ms };
             entry.started = Some(started);
         }
     }
 
-    /// It runs on, and could not be saved.
+    /// Records that saving an attempt has failed. That matters only if the attempt was being released.
     pub fn not_saved(&mut self, key: Key) {
         if let Some(held) = self.view.held.get_mut(&key) {
             held.done.unsaved = held.done.released_ms.is_some();
         }
     }
 
-    /// It is over. False: that was known.
+    /// Records an attempt's end. Returns false if the attempt is unknown or has ended before.
     pub fn ended(&mut self, key: Key, exit: ExitRecord) -> bool {
-        let (Some(held), Some(entry)) = (self.view.held.get_mut(&key), self.entries.get_mut(&key)) else {
-            return false;
-        };
+        let Some(held) = self.view.held.get_mut(&key) else { return false };
+        let Some(entry) = self.entries.get_mut(&key) else { return false };
         if entry.exit.is_some() {
             return false;
         }
@@ -304,7 +295,7 @@ impl<L> Ledger<L> {
         true
     }
 
-    /// Gives an attempt up that no supervisor has. Returns its end, which belongs on disk.
+    /// Ends an attempt that has no supervisor. Returns its exit record, which the caller must store.
     pub fn give_up(
         &mut self,
         key: Key,
@@ -325,7 +316,7 @@ impl<L> Ledger<L> {
         exit
     }
 
-    /// The supervisor of an attempt is gone.
+    /// Records that an attempt's supervisor has exited.
     pub fn closed(&mut self, key: Key) {
         if let Some(entry) = self.entries.get_mut(&key) {
             entry.closed = true;
@@ -333,14 +324,14 @@ impl<L> Ledger<L> {
         self.settle(key);
     }
 
-    /// That it started is in the replicated log.
+    /// Records that an attempt's start is in the replicated log.
     pub fn start_taken(&mut self, key: Key) {
         if let Some(entry) = self.entries.get_mut(&key) {
             entry.start_taken = true;
         }
     }
 
-    /// That it ended is in the replicated log.
+    /// Records that an attempt's end is in the replicated log.
     pub fn exit_taken(&mut self, key: Key) {
         if let Some(entry) = self.entries.get_mut(&key) {
             entry.exit_taken = true;
@@ -348,7 +339,7 @@ impl<L> Ledger<L> {
         self.settle(key);
     }
 
-    /// A folder that could not be removed: the attempt stays until its end is taken again.
+    /// Keeps an attempt's folder until its end has been reported and acknowledged again.
     pub fn unsettle(&mut self, key: Key) {
         if let Some(entry) = self.entries.get_mut(&key) {
             entry.exit_taken = false;
@@ -361,45 +352,61 @@ impl<L> Ledger<L> {
     }
 
     fn settle(&mut self, key: Key) {
-        let (Some(held), Some(entry)) = (self.view.held.get_mut(&key), self.entries.get(&key)) else { return };
+        let Some(held) = self.view.held.get_mut(&key) else { return };
+        let Some(entry) = self.entries.get(&key) else { return };
         if matches!(held.stage, Stage::Ended { .. }) && entry.exit_taken && entry.closed {
             held.stage = Stage::Ended { settled: true };
         }
     }
 
-    /// A new stream: what an earlier one said of reports is not relied on, as a report may have been lost with the
-    /// controller that took it.
+    /// Forgets all acknowledgements when a new stream begins, because a report may have been lost together with the
+    /// controller that acknowledged it.
     pub fn nothing_taken(&mut self) {
-        self.entries.values_mut().for_each(|entry| entry.start_taken = false);
-        self.keys().into_iter().for_each(|key| self.unsettle(key));
-    }
-
-    /// Keeps what is to be said of an attempt's last checkpoint.
-    pub fn keep(&mut self, key: Key, event: JobEvent) {
-        if let Some(entry) = self.entries.get_mut(&key) {
-            entry.kept = Some(event);
+        for entry in self.entries.values_mut() {
+            entry.start_taken = false;
+        }
+        for key in self.keys() {
+            self.unsettle(key);
         }
     }
 
-    /// Reports of an attempt that are not in the replicated log.
+    /// Records the result of an attempt's last checkpoint.
+    pub fn keep(&mut self, key: Key, event: JobEvent) {
+        if let Some(entry) = self.entries.get_mut(&key) {
+            entry.last_checkpoint = Some(event);
+        }
+    }
+
+    /// Returns the reports of an attempt that may not be in the replicated log yet.
     pub fn reports(&self, key: Key) -> Vec<JobReport> {
-        let (Some(held), Some(entry)) = (self.view.held.get(&key), self.entries.get(&key)) else { return Vec::new() };
-        let started = entry.started.filter(|_| !entry.start_taken && !entry.exit_taken);
-        let started = started.map(|at| JobEvent::Launched { at });
-        let exit = entry.exit.as_ref().filter(|_| !entry.exit_taken);
-        let ended = exit.map(|exit| JobEvent::Ended(ended(exit, &held.done, &self.processor)));
-        let kept = entry.kept.iter().filter(|_| !entry.exit_taken).cloned();
-        let leaving = match held.done.announced_s {
-            Some(warning_s) if !entry.exit_taken => Some(JobEvent::Leaving { warning_s }),
-            _ => None,
-        };
-        let events = started.into_iter().chain(kept).chain(leaving).chain(ended);
-        let mut reports: Vec<_> = events.map(|event| JobReport { job: key.job, attempt: key.attempt, event }).collect();
-        reports.iter_mut().for_each(shorten);
+        let Some(held) = self.view.held.get(&key) else { return Vec::new() };
+        let Some(entry) = self.entries.get(&key) else { return Vec::new() };
+        if entry.exit_taken {
+            return Vec::new();
+        }
+        let mut reports = Vec::new();
+        if let Some(at) = entry.started
+            && !entry.start_taken
+        {
+            reports.push(key.report(JobEvent::Launched { at }));
+        }
+        if let Some(event) = &entry.last_checkpoint {
+            reports.push(key.report(event.clone()));
+        }
+        if let Some(warning_s) = held.done.announced_s {
+            reports.push(key.report(JobEvent::Leaving { warning_s }));
+        }
+        if let Some(exit) = &entry.exit {
+            reports.push(key.report(JobEvent::Ended(ended(exit, &held.done, &self.processor))));
+        }
+        for report in &mut reports {
+            shorten(report);
+        }
         reports
     }
 
-    /// Forgets an attempt by a document of that time: none that is older is obeyed from now on. Returns whether it has a folder.
+    /// Forgets an attempt that the document of time `as_of` no longer lists. Returns whether it had a folder, in which
+    /// case the floor rises to `as_of`.
     pub fn forget(&mut self, key: Key, as_of: TimeMs) -> bool {
         let has_folder = self.view.held.get(&key).is_some_and(|held| held.stage != Stage::Ready);
         if has_folder {
@@ -414,7 +421,7 @@ impl<L> Ledger<L> {
         has_folder
     }
 
-    /// The oldest desired document that may still be obeyed.
+    /// Returns the time of the oldest desired document that may still be obeyed.
     pub fn floor(&self) -> TimeMs {
         self.floor
     }
@@ -424,7 +431,7 @@ impl<L> Ledger<L> {
     }
 }
 
-/// A checkpoint as the controller is told of it.
+/// Builds the report of a checkpoint. Returns `None` if the job was not saved or the manifest's digest is invalid.
 pub fn checkpoint(saved: &Leaving, started_ms: u64, processor: &[String]) -> Option<Checkpoint> {
     let Leaving::Saved { manifest, bytes, at_ms, steps, gpus } = saved else { return None };
     Some(Checkpoint {
@@ -443,38 +450,50 @@ pub fn checkpoint(saved: &Leaving, started_ms: u64, processor: &[String]) -> Opt
     })
 }
 
-/// How long it ran, if its supervisor saw it from the start to the end.
+/// Returns how long the attempt ran, if its supervisor saw both the start and the end.
 fn ran_ms(exit: &ExitRecord) -> Option<u64> {
-    let was_seen = exit.started_ms > 0 && exit.kind != ExitKind::NodeFailed;
-    was_seen.then(|| exit.ended_ms.saturating_sub(exit.started_ms))
+    if exit.started_ms == 0 || exit.kind == ExitKind::NodeFailed {
+        return None;
+    }
+    Some(exit.ended_ms.saturating_sub(exit.started_ms))
 }
 
-/// How an attempt ended, as the controller is told.
+/// Classifies an end. The supervisor's finding counts first, then the agent's cause, then the way the container exited.
+fn ended_how(exit: &ExitRecord, done: &Sent) -> EndedHow {
+    if let Some(leaving) = &exit.leaving {
+        return match leaving {
+            Leaving::NotRestored => EndedHow::RestoreFailed,
+            Leaving::Outdated => EndedHow::FilesChanged,
+            Leaving::GpuUnsavable => EndedHow::GpuUnsavable,
+            Leaving::GpuFailed => EndedHow::GpuFailed,
+            Leaving::Saved { .. } | Leaving::Lost => EndedHow::Released,
+        };
+    }
+    let was_signalled = done.term_ms.is_some() || (done.unsaved && done.warned_ms >= done.released_ms);
+    // A script that finished before any signal of the eviction reached it has a result of its own.
+    let finished = exit.kind == ExitKind::Exited && exit.started_ms > 0 && exit.signal != SIGKILL && !was_signalled;
+    match done.cause {
+        Some(Cause::Released) if finished => EndedHow::Exited,
+        Some(Cause::Released) => EndedHow::Released,
+        Some(Cause::TimeLimit) => EndedHow::TimeLimit,
+        Some(Cause::Cancelled | Cause::Requeued | Cause::NodeFail | Cause::Unwanted) => EndedHow::Ordered,
+        Some(Cause::Missing) => EndedHow::Lost,
+        None if done.unsaved && was_signalled => EndedHow::Released,
+        None => match exit.kind {
+            ExitKind::NodeFailed => EndedHow::Lost,
+            ExitKind::LaunchFailed => EndedHow::LaunchFailed,
+            ExitKind::OtherUser => EndedHow::OtherUser,
+            ExitKind::Exited if exit.oom => EndedHow::OutOfMemory,
+            ExitKind::Exited => EndedHow::Exited,
+        },
+    }
+}
+
+/// Builds the report of an attempt's end.
 pub fn ended(exit: &ExitRecord, done: &Sent, processor: &[String]) -> Ended {
-    let cause = done.cause;
-    // A script that came to its end before it heard of anything has ended.
-    let was_told = done.term_ms.is_some() || (done.unsaved && done.warned_ms >= done.released_ms);
-    let came_to_its_end = exit.kind == ExitKind::Exited && exit.started_ms > 0 && exit.signal != SIGKILL && !was_told;
-    let how = match (cause, exit.kind) {
-        _ if matches!(exit.leaving, Some(Leaving::NotRestored)) => EndedHow::RestoreFailed,
-        _ if matches!(exit.leaving, Some(Leaving::Outdated)) => EndedHow::FilesChanged,
-        _ if matches!(exit.leaving, Some(Leaving::GpuUnsavable)) => EndedHow::GpuUnsavable,
-        _ if matches!(exit.leaving, Some(Leaving::GpuFailed)) => EndedHow::GpuFailed,
-        _ if exit.leaving.is_some() => EndedHow::Released,
-        (None, _) if done.unsaved && was_told => EndedHow::Released,
-        (Some(Cause::Released), _) if !came_to_its_end => EndedHow::Released,
-        (Some(Cause::Released), _) => EndedHow::Exited,
-        (Some(Cause::TimeLimit), _) => EndedHow::TimeLimit,
-        (Some(Cause::Cancelled | Cause::Requeued | Cause::NodeFail | Cause::Unwanted), _) => EndedHow::Ordered,
-        (Some(Cause::Missing), _) | (None, ExitKind::NodeFailed) => EndedHow::Lost,
-        (None, ExitKind::LaunchFailed) => EndedHow::LaunchFailed,
-        (None, ExitKind::OtherUser) => EndedHow::OtherUser,
-        (None, ExitKind::Exited) if exit.oom => EndedHow::OutOfMemory,
-        (None, ExitKind::Exited) => EndedHow::Exited,
-    };
     Ended {
         at: TimeMs(exit.ended_ms),
-        how,
+        how: ended_how(exit, done),
         exit: ExitStatus { code: exit.code, signal: exit.signal },
         text: exit.reason.clone(),
         usage: Usage {

@@ -1,8 +1,11 @@
-//! What this node decides: events in, acts out. Pure: `gpund` carries the acts out, and the simulator runs the same
-//! code over processes that are only told of.
+//! The decisions of a node, as a state machine without I/O: [`Event`]s go in and [`Act`]s come out. `gpund` carries the
+//! acts out, and the simulator runs the same code with simulated processes.
 //!
-//! An act may have a result that matters, such as a launch that turns out to be impossible. It comes back as an event, before the
-//! node is asked for its next acts.
+//! The caller passes every event to [`Node::on`] and then calls [`Node::turn`] until it returns no acts. The result of
+//! an act, such as a failed launch, must be passed in as an event before the next turn.
+//!
+//! [`agent`] decides what to do with each attempt, [`ledger`] tracks the attempts and derives their reports, and
+//! [`reports`] numbers the messages that carry them to the controller.
 
 pub mod agent;
 mod former;
@@ -22,115 +25,126 @@ use gpun_core::command::{JobEvent, JobReport};
 use gpun_core::desired::Desired;
 use gpun_core::job::SignalScope;
 
-use crate::agent::{Cause, Key, Stage};
+use crate::agent::{AgentAction, Cause, Held, Key, Stage};
 use crate::idle::{Idleness, Work};
 use crate::ledger::{Arrived, Ledger, Record, Saved};
 use crate::phase::{ExitKind, ExitRecord};
 use crate::reports::{Outbox, Said};
 use crate::shimlink::{ShimCommand, Target};
 
-/// The numbers of the signals that end a job, and of the one that lets it go on first.
 const SIGKILL: i32 = 9;
 const SIGTERM: i32 = 15;
 const SIGCONT: i32 = 18;
 
-/// A container that takes longer than this to be made is worth a word.
-const SLOW_MS: u64 = 1_000;
+/// A container whose creation takes longer than this is reported as launching, in milliseconds.
+const SLOW_LAUNCH_MS: u64 = 1_000;
 
-/// The time, twice.
+/// The current time by both of the node's clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Now {
     /// The machine's boot clock, in milliseconds.
     pub boot_ms: u64,
-    /// The node's wall clock.
     pub wall: TimeMs,
 }
 
-/// What happened. `L` is what a container is made from.
+/// An input to the node. `L` is the description from which a container is created.
 #[derive(Clone, Debug)]
 pub enum Event<L> {
-    /// A controller has taken this node in.
+    /// A controller has accepted this node's stream.
     Linked,
-    /// The stream is gone.
+    /// The stream to the controller was lost.
     Unlinked,
-    /// A controller has answered what was said at that time of the boot clock, or there was none that could start a job elsewhere.
+    /// Renews the lease from this time on the boot clock. Either a controller has answered a message that was sent
+    /// then, or there was no controller that could have started a job elsewhere.
     Answered(u64),
-    /// Reports up to this message are in the replicated log.
+    /// The reports in all messages up to this number are in the replicated log.
     Taken(u64),
-    /// What this node shall have, with launches that it may not have yet.
+    /// A desired document has arrived, with the launches that the node may not have yet.
     Sync(Desired, Vec<Arrived<L>>),
-    /// A container is being made.
+    /// An attempt's container is being created.
     Creating(Key),
-    /// A script runs.
+    /// An attempt's script runs.
     Running {
-        /// Of this attempt.
         key: Key,
-        /// Since when, by the wall clock.
+        /// The start, by the wall clock.
         started: TimeMs,
-        /// Since when, by the boot clock.
+        /// The start, by the boot clock.
         since_ms: u64,
     },
-    /// An attempt is over, and nothing of it is left but its folder.
+    /// An attempt has ended, and only its folder is left.
     Ended(Key, ExitRecord),
-    /// An attempt that was to be saved could not be, and runs on.
+    /// Saving an attempt has failed, and it continues to run.
     NotSaved(Key),
-    /// An attempt's supervisor has paused it, since then by the boot clock: the node's lease had ended.
+    /// A supervisor paused its attempt at this time on the boot clock, because the node's lease had expired.
     Paused(Key, u64),
-    /// What is to be said of an attempt's last checkpoint.
+    /// A checkpoint has succeeded or failed, with the event to report for it.
     Kept(Key, JobEvent),
-    /// What a session has done so far: see [`Node::sessions`].
+    /// A new reading of a session's work. See [`Node::sessions`].
     Worked(Key, Work),
-    /// An attempt's supervisor is gone.
+    /// An attempt's supervisor has exited.
     Closed(Key),
-    /// Reports that others make, such as those of steps.
+    /// Reports from other parts of the daemon, such as the ends of steps.
     Reports(Vec<JobReport>),
-    /// The result of an [`Act::Launch`] that could not be carried out.
+    /// An [`Act::Launch`] has failed, for this reason.
     NotLaunched(Key, ExitKind, String),
-    /// The result of an [`Act::Forget`]: the folder is gone.
+    /// An [`Act::Forget`] has removed the folder.
     Forgotten(Key, TimeMs),
-    /// The result of an [`Act::Forget`] that could not be carried out.
+    /// An [`Act::Forget`] has failed.
     NotForgotten(Key),
 }
 
-/// What is to be done.
+/// An output of the node, for the caller to carry out.
 #[derive(Clone, Debug)]
 pub enum Act<L> {
-    /// Keep the record, then start the supervisor.
+    /// Store the record, then start the supervisor.
     Launch(Key, L, Record),
-    /// Keep a record.
+    /// Store the record.
     Save(Key, Record),
-    /// Keep the end of an attempt that has no supervisor.
+    /// Store the end of an attempt that has no supervisor.
     SaveEnd(Key, ExitRecord, Record),
-    /// Order an attempt's supervisor to do something.
+    /// Send a command to the attempt's supervisor.
     Order(Key, ShimCommand),
-    /// Remove an attempt's folder, and first keep that no document older than this is obeyed.
+    /// Store this time as the new [`Ledger::floor`], then remove the attempt's folder.
     Forget(Key, TimeMs),
 }
 
-/// The node.
+/// A container that is being created.
+#[derive(Debug)]
+struct Creation {
+    since: Now,
+    /// The controller has been told on this stream that the creation is slow.
+    is_reported: bool,
+}
+
+/// A job that is saved and ended when it has been idle for `idle_s`.
+#[derive(Debug)]
+struct Session {
+    idle_s: u64,
+    idleness: Idleness,
+}
+
+/// The state machine of one node.
 #[derive(Debug)]
 pub struct Node<L> {
-    /// What it holds.
     pub ledger: Ledger<L>,
     desired: Option<Desired>,
     outbox: Outbox,
     linked: bool,
-    /// This stream has brought a document.
+    /// A document has arrived on the current stream.
     synced: bool,
-    /// When the last thing was said that a controller answered, by the boot clock.
+    /// The latest [`Event::Answered`]. It is ahead of the view's while a node that was cut off waits for a document.
     answered_ms: u64,
-    /// Since when containers are being made, and whether that was told.
-    creating: BTreeMap<Key, (Now, bool)>,
-    /// Since when checkpoints are being taken, by the boot clock.
-    saving: BTreeMap<Key, u64>,
-    /// When one was last finished or given up.
-    saved: BTreeMap<Key, u64>,
-    /// The sessions on the document, each with the seconds after which it sleeps.
-    sessions: BTreeMap<Key, (u64, Idleness)>,
+    creating: BTreeMap<Key, Creation>,
+    /// When each running checkpoint began, by the boot clock.
+    checkpoint_begun_ms: BTreeMap<Key, u64>,
+    /// When each session's last checkpoint succeeded or failed, by the boot clock.
+    checkpoint_ended_ms: BTreeMap<Key, u64>,
+    sessions: BTreeMap<Key, Session>,
 }
 
 impl<L> Node<L> {
-    /// A node that starts with what was found on its disk. Numbers of messages must be above all of an earlier run.
+    /// Creates a node from the attempts found on disk. `first_message` must be above every message number of an earlier
+    /// run.
     pub fn new(launches_max: usize, floor: TimeMs, saved: Vec<Saved>, first_message: u64) -> Self {
         let ledger = Ledger::new(launches_max, floor, saved);
         Self {
@@ -141,299 +155,391 @@ impl<L> Node<L> {
             synced: false,
             answered_ms: 0,
             creating: BTreeMap::new(),
-            saving: BTreeMap::new(),
-            saved: BTreeMap::new(),
+            checkpoint_begun_ms: BTreeMap::new(),
+            checkpoint_ended_ms: BTreeMap::new(),
             sessions: BTreeMap::new(),
         }
     }
 
-    /// What it shall have, once a controller has spoken.
+    /// Returns the latest desired document, if one has arrived.
     pub fn desired(&self) -> Option<&Desired> {
         self.desired.as_ref()
     }
 
-    /// True if the attempt's script runs.
+    /// Returns true if the attempt's script runs.
     pub fn runs(&self, key: Key) -> bool {
-        self.ledger.view.held.get(&key).is_some_and(|held| matches!(held.stage, Stage::Running { .. }))
+        self.ledger.view.held.get(&key).is_some_and(Held::is_running)
     }
 
-    /// The sessions that run, each with the milliseconds after which [`Event::Worked`] is wanted of it again.
+    /// Returns the running sessions, each with the interval in milliseconds at which it needs an [`Event::Worked`].
     pub fn sessions(&self) -> impl Iterator<Item = (Key, u64)> {
         let running = self.sessions.iter().filter(|(key, _)| self.runs(**key));
-        running.map(|(key, (idle_s, _))| (*key, idle::look_every_ms(*idle_s)))
+        running.map(|(key, session)| (*key, idle::look_every_ms(session.idle_s)))
     }
 
     /// Counts the sessions that have a step as in use.
     fn note_steps(&mut self, now: Now) {
-        for job in self.desired.iter().flat_map(|desired| &desired.jobs).filter(|job| !job.steps.is_empty()) {
-            if let Some((_, idleness)) = self.sessions.get_mut(&Key { job: job.job, attempt: job.attempt }) {
-                idleness.in_use(now.boot_ms);
+        let Some(desired) = &self.desired else { return };
+        for job in &desired.jobs {
+            if !job.steps.is_empty()
+                && let Some(session) = self.sessions.get_mut(&Key::of(job))
+            {
+                session.idleness.in_use(now.boot_ms);
             }
         }
     }
 
     /// Reports a session that has been idle for long enough, and tells its user.
-    fn worked(&mut self, key: Key, work: Work, now: Now) -> Vec<Act<L>> {
+    fn on_work_reading(&mut self, key: Key, work: Work, now: Now) -> Vec<Act<L>> {
         self.note_steps(now);
-        let saved_ms = if self.saving.contains_key(&key) { Some(now.boot_ms) } else { self.saved.get(&key).copied() };
-        let Some((idle_s, idleness)) = self.sessions.get_mut(&key) else { return Vec::new() };
-        if !idleness.is_over(work, saved_ms, *idle_s, now.boot_ms) || !self.linked {
+        let saved_ms = if self.checkpoint_begun_ms.contains_key(&key) {
+            Some(now.boot_ms)
+        } else {
+            self.checkpoint_ended_ms.get(&key).copied()
+        };
+        let Some(session) = self.sessions.get_mut(&key) else { return Vec::new() };
+        let is_idle = session.idleness.is_over(work, saved_ms, session.idle_s, now.boot_ms);
+        if !is_idle || !self.linked {
             return Vec::new();
         }
-        let (job, minutes) = (key.job, idle_s.div_ceil(60));
-        self.push(vec![JobReport { job, attempt: key.attempt, event: JobEvent::Idle }]);
+        let job = key.job;
+        let minutes = session.idle_s.div_ceil(60);
+        self.queue_reports(vec![key.report(JobEvent::Idle)]);
         let text = format!(
             "{{time}}: session {job} has been idle for {minutes} min, and is saved to free its node. `ssh gpun-{job}` wakes it."
         );
         vec![Act::Order(key, ShimCommand::Notice { text })]
     }
 
-    /// Takes an event in.
+    /// Handles an event, and returns the acts that follow from it directly.
     pub fn on(&mut self, event: Event<L>, now: Now) -> Vec<Act<L>> {
         match event {
-            Event::Linked => {
-                self.linked = true;
+            Event::Linked => self.on_linked(),
+            Event::Unlinked => {
+                self.linked = false;
                 self.synced = false;
-                self.outbox.clear();
-                self.ledger.nothing_taken();
-                self.creating.values_mut().for_each(|(_, told)| *told = false);
-                self.ledger.keys().into_iter().for_each(|key| self.report(key));
             }
-            Event::Unlinked => (self.linked, self.synced) = (false, false),
-            Event::Answered(said_ms) => {
-                self.answered_ms = said_ms.max(self.answered_ms);
-                // Once it was cut off, only a new document says what still runs here alone.
-                if self.synced || !agent::is_cut_off(&self.ledger.view, now.boot_ms) {
-                    self.ledger.view.answered_ms = self.answered_ms;
-                }
-            }
-            Event::Taken(number) => {
-                for said in self.outbox.taken(number) {
-                    match said {
-                        Said::Started(key) => self.ledger.start_taken(key),
-                        Said::Ended(key) => self.ledger.exit_taken(key),
-                        Said::Other(_) => {}
-                    }
-                }
-            }
-            Event::Sync(desired, launches) => return self.sync(desired, launches, now),
+            Event::Answered(sent_ms) => self.on_answered(sent_ms, now),
+            Event::Taken(number) => self.on_taken(number),
+            Event::Sync(desired, launches) => return self.on_document(desired, launches, now),
             Event::Creating(key) => self.ledger.creating(key),
-            // A supervisor repeats it after each checkpoint, and the report of the one before would be repeated with it.
+            // A supervisor repeats this event after each checkpoint. Reporting again would repeat the previous checkpoint.
             Event::Running { key, .. } if self.runs(key) => {}
             Event::Running { key, started, since_ms } => {
                 self.ledger.running(key, started, since_ms);
-                self.report(key);
+                self.report_attempt(key);
             }
-            Event::Ended(key, exit) => {
-                self.saving.remove(&key);
-                let knew_start = self.ledger.entry(key).is_some_and(|entry| entry.started.is_some());
-                if self.ledger.ended(key, exit) {
-                    let mut reports = self.ledger.reports(key);
-                    // That it started is already on its way if it was known.
-                    reports.retain(|report| !knew_start || matches!(report.event, JobEvent::Ended(_)));
-                    self.push(reports);
-                }
-            }
+            Event::Ended(key, exit) => self.on_ended(key, exit),
             Event::NotSaved(key) => {
                 self.ledger.not_saved(key);
-                return self.save(key).into_iter().collect();
+                return self.store_record(key).into_iter().collect();
             }
             Event::Paused(key, since_ms) => {
                 self.ledger.paused(key, since_ms);
-                return self.save(key).into_iter().collect();
+                return self.store_record(key).into_iter().collect();
             }
-            Event::Worked(key, work) => return self.worked(key, work, now),
-            Event::Kept(key, mut event) => {
-                self.saved.extend(self.sessions.contains_key(&key).then_some((key, now.boot_ms)));
-                // One that was taken before this daemon started is told again, and is no measurement.
-                if let (JobEvent::Saved(saved), Some(begun_ms)) = (&mut event, self.saving.remove(&key)) {
-                    saved.took_ms = Some(now.boot_ms.saturating_sub(begun_ms));
-                }
-                self.ledger.keep(key, event.clone());
-                self.push(vec![JobReport { job: key.job, attempt: key.attempt, event }]);
-            }
+            Event::Worked(key, work) => return self.on_work_reading(key, work, now),
+            Event::Kept(key, event) => self.on_checkpoint_result(key, event, now),
             Event::Closed(key) => self.ledger.closed(key),
-            Event::Reports(reports) => self.push(reports),
+            Event::Reports(reports) => self.queue_reports(reports),
             Event::NotLaunched(key, kind, reason) => return self.give_up(key, None, kind, reason, now),
-            Event::Forgotten(key, as_of) => {
-                self.ledger.forget(key, as_of);
-                // A restored controller may know only an earlier attempt.
-                let mut wanted = self.desired.iter().flat_map(|desired| &desired.jobs);
-                if wanted.any(|job| job.job == key.job && job.attempt < key.attempt) {
-                    self.ledger.allow_again(key.job);
-                }
-            }
-            // Kept, and tried again when its end is taken once more after a new stream.
+            Event::Forgotten(key, as_of) => self.on_forgotten(key, as_of),
+            // The removal is tried again when a new stream has delivered the end once more.
             Event::NotForgotten(key) => self.ledger.unsettle(key),
         }
         Vec::new()
     }
 
-    fn sync(&mut self, desired: Desired, launches: Vec<Arrived<L>>, now: Now) -> Vec<Act<L>> {
-        if self.desired.as_ref().is_some_and(|have| desired.as_of < have.as_of) {
+    /// Reports everything again, because the previous stream may have lost messages.
+    fn on_linked(&mut self) {
+        self.linked = true;
+        self.synced = false;
+        self.outbox.clear();
+        self.ledger.nothing_taken();
+        for creation in self.creating.values_mut() {
+            creation.is_reported = false;
+        }
+        for key in self.ledger.keys() {
+            self.report_attempt(key);
+        }
+    }
+
+    fn on_answered(&mut self, sent_ms: u64, now: Now) {
+        self.answered_ms = sent_ms.max(self.answered_ms);
+        // Once the lease has expired, only a new document shows which jobs were not started elsewhere.
+        if self.synced || !agent::is_cut_off(&self.ledger.view, now.boot_ms) {
+            self.ledger.view.answered_ms = self.answered_ms;
+        }
+    }
+
+    fn on_taken(&mut self, number: u64) {
+        for said in self.outbox.taken(number) {
+            match said {
+                Said::Started(key) => self.ledger.start_taken(key),
+                Said::Ended(key) => self.ledger.exit_taken(key),
+                Said::Other(_) => {}
+            }
+        }
+    }
+
+    fn on_ended(&mut self, key: Key, exit: ExitRecord) {
+        self.checkpoint_begun_ms.remove(&key);
+        let start_was_reported = self.ledger.entry(key).is_some_and(|entry| entry.started.is_some());
+        if !self.ledger.ended(key, exit) {
+            return;
+        }
+        let mut reports = self.ledger.reports(key);
+        if start_was_reported {
+            reports.retain(|report| matches!(report.event, JobEvent::Ended(_)));
+        }
+        self.queue_reports(reports);
+    }
+
+    fn on_checkpoint_result(&mut self, key: Key, mut event: JobEvent, now: Now) {
+        if self.sessions.contains_key(&key) {
+            self.checkpoint_ended_ms.insert(key, now.boot_ms);
+        }
+        // A checkpoint that began before this daemon started is reported without a duration.
+        if let Some(begun_ms) = self.checkpoint_begun_ms.remove(&key)
+            && let JobEvent::Saved(checkpoint) = &mut event
+        {
+            checkpoint.took_ms = Some(now.boot_ms.saturating_sub(begun_ms));
+        }
+        self.ledger.keep(key, event.clone());
+        self.queue_reports(vec![key.report(event)]);
+    }
+
+    fn on_forgotten(&mut self, key: Key, as_of: TimeMs) {
+        self.ledger.forget(key, as_of);
+        let Some(desired) = &self.desired else { return };
+        // A controller that was restored from a backup may know only an earlier attempt.
+        if desired.jobs.iter().any(|job| job.job == key.job && job.attempt < key.attempt) {
+            self.ledger.allow_again(key.job);
+        }
+    }
+
+    fn on_document(&mut self, desired: Desired, launches: Vec<Arrived<L>>, now: Now) -> Vec<Act<L>> {
+        if self.desired.as_ref().is_some_and(|current| desired.as_of < current.as_of) {
             return Vec::new();
         }
         self.ledger.rewind(&desired);
-        let wanted = |key: Key| desired.jobs.iter().any(|job| job.job == key.job && job.attempt == key.attempt);
-        for arrived in launches.into_iter().filter(|arrived| wanted(arrived.key)) {
-            self.ledger.accept(arrived);
+        for arrived in launches {
+            if desired.jobs.iter().any(|job| Key::of(job) == arrived.key) {
+                self.ledger.accept(arrived);
+            }
         }
         let Some(changed) = self.ledger.desire(&desired, now.boot_ms) else { return Vec::new() };
         self.note_steps(now);
-        let sessions = desired.jobs.iter().filter_map(|job| {
-            let key = Key { job: job.job, attempt: job.attempt };
-            Some((key, (job.idle_s?, self.sessions.get(&key).map(|(_, idleness)| *idleness).unwrap_or_default())))
-        });
-        self.sessions = sessions.collect();
-        self.saved.retain(|key, _| self.sessions.contains_key(key));
+        self.update_sessions(&desired);
         self.desired = Some(desired);
         self.synced = true;
         self.ledger.view.answered_ms = self.answered_ms.max(self.ledger.view.answered_ms);
-        changed.into_iter().filter_map(|key| self.save(key)).collect()
+        changed.into_iter().filter_map(|key| self.store_record(key)).collect()
     }
 
-    fn save(&self, key: Key) -> Option<Act<L>> {
+    /// Replaces the sessions with the document's. A session that stays keeps its idle time.
+    fn update_sessions(&mut self, desired: &Desired) {
+        let previous = std::mem::take(&mut self.sessions);
+        for job in &desired.jobs {
+            let Some(idle_s) = job.idle_s else { continue };
+            let key = Key::of(job);
+            let idleness = previous.get(&key).map(|session| session.idleness).unwrap_or_default();
+            self.sessions.insert(key, Session { idle_s, idleness });
+        }
+        self.checkpoint_ended_ms.retain(|key, _| self.sessions.contains_key(key));
+    }
+
+    fn store_record(&self, key: Key) -> Option<Act<L>> {
         self.ledger.saved(key).map(|record| Act::Save(key, record))
     }
 
-    fn report(&mut self, key: Key) {
+    fn report_attempt(&mut self, key: Key) {
         let reports = self.ledger.reports(key);
-        self.push(reports);
+        self.queue_reports(reports);
     }
 
-    fn push(&mut self, reports: Vec<JobReport>) {
+    fn queue_reports(&mut self, reports: Vec<JobReport>) {
         if self.linked {
             self.outbox.push(reports);
         }
     }
 
-    /// The next message to the controller, if there is anything to say.
+    /// Returns the next message to the controller and its number.
     pub fn next_message(&mut self) -> Option<(u64, Vec<JobReport>)> {
-        self.outbox.next_batch().filter(|_| self.linked)
+        // Without a stream the batch is dropped. The next stream derives its reports from the ledger again.
+        let batch = self.outbox.next_batch()?;
+        if self.linked { Some(batch) } else { None }
     }
 
-    /// True if there is something to say.
+    /// Returns true if [`Node::next_message`] has a message.
     pub fn has_message(&self) -> bool {
         self.linked && !self.outbox.is_empty()
     }
 
-    /// What to do now, and when to ask again by the boot clock. Carry the acts out, hand in what came of them, and ask until there
-    /// is nothing to do.
+    /// Returns the acts that are due, and when to call again by the boot clock. The caller carries the acts out, passes
+    /// their results to [`Node::on`], and repeats until there are no acts.
     pub fn turn(&mut self, now: Now) -> (Vec<Act<L>>, Option<u64>) {
         let step = agent::step(self.desired.as_ref(), &self.ledger.view, now.boot_ms);
-        let acts = step.acts.iter().flat_map(|act| self.decide(act, now)).collect();
-        let slow = self.tell_of_slow_launches(now);
-        (acts, step.wake_ms.into_iter().chain(slow).min())
+        let mut acts = Vec::new();
+        for action in &step.acts {
+            acts.extend(self.apply(action, now));
+        }
+        self.track_creations(now);
+        let next_slow_ms = self.report_slow_launches(now);
+        (acts, step.wake_ms.into_iter().chain(next_slow_ms).min())
     }
 
-    /// Reports containers that take long to be made; gives when the next one does.
-    fn tell_of_slow_launches(&mut self, now: Now) -> Option<u64> {
-        let held = &self.ledger.view.held;
-        let is_creating = |key: &Key| held.get(key).is_some_and(|held| held.stage == Stage::Creating);
-        self.creating.retain(|key, _| is_creating(key));
-        for key in held.keys().filter(|key| is_creating(key)) {
-            self.creating.entry(*key).or_insert((now, false));
+    fn stage(&self, key: Key) -> Option<Stage> {
+        self.ledger.view.held.get(&key).map(|held| held.stage)
+    }
+
+    fn track_creations(&mut self, now: Now) {
+        let attempts = &self.ledger.view.held;
+        self.creating.retain(|key, _| attempts.get(key).is_some_and(|held| held.stage == Stage::Creating));
+        for (key, held) in attempts {
+            if held.stage == Stage::Creating {
+                self.creating.entry(*key).or_insert(Creation { since: now, is_reported: false });
+            }
         }
+    }
+
+    /// Reports the containers whose creation is slow. Returns when the next one will count as slow.
+    fn report_slow_launches(&mut self, now: Now) -> Option<u64> {
         if !self.linked {
             return None;
         }
-        let due_ms = |since: &Now| since.boot_ms.saturating_add(SLOW_MS);
-        for (key, (since, told)) in self.creating.iter_mut().filter(|(_, (_, told))| !told) {
-            if due_ms(since) <= now.boot_ms {
-                *told = true;
-                let event = JobEvent::Launching { at: since.wall };
-                self.outbox.push([JobReport { job: key.job, attempt: key.attempt, event }]);
+        let mut next_ms: Option<u64> = None;
+        for (key, creation) in &mut self.creating {
+            if creation.is_reported {
+                continue;
+            }
+            let due_ms = creation.since.boot_ms.saturating_add(SLOW_LAUNCH_MS);
+            if due_ms <= now.boot_ms {
+                creation.is_reported = true;
+                self.outbox.push([key.report(JobEvent::Launching { at: creation.since.wall })]);
+            } else if next_ms.is_none_or(|next_ms| due_ms < next_ms) {
+                next_ms = Some(due_ms);
             }
         }
-        self.creating.values().filter(|(_, told)| !told).map(|(since, _)| due_ms(since)).min()
+        next_ms
     }
 
-    fn decide(&mut self, act: &crate::agent::AgentAction, now: Now) -> Vec<Act<L>> {
-        let key = act.key();
-        let before = self.ledger.view.held.get(&key).map(|held| held.stage);
-        if let crate::agent::AgentAction::Forget(_) = act {
-            let as_of = self.desired.as_ref().map_or(TimeMs(0), |desired| desired.as_of);
-            // It stays in the ledger until its folder is gone.
-            return match before {
-                Some(Stage::Ready) | None => {
-                    self.ledger.forget(key, as_of);
-                    Vec::new()
-                }
-                Some(_) => vec![Act::Forget(key, as_of.max(self.ledger.floor()))],
-            };
+    /// Records one of the agent's actions in the ledger, and returns the acts that carry it out.
+    fn apply(&mut self, action: &AgentAction, now: Now) -> Vec<Act<L>> {
+        let key = action.key();
+        let was_started = !matches!(self.stage(key), None | Some(Stage::Ready));
+        let record_changed = self.ledger.record(action, now.boot_ms);
+        match *action {
+            AgentAction::Forget(_) => return self.forget(key),
+            AgentAction::Launch(_) => return self.launch(key).into_iter().collect(),
+            AgentAction::Kill { cause, .. } if !was_started => return self.give_up_unstarted(key, cause, now),
+            AgentAction::Save(_) => {
+                self.checkpoint_begun_ms.entry(key).or_insert(now.boot_ms);
+            }
+            AgentAction::Announce { warning_s, .. } => {
+                self.queue_reports(vec![key.report(JobEvent::Leaving { warning_s })]);
+            }
+            _ => {}
         }
-        if let crate::agent::AgentAction::Save(_) = act {
-            self.saving.entry(key).or_insert(now.boot_ms);
+        let mut acts = Vec::new();
+        // The record is stored first, so that a restart repeats no signal.
+        if record_changed {
+            acts.extend(self.store_record(key));
         }
-        let changed = self.ledger.record(act, now.boot_ms);
-        if let crate::agent::AgentAction::Announce { warning_s, .. } = *act {
-            self.push(vec![JobReport { job: key.job, attempt: key.attempt, event: JobEvent::Leaving { warning_s } }]);
+        for command in self.shim_commands(action) {
+            acts.push(Act::Order(key, command));
         }
-        if let crate::agent::AgentAction::Launch(_) = act {
-            let (launch, record) = (self.ledger.take_launch(key), self.ledger.saved(key));
-            return launch.zip(record).map(|(launch, record)| Act::Launch(key, launch, record)).into_iter().collect();
-        }
-        if let crate::agent::AgentAction::Kill { cause, .. } = act
-            && matches!(before, None | Some(Stage::Ready))
-        {
-            let (kind, reason) = match cause {
-                Cause::Missing => {
-                    (ExitKind::NodeFailed, "node has nothing of it: its launch never came, or its folder is gone")
-                }
-                _ => (ExitKind::Exited, "ended before it started"),
-            };
-            return self.give_up(key, Some(*cause), kind, reason.to_owned(), now);
-        }
-        // First on disk: a restart repeats no signal.
-        let saved = changed.then(|| self.save(key)).flatten();
-        saved.into_iter().chain(self.orders(act).into_iter().map(|order| Act::Order(key, order))).collect()
+        acts
     }
 
-    fn orders(&self, act: &crate::agent::AgentAction) -> Vec<ShimCommand> {
-        match *act {
-            // An srun on another node outlives this part.
-            crate::agent::AgentAction::Kill { key, cause: Cause::Released }
+    fn forget(&mut self, key: Key) -> Vec<Act<L>> {
+        let as_of = self.desired.as_ref().map_or(TimeMs(0), |desired| desired.as_of);
+        if matches!(self.stage(key), None | Some(Stage::Ready)) {
+            self.ledger.forget(key, as_of);
+            return Vec::new();
+        }
+        // The attempt stays in the ledger until its folder is removed.
+        vec![Act::Forget(key, as_of.max(self.ledger.floor()))]
+    }
+
+    fn launch(&mut self, key: Key) -> Option<Act<L>> {
+        let launch = self.ledger.take_launch(key)?;
+        let record = self.ledger.saved(key)?;
+        Some(Act::Launch(key, launch, record))
+    }
+
+    fn give_up_unstarted(&mut self, key: Key, cause: Cause, now: Now) -> Vec<Act<L>> {
+        let (kind, reason) = match cause {
+            Cause::Missing => {
+                (ExitKind::NodeFailed, "node has nothing of it: its launch never came, or its folder is gone")
+            }
+            _ => (ExitKind::Exited, "ended before it started"),
+        };
+        self.give_up(key, Some(cause), kind, reason.to_owned(), now)
+    }
+
+    fn shim_commands(&self, action: &AgentAction) -> Vec<ShimCommand> {
+        match *action {
+            // An srun on another node outlives this part, and must learn why its tasks were killed.
+            AgentAction::Kill { key, cause: Cause::Released }
                 if self.ledger.view.held.get(&key).is_some_and(|held| held.wish.relays_departure) =>
             {
                 vec![ShimCommand::SendAway, ShimCommand::Kill]
             }
-            crate::agent::AgentAction::Kill { .. } => vec![ShimCommand::Kill],
-            crate::agent::AgentAction::Term { key, cause } => {
-                let is_preempted = self.ledger.view.held.get(&key).is_some_and(|held| held.wish.is_preempted);
-                let text = self.ledger.entry(key).and_then(|entry| match &entry.notices.preempted {
-                    text if is_preempted && !text.is_empty() => Some(text.as_str()),
-                    _ => entry.notices.of(cause),
-                });
-                let notice = text.map(|text| ShimCommand::Notice { text: text.to_owned() });
-                let signals = [SIGCONT, SIGTERM].map(|signal| ShimCommand::Signal { signal, to: Target::All });
-                let send_away = (cause == Cause::Released).then_some(ShimCommand::SendAway);
-                notice.into_iter().chain(send_away).chain(signals).collect()
-            }
-            crate::agent::AgentAction::Freeze { on, .. } => vec![ShimCommand::Freeze { on }],
-            crate::agent::AgentAction::Release { within_s, .. } => vec![ShimCommand::Release { within_s }],
-            crate::agent::AgentAction::Stay(_) => vec![ShimCommand::Stay],
-            crate::agent::AgentAction::Save(_) => vec![ShimCommand::Save],
-            crate::agent::AgentAction::Signal { signal, step: Some(step), .. } => {
+            AgentAction::Kill { .. } => vec![ShimCommand::Kill],
+            AgentAction::Term { key, cause } => self.termination_commands(key, cause),
+            AgentAction::Freeze { on, .. } => vec![ShimCommand::Freeze { on }],
+            AgentAction::Release { within_s, .. } => vec![ShimCommand::Release { within_s }],
+            AgentAction::Stay(_) => vec![ShimCommand::Stay],
+            AgentAction::Save(_) => vec![ShimCommand::Save],
+            AgentAction::Signal { signal, step: Some(step), .. } => {
                 vec![ShimCommand::Signal { signal, to: Target::Step(step) }]
             }
-            crate::agent::AgentAction::Signal { signal, scope, .. }
-            | crate::agent::AgentAction::Warn { signal, scope, .. } => vec![match scope {
-                SignalScope::All if signal == SIGKILL => ShimCommand::Kill,
-                SignalScope::All => ShimCommand::Signal { signal, to: Target::All },
-                SignalScope::Batch => ShimCommand::Signal { signal, to: Target::Script },
-                SignalScope::Steps => ShimCommand::Signal { signal, to: Target::Steps },
-            }],
-            crate::agent::AgentAction::Launch(_)
-            | crate::agent::AgentAction::Forget(_)
-            | crate::agent::AgentAction::Announce { .. }
-            | crate::agent::AgentAction::Depart(_) => Vec::new(),
+            AgentAction::Signal { signal, scope, .. } | AgentAction::Warn { signal, scope, .. } => {
+                vec![signal_command(signal, scope)]
+            }
+            AgentAction::Launch(_) | AgentAction::Forget(_) | AgentAction::Announce { .. } | AgentAction::Depart(_) => {
+                Vec::new()
+            }
         }
+    }
+
+    fn termination_commands(&self, key: Key, cause: Cause) -> Vec<ShimCommand> {
+        let mut commands = Vec::new();
+        if let Some(text) = self.termination_notice(key, cause) {
+            commands.push(ShimCommand::Notice { text: text.to_owned() });
+        }
+        if cause == Cause::Released {
+            commands.push(ShimCommand::SendAway);
+        }
+        // A stopped process handles SIGTERM only after SIGCONT.
+        commands.push(ShimCommand::Signal { signal: SIGCONT, to: Target::All });
+        commands.push(ShimCommand::Signal { signal: SIGTERM, to: Target::All });
+        commands
+    }
+
+    fn termination_notice(&self, key: Key, cause: Cause) -> Option<&str> {
+        let notices = &self.ledger.entry(key)?.notices;
+        let is_preempted = self.ledger.view.held.get(&key).is_some_and(|held| held.wish.is_preempted);
+        if is_preempted && !notices.preempted.is_empty() {
+            return Some(&notices.preempted);
+        }
+        notices.of(cause)
     }
 
     fn give_up(&mut self, key: Key, cause: Option<Cause>, kind: ExitKind, reason: String, now: Now) -> Vec<Act<L>> {
         let exit = self.ledger.give_up(key, cause, kind, reason, now.wall);
-        self.report(key);
+        self.report_attempt(key);
         let record = self.ledger.saved(key).unwrap_or_default();
         vec![Act::SaveEnd(key, exit, record)]
+    }
+}
+
+fn signal_command(signal: i32, scope: SignalScope) -> ShimCommand {
+    match scope {
+        SignalScope::All if signal == SIGKILL => ShimCommand::Kill,
+        SignalScope::All => ShimCommand::Signal { signal, to: Target::All },
+        SignalScope::Batch => ShimCommand::Signal { signal, to: Target::Script },
+        SignalScope::Steps => ShimCommand::Signal { signal, to: Target::Steps },
     }
 }

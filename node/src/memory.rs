@@ -53,7 +53,8 @@ impl MemoryGuard {
             return;
         }
         self.last_shortage = Some(now);
-        if !self.leaving.is_empty() && self.last_eviction.is_some_and(|last| now < last.plus_s(NEXT_GUEST_S)) {
+        let evicted_recently = self.last_eviction.is_some_and(|last| now < last.plus_s(NEXT_GUEST_S));
+        if evicted_recently && !self.leaving.is_empty() {
             return;
         }
         let staying = tenants.iter().filter(|(key, _)| !self.leaving.contains(key));

@@ -1,4 +1,4 @@
-//! How far a launch has come, as told over `shim.sock` and kept in the job's folder.
+//! The phases of a launch, as the supervisor reports them over `shim.sock` and stores them in the job's folder.
 
 use gpun_core::gpu::Model;
 use serde::{Deserialize, Serialize};
@@ -9,11 +9,11 @@ use crate::agent::Key;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// The container is being made.
+    /// The container is being created.
     Creating,
-    /// The container runs; kept as `phase.json`.
+    /// The container runs. Stored as `phase.json`.
     Running(Running),
-    /// It is over and nothing of it is left on the node; kept as `exit.json`.
+    /// The attempt has ended and was cleaned up. Stored as `exit.json`.
     Ended(ExitRecord),
 }
 
@@ -25,7 +25,7 @@ pub struct Running {
     /// Start time of that process in clock ticks since boot (`/proc/PID/stat`), which tells it from a later process with
     /// the same id.
     pub init_start_ticks: u64,
-    /// When it started, in Unix milliseconds.
+    /// When the container started, in Unix milliseconds.
     pub started_ms: u64,
 }
 
@@ -33,36 +33,33 @@ pub struct Running {
 /// its folder.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ExitRecord {
-    /// The job's id.
     pub job_id: u32,
-    /// The attempt.
     pub attempt: u32,
-    /// Whether the script ran.
     pub kind: ExitKind,
     /// Exit code of the script, the left half of Slurm's `code:signal`.
     pub code: u8,
-    /// The signal that ended it, the right half; 0: none. 53 as in Slurm when a standard stream could not be opened.
+    /// The signal that ended the script, or 0: the right half. As in Slurm, 53 means that a standard stream could not
+    /// be opened.
     pub signal: u8,
-    /// A process of the job was killed for want of memory.
+    /// A process of the job was killed because memory ran out.
     pub oom: bool,
-    /// What went wrong, for people; the whole story, on one line.
+    /// The complete error message for the user, on one line.
     pub reason: Option<String>,
-    /// When the container started, in Unix milliseconds; 0: it never did.
+    /// When the container started, in Unix milliseconds, or 0 if it never did.
     pub started_ms: u64,
-    /// When it ended, in Unix milliseconds.
+    /// When the attempt ended, in Unix milliseconds.
     pub ended_ms: u64,
-    /// What it used.
     pub usage: Usage,
-    /// No more jobs are to come to this node, and why.
+    /// If set, the node must be drained for this reason.
     #[serde(default)]
     pub drain: Option<String>,
-    /// It did not end by itself, and is to go on elsewhere.
+    /// Set if the attempt did not end by itself and the job should continue elsewhere.
     #[serde(default)]
     pub leaving: Option<Leaving>,
 }
 
 impl ExitRecord {
-    /// The end of an attempt that is not known to have started.
+    /// Creates the record of an attempt that is not known to have started.
     pub fn unstarted(key: Key, kind: ExitKind, reason: String, ended_ms: u64) -> Self {
         Self {
             job_id: key.job.0,
@@ -81,34 +78,34 @@ impl ExitRecord {
     }
 }
 
-/// What became of a job that the machine's owner sent away, or that could not come in.
+/// The outcome for a job that had to leave the machine, or could not be restored on it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Leaving {
-    /// It is in the vault.
+    /// A checkpoint of the job is in the vault.
     Saved {
-        /// The name of its list there.
+        /// The digest of the checkpoint's manifest, in hexadecimal.
         manifest: String,
-        /// What it holds, in bytes.
+        /// The size of the checkpoint.
         bytes: u64,
-        /// When it was stopped, in Unix milliseconds.
+        /// When the job was paused for the checkpoint, in Unix milliseconds.
         at_ms: u64,
-        /// The steps in it.
+        /// The steps that the checkpoint contains.
         #[serde(default)]
         steps: Vec<u32>,
         /// The model and number of the GPUs that its CUDA programs need.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         gpus: Option<Box<(Chip, u32)>>,
     },
-    /// It could not be saved; the reason is in the record.
+    /// The job could not be saved. [`ExitRecord::reason`] says why.
     Lost,
-    /// It could not go on here from its checkpoint.
+    /// The job could not be restored here from its checkpoint.
     NotRestored,
-    /// Its files have changed since its checkpoint, which is of no use any more.
+    /// The job's files have changed since its checkpoint, which makes the checkpoint useless.
     Outdated,
-    /// The driver has lost its program in an attempt to save it.
+    /// The GPU driver lost the job's program while saving it.
     GpuUnsavable,
-    /// One of its GPUs has failed.
+    /// A GPU of the job has failed.
     GpuFailed,
 }
 
@@ -118,34 +115,33 @@ pub enum Leaving {
 pub enum ExitKind {
     /// The container ran; `code` and `signal` are its result.
     Exited,
-    /// The container could not be started for a reason that lies in the request (image, mount, path): another attempt
-    /// on this or another node fails alike.
+    /// The container could not be started because of the request (image, mount, path). Another attempt would fail in
+    /// the same way on any node.
     LaunchFailed,
-    /// The container could not be started, or was lost, for a reason that lies in the node (runtime, cgroup, disk, a
-    /// killed supervisor): the job may be tried again elsewhere.
+    /// The container could not be started, or was lost, because of the node (runtime, cgroup, disk, a killed
+    /// supervisor). The job may be tried again elsewhere.
     NodeFailed,
-    /// Nothing was started: the number of the job's user is another person's on this machine.
+    /// Nothing was started, because the job's uid belongs to another person on this machine.
     OtherUser,
 }
 
-/// What a job used, from its cgroup.
+/// The resources that a job used, read from its cgroup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
-    /// The most memory at once, in KiB (page cache included).
+    /// Peak memory in KiB, including the page cache.
     pub max_rss_kib: u64,
     /// CPU time in user mode, in microseconds.
     pub user_us: u64,
     /// CPU time in the kernel, in microseconds.
     pub sys_us: u64,
-    /// Mean utilisation of its GPUs in percent, and the most of their memory in MiB.
+    /// The mean utilisation of the job's GPUs in percent, and their peak memory in MiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpu: Option<(Option<u32>, u64)>,
 }
 
-/// What the job's folder says.
+/// The state of an attempt as read from its folder.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Inspection {
-    /// How far it came.
     pub phase: Phase,
     /// Whether the supervisor lives. When it does not and the phase is not `Ended`, `gpund` cleans up.
     pub shim_alive: bool,
@@ -154,9 +150,9 @@ pub struct Inspection {
 /// A [`Model`], for the node's own files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Chip {
-    /// As its driver calls it.
+    /// The name that the driver reports.
     pub name: String,
-    /// Its PCI device id.
+    /// The PCI device id.
     pub device_id: u32,
     /// The driver's version.
     pub driver: String,

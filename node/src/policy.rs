@@ -1,36 +1,44 @@
-//! What an owner's policy means at one moment: what takes no new job, and which jobs leave.
+//! Applies the policy of a machine's owner: whether the machine and its GPUs accept new jobs, and which jobs must leave.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::TimeMs;
-use gpun_core::lending::InForce;
+use gpun_core::lending::{InForce, Policy};
 
 use crate::agent::Key;
 
-/// How long saving a job may take. It begins so long before the hours end.
+/// How long saving a job may take, in seconds. Saving begins this long before the machine's hours end.
 pub const GRACE_S: u64 = 60;
 
-/// Why a machine is closed that a login has taken back.
+/// The reason for closing a machine at which somebody is logged in and active.
 pub const WORKED_AT: &str = "somebody works at it";
 
-/// A cause counts for so long at least: the next look is not later.
-const LASTS_S: u64 = 5;
+/// The shortest time for which the owner's activity counts, in seconds. It covers the interval between two checks.
+const QUIET_MIN_S: u64 = 5;
 
-/// Where a moment lies in the machine's hours, and when that changes; none: never.
+/// Whether the machine is within its lending hours, and until when. `None` means for ever.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hours {
-    /// Within them.
     Open(Option<TimeMs>),
-    /// Outside.
     Closed(Option<TimeMs>),
 }
 
-/// What the node has seen of its owner.
+impl Hours {
+    /// Returns true if the hours are over at `time`.
+    fn are_over_by(self, time: TimeMs) -> bool {
+        match self {
+            Self::Open(end) => end.is_some_and(|end| time >= end),
+            Self::Closed(_) => true,
+        }
+    }
+}
+
+/// The owner's activity, as the node has observed it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sight {
-    /// How many GPUs it has.
+    /// The number of GPUs in the machine.
     pub gpus: u32,
-    /// By position: when a process outside of the jobs last computed there.
+    /// When a process outside the jobs last computed on each GPU, by index.
     pub computed: BTreeMap<u32, TimeMs>,
     /// When a person last worked at the machine.
     pub worked: Option<TimeMs>,
@@ -39,74 +47,115 @@ pub struct Sight {
 /// A job on the machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tenant {
-    /// When it came.
+    /// When the job arrived on the machine.
     pub came: TimeMs,
-    /// Its user's name.
+    /// The name of the job's user.
     pub user: String,
-    /// How many CPUs it has.
+    /// The number of the job's CPUs.
     pub cpus: u32,
-    /// The highest number of one, where they are the machine's own.
+    /// The highest index among the job's CPUs, if the indices are the machine's own.
     pub last_cpu: Option<u32>,
-    /// Its memory, in MiB.
+    /// The job's memory, in MiB.
     pub memory: u64,
-    /// Positions of its GPUs.
+    /// The indices of the job's GPUs.
     pub gpus: BTreeSet<u32>,
-    /// The offered folders that it has, by name.
+    /// The offered folders that the job uses, by name.
     pub offers: Vec<(String, String)>,
 }
 
-/// What is to be.
+/// The effect of a policy at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decision {
-    /// Why the whole machine takes no new job.
+    /// If set, the whole machine accepts no new job, for this reason.
     pub closed: Option<&'static str>,
-    /// The GPUs that take none.
+    /// The GPUs that accept no new job.
     pub withheld: BTreeSet<u32>,
-    /// The jobs that are saved and go.
+    /// The jobs that must be saved and moved.
     pub leaving: BTreeSet<Key>,
 }
 
-/// Decides.
+/// Applies the policy at `now`. If a new policy has lower caps than the jobs use together, the oldest jobs stay.
 pub fn decide(force: &InForce, now: TimeMs, hours: Hours, sight: &Sight, tenants: &BTreeMap<Key, Tenant>) -> Decision {
-    let policy = &force.policy;
-    let is_recent = |seen: &TimeMs| now < seen.plus_s(policy.quiet_s.max(LASTS_S));
-    let is_worked_at = policy.reclaims_login && sight.worked.as_ref().is_some_and(is_recent);
-    let is_used = |gpu: &u32| policy.reclaims_gpu && sight.computed.get(gpu).is_some_and(is_recent);
-    let is_kept = |gpu: &u32| policy.gpus.as_ref().is_some_and(|lent| !lent.contains(*gpu));
-    let ends_within = |seconds: u64| match hours {
-        Hours::Open(end) => end.is_some_and(|end| now.plus_s(seconds) >= end),
-        Hours::Closed(_) => true,
-    };
-    let closed = match () {
-        () if matches!(hours, Hours::Closed(_)) => Some("outside of its hours"),
-        () if ends_within(GRACE_S.saturating_add(policy.promise_s)) => Some("its hours end soon"),
-        () => is_worked_at.then_some(WORKED_AT),
-    };
-    let fits = |cpus: u32, memory: u64| {
-        policy.cpus.is_none_or(|most| cpus <= most) && policy.memory.is_none_or(|most| memory <= most.0)
-    };
-    // The controller answers for accounts, and for the sum of the jobs that it has placed under these caps.
-    let is_welcome = |one: &Tenant| {
-        policy.terms.takes(&one.user, true)
-            && fits(one.cpus.max(one.last_cpu.map_or(0, |last| last.saturating_add(1))), one.memory)
-            && !one.gpus.iter().any(is_kept)
-            && one.offers.iter().all(|offer| policy.opening.offers.contains(offer))
-            && policy.terms.job_time_s.is_none_or(|most| now < one.came.plus_s(most).plus_s(GRACE_S))
-    };
+    let check = PolicyCheck { policy: &force.policy, sight, now };
+    let hours_are_ending = hours.are_over_by(now.plus_s(GRACE_S));
     let mut oldest_first: Vec<_> = tenants.iter().collect();
-    oldest_first.sort_by_key(|(_, one)| one.came);
-    let (mut leaving, mut staying) = (BTreeSet::new(), (0_u32, 0_u64));
-    for (key, one) in oldest_first {
-        let is_reclaimed = (is_worked_at || one.gpus.iter().any(is_used)) && now >= one.came.plus_s(policy.promise_s);
-        let with_it = (staying.0.saturating_add(one.cpus), staying.1.saturating_add(one.memory));
-        let is_too_much = one.came < force.since && !fits(with_it.0, with_it.1);
-        if ends_within(GRACE_S) || is_reclaimed || is_too_much || !is_welcome(one) {
+    oldest_first.sort_by_key(|(_, tenant)| tenant.came);
+
+    let mut leaving = BTreeSet::new();
+    let mut staying_cpus = 0_u32;
+    let mut staying_memory = 0_u64;
+    for (key, tenant) in oldest_first {
+        let cpus = staying_cpus.saturating_add(tenant.cpus);
+        let memory = staying_memory.saturating_add(tenant.memory);
+        // The controller has already checked the sum for the jobs that it placed under this policy.
+        let exceeds_caps = tenant.came < force.since && !check.is_within_caps(cpus, memory);
+        if hours_are_ending || check.is_reclaimed(tenant) || exceeds_caps || !check.is_allowed(tenant) {
             leaving.insert(*key);
         } else {
-            staying = with_it;
+            staying_cpus = cpus;
+            staying_memory = memory;
         }
     }
-    Decision { closed, withheld: (0..sight.gpus).filter(|gpu| is_used(gpu) || is_kept(gpu)).collect(), leaving }
+    let withheld = (0..sight.gpus).filter(|&gpu| check.owner_uses_gpu(gpu) || !check.is_gpu_lent(gpu)).collect();
+    Decision { closed: check.why_closed(hours), withheld, leaving }
+}
+
+/// A policy together with the owner's activity at one moment.
+struct PolicyCheck<'a> {
+    policy: &'a Policy,
+    sight: &'a Sight,
+    now: TimeMs,
+}
+
+impl PolicyCheck<'_> {
+    fn is_recent(&self, seen: TimeMs) -> bool {
+        self.now < seen.plus_s(self.policy.quiet_s.max(QUIET_MIN_S))
+    }
+
+    fn owner_is_working(&self) -> bool {
+        self.policy.reclaims_login && self.sight.worked.is_some_and(|seen| self.is_recent(seen))
+    }
+
+    fn owner_uses_gpu(&self, gpu: u32) -> bool {
+        self.policy.reclaims_gpu && self.sight.computed.get(&gpu).is_some_and(|&seen| self.is_recent(seen))
+    }
+
+    fn is_gpu_lent(&self, gpu: u32) -> bool {
+        self.policy.gpus.as_ref().is_none_or(|lent| lent.contains(gpu))
+    }
+
+    fn is_within_caps(&self, cpus: u32, memory_mib: u64) -> bool {
+        self.policy.cpus.is_none_or(|cap| cpus <= cap) && self.policy.memory.is_none_or(|cap| memory_mib <= cap.0)
+    }
+
+    fn why_closed(&self, hours: Hours) -> Option<&'static str> {
+        if matches!(hours, Hours::Closed(_)) {
+            Some("outside of its hours")
+        } else if hours.are_over_by(self.now.plus_s(GRACE_S.saturating_add(self.policy.promise_s))) {
+            Some("its hours end soon")
+        } else if self.owner_is_working() {
+            Some(WORKED_AT)
+        } else {
+            None
+        }
+    }
+
+    /// Returns true if the owner needs the job's resources and the job has had its promised time.
+    fn is_reclaimed(&self, tenant: &Tenant) -> bool {
+        let is_needed = self.owner_is_working() || tenant.gpus.iter().any(|&gpu| self.owner_uses_gpu(gpu));
+        is_needed && self.now >= tenant.came.plus_s(self.policy.promise_s)
+    }
+
+    /// Returns true if the policy allows the job on its own. Accounts are left to the controller.
+    fn is_allowed(&self, tenant: &Tenant) -> bool {
+        let policy = self.policy;
+        let cpus_spanned = tenant.last_cpu.map_or(0, |last| last.saturating_add(1));
+        policy.terms.takes(&tenant.user, true)
+            && self.is_within_caps(tenant.cpus.max(cpus_spanned), tenant.memory)
+            && tenant.gpus.iter().all(|&gpu| self.is_gpu_lent(gpu))
+            && tenant.offers.iter().all(|offer| policy.opening.offers.contains(offer))
+            && policy.terms.job_time_s.is_none_or(|limit_s| self.now < tenant.came.plus_s(limit_s).plus_s(GRACE_S))
+    }
 }
 
 #[cfg(test)]
@@ -120,6 +169,23 @@ mod tests {
         TimeMs(minute * 60_000)
     }
 
+    fn tenant(job: u32, user: &str) -> (Key, Tenant) {
+        let tenant = Tenant {
+            came: at(u64::from(job) * 10),
+            user: user.to_owned(),
+            cpus: 2,
+            last_cpu: Some(job * 2 - 1),
+            memory: 100,
+            gpus: [job - 1].into(),
+            offers: vec![],
+        };
+        (Key::new(job, 1), tenant)
+    }
+
+    fn with_terms(terms: Terms) -> Policy {
+        Policy { terms, ..Policy::default() }
+    }
+
     /// Job 1 came at minute 10, with GPU 0; job 2 at minute 20, with GPU 1. The policy holds since minute 25.
     fn decided(
         policy: &Policy,
@@ -127,11 +193,6 @@ mod tests {
         hours: Hours,
         sight: &Sight,
     ) -> (Option<&'static str>, Vec<u32>, Vec<u32>) {
-        let tenant = |job: u32, user: &str| {
-            let (came, user, gpus) = (at(u64::from(job) * 10), user.to_owned(), [job - 1].into());
-            let one = Tenant { came, user, cpus: 2, last_cpu: Some(job * 2 - 1), memory: 100, gpus, offers: vec![] };
-            (Key::new(job, 1), one)
-        };
         let force = InForce { policy: policy.clone(), since: at(25), promises_broken: 0 };
         let sight = Sight { gpus: 3, ..sight.clone() };
         let made = decide(&force, at(minute), hours, &sight, &[tenant(1, "alice"), tenant(2, "bob")].into());
@@ -173,17 +234,16 @@ mod tests {
 
     #[test]
     fn of_the_jobs_that_no_longer_fit_the_latest_leave() {
-        let terms = |terms| Policy { terms, ..Policy::default() };
         let rows = [
             (Policy { cpus: Some(4), memory: Some(MemoryMib(200)), ..Policy::default() }, vec![], vec![]),
             (Policy { cpus: Some(3), ..Policy::default() }, vec![], vec![2]),
             (Policy { memory: Some(MemoryMib(199)), ..Policy::default() }, vec![], vec![2]),
             (Policy { memory: Some(MemoryMib(99)), ..Policy::default() }, vec![], vec![1, 2]),
             (Policy { gpus: Some([1].into_iter().collect()), ..Policy::default() }, vec![0, 2], vec![1]),
-            (terms(Terms { not_users: vec!["alice".into()], ..Terms::default() }), vec![], vec![1]),
-            (terms(Terms { users: vec!["alice".into()], ..Terms::default() }), vec![], vec![2]),
-            (terms(Terms { accounts: vec!["physics".into()], ..Terms::default() }), vec![], vec![]),
-            (terms(Terms { job_time_s: Some(600), ..Terms::default() }), vec![], vec![1]),
+            (with_terms(Terms { not_users: vec!["alice".into()], ..Terms::default() }), vec![], vec![1]),
+            (with_terms(Terms { users: vec!["alice".into()], ..Terms::default() }), vec![], vec![2]),
+            (with_terms(Terms { accounts: vec!["physics".into()], ..Terms::default() }), vec![], vec![]),
+            (with_terms(Terms { job_time_s: Some(600), ..Terms::default() }), vec![], vec![1]),
         ];
         for (policy, withheld, leaving) in rows {
             assert_eq!(

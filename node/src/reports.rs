@@ -1,6 +1,6 @@
-//! Reports on their way to the replicated log.
+//! Batches reports into numbered messages, and tracks them until they are in the replicated log.
 //!
-//! They are not kept here but derived from the ledger: a new stream starts from all that is not taken.
+//! The outbox need not survive a lost stream or a restart, because reports are derived from the ledger again.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,48 +11,45 @@ use crate::agent::Key;
 /// Most reports in one message.
 const BATCH_MAX: usize = 1000;
 
-/// What a report said.
+/// The subject of a report that was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Said {
-    /// That it started.
     Started(Key),
-    /// That it ended.
     Ended(Key),
-    /// Something that the next document shows too: a step that ended, or a launch that takes long.
+    /// A report whose acknowledgement changes nothing in the ledger, such as the end of a step.
     Other(Key),
 }
 
-/// Reports that wait for the next message, and those under way.
+/// The reports that wait for the next message, and the messages that are not acknowledged yet.
 #[derive(Debug)]
 pub struct Outbox {
     next: u64,
     waiting: VecDeque<JobReport>,
-    under_way: BTreeMap<u64, Vec<Said>>,
+    unacknowledged: BTreeMap<u64, Vec<Said>>,
 }
 
 impl Outbox {
-    /// Messages are counted up from `first`, which must be above any number used before.
+    /// Creates an outbox whose first message has the number `first`, which must be above any number used before.
     pub fn new(first: u64) -> Self {
-        Self { next: first, waiting: VecDeque::new(), under_way: BTreeMap::new() }
+        Self { next: first, waiting: VecDeque::new(), unacknowledged: BTreeMap::new() }
     }
 
-    /// A stream was lost: what was waiting or under way comes again from the ledger.
+    /// Drops all reports and unacknowledged messages. The numbering continues.
     pub fn clear(&mut self) {
         self.waiting.clear();
-        self.under_way.clear();
+        self.unacknowledged.clear();
     }
 
-    /// Puts reports behind those that wait.
     pub fn push(&mut self, reports: impl IntoIterator<Item = JobReport>) {
         self.waiting.extend(reports);
     }
 
-    /// True if nothing waits.
+    /// Returns true if no report waits to be sent.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
-    /// The next message and its number.
+    /// Returns the next message and its number.
     pub fn next_batch(&mut self) -> Option<(u64, Vec<JobReport>)> {
         if self.waiting.is_empty() {
             return None;
@@ -60,18 +57,23 @@ impl Outbox {
         let batch: Vec<JobReport> = self.waiting.drain(..self.waiting.len().min(BATCH_MAX)).collect();
         let number = self.next;
         self.next += 1;
-        self.under_way.insert(number, batch.iter().map(said).collect());
+        self.unacknowledged.insert(number, batch.iter().map(subject).collect());
         Some((number, batch))
     }
 
-    /// What is now in the replicated log.
+    /// Acknowledges all messages up to `number`, and returns the subjects of their reports.
     pub fn taken(&mut self, number: u64) -> Vec<Said> {
-        let later = number.checked_add(1).map(|next| self.under_way.split_off(&next)).unwrap_or_default();
-        std::mem::replace(&mut self.under_way, later).into_values().flatten().collect()
+        let mut acknowledged = Vec::new();
+        while let Some(message) = self.unacknowledged.first_entry()
+            && *message.key() <= number
+        {
+            acknowledged.extend(message.remove());
+        }
+        acknowledged
     }
 }
 
-fn said(report: &JobReport) -> Said {
+fn subject(report: &JobReport) -> Said {
     let key = Key { job: report.job, attempt: report.attempt };
     match report.event {
         JobEvent::Launched { .. } => Said::Started(key),

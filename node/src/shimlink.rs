@@ -1,72 +1,66 @@
-//! The wire between gpund and `gpund-shim`: JSON lines over `shim.sock` in the job's folder.
+//! The protocol between gpund and an attempt's supervisor, `gpund-shim`: JSON lines over `shim.sock` in the job's folder.
 //!
-//! On every connection the shim first sends [`Event::Phase`]; it sends it again at each change. The connection closes
-//! after `Phase::Ended`, when `exit.json` is on disk and the shim leaves; when it closes without that, the job's
-//! folder says what happened. Requests carry a number that the [`Event::Done`] names. Any number of connections.
+//! The shim accepts any number of connections. On each it first sends [`Event::Phase`], and again at every change. It
+//! closes the connection after `Phase::Ended`, when `exit.json` is on disk. If the connection closes earlier, the job's
+//! folder shows what happened. Each request is answered by an [`Event::Done`] with the same number.
 
 use serde::{Deserialize, Serialize};
 
 use crate::phase::{Leaving, Phase, Usage};
 
-/// From gpund to the shim; one JSON line.
+/// A message from gpund to the shim.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Request {
-    /// Chosen by the caller, comes back in [`Event::Done`].
+    /// A number that the caller chooses and [`Event::Done`] repeats.
     pub seq: u64,
-    /// What to do.
     pub act: ShimCommand,
 }
 
-/// What the shim is asked to do.
+/// A command to the shim. Each applies to the one job that the shim supervises.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ShimCommand {
     /// Send a signal. SIGKILL to [`Target::All`] is [`ShimCommand::Kill`].
-    Signal {
-        /// The signal's number.
-        signal: i32,
-        /// To whom.
-        to: Target,
-    },
+    Signal { signal: i32, to: Target },
     /// Append a text to the script's standard error, as Slurm does with
     /// `slurmstepd-n1: error: *** JOB 7 ON n1 CANCELLED AT ... ***`.
     Notice {
-        /// With its line feed.
+        /// The text, including its line feed.
         text: String,
     },
-    /// SIGKILL to everything in the job's cgroup, and to what it forks meanwhile. Also ends a launch in the making.
+    /// Send SIGKILL to everything in the job's cgroup, including processes forked meanwhile. Also aborts a launch.
     Kill,
     /// As [`ShimCommand::Kill`], for something that the job did itself: it counts as its failure.
     Fail {
-        /// What it did, for its user.
+        /// The explanation for the job's user.
         reason: String,
     },
-    /// As [`ShimCommand::Kill`], because one of its GPUs has failed: it goes back into the queue.
+    /// As [`ShimCommand::Kill`], because one of the job's GPUs has failed. The job returns to the queue.
     Evict {
-        /// Which and how, for its user.
+        /// The GPU and its fault, for the job's user.
         reason: String,
     },
-    /// Stop all processes of the job, or let them go on.
+    /// Pause or resume all processes of the job.
     Freeze {
-        /// Stop them.
+        /// `true` pauses the processes, `false` resumes them.
         on: bool,
     },
-    /// Save it and end it: the machine's owner wants it back.
+    /// Save the job and end it, because it has to leave the machine.
     Release {
-        /// How long that may take, in seconds.
+        /// How long saving may take, in seconds.
         within_s: u64,
     },
     /// The next signal ends the job because it has to leave. Process 1 then waits for all its processes, and its steps tell srun.
     SendAway,
-    /// Take a checkpoint of it; it runs on.
+    /// Take a checkpoint and let the job continue.
     Save,
-    /// Let it go on after all, if it has not been ended yet.
+    /// Withdraw a [`ShimCommand::Release`] and resume the job, unless it has ended already.
     Stay,
-    /// What it has used so far.
+    /// Report the resources that the job has used so far.
     Usage,
 }
 
-/// Who gets a signal.
+/// The recipients of a signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Target {
@@ -82,29 +76,28 @@ pub enum Target {
     All,
 }
 
-/// From the shim to gpund; one JSON line.
+/// A message from the shim to gpund.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Event {
-    /// How far it is.
     Phase(Phase),
     /// The job was saved, and runs on.
     Saved(Leaving),
-    /// The job could not be saved. It runs on, and is to end in another way.
+    /// The job could not be saved, and continues to run.
     NotSaved {
-        /// Why not, for its user.
+        /// The explanation for the job's user.
         why: String,
     },
     /// The supervisor has paused the job, because the node's lease has ended. [`ShimCommand::Freeze`] resumes it.
     Paused {
-        /// Since when, by the boot clock.
+        /// The start of the pause, by the boot clock.
         since_ms: u64,
     },
-    /// A request was carried out.
+    /// The answer to a request.
     Done {
         /// The request's number.
         seq: u64,
-        /// Why it was not; none: it was.
+        /// Why the request failed. `None` means that it succeeded.
         error: Option<String>,
         /// The answer to [`ShimCommand::Usage`].
         usage: Option<Usage>,

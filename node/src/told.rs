@@ -1,4 +1,4 @@
-//! Which ends of steps the controller was told. Pure: the simulator runs it too.
+//! Tracks which ends of steps have been reported to the controller, so that each is sent once on a stream.
 
 use std::collections::BTreeSet;
 
@@ -9,29 +9,29 @@ use crate::agent::Key;
 /// A step on this node.
 pub type StepKey = (Key, u32);
 
-/// Ends that are on their way to the log.
+/// The steps whose ends were reported, but are not known to be in the replicated log.
 #[derive(Debug, Default)]
 pub struct Told(BTreeSet<StepKey>);
 
 impl Told {
-    /// A stream was lost: what was on its way may be lost too.
+    /// Forgets all reports after the loss of a stream, so that they are sent again.
     pub fn nothing_taken(&mut self) {
         self.0.clear();
     }
 
-    /// True for a step whose end was told.
+    /// Returns true if the step's end was reported.
     pub fn has(&self, step: &StepKey) -> bool {
         self.0.contains(step)
     }
 
-    /// Steps whose ends are in the log: no document names them any more.
+    /// Removes and returns the steps that the document no longer lists, which means that their ends are in the log.
     pub fn settle(&mut self, is_wanted: impl Fn(&StepKey) -> bool) -> Vec<StepKey> {
         let (kept, settled) = std::mem::take(&mut self.0).into_iter().partition(is_wanted);
         self.0 = kept;
         settled.into_iter().collect()
     }
 
-    /// Reports of the steps that have ended since, of those that the document names.
+    /// Returns a report for each step in `wanted` that has ended and was not reported before.
     pub fn tell(
         &mut self,
         wanted: impl IntoIterator<Item = StepKey>,
@@ -44,8 +44,8 @@ impl Told {
             }
             if let Some(ended) = end(step) {
                 self.0.insert(step);
-                let (job, attempt) = (step.0.job, step.0.attempt);
-                reports.push(JobReport { job, attempt, event: JobEvent::StepEnded(ended) });
+                let (key, _) = step;
+                reports.push(key.report(JobEvent::StepEnded(ended)));
             }
         }
         reports

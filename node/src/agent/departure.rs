@@ -4,9 +4,7 @@
 //! departure into every part's document. Each part counts the time until SIGTERM from the moment at which it reads that. If no
 //! controller answers within [`RELAY_WAIT_MS`], the announcing node continues alone. An announcement cannot be withdrawn.
 
-use gpun_core::job::SignalScope;
-
-use super::{AgentAction, Cause, Held, Instructions, Key, Stage, Step, after, kill};
+use super::{AgentAction, Cause, Held, Instructions, Key, Step, after, kill};
 
 /// The longest wait for a controller to relay an announcement, in milliseconds.
 const RELAY_WAIT_MS: u64 = 5_000;
@@ -14,7 +12,7 @@ const RELAY_WAIT_MS: u64 = 5_000;
 /// The time within which a job has to leave this node.
 #[derive(Clone, Copy)]
 pub(super) struct Grace {
-    /// When it began, by the boot clock.
+    /// The start of the grace, by the boot clock.
     pub since_ms: u64,
     pub within_s: u64,
 }
@@ -48,7 +46,7 @@ impl Instructions {
 }
 
 /// The facts from which the next signal to a part on this node is decided.
-pub(super) struct Farewell<'a> {
+pub(super) struct Departure<'a> {
     pub key: Key,
     pub held: &'a Held,
     pub wish: &'a Instructions,
@@ -57,16 +55,16 @@ pub(super) struct Farewell<'a> {
     pub now_ms: u64,
 }
 
-impl Farewell<'_> {
+impl Departure<'_> {
     /// True if all parts of the job are leaving, or will as soon as a controller hears of it.
-    pub(super) fn is_common(&self) -> bool {
+    pub(super) fn involves_all_parts(&self) -> bool {
         self.wish.departs_after_s.is_some() || self.held.done.announced_s.is_some()
     }
 
     /// Decides the next thing to do to a part that is starting or running.
     pub(super) fn advance(&self, step: &mut Step) {
         let Self { key, held, now_ms, .. } = *self;
-        if held.done.kill_ms.is_some() || !matches!(held.stage, Stage::Running { .. }) {
+        if held.done.kill_ms.is_some() || !held.is_running() {
             return kill(step, key, held, Cause::Released, now_ms);
         }
         if held.done.frozen {
@@ -78,7 +76,7 @@ impl Farewell<'_> {
             if step.due(kill_ms, now_ms) {
                 kill(step, key, held, Cause::Released, now_ms);
             }
-        } else if held.done.departure_ms.is_none() && (self.wish.relays_departure || self.is_common()) {
+        } else if held.done.departure_ms.is_none() && (self.wish.relays_departure || self.involves_all_parts()) {
             self.meet_other_parts(step);
         } else {
             self.warn_then_terminate(step);
@@ -107,8 +105,7 @@ impl Farewell<'_> {
             if let Some(warning) = held.warning
                 && held.done.warned_ms < begun_ms
             {
-                let scope = if warning.batch_only { SignalScope::Batch } else { SignalScope::Steps };
-                return step.acts.push(AgentAction::Warn { key, signal: warning.signal, scope });
+                return step.acts.push(warning.action(key));
             }
             if !step.due(self.term_ms(), now_ms) {
                 return;

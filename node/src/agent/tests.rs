@@ -53,6 +53,62 @@ fn view(held: impl IntoIterator<Item = (Key, Held)>) -> View {
     View { held: held.into_iter().collect(), launches_max: 2, ..View::default() }
 }
 
+fn only_limited(seconds: u64) -> Option<Vec<DesiredJob>> {
+    Some(vec![limited(seconds, job(KEY))])
+}
+
+fn only_suspended() -> Option<Vec<DesiredJob>> {
+    Some(vec![DesiredJob { suspended: true, ..job(KEY) }])
+}
+
+fn with_gpu_job(gpu: u32) -> DesiredJob {
+    DesiredJob { gpus: [gpu].into_iter().collect(), ..job(KEY) }
+}
+
+fn with_gpu(gpu: u32) -> Held {
+    Held { wish: Instructions { gpus: [gpu].into(), ..Instructions::default() }, ..at(RUNNING) }
+}
+
+fn frozen_attempt() -> Held {
+    Held { done: Sent { frozen: true, ..Sent::default() }, ..at(RUNNING) }
+}
+
+fn signalled_up_to(signals: u32) -> Held {
+    Held { done: Sent { signals, ..Sent::default() }, ..at(RUNNING) }
+}
+
+fn draining(view: View) -> View {
+    View { leave: Some(Eviction::Saved { within_s: 60 }), ..view }
+}
+
+fn usr1_before(before_s: u32, batch_only: bool) -> Option<Warning> {
+    Some(Warning { signal: 10, before_s, batch_only })
+}
+
+fn signal_order(number: u32, scope: SignalScope) -> SignalOrder {
+    SignalOrder { number, signal: 10 + number as i32, scope, step: None }
+}
+
+fn signal_action(number: u32, scope: SignalScope) -> AgentAction {
+    AgentAction::Signal { key: KEY, number, signal: 10 + number as i32, scope, step: None }
+}
+
+fn warn(scope: SignalScope) -> AgentAction {
+    AgentAction::Warn { key: KEY, signal: 10, scope }
+}
+
+fn freeze(on: bool) -> AgentAction {
+    AgentAction::Freeze { key: KEY, on }
+}
+
+fn term(cause: Cause) -> AgentAction {
+    AgentAction::Term { key: KEY, cause }
+}
+
+fn kill(cause: Cause) -> AgentAction {
+    AgentAction::Kill { key: KEY, cause }
+}
+
 /// Since 10 s; now is 100 s.
 const NOW_MS: u64 = 100_000;
 const RUNNING: Stage = Stage::Running { since_ms: 10_000 };
@@ -68,10 +124,12 @@ fn check_one(what: &str, desired: Option<Vec<DesiredJob>>, held: Held, acts: &[A
 
 #[test]
 fn what_is_wanted_is_started_and_what_is_not_is_killed_and_forgotten() {
-    let kill = |cause| AgentAction::Kill { key: KEY, cause };
-    let (ready, creating, running) = (at(Stage::Ready), at(Stage::Creating), at(RUNNING));
+    let ready = at(Stage::Ready);
+    let creating = at(Stage::Creating);
+    let running = at(RUNNING);
     let found = at(Stage::Found);
-    let (ended, settled) = (at(Stage::Ended { settled: false }), at(Stage::Ended { settled: true }));
+    let ended = at(Stage::Ended { settled: false });
+    let settled = at(Stage::Ended { settled: true });
     type Row<'a> = (&'a str, Option<Vec<DesiredJob>>, &'a Held, &'a [AgentAction]);
     let rows: &[Row<'_>] = &[
         ("ready, no word", None, &ready, &[]),
@@ -113,7 +171,8 @@ fn what_is_wanted_is_started_and_what_is_not_is_killed_and_forgotten() {
 
 #[test]
 fn another_attempt_of_the_job_is_another_thing() {
-    let (old, new) = (Key::new(7, 1), Key::new(7, 3));
+    let old = Key::new(7, 1);
+    let new = Key::new(7, 3);
     check(
         "the old one goes first",
         Some(vec![job(new)]),
@@ -137,7 +196,8 @@ fn another_attempt_of_the_job_is_another_thing() {
 
 #[test]
 fn nothing_starts_on_the_devices_of_what_is_still_ending() {
-    let (old, new) = (Key::new(7, 1), Key::new(8, 1));
+    let old = Key::new(7, 1);
+    let new = Key::new(8, 1);
     let wanted = || Some(vec![job(new)]);
     let kill = AgentAction::Kill { key: old, cause: Cause::Unwanted };
     // how far the one is that is not wanted → what is done
@@ -180,23 +240,20 @@ fn launches_in_the_making_are_bounded() {
 
 #[test]
 fn limits_hold_with_or_without_a_controller() {
-    let term = |cause| AgentAction::Term { key: KEY, cause };
-    let kill = |cause| AgentAction::Kill { key: KEY, cause };
     let wished =
         |limit_s| Held { wish: Instructions { limit_s: Some(limit_s), ..Instructions::default() }, ..at(RUNNING) };
     let sent = |term_s: u64, cause| Held {
         done: Sent { term_ms: Some(term_s * 1000), cause: Some(cause), ..Sent::default() },
         ..at(RUNNING)
     };
-    let limited_row = |seconds| Some(vec![limited(seconds, job(KEY))]);
-    check_one("before", limited_row(91), at(RUNNING), &[], Some(101_000));
-    check_one("at the limit", limited_row(90), at(RUNNING), &[term(Cause::TimeLimit)], None);
+    check_one("before", only_limited(91), at(RUNNING), &[], Some(101_000));
+    check_one("at the limit", only_limited(90), at(RUNNING), &[term(Cause::TimeLimit)], None);
     check_one("what was said before holds", None, wished(90), &[term(Cause::TimeLimit)], None);
-    check_one("raised", limited_row(200), wished(90), &[], Some(210_000));
+    check_one("raised", only_limited(200), wished(90), &[], Some(210_000));
     check_one("no limit any more", Some(vec![job(KEY)]), wished(90), &[], None);
-    check_one("endless", limited_row(u64::MAX), at(RUNNING), &[], Some(u64::MAX));
-    check_one("no second TERM", limited_row(90), sent(80, Cause::TimeLimit), &[], Some(110_000));
-    check_one("KILL after the wait", limited_row(90), sent(70, Cause::TimeLimit), &[kill(Cause::TimeLimit)], None);
+    check_one("endless", only_limited(u64::MAX), at(RUNNING), &[], Some(u64::MAX));
+    check_one("no second TERM", only_limited(90), sent(80, Cause::TimeLimit), &[], Some(110_000));
+    check_one("KILL after the wait", only_limited(90), sent(70, Cause::TimeLimit), &[kill(Cause::TimeLimit)], None);
     check_one(
         "the first cause stays",
         Some(vec![cancel(limited(90, job(KEY)))]),
@@ -205,7 +262,7 @@ fn limits_hold_with_or_without_a_controller() {
         None,
     );
     check_one("cancelled long ago", Some(vec![cancel(job(KEY))]), sent(80, Cause::Cancelled), &[], Some(110_000));
-    check_one("raised too late", limited_row(500), sent(70, Cause::TimeLimit), &[kill(Cause::TimeLimit)], None);
+    check_one("raised too late", only_limited(500), sent(70, Cause::TimeLimit), &[kill(Cause::TimeLimit)], None);
     let killed = |kill_s: u64| Held {
         done: Sent {
             term_ms: Some(1000),
@@ -215,8 +272,8 @@ fn limits_hold_with_or_without_a_controller() {
         },
         ..at(RUNNING)
     };
-    check_one("KILL takes a while", limited_row(90), killed(99), &[], Some(99_000 + KILL_AGAIN_MS));
-    check_one("KILL again", limited_row(90), killed(50), &[kill(Cause::TimeLimit)], None);
+    check_one("KILL takes a while", only_limited(90), killed(99), &[], Some(99_000 + KILL_AGAIN_MS));
+    check_one("KILL again", only_limited(90), killed(50), &[kill(Cause::TimeLimit)], None);
     check_one("not wanted: KILL again too", Some(vec![]), killed(99), &[], Some(99_000 + KILL_AGAIN_MS));
     let at_once = Desired { kill_wait_s: 0, ..document(vec![cancel(job(KEY))]) };
     let step = step(Some(&at_once), &view([(KEY, sent(100, Cause::Cancelled))]), NOW_MS);
@@ -225,60 +282,65 @@ fn limits_hold_with_or_without_a_controller() {
 
 #[test]
 fn the_warning_comes_once_and_exactly_before_the_limit() {
-    let warning = |before_s, batch_only| Some(Warning { signal: 10, before_s, batch_only });
     let held = |before_s, warned_s: Option<u64>| Held {
-        warning: warning(before_s, true),
+        warning: usr1_before(before_s, true),
         done: Sent { warned_ms: warned_s.map(|s| s * 1000), ..Sent::default() },
         ..at(RUNNING)
     };
-    let warn = |scope| AgentAction::Warn { key: KEY, signal: 10, scope };
-    let row = |limit_s| Some(vec![limited(limit_s, job(KEY))]);
-    check_one("not yet", row(101), held(10, None), &[], Some(101_000));
-    check_one("now", row(100), held(10, None), &[warn(SignalScope::Batch)], Some(110_000));
-    check_one("once", row(100), held(10, Some(100)), &[], Some(110_000));
-    check_one("longer than the limit: at once", row(100), held(3600, None), &[warn(SignalScope::Batch)], Some(110_000));
-    check_one("and then once", row(100), held(3600, Some(10)), &[], Some(110_000));
-    check_one("limit raised since: again, later", row(200), held(10, Some(95)), &[], Some(200_000));
-    check_one("limit lowered since: not again", row(95), held(10, Some(95)), &[], Some(105_000));
+    check_one("not yet", only_limited(101), held(10, None), &[], Some(101_000));
+    check_one("now", only_limited(100), held(10, None), &[warn(SignalScope::Batch)], Some(110_000));
+    check_one("once", only_limited(100), held(10, Some(100)), &[], Some(110_000));
+    check_one(
+        "longer than the limit: at once",
+        only_limited(100),
+        held(3600, None),
+        &[warn(SignalScope::Batch)],
+        Some(110_000),
+    );
+    check_one("and then once", only_limited(100), held(3600, Some(10)), &[], Some(110_000));
+    check_one("limit raised since: again, later", only_limited(200), held(10, Some(95)), &[], Some(200_000));
+    check_one("limit lowered since: not again", only_limited(95), held(10, Some(95)), &[], Some(105_000));
     check_one("no limit, no warning", Some(vec![job(KEY)]), held(10, None), &[], None);
-    let steps = Held { warning: warning(10, false), ..at(RUNNING) };
-    check_one("to the steps", row(95), steps, &[warn(SignalScope::Steps)], Some(105_000));
+    let steps = Held { warning: usr1_before(10, false), ..at(RUNNING) };
+    check_one("to the steps", only_limited(95), steps, &[warn(SignalScope::Steps)], Some(105_000));
 }
 
 #[test]
 fn each_signal_is_sent_once_and_in_order() {
-    let order = |number, scope| SignalOrder { number, signal: 10 + number as i32, scope, step: None };
-    let act = |number, scope| AgentAction::Signal { key: KEY, number, signal: 10 + number as i32, scope, step: None };
     let asked = || {
-        let signals = vec![order(3, SignalScope::All), order(1, SignalScope::Batch), order(2, SignalScope::Steps)];
+        let signals = vec![
+            signal_order(3, SignalScope::All),
+            signal_order(1, SignalScope::Batch),
+            signal_order(2, SignalScope::Steps),
+        ];
         Some(vec![DesiredJob { signals, ..job(KEY) }])
     };
-    let had = |signals| Held { done: Sent { signals, ..Sent::default() }, ..at(RUNNING) };
-    let all = [act(1, SignalScope::Batch), act(2, SignalScope::Steps), act(3, SignalScope::All)];
-    check_one("all", asked(), had(0), &all, None);
-    check_one("the rest", asked(), had(2), &all[2..], None);
-    check_one("none", asked(), had(3), &[], None);
+    let all = [
+        signal_action(1, SignalScope::Batch),
+        signal_action(2, SignalScope::Steps),
+        signal_action(3, SignalScope::All),
+    ];
+    check_one("all", asked(), signalled_up_to(0), &all, None);
+    check_one("the rest", asked(), signalled_up_to(2), &all[2..], None);
+    check_one("none", asked(), signalled_up_to(3), &[], None);
     check_one("not before it runs", asked(), at(Stage::Creating), &[], None);
 }
 
 #[test]
 fn a_suspended_attempt_is_stopped_once_and_goes_on_before_it_ends() {
-    let stopped = || Some(vec![DesiredJob { suspended: true, ..job(KEY) }]);
-    let frozen = || Held { done: Sent { frozen: true, ..Sent::default() }, ..at(RUNNING) };
-    let freeze = |on| AgentAction::Freeze { key: KEY, on };
-    check_one("stopped", stopped(), at(RUNNING), &[freeze(true)], None);
-    check_one("once", stopped(), frozen(), &[], None);
-    check_one("not before it runs", stopped(), at(Stage::Creating), &[], None);
-    check_one("goes on", Some(vec![job(KEY)]), frozen(), &[freeze(false)], None);
-    let ending = stopped().map(|jobs| jobs.into_iter().map(cancel).collect());
+    check_one("stopped", only_suspended(), at(RUNNING), &[freeze(true)], None);
+    check_one("once", only_suspended(), frozen_attempt(), &[], None);
+    check_one("not before it runs", only_suspended(), at(Stage::Creating), &[], None);
+    check_one("goes on", Some(vec![job(KEY)]), frozen_attempt(), &[freeze(false)], None);
+    let ending = only_suspended().map(|jobs| jobs.into_iter().map(cancel).collect());
     check_one(
         "goes on to end",
         ending,
-        frozen(),
+        frozen_attempt(),
         &[freeze(false), AgentAction::Term { key: KEY, cause: Cause::Cancelled }],
         None,
     );
-    let wished = Held { wish: Instructions { suspended: true, ..Instructions::default() }, ..frozen() };
+    let wished = Held { wish: Instructions { suspended: true, ..Instructions::default() }, ..frozen_attempt() };
     check_one("no controller in reach: it stays so", None, wished, &[], None);
 }
 
@@ -315,7 +377,7 @@ fn only_the_one_way_to_write_a_key_is_one() {
     assert_eq!(KEY.to_string(), "7.2");
 }
 
-/// What may happen to a node from outside.
+/// An event that reaches a node from outside.
 #[derive(Clone, Debug)]
 enum Happening {
     /// The controller's document names these attempts (job, attempt, limit in s, to end), and launches come with it.
@@ -426,7 +488,9 @@ impl Model {
             if acts.is_empty() {
                 return;
             }
-            acts.iter().for_each(|act| self.carry_out(act));
+            for act in &acts {
+                self.carry_out(act);
+            }
         }
         panic!("no end of acts");
     }
@@ -470,7 +534,9 @@ proptest! {
     #[test]
     fn whatever_happens_it_comes_to_what_is_wanted(happenings in proptest::collection::vec(happening(), 1..40)) {
         let mut model = Model::new();
-        happenings.iter().for_each(|happening| model.happens(happening));
+        for happening in &happenings {
+            model.happens(happening);
+        }
         // Then the controller has its last word, and time passes until everything has settled.
         let last = model.desired.clone().unwrap_or_default();
         model.desired = Some(last.clone());
@@ -492,10 +558,11 @@ proptest! {
 
 #[test]
 fn when_the_owner_wants_his_machine_each_job_leaves_as_it_can() {
-    let (saved, killed) = (Some(Eviction::Saved { within_s: 60 }), Some(Eviction::Killed));
+    let saved = Some(Eviction::Saved { within_s: 60 });
+    let killed = Some(Eviction::Killed);
     let done = |change: fn(&mut Sent)| {
         let mut held = at(RUNNING);
-        // It was told 10 s ago.
+        // The release was ordered 10 s ago.
         held.done.released_ms = Some(90_000);
         change(&mut held.done);
         held
@@ -503,7 +570,6 @@ fn when_the_owner_wants_his_machine_each_job_leaves_as_it_can() {
     let warned = |held: Held| Held { warning: Some(Warning { signal: 10, before_s: 60, batch_only: true }), ..held };
     let release = AgentAction::Release { key: KEY, within_s: 60 };
     let term = AgentAction::Term { key: KEY, cause: Cause::Released };
-    let kill = |cause| AgentAction::Kill { key: KEY, cause };
     let warn = AgentAction::Warn { key: KEY, signal: 10, scope: SignalScope::Batch };
     type Row<'a> = (&'a str, Option<Eviction>, Held, &'a [AgentAction], Option<u64>);
     let rows: [Row<'_>; 15] = [
@@ -545,8 +611,6 @@ fn when_the_owner_wants_his_machine_each_job_leaves_as_it_can() {
         let view = View { leave, ..view([(KEY, held)]) };
         check(what, Some(vec![job(KEY)]), &view, acts, wake_ms);
     }
-    let with_gpu = |gpu| Held { wish: Instructions { gpus: [gpu].into(), ..Instructions::default() }, ..at(RUNNING) };
-    let with_gpu_job = |gpu| DesiredJob { gpus: [gpu].into_iter().collect(), ..job(KEY) };
     for (gpu, acts) in [(1, &[kill(Cause::Released)][..]), (2, &[])] {
         let view = View { leave: killed, leave_gpus: [0, 1].into(), ..view([(KEY, with_gpu(gpu))]) };
         check("only some GPUs", Some(vec![with_gpu_job(gpu)]), &view, acts, None);
@@ -563,11 +627,9 @@ fn jobs_stand_still_while_nobody_answers_and_lose_no_time_by_it() {
         change(&mut held.done);
         View { answered_ms, ..view([(KEY, held)]) }
     };
-    let freeze = |on| AgentAction::Freeze { key: KEY, on };
     // Given up after 60 s, so stopped after 56.
     let document = |jobs| Desired { node_down_s: 60, ..document(jobs) };
     let frozen: fn(&mut Sent) = |done| (done.frozen, done.cut_off_ms) = (true, Some(96_000));
-    let leaving = |view| View { leave: Some(Eviction::Saved { within_s: 60 }), ..view };
     let saving: fn(&mut Sent) = |done| done.released_ms = Some(96_000);
     let in_vain: fn(&mut Sent) = |done| (done.released_ms, done.unsaved) = (Some(96_000), true);
     let rows: [(&str, View, &[AgentAction], Option<u64>); 8] = [
@@ -578,7 +640,7 @@ fn jobs_stand_still_while_nobody_answers_and_lose_no_time_by_it() {
         ("its limit moves", with(99_000, |done| done.was_cut_off_ms = 7_000), &[], Some(155_000)),
         (
             "the owner wants his machine",
-            leaving(with(40_000, frozen)),
+            draining(with(40_000, frozen)),
             &[AgentAction::Kill { key: KEY, cause: Cause::Released }],
             None,
         ),

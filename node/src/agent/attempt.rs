@@ -1,0 +1,227 @@
+//! Decides the next actions for one attempt that the node holds. The parent module lists the rules in order.
+
+use gpun_core::desired::DesiredJob;
+
+use super::departure::{Departure, Grace};
+use super::{AgentAction, Cause, Eviction, Held, Instructions, Key, Stage, Step, after, kill};
+
+/// How much longer than its allowance a supervisor may take to save a job that returns, in seconds.
+const RELEASE_PATIENCE_S: u64 = 5;
+
+/// How long saving a job may take so that it can return to an earlier node, in seconds.
+const RETURN_S: u64 = 120;
+
+/// Whether the desired document lists an attempt.
+#[derive(Clone, Copy)]
+pub(super) enum Listing<'a> {
+    /// No document has arrived since the daemon started, so the stored instructions apply.
+    NoDocument,
+    Listed(&'a DesiredJob),
+    Unlisted,
+}
+
+/// The facts from which the next actions for one attempt are decided.
+pub(super) struct AttemptFacts<'a> {
+    pub key: Key,
+    pub held: &'a Held,
+    pub listing: Listing<'a>,
+    pub wish: &'a Instructions,
+    /// The eviction that the machine's owner or a preempting job asks for.
+    pub eviction: Option<Eviction>,
+    /// The attempt runs and its lease has expired, so the controller may have started the job elsewhere.
+    pub is_cut_off: bool,
+    pub now_ms: u64,
+}
+
+impl AttemptFacts<'_> {
+    pub(super) fn decide(&self, step: &mut Step) {
+        if self.can_leave() {
+            if let Some(eviction) = self.eviction.or(self.unfinished_eviction()) {
+                return self.evict(step, eviction);
+            }
+            if self.departure(None).involves_all_parts() && !self.wish.ends_without_saving() {
+                return self.leave_with_other_parts(step);
+            }
+        }
+        if self.should_return() {
+            return self.save_for_return(step);
+        }
+        self.follow_document(step);
+    }
+
+    /// Returns false if the attempt is killed anyway, has ended, or is in a stage that is not known yet.
+    fn can_leave(&self) -> bool {
+        !matches!(self.listing, Listing::Unlisted) && !matches!(self.held.stage, Stage::Ended { .. } | Stage::Found)
+    }
+
+    /// Returns the eviction of a job that has had its warning. It continues even if the machine is lent again: the
+    /// job's exit may be an answer to the warning and so cannot count as its result, and a job that stayed would do all
+    /// its work twice.
+    fn unfinished_eviction(&self) -> Option<Eviction> {
+        let within_s = self.held.done.warned_grace_s?;
+        if self.held.done.released_ms.is_none() || self.wish.ends_without_saving() {
+            return None;
+        }
+        Some(Eviction::Saved { within_s })
+    }
+
+    /// Removes the attempt from the node, and saves it first if that is of any use.
+    fn evict(&self, step: &mut Step, eviction: Eviction) {
+        let Self { key, held, wish, now_ms, .. } = *self;
+        let cause = wish.end.or(held.done.cause).unwrap_or(Cause::Released);
+        if held.stage == Stage::Ready {
+            return step.acts.push(AgentAction::Kill { key, cause });
+        }
+        let Eviction::Saved { within_s } = eviction else {
+            return self.kill(step, cause);
+        };
+        // A job that is cut off may run on another node by now, and nobody would use a checkpoint from here.
+        if !held.is_running() || self.is_cut_off || wish.ends_without_saving() {
+            return self.kill(step, cause);
+        }
+        match held.done.released_ms {
+            None if held.done.kill_ms.is_some() => self.kill(step, cause),
+            None => {
+                let within_s = if wish.by_itself { 0 } else { within_s };
+                step.acts.push(AgentAction::Release { key, within_s });
+            }
+            Some(since_ms) if held.done.unsaved => self.departure(Some(Grace { since_ms, within_s })).advance(step),
+            Some(since_ms) => {
+                if step.due(after(since_ms, within_s), now_ms) {
+                    self.kill(step, cause);
+                }
+            }
+        }
+    }
+
+    /// Ends this part of a job that has to leave another node.
+    fn leave_with_other_parts(&self, step: &mut Step) {
+        if self.is_cut_off {
+            self.kill(step, Cause::Released);
+        } else {
+            self.departure(None).advance(step);
+        }
+    }
+
+    fn departure(&self, grace: Option<Grace>) -> Departure<'_> {
+        Departure { key: self.key, held: self.held, wish: self.wish, grace, now_ms: self.now_ms }
+    }
+
+    fn should_return(&self) -> bool {
+        let Self { held, wish, .. } = *self;
+        let is_asked = wish.returns && !held.done.stays && !wish.by_itself && !wish.suspended && wish.end.is_none();
+        let is_ending = held.done.kill_ms.is_some() || held.done.term_ms.is_some();
+        is_asked && !is_ending && held.is_running()
+    }
+
+    /// Saves and ends the attempt so that its job can return to where it came from. If saving fails, the attempt
+    /// continues here and is not tried again.
+    fn save_for_return(&self, step: &mut Step) {
+        let Some(since_ms) = self.held.done.released_ms else {
+            return step.acts.push(AgentAction::Release { key: self.key, within_s: RETURN_S });
+        };
+        if self.held.done.unsaved || step.due(after(since_ms, RETURN_S + RELEASE_PATIENCE_S), self.now_ms) {
+            step.acts.push(AgentAction::Stay(self.key));
+        }
+    }
+
+    fn follow_document(&self, step: &mut Step) {
+        let key = self.key;
+        match (self.held.stage, self.listing) {
+            (Stage::Ready | Stage::Ended { settled: true }, Listing::Unlisted) => {
+                step.acts.push(AgentAction::Forget(key));
+            }
+            (Stage::Creating | Stage::Running { .. }, Listing::Unlisted) => self.kill(step, Cause::Unwanted),
+            (Stage::Found | Stage::Ended { .. }, _) => {}
+            (Stage::Ready, _) => {
+                if let Some(cause) = self.wish.end {
+                    step.acts.push(AgentAction::Kill { key, cause });
+                }
+            }
+            (Stage::Creating, _) => {
+                if let Some(cause) = self.wish.end {
+                    self.kill(step, cause);
+                }
+            }
+            (Stage::Running { since_ms }, listing) => {
+                if let Listing::Listed(job) = listing {
+                    self.send_new_signals(step, job);
+                }
+                self.supervise(step, since_ms);
+            }
+        }
+    }
+
+    fn send_new_signals(&self, step: &mut Step, job: &DesiredJob) {
+        let mut orders: Vec<_> = job.signals.iter().filter(|order| order.number > self.held.done.signals).collect();
+        orders.sort_by_key(|order| order.number);
+        for order in orders {
+            step.acts.push(AgentAction::Signal {
+                key: self.key,
+                number: order.number,
+                signal: order.signal,
+                scope: order.scope,
+                step: order.step,
+            });
+        }
+    }
+
+    /// Pauses, resumes, ends, saves and warns an attempt whose script has run since `since_ms`.
+    fn supervise(&self, step: &mut Step, since_ms: u64) {
+        let Self { key, held, wish, is_cut_off, now_ms, .. } = *self;
+        if held.done.released_ms.is_some() {
+            // The release is no longer wanted. But a job is paused while it is saved, and must stay so while cut off.
+            if !is_cut_off || held.done.unsaved {
+                step.acts.push(AgentAction::Stay(key));
+            }
+            return;
+        }
+        // A suspended job that must end is resumed first, because a stopped process cannot handle SIGTERM.
+        let should_freeze = (wish.suspended && wish.end.is_none()) || is_cut_off;
+        if held.done.frozen != should_freeze && held.done.kill_ms.is_none() {
+            step.acts.push(AgentAction::Freeze { key, on: should_freeze });
+        }
+        if is_cut_off {
+            return;
+        }
+        if let Some(term_ms) = held.done.term_ms {
+            if step.due(after(term_ms, wish.kill_wait_s), now_ms) {
+                self.kill(step, held.done.cause.or(wish.end).unwrap_or(Cause::TimeLimit));
+            }
+            return;
+        }
+        if held.done.kill_ms.is_some() {
+            return self.kill(step, held.done.cause.unwrap_or(Cause::Unwanted));
+        }
+        if let Some(cause) = wish.end {
+            return step.acts.push(AgentAction::Term { key, cause });
+        }
+        let last_save_ms = held.done.saved_ms.unwrap_or(since_ms).max(since_ms);
+        let is_save_due = wish.save_every_s > 0 && step.due(after(last_save_ms, wish.save_every_s), now_ms);
+        if !should_freeze && !wish.by_itself && (is_save_due || wish.saves > held.done.saves) {
+            step.acts.push(AgentAction::Save(key));
+        }
+        if let Some(end_ms) = held.end_ms(wish)
+            && step.due(end_ms, now_ms)
+        {
+            return step.acts.push(AgentAction::Term { key, cause: Cause::TimeLimit });
+        }
+        self.warn_before_limit(step, since_ms);
+    }
+
+    fn warn_before_limit(&self, step: &mut Step, since_ms: u64) {
+        let Some(warning) = self.held.warning else { return };
+        let Some(limit_s) = self.wish.limit_s.or(self.wish.script_limit_s) else { return };
+        let Some(end_ms) = self.held.limit_ms(limit_s) else { return };
+        let due_ms = end_ms.saturating_sub(u64::from(warning.before_s) * 1000).max(since_ms);
+        // If the limit was raised after the warning, the job is warned again.
+        let is_warned = self.held.done.warned_ms.is_some_and(|warned_ms| warned_ms >= due_ms);
+        if !is_warned && step.due(due_ms, self.now_ms) {
+            step.acts.push(warning.action(self.key));
+        }
+    }
+
+    fn kill(&self, step: &mut Step, cause: Cause) {
+        kill(step, self.key, self.held, cause, self.now_ms);
+    }
+}
