@@ -1,4 +1,25 @@
-//! Room is kept for a job that does not fit now, at the first time at which it will. Later jobs start only around that.
+//! Reserves the earliest start for a job that does not fit now. Later jobs are backfilled around that start.
+//!
+//! # Method
+//!
+//! The search assumes that every running job ends at its time limit. It steps through the times at which a node gains
+//! resources: a job, a hold or a reservation ends, or an owner lends the machine again. At each time it tests only the
+//! nodes that have changed, and it picks nodes only when enough of them are candidates. The resources that it finds
+//! are entered into the table as a [`BackfillHold`] for the job's whole time limit. Every later search in the plan subtracts
+//! the holds, so backfill needs no code of its own: a later job starts now if it fits around them.
+//!
+//! # Invariants
+//!
+//! - No job that is planned later delays a reserved start.
+//! - Holds last for one plan only. What carries over is a *promise*: the next plan considers the promised job before
+//!   all jobs that do not outrank it, so that age and fair share cannot postpone a large job for ever. A start is
+//!   promised only if no earlier waiting job could use the same nodes, so that it depends on running jobs alone.
+//!
+//! # Limits
+//!
+//! A partition gets at most [`crate::PlanLimits::reservations_max`] searches for jobs that wait for other jobs, and as
+//! many for jobs that wait for closed nodes. A lab's machines get one. Only the first job that waits for other jobs is
+//! searched for beyond [`crate::PlanLimits::window_s`]. A job without a reserved start can be overtaken.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -10,311 +31,466 @@ use gpun_core::{
 
 use crate::{
     Verdict,
-    pick::{Picked, pick_in},
-    planner::{Planner, sets_of},
-    shape::Never,
-    table::Table,
-    timeline::{Hold, NEVER, Window, end_with},
+    limits::WorkBudget,
+    pick::{NodeTasks, pick_in},
+    planner::Planner,
+    request::{NodeRole, ResourceRequest, feature_sets_of},
+    reserved::NodeRestrictions,
+    shape::{FitObstacle, JobShape},
+    table::NodeTable,
+    timeline::{BackfillHold, NEVER, TimeWindow, end_with},
+    view::PartitionView,
 };
 
-/// A start is promised to a job that has waited so long, in seconds. Until then one of a higher priority may still come.
+/// How long a job must have waited to be promised a start, in seconds. Until then a job of higher priority may overtake it.
 const PROMISE_AFTER_S: u64 = 60;
 
-/// So many times are tried for a heterogeneous job.
-const ROUNDS_MAX: usize = 16;
+/// The most start times that are tried for a heterogeneous job.
+const HET_START_TIMES_MAX: usize = 16;
 
-/// When and where a job fits.
-struct Start {
+/// When and where a job will fit.
+struct FutureStart {
     at: TimeMs,
     part: usize,
     shape: usize,
-    nodes: Picked,
+    nodes: Vec<NodeTasks>,
 }
 
-/// The nodes on which some of a job fits.
+/// The findings for one job over all its partitions and feature sets.
 #[derive(Default)]
-struct Candidates {
-    /// Tasks by the place in the view.
-    tasks: BTreeMap<usize, u32>,
-    /// How many nodes there are for each number of tasks.
-    counts: BTreeMap<u32, u32>,
+struct StartFindings {
+    earliest: Option<FutureStart>,
+    /// The first reason found why the job would not fit even if all running jobs ended.
+    obstacle: Option<FitObstacle>,
+    /// Somewhere the job would fit once running jobs have ended.
+    fits_when_idle: bool,
 }
 
-impl Candidates {
-    fn set(&mut self, place: usize, tasks: u32) {
-        let before = if tasks > 0 { self.tasks.insert(place, tasks) } else { self.tasks.remove(&place) };
-        if let Some(count) = before.and_then(|before| self.counts.get_mut(&before)) {
-            *count -= 1;
-        }
-        *self.counts.entry(tasks).or_default() += u32::from(tasks > 0);
-    }
-
-    /// Most tasks on so many nodes.
-    fn tasks_on(&self, mut nodes: u32) -> u64 {
-        let take = |(tasks, count): (&u32, &u32)| {
-            let count = nodes.min(*count);
-            nodes -= count;
-            u64::from(*tasks) * u64::from(count)
-        };
-        self.counts.iter().rev().map(take).fold(0, u64::saturating_add)
-    }
+/// The result of trying one start time for all components of a heterogeneous job.
+enum CommonStart {
+    /// Holds were made on these nodes for each component.
+    Held(Vec<Vec<NodeId>>),
+    NotBefore(TimeMs),
+    NotFound,
 }
 
 impl<'a> Planner<'a> {
-    /// Keeps room for a job that does not fit now, or says why it never will.
-    pub(crate) fn keep_room(&mut self, job: &'a Job, open: &[usize]) {
-        let (mut best, mut never): (Option<Start>, _) = (None, None);
-        let mut has_nodes = false;
-        let may_hold = !self.state.qos_of(job).is_some_and(|qos| qos.has(QosFlag::NoReserve));
-        for part in open.iter().copied() {
-            let view = self.view_of(part);
-            if self.is_full(part) {
-                never = never.or(self.named_unavailable(job, part, view).then_some(Never::NamedNodesUnavailable));
-                continue;
-            }
-            for set in sets_of(job) {
-                let shape = self.shape_preferring(job, part, view, (&[], None, false), set);
-                let why = self.why_never(view, shape);
-                never = never.or(why);
-                has_nodes |= why.is_none();
-                // Its nodes may be reserved, or taken back, only for a while.
-                let may_come = self.shapes[shape].request.closed != 0 || !self.table.openings.is_empty();
-                let tries = &mut self.parts[part].tries[usize::from(why.is_some())];
-                if !may_hold || (why.is_some() && (!may_come || *tries >= self.limits.reservations_max)) {
-                    continue;
-                }
-                let is_first = *tries == 0 && why.is_none();
-                *tries += 1;
-                let latest = if is_first { NEVER } else { self.now.plus_s(self.limits.window_s) };
-                let known = best.as_ref().map(|best| best.at).or(self.room_of.get(&job.id).copied());
-                best = self.first_start(job, part, shape, self.now..known.unwrap_or(NEVER).min(latest)).or(best);
-            }
+    /// Reserves the earliest start in any of `parts` for a job that does not fit now, and records why it waits.
+    pub(crate) fn reserve_start(&mut self, job: &'a Job, parts: &[usize]) {
+        let mut findings = StartFindings::default();
+        for &part in parts {
+            self.search_part(job, part, &mut findings);
         }
-        if self.work.is_over() {
+        if self.work.is_exhausted() {
             return;
         }
-        let is_on_lab = open.iter().any(|part| self.parts[*part].lab.is_some());
-        let why = never.filter(|_| !has_nodes).map(|why| self.never(job, why));
-        let Some(start) = best else {
-            let is_first = open.iter().all(|part| !self.plan.blocked.contains_key(&self.parts[*part].partition.name));
-            match (why, self.room_of.get(&job.id).copied().zip(open.first())) {
-                _ if is_on_lab => {}
-                (Some(why), _) => self.judge(job, why),
-                // The room that is kept for it already is the earliest.
-                (None, Some((at, part))) => drop(self.stand_in_line(job, *part, Some(at))),
-                (None, None) if has_nodes && is_first => self.judge(job, Verdict::of(Reason::Resources)),
-                (None, None) => {}
+        let is_lab_pass = parts.iter().any(|&part| self.parts[part].lab.is_some());
+        let obstacle = match findings.obstacle {
+            Some(obstacle) if !findings.fits_when_idle => Some(self.verdict_for_obstacle(job, obstacle)),
+            _ => None,
+        };
+        let Some(start) = findings.earliest else {
+            // The pass over the whole cluster explains a lab's job later.
+            if !is_lab_pass {
+                self.explain_without_start(job, parts, obstacle, findings.fits_when_idle);
             }
             return;
         };
-        let planned_nodes = self.hold_for(job, &start);
-        self.room_of.insert(job.id, start.at);
-        let verdict = match why {
-            Some(why) => why,
-            None if is_on_lab => Verdict::of(Reason::Resources),
-            None => self.stand_in_line(job, start.part, Some(start.at)),
+        let planned_nodes = self.hold_for_start(job, &start);
+        self.reserved_starts.insert(job.id, start.at);
+        let verdict = match obstacle {
+            Some(verdict) => verdict,
+            None if is_lab_pass => Verdict::of(Reason::Resources),
+            None => self.join_waiting_line(job, start.part, Some(start.at)),
         };
         self.plan.verdicts.remove(&job.id);
-        self.judge(job, Verdict { start_estimate: Some(start.at), planned_nodes, ..verdict });
+        self.set_verdict(job, Verdict { start_estimate: Some(start.at), planned_nodes, ..verdict });
     }
 
-    /// Keeps room for all components of a job from the same time on, each in the first of its partitions. False if none was found.
-    pub(crate) fn keep_room_together(&mut self, components: &[(&'a Job, usize)]) -> bool {
-        let Some(&(leader, first)) = components.first().filter(|(_, part)| !self.is_full(*part)) else { return false };
+    /// Searches one part for a start that is earlier than any that is known for the job.
+    fn search_part(&mut self, job: &'a Job, part: usize, findings: &mut StartFindings) {
+        let view = self.view_of(part);
+        if self.is_at_search_limit(part) {
+            if self.names_unavailable_node(job, part) {
+                findings.obstacle.get_or_insert(FitObstacle::NamedNodesUnavailable);
+            }
+            return;
+        }
+        let may_reserve = !self.state.qos_of(job).is_some_and(|qos| qos.has(QosFlag::NoReserve));
+        for set in feature_sets_of(job) {
+            let shape = self.shape_of(job, part, set);
+            let obstacle = self.obstacle_when_idle(view, shape);
+            findings.obstacle = findings.obstacle.or(obstacle);
+            findings.fits_when_idle |= obstacle.is_none();
+            if !may_reserve {
+                continue;
+            }
+            let Some(mut latest) = self.admit_search(part, shape, obstacle) else { continue };
+            if let Some(earliest) = &findings.earliest {
+                latest = latest.min(earliest.at);
+            } else if let Some(&reserved) = self.reserved_starts.get(&job.id) {
+                latest = latest.min(reserved);
+            }
+            if let Some(start) = self.earliest_start(job, part, shape, self.now..latest) {
+                findings.earliest = Some(start);
+            }
+        }
+    }
+
+    /// Counts a search against the part's limits, and returns how far ahead it may look. `None` means no search.
+    fn admit_search(&mut self, part: usize, shape: usize, obstacle: Option<FitObstacle>) -> Option<TimeMs> {
+        let window_end = self.now.plus_s(self.limits.window_s);
+        let part = &mut self.parts[part];
+        if obstacle.is_none() {
+            part.searches_behind_jobs += 1;
+            return Some(if part.searches_behind_jobs == 1 { NEVER } else { window_end });
+        }
+        // The job's nodes may be reserved, or reclaimed by their owners, only for a while.
+        let nodes_may_open = self.shapes[shape].request.closed != 0 || !self.table.openings.is_empty();
+        if !nodes_may_open || part.searches_behind_closed_nodes >= self.limits.reservations_max {
+            return None;
+        }
+        part.searches_behind_closed_nodes += 1;
+        Some(window_end)
+    }
+
+    fn explain_without_start(&mut self, job: &Job, parts: &[usize], obstacle: Option<Verdict>, fits_when_idle: bool) {
+        if let Some(verdict) = obstacle {
+            self.set_verdict(job, verdict);
+        } else if let Some(&at) = self.reserved_starts.get(&job.id)
+            && let Some(&part) = parts.first()
+        {
+            // The start that was reserved before is the earliest, and its verdict remains.
+            self.join_waiting_line(job, part, Some(at));
+        } else if fits_when_idle && !parts.iter().any(|&part| self.is_blocked(part)) {
+            self.set_verdict(job, Verdict::of(Reason::Resources));
+        }
+    }
+
+    /// Reserves one start for all components of a heterogeneous job, each in the part given with it. Returns false if
+    /// no common time was found.
+    pub(crate) fn reserve_common_start(&mut self, components: &[(&'a Job, usize)]) -> bool {
+        let Some(&(leader, leader_part)) = components.first() else { return false };
+        if self.is_at_search_limit(leader_part) {
+            return false;
+        }
         let mut at = self.now;
-        'rounds: for _ in 0..ROUNDS_MAX {
-            let (before, mut nodes) = (self.table.clone(), Vec::new());
-            for &(job, part) in components {
-                let view = self.view_of(part);
-                let shape = self.shape_preferring(job, part, view, (&[], None, false), sets_of(job).next().flatten());
-                let found =
-                    self.why_never(view, shape).is_none().then(|| self.first_start(job, part, shape, at..NEVER));
-                match found.flatten() {
-                    Some(start) if start.at == at => nodes.push(self.hold_for(job, &start)),
-                    later => {
-                        self.table = before;
-                        let Some(later) = later else { return false };
-                        at = later.at;
-                        continue 'rounds;
+        for _ in 0..HET_START_TIMES_MAX {
+            match self.try_common_start(components, at) {
+                CommonStart::NotFound => return false,
+                CommonStart::NotBefore(later) => at = later,
+                CommonStart::Held(nodes) => {
+                    self.parts[leader_part].searches_behind_jobs += 1;
+                    let verdict = self.join_waiting_line(leader, leader_part, Some(at));
+                    for ((job, _), planned_nodes) in components.iter().zip(nodes) {
+                        self.set_verdict(job, Verdict { start_estimate: Some(at), planned_nodes, ..verdict.clone() });
                     }
+                    return true;
                 }
             }
-            self.parts[first].tries[0] += 1;
-            let verdict = Verdict { start_estimate: Some(at), ..self.stand_in_line(leader, first, Some(at)) };
-            for ((job, _), planned_nodes) in components.iter().zip(nodes) {
-                self.judge(job, Verdict { planned_nodes, ..verdict.clone() });
-            }
-            return true;
         }
         false
     }
 
-    fn hold_for(&mut self, job: &Job, start: &Start) -> Vec<NodeId> {
-        self.hold(start.shape, &start.nodes, Window::new(start.at, end_with(job, job.time_limit, start.at)))
+    /// Holds resources for all components from `at`, or else leaves the table unchanged.
+    fn try_common_start(&mut self, components: &[(&'a Job, usize)], at: TimeMs) -> CommonStart {
+        let table_before = self.table.clone();
+        let mut nodes = Vec::new();
+        for &(job, part) in components {
+            let Some(start) = self.earliest_component_start(job, part, at) else {
+                self.table = table_before;
+                return CommonStart::NotFound;
+            };
+            if start.at != at {
+                self.table = table_before;
+                return CommonStart::NotBefore(start.at);
+            }
+            nodes.push(self.hold_for_start(job, &start));
+        }
+        CommonStart::Held(nodes)
     }
 
-    /// True if no more room is kept in a partition.
-    pub(crate) fn is_full(&self, part: usize) -> bool {
+    fn earliest_component_start(&mut self, job: &'a Job, part: usize, from: TimeMs) -> Option<FutureStart> {
+        let view = self.view_of(part);
+        let shape = self.shape_of(job, part, feature_sets_of(job).next().flatten());
+        if self.obstacle_when_idle(view, shape).is_some() {
+            return None;
+        }
+        self.earliest_start(job, part, shape, from..NEVER)
+    }
+
+    fn hold_for_start(&mut self, job: &Job, start: &FutureStart) -> Vec<NodeId> {
+        self.hold(start.shape, &start.nodes, TimeWindow::new(start.at, end_with(job, job.time_limit, start.at)))
+    }
+
+    /// Returns true if no further start may be searched for in a part.
+    pub(crate) fn is_at_search_limit(&self, part: usize) -> bool {
         let part = &self.parts[part];
-        part.tries[0] >= if part.lab.is_some() { 1 } else { self.limits.reservations_max.max(1) }
+        let limit = if part.lab.is_some() { 1 } else { self.limits.reservations_max.max(1) };
+        part.searches_behind_jobs >= limit
     }
 
-    /// Keeps room on the nodes that were picked, and returns them.
-    pub(crate) fn hold(&mut self, shape: usize, nodes: &Picked, window: Window<'_>) -> Vec<NodeId> {
+    /// Holds a shape's resources on the picked nodes, and returns the ids of those nodes.
+    pub(crate) fn hold(&mut self, shape: usize, nodes: &[NodeTasks], window: TimeWindow<'_>) -> Vec<NodeId> {
         let shares = self.table.shares(&self.shapes[shape].request, nodes, window);
-        for ((slot, _), share) in nodes.iter().zip(shares) {
-            self.table.hold(*slot, Hold { start: window.from, end: window.until, share });
+        for (node, share) in nodes.iter().zip(shares) {
+            self.table.hold(node.slot, BackfillHold { start: window.from, end: window.until, share });
         }
-        nodes.iter().map(|(slot, _)| self.table.slots[*slot as usize].node.id).collect()
+        nodes.iter().map(|node| self.table.node(node.slot).id).collect()
     }
 
-    /// The first job of a partition waits for resources, and the others for that one.
-    pub(crate) fn stand_in_line(&mut self, job: &Job, part: usize, room_from: Option<TimeMs>) -> Verdict {
-        room_from.into_iter().for_each(|at| self.promise(job, part, at));
-        match *self.plan.blocked.entry(self.parts[part].partition.name.clone()).or_insert(job.id) {
-            first if first == job.id => Verdict::of(Reason::Resources),
-            first => Verdict { behind: Some(first), ..Verdict::of(Reason::Priority) },
+    /// Notes that a job waits in a partition, and promises its reserved start if possible. Returns the reason: the first
+    /// such job waits for resources, and the others wait for that job.
+    pub(crate) fn join_waiting_line(&mut self, job: &Job, part: usize, reserved_start: Option<TimeMs>) -> Verdict {
+        if let Some(at) = reserved_start {
+            self.promise_if_uncontested(job, part, at);
+        }
+        let first = *self.plan.blocked.entry(self.parts[part].partition.name.clone()).or_insert(job.id);
+        if first == job.id {
+            Verdict::of(Reason::Resources)
+        } else {
+            Verdict { behind: Some(first), ..Verdict::of(Reason::Priority) }
         }
     }
 
-    /// Promises a start that depends on running jobs alone: no job that waits before this one could use its nodes.
-    fn promise(&mut self, job: &Job, part: usize, at: TimeMs) {
+    fn promise_if_uncontested(&mut self, job: &Job, part: usize, at: TimeMs) {
         let view = self.view_of(part);
         if self.contested.contains(&view) {
             return;
         }
-        let shares =
-            |other: &usize| self.views[*other].slots.iter().any(|slot| self.views[view].place_of(*slot).is_some());
-        let is_first = !self.contested.iter().any(shares);
+        let is_contested = self.contested.iter().any(|&other| self.views[other].overlaps(&self.views[view]));
         self.contested.push(view);
-        if is_first && job.eligible.is_some_and(|since| self.now.since_s(since) >= PROMISE_AFTER_S) {
+        if !is_contested && job.eligible.is_some_and(|since| self.now.since_s(since) >= PROMISE_AFTER_S) {
             self.plan.promises.insert(job.id, at);
         }
     }
 
-    /// Finds the first time within a span at which a job fits for as long as it may run.
-    ///
-    /// A node is looked at again only when something ends on it, and nodes are picked only when there are enough.
-    fn first_start(&mut self, job: &'a Job, part: usize, shape: usize, within: Range<TimeMs>) -> Option<Start> {
+    /// Finds the first time in `within` from which a job fits for its whole time limit.
+    fn earliest_start(
+        &mut self,
+        job: &'a Job,
+        part: usize,
+        shape: usize,
+        within: Range<TimeMs>,
+    ) -> Option<FutureStart> {
         let view = self.view_of(part);
-        // Which reservations are in its way depends on the time.
-        let shape = self.shape_for(view, crate::request::Request { closed: 0, ..self.shapes[shape].request });
-        let (table, view, wanted) = (&self.table, &self.views[view], &self.shapes[shape]);
-        let request = &wanted.request;
-        let is_single = request.may_be_one_node() && request.needs_one_node();
-        let least = if is_single { request.tasks_on_one() } else { request.tasks_least() };
-        let bound = request.bound(least);
+        // The reservations that are in the job's way depend on the start, so they are checked for each time instead.
+        let shape = self.shape_for(view, ResourceRequest { closed: 0, ..self.shapes[shape].request });
+        let search = StartSearch::new(job, &self.table, &self.reserved, &self.views[view], &self.shapes[shape]);
+        let (at, nodes) = search.run(within, &mut self.work)?;
+        self.state.own_reservation(job, at).ok()?;
+        Some(FutureStart { at, part, shape, nodes })
+    }
 
-        let mut others: Vec<(TimeMs, u32)> = table.new_moments().chain(self.reserved.ends()).collect();
-        others.retain(|(at, _)| within.start < *at && *at < within.end);
-        others.sort_unstable();
-        let moments = table.timeline().moments.iter().skip_while(|moment| moment.at <= within.start);
-        let moments = moments.take_while(|moment| moment.at < within.end);
-        let mut moments = moments.filter(|moment| moment.peak.may_hold(&bound)).peekable();
-        let mut others = others.into_iter().peekable();
-
-        let (mut at, mut candidates, mut changed) = (within.start, Candidates::default(), Vec::new());
-        // Only for the present there is a tree that finds the nodes with room.
-        changed.extend((0..view.slots.len()).filter(|_| at > self.now));
-        while let Some((place, ())) = view.find(changed.last().map_or(0, |last| last + 1), &bound, |_| Some(())) {
-            changed.push(place);
+    /// Returns why a shape would not fit on the nodes that are open to it now even if all jobs had ended.
+    fn obstacle_when_idle(&mut self, view: usize, shape: usize) -> Option<FitObstacle> {
+        if let Some(known) = self.shapes[shape].obstacle {
+            return known;
         }
-        while !self.work.is_over() {
-            let window = Window::new(at, end_with(job, job.time_limit, at));
-            let test = |place: usize| {
-                let tasks = table.tasks_on(wanted, view.slots[place], window, is_single);
-                if tasks >= least && self.reserved.is_open(table, job, view.slots[place], at) { tasks } else { 0 }
-            };
-            self.work.spend(changed.len() as u64);
-            let mut has_more = false;
-            for place in changed.drain(..) {
-                let tasks = test(place);
-                has_more |= tasks > 0;
-                candidates.set(place, tasks);
-            }
-            let is_enough = |candidates: &Candidates| {
-                candidates.tasks.len() >= request.nodes_min as usize
-                    && candidates.tasks_on(request.nodes_max) >= u64::from(request.tasks.unwrap_or(0))
-            };
-            if has_more && is_enough(&candidates) {
-                // What was free for an earlier start may be kept or closed before this one ends.
-                let mut places: Vec<usize> = candidates.tasks.keys().copied().collect();
-                self.work.spend(places.len() as u64);
-                places.iter().for_each(|place| candidates.set(*place, test(*place)));
-                places.retain(|place| candidates.tasks.contains_key(place));
-                let is_named =
-                    |slot: &u32| view.place_of(*slot).is_some_and(|place| candidates.tasks.contains_key(&place));
-                if wanted.required.iter().all(is_named)
-                    && let Some(nodes) = pick_in(table, (view, Some(&places)), wanted, window, &mut self.work)
-                {
-                    return self.state.own_reservation(job, at).is_ok().then_some(Start { at, part, shape, nodes });
+        let obstacle = self.find_obstacle(view, shape);
+        // A search that ran out of budget proves nothing.
+        if !self.work.is_exhausted() {
+            self.shapes[shape].obstacle = Some(obstacle);
+        }
+        obstacle
+    }
+
+    fn find_obstacle(&mut self, view: usize, shape: usize) -> Option<FitObstacle> {
+        let view = &self.views[view];
+        let shape = &self.shapes[shape];
+        if pick_in(&self.table, view, None, shape, TimeWindow::AT_REST, &mut self.work).is_some() {
+            return None;
+        }
+        if shape.requires_unusable_node(&self.table) {
+            return Some(FitObstacle::NamedNodesUnavailable);
+        }
+        let in_service = self.in_service.get_or_insert_with(|| NodeTable::idle(self.state, |_| true));
+        match pick_in(in_service, view, None, shape, TimeWindow::AT_REST, &mut self.work) {
+            Some(_) => Some(FitObstacle::NodesUnavailable),
+            None => Some(FitObstacle::Impossible),
+        }
+    }
+
+    fn names_unavailable_node(&mut self, job: &'a Job, part: usize) -> bool {
+        if job.spec.node_list.is_empty() {
+            return false;
+        }
+        let shape = self.shape_of(job, part, None);
+        self.shapes[shape].requires_unusable_node(&self.table)
+    }
+
+    fn verdict_for_obstacle(&self, job: &Job, obstacle: FitObstacle) -> Verdict {
+        if obstacle == FitObstacle::NamedNodesUnavailable {
+            let mut verdict = Verdict::of(Reason::ReqNodeNotAvail);
+            for slot in self.table.slots_named(self.state, &job.spec.node_list) {
+                if !self.table.is_usable(slot) {
+                    verdict.unavailable_nodes.push(self.table.node(slot).id);
                 }
             }
-            at = moments.peek().map(|moment| moment.at).into_iter().chain(others.peek().map(|(at, _)| *at)).min()?;
-            let ended = std::iter::from_fn(|| moments.next_if(|moment| moment.at == at)).map(|moment| moment.slot);
-            let besides = std::iter::from_fn(|| others.next_if(|(other, _)| *other == at)).map(|(_, slot)| slot);
-            changed.extend(ended.chain(besides).filter_map(|slot| view.place_of(slot)));
+            return verdict;
+        }
+        // The job may fit once the reservations that are in its way have ended.
+        let closed = self.reserved.access(self.state, job, self.now).unwrap_or_default().closed;
+        if self.reserved.has_maintenance(closed) {
+            Verdict { reserved_for_maintenance: true, ..Verdict::of(Reason::ReqNodeNotAvail) }
+        } else if closed != 0 {
+            Verdict::of(Reason::Resources)
+        } else if obstacle == FitObstacle::NodesUnavailable {
+            Verdict { needs_down_nodes: true, ..Verdict::of(Reason::Resources) }
+        } else if self.reserved.barred(self.state, job, self.now).is_some() {
+            Verdict::of(Reason::Resources)
+        } else {
+            Verdict::of(Reason::BadConstraints)
+        }
+    }
+}
+
+/// A search through time for the first start of one job in one view.
+struct StartSearch<'s, 'a> {
+    job: &'a Job,
+    table: &'s NodeTable<'a>,
+    reserved: &'s NodeRestrictions<'a>,
+    view: &'s PartitionView,
+    shape: &'s JobShape<'a>,
+    role: NodeRole,
+    /// The fewest tasks that a node must hold to be of use.
+    tasks_min: u32,
+    candidates: Candidates,
+}
+
+impl<'s, 'a> StartSearch<'s, 'a> {
+    fn new(
+        job: &'a Job,
+        table: &'s NodeTable<'a>,
+        reserved: &'s NodeRestrictions<'a>,
+        view: &'s PartitionView,
+        shape: &'s JobShape<'a>,
+    ) -> Self {
+        let request = &shape.request;
+        let (role, tasks_min) = if request.may_be_one_node() && request.needs_one_node() {
+            (NodeRole::Sole, request.tasks_on_one())
+        } else {
+            (NodeRole::OneOfSeveral, request.tasks_least())
+        };
+        Self { job, table, reserved, view, shape, role, tasks_min, candidates: Candidates::default() }
+    }
+
+    /// Returns the start and the nodes, or `None` if there is no start in `within` or the budget runs out.
+    fn run(mut self, within: Range<TimeMs>, work: &mut WorkBudget) -> Option<(TimeMs, Vec<NodeTasks>)> {
+        let table = self.table;
+        let bound = self.shape.request.min_free(self.tasks_min);
+
+        // Two sorted sequences of times are merged: the ends of running jobs, and all other ends.
+        let job_ends = table.timeline().moments.iter().skip_while(|end| end.at <= within.start);
+        let job_ends = job_ends.take_while(|end| end.at < within.end);
+        let mut job_ends = job_ends.filter(|end| end.peak.may_hold(&bound)).peekable();
+        let mut other_ends: Vec<(TimeMs, u32)> = table.planned_ends().chain(self.reserved.ends()).collect();
+        other_ends.retain(|&(at, _)| within.start < at && at < within.end);
+        other_ends.sort_unstable();
+        let mut other_ends = other_ends.into_iter().peekable();
+
+        let mut at = within.start;
+        let mut changed = Vec::new();
+        if at > table.now {
+            changed.extend(0..self.view.slots.len());
+        } else {
+            // The view's tree finds the nodes with free resources, but only for the present.
+            let mut from = 0;
+            while let Some((place, ())) = self.view.find(from, &bound, |_| Some(())) {
+                changed.push(place);
+                from = place + 1;
+            }
+        }
+        while !work.is_exhausted() {
+            if let Some(nodes) = self.try_start_at(at, &changed, work) {
+                return Some((at, nodes));
+            }
+            let next_job_end = job_ends.peek().map(|end| end.at);
+            let next_other_end = other_ends.peek().map(|&(end, _)| end);
+            at = next_job_end.into_iter().chain(next_other_end).min()?;
+            changed.clear();
+            while let Some(end) = job_ends.next_if(|end| end.at == at) {
+                changed.extend(self.view.place_of(end.slot));
+            }
+            while let Some((_, slot)) = other_ends.next_if(|&(end, _)| end == at) {
+                changed.extend(self.view.place_of(slot));
+            }
             changed.sort_unstable();
             changed.dedup();
         }
         None
     }
 
-    /// Why a request fits on no nodes that are open to it now, however long it waits.
-    fn why_never(&mut self, view: usize, shape: usize) -> Option<Never> {
-        if let Some(known) = self.shapes[shape].never {
-            return known;
+    /// Tests the `changed` places again, and picks nodes if there are enough candidates then.
+    fn try_start_at(&mut self, at: TimeMs, changed: &[usize], work: &mut WorkBudget) -> Option<Vec<NodeTasks>> {
+        let window = TimeWindow::new(at, end_with(self.job, self.job.time_limit, at));
+        work.spend(changed.len() as u64);
+        let mut has_gained = false;
+        for &place in changed {
+            has_gained |= self.retest(place, window);
         }
-        let (all, wanted) = ((&self.views[view], None), &self.shapes[shape]);
-        let never = if pick_in(&self.table, all, wanted, Window::AT_REST, &mut self.work).is_some() {
-            None
-        } else if wanted.required.iter().any(|slot| !self.table.slots[*slot as usize].usable) {
-            Some(Never::NamedNodesUnavailable)
-        } else {
-            let whole = self.in_service.get_or_insert_with(|| Table::idle(self.state, |_| true));
-            let fits = pick_in(whole, all, wanted, Window::AT_REST, &mut self.work).is_some();
-            Some(if fits { Never::NodesUnavailable } else { Never::Impossible })
-        };
-        self.shapes[shape].never = Some(never).filter(|_| !self.work.is_over());
-        never
+        if !has_gained || !self.candidates.could_hold(&self.shape.request) {
+            return None;
+        }
+        // A node that was a candidate for an earlier start may be held or closed before this later window ends.
+        let mut places: Vec<usize> = self.candidates.tasks.keys().copied().collect();
+        work.spend(places.len() as u64);
+        places.retain(|&place| self.retest(place, window));
+        for &slot in &self.shape.required {
+            if !self.candidates.tasks.contains_key(&self.view.place_of(slot)?) {
+                return None;
+            }
+        }
+        pick_in(self.table, self.view, Some(&places), self.shape, window, work)
     }
 
-    fn named_unavailable(&mut self, job: &'a Job, part: usize, view: usize) -> bool {
-        if job.spec.node_list.is_empty() {
-            return false;
+    /// Updates the candidates for one node. Returns true if the node is a candidate.
+    fn retest(&mut self, place: usize, window: TimeWindow<'_>) -> bool {
+        let slot = self.view.slots[place];
+        let mut tasks = self.table.tasks_on(self.shape, slot, window, self.role);
+        if tasks < self.tasks_min || !self.reserved.is_open(self.table, self.job, slot, window.from) {
+            tasks = 0;
         }
-        let shape = self.shape_of(job, part, view);
-        self.shapes[shape].required.iter().any(|slot| !self.table.slots[*slot as usize].usable)
+        self.candidates.set(place, tasks);
+        tasks > 0
+    }
+}
+
+/// The nodes on which a part of a job fitted when they were last tested.
+#[derive(Default)]
+struct Candidates {
+    /// How many tasks fit, by place in the view.
+    tasks: BTreeMap<usize, u32>,
+    /// How many nodes there are for each number of tasks.
+    node_counts: BTreeMap<u32, u32>,
+}
+
+impl Candidates {
+    fn set(&mut self, place: usize, tasks: u32) {
+        let previous = if tasks > 0 { self.tasks.insert(place, tasks) } else { self.tasks.remove(&place) };
+        if let Some(previous) = previous
+            && let Some(count) = self.node_counts.get_mut(&previous)
+        {
+            *count -= 1;
+        }
+        if tasks > 0 {
+            *self.node_counts.entry(tasks).or_default() += 1;
+        }
     }
 
-    /// Reservations that are closed to a job now, as bits.
-    fn closed_to(&self, job: &Job) -> u128 {
-        self.reserved.of(self.state, job, self.now).map_or(0, |(closed, _)| closed)
+    fn could_hold(&self, request: &ResourceRequest<'_>) -> bool {
+        self.tasks.len() >= request.nodes_min as usize
+            && self.most_tasks_on(request.nodes_max) >= u64::from(request.tasks.unwrap_or(0))
     }
 
-    fn never(&self, job: &Job, why: Never) -> Verdict {
-        match why {
-            Never::NamedNodesUnavailable => {
-                let named = self.table.slots_named(self.state, &job.spec.node_list).into_iter();
-                let out = named.map(|slot| &self.table.slots[slot as usize]).filter(|slot| !slot.usable);
-                Verdict {
-                    unavailable_nodes: out.map(|slot| slot.node.id).collect(),
-                    ..Verdict::of(Reason::ReqNodeNotAvail)
-                }
-            }
-            // With another time or without the reservation it would fit: it waits for that.
-            Never::Impossible | Never::NodesUnavailable if self.closed_to(job) != 0 => {
-                let maintenance = self.reserved.has_maintenance(self.closed_to(job));
-                Verdict {
-                    reserved_for_maintenance: maintenance,
-                    ..Verdict::of(if maintenance { Reason::ReqNodeNotAvail } else { Reason::Resources })
-                }
-            }
-            Never::NodesUnavailable => Verdict { needs_down_nodes: true, ..Verdict::of(Reason::Resources) },
-            Never::Impossible if self.reserved.barred(self.state, job, self.now).is_some() => {
-                Verdict::of(Reason::Resources)
-            }
-            Never::Impossible => Verdict::of(Reason::BadConstraints),
+    /// Returns how many tasks fit on the `nodes` largest candidates.
+    fn most_tasks_on(&self, mut nodes: u32) -> u64 {
+        let mut total = 0_u64;
+        for (&tasks, &count) in self.node_counts.iter().rev() {
+            let used = nodes.min(count);
+            nodes -= used;
+            total = total.saturating_add(u64::from(tasks) * u64::from(used));
         }
+        total
     }
 }

@@ -13,26 +13,37 @@ use gpun_core::{
 };
 
 use crate::{
-    Plan, PlanLimits, limits::Work, pick::pick_in, plan_after, request::Request, reserved::Reserved, shape::Shape,
-    standing, table::Table, timeline::Window, view::View,
+    Plan, PlanLimits,
+    limits::WorkBudget,
+    pick::pick_in,
+    plan_after,
+    request::{NodeRole, ResourceRequest},
+    reserved::NodeRestrictions,
+    shape::JobShape,
+    standing,
+    table::NodeTable,
+    timeline::TimeWindow,
+    view::PartitionView,
 };
 
-/// Plans that are made for one question, besides the first.
+/// The most plans with a longer limit that are made for one request.
 const TRIALS: usize = 4;
 
-/// The longest limit, up to `wanted_s`, that breaks no rule and lets no waiting job start later than a plan after `last` expects; and
-/// what stands against a longer one. It is never less than the job has.
+/// Returns the longest limit up to `wanted_s` that breaks no rule and delays no waiting job, and the obstacle to a
+/// longer one. The result is never below the job's current limit. `last` is the previous plan, whose promises are kept.
 pub fn extension(state: &State, last: &Plan, job: &Job, wanted_s: u64, now: TimeMs) -> (TimeLimit, Option<Obstacle>) {
-    let Some(has_s) = job.time_limit.seconds().filter(|has_s| *has_s < wanted_s) else { return (job.time_limit, None) };
+    let has_s = match job.time_limit.seconds() {
+        Some(has_s) if has_s < wanted_s => has_s,
+        _ => return (job.time_limit, None),
+    };
     let (mut limit_s, mut obstacle) = within_rules(state, job, has_s, wanted_s);
     let Some(ends) = job.runs_until() else { return (TimeLimit::Seconds(limit_s), obstacle) };
-    let plan = |state: &State| plan_after(last, state, now, &PlanLimits::default(), &BTreeSet::new(), &mut |_| true);
-    let before = plan(state);
+    let before = trial_plan(last, state, now);
     for trials_left in (0..TRIALS).rev() {
         if limit_s == has_s {
             break;
         }
-        let after = plan(&state.with_limit(job.id, TimeLimit::Seconds(limit_s)));
+        let after = trial_plan(last, &state.with_limit(job.id, TimeLimit::Seconds(limit_s)), now);
         let Some((start, waiting)) = first_delayed(&before, &after) else { break };
         let until_then_s = has_s.saturating_add(start.since_s(ends));
         limit_s = if until_then_s < limit_s && trials_left > 0 { until_then_s } else { has_s };
@@ -46,29 +57,38 @@ pub fn extension(state: &State, last: &Plan, job: &Job, wanted_s: u64, now: Time
     (TimeLimit::Seconds(limit_s), obstacle)
 }
 
-/// By bisection: what stands against a limit stands against every longer one.
-fn within_rules(state: &State, job: &Job, has_s: u64, wanted_s: u64) -> (u64, Option<Obstacle>) {
-    let against = |limit_s| state.against_limit(job, TimeLimit::Seconds(limit_s));
-    let Some(mut obstacle) = against(wanted_s) else { return (wanted_s, None) };
-    let (mut good_s, mut bad_s) = (has_s, wanted_s);
-    while bad_s - good_s > 1 {
-        let middle_s = good_s.midpoint(bad_s);
-        match against(middle_s) {
-            Some(nearer) => (bad_s, obstacle) = (middle_s, nearer),
-            None => good_s = middle_s,
-        }
-    }
-    (good_s, Some(obstacle))
+fn trial_plan(last: &Plan, state: &State, now: TimeMs) -> Plan {
+    plan_after(last, state, now, &PlanLimits::default(), &BTreeSet::new(), &mut |_| true)
 }
 
-/// The earliest start that `before` expects and `after` does not keep.
+/// Returns the longest limit that the rules allow, and the obstacle to a longer one. Bisection works because a rule that
+/// forbids one limit forbids every longer one.
+fn within_rules(state: &State, job: &Job, has_s: u64, wanted_s: u64) -> (u64, Option<Obstacle>) {
+    let Some(mut obstacle) = state.against_limit(job, TimeLimit::Seconds(wanted_s)) else { return (wanted_s, None) };
+    let mut allowed_s = has_s;
+    let mut refused_s = wanted_s;
+    while refused_s - allowed_s > 1 {
+        let middle_s = allowed_s.midpoint(refused_s);
+        match state.against_limit(job, TimeLimit::Seconds(middle_s)) {
+            Some(nearer) => {
+                refused_s = middle_s;
+                obstacle = nearer;
+            }
+            None => allowed_s = middle_s,
+        }
+    }
+    (allowed_s, Some(obstacle))
+}
+
+/// Returns the earliest start that `before` expects and `after` does not keep, with its job.
 fn first_delayed(before: &Plan, after: &Plan) -> Option<(TimeMs, JobId)> {
     let starts = before.verdicts.iter().filter_map(|(job, verdict)| Some((verdict.start_estimate?, *job)));
-    let is_kept = |(start, job): &(TimeMs, JobId)| {
-        let expected = after.verdicts.get(job).and_then(|verdict| verdict.start_estimate);
-        expected.is_some_and(|expected| expected <= *start) || after.placements.iter().any(|one| one.job == *job)
-    };
-    starts.filter(|start| !is_kept(start)).min()
+    starts.filter(|&(start, job)| !starts_by(after, job, start)).min()
+}
+
+fn starts_by(plan: &Plan, job: JobId, time: TimeMs) -> bool {
+    let expected = plan.verdicts.get(&job).and_then(|verdict| verdict.start_estimate);
+    expected.is_some_and(|expected| expected <= time) || plan.placements.iter().any(|placement| placement.job == job)
 }
 
 /// Returns a waiting job without an expected start that could use something of `running` before `new_end`.
@@ -109,24 +129,24 @@ fn lacks_license_of(state: &State, waiting: &Job, running: &Job) -> bool {
 
 /// The nodes of a running job, as they would be in the last moment of an extension that it does not get.
 struct HeldNodes<'a> {
-    table: Table<'a>,
-    reserved: Reserved<'a>,
+    table: NodeTable<'a>,
+    reserved: NodeRestrictions<'a>,
     slots: Vec<u32>,
-    last_moment: Window<'static>,
+    last_moment: TimeWindow<'static>,
     /// The nodes of each partition that was looked at.
-    views: BTreeMap<&'a str, View>,
+    views: BTreeMap<&'a str, PartitionView>,
     /// Requests that were looked at, with their partitions. Most of a long queue asks for the same.
-    tried: BTreeSet<(&'a str, Request<'a>)>,
+    tried: BTreeSet<(&'a str, ResourceRequest<'a>)>,
 }
 
 impl<'a> HeldNodes<'a> {
     fn new(state: &'a State, running: &Job, now: TimeMs, new_end: TimeMs) -> Self {
-        let table = Table::new(state, now);
+        let table = NodeTable::new(state, now);
         let allocs = running.run.iter().flat_map(|run| run.held());
         Self {
-            reserved: Reserved::new(state, &table),
+            reserved: NodeRestrictions::new(state, &table),
             slots: allocs.filter_map(|alloc| table.slot_of(alloc.node)).collect(),
-            last_moment: Window::new(TimeMs(new_end.0.saturating_sub(1)), new_end),
+            last_moment: TimeWindow::new(TimeMs(new_end.0.saturating_sub(1)), new_end),
             views: BTreeMap::new(),
             tried: BTreeSet::new(),
             table,
@@ -137,25 +157,26 @@ impl<'a> HeldNodes<'a> {
     fn could_run(&mut self, job: &'a Job) -> bool {
         let table = &self.table;
         let state = table.state;
-        let Ok((closed, within)) = self.reserved.of(state, job, table.now) else { return false };
+        let Ok(access) = self.reserved.access(state, job, table.now) else { return false };
         let barred = self.reserved.barred(state, job, table.now);
         for partition in state.partitions_of(job) {
-            let request = Request::new(state, job, partition).reserved(closed, within, barred);
+            let request = ResourceRequest::new(state, job, partition).restricted(access, barred);
             if standing::of_partition(job, partition).is_some() || !self.tried.insert((&partition.name, request)) {
                 continue;
             }
             let view = self.views.entry(&partition.name);
-            let view = view.or_insert_with(|| View::new(table, table.slots_of(state, partition.named_nodes())));
-            let shape = Shape::new(state, table, view, &self.reserved, request);
+            let view =
+                view.or_insert_with(|| PartitionView::new(table, table.slots_of(state, partition.named_nodes())));
+            let shape = JobShape::new(state, table, view, &self.reserved, request);
             let takes_others = shape.required.is_empty() || !request.needs_one_node() || request.nodes_min > 1;
             let could_use_one = self.slots.iter().any(|slot| {
                 view.place_of(*slot).is_some()
                     && (takes_others || shape.required.contains(slot))
-                    && table.tasks_on(&shape, *slot, self.last_moment, false) > 0
+                    && table.tasks_on(&shape, *slot, self.last_moment, NodeRole::OneOfSeveral) > 0
             });
-            let mut work = Work::default();
-            work.begin(PlanLimits::default().job_tests_max);
-            if could_use_one && pick_in(table, (view, None), &shape, self.last_moment, &mut work).is_some() {
+            let mut work = WorkBudget::default();
+            work.begin_job(PlanLimits::default().job_tests_max);
+            if could_use_one && pick_in(table, view, None, &shape, self.last_moment, &mut work).is_some() {
                 return true;
             }
         }

@@ -1,4 +1,7 @@
-//! Jobs of several components: all start in one plan, or none.
+//! Plans heterogeneous jobs, whose components all start in the same plan or not at all.
+//!
+//! The components are started one after the other on the planner's table. If one does not fit, the planner is rolled
+//! back to a snapshot, and a common later start is reserved for all of them.
 
 use std::collections::BTreeMap;
 
@@ -10,106 +13,108 @@ use gpun_core::{
 
 use crate::{
     Verdict,
-    planner::{Next, Planner},
-    shape::Search,
+    planner::{PassStep, Planner},
+    shape::SearchProgress,
     standing,
-    table::Table,
-    view::View,
+    table::NodeTable,
+    view::PartitionView,
 };
 
-/// What a component that starts changes of the pass; put back if another one does not start.
-struct Saved<'a> {
-    table: Table<'a>,
-    views: Vec<View>,
-    searches: Vec<Search>,
+/// The parts of the planner that starting a component changes.
+struct PlannerSnapshot<'a> {
+    table: NodeTable<'a>,
+    views: Vec<PartitionView>,
+    searches: Vec<SearchProgress>,
     placements: usize,
     licenses: BTreeMap<&'a str, u64>,
     tally: Tally,
 }
 
+struct Component<'a> {
+    job: &'a Job,
+    /// The parts in which the component may start. Never empty.
+    parts: Vec<usize>,
+}
+
 impl<'a> Planner<'a> {
-    /// Looks at all components when the first one's turn comes.
-    pub(crate) fn consider_together(&mut self, job: &'a Job, het: HetRole) -> Next {
+    /// Plans all components when the queue reaches the first one.
+    pub(crate) fn plan_heterogeneous_job(&mut self, job: &'a Job, het: HetRole) -> PassStep {
         if het.offset > 0 || self.plan.together.iter().flatten().any(|placement| placement.job == job.id) {
-            return Next::Job;
+            return PassStep::Job;
         }
-        let components: Vec<&'a Shared<Job>> = self.state.components_of(job.id).collect();
-        if components.len() != het.size as usize {
-            return Next::Job;
+        let jobs: Vec<&'a Shared<Job>> = self.state.components_of(job.id).collect();
+        if jobs.len() != het.size as usize {
+            return PassStep::Job;
         }
-        let mut open = Vec::with_capacity(components.len());
-        for component in &components {
-            match self.open_for(component) {
-                Some(parts) => open.push(parts),
-                None => return Next::Job,
-            }
+        let mut components = Vec::with_capacity(jobs.len());
+        for job in jobs {
+            let Some(parts) = self.open_parts_of_component(job) else { return PassStep::Job };
+            components.push(Component { job, parts });
         }
         if self.plan.placements.len() + components.len() > self.limits.placements_max {
             self.plan.unfinished = true;
-            return Next::Stop;
+            return PassStep::Stop;
         }
-        let saved = self.save();
-        let mut over = None;
-        let failed = components.iter().zip(&open).find(|(component, parts)| {
-            over = self.state.policy_of(component, Some(&self.tally));
-            over.is_some() || !self.licenses_free_for(component) || !self.start(component, None, parts)
-        });
-        match failed {
-            None => {
-                let placements = self.plan.placements.split_off(saved.placements);
-                self.plan.together.push(placements);
-                Next::Job
+        let snapshot = self.snapshot();
+        for component in &components {
+            if let Some(policy) = self.state.policy_of(component.job, Some(&self.tally)) {
+                self.restore(snapshot);
+                self.set_common_reason(&components, Reason::Policy(policy));
+                return PassStep::Job;
             }
-            Some((component, parts)) => {
-                self.restore(saved);
-                if let Some(policy) = over {
-                    components.iter().for_each(|job| self.judge(job, Verdict::of(Reason::Policy(policy))));
-                    return Next::Job;
-                }
-                let firsts: Vec<(&Job, usize)> =
-                    components.iter().zip(&open).map(|(job, parts)| (&***job, parts[0])).collect();
-                if self.licenses_free_for(component) && self.keep_room_together(&firsts) {
-                    return self.close(parts);
-                }
-                self.wait_together(&components, component, parts)
+            if !self.licenses_free_for(component.job) || !self.try_start(component.job, None, &component.parts) {
+                self.restore(snapshot);
+                return self.leave_components_waiting(&components, component);
             }
         }
+        let placements = self.plan.placements.split_off(snapshot.placements);
+        self.plan.together.push(placements);
+        PassStep::Job
     }
 
-    /// The partitions in which a component might start now.
-    fn open_for(&mut self, job: &'a Job) -> Option<Vec<usize>> {
-        if let Some(begin) = job.spec.begin.filter(|begin| *begin > self.now) {
-            self.plan.next_due = Some(self.plan.next_due.map_or(begin, |due| due.min(begin)));
+    /// Returns the parts in which a component might start now, or `None` if something other than resources holds it back.
+    fn open_parts_of_component(&mut self, job: &'a Job) -> Option<Vec<usize>> {
+        if self.defer_until_begin_time(job) {
+            return None;
+        }
+        if let Err(verdict) = self.reserved.access(self.state, job, self.now) {
+            self.set_verdict(job, verdict);
+            return None;
+        }
+        if !job.is_ready() || standing::of_job_itself(self.state, job, self.now).is_some() {
             return None;
         }
         let mut parts = Vec::new();
-        self.parts_of(job, &mut parts);
-        parts.retain(|part| {
-            !self.parts[*part].closed && standing::of_partition(job, self.parts[*part].partition).is_none()
-        });
+        self.add_parts_of(job, &mut parts);
+        parts.retain(|&part| !self.parts[part].closed && self.may_run_in(job, part));
         parts.dedup();
-        let itself = standing::of_job_itself(self.state, job, self.now).is_none();
-        if let Err(verdict) = self.reserved.of(self.state, job, self.now) {
-            self.judge(job, verdict);
-            return None;
-        }
-        (job.is_ready() && itself && !parts.is_empty()).then_some(parts)
+        if parts.is_empty() { None } else { Some(parts) }
     }
 
-    /// Where no time was found for all: keeps room for the component that does not fit, and tells the others that they wait for it.
-    fn wait_together(&mut self, components: &[&'a Shared<Job>], failed: &'a Job, parts: &[usize]) -> Next {
-        if !self.licenses_free_for(failed) {
-            components.iter().for_each(|job| self.judge(job, Verdict::of(Reason::Licenses)));
-            return Next::Job;
+    /// Reserves a common start, each component in its first part. Failing that, reserves a start for the component that
+    /// did not fit, and lets the others share its reason.
+    fn leave_components_waiting(&mut self, components: &[Component<'a>], failed: &Component<'a>) -> PassStep {
+        if !self.licenses_free_for(failed.job) {
+            self.set_common_reason(components, Reason::Licenses);
+            return PassStep::Job;
         }
-        self.keep_room(failed, parts);
-        let verdict = self.plan.verdicts.get(&failed.id).map_or(Reason::Resources, |verdict| verdict.reason);
-        components.iter().for_each(|job| self.judge(job, Verdict::of(verdict)));
-        self.close(parts)
+        let in_first_parts: Vec<_> = components.iter().map(|component| (component.job, component.parts[0])).collect();
+        if !self.reserve_common_start(&in_first_parts) {
+            self.reserve_start(failed.job, &failed.parts);
+            let reason = self.plan.verdicts.get(&failed.job.id).map_or(Reason::Resources, |verdict| verdict.reason);
+            self.set_common_reason(components, reason);
+        }
+        self.close_exhausted_parts(&failed.parts)
     }
 
-    fn save(&self) -> Saved<'a> {
-        Saved {
+    fn set_common_reason(&mut self, components: &[Component<'a>], reason: Reason) {
+        for component in components {
+            self.set_verdict(component.job, Verdict::of(reason));
+        }
+    }
+
+    fn snapshot(&self) -> PlannerSnapshot<'a> {
+        PlannerSnapshot {
             table: self.table.clone(),
             views: self.views.clone(),
             searches: self.shapes.iter().map(|shape| shape.search.clone()).collect(),
@@ -119,21 +124,22 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn restore(&mut self, saved: Saved<'a>) {
-        // Views and shapes that came since stand for what is free now, less what is given back here: they are made again.
-        let views = saved.views.len();
-        self.table = saved.table;
-        for (view, before) in self.views.iter_mut().zip(saved.views) {
+    fn restore(&mut self, snapshot: PlannerSnapshot<'a>) {
+        // Views and searches that were created after the snapshot assume too little free, so they are rebuilt and
+        // reset.
+        let views = snapshot.views.len();
+        self.table = snapshot.table;
+        for (view, before) in self.views.iter_mut().zip(snapshot.views) {
             *view = before;
         }
         for at in views..self.views.len() {
-            self.views[at] = View::new(&self.table, self.views[at].slots.clone());
+            self.views[at] = PartitionView::new(&self.table, self.views[at].slots.clone());
         }
         for (at, shape) in self.shapes.iter_mut().enumerate() {
-            shape.search = saved.searches.get(at).cloned().unwrap_or_default();
+            shape.search = snapshot.searches.get(at).cloned().unwrap_or_default();
         }
-        self.plan.placements.truncate(saved.placements);
-        self.licenses_started = saved.licenses;
-        self.tally = saved.tally;
+        self.plan.placements.truncate(snapshot.placements);
+        self.licenses_started = snapshot.licenses;
+        self.tally = snapshot.tally;
     }
 }

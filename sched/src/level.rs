@@ -1,94 +1,100 @@
-//! How much is free on a node.
+//! Amounts of resources on a node: free, or taken by one job.
 
 use std::borrow::Cow;
 
-/// What is free on one node, but for generic resources.
+/// The free CPUs and memory of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Level {
+pub(crate) struct FreeLevel {
     pub cpus: u32,
-    /// Jobs that hold something.
+    /// The number of jobs that hold resources on the node.
     pub jobs: u32,
     /// In MiB.
     pub memory: u64,
 }
 
-/// What one job takes of one node.
+/// The resources that one job takes on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Share {
+pub(crate) struct NodeShare {
     pub cpus: u32,
-    /// 1, unless this is only a part of what the job has.
+    /// 1, or 0 if this is only a part of the job's resources on the node.
     pub jobs: u32,
     pub memory: u64,
-    /// Of each of the node's lots; may be shorter.
+    /// A count for each of the node's lots. Missing counts at the end mean zero.
     pub gres: Vec<u32>,
 }
 
-/// What is free on one node.
+/// All free resources of a node.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Free<'a> {
-    pub level: Level,
-    /// Of each of its lots.
+pub(crate) struct FreeResources<'a> {
+    pub level: FreeLevel,
+    /// A count for each of the node's lots.
     pub gres: Cow<'a, [u32]>,
 }
 
-impl Free<'_> {
-    /// Less than nothing is nothing.
-    pub fn take(&mut self, share: &Share) {
+impl FreeResources<'_> {
+    /// Subtracts a job's share. Saturates at zero.
+    pub fn take(&mut self, share: &NodeShare) {
         self.level.cpus = self.level.cpus.saturating_sub(share.cpus);
         self.level.memory = self.level.memory.saturating_sub(share.memory);
         self.level.jobs += share.jobs;
-        self.each_gres(&share.gres, u32::saturating_sub);
+        self.combine_gres(&share.gres, u32::saturating_sub);
     }
 
-    pub fn give(&mut self, share: &Share) {
+    pub fn give_back(&mut self, share: &NodeShare) {
         self.level.cpus += share.cpus;
         self.level.memory += share.memory;
         self.level.jobs = self.level.jobs.saturating_sub(share.jobs);
-        self.each_gres(&share.gres, u32::saturating_add);
+        self.combine_gres(&share.gres, u32::saturating_add);
     }
 
-    /// Lowers it to what `other` has, where that is less.
+    /// Keeps only the resources that are free in `other` too.
     pub fn lower_to(&mut self, other: &Self) {
         self.level.cpus = self.level.cpus.min(other.level.cpus);
         self.level.memory = self.level.memory.min(other.level.memory);
         self.level.jobs = self.level.jobs.max(other.level.jobs);
-        self.each_gres(&other.gres, u32::min);
+        self.combine_gres(&other.gres, u32::min);
     }
 
-    /// Generic resources of all kinds together.
+    /// Returns the number of free generic resources of all kinds together.
     pub fn gres_sum(&self) -> u32 {
         self.gres.iter().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    fn each_gres(&mut self, other: &[u32], join: fn(u32, u32) -> u32) {
-        if !other.is_empty() {
-            self.gres.to_mut().iter_mut().zip(other).for_each(|(have, other)| *have = join(*have, *other));
+    fn combine_gres(&mut self, other: &[u32], combine: fn(u32, u32) -> u32) {
+        // Returning early avoids copying borrowed counts.
+        if other.is_empty() {
+            return;
+        }
+        for (count, other_count) in self.gres.to_mut().iter_mut().zip(other) {
+            *count = combine(*count, *other_count);
         }
     }
 }
 
-/// What is free on all nodes. Generic resources of all nodes lie in one row.
+/// The free resources of all nodes, by slot. The counts of all nodes' lots share one vector.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Levels {
-    pub nodes: Vec<Level>,
+pub(crate) struct FreeTable {
+    pub nodes: Vec<FreeLevel>,
     pub gres: Vec<u32>,
-    /// Where a node's generic resources begin; one more than there are nodes.
+    /// The index in `gres` at which each node's counts begin, followed by the length of `gres`.
     pub gres_at: Vec<u32>,
 }
 
-impl Levels {
+impl FreeTable {
     fn row(&self, slot: u32) -> std::ops::Range<usize> {
         self.gres_at[slot as usize] as usize..self.gres_at[slot as usize + 1] as usize
     }
 
-    pub fn of(&self, slot: u32) -> Free<'_> {
-        Free { level: self.nodes[slot as usize], gres: Cow::Borrowed(&self.gres[self.row(slot)]) }
+    pub fn of(&self, slot: u32) -> FreeResources<'_> {
+        FreeResources { level: self.nodes[slot as usize], gres: Cow::Borrowed(&self.gres[self.row(slot)]) }
     }
 
-    pub fn take(&mut self, slot: u32, share: &Share) {
+    pub fn take(&mut self, slot: u32, share: &NodeShare) {
         let mut free = self.of(slot);
         free.take(share);
-        let (level, gres, row) = (free.level, free.gres.into_owned(), self.row(slot));
+        let level = free.level;
+        let gres = free.gres.into_owned();
+        let row = self.row(slot);
         self.nodes[slot as usize] = level;
         self.gres[row].copy_from_slice(&gres);
     }

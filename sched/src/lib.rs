@@ -1,27 +1,40 @@
-//! The decision: `plan(&State, now) -> Plan`. Pure: no clock, no chance, no hash order, no fractions.
+//! The scheduler: [`plan()`] decides which waiting jobs start now, and why the others wait.
 //!
-//! Jobs are looked at by class (who preempts whom, then partition tier), then priority, then number. What fits starts. A job that
-//! does not fit preempts others if it may. Else room is kept for it at the first time at which running jobs' limits, reservations
-//! and lending hours let it start; later jobs start only where they leave that room. On a lab's machines its own jobs go first.
+//! A plan depends only on the state and the time that are passed in. The crate reads no clock and uses no randomness,
+//! hash order or floating point, so every plan can be reproduced.
 //!
-//! What is free only shrinks while a plan is made. So a request that did not fit is not tried again, and a search goes on where
-//! the last one for the same request ended.
+//! Jobs are considered by class (the rank of their quality of service in preemption, then their partition's tier), then
+//! by priority, then by id. A job that fits starts. A job that does not fit preempts others if it may. Otherwise its
+//! earliest start is reserved, and later jobs are backfilled only where they do not delay it. A lab's jobs go first on
+//! the lab's own machines. `planner.rs` describes the whole pass, and is the place to begin reading.
 //!
-//! | module | noun |
+//! # Terms
+//!
+//! - A *slot* is the index of a node in the table of all nodes, which is sorted by weight and then by name.
+//! - A *view* is the set of nodes of a partition, and a *place* is the index of a node in a view.
+//! - A *part* is a partition, or one lab's machines in a partition.
+//! - A *shape* is a request in a view, with the results of earlier searches for it.
+//! - A *lot* is a group of interchangeable generic resources on a node, such as a discovered GPU or its shards.
+//! - A *hold* keeps resources for a reserved start during one plan. A *reservation* is Slurm's, made by an operator.
+//!
+//! # Modules
+//!
+//! | module | job |
 //! | --- | --- |
-//! | [`Plan`], [`Verdict`], [`PlanLimits`] | what comes out, and how much of it |
-//! | `standing` | what a job and its partition tell without a look at nodes |
-//! | `fair`, [`Ranking`], `queue` | the users' ranks, the jobs' priorities, and the order that follows |
-//! | `reserved` | which nodes reservations close to which jobs |
-//! | `request`, `shape` | what a job needs; what is known of all that need the same |
-//! | `table`, `level`, `view` | nodes, what is free on them, and a tree of it for each partition |
-//! | `pick`, `timeline` | which nodes, and what is free on them later |
-//! | `backfill`, `preempt` | what is done for a job that does not fit |
-//! | `planner`, `het` | the pass over the queue, and jobs of several components in it |
-//! | [`extension`] | how much more time a running job can have |
-//! | [`why()`] | everything that a job waits for, for people |
+//! | `plan`, `limits` | the result, and the bounds on the work for it |
+//! | `standing` | reasons to wait that do not depend on free resources |
+//! | `fair`, `priority`, `queue` | the users' ranks, the jobs' priorities, and the resulting order |
+//! | `planner`, `het` | the pass over the queue, and heterogeneous jobs in it |
+//! | `start`, `preempt`, `backfill` | the three outcomes for a job: start now, preempt, or reserve a later start |
+//! | `request`, `shape`, `cache` | a job's needs, shared between jobs that need the same |
+//! | `reserved` | the nodes that reservations and owners' terms close to a job |
+//! | `table`, `level`, `view`, `timeline` | free resources now and in the future |
+//! | `pick`, `lots` | the choice of nodes, and of generic resources on a node |
+//! | `extend` | [`extension`]: how much more time a running job can get |
+//! | `why` | [`why()`]: everything that a job waits for |
 
 mod backfill;
+mod cache;
 mod extend;
 mod fair;
 mod het;
@@ -39,6 +52,7 @@ mod request;
 mod reserved;
 mod shape;
 mod standing;
+mod start;
 mod table;
 mod timeline;
 mod view;
@@ -61,8 +75,8 @@ pub fn plan(state: &State, now: TimeMs, limits: &PlanLimits) -> Plan {
     plan_watched(state, now, limits, &BTreeSet::new(), &mut |_| true)
 }
 
-/// As [`plan`], without the jobs in `aside`. `watch` hears of each job before it is looked at, and says whether to go on; where it
-/// does not, the plan ends with [`Plan::unfinished`] set.
+/// Like [`plan()`], but skips the jobs in `aside`, and calls `watch` before each job is considered. If `watch` returns
+/// false, the plan ends with [`Plan::unfinished`] set.
 pub fn plan_watched(
     state: &State,
     now: TimeMs,
@@ -73,8 +87,8 @@ pub fn plan_watched(
     plan_after(&Plan::default(), state, now, limits, aside, watch)
 }
 
-/// As [`plan_watched`], and keeps the promises of the plan before. Age and fair share change the order from plan to plan, and
-/// would else move a large job's start for ever.
+/// Like [`plan_watched`], but keeps the promises of the previous plan, `last`. Age and fair share change the order from
+/// plan to plan, and could otherwise postpone a large job for ever.
 pub fn plan_after(
     last: &Plan,
     state: &State,

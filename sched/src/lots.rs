@@ -1,15 +1,16 @@
-//! Which of a node's generic resources a job gets.
+//! Chooses which of a node's generic resources a job gets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::{
+    MemoryMib,
     gpu::{GpuNeed, Lot, SHARD},
     layout::{Counted, GPU},
     node::Inventory,
 };
 
-/// A choice in the making. `free` and `taken` have a number for each of [`Inventory::lots`].
-pub(crate) struct Choice<'a> {
+/// A choice in progress. `free` and `taken` have a count for each of [`Inventory::lots`], and an `at` indexes them.
+pub(crate) struct GresChoice<'a> {
     node: &'a Inventory,
     lots: Vec<Lot<'a>>,
     need: GpuNeed<'a>,
@@ -17,7 +18,7 @@ pub(crate) struct Choice<'a> {
     pub taken: Vec<u32>,
 }
 
-impl<'a> Choice<'a> {
+impl<'a> GresChoice<'a> {
     pub fn new(node: &'a Inventory, need: GpuNeed<'a>, free: &'a [u32]) -> Self {
         let lots = node.lots();
         Self { node, need, free, taken: vec![0; lots.len()], lots }
@@ -27,59 +28,97 @@ impl<'a> Choice<'a> {
         self.free.get(at).copied().unwrap_or(0) - self.taken[at]
     }
 
-    /// The lots of that name and type that the job may have and of which something is left.
+    /// Returns the lots of that name and type that the job may use and that have something left.
     fn candidates(&self, name: &str, kind: Option<&str>) -> Vec<usize> {
-        let in_other_form =
-            self.lots.iter().enumerate().filter(|(at, lot)| lot.of.name != name && self.left(*at) < lot.count);
-        let in_other_form: BTreeSet<u32> = in_other_form.filter_map(|(_, lot)| lot.gpu).collect();
-        let may = |lot: &Lot<'_>| {
-            !matches!(name, GPU | SHARD)
-                || (self.need.suits(self.node.gpu_of(lot)) && lot.gpu.is_none_or(|gpu| !in_other_form.contains(&gpu)))
-        };
-        (0..self.lots.len())
-            .filter(|at| self.lots[*at].is(name, kind) && self.left(*at) > 0 && may(&self.lots[*at]))
-            .collect()
+        // A GPU that is in use as a whole has no shards to offer, and the other way round.
+        let mut used_in_other_form = BTreeSet::new();
+        for (at, lot) in self.lots.iter().enumerate() {
+            if lot.of.name != name && self.left(at) < lot.count {
+                used_in_other_form.extend(lot.gpu);
+            }
+        }
+        let mut candidates = Vec::new();
+        for (at, lot) in self.lots.iter().enumerate() {
+            if !lot.is(name, kind) || self.left(at) == 0 {
+                continue;
+            }
+            if matches!(name, GPU | SHARD) {
+                let is_used = lot.gpu.is_some_and(|gpu| used_in_other_form.contains(&gpu));
+                if is_used || !self.need.suits(self.node.gpu_of(lot)) {
+                    continue;
+                }
+            }
+            candidates.push(at);
+        }
+        candidates
     }
 
-    /// Takes what is asked for; `None` if it is not there.
-    pub fn take(&mut self, (name, kind, count): Counted<'_>) -> Option<()> {
-        let mut order = self.candidates(name, kind);
-        let gpu = |at: &usize| self.node.gpu_of(&self.lots[*at]);
-        let size = |at: &usize| gpu(at).and_then(|gpu| gpu.memory).filter(|_| self.need.memory.is_some());
-        if name == SHARD && count > 0 && order.iter().all(|at| self.lots[*at].gpu.is_some()) {
-            // All from one GPU, the fullest, so that others stay whole.
-            let one = order.iter().filter(|at| self.left(**at) >= count).min_by_key(|at| (size(at), self.left(**at)));
-            order = vec![*one?];
-        } else if name == GPU && !self.node.gpus.is_empty() {
-            let link = |at: &usize| gpu(at)?.link.filter(|_| count > 1);
-            let mut members: BTreeMap<u32, usize> = BTreeMap::new();
-            order.iter().filter_map(link).for_each(|group| *members.entry(group).or_default() += 1);
-            // The smallest group that is large enough leaves the others to larger jobs.
-            let fit = |at: &usize| {
-                link(at).map(|group| (members[&group], group)).filter(|(members, _)| *members >= count as usize)
+    /// Returns the memory of a lot's GPU if the job has `--vram`, so that smaller GPUs sort first.
+    fn size_rank(&self, at: usize) -> Option<MemoryMib> {
+        if self.need.memory.is_some() { self.node.gpu_of(&self.lots[at])?.memory } else { None }
+    }
+
+    /// Returns the group of directly linked GPUs that a lot belongs to, if the job needs more than one GPU.
+    fn link_group(&self, at: usize, count: u32) -> Option<u32> {
+        if count <= 1 {
+            return None;
+        }
+        self.node.gpu_of(&self.lots[at])?.link
+    }
+
+    /// Sorts GPUs by size, and then puts the smallest linked group first that has `count` GPUs. That leaves the larger
+    /// groups to larger jobs.
+    fn sort_gpus(&self, candidates: &mut [usize], count: u32) {
+        let mut group_sizes: BTreeMap<u32, usize> = BTreeMap::new();
+        for group in candidates.iter().filter_map(|&at| self.link_group(at, count)) {
+            *group_sizes.entry(group).or_default() += 1;
+        }
+        candidates.sort_by_cached_key(|&at| {
+            let group_rank = match self.link_group(at, count) {
+                Some(group) if group_sizes[&group] >= count as usize => (group_sizes[&group], group),
+                _ => (usize::MAX, 0),
             };
-            let mut ranked: Vec<_> =
-                order.iter().map(|at| (size(at), fit(at).unwrap_or((usize::MAX, 0)), *at)).collect();
-            ranked.sort_unstable();
-            order = ranked.into_iter().map(|(_, _, at)| at).collect();
+            (self.size_rank(at), group_rank)
+        });
+    }
+
+    /// Takes the requested resources. Returns false if too few are left, after which the choice must be discarded.
+    pub fn take(&mut self, (name, kind, count): Counted<'_>) -> bool {
+        let mut candidates = self.candidates(name, kind);
+        if name == SHARD && count > 0 && candidates.iter().all(|&at| self.lots[at].gpu.is_some()) {
+            // All shards come from one GPU, the fullest, so that the others stay whole.
+            let large_enough = candidates.into_iter().filter(|&at| self.left(at) >= count);
+            let Some(fullest) = large_enough.min_by_key(|&at| (self.size_rank(at), self.left(at))) else {
+                return false;
+            };
+            self.taken[fullest] += count;
+            return true;
+        }
+        if name == GPU && !self.node.gpus.is_empty() {
+            self.sort_gpus(&mut candidates, count);
         }
         let mut missing = count;
-        for at in order {
+        for at in candidates {
             let more = missing.min(self.left(at));
             self.taken[at] += more;
             missing -= more;
         }
-        (missing == 0).then_some(())
+        missing == 0
     }
 
-    /// Takes all that is left of that name, for a job that has the node to itself. A job that was saved gets as many GPUs as it had.
+    /// Takes all that is left of that name, for a job that has the node to itself. A job that was saved gets only as
+    /// many GPUs as it had.
     pub fn take_rest(&mut self, name: &str) {
-        let had = self.need.saved.filter(|_| name == GPU).map(|saved| saved.count);
-        let has: u32 =
-            self.lots.iter().zip(&self.taken).filter(|(lot, _)| lot.of.name == GPU).map(|(_, taken)| *taken).sum();
-        let most = had.map_or(usize::MAX, |had| had.saturating_sub(has) as usize);
-        for at in self.candidates(name, None).into_iter().take(most) {
+        let lots_max = match self.need.saved {
+            Some(saved) if name == GPU => saved.count.saturating_sub(self.gpus_taken()) as usize,
+            _ => usize::MAX,
+        };
+        for at in self.candidates(name, None).into_iter().take(lots_max) {
             self.taken[at] += self.left(at);
         }
+    }
+
+    fn gpus_taken(&self) -> u32 {
+        self.lots.iter().zip(&self.taken).filter(|(lot, _)| lot.of.name == GPU).map(|(_, taken)| *taken).sum()
     }
 }

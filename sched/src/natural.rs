@@ -4,12 +4,14 @@ use std::cmp::Ordering;
 
 /// Compares names with runs of digits taken as numbers. Names that differ only in leading zeros are ordered as text.
 pub(crate) fn compare(a: &str, b: &str) -> Ordering {
-    let (mut x, mut y) = (a.as_bytes(), b.as_bytes());
+    let mut x = a.as_bytes();
+    let mut y = b.as_bytes();
     loop {
         match (x.first(), y.first()) {
             (Some(c), Some(d)) if c.is_ascii_digit() && d.is_ascii_digit() => {
-                let (m, n) = (digits(&mut x), digits(&mut y));
-                let order = m.len().cmp(&n.len()).then_with(|| m.cmp(n));
+                let x_number = take_digits(&mut x);
+                let y_number = take_digits(&mut y);
+                let order = x_number.len().cmp(&y_number.len()).then_with(|| x_number.cmp(y_number));
                 if order != Ordering::Equal {
                     return order;
                 }
@@ -26,8 +28,8 @@ pub(crate) fn compare(a: &str, b: &str) -> Ordering {
     }
 }
 
-/// Takes a run of digits off the front, without its leading zeros.
-fn digits<'a>(text: &mut &'a [u8]) -> &'a [u8] {
+/// Removes a run of digits from the front of `text`, and returns it without its leading zeros.
+fn take_digits<'a>(text: &mut &'a [u8]) -> &'a [u8] {
     let end = text.iter().position(|c| !c.is_ascii_digit()).unwrap_or(text.len());
     let (run, rest) = text.split_at(end);
     *text = rest;

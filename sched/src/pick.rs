@@ -1,132 +1,167 @@
-//! Which nodes a request gets, and how its tasks are spread over them.
+//! Picks the nodes for a request, and distributes its tasks over them.
+//!
+//! Nodes are tried in the order of the view: by weight, then by name. A job that may run on one node gets the first on
+//! which it fits, unless that is a heavier node and several lighter ones could do. Otherwise the required nodes are
+//! taken, and candidates are collected until some of them suffice. Heavier nodes are added only if all lighter ones
+//! together are not enough. Every test of a node is charged to the job's budget, and fails once that is exhausted.
+
+use std::cmp::Reverse;
 
 use gpun_core::TimeMs;
 
-use crate::{limits::Work, shape::Shape, table::Table, timeline::Window, view::View};
+use crate::{
+    limits::WorkBudget,
+    request::{MinFree, NodeRole},
+    shape::JobShape,
+    table::NodeTable,
+    timeline::TimeWindow,
+    view::PartitionView,
+};
 
-/// Nodes with the tasks on each, in the order of their names.
-pub(crate) type Picked = Vec<(u32, u32)>;
+/// A node and a number of tasks: for a candidate the tasks that fit, and in a result the tasks that it gets.
+#[derive(Clone, Copy)]
+pub(crate) struct NodeTasks {
+    pub slot: u32,
+    pub tasks: u32,
+}
 
-/// Looks for nodes for a job that starts now and ends at `until`, from where the last search of the same request ended.
-///
-/// Returns what was picked, if anything; counts what it does as `work`.
+/// Picks nodes, in the order of their names, for a job that starts now and ends at `until`. Continues where the last
+/// search for the same shape ended.
 pub(crate) fn pick_now(
-    table: &Table<'_>,
-    view: &View,
-    shape: &mut Shape<'_>,
+    table: &NodeTable<'_>,
+    view: &PartitionView,
+    shape: &mut JobShape<'_>,
     until: TimeMs,
-    work: &mut Work,
-) -> Option<Picked> {
-    if shape.search.over.is_some_and(|over| over <= until) {
+    work: &mut WorkBudget,
+) -> Option<Vec<NodeTasks>> {
+    if shape.search.fails_from.is_some_and(|fails_from| fails_from <= until) {
         return None;
     }
     let until = table.horizon(until);
     let mut from = shape.search.passed.range(..=until).map(|(_, place)| *place).max().unwrap_or(0);
-    let found = Pick { table, view, shape, window: Window::new(table.now, until), work, has_several_nodes: false }
-        .pick(&mut from);
+    let window = TimeWindow::new(table.now, until);
+    let picker = NodePicker { table, view, shape, window, work, scan: Scan::Tree, has_several_nodes: false };
+    let found = picker.pick(&mut from);
     shape.search.passed.insert(until, from);
-    if found.is_none() && !work.is_over() {
-        shape.search.over = Some(until);
+    if found.is_none() && !work.is_exhausted() {
+        shape.search.fails_from = Some(until);
     }
     found
 }
 
-/// Looks for nodes for a request in any window, among these places of the view, which are ascending; or among all.
+/// Picks nodes, in the order of their names, for any window. `places`, which must be ascending, limits the search to
+/// these places of the view.
 pub(crate) fn pick_in(
-    table: &Table<'_>,
-    (view, places): (&View, Option<&[usize]>),
-    shape: &Shape<'_>,
-    window: Window<'_>,
-    work: &mut Work,
-) -> Option<Picked> {
-    Pick { table, view, shape, window, work, has_several_nodes: false }.pick_scanning(places)
+    table: &NodeTable<'_>,
+    view: &PartitionView,
+    places: Option<&[usize]>,
+    shape: &JobShape<'_>,
+    window: TimeWindow<'_>,
+    work: &mut WorkBudget,
+) -> Option<Vec<NodeTasks>> {
+    let scan = match places {
+        Some(places) => Scan::Only(places),
+        None => Scan::All,
+    };
+    NodePicker { table, view, shape, window, work, scan, has_several_nodes: false }.pick(&mut 0)
 }
 
-struct Pick<'p, 'a> {
-    table: &'p Table<'a>,
-    view: &'p View,
-    shape: &'p Shape<'a>,
-    window: Window<'p>,
-    work: &'p mut Work,
+/// The places of the view that a search tests.
+#[derive(Clone, Copy)]
+enum Scan<'p> {
+    /// The places that the view's tree does not rule out. The tree describes only the present.
+    Tree,
+    All,
+    Only(&'p [usize]),
+}
+
+/// Which candidates can still follow the ones that were collected.
+#[derive(Clone, Copy, PartialEq)]
+enum Remaining {
+    Any,
+    OnlyHeavier,
+    Nothing,
+}
+
+struct NodePicker<'p, 'a> {
+    table: &'p NodeTable<'a>,
+    view: &'p PartitionView,
+    shape: &'p JobShape<'a>,
+    window: TimeWindow<'p>,
+    work: &'p mut WorkBudget,
+    scan: Scan<'p>,
     /// Set once the job is known to get more than one node.
     has_several_nodes: bool,
 }
 
-impl Pick<'_, '_> {
-    fn tasks_on(&mut self, slot: u32) -> u32 {
-        if self.has_several_nodes && self.shape.needs_to_be_alone_on(slot) { 0 } else { self.test(slot, false) }
-    }
-
-    /// As [`Self::tasks_on`], for a node that takes part alone.
-    fn tasks_alone_on(&mut self, slot: u32) -> u32 {
-        self.test(slot, true)
-    }
-
-    fn test(&mut self, slot: u32, alone: bool) -> u32 {
-        self.work.spend(1);
-        if self.work.is_over() { 0 } else { self.table.tasks_on(self.shape, slot, self.window, alone) }
-    }
-
-    /// True if these nodes together have what the whole job asks for of generic resources.
-    fn has_total(&self, chosen: &Picked) -> bool {
+impl NodePicker<'_, '_> {
+    /// The search for a single node begins at the place `from`, and advances it past the nodes that are too small.
+    fn pick(mut self, from: &mut usize) -> Option<Vec<NodeTasks>> {
         let request = &self.shape.request;
-        if request.gres_total.is_empty() {
-            return true;
-        }
-        let spread = self.table.spread_total(request, chosen, self.window);
-        let given = |kind: usize| spread.iter().map(|counts| u64::from(counts[kind])).sum::<u64>();
-        request.gres_total.iter().enumerate().all(|(kind, one)| given(kind) >= u64::from(one.count))
-    }
-
-    fn pick(mut self, from: &mut usize) -> Option<Picked> {
-        let (view, request) = (self.view, &self.shape.request);
         if request.may_be_one_node() {
             let tasks = request.tasks_on_one();
-            let bound = request.bound(tasks);
-            let one = view.find(*from, &bound, |slot| (self.tasks_alone_on(slot) >= tasks).then_some(slot));
-            match one {
-                Some((place, slot)) => {
+            match self.next_node(*from, NodeRole::Sole, tasks, &request.min_free(tasks)) {
+                Some((place, NodeTasks { slot, .. })) => {
                     *from = place;
                     if self.is_best_alone(slot, tasks) {
-                        return Some(vec![(slot, tasks)]);
+                        return Some(vec![NodeTasks { slot, tasks }]);
                     }
                 }
                 None if request.needs_one_node() => return None,
-                None => *from = view.slots.len(),
+                None => *from = self.view.slots.len(),
             }
         }
-        let bound = self.shape.least;
-        let mut next = |pick: &mut Self, from: usize| {
-            view.find(from, &bound, |slot| Some(pick.tasks_on(slot)).filter(|tasks| *tasks > 0))
-        };
-        self.pick_within_hours(&mut next)
+        self.pick_within_hours()
     }
 
-    fn pick_scanning(mut self, only: Option<&[usize]>) -> Option<Picked> {
-        let (view, request) = (self.view, &self.shape.request);
-        let places = |from: usize| {
-            let (all, some) = only.map_or((from..view.slots.len(), &[][..]), |only| (0..0, only));
-            all.chain(some[some.partition_point(|place| *place < from)..].iter().copied())
-        };
-        if request.may_be_one_node() {
-            let tasks = request.tasks_on_one();
-            let one = places(0).map(|place| &view.slots[place]).find(|slot| self.tasks_alone_on(**slot) >= tasks);
-            match one {
-                Some(slot) if self.is_best_alone(*slot, tasks) => {
-                    return Some(vec![(*slot, tasks)]);
-                }
-                Some(_) => {}
-                None if request.needs_one_node() => return None,
-                None => {}
+    /// Returns the first place at or after `from` whose node holds at least `tasks_min` tasks.
+    fn next_node(
+        &mut self,
+        from: usize,
+        role: NodeRole,
+        tasks_min: u32,
+        bound: &MinFree,
+    ) -> Option<(usize, NodeTasks)> {
+        let view = self.view;
+        match self.scan {
+            Scan::Tree => view.find(from, bound, |slot| self.test_node(slot, role, tasks_min)),
+            Scan::All => self.first_fitting(from..view.slots.len(), role, tasks_min),
+            Scan::Only(places) => {
+                let first = places.partition_point(|&place| place < from);
+                self.first_fitting(places[first..].iter().copied(), role, tasks_min)
             }
         }
-        let mut next = |pick: &mut Self, from: usize| {
-            places(from).find_map(|place| match pick.tasks_on(view.slots[place]) {
-                0 => None,
-                tasks => Some((place, tasks)),
-            })
-        };
-        self.pick_within_hours(&mut next)
+    }
+
+    fn first_fitting(
+        &mut self,
+        places: impl Iterator<Item = usize>,
+        role: NodeRole,
+        tasks_min: u32,
+    ) -> Option<(usize, NodeTasks)> {
+        for place in places {
+            if let Some(node) = self.test_node(self.view.slots[place], role, tasks_min) {
+                return Some((place, node));
+            }
+        }
+        None
+    }
+
+    fn next_candidate(&mut self, from: usize) -> Option<(usize, NodeTasks)> {
+        self.next_node(from, NodeRole::OneOfSeveral, 1, &self.shape.least)
+    }
+
+    /// Returns how many tasks fit on a node, if that is at least `tasks_min`.
+    fn test_node(&mut self, slot: u32, role: NodeRole, tasks_min: u32) -> Option<NodeTasks> {
+        if role == NodeRole::OneOfSeveral && self.has_several_nodes && self.shape.needs_to_be_alone_on(slot) {
+            return None;
+        }
+        self.work.spend(1);
+        if self.work.is_exhausted() {
+            return None;
+        }
+        let tasks = self.table.tasks_on(self.shape, slot, self.window, role);
+        if tasks >= tasks_min { Some(NodeTasks { slot, tasks }) } else { None }
     }
 
     /// Returns whether a node on which the whole job fits is taken without a look at several lighter ones.
@@ -134,196 +169,203 @@ impl Pick<'_, '_> {
         self.is_lightest(slot) || self.shape.request.nodes_max <= 1 || tasks <= 1 || !self.shape.only_alone.is_empty()
     }
 
-    /// A job on several nodes cannot be saved, so it is picked again without the nodes whose hours end before it does.
-    fn pick_within_hours(mut self, next: &mut impl FnMut(&mut Self, usize) -> Option<(usize, u32)>) -> Option<Picked> {
-        let picked = self.pick_many(next)?;
-        if picked.len() == 1 || !picked.iter().any(|(slot, _)| self.shape.needs_to_be_alone_on(*slot)) {
-            return Some(picked);
-        }
-        self.has_several_nodes = true;
-        self.pick_many(next).or_else(|| self.pick_one_of(&picked))
-    }
-
-    /// Returns one of the nodes for a job that would rather have several, such as `--nodes=1-4`.
-    fn pick_one_of(&mut self, picked: &Picked) -> Option<Picked> {
-        let shape = self.shape;
-        let tasks = shape.request.tasks_on_one();
-        for &(slot, _) in picked {
-            let is_enough = shape.request.nodes_min <= 1 && shape.required.iter().all(|required| *required == slot);
-            if is_enough && self.tasks_alone_on(slot) >= tasks {
-                return Some(vec![(slot, tasks)]);
-            }
-        }
-        None
-    }
-
-    /// Required nodes first, then others by weight: as few as will do, the first ones where it makes no difference.
-    fn pick_many(&mut self, next: &mut impl FnMut(&mut Self, usize) -> Option<(usize, u32)>) -> Option<Picked> {
-        let request = &self.shape.request;
-        if self.shape.required_missing || self.shape.required.len() > request.nodes_max as usize {
-            return None;
-        }
-        let mut must = Picked::new();
-        for slot in &self.shape.required {
-            match self.tasks_on(*slot) {
-                0 => return None,
-                tasks => must.push((*slot, tasks)),
-            }
-        }
-        if request.contiguous {
-            return self.pick_neighbours(must, next);
-        }
-        let mut others = Picked::new();
-        let mut from = 0;
-        let mut weight = None;
-        let looks_at_all = request.spread || !request.gres_total.is_empty();
-        loop {
-            if looks_at_all {
-                self.work.spend(others.len() as u64);
-            }
-            if self.work.is_over() {
-                return None;
-            }
-            if let Some(chosen) = self.enough(&must, &others, false, false) {
-                return Some(self.spread(chosen));
-            }
-            let found = next(self, from);
-            let new_weight = found.map(|(place, _)| self.weight(self.view.slots[place]));
-            if new_weight != weight
-                && let Some(chosen) = self.enough(&must, &others, true, found.is_none())
-            {
-                return Some(self.spread(chosen));
-            }
-            weight = new_weight;
-            let (place, tasks) = found?;
-            from = place + 1;
-            let slot = self.view.slots[place];
-            if self.shape.required.binary_search(&slot).is_err() {
-                others.push((slot, tasks));
-            }
-        }
-    }
-
-    /// True for nodes of the lowest weight; before a heavier one, several lighter ones are tried.
     fn is_lightest(&self, slot: u32) -> bool {
         self.view.slots.first().is_some_and(|first| self.weight(*first) == self.weight(slot))
     }
 
     fn weight(&self, slot: u32) -> u32 {
-        self.table.slots[slot as usize].node.inventory.weight
+        self.table.node(slot).inventory.weight
     }
 
-    /// A choice among the candidates so far. With `all`, no better candidates of the same weight follow; with `last`, none.
-    fn enough(&self, must: &Picked, others: &Picked, all: bool, last: bool) -> Option<Picked> {
+    /// A job on several nodes cannot be saved, so it is picked again without the nodes whose hours end before it does.
+    fn pick_within_hours(mut self) -> Option<Vec<NodeTasks>> {
+        let picked = self.pick_many()?;
+        if picked.len() == 1 || !picked.iter().any(|node| self.shape.needs_to_be_alone_on(node.slot)) {
+            return Some(picked);
+        }
+        self.has_several_nodes = true;
+        self.pick_many().or_else(|| self.pick_one_of(&picked))
+    }
+
+    /// Returns one of the nodes for a job that would rather have several, such as `--nodes=1-4`.
+    fn pick_one_of(&mut self, picked: &[NodeTasks]) -> Option<Vec<NodeTasks>> {
+        let shape = self.shape;
+        let tasks = shape.request.tasks_on_one();
+        for &NodeTasks { slot, .. } in picked {
+            let is_enough = shape.request.nodes_min <= 1 && shape.required.iter().all(|required| *required == slot);
+            if is_enough && self.test_node(slot, NodeRole::Sole, tasks).is_some() {
+                return Some(vec![NodeTasks { slot, tasks }]);
+            }
+        }
+        None
+    }
+
+    /// Picks the required nodes and as few others as suffice, lighter and earlier ones first.
+    fn pick_many(&mut self) -> Option<Vec<NodeTasks>> {
+        let request = &self.shape.request;
+        if self.shape.required_missing || self.shape.required.len() > request.nodes_max as usize {
+            return None;
+        }
+        let mut required = Vec::new();
+        for &slot in &self.shape.required {
+            required.push(self.test_node(slot, NodeRole::OneOfSeveral, 1)?);
+        }
+        if request.contiguous {
+            return self.pick_contiguous(&required);
+        }
+        let mut others = Vec::new();
+        let mut from = 0;
+        let mut weight = None;
+        let choosing_reads_all = request.spread || !request.gres_total.is_empty();
+        loop {
+            if choosing_reads_all {
+                self.work.spend(others.len() as u64);
+            }
+            if self.work.is_exhausted() {
+                return None;
+            }
+            if let Some(chosen) = self.choose(&required, &others, Remaining::Any) {
+                return Some(self.distribute_tasks(chosen));
+            }
+            let next = self.next_candidate(from);
+            let next_weight = next.map(|(_, node)| self.weight(node.slot));
+            if next_weight != weight {
+                let remaining = if next.is_some() { Remaining::OnlyHeavier } else { Remaining::Nothing };
+                if let Some(chosen) = self.choose(&required, &others, remaining) {
+                    return Some(self.distribute_tasks(chosen));
+                }
+            }
+            weight = next_weight;
+            let (place, node) = next?;
+            from = place + 1;
+            if self.shape.required.binary_search(&node.slot).is_err() {
+                others.push(node);
+            }
+        }
+    }
+
+    /// Chooses among the candidates so far. Returns `None` if they do not suffice, or if a better choice may follow.
+    fn choose(&self, required: &[NodeTasks], others: &[NodeTasks], remaining: Remaining) -> Option<Vec<NodeTasks>> {
         let request = &self.shape.request;
         if request.spread {
-            return if last { self.widest(must, others) } else { None };
+            return if remaining == Remaining::Nothing { self.choose_widest(required, others) } else { None };
         }
         if !request.gres_total.is_empty() {
-            return self.enough_for_total(must, others);
+            return self.choose_for_gres_total(required, others);
         }
-        let count = must.len() + others.len();
-        let wanted = (request.nodes_wanted as usize).max(must.len());
-        if count < request.nodes_min as usize || (count < wanted && !(all && request.tasks.is_none())) {
+        let must_settle = remaining != Remaining::Any;
+        let count = required.len() + others.len();
+        let wanted = (request.nodes_wanted as usize).max(required.len());
+        let accepts_fewer = must_settle && request.tasks.is_none();
+        if count < request.nodes_min as usize || (count < wanted && !accepts_fewer) {
             return None;
         }
-        let total = |picked: &[(u32, u32)]| picked.iter().map(|(_, tasks)| u64::from(*tasks)).sum::<u64>();
-        let tasks = u64::from(request.tasks.unwrap_or(0));
-        let first = others.len().min(wanted - must.len());
-        let together = |others: &[(u32, u32)]| must.iter().chain(others).copied().collect::<Picked>();
-        if (all || count == wanted) && total(must) + total(&others[..first]) >= tasks {
-            return Some(together(&others[..first]));
+        let earliest = &others[..others.len().min(wanted - required.len())];
+        if (must_settle || count == wanted) && self.hold_all_tasks(required, earliest) {
+            return Some([required, earliest].concat());
         }
-        if !all {
+        if !must_settle {
             return None;
         }
-        let mut largest = others.clone();
-        largest.sort_by_key(|(_, tasks)| std::cmp::Reverse(*tasks));
-        let most = largest.len().min(request.nodes_max as usize - must.len());
-        (first..=most).find(|few| total(must) + total(&largest[..*few]) >= tasks).map(|few| together(&largest[..few]))
+        let mut largest = others.to_vec();
+        largest.sort_by_key(|node| Reverse(node.tasks));
+        let most = largest.len().min(request.nodes_max as usize - required.len());
+        let fewest = (earliest.len()..=most).find(|&count| self.hold_all_tasks(required, &largest[..count]))?;
+        Some([required, &largest[..fewest]].concat())
     }
 
-    /// As many nodes as may be, each with a task.
-    fn widest(&self, must: &Picked, others: &Picked) -> Option<Picked> {
+    fn hold_all_tasks(&self, required: &[NodeTasks], others: &[NodeTasks]) -> bool {
+        let capacity: u64 = required.iter().chain(others).map(|node| u64::from(node.tasks)).sum();
+        capacity >= u64::from(self.shape.request.tasks.unwrap_or(0))
+    }
+
+    /// Chooses as many nodes as the job may have, each with at least one task.
+    fn choose_widest(&self, required: &[NodeTasks], others: &[NodeTasks]) -> Option<Vec<NodeTasks>> {
         let most = self.shape.request.nodes_max.min(self.shape.request.tasks.unwrap_or(u32::MAX)) as usize;
-        let few = others.len().min(most.saturating_sub(must.len()));
-        self.does(must.iter().chain(&others[..few]).copied().collect())
+        let count = others.len().min(most.saturating_sub(required.len()));
+        self.join_if_sufficient(required, &others[..count])
     }
 
-    /// Nodes with enough of what the whole job asks for: in the order of the candidates, or those with the most of it where
-    /// that would be too many nodes.
-    fn enough_for_total(&self, must: &Picked, others: &Picked) -> Option<Picked> {
+    /// Chooses nodes for a job that asks for generic resources in total, such as `--gpus`: all candidates, or the ones
+    /// with the most free resources if that would be too many nodes.
+    fn choose_for_gres_total(&self, required: &[NodeTasks], others: &[NodeTasks]) -> Option<Vec<NodeTasks>> {
         let request = &self.shape.request;
-        let room = (request.nodes_max as usize).saturating_sub(must.len());
-        if must.len() + others.len() < request.nodes_wanted as usize {
+        if required.len() + others.len() < request.nodes_wanted as usize {
             return None;
         }
-        if others.len() <= room {
-            return self.does(must.iter().chain(others).copied().collect());
+        let others_max = (request.nodes_max as usize).saturating_sub(required.len());
+        if others.len() <= others_max {
+            return self.join_if_sufficient(required, others);
         }
-        let mut richest = others.clone();
-        let free = |slot: u32| self.table.free_in(slot, self.window).gres_sum();
-        richest.sort_by_cached_key(|(slot, _)| std::cmp::Reverse(free(*slot)));
-        self.does(must.iter().chain(&richest[..room]).copied().collect())
+        let mut richest = others.to_vec();
+        richest.sort_by_cached_key(|node| Reverse(self.table.free_in(node.slot, self.window).gres_sum()));
+        self.join_if_sufficient(required, &richest[..others_max])
     }
 
-    /// A choice, if its nodes will do.
-    fn does(&self, chosen: Picked) -> Option<Picked> {
-        let request = &self.shape.request;
-        let total: u64 = chosen.iter().map(|(_, tasks)| u64::from(*tasks)).sum();
-        let does = !chosen.is_empty()
-            && chosen.len() >= request.nodes_min as usize
-            && total >= u64::from(request.tasks.unwrap_or(0))
-            && self.has_total(&self.spread(chosen.clone()));
-        does.then_some(chosen)
+    fn join_if_sufficient(&self, required: &[NodeTasks], others: &[NodeTasks]) -> Option<Vec<NodeTasks>> {
+        let chosen = [required, others].concat();
+        let suffices = !chosen.is_empty()
+            && chosen.len() >= self.shape.request.nodes_min as usize
+            && self.hold_all_tasks(required, others)
+            && self.has_gres_total(&self.distribute_tasks(chosen.clone()));
+        if suffices { Some(chosen) } else { None }
     }
 
-    /// The first run of neighbours, without a gap, that will do.
-    fn pick_neighbours(
-        &mut self,
-        must: Picked,
-        next: &mut impl FnMut(&mut Self, usize) -> Option<(usize, u32)>,
-    ) -> Option<Picked> {
+    /// Returns true if these nodes together have the generic resources that the job asks for in total.
+    fn has_gres_total(&self, chosen: &[NodeTasks]) -> bool {
         let request = &self.shape.request;
-        let (least, most) = (request.nodes_wanted.max(1) as usize, request.nodes_max as usize);
-        let mut run: Vec<(usize, u32, u32)> = Vec::new();
+        if request.gres_total.is_empty() {
+            return true;
+        }
+        let counts_by_node = self.table.distribute_gres_total(request, chosen, self.window);
+        for (kind, wanted) in request.gres_total.iter().enumerate() {
+            let assigned: u64 = counts_by_node.iter().map(|counts| u64::from(counts[kind])).sum();
+            if assigned < u64::from(wanted.count) {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Picks the first run of neighbours in the view that suffices and contains the required nodes.
+    fn pick_contiguous(&mut self, required: &[NodeTasks]) -> Option<Vec<NodeTasks>> {
+        let request = &self.shape.request;
+        let mut run: Vec<NodeTasks> = Vec::new();
         let mut from = 0;
-        while let Some((place, tasks)) = next(self, from) {
-            from = place + 1;
-            if run.last().is_some_and(|(last, _, _)| last + 1 != place) {
+        while let Some((place, node)) = self.next_candidate(from) {
+            if place != from {
                 run.clear();
             }
-            run.push((place, self.view.slots[place], tasks));
-            if run.len() > most {
+            from = place + 1;
+            run.push(node);
+            if run.len() > request.nodes_max as usize {
                 run.remove(0);
             }
             self.work.spend(run.len() as u64);
-            let total: u64 = run.iter().map(|(_, _, tasks)| u64::from(*tasks)).sum();
-            let has_all = must.iter().all(|(slot, _)| run.iter().any(|(_, here, _)| here == slot));
-            if run.len() >= least && has_all && total >= u64::from(request.tasks.unwrap_or(0)) {
-                let chosen = run.iter().map(|(_, slot, tasks)| (*slot, *tasks)).collect();
-                let spread = self.spread(chosen);
-                if self.has_total(&spread) {
-                    return Some(spread);
+            let has_required = required.iter().all(|needed| run.iter().any(|node| node.slot == needed.slot));
+            if run.len() >= request.nodes_wanted.max(1) as usize && has_required && self.hold_all_tasks(&[], &run) {
+                let chosen = self.distribute_tasks(run.clone());
+                if self.has_gres_total(&chosen) {
+                    return Some(chosen);
                 }
             }
         }
         None
     }
 
-    /// One task to each node, then the nodes are filled in order (the block distribution). Given what fits on each.
-    fn spread(&self, chosen: Picked) -> Picked {
-        let mut chosen = chosen;
-        chosen.sort_by_key(|(slot, _)| self.table.slots[*slot as usize].rank);
+    /// Turns the tasks that fit on each node into the tasks that it gets. As in Slurm's block distribution, each node
+    /// gets one task, and then the nodes are filled in the order of their names.
+    fn distribute_tasks(&self, mut chosen: Vec<NodeTasks>) -> Vec<NodeTasks> {
+        chosen.sort_by_key(|node| self.table.slots[node.slot as usize].rank);
         let Some(tasks) = self.shape.request.tasks else { return chosen };
-        let mut left = tasks.saturating_sub(chosen.len() as u32);
-        let mut one_each = tasks;
-        for (_, here) in &mut chosen {
-            let first = one_each.min(1);
-            one_each -= first;
-            let more = left.min(here.saturating_sub(first));
-            left -= more;
-            *here = first + more;
+        let mut first_tasks_left = tasks;
+        let mut extra_tasks_left = tasks.saturating_sub(chosen.len() as u32);
+        for node in &mut chosen {
+            let first = first_tasks_left.min(1);
+            first_tasks_left -= first;
+            let extra = extra_tasks_left.min(node.tasks.saturating_sub(first));
+            extra_tasks_left -= extra;
+            node.tasks = first + extra;
         }
         chosen
     }

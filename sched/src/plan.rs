@@ -1,4 +1,4 @@
-//! What a plan says.
+//! The result of planning.
 
 use std::collections::BTreeMap;
 
@@ -15,51 +15,52 @@ use crate::{Ranking, standing};
 pub struct Plan {
     /// The time that the plan was made for.
     pub made_at: TimeMs,
-    /// What to start, in the order to apply. Each is checked again by `apply`.
+    /// The jobs to start, in the order in which to apply them. `apply` checks each again.
     pub placements: Vec<Placement>,
     /// Jobs to start together or not at all: components of heterogeneous jobs.
     pub together: Vec<Vec<Placement>>,
-    /// Who gives way to whom. Each is checked again by `apply`.
+    /// The jobs to preempt, and for which waiting job. `apply` checks each again.
     pub preemptions: Vec<Preempt>,
-    /// Starts that no later plan delays, unless for a job that the site ranks higher. See [`crate::plan_after`].
+    /// Starts that later plans delay only for a job that the site ranks higher. See [`crate::plan_after`].
     pub promises: BTreeMap<JobId, TimeMs>,
-    /// What priorities were computed from.
+    /// The ranking from which this plan's priorities were computed.
     pub ranking: Ranking,
-    /// Verdicts that the job and its partition alone don't tell. Ask [`Plan::verdict`] instead of looking here.
+    /// The verdicts that do not follow from the job and its partition alone. Use [`Plan::verdict`] to read them.
     pub verdicts: BTreeMap<JobId, Verdict>,
-    /// The first job that waits for resources in each partition: all later ones of the partition stand behind it.
+    /// The first job that waits for resources in each partition. Later jobs of the partition wait behind it.
     pub blocked: BTreeMap<String, JobId>,
-    /// When to plan again though no entry was applied: a begin time comes.
+    /// The earliest future begin time of a job, at which a new plan is needed even if the state does not change.
     pub next_due: Option<TimeMs>,
-    /// The plan ended at [`crate::PlanLimits::placements_max`]: plan again once its placements are applied.
+    /// The plan ended early, at [`crate::PlanLimits::placements_max`] or because the caller stopped it. Plan again once
+    /// its placements are applied.
     pub unfinished: bool,
-    /// Jobs for which it did not find out whether they fit, as that took too much work. Leave them out of the next plans for a
-    /// while, so that others get their turn.
+    /// The jobs that exhausted their budget before it was known whether they fit. Leave them out of the next plans for
+    /// a while, so that other jobs get their turn.
     pub costly: Vec<JobId>,
-    /// How many tests of one request against one node it made, or work of that size.
+    /// The work done, in tests of one request against one node.
     pub tests: u64,
-    /// How many waiting records it looked at.
+    /// How many times a waiting job was considered.
     pub looked_at: u64,
 }
 
-/// What the planner decided of a job that it did not start.
+/// The planner's explanation for a job that it did not start.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Verdict {
-    /// Why it waits; `None` where no plan has looked at it yet.
+    /// [`Reason::None`] means that no plan has considered the job yet.
     pub reason: Reason,
-    /// When it is expected to start, if that is known.
+    /// When the job is expected to start, if that is known.
     pub start_estimate: Option<TimeMs>,
-    /// The nodes where room is kept for it, in the order of its allocation.
+    /// The nodes that are held for the job, in the order of its allocation.
     pub planned_nodes: Vec<NodeId>,
-    /// Nodes that it named and that take no jobs now.
+    /// The nodes that the job names and that accept no jobs now.
     pub unavailable_nodes: Vec<NodeId>,
-    /// It would fit, were more of the nodes that are down or drained in service.
+    /// The job would fit if nodes that are down or drained were in service.
     pub needs_down_nodes: bool,
-    /// Nodes that it could use are reserved for maintenance before it would have ended.
+    /// Nodes that the job could use are reserved for maintenance before it would end.
     pub reserved_for_maintenance: bool,
-    /// It was set aside, as finding room for it, or for its user's other jobs, took too much work.
+    /// The job was skipped because planning it, or its user's other jobs, took too much work.
     pub costly: bool,
-    /// The job that stands before it, if that is what it waits for.
+    /// The earlier job that this one waits behind, if the reason is [`Reason::Priority`].
     pub behind: Option<JobId>,
 }
 
@@ -67,17 +68,21 @@ impl Verdict {
     pub(crate) fn of(reason: Reason) -> Self {
         Self { reason, ..Self::default() }
     }
+
+    pub(crate) fn costly() -> Self {
+        Self { costly: true, ..Self::of(Reason::Resources) }
+    }
 }
 
 impl Plan {
-    /// Takes out all that is to be proposed, in order.
+    /// Removes and returns the commands to propose, in order.
     pub fn take_commands(&mut self) -> Vec<Command> {
         let together = self.together.drain(..).map(Command::PlaceTogether);
         let preemptions = self.preemptions.drain(..).map(Command::Preempt);
         self.placements.drain(..).map(Command::Place).chain(together).chain(preemptions).collect()
     }
 
-    /// The verdict of any job that waits, whether the plan came to look at it or not; jobs that do not wait have none.
+    /// Returns the verdict of a pending job, whether or not the plan considered it. Returns `None` for other jobs.
     pub fn verdict(&self, state: &State, job: &Job) -> Option<Verdict> {
         if job.state != JobState::Pending {
             return None;

@@ -1,7 +1,26 @@
-//! Which running jobs give way to one that does not fit.
+//! Chooses the running jobs that are preempted for a job that does not fit.
 //!
-//! Nobody is preempted unless the job then fits, and what is leaving already counts first. So a job preempts once, and no more
-//! than it needs.
+//! # Method
+//!
+//! `State::preemption` says which running jobs may be preempted. These victims are sorted by how little is lost: first
+//! those that lose no work because they are suspended or saved, then by the priority of their quality of service, then
+//! by their partition's tier, then the most recently placed. The search finds the shortest prefix of that list without
+//! which the job fits, by growing the prefix and then bisecting. It drops the victims that are not on the picked nodes,
+//! and then each one, last first, without whose preemption the job still fits.
+//!
+//! The job is not placed in this plan. Its resources are held, and a later plan starts it when the victims have left.
+//!
+//! # Invariants
+//!
+//! - Nothing is preempted unless the job then fits.
+//! - Jobs that are already ending or being preempted count as gone. So the plans that are made while the victims leave
+//!   choose no further victims for the same job.
+//! - A running job is chosen at most once in a plan, and all that it holds is then available to later preemptors.
+//!
+//! # Limits
+//!
+//! No chosen victim can be spared, but a smaller set may exist on other nodes. A plan serves at most
+//! [`PREEMPTORS_MAX`] jobs. Heterogeneous jobs do not preempt.
 
 use std::{
     cmp::Reverse,
@@ -20,16 +39,18 @@ use gpun_core::{
 
 use crate::{
     Verdict,
-    level::Share,
-    pick::{Picked, pick_in},
-    planner::{Planner, sets_of},
-    timeline::{Gone, Release, Window, end_with},
+    level::NodeShare,
+    pick::{NodeTasks, pick_in},
+    planner::Planner,
+    request::feature_sets_of,
+    table::NodeTable,
+    timeline::{ExpectedRelease, PreemptedReleases, TimeWindow, end_with},
 };
 
-/// For so many jobs others are preempted, or awaited, in one plan.
+/// The most jobs in one plan that preempt others or wait for their victims to leave.
 const PREEMPTORS_MAX: usize = 64;
 
-/// A running job that could give way on a node.
+/// A running job that could be preempted on one node. A job on several nodes has one of these for each.
 #[derive(Clone, Copy)]
 struct Victim<'a> {
     job: &'a Job,
@@ -37,24 +58,94 @@ struct Victim<'a> {
     how: Preemption,
 }
 
-/// All that decides whom a job may preempt: where, its quality of service, and its lab.
-type Right = (usize, Option<QosId>, Option<AssocId>);
+impl Victim<'_> {
+    /// Returns what the victim frees on a node. A job that is suspended frees only its CPUs.
+    fn release_on(&self, table: &NodeTable<'_>, slot: u32) -> Option<ExpectedRelease> {
+        let node = table.node(slot).id;
+        let alloc = self.job.run.as_ref()?.held().find(|alloc| alloc.node == node)?;
+        let mut release = table.release(self.job, slot, alloc);
+        if self.how.mode == PreemptMode::Suspend {
+            release.share = NodeShare { cpus: release.share.cpus, ..NodeShare::default() };
+        }
+        Some(release)
+    }
 
-/// What a plan knows of preemptions.
+    fn cost(&self, table: &NodeTable<'_>) -> VictimCost {
+        let state = table.state;
+        let run = self.job.run.as_ref();
+        let loses_work = match self.how.mode {
+            PreemptMode::Suspend => false,
+            PreemptMode::Checkpoint => state.why_unsavable(self.job, &table.node(self.slot).inventory).is_some(),
+            _ => true,
+        };
+        VictimCost {
+            loses_work,
+            qos_priority: state.qos_of(self.job).map(|qos| qos.priority),
+            partition_tier: run.and_then(|run| state.partition(&run.partition)).map(|partition| partition.tier()),
+            placed: Reverse(run.map(|run| run.placed)),
+            id: Reverse(self.job.id),
+        }
+    }
+}
+
+/// The order in which victims are chosen, least first. Fields are compared from top to bottom.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct VictimCost {
+    loses_work: bool,
+    qos_priority: Option<u32>,
+    partition_tier: Option<u32>,
+    placed: Reverse<Option<TimeMs>>,
+    id: Reverse<JobId>,
+}
+
+/// The properties of a waiting job that decide which jobs it may preempt.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct PreemptorKey {
+    part: usize,
+    qos: Option<QosId>,
+    /// Set only if there are labs, where it decides which machines are the job's own.
+    association: Option<AssocId>,
+}
+
+/// Identifies searches that must have the same result.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SearchKey {
+    preemptor: PreemptorKey,
+    shape: usize,
+    /// See [`NodeTable::horizon`].
+    horizon: TimeMs,
+}
+
+/// The resources that a waiting job needs from now on.
+#[derive(Clone, Copy)]
+struct Demand {
+    view: usize,
+    shape: usize,
+    until: TimeMs,
+}
+
+/// The nodes that a job gets, and the victims that must leave them.
+struct Selection<'a> {
+    nodes: Vec<NodeTasks>,
+    victims: Vec<Victim<'a>>,
+}
+
+/// The state of preemption during one plan.
 #[derive(Default)]
 pub(crate) struct Preemptions<'a> {
-    /// Those who lose least come first.
-    victims: BTreeMap<Right, Rc<[Victim<'a>]>>,
-    /// Shapes that did not fit with all of them gone, by the time at which the job would end.
-    failed: BTreeSet<(Right, usize, TimeMs)>,
-    /// Whom this plan preempts, and what they give back.
+    /// The possible victims of each kind of preemptor, sorted by [`VictimCost`].
+    victims: BTreeMap<PreemptorKey, Rc<[Victim<'a>]>>,
+    /// The searches that found no room even without all possible victims.
+    failed: BTreeSet<SearchKey>,
+    /// The jobs that this plan preempts.
     chosen: BTreeSet<JobId>,
-    gone: Gone,
+    /// The resources that the chosen jobs free.
+    gone: PreemptedReleases,
     preemptors: usize,
 }
 
 impl<'a> Planner<'a> {
-    /// True if the site's rules may let a job preempt others in that partition.
+    /// Returns true if the site's rules may let a job preempt others in that partition.
     pub(crate) fn is_preemptor(&self, job: &Job, part: usize) -> bool {
         match self.state.settings().preempt.map(|rules| rules.by) {
             None => false,
@@ -63,164 +154,206 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Has jobs give way to one job or task, and keeps their room for it. False if that would not let it start.
-    pub(crate) fn displace(&mut self, job: &'a Job, open: &[usize]) -> bool {
+    /// Preempts jobs for one job or task, and holds their resources for it. Returns false if that would not make it fit.
+    pub(crate) fn try_preempt(&mut self, job: &'a Job, parts: &[usize]) -> bool {
         if self.state.entry_version() < version::SHARES || self.preemptions.preemptors >= PREEMPTORS_MAX {
             return false;
         }
         let has_lab = self.state.has_labs() && self.state.labs_of(job).next().is_some();
-        open.iter().any(|part| {
-            (has_lab || self.is_preemptor(job, *part))
-                && !self.fits_elsewhere(job, *part)
-                && sets_of(job).any(|set| self.displace_in(job, *part, set))
-        })
-    }
-
-    fn displace_in(&mut self, job: &'a Job, part: usize, set: Option<&'a [String]>) -> bool {
-        let view = self.view_of(part);
-        let shape = self.shape_preferring(job, part, view, (&[], None, false), set);
-        let until = end_with(job, job.time_limit, self.now);
-        let charge = job.charge.unwrap_or_default();
-        let right = (part, charge.qos, charge.association.filter(|_| self.state.has_labs()));
-        let attempt = (right, shape, self.table.horizon(until));
-        if self.preemptions.failed.contains(&attempt) {
-            return false;
-        }
-        let victims = self.victims(job, right, view);
-        let victims: Vec<_> =
-            victims.iter().copied().filter(|one| !self.preemptions.chosen.contains(&one.job.id)).collect();
-        let is_hopeless =
-            victims.is_empty() && self.preemptions.chosen.is_empty() && !self.table.timeline().has_leaving;
-        let found = if is_hopeless { None } else { self.fewest((view, shape, until), &victims) };
-        let Some((nodes, victims)) = found else {
-            self.preemptions.failed.extend((!self.work.is_over()).then_some(attempt));
-            return false;
-        };
-
-        let mut order =
-            Preempt { job: job.id, partition: self.parts[part].partition.name.clone(), victims: Vec::new() };
-        for victim in victims.iter().filter(|victim| self.preemptions.chosen.insert(victim.job.id)) {
-            order.victims.push((victim.job.id, victim.job.attempt, self.table.slots[victim.slot as usize].node.id));
-            let slots =
-                victim.job.run.iter().flat_map(|run| run.held()).filter_map(|alloc| self.table.slot_of(alloc.node));
-            for slot in slots {
-                self.preemptions.gone.entry(slot).or_default().extend(given(&self.table, &Victim { slot, ..*victim }));
+        for &part in parts {
+            let may_preempt = has_lab || self.is_preemptor(job, part);
+            if !may_preempt || self.fits_outside_lab(job, part) {
+                continue;
+            }
+            for set in feature_sets_of(job) {
+                if self.try_preempt_in(job, part, set) {
+                    return true;
+                }
             }
         }
-        self.plan.preemptions.extend((!order.victims.is_empty()).then_some(order));
-        self.preemptions.preemptors += 1;
+        false
+    }
+
+    fn try_preempt_in(&mut self, job: &'a Job, part: usize, set: Option<&'a [String]>) -> bool {
+        let demand = Demand {
+            view: self.view_of(part),
+            shape: self.shape_of(job, part, set),
+            until: end_with(job, job.time_limit, self.now),
+        };
+        let charge = job.charge.unwrap_or_default();
+        let association = if self.state.has_labs() { charge.association } else { None };
+        let preemptor = PreemptorKey { part, qos: charge.qos, association };
+        let search = SearchKey { preemptor, shape: demand.shape, horizon: self.table.horizon(demand.until) };
+        if self.preemptions.failed.contains(&search) {
+            return false;
+        }
+        let Some(selection) = self.select_victims(job, preemptor, demand) else {
+            // A search that ran out of budget proves nothing.
+            if !self.work.is_exhausted() {
+                self.preemptions.failed.insert(search);
+            }
+            return false;
+        };
+        self.order_preemption(job, part, &selection.victims);
 
         let gone = std::mem::take(&mut self.preemptions.gone);
-        let planned_nodes = self.hold(shape, &nodes, Window { from: self.now, until, gone: Some(&gone) });
+        let window = TimeWindow { from: self.now, until: demand.until, gone: Some(&gone) };
+        let planned_nodes = self.hold(demand.shape, &selection.nodes, window);
         self.preemptions.gone = gone;
-        let leaving = nodes.iter().flat_map(|(slot, _)| self.table.timeline().of(*slot)).filter(|one| one.is_leaving);
-        let ends = victims.iter().map(|victim| self.now.plus_s(victim.how.grace_s)).chain(leaving.map(|one| one.end));
-        let start_estimate = ends.max().or(Some(self.now));
-        let verdict = Verdict { start_estimate, planned_nodes, ..self.stand_in_line(job, part, None) };
-        self.judge(job, verdict);
+
+        let start_estimate = Some(self.when_vacated(&selection));
+        let verdict = Verdict { start_estimate, planned_nodes, ..self.join_waiting_line(job, part, None) };
+        self.set_verdict(job, verdict);
         true
     }
 
-    fn victims(&mut self, job: &Job, right: Right, view: usize) -> Rc<[Victim<'a>]> {
-        let (state, partition) = (self.state, self.parts[right.0].partition);
-        let all = self.preemptions.victims.entry(right).or_insert_with(|| {
-            let mut all = Vec::new();
-            for slot in self.views[view].slots.iter().copied().filter(|slot| self.table.slots[*slot as usize].usable) {
-                let node = self.table.slots[slot as usize].node;
-                self.work.spend(1 + node.taken.jobs.len() as u64);
-                all.extend(node.taken.jobs.iter().filter_map(|id| {
-                    let victim = &**state.job(*id)?;
-                    Some(Victim {
-                        job: victim,
-                        slot,
-                        how: state.preemption((job, partition), (victim, node), self.now)?,
-                    })
-                }));
+    /// Adds the victims to the plan. There are none if jobs that are already leaving free enough.
+    fn order_preemption(&mut self, job: &Job, part: usize, victims: &[Victim<'a>]) {
+        let partition = self.parts[part].partition.name.clone();
+        let mut order = Preempt { job: job.id, partition, victims: Vec::new() };
+        for victim in victims {
+            if !self.preemptions.chosen.insert(victim.job.id) {
+                continue;
             }
-            all.sort_by_cached_key(|victim| {
-                let tier =
-                    victim.job.run.as_ref().and_then(|run| state.partition(&run.partition)).map(|one| one.tier());
-                let rank = (state.qos_of(victim.job).map(|qos| qos.priority), tier);
-                (
-                    loses_work(&self.table, victim),
-                    rank,
-                    Reverse((victim.job.run.as_ref().map(|run| run.placed), victim.job.id)),
-                )
-            });
-            all.into()
-        });
-        all.clone()
+            order.victims.push((victim.job.id, victim.job.attempt, self.table.node(victim.slot).id));
+            for alloc in victim.job.run.iter().flat_map(|run| run.held()) {
+                if let Some(slot) = self.table.slot_of(alloc.node) {
+                    self.preemptions.gone.entry(slot).or_default().extend(victim.release_on(&self.table, slot));
+                }
+            }
+        }
+        if !order.victims.is_empty() {
+            self.plan.preemptions.push(order);
+        }
+        self.preemptions.preemptors += 1;
     }
 
-    /// The nodes that a job gets if as few as may be of the first victims are gone, and those that it needs of them.
-    fn fewest(&mut self, wanted: (usize, usize, TimeMs), victims: &[Victim<'a>]) -> Option<(Picked, Vec<Victim<'a>>)> {
+    /// Returns when the victims and the jobs that were leaving before are expected to have left the selected nodes.
+    fn when_vacated(&self, selection: &Selection<'_>) -> TimeMs {
+        let mut latest = self.now;
+        for victim in &selection.victims {
+            latest = latest.max(self.now.plus_s(victim.how.grace_s));
+        }
+        for node in &selection.nodes {
+            for release in self.table.timeline().of(node.slot) {
+                if release.is_leaving {
+                    latest = latest.max(release.end);
+                }
+            }
+        }
+        latest
+    }
+
+    /// Returns the jobs that `job` may preempt in a view, cheapest first.
+    fn possible_victims(&mut self, job: &Job, preemptor: PreemptorKey, view: usize) -> Rc<[Victim<'a>]> {
+        if let Some(known) = self.preemptions.victims.get(&preemptor) {
+            return Rc::clone(known);
+        }
+        let state = self.state;
+        let partition = self.parts[preemptor.part].partition;
+        let mut victims = Vec::new();
+        for &slot in &self.views[view].slots {
+            if !self.table.is_usable(slot) {
+                continue;
+            }
+            let node = self.table.node(slot);
+            self.work.spend(1 + node.taken.jobs.len() as u64);
+            for running in node.taken.jobs.iter().filter_map(|id| state.job(*id)) {
+                if let Some(how) = state.preemption((job, partition), (running, node), self.now) {
+                    victims.push(Victim { job: running, slot, how });
+                }
+            }
+        }
+        victims.sort_by_cached_key(|victim| victim.cost(&self.table));
+        let victims: Rc<[Victim<'a>]> = victims.into();
+        self.preemptions.victims.insert(preemptor, Rc::clone(&victims));
+        victims
+    }
+
+    fn select_victims(&mut self, job: &Job, preemptor: PreemptorKey, demand: Demand) -> Option<Selection<'a>> {
+        let possible = self.possible_victims(job, preemptor, demand.view);
+        let chosen = &self.preemptions.chosen;
+        let victims: Vec<_> = possible.iter().copied().filter(|victim| !chosen.contains(&victim.job.id)).collect();
+        if victims.is_empty() && chosen.is_empty() && !self.table.timeline().has_leaving {
+            return None;
+        }
+        let (count, nodes) = self.shortest_sufficient_prefix(demand, &victims)?;
+        Some(self.spare_unneeded_victims(demand, &victims[..count], nodes))
+    }
+
+    /// Returns the length of the shortest prefix of `victims` without which the job fits, and the nodes that it gets.
+    fn shortest_sufficient_prefix(
+        &mut self,
+        demand: Demand,
+        victims: &[Victim<'a>],
+    ) -> Option<(usize, Vec<NodeTasks>)> {
+        // Every prefix shorter than `low` is known to be too short.
+        let mut low = 0;
         let mut count = 0;
-        // The fewest that may do.
-        let mut least = 0;
         let mut nodes = loop {
-            if let Some(nodes) = self.pick_without(wanted, &victims[..count], None) {
+            if let Some(nodes) = self.pick_without(demand, &victims[..count], None) {
                 break nodes;
             }
-            if count == victims.len() || self.work.is_over() {
+            if count == victims.len() || self.work.is_exhausted() {
                 return None;
             }
-            (least, count) = (count + 1, victims.len().min(4 * count + 1));
+            low = count + 1;
+            count = victims.len().min(4 * count + 1);
         };
-        while least < count {
-            let middle = least.midpoint(count);
-            match self.pick_without(wanted, &victims[..middle], None) {
-                Some(found) => (count, nodes) = (middle, found),
-                None => least = middle + 1,
+        while low < count {
+            let middle = low.midpoint(count);
+            match self.pick_without(demand, &victims[..middle], None) {
+                Some(found) => {
+                    count = middle;
+                    nodes = found;
+                }
+                None => low = middle + 1,
             }
         }
-
-        let places: BTreeSet<usize> =
-            nodes.iter().filter_map(|(slot, _)| self.views[wanted.0].place_of(*slot)).collect();
-        let is_there =
-            |victim: &Victim<'_>| self.views[wanted.0].place_of(victim.slot).is_some_and(|at| places.contains(&at));
-        let mut needed: Vec<Victim<'a>> = victims[..count].iter().copied().filter(is_there).collect();
-        let places: Vec<usize> = places.into_iter().collect();
-        for at in (0..needed.len()).rev() {
-            let spared = needed.remove(at);
-            match self.pick_without(wanted, &needed, Some(&places)) {
-                Some(found) => nodes = found,
-                None => needed.insert(at, spared),
-            }
-        }
-        Some((nodes, needed))
+        Some((count, nodes))
     }
 
+    fn spare_unneeded_victims(
+        &mut self,
+        demand: Demand,
+        victims: &[Victim<'a>],
+        mut nodes: Vec<NodeTasks>,
+    ) -> Selection<'a> {
+        let view = &self.views[demand.view];
+        let mut places: Vec<usize> = nodes.iter().filter_map(|node| view.place_of(node.slot)).collect();
+        places.sort_unstable();
+        let mut needed = Vec::new();
+        for victim in victims {
+            if view.place_of(victim.slot).is_some_and(|place| places.binary_search(&place).is_ok()) {
+                needed.push(*victim);
+            }
+        }
+        for index in (0..needed.len()).rev() {
+            let spared = needed.remove(index);
+            match self.pick_without(demand, &needed, Some(&places)) {
+                Some(found) => nodes = found,
+                None => needed.insert(index, spared),
+            }
+        }
+        Selection { nodes, victims: needed }
+    }
+
+    /// Picks nodes as if `victims`, the jobs chosen before and the jobs that are leaving were gone.
     fn pick_without(
         &mut self,
-        (view, shape, until): (usize, usize, TimeMs),
+        demand: Demand,
         victims: &[Victim<'a>],
         places: Option<&[usize]>,
-    ) -> Option<Picked> {
+    ) -> Option<Vec<NodeTasks>> {
         self.work.spend(victims.len() as u64);
-        if self.work.is_over() {
+        if self.work.is_exhausted() {
             return None;
         }
         let mut gone = self.preemptions.gone.clone();
-        victims.iter().for_each(|victim| gone.entry(victim.slot).or_default().extend(given(&self.table, victim)));
-        let window = Window { from: self.now, until, gone: Some(&gone) };
-        pick_in(&self.table, (&self.views[view], places), &self.shapes[shape], window, &mut self.work)
-    }
-}
-
-/// What a victim gives back of a node. One that is suspended gives only its CPUs.
-fn given(table: &crate::table::Table<'_>, victim: &Victim<'_>) -> Option<Release> {
-    let node = table.slots[victim.slot as usize].node.id;
-    let alloc = victim.job.run.as_ref()?.held().find(|alloc| alloc.node == node)?;
-    let all = table.release(victim.job, victim.slot, alloc);
-    let cpus = Share { cpus: all.share.cpus, ..Share::default() };
-    Some(if victim.how.mode == PreemptMode::Suspend { Release { share: cpus, ..all } } else { all })
-}
-
-fn loses_work(table: &crate::table::Table<'_>, victim: &Victim<'_>) -> bool {
-    let node = table.slots[victim.slot as usize].node;
-    match victim.how.mode {
-        PreemptMode::Suspend => false,
-        PreemptMode::Checkpoint => table.state.why_unsavable(victim.job, &node.inventory).is_some(),
-        _ => true,
+        for victim in victims {
+            gone.entry(victim.slot).or_default().extend(victim.release_on(&self.table, victim.slot));
+        }
+        let window = TimeWindow { from: self.now, until: demand.until, gone: Some(&gone) };
+        pick_in(&self.table, &self.views[demand.view], places, &self.shapes[demand.shape], window, &mut self.work)
     }
 }

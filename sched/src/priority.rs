@@ -14,180 +14,229 @@ use gpun_core::{
     view::{Factors, PriorityView, ShareView},
 };
 
-use crate::fair::{Branch, Tree, fraction};
+use crate::fair::{FairBranch, FairTree, fraction};
 
-/// All that priorities are computed from at one time, besides the jobs.
+/// Everything besides the job itself from which priorities are computed at one time.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Ranking {
     now: TimeMs,
-    pub(crate) tree: Tree,
+    pub(crate) tree: FairTree,
     cpus: u64,
     nodes: u64,
     job_factor_most: u32,
     qos_most: u32,
-    /// What each partition has of the weighted resources.
+    /// Each partition's total of each weighted resource, in the order of the weights.
     totals: BTreeMap<String, Vec<u64>>,
-    /// Where qualities of service preempt: each has a higher number than those that give way to it.
+    /// If qualities of service preempt, each has a greater height here than all that it may preempt. Missing means 0.
     heights: BTreeMap<QosId, u32>,
 }
 
-/// A priority in its parts.
+/// A job goes before all jobs of a lower class, whatever their priority. Fields are compared from top to bottom.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PriorityClass {
+    qos_height: u32,
+    partition_tier: u32,
+}
+
+/// A job's priority in one partition, split so that the queue can change the user's part by itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Points {
-    /// It goes before all of a lower class: the height of its quality of service, then its partition's tier.
-    pub class: (u32, u32),
-    /// What the site or the user has decided: association, partition, quality of service, nice.
-    pub given: i64,
-    /// That with age and size, and without what all of the user's jobs share.
+pub(crate) struct PriorityParts {
+    pub class: PriorityClass,
+    /// The part that the site or the user has chosen: association, partition, quality of service and nice value.
+    pub assigned: i64,
+    /// The priority without fair share and lending, which the queue adds for each user.
     pub own: i64,
-    /// Where its user is in the tree; none if `own` is the whole priority.
+    /// The user's branch in the fair tree. `None` means that `own` is the whole priority.
     pub branch: Option<usize>,
 }
 
+/// The terms in which the priorities of jobs of the same kind differ.
+#[derive(Clone, Copy)]
+pub(crate) struct AgeAndNice {
+    weighted_age: i64,
+    nice: i64,
+}
+
+impl PriorityParts {
+    pub fn plus(self, terms: AgeAndNice) -> Self {
+        Self { assigned: self.assigned - terms.nice, own: self.own + terms.weighted_age - terms.nice, ..self }
+    }
+
+    pub fn minus(self, terms: AgeAndNice) -> Self {
+        Self { assigned: self.assigned + terms.nice, own: self.own - terms.weighted_age + terms.nice, ..self }
+    }
+}
+
+/// Returns the sum of weights times factors, which are in millionths. Each call rounds down once.
 fn weighted<const N: usize>(factors: [(u32, u64); N]) -> i64 {
     (factors.into_iter().map(|(weight, factor)| u64::from(weight) * factor).sum::<u64>() / ONE) as i64
 }
 
-/// What a user's place in the tree adds to each job.
-pub(crate) fn shared(weights: &Weights, branch: &Branch) -> i64 {
+/// Returns what fair share and lending add to each of a user's jobs.
+pub(crate) fn user_priority(weights: &Weights, branch: &FairBranch) -> i64 {
     weighted([(weights.fairshare, branch.fairshare), (weights.lent, branch.lent_factor)])
 }
 
 impl Ranking {
-    /// As of that time.
     pub fn new(state: &State, now: TimeMs) -> Self {
         let weights = state.weights();
-        let sized = || state.nodes().take(if weights.job_size > 0 { usize::MAX } else { 0 });
-        let totals = |partition: &Partition| {
-            let total = |(tres, _): &(Tres, u32)| match tres {
-                Tres::License(name) => state.license_total(name).map_or(0, u64::from),
-                _ => state.nodes_of(partition).map(|node| has(node, tres)).sum(),
-            };
-            (partition.name.clone(), weights.tres.iter().map(total).collect())
-        };
-        Self {
+        let mut ranking = Self {
             now,
-            tree: Tree::new(state, now),
-            cpus: sized().map(|node| u64::from(node.inventory.cpus)).sum(),
-            nodes: sized().count() as u64,
+            tree: FairTree::new(state, now),
             job_factor_most: state.partitions().map(|one| one.priority_job_factor.unwrap_or(1)).max().unwrap_or(0),
             qos_most: state.book().all_qos().map(|qos| qos.priority).max().unwrap_or(0),
-            totals: state.partitions().filter(|_| !weights.tres.is_empty()).map(|one| totals(one)).collect(),
-            heights: heights(state),
+            heights: qos_heights(state),
+            ..Self::default()
+        };
+        if weights.job_size > 0 {
+            for node in state.nodes() {
+                ranking.cpus += u64::from(node.inventory.cpus);
+                ranking.nodes += 1;
+            }
         }
+        if !weights.tres.is_empty() {
+            for partition in state.partitions() {
+                let totals = weights.tres.iter().map(|(tres, _)| partition_total(state, partition, tres)).collect();
+                ranking.totals.insert(partition.name.clone(), totals);
+            }
+        }
+        ranking
     }
 
     fn age(&self, weights: &Weights, eligible: TimeMs) -> u64 {
         fraction(self.now.since_s(eligible), weights.max_age_s)
     }
 
-    /// What a job's nice value and age add to `given` and to `own`.
-    pub(crate) fn personal(&self, weights: &Weights, job: &Waiting) -> (i64, i64) {
-        let nice = i64::from(job.nice);
-        (-nice, weighted([(weights.age, self.age(weights, job.eligible))]) - nice)
+    pub(crate) fn age_and_nice(&self, weights: &Weights, job: &Waiting) -> AgeAndNice {
+        let weighted_age = weighted([(weights.age, self.age(weights, job.eligible))]);
+        AgeAndNice { weighted_age, nice: i64::from(job.nice) }
     }
 
-    fn factors(&self, state: &State, job: &Job, partition: &Partition, branch: Option<&Branch>) -> Factors {
+    fn size_factor(&self, weights: &Weights, job: &Job) -> u64 {
+        if weights.job_size == 0 {
+            return 0;
+        }
+        let cpus = fraction(job.spec.cpus_of_job(), self.cpus);
+        let nodes = fraction(job.spec.nodes_min().into(), self.nodes);
+        let size = (cpus + nodes) / 2;
+        if weights.favor_small { ONE - size } else { size }
+    }
+
+    fn tres_factors(&self, state: &State, job: &Job, partition: &Partition) -> Vec<u64> {
+        let Some(totals) = self.totals.get(&partition.name) else { return Vec::new() };
+        let requested = asked(state, &job.spec);
+        let mut factors = Vec::with_capacity(totals.len());
+        for ((tres, _), &total) in state.weights().tres.iter().zip(totals) {
+            factors.push(fraction(requested.get(tres).copied().unwrap_or(0), total));
+        }
+        factors
+    }
+
+    fn factors(&self, state: &State, job: &Job, partition: &Partition, branch: Option<&FairBranch>) -> Factors {
         let weights = state.weights();
-        let age = match job.eligible {
-            // It had its turn, and lost it through no fault of its own.
-            _ if job.moved.is_some() => ONE,
-            since => since.map_or(0, |since| self.age(weights, since)),
-        };
-        let size = || {
-            let cpus = fraction(job.spec.cpus_of_job(), self.cpus);
-            let size = (cpus + fraction(job.spec.nodes_min().into(), self.nodes)) / 2;
-            if weights.favor_small { ONE - size } else { size }
-        };
-        let tres = self.totals.get(&partition.name).map(|totals| {
-            let asks = asked(state, &job.spec);
-            let part =
-                |((tres, _), total): (&(Tres, u32), &u64)| fraction(asks.get(tres).copied().unwrap_or(0), *total);
-            weights.tres.iter().zip(totals).map(part).collect()
-        });
+        // A job that was moved has had its turn, and lost it through no fault of its own.
+        let age = if job.moved.is_some() { ONE } else { job.eligible.map_or(0, |since| self.age(weights, since)) };
         Factors {
             age,
             association: branch.map_or(0, |branch| branch.priority_factor),
-            // One who is new has used nothing.
+            // A user who is not in the tree has used nothing.
             fairshare: branch.map_or(ONE, |branch| branch.fairshare),
-            job_size: if weights.job_size > 0 { size() } else { 0 },
+            job_size: self.size_factor(weights, job),
             partition: fraction(partition.priority_job_factor.unwrap_or(1).into(), self.job_factor_most.into()),
             qos: state.qos_of(job).map_or(0, |qos| fraction(qos.priority.into(), self.qos_most.into())),
             lent: branch.map_or(0, |branch| branch.lent_factor),
-            tres: tres.unwrap_or_default(),
+            tres: self.tres_factors(state, job, partition),
         }
     }
 
-    pub(crate) fn points(&self, state: &State, job: &Job, partition: &Partition) -> Points {
-        let (weights, at) = (state.weights(), self.tree.find(&job.payer()));
-        let branch = at.map(|at| &self.tree.branches[at]);
-        let factors = self.factors(state, job, partition, branch);
-        let given = weighted([
+    pub(crate) fn parts(&self, state: &State, job: &Job, partition: &Partition) -> PriorityParts {
+        let weights = state.weights();
+        let branch = self.tree.find(&job.payer());
+        let factors = self.factors(state, job, partition, branch.map(|at| &self.tree.branches[at]));
+        let class = PriorityClass { qos_height: self.height(job), partition_tier: partition.tier() };
+
+        let by_site = weighted([
             (weights.association, factors.association),
             (weights.partition, factors.partition),
             (weights.qos, factors.qos),
-        ]) - i64::from(job.spec.nice);
-        let tres = weights.tres.iter().zip(&factors.tres).map(|((_, weight), factor)| weighted([(*weight, *factor)]));
-        let own = given + weighted([(weights.age, factors.age)]) + weighted([(weights.job_size, factors.job_size)]);
-        let own = own + tres.sum::<i64>();
-        let class = (self.height(job), partition.tier());
-        let whole = || own + weighted([(weights.fairshare, factors.fairshare), (weights.lent, factors.lent)]);
+        ]);
+        let assigned = by_site - i64::from(job.spec.nice);
+        let mut own =
+            assigned + weighted([(weights.age, factors.age)]) + weighted([(weights.job_size, factors.job_size)]);
+        for (&(_, weight), &factor) in weights.tres.iter().zip(&factors.tres) {
+            own += weighted([(weight, factor)]);
+        }
+        let whole = own + weighted([(weights.fairshare, factors.fairshare), (weights.lent, factors.lent)]);
+
         match job.fixed_priority().map(i64::from) {
-            Some(most) if job.priority_is_most => {
-                Points { class, given: given.min(most), own: whole().min(most), branch: None }
+            Some(cap) if job.priority_is_most => {
+                PriorityParts { class, assigned: assigned.min(cap), own: whole.min(cap), branch: None }
             }
-            Some(fixed) => Points { class, given: fixed, own: fixed, branch: None },
-            None if at.is_none() => Points { class, given, own: whole(), branch: None },
-            None => Points { class, given, own, branch: at },
+            Some(fixed) => PriorityParts { class, assigned: fixed, own: fixed, branch: None },
+            None if branch.is_none() => PriorityParts { class, assigned, own: whole, branch },
+            None => PriorityParts { class, assigned, own, branch },
         }
     }
 
-    /// Above 0 if the job's quality of service preempts another.
+    /// Returns the height of the job's quality of service, which is above 0 if it may preempt another.
     pub(crate) fn height(&self, job: &Job) -> u32 {
         job.charge.and_then(|charge| self.heights.get(&charge.qos?)).copied().unwrap_or(0)
     }
 
-    /// The priority of a job in a partition, as it is shown.
+    /// Returns the priority of a job in a partition, as users see it.
     pub fn priority_in(&self, state: &State, job: &Job, partition: &Partition) -> u32 {
         if job.fixed_priority() == Some(0) {
             return 0;
         }
-        let points = self.points(state, job, partition);
-        let shared = points.branch.map_or(0, |at| shared(state.weights(), &self.tree.branches[at]));
-        (points.own + shared).clamp(1, i64::from(u32::MAX - 1)) as u32
+        let parts = self.parts(state, job, partition);
+        let of_user = parts.branch.map_or(0, |at| user_priority(state.weights(), &self.tree.branches[at]));
+        (parts.own + of_user).clamp(1, i64::from(u32::MAX - 1)) as u32
     }
 
-    /// The highest that a job has in any of its partitions.
+    /// Returns the job's highest priority in any of its partitions.
     pub fn priority(&self, state: &State, job: &Job) -> u32 {
         let all = state.partitions_of(job).map(|partition| self.priority_in(state, job, partition));
         all.max().or(job.fixed_priority()).unwrap_or(1)
     }
 
-    /// A job's priority in each of its partitions, as `sprio` shows it.
+    /// Returns a job's priority in each of its partitions, as `sprio` shows it.
     pub fn views(&self, state: &State, job: &Job) -> Vec<PriorityView> {
         let branch = self.tree.find(&job.payer()).map(|at| &self.tree.branches[at]);
-        let view = |partition: &Partition| PriorityView {
-            job: job.id,
-            partition: partition.name.clone(),
-            uid: job.owner.uid,
-            user: job.owner.user.clone(),
-            account: job.spec.account.clone(),
-            qos: job.spec.qos.clone(),
-            priority: self.priority_in(state, job, partition),
-            nice: job.spec.nice,
-            factors: job.fixed_priority().is_none().then(|| self.factors(state, job, partition, branch)),
-        };
-        state.partitions_of(job).map(|partition| view(partition)).collect()
+        let mut views = Vec::new();
+        for partition in state.partitions_of(job) {
+            let factors = match job.fixed_priority() {
+                Some(_) => None,
+                None => Some(self.factors(state, job, partition, branch)),
+            };
+            views.push(PriorityView {
+                job: job.id,
+                partition: partition.name.clone(),
+                uid: job.owner.uid,
+                user: job.owner.user.clone(),
+                account: job.spec.account.clone(),
+                qos: job.spec.qos.clone(),
+                priority: self.priority_in(state, job, partition),
+                nice: job.spec.nice,
+                factors,
+            });
+        }
+        views
     }
 
-    /// The fair tree, as `sshare` shows it.
+    /// Returns the fair tree, as `sshare` shows it.
     pub fn shares(&self, state: &State) -> Vec<ShareView> {
         self.tree.views(state)
     }
 }
 
-/// How much of a resource a node has.
-fn has(node: &Node, tres: &Tres) -> u64 {
+fn partition_total(state: &State, partition: &Partition, tres: &Tres) -> u64 {
+    match tres {
+        Tres::License(name) => state.license_total(name).map_or(0, u64::from),
+        _ => state.nodes_of(partition).map(|node| node_total(node, tres)).sum(),
+    }
+}
+
+fn node_total(node: &Node, tres: &Tres) -> u64 {
     match tres {
         Tres::Cpu | Tres::Billing => node.inventory.cpus.into(),
         Tres::Memory => node.inventory.memory.0,
@@ -197,17 +246,24 @@ fn has(node: &Node, tres: &Tres) -> u64 {
     }
 }
 
-/// Chains of qualities of service that preempt each other are followed so far.
+/// The longest chain of qualities of service that preempt each other that is followed.
 const HEIGHT_MAX: u32 = 16;
 
-/// A job has to be planned before those that it preempts, or they would take back what they gave up.
-fn heights(state: &State) -> BTreeMap<QosId, u32> {
+/// Computes [`Ranking::heights`]. A job must be planned before those that it preempts, or they would take back the
+/// resources that they gave up.
+fn qos_heights(state: &State) -> BTreeMap<QosId, u32> {
     let mut heights = BTreeMap::new();
-    let is_on = state.settings().preempt.is_some_and(|rules| rules.by == By::Qos);
-    for _ in 0..if is_on { HEIGHT_MAX } else { 0 } {
-        let height = |below: &QosId| heights.get(below).copied().unwrap_or(0) + 1;
-        let next = state.book().all_qos().filter_map(|qos| Some((qos.id, qos.preempt.iter().map(height).max()?)));
-        let next: BTreeMap<QosId, u32> = next.collect();
+    if !state.settings().preempt.is_some_and(|rules| rules.by == By::Qos) {
+        return heights;
+    }
+    for _ in 0..HEIGHT_MAX {
+        let mut next = BTreeMap::new();
+        for qos in state.book().all_qos() {
+            let highest_victim = qos.preempt.iter().map(|victim| heights.get(victim).copied().unwrap_or(0)).max();
+            if let Some(height) = highest_victim {
+                next.insert(qos.id, height + 1);
+            }
+        }
         if next == heights {
             break;
         }

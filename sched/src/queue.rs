@@ -1,7 +1,11 @@
-//! The order in which waiting jobs are looked at: by class, then priority, then number.
+//! The order in which waiting jobs are considered: by class, then priority, then id.
 //!
-//! Each user's jobs form a line that is sorted once. The user's rank moves a whole line, so it can change in the middle of a plan.
-//! Of jobs that are alike, only the first is read; when one does not fit, those that may run as long or longer are passed over.
+//! The jobs of each user are sorted once, and a heap merges these lists. A user's fair share adds the same amount to
+//! all of the user's jobs, so it can change in the middle of a plan without sorting again.
+//!
+//! The state groups jobs of the same *kind*, which differ only in age, nice value and time limit. The priority is
+//! computed in full only for the first job of a kind. When one does not fit, those of its kind with the same or a
+//! longer time limit can be skipped.
 
 use std::{
     cmp::Reverse,
@@ -11,168 +15,204 @@ use std::{
 use gpun_core::{JobId, State, TimeLimit, job::Job, partition::Partition, priority::Weights};
 
 use crate::{
-    fair::Tree,
-    priority::{Points, Ranking, shared},
+    fair::FairTree,
+    priority::{AgeAndNice, PriorityClass, PriorityParts, Ranking, user_priority},
 };
 
-/// A job's place in the queue.
+/// A job's position in the queue. A job whose priority differs between its partitions has an entry for each.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Turn<'a> {
+pub(crate) struct QueueEntry<'a> {
     pub job: &'a Job,
+    /// A copy of the job's id, so that sorting does not read the job.
     id: JobId,
-    /// The partition for which this is its place; none if it is the same for all.
+    /// The partition that this entry is for. `None` means all of the job's partitions.
     pub only: Option<&'a Partition>,
-    pub points: Points,
-    /// The number of its kind in this queue, and its time limit.
-    like: Option<(u32, u32)>,
+    pub priority: PriorityParts,
+    similarity: Option<Similarity>,
 }
 
-impl<'a> Turn<'a> {
-    /// The places of a job.
-    pub fn all_of(state: &'a State, ranking: &Ranking, job: &'a Job, mut each: impl FnMut(Self)) {
-        let turn = |partition: &'a Partition| Self {
-            job,
-            id: job.id,
-            only: Some(partition),
-            points: ranking.points(state, job, partition),
-            like: None,
-        };
-        let mut all = state.partitions_of(job).map(|partition| turn(partition));
-        let Some(first) = all.next() else { return };
-        let others: Vec<Self> = all.collect();
-        if others.iter().all(|other| other.points == first.points) {
-            return each(Self { only: None, ..first });
+#[derive(Debug, Clone, Copy)]
+struct Similarity {
+    /// An index into [`JobQueue::skipped_from_s`].
+    kind: u32,
+    limit_s: u32,
+}
+
+/// The order of entries, greatest first. Fields are compared from top to bottom.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct SortKey {
+    class: PriorityClass,
+    priority: i64,
+    id: Reverse<JobId>,
+}
+
+impl<'a> QueueEntry<'a> {
+    fn new(state: &State, ranking: &Ranking, job: &'a Job, partition: &'a Partition) -> Self {
+        let priority = ranking.parts(state, job, partition);
+        Self { job, id: job.id, only: Some(partition), priority, similarity: None }
+    }
+
+    /// Calls `visit` with each entry of a job.
+    pub fn for_job(state: &'a State, ranking: &Ranking, job: &'a Job, mut visit: impl FnMut(Self)) {
+        let mut entries = state.partitions_of(job).map(|partition| Self::new(state, ranking, job, partition));
+        let Some(first) = entries.next() else { return };
+        let others: Vec<Self> = entries.collect();
+        if others.iter().all(|other| other.priority == first.priority) {
+            return visit(Self { only: None, ..first });
         }
-        std::iter::once(first).chain(others).for_each(each);
+        visit(first);
+        for other in others {
+            visit(other);
+        }
     }
 
-    /// True if it goes before a job to which a start was promised.
+    /// Returns true if this entry goes before a job to which a start was promised. Age, size and fair share do not count.
     pub fn outranks(&self, promised: &Self) -> bool {
-        (self.points.class, self.points.given) > (promised.points.class, promised.points.given)
+        (self.priority.class, self.priority.assigned) > (promised.priority.class, promised.priority.assigned)
     }
 
-    /// True for the same job in the same partition.
-    pub fn is(&self, other: &Self) -> bool {
-        self.id == other.id && self.only.map(|one| &one.name) == other.only.map(|one| &one.name)
+    /// Returns true for the same job in the same partition.
+    pub fn is_same(&self, other: &Self) -> bool {
+        self.id == other.id && self.only.map(|only| &only.name) == other.only.map(|only| &only.name)
     }
 
-    fn is_in_vain(&self, in_vain: &[Option<u32>]) -> bool {
-        self.like.is_some_and(|(kind, limit)| in_vain[kind as usize].is_some_and(|shortest| shortest <= limit))
+    fn is_skipped(&self, skipped_from_s: &[Option<u32>]) -> bool {
+        let Some(Similarity { kind, limit_s }) = self.similarity else { return false };
+        skipped_from_s[kind as usize].is_some_and(|shortest_s| shortest_s <= limit_s)
     }
 
-    fn key(&self, shared: i64) -> Key {
-        (self.points.class, self.points.own + shared, Reverse(self.id))
+    fn sort_key(&self, user_priority: i64) -> SortKey {
+        SortKey { class: self.priority.class, priority: self.priority.own + user_priority, id: Reverse(self.id) }
     }
 }
 
-fn seconds(limit: TimeLimit) -> u32 {
+fn limit_seconds(limit: TimeLimit) -> u32 {
     limit.seconds().and_then(|seconds| seconds.try_into().ok()).unwrap_or(u32::MAX)
 }
 
-type Key = ((u32, u32), i64, Reverse<JobId>);
-
+/// The sorted entries of one user.
 #[derive(Default)]
-struct Line<'a> {
-    turns: Vec<Turn<'a>>,
-    /// How many have had their turn.
-    past: usize,
-    /// What its user's rank adds.
-    shared: i64,
+struct UserQueue<'a> {
+    entries: Vec<QueueEntry<'a>>,
+    /// The index of the next entry.
+    position: usize,
+    user_priority: i64,
 }
 
-/// Jobs that nothing but resources and limits keep from starting.
-pub(crate) struct Queue<'a> {
-    /// One for each branch of the tree, and a last one for jobs whose priority is fixed.
-    lines: Vec<Line<'a>>,
-    heads: BinaryHeap<(Key, usize)>,
-    /// For each kind, the shortest limit with which it was looked at in vain.
-    in_vain: Vec<Option<u32>>,
+impl UserQueue<'_> {
+    fn head_key(&self) -> Option<SortKey> {
+        self.entries.get(self.position).map(|entry| entry.sort_key(self.user_priority))
+    }
 }
 
-impl<'a> Queue<'a> {
-    /// Of the jobs that are `wanted`, with the users as `tree` ranks them.
-    pub fn new(state: &'a State, ranking: &Ranking, tree: &Tree, wanted: impl Fn(&Job) -> bool) -> Self {
-        let fixed = tree.branches.len();
-        let mut lines: Vec<Line<'a>> = std::iter::repeat_with(Line::default).take(fixed + 1).collect();
-        // The turns of the first job of each kind, without its age and nice value.
-        let mut kinds: BTreeMap<usize, Vec<Turn<'a>>> = BTreeMap::new();
-        let mut in_vain = Vec::new();
+/// The jobs that are ready to start, in the order in which they are planned.
+pub(crate) struct JobQueue<'a> {
+    /// A list for each branch of the fair tree, and a last one for the jobs whose priority has no user's part.
+    users: Vec<UserQueue<'a>>,
+    /// The key of the next entry of each list, with the list's index.
+    heads: BinaryHeap<(SortKey, usize)>,
+    /// For each kind, the shortest time limit with which a job did not fit.
+    skipped_from_s: Vec<Option<u32>>,
+}
+
+impl<'a> JobQueue<'a> {
+    /// Builds the queue of the ready jobs that `includes` accepts, with the users' ranks from `tree`. For jobs of one
+    /// kind, `includes` is asked only about the first.
+    pub fn new(state: &'a State, ranking: &Ranking, tree: &FairTree, includes: impl Fn(&Job) -> bool) -> Self {
+        let users = std::iter::repeat_with(UserQueue::default).take(tree.branches.len() + 1).collect();
+        let mut queue = Self { users, heads: BinaryHeap::new(), skipped_from_s: Vec::new() };
+        // The entries of the first job of each kind, without its age and nice value.
+        let mut templates: BTreeMap<usize, Vec<QueueEntry<'a>>> = BTreeMap::new();
         for (id, waiting) in state.ready() {
-            let (job, mut push) =
-                (&*waiting.job, |turn: Turn<'a>| lines[turn.points.branch.unwrap_or(fixed)].turns.push(turn));
+            let job = &*waiting.job;
             let Some(kind) = waiting.kind() else {
-                if wanted(job) {
-                    Turn::all_of(state, ranking, job, push);
+                if includes(job) {
+                    QueueEntry::for_job(state, ranking, job, |entry| queue.push(entry));
                 }
                 continue;
             };
-            let (given, own) = ranking.personal(state.weights(), waiting);
-            let firsts = kinds.entry(kind).or_insert_with(|| {
-                let mut firsts = Vec::new();
-                if wanted(job) {
-                    Turn::all_of(state, ranking, job, |turn| {
-                        let points =
-                            Points { given: turn.points.given - given, own: turn.points.own - own, ..turn.points };
-                        firsts.push(Turn { points, like: Some((in_vain.len() as u32, 0)), ..turn });
-                        in_vain.push(None);
-                    });
-                }
-                firsts
+            let personal = ranking.age_and_nice(state.weights(), waiting);
+            let templates = templates.entry(kind).or_insert_with(|| {
+                if includes(job) { queue.new_templates(state, ranking, job, personal) } else { Vec::new() }
             });
-            for first in firsts {
-                let points = Points { given: first.points.given + given, own: first.points.own + own, ..first.points };
-                let like = first.like.map(|(kind, _)| (kind, seconds(waiting.time_limit)));
-                push(Turn { job, id, points, like, only: first.only });
+            let limit_s = limit_seconds(waiting.time_limit);
+            for template in templates {
+                let priority = template.priority.plus(personal);
+                let similarity = template.similarity.map(|similarity| Similarity { limit_s, ..similarity });
+                queue.push(QueueEntry { job, id, only: template.only, priority, similarity });
             }
         }
-        // Mostly they are in order already. Equal places of one job stay in the order of its partitions.
-        lines.iter_mut().for_each(|line| line.turns.sort_by_key(|turn| Reverse(turn.key(0))));
-        let mut queue = Self { lines, heads: BinaryHeap::new(), in_vain };
+        // The sort is stable, so equal entries of one job stay in the order of its partitions.
+        for user in &mut queue.users {
+            user.entries.sort_by_key(|entry| Reverse(entry.sort_key(0)));
+        }
         queue.reorder(state.weights(), tree);
         queue
     }
 
-    /// Takes in that the users were ranked anew.
-    pub fn reorder(&mut self, weights: &Weights, tree: &Tree) {
-        for (line, branch) in self.lines.iter_mut().zip(&tree.branches) {
-            line.shared = shared(weights, branch);
-        }
-        self.heads = self.lines.iter().enumerate().filter_map(|(at, line)| Some((line.head()?, at))).collect();
+    fn new_templates(
+        &mut self,
+        state: &'a State,
+        ranking: &Ranking,
+        job: &'a Job,
+        personal: AgeAndNice,
+    ) -> Vec<QueueEntry<'a>> {
+        let mut templates = Vec::new();
+        QueueEntry::for_job(state, ranking, job, |entry| {
+            let similarity = Some(Similarity { kind: self.skipped_from_s.len() as u32, limit_s: 0 });
+            self.skipped_from_s.push(None);
+            templates.push(QueueEntry { priority: entry.priority.minus(personal), similarity, ..entry });
+        });
+        templates
     }
 
-    /// Notes that a job did not fit, and that nothing else was left to do for it.
-    pub fn note_in_vain(&mut self, turn: &Turn<'_>) {
-        if let Some((kind, limit)) = turn.like.filter(|_| !turn.is_in_vain(&self.in_vain)) {
-            self.in_vain[kind as usize] = Some(limit);
+    fn push(&mut self, entry: QueueEntry<'a>) {
+        let user = entry.priority.branch.unwrap_or(self.users.len() - 1);
+        self.users[user].entries.push(entry);
+    }
+
+    /// Applies new ranks of the users.
+    pub fn reorder(&mut self, weights: &Weights, tree: &FairTree) {
+        for (user, branch) in self.users.iter_mut().zip(&tree.branches) {
+            user.user_priority = user_priority(weights, branch);
+        }
+        self.heads =
+            self.users.iter().enumerate().filter_map(|(index, user)| Some((user.head_key()?, index))).collect();
+    }
+
+    /// Skips the later jobs of this entry's kind whose time limit is at least as long.
+    pub fn skip_similar(&mut self, entry: &QueueEntry<'_>) {
+        if let Some(Similarity { kind, limit_s }) = entry.similarity
+            && !entry.is_skipped(&self.skipped_from_s)
+        {
+            self.skipped_from_s[kind as usize] = Some(limit_s);
         }
     }
 
-    /// Whose turn it is.
-    pub fn peek(&self) -> Option<Turn<'a>> {
-        let line = &self.lines[self.heads.peek()?.1];
-        line.turns.get(line.past).copied()
+    pub fn peek(&self) -> Option<QueueEntry<'a>> {
+        let &(_, index) = self.heads.peek()?;
+        let user = &self.users[index];
+        user.entries.get(user.position).copied()
     }
 }
 
-impl Line<'_> {
-    fn head(&self) -> Option<Key> {
-        self.turns.get(self.past).map(|turn| turn.key(self.shared))
-    }
-}
+impl<'a> Iterator for JobQueue<'a> {
+    type Item = QueueEntry<'a>;
 
-impl<'a> Iterator for Queue<'a> {
-    type Item = Turn<'a>;
-
-    fn next(&mut self) -> Option<Turn<'a>> {
-        let turn = self.peek()?;
+    fn next(&mut self) -> Option<QueueEntry<'a>> {
+        let entry = self.peek()?;
         let mut top = self.heads.peek_mut()?;
-        let line = &mut self.lines[top.1];
-        line.past += 1;
-        line.past += line.turns[line.past..].iter().take_while(|next| next.is_in_vain(&self.in_vain)).count();
-        match line.head() {
-            Some(key) => top.0 = key,
-            None => drop(PeekMut::pop(top)),
+        let (_, index) = *top;
+        let user = &mut self.users[index];
+        user.position += 1;
+        while user.entries.get(user.position).is_some_and(|next| next.is_skipped(&self.skipped_from_s)) {
+            user.position += 1;
         }
-        Some(turn)
+        if let Some(key) = user.head_key() {
+            *top = (key, index);
+        } else {
+            PeekMut::pop(top);
+        }
+        Some(entry)
     }
 }

@@ -1,4 +1,4 @@
-//! What a job needs, in numbers: jobs that need the same are planned with one look.
+//! A job's needs in numbers, and the test of how many of its tasks fit on a node.
 
 use gpun_core::{
     MemoryMib, NodeId, State,
@@ -10,73 +10,80 @@ use gpun_core::{
     spec::GresRequest,
 };
 
-use crate::{level::Level, lots::Choice};
+use crate::{level::FreeResources, lots::GresChoice, reserved::ReservationAccess};
 
-/// What a job needs in one partition. Equal requests fit on the same nodes.
+/// Whether a node would run a whole job, and so must supply all generic resources that the job asks for in total.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum NodeRole {
+    Sole,
+    OneOfSeveral,
+}
+
+/// A job's needs in one partition. Equal requests fit on the same nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Request<'a> {
-    /// Fewest nodes.
+pub(crate) struct ResourceRequest<'a> {
     pub nodes_min: u32,
-    /// As many nodes as can be had, up to this number, where the tasks follow the nodes; else as `nodes_min`.
+    /// How many nodes to take if they are free. Above `nodes_min` only for a range of nodes without `--ntasks`.
     pub nodes_wanted: u32,
-    /// Most nodes.
     pub nodes_max: u32,
     /// Tasks over all nodes; `None` where each node has `tasks_per_node`.
     pub tasks: Option<u32>,
-    /// Tasks on a node: at most so many, or exactly where `tasks` is `None`.
+    /// The most tasks on a node, or the exact number if `tasks` is `None`.
     pub tasks_per_node: Option<u32>,
-    /// Of each node.
+    /// The requirements on each node.
     pub need: Need<'a>,
     pub memory: Memory,
     pub tmp_disk: MemoryMib,
     pub exclusive: bool,
     pub contiguous: bool,
-    /// Of each node.
+    /// Generic resources on each node.
     pub gres: &'a [GresRequest],
-    /// Of the whole job.
+    /// Generic resources over all nodes together, as with `--gpus`.
     pub gres_total: &'a [GresRequest],
     pub gres_per_task: &'a [GresRequest],
     pub gres_per_socket: &'a [GresRequest],
-    /// Over as many nodes as may be.
+    /// Use as many nodes as possible.
     pub spread: bool,
-    /// Features that are wanted besides, for as long as such nodes are free.
+    /// Further features that the nodes must have in this try. See [`crate::cache::Preference`].
     pub prefer: &'a [String],
-    /// Nodes that all take part.
+    /// Nodes that must all be used.
     pub node_list: &'a [String],
-    /// Nodes besides which none takes part; empty if any may.
+    /// The nodes to choose from. Empty means all.
     pub choice: &'a [String],
     pub exclude: &'a [String],
-    /// Nodes on which the user's number is another person's.
+    /// Nodes on which the user's uid belongs to another person.
     pub other_user: &'a [NodeId],
-    /// Nodes on which its restore has failed.
+    /// Nodes on which the job's restore has failed.
     pub failed_on: &'a [NodeId],
-    /// Reservations whose nodes are closed to the job, as bits by their order.
+    /// See [`ReservationAccess::closed`].
     pub closed: u128,
-    /// The reservation that it shall run in, by its order.
+    /// See [`ReservationAccess::within`].
     pub within: Option<u8>,
-    /// The nodes whose owners do not take it, by the number of their set.
+    /// The result of [`crate::reserved::NodeRestrictions::barred`].
     pub barred: Option<usize>,
 }
 
-impl<'a> Request<'a> {
+impl<'a> ResourceRequest<'a> {
     pub fn new(state: &'a State, job: &'a Job, partition: &Partition) -> Self {
         let spec = &job.spec;
         let nodes_min = spec.nodes_min().max(partition.min_nodes.unwrap_or(1));
-        let most = partition.max_nodes.unwrap_or(u32::MAX);
-        let nodes_max = spec.nodes_max.unwrap_or(u32::MAX).min(most);
-        let follows = spec.ntasks.is_none();
+        let partition_max = partition.max_nodes.unwrap_or(u32::MAX);
+        let nodes_max = spec.nodes_max.unwrap_or(u32::MAX).min(partition_max);
+        let mut nodes_wanted = nodes_min;
+        let mut tasks_per_node = spec.ntasks_per_node;
+        // Without --ntasks, the number of tasks follows from the number of nodes.
+        if spec.ntasks.is_none() {
+            nodes_wanted = spec.nodes_max.unwrap_or(nodes_min).min(partition_max).max(nodes_min);
+            tasks_per_node.get_or_insert(1);
+        }
         let (node_list, choice) = spec.named_nodes();
         let memory = partition.memory_taken(spec.memory, state.settings());
         Self {
             nodes_min,
-            nodes_wanted: if follows {
-                spec.nodes_max.unwrap_or(nodes_min).min(most).max(nodes_min)
-            } else {
-                nodes_min
-            },
+            nodes_wanted,
             nodes_max,
             tasks: spec.ntasks.map(|tasks| tasks.max(1)),
-            tasks_per_node: spec.ntasks_per_node.or(follows.then_some(1)).map(|tasks| tasks.max(1)),
+            tasks_per_node: tasks_per_node.map(|tasks| tasks.max(1)),
             need: Need::of(job),
             memory,
             tmp_disk: spec.tmp_disk.unwrap_or_default(),
@@ -99,52 +106,33 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// The same, as far as reservations and owners let it.
-    pub fn reserved(self, closed: u128, within: Option<u8>, barred: Option<usize>) -> Self {
-        Self { closed, within, barred, ..self }
+    /// Adds the restrictions from reservations and from the terms of machines' owners.
+    pub fn restricted(self, access: ReservationAccess, barred: Option<usize>) -> Self {
+        Self { closed: access.closed, within: access.within, barred, ..self }
     }
 
-    /// Tasks that one node must have at least: all, where they are to be on one node.
+    /// Returns how many tasks a node must hold to run the job by itself.
     pub fn tasks_on_one(&self) -> u32 {
         self.tasks.or(self.tasks_per_node).unwrap_or(1)
     }
 
-    /// True where no number of nodes could do if none can by itself.
+    /// Returns true if several nodes cannot run the job where no single node can.
     pub fn needs_one_node(&self) -> bool {
         self.nodes_max <= 1 || (self.tasks.is_none_or(|tasks| tasks <= 1) && self.gres_total.is_empty())
     }
 
-    /// Fewest tasks of a node that takes part.
+    /// Returns the fewest tasks that each of the job's nodes must hold.
     pub fn tasks_least(&self) -> u32 {
         if self.tasks.is_some() { 1 } else { self.tasks_per_node.unwrap_or(1) }
     }
 
-    /// True where one node may do.
+    /// Returns true if a single node of the planner's choice could satisfy the request.
     pub fn may_be_one_node(&self) -> bool {
         let spreads = self.spread && self.tasks.is_some_and(|tasks| tasks > 1) && self.nodes_max > 1;
         self.nodes_min <= 1 && self.nodes_wanted <= 1 && self.node_list.is_empty() && !spreads
     }
 
-    /// The same, on nodes with the preferred features too.
-    pub fn preferring(self, prefer: &'a [String]) -> Self {
-        Self { prefer, ..self }
-    }
-
-    /// The same, on GPUs with no more memory than this.
-    pub fn on_gpus_up_to(mut self, memory: Option<MemoryMib>) -> Self {
-        self.need.gpus.memory_max = memory;
-        self
-    }
-
-    /// The same, where all nodes have this list of features.
-    pub fn with_set(self, set: Option<&'a [String]>) -> Self {
-        match set {
-            Some(features) => Self { need: Need { features, feature_sets: &[], ..self.need }, ..self },
-            None => self,
-        }
-    }
-
-    /// CPUs of a node for so many tasks and GPUs.
+    /// Returns the CPUs that the job takes on a node with these numbers of tasks and GPUs.
     pub fn cpus_for(&self, node: &Node, tasks: u32, gpus: u32) -> u32 {
         if self.exclusive {
             return node.inventory.cpus;
@@ -152,19 +140,19 @@ impl<'a> Request<'a> {
         self.need.cpus_on(&node.inventory, tasks, gpus)
     }
 
-    /// Memory of a node with so many CPUs and GPUs, in MiB.
+    /// Returns the memory in MiB that the job takes on a node with these numbers of CPUs and GPUs.
     pub fn memory_for(&self, node: &Node, cpus: u32, gpus: u32) -> u64 {
         self.memory.on(&node.inventory, cpus, gpus).0
     }
 
-    /// Memory of a node that takes part with as few tasks as it may, in MiB.
+    /// Returns the memory in MiB that the job takes on a node with as few tasks as possible.
     pub fn memory_least(&self, node: &Node) -> u64 {
-        let (tasks, of_total) = (self.tasks_least(), self.of_total_least(false));
+        let tasks = self.tasks_least();
+        let of_total = self.of_total_least(NodeRole::OneOfSeveral);
         let gpus = self.gpus_of(tasks, &of_total);
         self.memory_for(node, self.cpus_for(node, tasks, gpus), gpus)
     }
 
-    /// True if any generic resource is asked for.
     pub fn has_gres(&self) -> bool {
         !(self.gres.is_empty()
             && self.gres_total.is_empty()
@@ -172,37 +160,30 @@ impl<'a> Request<'a> {
             && self.gres_per_socket.is_empty())
     }
 
-    /// Generic resources of a node with so many tasks; `of_total` says how many it gives of each that the whole job asks for.
+    /// Returns the generic resources that the job takes on a node with `tasks` tasks. `of_total` is that node's part of
+    /// each entry of `gres_total`.
     pub fn gres_of(&self, tasks: u32, of_total: &[u32]) -> impl Iterator<Item = Counted<'a>> {
         let sockets = self.need.layout.sockets_per_node.unwrap_or(1);
-        let times = |requests: &'a [GresRequest], factor: u32| {
-            requests.iter().map(move |one| (one.name.as_str(), one.kind.as_deref(), one.count.saturating_mul(factor)))
+        let from_total = self.gres_total.iter().zip(of_total.to_vec());
+        let all = multiplied(self.gres, 1)
+            .chain(multiplied(self.gres_per_socket, sockets))
+            .chain(multiplied(self.gres_per_task, tasks))
+            .chain(from_total.map(|(gres, count)| (gres.name.as_str(), gres.kind.as_deref(), count)));
+        // Merging allocates, and is needed only if several options may name the same resource.
+        let (merged, unmerged) = if self.has_several_gres_options() {
+            (largest_of_each(&all.collect::<Vec<_>>()), None)
+        } else {
+            (Vec::new(), Some(all))
         };
-        let total = self.gres_total.iter().zip(of_total.to_vec());
-        let all = times(self.gres, 1)
-            .chain(times(self.gres_per_socket, sockets))
-            .chain(times(self.gres_per_task, tasks))
-            .chain(total.map(|(one, count)| (one.name.as_str(), one.kind.as_deref(), count)));
-        // Several words about the same resource hold at once: the one that needs most counts.
-        let has_many = self.has_many_words();
-        let merged = has_many.then(|| {
-            let words: Vec<Counted<'a>> = all.clone().collect();
-            let is_less = |at: usize, (name, kind, count): Counted<'_>| {
-                let same = |(_, other): &(usize, &Counted<'_>)| other.0 == name && other.1 == kind;
-                words.iter().enumerate().filter(same).any(|(other, more)| (more.2, at) > (count, other) && other != at)
-            };
-            words.iter().enumerate().filter(|(at, one)| !is_less(*at, **one)).map(|(_, one)| *one).collect::<Vec<_>>()
-        });
-        merged.into_iter().flatten().chain(all.filter(move |_| !has_many))
+        merged.into_iter().chain(unmerged.into_iter().flatten())
     }
 
-    /// True if more than one option asks for generic resources.
-    fn has_many_words(&self) -> bool {
+    fn has_several_gres_options(&self) -> bool {
         let lists = [self.gres, self.gres_total, self.gres_per_task, self.gres_per_socket];
         lists.iter().filter(|list| !list.is_empty()).count() > 1
     }
 
-    /// GPUs of a node with so many tasks.
+    /// Returns the number of GPUs among [`Self::gres_of`].
     pub fn gpus_of(&self, tasks: u32, of_total: &[u32]) -> u32 {
         if !self.has_gres() {
             return 0;
@@ -211,21 +192,24 @@ impl<'a> Request<'a> {
         gpus.fold(0, |sum, (_, _, count)| sum.saturating_add(count))
     }
 
-    /// What one node must give at least of resources of the whole job: all of them if it is the only one.
-    pub fn of_total_least(&self, alone: bool) -> Vec<u32> {
-        self.gres_total.iter().map(|one| if alone { one.count } else { one.count.min(1) }).collect()
+    /// Returns the least that a node must supply of each entry of `gres_total`.
+    pub fn of_total_least(&self, role: NodeRole) -> Vec<u32> {
+        match role {
+            NodeRole::Sole => self.gres_total.iter().map(|gres| gres.count).collect(),
+            NodeRole::OneOfSeveral => self.gres_total.iter().map(|gres| gres.count.min(1)).collect(),
+        }
     }
 
-    /// True if so many tasks, with what goes along, fit on a node of which this is free.
-    pub fn has_room(&self, node: &Node, level: &Level, gres_free: &[u32], tasks: u32, of_total: &[u32]) -> bool {
+    /// Returns true if `free` has the CPUs, memory and generic resources for `tasks` tasks.
+    pub fn has_room(&self, node: &Node, free: &FreeResources<'_>, tasks: u32, of_total: &[u32]) -> bool {
         let gpus = self.gpus_of(tasks, of_total);
         let cpus = self.cpus_for(node, tasks, gpus);
-        cpus <= level.cpus
-            && self.memory_for(node, cpus, gpus) <= level.memory
-            && (!self.has_gres() || self.gres_split(node, gres_free, tasks, of_total).is_some())
+        cpus <= free.level.cpus
+            && self.memory_for(node, cpus, gpus) <= free.level.memory
+            && (!self.has_gres() || self.gres_split(node, &free.gres, tasks, of_total).is_some())
     }
 
-    /// True if nothing but other jobs and the node's health could keep this request from it.
+    /// Returns true if the node's fixed properties allow this request.
     pub fn admits(&self, node: &Node) -> bool {
         self.need.admits(&node.inventory)
             && !self.other_user.contains(&node.id)
@@ -234,57 +218,73 @@ impl<'a> Request<'a> {
             && self.tmp_disk <= node.inventory.tmp_disk
     }
 
-    /// How many tasks fit on a node of which this is free; `alone` if no other node takes part.
-    pub fn tasks_on(&self, node: &Node, level: &Level, gres_free: &[u32], alone: bool) -> u32 {
-        let inventory = &node.inventory;
-        if level.cpus == 0 || (self.exclusive && (level.jobs > 0 || level.cpus < inventory.cpus)) {
+    /// Returns how many tasks fit into `free` on a node, or 0 if that is less than [`Self::tasks_least`].
+    pub fn tasks_on(&self, node: &Node, free: &FreeResources<'_>, role: NodeRole) -> u32 {
+        let level = free.level;
+        if level.cpus == 0 || (self.exclusive && (level.jobs > 0 || level.cpus < node.inventory.cpus)) {
             return 0;
         }
-        let each = self.need.cpus_per_task.saturating_mul(self.need.layout.cpus_for_one(inventory));
-        let by_cpus = if self.need.overcommit { u32::MAX } else { level.cpus / each };
-        let all_or_none = |fits: bool| if fits { u32::MAX } else { 0 };
-        let by_memory = match self.memory {
-            Memory::PerCpu(mib) if !self.exclusive && !self.need.overcommit => {
-                let one_task = mib.saturating_mul(u64::from(each)).max(1);
-                u32::try_from(level.memory / one_task).unwrap_or(u32::MAX)
-            }
-            Memory::PerGpu(_) => u32::MAX,
-            _ => all_or_none(self.memory_for(node, self.cpus_for(node, 1, 0), 0) <= level.memory),
-        };
-        let by_layout = self.need.layout.tasks_max(inventory).min(self.tasks_per_node.unwrap_or(u32::MAX));
-        let mut fits = by_cpus.min(by_memory).min(by_layout);
+        let mut tasks_max = self.tasks_by_cpus_and_memory(node, free);
+        if tasks_max < self.tasks_least() {
+            return 0;
+        }
         if !self.has_gres() && self.need.mincpus == 0 {
-            return if fits >= self.tasks_least() { fits } else { 0 };
+            return tasks_max;
         }
-        let of_total = self.of_total_least(alone);
-        let all: u32 = gres_free.iter().fold(0, |sum, count| sum.saturating_add(*count));
-        let mut per_task = self.gres_per_task.iter().filter(|one| one.count > 0).peekable();
-        let has_room = |tasks: u32| self.has_room(node, level, gres_free, tasks, &of_total);
-        if per_task.peek().is_none() {
-            return if fits >= self.tasks_least() && has_room(1) { fits } else { 0 };
+        let of_total = self.of_total_least(role);
+        if self.gres_per_task.iter().all(|gres| gres.count == 0) {
+            return if self.has_room(node, free, 1, &of_total) { tasks_max } else { 0 };
         }
-        for one in per_task {
-            fits = fits.min(all / one.count);
+        for gres in self.gres_per_task {
+            if let Some(tasks) = free.gres_sum().checked_div(gres.count) {
+                tasks_max = tasks_max.min(tasks);
+            }
         }
-        // More tasks never need less.
-        most(self.tasks_least(), fits, has_room).unwrap_or(0)
+        // Bisection works because more tasks never need fewer resources.
+        greatest_where(self.tasks_least(), tasks_max, |tasks| self.has_room(node, free, tasks, &of_total)).unwrap_or(0)
     }
 
-    /// How many of each of the node's lots to take; `None` if that is not there.
+    /// Returns an upper bound on the tasks that fit, which ignores generic resources.
+    fn tasks_by_cpus_and_memory(&self, node: &Node, free: &FreeResources<'_>) -> u32 {
+        let level = free.level;
+        let cpus_per_task = self.need.cpus_per_task.saturating_mul(self.need.layout.cpus_for_one(&node.inventory));
+        let by_cpus = if self.need.overcommit { u32::MAX } else { level.cpus / cpus_per_task };
+        let by_memory = match self.memory {
+            Memory::PerCpu(mib) if !self.exclusive && !self.need.overcommit => {
+                let mib_per_task = mib.saturating_mul(u64::from(cpus_per_task)).max(1);
+                u32::try_from(level.memory / mib_per_task).unwrap_or(u32::MAX)
+            }
+            Memory::PerGpu(_) => u32::MAX,
+            _ if self.memory_for(node, self.cpus_for(node, 1, 0), 0) <= level.memory => u32::MAX,
+            _ => 0,
+        };
+        let by_layout = self.need.layout.tasks_max(&node.inventory).min(self.tasks_per_node.unwrap_or(u32::MAX));
+        by_cpus.min(by_memory).min(by_layout)
+    }
+
+    /// Returns how many to take from each of the node's lots, or `None` if too few are free.
     pub fn gres_split(&self, node: &Node, free: &[u32], tasks: u32, of_total: &[u32]) -> Option<Vec<u32>> {
-        let mut choice = Choice::new(&node.inventory, self.need.gpus, free);
-        let (typed, any): (Vec<_>, Vec<_>) = self.gres_of(tasks, of_total).partition(|(_, kind, _)| kind.is_some());
-        let asked = typed.iter().chain(&any);
-        asked.clone().try_for_each(|one| choice.take(*one))?;
+        let mut choice = GresChoice::new(&node.inventory, self.need.gpus, free);
+        // Requests for a type go first, so that the others do not use up that type.
+        let (typed, untyped): (Vec<_>, Vec<_>) = self.gres_of(tasks, of_total).partition(|(_, kind, _)| kind.is_some());
+        for &wanted in typed.iter().chain(&untyped) {
+            if !choice.take(wanted) {
+                return None;
+            }
+        }
         if self.exclusive {
-            // Nobody else could use the others.
-            asked.filter(|(_, _, count)| *count > 0).for_each(|(name, ..)| choice.take_rest(name));
+            // No other job could use the remaining devices.
+            for &(name, _, count) in typed.iter().chain(&untyped) {
+                if count > 0 {
+                    choice.take_rest(name);
+                }
+            }
         }
         Some(choice.taken)
     }
 
-    /// The least that a node must have free for so many tasks: what the tree of peaks is searched with.
-    pub fn bound(&self, tasks: u32) -> Bound {
+    /// Returns a lower bound on what a node must have free for `tasks` tasks. Views are searched with it.
+    pub fn min_free(&self, tasks: u32) -> MinFree {
         let cpus = if self.exclusive || self.need.overcommit {
             1
         } else {
@@ -298,31 +298,60 @@ impl<'a> Request<'a> {
         };
         let cpus = cpus.max(self.need.mincpus);
         let gres = self.gres.iter().map(|request| request.count).fold(0, u32::saturating_add);
-        Bound { cpus, memory, gres, idle: self.exclusive, whole_memory: self.memory == Memory::Whole }
+        MinFree { cpus, memory, gres, idle: self.exclusive, whole_memory: self.memory == Memory::Whole }
     }
 }
 
-/// The greatest number of a range for which `holds`, where it holds for all smaller ones of the range too; `None` if for none.
-pub(crate) fn most(least: u32, greatest: u32, mut holds: impl FnMut(u32) -> bool) -> Option<u32> {
-    if least > greatest || !holds(least) {
+/// Returns the feature sets of which all of a job's nodes must share one, in the order in which to try them. A job
+/// without such a constraint has the single entry `None`.
+pub(crate) fn feature_sets_of(job: &Job) -> impl Iterator<Item = Option<&[String]>> {
+    let mut sets = job.spec.common_sets().map(|set| set.as_slice());
+    std::iter::once(sets.next()).chain(sets.map(Some))
+}
+
+fn multiplied(requests: &[GresRequest], factor: u32) -> impl Iterator<Item = Counted<'_>> {
+    requests.iter().map(move |gres| (gres.name.as_str(), gres.kind.as_deref(), gres.count.saturating_mul(factor)))
+}
+
+/// Keeps the largest request for each name and type, and the first of equal ones. Options that name the same resource
+/// apply at once rather than adding up.
+fn largest_of_each<'a>(requests: &[Counted<'a>]) -> Vec<Counted<'a>> {
+    let mut largest = Vec::new();
+    for (index, &(name, kind, count)) in requests.iter().enumerate() {
+        let is_covered = requests.iter().enumerate().any(|(other, &(other_name, other_kind, other_count))| {
+            other_name == name && other_kind == kind && (other_count > count || (other_count == count && other < index))
+        });
+        if !is_covered {
+            largest.push((name, kind, count));
+        }
+    }
+    largest
+}
+
+/// Returns the greatest number in `low..=high` for which `holds` is true. It must be true for all smaller ones too.
+pub(crate) fn greatest_where(mut low: u32, mut high: u32, mut holds: impl FnMut(u32) -> bool) -> Option<u32> {
+    if low > high || !holds(low) {
         return None;
     }
-    let (mut low, mut high) = (least, greatest);
     while low < high {
         let middle = low + (high - low).div_ceil(2);
-        if holds(middle) { low = middle } else { high = middle - 1 }
+        if holds(middle) {
+            low = middle;
+        } else {
+            high = middle - 1;
+        }
     }
     Some(low)
 }
 
-/// What a node must have free at least.
+/// The least that a node must have free.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Bound {
+pub(crate) struct MinFree {
     pub cpus: u32,
     pub memory: u64,
     pub gres: u32,
-    /// No job at all.
+    /// The node must have no jobs.
     pub idle: bool,
-    /// All of its memory.
+    /// All of the node's memory must be free.
     pub whole_memory: bool,
 }

@@ -1,4 +1,4 @@
-//! Reservations as the planner sees them: which slots each has, and to which jobs it is closed. Likewise their owners' terms.
+//! The nodes that are closed to a job because of a reservation or because of their owners' terms.
 
 use std::{cell::RefCell, collections::BTreeMap};
 
@@ -9,22 +9,33 @@ use gpun_core::{
     reservation::{Flag, Reservation, Unusable},
 };
 
-use crate::{Verdict, request::Request, table::Table};
+use crate::{Verdict, request::ResourceRequest, table::NodeTable};
 
-/// More than so many reservations are not planned with: those that start last are left to `apply`, which refuses.
-const MOST: usize = 128;
+/// The most reservations that a plan knows, one for each bit of [`ReservationAccess::closed`]. Those that start last
+/// are left to `apply`, which refuses a placement that conflicts with them.
+const RESERVATIONS_MAX: usize = 128;
 
-/// All reservations, those that start first before others.
-pub(crate) struct Reserved<'a> {
+/// The reservations and owners' terms that restrict where jobs run.
+pub(crate) struct NodeRestrictions<'a> {
+    /// The reservations by start time, each with its slots in ascending order.
     all: Vec<(&'a Reservation, Vec<u32>)>,
     /// The nodes that have terms, with their slots.
     on_terms: Vec<(&'a Node, Vec<u32>)>,
-    barred: RefCell<Barred>,
+    barred: RefCell<RestrictionCache>,
+}
+
+/// The effect of the reservations on a job that starts now. Reservations are numbered in the order of their starts.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ReservationAccess {
+    /// A bit for each reservation whose nodes are closed to the job.
+    pub closed: u128,
+    /// The reservation to whose nodes the job is confined.
+    pub within: Option<u8>,
 }
 
 /// The properties of a job that decide which owners take it.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Guest {
+struct GuestKey {
     user: String,
     account: Option<String>,
     time_limit: TimeLimit,
@@ -35,7 +46,7 @@ struct Guest {
     may_spread: bool,
 }
 
-impl Guest {
+impl GuestKey {
     fn of(state: &State, job: &Job) -> Self {
         let spec = &job.spec;
         Self {
@@ -52,49 +63,63 @@ impl Guest {
 
 /// The slots whose owners restrict a job.
 #[derive(Default, PartialEq)]
-struct Restrictions {
+struct OwnerRestrictions {
     closed: Vec<u32>,
     /// The hours of these end before the job does. It could not be saved if it had further nodes.
     only_alone: Vec<u32>,
 }
 
-/// The sets of slots that are closed to some job, each once: jobs with the same one share their shapes.
+/// The distinct restrictions of all jobs so far. Jobs with equal restrictions get the same index, and so can share a
+/// shape.
 #[derive(Default)]
-struct Barred {
-    sets: Vec<Restrictions>,
-    of_guest: BTreeMap<Guest, Option<usize>>,
+struct RestrictionCache {
+    sets: Vec<OwnerRestrictions>,
+    of_guest: BTreeMap<GuestKey, Option<usize>>,
 }
 
-impl<'a> Reserved<'a> {
-    pub fn new(state: &'a State, table: &Table<'_>) -> Self {
+impl RestrictionCache {
+    fn index_of(&mut self, restrictions: OwnerRestrictions) -> Option<usize> {
+        if restrictions == OwnerRestrictions::default() {
+            return None;
+        }
+        if let Some(index) = self.sets.iter().position(|known| *known == restrictions) {
+            return Some(index);
+        }
+        self.sets.push(restrictions);
+        Some(self.sets.len() - 1)
+    }
+}
+
+impl<'a> NodeRestrictions<'a> {
+    pub fn new(state: &'a State, table: &NodeTable<'_>) -> Self {
         let mut all: Vec<&Reservation> = state.reservations().collect();
-        all.sort_by_key(|one| one.start);
-        all.truncate(MOST);
-        let all = all.into_iter().map(|one| (one, table.slots_named(state, &one.nodes))).collect();
+        all.sort_by_key(|reservation| reservation.start);
+        all.truncate(RESERVATIONS_MAX);
+        let all =
+            all.into_iter().map(|reservation| (reservation, table.slots_named(state, &reservation.nodes))).collect();
         let on_terms = state.nodes().filter(|node| node.inventory.terms.is_some());
         let on_terms = on_terms.map(|node| (&**node, table.slots_named(state, std::slice::from_ref(&node.name))));
         Self { all, on_terms: on_terms.collect(), barred: RefCell::default() }
     }
 
-    /// The number of the set of slots whose owners do not take a job that starts now; none: all take it.
+    /// Returns the index of the restrictions that owners place on a job that starts now, or `None` if there are none.
     pub fn barred(&self, state: &State, job: &Job, now: TimeMs) -> Option<usize> {
-        self.on_terms.first()?;
-        let Barred { sets, of_guest } = &mut *self.barred.borrow_mut();
-        *of_guest.entry(Guest::of(state, job)).or_insert_with_key(|guest| {
-            let restrictions = self.restrictions(state, job, guest, now);
-            if restrictions == Restrictions::default() {
-                return None;
-            }
-            sets.iter().position(|set| *set == restrictions).or_else(|| {
-                sets.push(restrictions);
-                Some(sets.len() - 1)
-            })
-        })
+        if self.on_terms.is_empty() {
+            return None;
+        }
+        let mut cache = self.barred.borrow_mut();
+        let guest = GuestKey::of(state, job);
+        if let Some(&known) = cache.of_guest.get(&guest) {
+            return known;
+        }
+        let index = cache.index_of(self.restrictions(state, job, &guest, now));
+        cache.of_guest.insert(guest, index);
+        index
     }
 
-    fn restrictions(&self, state: &State, job: &Job, guest: &Guest, now: TimeMs) -> Restrictions {
+    fn restrictions(&self, state: &State, job: &Job, guest: &GuestKey, now: TimeMs) -> OwnerRestrictions {
         let end = job.time_limit.end_after(now);
-        let mut restrictions = Restrictions::default();
+        let mut restrictions = OwnerRestrictions::default();
         for (node, slots) in &self.on_terms {
             let closes = node.inventory.terms.as_ref().and_then(|terms| terms.closes);
             if state.bar(&node.inventory, job, now).is_some() {
@@ -107,21 +132,22 @@ impl<'a> Reserved<'a> {
         restrictions
     }
 
-    /// The slots whose owners do not take a request.
-    pub fn barred_slots(&self, request: &Request<'_>) -> Vec<u32> {
+    /// Returns the slots whose owners do not accept a request.
+    pub fn barred_slots(&self, request: &ResourceRequest<'_>) -> Vec<u32> {
         request.barred.map(|set| self.barred.borrow().sets[set].closed.clone()).unwrap_or_default()
     }
 
     /// Returns the slots whose owners take a request only if it has no other node, ascending.
-    pub fn only_alone_slots(&self, request: &Request<'_>) -> Vec<u32> {
+    pub fn only_alone_slots(&self, request: &ResourceRequest<'_>) -> Vec<u32> {
         request.barred.map(|set| self.barred.borrow().sets[set].only_alone.clone()).unwrap_or_default()
     }
 
-    /// What reservations mean for a job that starts now: bits of those that are closed to it, and the one that it runs in.
-    /// `Err` if it can't start now whatever is free.
-    pub fn of(&self, state: &State, job: &Job, now: TimeMs) -> Result<(u128, Option<u8>), Verdict> {
+    /// Returns the effect of the reservations on a job that starts now, or a verdict if its own reservation keeps it
+    /// from starting.
+    pub fn access(&self, state: &State, job: &Job, now: TimeMs) -> Result<ReservationAccess, Verdict> {
+        let mut access = ReservationAccess::default();
         if self.all.is_empty() && job.spec.reservation.is_none() {
-            return Ok((0, None));
+            return Ok(access);
         }
         let until = job.time_limit.end_after(now);
         let own = match state.own_reservation(job, now) {
@@ -132,50 +158,60 @@ impl<'a> Reserved<'a> {
             }
             Err(Unusable::TooShort) => return Err(Verdict::of(Reason::Reservation)),
         };
-        let (mut closed, mut within) = (0, None);
-        for (at, (one, _)) in self.all.iter().enumerate() {
-            if own.is_some_and(|own| own.name == one.name) {
-                within = (!one.has(Flag::Flex)).then_some(at as u8);
-            } else if one.overlaps(now, until) {
-                closed |= 1 << at;
+        for (index, (reservation, _)) in self.all.iter().enumerate() {
+            if own.is_some_and(|own| own.name == reservation.name) {
+                if !reservation.has(Flag::Flex) {
+                    access.within = Some(index as u8);
+                }
+            } else if reservation.overlaps(now, until) {
+                access.closed |= 1 << index;
             }
         }
-        Ok((closed, within))
+        Ok(access)
     }
 
     /// Adds the slots that are closed to a request.
-    pub fn exclude(&self, request: &Request<'_>, slots: u32, excluded: &mut Vec<u32>) {
+    pub fn exclude(&self, request: &ResourceRequest<'_>, slot_count: u32, excluded: &mut Vec<u32>) {
         for (at, (_, slots)) in self.all.iter().enumerate() {
             if request.closed & (1 << at) != 0 {
                 excluded.extend(slots);
             }
         }
         if let Some((_, inside)) = request.within.and_then(|at| self.all.get(usize::from(at))) {
-            excluded.extend((0..slots).filter(|slot| inside.binary_search(slot).is_err()));
+            excluded.extend((0..slot_count).filter(|slot| inside.binary_search(slot).is_err()));
         }
         excluded.extend(self.barred_slots(request));
         excluded.sort_unstable();
         excluded.dedup();
     }
 
-    /// True if neither a reservation nor the end of its owner's hours closes a slot to a job that starts at a later time.
-    pub fn is_open(&self, table: &Table<'_>, job: &Job, slot: u32, start: TimeMs) -> bool {
-        let (until, inventory) = (job.time_limit.end_after(start), &table.slots[slot as usize].node.inventory);
-        let is_closed = |(one, slots): &(&Reservation, Vec<u32>)| {
-            let is_own = job.spec.reservation.as_ref() == Some(&one.name);
-            !is_own && one.overlaps(start, until) && slots.binary_search(&slot).is_ok()
-        };
-        let is_over = inventory.terms.as_ref().is_some_and(|terms| terms.closes.is_some_and(|closes| closes <= start));
-        !is_over && table.state.bar(inventory, job, start).is_none() && !self.all.iter().any(is_closed)
+    /// Returns true if neither a reservation nor its owner's terms close a slot to a job that starts at `start`.
+    pub fn is_open(&self, table: &NodeTable<'_>, job: &Job, slot: u32, start: TimeMs) -> bool {
+        let inventory = &table.node(slot).inventory;
+        let closes = inventory.terms.as_ref().and_then(|terms| terms.closes);
+        if closes.is_some_and(|closes| closes <= start) || table.state.bar(inventory, job, start).is_some() {
+            return false;
+        }
+        let until = job.time_limit.end_after(start);
+        for (reservation, slots) in &self.all {
+            let is_own = job.spec.reservation.as_ref() == Some(&reservation.name);
+            if !is_own && reservation.overlaps(start, until) && slots.binary_search(&slot).is_ok() {
+                return false;
+            }
+        }
+        true
     }
 
-    /// When the slots of reservations are free again.
+    /// Returns the end of each reservation with each of its slots.
     pub fn ends(&self) -> impl Iterator<Item = (TimeMs, u32)> {
-        self.all.iter().flat_map(|(one, slots)| slots.iter().map(|slot| (one.end, *slot)))
+        self.all.iter().flat_map(|(reservation, slots)| slots.iter().map(|slot| (reservation.end, *slot)))
     }
 
-    /// True if one of these reservations is for maintenance.
+    /// Returns true if one of the reservations in the bit set `closed` is for maintenance.
     pub fn has_maintenance(&self, closed: u128) -> bool {
-        self.all.iter().enumerate().any(|(at, (one, _))| closed & (1 << at) != 0 && one.has(Flag::Maint))
+        self.all
+            .iter()
+            .enumerate()
+            .any(|(at, (reservation, _))| closed & (1 << at) != 0 && reservation.has(Flag::Maint))
     }
 }

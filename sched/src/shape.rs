@@ -1,62 +1,69 @@
-//! A request in one partition, and what this plan already knows of it.
+//! A request in one view, together with the results of this plan's earlier searches for it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::{State, TimeMs, node::Node};
 
 use crate::{
-    request::{Bound, Request},
-    reserved::Reserved,
-    table::Table,
-    view::View,
+    request::{MinFree, ResourceRequest},
+    reserved::NodeRestrictions,
+    table::NodeTable,
+    view::PartitionView,
 };
 
-/// What the plan knows of all jobs with the same request.
-pub(crate) struct Shape<'a> {
-    pub request: Request<'a>,
-    /// What each node that takes part has free at least.
-    pub least: Bound,
+/// The facts that all jobs with the same request in the same view share.
+pub(crate) struct JobShape<'a> {
+    pub request: ResourceRequest<'a>,
+    /// The least that each of the job's nodes must have free.
+    pub least: MinFree,
     /// Slots that must be among the allocated ones, ascending.
     pub required: Vec<u32>,
-    /// Slots that must not be, ascending.
+    /// Slots that must not be allocated, ascending.
     pub excluded: Vec<u32>,
-    /// Those of them whose owners do not take it.
+    /// The excluded slots whose owners do not accept the job.
     pub barred: Vec<u32>,
-    /// Slots whose owners take it only if it has no other node, ascending.
+    /// Slots whose owners accept the job only if it has no other node, ascending.
     pub only_alone: Vec<u32>,
     /// Some required node is not in the partition or not in the cluster.
     pub required_missing: bool,
-    /// How far searches for a start now have come.
-    pub search: Search,
-    /// Why it fits on no set of the nodes that take jobs, were they all free; once that was asked.
-    pub never: Option<Option<Never>>,
+    pub search: SearchProgress,
+    /// The cached reason why the request would not fit even if all jobs ended. The outer `None` means not computed yet.
+    pub obstacle: Option<Option<FitObstacle>>,
 }
 
-/// What is free only shrinks while a plan is made, and no more is free for a long job than for a short one. So a search goes on
-/// where the last one ended that was for no later an end.
+/// How far the searches for a start now have come.
+///
+/// Free resources only shrink during a plan, and no more is free for a long job than for a short one. So a search can
+/// continue where an earlier one ended, if that was for the same or an earlier end.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Search {
-    /// For a job that ends then or later, no node before this place of the view fits by itself.
+pub(crate) struct SearchProgress {
+    /// For a job that ends at the key or later, no node before this place of the view fits by itself.
     pub passed: BTreeMap<TimeMs, usize>,
-    /// For a job that ends then or later, nothing fits.
-    pub over: Option<TimeMs>,
+    /// A job that ends at this time or later does not fit at all.
+    pub fails_from: Option<TimeMs>,
 }
 
-/// Why a request can't be run by the nodes that take jobs.
+/// Why a request would not fit even if all running jobs ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Never {
-    /// It named nodes that take no jobs.
+pub(crate) enum FitObstacle {
+    /// The request names nodes that accept no jobs.
     NamedNodesUnavailable,
-    /// With the nodes that are down or drained it could.
+    /// The request would fit if the nodes that are down or drained were in service.
     NodesUnavailable,
-    /// Not with all nodes.
+    /// The request would not fit even with all nodes in service.
     Impossible,
 }
 
-impl<'a> Shape<'a> {
-    pub fn new(state: &State, table: &Table<'_>, view: &View, reserved: &Reserved<'_>, request: Request<'a>) -> Self {
+impl<'a> JobShape<'a> {
+    pub fn new(
+        state: &State,
+        table: &NodeTable<'_>,
+        view: &PartitionView,
+        reserved: &NodeRestrictions<'_>,
+        request: ResourceRequest<'a>,
+    ) -> Self {
         let required = table.slots_named(state, request.node_list);
-        let named = request.node_list.iter().collect::<std::collections::BTreeSet<_>>().len();
+        let named = request.node_list.iter().collect::<BTreeSet<_>>().len();
         let required_missing = required.len() < named || required.iter().any(|slot| view.place_of(*slot).is_none());
         let mut excluded = table.slots_named(state, request.exclude);
         if !request.choice.is_empty() {
@@ -70,13 +77,13 @@ impl<'a> Shape<'a> {
         Self {
             barred: reserved.barred_slots(&request),
             only_alone: reserved.only_alone_slots(&request),
-            least: request.bound(request.tasks_least()),
+            least: request.min_free(request.tasks_least()),
             request,
             required,
             excluded,
             required_missing,
             search: Default::default(),
-            never: None,
+            obstacle: None,
         }
     }
 
@@ -84,7 +91,11 @@ impl<'a> Shape<'a> {
         self.only_alone.binary_search(&slot).is_ok()
     }
 
-    /// True if nothing but other jobs and the node's health could keep this request from it.
+    pub fn requires_unusable_node(&self, table: &NodeTable<'_>) -> bool {
+        self.required.iter().any(|&slot| !table.is_usable(slot))
+    }
+
+    /// Returns true if only free resources and the node's health decide whether the request can use the node.
     pub fn admits(&self, slot: u32, node: &Node) -> bool {
         self.excluded.binary_search(&slot).is_err() && self.request.admits(node)
     }

@@ -1,4 +1,4 @@
-//! What a waiting job and its partitions tell without a look at the nodes.
+//! The reasons for a job to wait that do not depend on free resources: holds, dependencies, limits and its partitions.
 
 use gpun_core::{
     State, TimeMs,
@@ -8,7 +8,7 @@ use gpun_core::{
 
 use crate::Verdict;
 
-/// Why a job can't start now whatever is free; `None` if only nodes decide.
+/// Returns why a job cannot start now whatever is free, or `None` if only resources decide.
 pub(crate) fn of_job(state: &State, job: &Job, now: TimeMs) -> Option<Verdict> {
     if job.hold != Hold::None {
         let by = if job.hold == Hold::User { Reason::HeldUser } else { Reason::HeldAdmin };
@@ -32,19 +32,23 @@ pub(crate) fn of_job(state: &State, job: &Job, now: TimeMs) -> Option<Verdict> {
     Some(Verdict::of(first.unwrap_or(Reason::PartitionDown)))
 }
 
-/// As [`of_job`], for what does not depend on the partition and stands after it.
+/// Returns the reasons of [`of_job`] that are checked after the partition: the deadline and the limits.
 pub(crate) fn of_job_itself(state: &State, job: &Job, now: TimeMs) -> Option<Verdict> {
-    let late = |deadline| job.time_limit.end_after(now).is_some_and(|end| end > deadline);
-    if job.spec.deadline.is_some_and(late) {
+    if let Some(deadline) = job.spec.deadline
+        && job.time_limit.end_after(now).is_some_and(|end| end > deadline)
+    {
         return Some(Verdict::of(Reason::DeadLine));
     }
     if let Some(policy) = state.policy_of(job, None) {
         return Some(Verdict::of(Reason::Policy(policy)));
     }
-    (!state.array_may_start(job)).then(|| Verdict::of(Reason::ArrayTaskLimit))
+    if !state.array_may_start(job) {
+        return Some(Verdict::of(Reason::ArrayTaskLimit));
+    }
+    None
 }
 
-/// Why a job can't start in a partition whatever is free.
+/// Returns why a job cannot start in a partition whatever is free.
 pub(crate) fn of_partition(job: &Job, partition: &Partition) -> Option<Reason> {
     match partition.state {
         PartitionState::Up | PartitionState::Drain => {}
@@ -69,5 +73,8 @@ pub(crate) fn of_partition(job: &Job, partition: &Partition) -> Option<Reason> {
     }
     let too_many = partition.max_nodes.is_some_and(|most| job.spec.nodes_min() > most);
     let too_few = partition.min_nodes.zip(job.spec.nodes_max).is_some_and(|(fewest, most)| most < fewest);
-    (too_many || too_few).then_some(Reason::PartitionNodeLimit)
+    if too_many || too_few {
+        return Some(Reason::PartitionNodeLimit);
+    }
+    None
 }

@@ -1,4 +1,4 @@
-//! The nodes in the order in which they are used, and what is free on them.
+//! The plan's working copy of the nodes, in the order in which they are used, with their free resources.
 
 use std::{
     cell::OnceCell,
@@ -8,96 +8,103 @@ use std::{
 
 use gpun_core::{
     IndexSet, MemoryMib, NodeId, State, TimeMs,
-    gpu::Lot,
+    index_set::Range,
     job::{GresAlloc, NodeAlloc},
     layout::GPU,
     node::{Liveness, Node},
 };
 
 use crate::{
-    level::{Free, Level, Levels, Share},
+    level::{FreeLevel, FreeResources, FreeTable, NodeShare},
     natural,
-    request::{Request, most},
-    shape::Shape,
-    timeline::{Hold, NEVER, Release, Timeline, Window, whole},
-    view::Peak,
+    pick::NodeTasks,
+    request::{NodeRole, ResourceRequest, greatest_where},
+    shape::JobShape,
+    timeline::{BackfillHold, ExpectedRelease, NEVER, TimeWindow, Timeline, all_resources},
+    view::MaxFree,
 };
 
-/// A node of the plan.
+/// A node in the table.
 #[derive(Debug, Clone)]
-pub(crate) struct Slot<'a> {
+pub(crate) struct NodeSlot<'a> {
     pub node: &'a Node,
-    /// Takes jobs now.
+    /// The node accepts jobs now.
     pub usable: bool,
-    /// The place among all nodes by name.
+    /// The position in natural name order: `n2` comes before `n10`.
     pub rank: u32,
-    /// When its owner lends it again, if only that keeps it from taking jobs.
+    /// When the owner lends the node again, if nothing else keeps it from accepting jobs.
     pub opens: Option<TimeMs>,
-    /// The first time for which room is kept on it.
+    /// The start of the node's earliest hold.
     pub first_hold: TimeMs,
 }
 
-/// Numbers taken on one node by this plan too.
+/// The CPUs and devices of a node that are taken, including those that this plan has allocated.
 #[derive(Debug, Clone)]
-struct Picked<'a> {
+struct TakenIndexes<'a> {
     cpus: IndexSet,
     gres: BTreeMap<&'a str, IndexSet>,
 }
 
-/// All nodes: lighter ones first, then by name.
+/// All nodes, sorted by weight and then by name.
 #[derive(Clone)]
-pub(crate) struct Table<'a> {
+pub(crate) struct NodeTable<'a> {
     pub state: &'a State,
     pub now: TimeMs,
-    pub slots: Vec<Slot<'a>>,
-    /// The sizes of GPUs that there are, ascending.
+    pub slots: Vec<NodeSlot<'a>>,
+    /// The distinct memory sizes of all GPUs, ascending.
     pub gpu_sizes: Vec<MemoryMib>,
-    /// Free now.
-    pub free: Levels,
-    /// What the jobs that this plan starts will give back, by slot.
-    pub started: BTreeMap<u32, Vec<Release>>,
-    /// The room that this plan keeps, by slot.
-    pub holds: BTreeMap<u32, Vec<Hold>>,
-    /// When any of that begins.
+    /// The resources that are free now, after this plan's starts.
+    pub free: FreeTable,
+    /// The resources that the jobs started by this plan will free, by slot.
+    pub started: BTreeMap<u32, Vec<ExpectedRelease>>,
+    /// The holds for reserved starts, by slot.
+    pub holds: BTreeMap<u32, Vec<BackfillHold>>,
+    /// The start times of all holds.
     pub hold_starts: BTreeSet<TimeMs>,
     /// The slots that their owners will lend again, and when.
     pub openings: Vec<(TimeMs, u32)>,
-    /// Made when the first job does not fit.
+    /// Built at first use, which is usually when the first job does not fit.
     timeline: OnceCell<Rc<Timeline>>,
+    /// The slot of each node id, or [`NO_SLOT`].
     by_id: Vec<u32>,
-    picked: BTreeMap<u32, Picked<'a>>,
+    taken: BTreeMap<u32, TakenIndexes<'a>>,
 }
 
-const NOWHERE: u32 = u32::MAX;
+const NO_SLOT: u32 = u32::MAX;
 
-impl<'a> Table<'a> {
+impl<'a> NodeTable<'a> {
     pub fn new(state: &'a State, now: TimeMs) -> Self {
-        Self::of(state, now, Node::takes_jobs, free_on)
+        Self::build(state, now, Node::takes_jobs, free_on)
     }
 
-    /// The same nodes as if no job ran.
+    /// Builds a table as if no job ran, in which `usable` decides which nodes accept jobs.
     pub fn idle(state: &'a State, usable: fn(&Node) -> bool) -> Self {
-        Self::of(state, NEVER, usable, |slot| whole(slot.node))
+        Self::build(state, NEVER, usable, |slot| all_resources(slot.node))
     }
 
-    fn of(state: &'a State, now: TimeMs, usable: fn(&Node) -> bool, free_on: fn(&Slot<'_>) -> Free<'static>) -> Self {
+    fn build(
+        state: &'a State,
+        now: TimeMs,
+        usable: fn(&Node) -> bool,
+        free_on: fn(&NodeSlot<'_>) -> FreeResources<'static>,
+    ) -> Self {
         let mut nodes: Vec<&Node> = state.nodes().map(|node| &**node).collect();
         nodes.sort_by(|a, b| natural::compare(&a.name, &b.name));
-        let mut slots: Vec<Slot<'_>> = nodes
+        let mut slots: Vec<NodeSlot<'_>> = nodes
             .into_iter()
             .enumerate()
-            .map(|(rank, node)| Slot {
+            .map(|(rank, node)| NodeSlot {
                 node,
                 usable: usable(node),
                 rank: rank as u32,
-                opens: opens(node, now),
+                opens: reopening_time(node, now),
                 first_hold: NEVER,
             })
             .collect();
         slots.sort_by_key(|slot| slot.node.inventory.weight);
         let highest = slots.iter().map(|slot| slot.node.id.0).max().unwrap_or(0);
-        let mut by_id = vec![NOWHERE; highest as usize + 1];
-        let mut free = Levels { gres_at: vec![0], ..Levels::default() };
+        let mut by_id = vec![NO_SLOT; highest as usize + 1];
+        let mut free = FreeTable { gres_at: vec![0], ..FreeTable::default() };
         for (at, slot) in slots.iter().enumerate() {
             by_id[slot.node.id.0 as usize] = at as u32;
             let here = free_on(slot);
@@ -118,25 +125,35 @@ impl<'a> Table<'a> {
             hold_starts: BTreeSet::new(),
             timeline: OnceCell::new(),
             by_id,
-            picked: BTreeMap::new(),
+            taken: BTreeMap::new(),
         }
     }
 
-    pub fn slot_of(&self, node: NodeId) -> Option<u32> {
-        self.by_id.get(node.0 as usize).copied().filter(|slot| *slot != NOWHERE)
+    pub fn node(&self, slot: u32) -> &'a Node {
+        self.slots[slot as usize].node
     }
 
-    /// What running jobs give back.
+    pub fn is_usable(&self, slot: u32) -> bool {
+        self.slots[slot as usize].usable
+    }
+
+    pub fn slot_of(&self, node: NodeId) -> Option<u32> {
+        self.by_id.get(node.0 as usize).copied().filter(|slot| *slot != NO_SLOT)
+    }
+
     pub fn timeline(&self) -> &Rc<Timeline> {
         self.timeline.get_or_init(|| Rc::new(Timeline::new(self)))
     }
 
-    /// The slots of a partition's nodes; all, where it names none.
+    /// Returns the slots of a partition's nodes, ascending. `None` means all nodes.
     pub fn slots_of(&self, state: &State, names: Option<&[String]>) -> Vec<u32> {
-        names.map_or_else(|| (0..self.slots.len() as u32).collect(), |names| self.slots_named(state, names))
+        match names {
+            Some(names) => self.slots_named(state, names),
+            None => (0..self.slots.len() as u32).collect(),
+        }
     }
 
-    /// The slots of these names that exist, ascending.
+    /// Returns the slots of the nodes with these names, ascending. Unknown names are ignored.
     pub fn slots_named(&self, state: &State, names: &[String]) -> Vec<u32> {
         let found = names.iter().filter_map(|name| self.slot_of(state.node_named(name)?.id));
         let mut slots: Vec<u32> = found.collect();
@@ -145,186 +162,226 @@ impl<'a> Table<'a> {
         slots
     }
 
-    /// How many tasks of a request fit on a node; none where it takes no jobs or lacks what can't change.
-    pub fn tasks_on(&self, shape: &Shape<'_>, slot: u32, window: Window<'_>, alone: bool) -> u32 {
-        let node = self.slots[slot as usize].node;
+    /// Returns how many tasks of a shape fit on a node throughout a window.
+    pub fn tasks_on(&self, shape: &JobShape<'_>, slot: u32, window: TimeWindow<'_>, role: NodeRole) -> u32 {
+        let node = self.node(slot);
         if !self.takes_jobs(slot, window.from) || !shape.admits(slot, node) {
             return 0;
         }
-        let free = self.free_while(slot, window, |free| Peak::of(node, free).may_hold(&shape.least));
-        free.map_or(0, |free| shape.request.tasks_on(node, &free.level, &free.gres, alone))
+        match self.free_while(slot, window, |free| MaxFree::of(node, free).may_hold(&shape.least)) {
+            Some(free) => shape.request.tasks_on(node, &free, role),
+            None => 0,
+        }
     }
 
-    /// What a request takes of each node that was picked for it.
-    pub fn shares(&self, request: &Request<'_>, picked: &[(u32, u32)], window: Window<'_>) -> Vec<Share> {
-        let share = |(&(slot, tasks), of_total): (&(u32, u32), Vec<u32>)| {
-            let node = self.slots[slot as usize].node;
+    /// Returns the resources that a request takes on each of its picked nodes.
+    pub fn shares(
+        &self,
+        request: &ResourceRequest<'_>,
+        picked: &[NodeTasks],
+        window: TimeWindow<'_>,
+    ) -> Vec<NodeShare> {
+        let mut shares = Vec::with_capacity(picked.len());
+        for (&NodeTasks { slot, tasks }, of_total) in
+            picked.iter().zip(self.distribute_gres_total(request, picked, window))
+        {
+            let node = self.node(slot);
             let gpus = request.gpus_of(tasks, &of_total);
             let cpus = request.cpus_for(node, tasks, gpus);
-            let gres = request
-                .has_gres()
-                .then(|| request.gres_split(node, &self.free_in(slot, window).gres, tasks, &of_total));
-            Share {
-                cpus,
-                jobs: 1,
-                memory: request.memory_for(node, cpus, gpus),
-                gres: gres.flatten().unwrap_or_default(),
-            }
-        };
-        picked.iter().zip(self.spread_total(request, picked, window)).map(share).collect()
+            let gres = if request.has_gres() {
+                request.gres_split(node, &self.free_in(slot, window).gres, tasks, &of_total).unwrap_or_default()
+            } else {
+                Vec::new()
+            };
+            shares.push(NodeShare { cpus, jobs: 1, memory: request.memory_for(node, cpus, gpus), gres });
+        }
+        shares
     }
 
-    /// How resources of the whole job are spread over its nodes: one of each kind everywhere, then lighter nodes are filled first.
-    /// Less than what is asked for where the nodes do not have it.
-    pub fn spread_total(&self, request: &Request<'_>, picked: &[(u32, u32)], window: Window<'_>) -> Vec<Vec<u32>> {
-        let mut spread: Vec<Vec<u32>> = picked.iter().map(|_| request.of_total_least(false)).collect();
+    /// Distributes the generic resources that a job asks for in total, and returns a count of each for each node. Every
+    /// node gets one of each, and then lighter nodes are filled first. The sum falls short if the nodes have too few.
+    pub fn distribute_gres_total(
+        &self,
+        request: &ResourceRequest<'_>,
+        picked: &[NodeTasks],
+        window: TimeWindow<'_>,
+    ) -> Vec<Vec<u32>> {
+        let mut counts: Vec<Vec<u32>> = picked.iter().map(|_| request.of_total_least(NodeRole::OneOfSeveral)).collect();
         if request.gres_total.is_empty() {
-            return spread;
+            return counts;
         }
-        let mut order: Vec<usize> = (0..picked.len()).collect();
-        order.sort_by_key(|at| picked[*at].0);
-        for (kind, one) in request.gres_total.iter().enumerate() {
-            let given = spread.iter().fold(0, |sum: u32, counts| sum.saturating_add(counts[kind]));
-            let mut missing = one.count.saturating_sub(given);
-            for at in &order {
-                let (slot, tasks) = picked[*at];
-                let node = self.slots[slot as usize].node;
+        let mut lightest_first: Vec<usize> = (0..picked.len()).collect();
+        lightest_first.sort_by_key(|&index| picked[index].slot);
+        for (kind, wanted) in request.gres_total.iter().enumerate() {
+            let assigned = counts.iter().fold(0, |sum: u32, on_node| sum.saturating_add(on_node[kind]));
+            let mut missing = wanted.count.saturating_sub(assigned);
+            for &index in &lightest_first {
+                let NodeTasks { slot, tasks } = picked[index];
                 let free = self.free_in(slot, window);
-                let has = spread[*at][kind];
-                let mut tried = spread[*at].clone();
-                // More of it never takes less room.
-                let more = most(1, missing.min(u32::MAX - has), &mut |more: u32| {
-                    tried[kind] = has + more;
-                    request.has_room(node, &free.level, &free.gres, tasks, &tried)
+                let current = counts[index][kind];
+                let mut trial = counts[index].clone();
+                // Bisection works because more devices never need fewer CPUs or less memory.
+                let extra = greatest_where(1, missing.min(u32::MAX - current), |extra| {
+                    trial[kind] = current + extra;
+                    request.has_room(self.node(slot), &free, tasks, &trial)
                 });
-                spread[*at][kind] += more.unwrap_or(0);
-                missing -= more.unwrap_or(0);
+                let extra = extra.unwrap_or(0);
+                counts[index][kind] += extra;
+                missing -= extra;
             }
         }
-        spread
+        counts
     }
 
-    fn picked(&mut self, slot: u32) -> &mut Picked<'a> {
-        let node = self.slots[slot as usize].node;
-        self.picked.entry(slot).or_insert_with(|| Picked {
+    fn taken_on(&mut self, slot: u32) -> &mut TakenIndexes<'a> {
+        let node = self.node(slot);
+        self.taken.entry(slot).or_insert_with(|| TakenIndexes {
             cpus: node.taken.cpus.clone(),
             gres: node.inventory.gres.iter().map(|gres| (gres.name.as_str(), node.gres_busy(&gres.name))).collect(),
         })
     }
 
-    /// Gives a job its share: lowest CPU numbers and lowest devices first.
-    pub fn allocate(&mut self, slot: u32, tasks: u32, share: &Share) -> NodeAlloc {
-        let node = self.slots[slot as usize].node;
-        let picked = self.picked(slot);
-        let cpus = lowest_free(0, node.inventory.cpus, &picked.cpus, share.cpus);
-        picked.cpus.insert_all(&cpus);
+    /// Chooses the CPUs and devices for a share, lowest indices first, and marks them as taken.
+    pub fn allocate(&mut self, slot: u32, tasks: u32, share: &NodeShare) -> NodeAlloc {
+        let node = self.node(slot);
+        let taken = self.taken_on(slot);
+        let cpus = lowest_free(0, node.inventory.cpus, &taken.cpus, share.cpus);
+        taken.cpus.insert_all(&cpus);
         let mut gres: Vec<GresAlloc> = Vec::new();
-        for (lot, count) in node.inventory.lots().into_iter().zip(&share.gres).filter(|(_, count)| **count > 0) {
-            let taken = picked.gres.entry(&lot.of.name).or_default();
-            let indexes = lowest_free(lot.from, lot.end(), taken, *count);
-            taken.insert_all(&indexes);
-            match gres
-                .last_mut()
-                .filter(|last| lot.gpu.is_some() && (&last.name, &last.kind) == (&lot.of.name, &lot.of.kind))
+        for (lot, &count) in node.inventory.lots().into_iter().zip(&share.gres) {
+            if count == 0 {
+                continue;
+            }
+            let taken_devices = taken.gres.entry(&lot.of.name).or_default();
+            let indexes = lowest_free(lot.from, lot.end(), taken_devices, count);
+            taken_devices.insert_all(&indexes);
+            // GPUs that are lots of their own are merged into one entry for each name and type.
+            if lot.gpu.is_some()
+                && let Some(last) = gres.last_mut()
+                && last.name == lot.of.name
+                && last.kind == lot.of.kind
             {
-                Some(last) => last.indexes.insert_all(&indexes),
-                None => gres.push(GresAlloc { name: lot.of.name.clone(), kind: lot.of.kind.clone(), indexes }),
+                last.indexes.insert_all(&indexes);
+            } else {
+                gres.push(GresAlloc { name: lot.of.name.clone(), kind: lot.of.kind.clone(), indexes });
             }
         }
         NodeAlloc { node: node.id, cpus, memory: MemoryMib(share.memory), tasks, gres }
     }
 
-    /// Gives a share to a job that starts now.
-    pub fn start(&mut self, slot: u32, share: Share, end: TimeMs) {
+    /// Subtracts the share of a job that starts now, until `end`.
+    pub fn start(&mut self, slot: u32, share: NodeShare, end: TimeMs) {
         self.free.take(slot, &share);
-        self.started.entry(slot).or_default().push(Release { end, share, is_leaving: false });
+        self.started.entry(slot).or_default().push(ExpectedRelease { end, share, is_leaving: false });
     }
 
-    /// Keeps those of these CPUs that are free for the suspended job that has lent them.
-    pub fn keep_cpus(&mut self, slot: u32, cpus: &IndexSet) {
-        let (picked, mut kept) = (self.picked(slot), cpus.clone());
-        kept.remove_all(&picked.cpus);
-        picked.cpus.insert_all(&kept);
-        self.free.take(slot, &Share { cpus: kept.len() as u32, ..Share::default() });
+    /// Takes those of `cpus` that are free out of this plan.
+    pub fn set_aside_cpus(&mut self, slot: u32, cpus: &IndexSet) {
+        let taken = self.taken_on(slot);
+        let mut kept = cpus.clone();
+        kept.remove_all(&taken.cpus);
+        taken.cpus.insert_all(&kept);
+        self.free.take(slot, &NodeShare { cpus: kept.len() as u32, ..NodeShare::default() });
     }
 
-    /// Keeps room like this on another node.
-    pub fn keep(&mut self, slot: u32, alloc: &NodeAlloc) {
-        let node = self.slots[slot as usize].node;
-        let mut missing = alloc.gpus();
-        let free = self.free.of(slot).gres.into_owned();
-        let take = |(lot, free): (Lot<'_>, u32)| {
-            let here = if lot.of.name == GPU { free.min(missing) } else { 0 };
-            missing -= here;
-            here
-        };
-        let gres = node.inventory.lots().into_iter().zip(free).map(take).collect();
-        self.free.take(slot, &Share { cpus: alloc.cpus.len() as u32, jobs: 1, memory: alloc.memory.0, gres });
-    }
-}
-
-fn opens(node: &Node, now: TimeMs) -> Option<TimeMs> {
-    let taken = node.inventory.taken_back.as_deref().filter(|taken| taken.gpus.is_empty())?;
-    taken.until.filter(|until| *until > now && node.liveness == Liveness::Up && node.drain.is_none())
-}
-
-fn free_on(slot: &Slot<'_>) -> Free<'static> {
-    let node = slot.node;
-    let level = Level { cpus: node.cpus_free(), memory: node.memory_free().0, jobs: node.taken.jobs.len() as u32 };
-    Free { level: if slot.usable { level } else { Level::default() }, gres: gres_free(node).into() }
-}
-
-fn gres_free<'a>(node: &'a Node) -> Vec<u32> {
-    let mut busy = BTreeMap::new();
-    let free = |lot: Lot<'a>| {
-        let busy = busy.entry(&lot.of.name).or_insert_with(|| node.gres_busy(&lot.of.name));
-        lot.count.saturating_sub(busy.count_between(lot.from, lot.end()) as u32)
-    };
-    node.inventory.lots().into_iter().map(free).collect()
-}
-
-pub(crate) fn share_of(node: &Node, alloc: &NodeAlloc) -> Share {
-    let lots = if alloc.gres.is_empty() { Vec::new() } else { node.inventory.lots() };
-    let mut withheld = BTreeMap::new();
-    let gres = lots.into_iter().map(|lot| {
-        // What is withheld meanwhile is not free when the job ends.
-        let withheld = withheld.entry(&lot.of.name).or_insert_with(|| node.gres_withheld(&lot.of.name));
-        let within = |set: &IndexSet| set.count_between(lot.from, lot.end());
-        let mine = alloc.gres.iter().filter(|gres| gres.name == lot.of.name);
-        mine.map(|gres| within(&gres.indexes) - within(&withheld.common(&gres.indexes))).sum::<u64>() as u32
-    });
-    Share { cpus: alloc.cpus.len() as u32, jobs: 1, memory: alloc.memory.0, gres: gres.collect() }
-}
-
-/// The `count` lowest numbers from `from` to before `end` that are not taken.
-fn lowest_free(from: u32, end: u32, taken: &IndexSet, count: u32) -> IndexSet {
-    let mut ranges = Vec::new();
-    let mut missing = count;
-    let mut next = from;
-    let mut give = |from: u32, to: u32, missing: &mut u32| {
-        let last = to.min(from.saturating_add(*missing));
-        if from < last {
-            *missing -= last - from;
-            ranges.extend(gpun_core::index_set::Range::new(from, last - 1, 1));
+    /// Takes as many CPUs, GPUs and as much memory out of this plan as `alloc` has on another node.
+    pub fn set_aside(&mut self, slot: u32, alloc: &NodeAlloc) {
+        let mut missing_gpus = alloc.gpus();
+        let mut gres = self.free.of(slot).gres.into_owned();
+        for (lot, count) in self.node(slot).inventory.lots().iter().zip(&mut gres) {
+            *count = if lot.of.name == GPU { missing_gpus.min(*count) } else { 0 };
+            missing_gpus -= *count;
         }
-    };
+        self.free.take(slot, &NodeShare { cpus: alloc.cpus.len() as u32, jobs: 1, memory: alloc.memory.0, gres });
+    }
+}
+
+/// Returns when a node accepts jobs again whose owner has taken all of it back.
+fn reopening_time(node: &Node, now: TimeMs) -> Option<TimeMs> {
+    let taken_back = node.inventory.taken_back.as_deref()?;
+    if !taken_back.gpus.is_empty() || node.liveness != Liveness::Up || node.drain.is_some() {
+        return None;
+    }
+    taken_back.until.filter(|until| *until > now)
+}
+
+fn free_on(slot: &NodeSlot<'_>) -> FreeResources<'static> {
+    let node = slot.node;
+    let level = FreeLevel { cpus: node.cpus_free(), memory: node.memory_free().0, jobs: node.taken.jobs.len() as u32 };
+    FreeResources { level: if slot.usable { level } else { FreeLevel::default() }, gres: gres_free(node).into() }
+}
+
+fn gres_free(node: &Node) -> Vec<u32> {
+    let lots = node.inventory.lots();
+    let mut busy_by_name = BTreeMap::new();
+    let mut free = Vec::with_capacity(lots.len());
+    for lot in lots {
+        let busy = busy_by_name.entry(&lot.of.name).or_insert_with(|| node.gres_busy(&lot.of.name));
+        free.push(lot.count.saturating_sub(busy.count_between(lot.from, lot.end()) as u32));
+    }
+    free
+}
+
+/// Returns the resources that become free when an allocation ends. Devices that are withheld meanwhile do not count.
+pub(crate) fn share_of(node: &Node, alloc: &NodeAlloc) -> NodeShare {
+    let lots = if alloc.gres.is_empty() { Vec::new() } else { node.inventory.lots() };
+    let mut withheld_by_name = BTreeMap::new();
+    let mut gres = Vec::with_capacity(lots.len());
+    for lot in lots {
+        let withheld = withheld_by_name.entry(&lot.of.name).or_insert_with(|| node.gres_withheld(&lot.of.name));
+        let mut count = 0;
+        for held in alloc.gres.iter().filter(|held| held.name == lot.of.name) {
+            count += held.indexes.count_between(lot.from, lot.end());
+            count -= withheld.common(&held.indexes).count_between(lot.from, lot.end());
+        }
+        gres.push(count as u32);
+    }
+    NodeShare { cpus: alloc.cpus.len() as u32, jobs: 1, memory: alloc.memory.0, gres }
+}
+
+/// Returns the `count` lowest numbers in `from..end` that are not taken, or as many as there are.
+fn lowest_free(from: u32, end: u32, taken: &IndexSet, count: u32) -> IndexSet {
+    let mut gaps = GapCollector { ranges: Vec::new(), next: from, end, missing: count };
     for range in taken.ranges() {
-        if missing == 0 {
+        if gaps.missing == 0 {
             break;
         }
         if range.last < from || range.first >= end {
             continue;
         }
         if range.step == 1 || range.first == range.last {
-            give(next, range.first.min(end), &mut missing);
-            next = next.max(range.last.saturating_add(1));
+            gaps.skip(range.first, range.last);
         } else {
             for number in (range.first..=range.last).step_by(range.step as usize) {
-                give(next, number.min(end), &mut missing);
-                next = next.max(number.saturating_add(1));
+                gaps.skip(number, number);
             }
         }
     }
-    give(next, end, &mut missing);
-    IndexSet::from_ranges(ranges)
+    gaps.collect_below(end);
+    IndexSet::from_ranges(gaps.ranges)
+}
+
+/// Collects free numbers from the gaps between taken ones, which must be visited in ascending order.
+struct GapCollector {
+    ranges: Vec<Range>,
+    /// The lowest number that may be free.
+    next: u32,
+    end: u32,
+    missing: u32,
+}
+
+impl GapCollector {
+    /// Collects the gap before the taken numbers `first..=last`, and moves past them.
+    fn skip(&mut self, first: u32, last: u32) {
+        self.collect_below(first.min(self.end));
+        self.next = self.next.max(last.saturating_add(1));
+    }
+
+    fn collect_below(&mut self, limit: u32) {
+        let stop = limit.min(self.next.saturating_add(self.missing));
+        if self.next < stop {
+            self.missing -= stop - self.next;
+            self.ranges.extend(Range::new(self.next, stop - 1, 1));
+        }
+    }
 }

@@ -1,12 +1,13 @@
-//! The nodes of one partition, with a tree of what is free for finding the first that fits.
+//! The nodes of one partition, with a segment tree that finds the first node that may have enough free resources.
 
 use gpun_core::node::Node;
 
-use crate::{level::Free, request::Bound, table::Table};
+use crate::{level::FreeResources, request::MinFree, table::NodeTable};
 
-/// The most that any node below a place of the tree has free.
+/// The maximum of each free resource over a set of nodes. The maxima may come from different nodes, so they can rule a
+/// request out but cannot prove that it fits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Peak {
+pub(crate) struct MaxFree {
     cpus: u32,
     gres: u32,
     memory: u64,
@@ -14,8 +15,8 @@ pub(crate) struct Peak {
     whole_memory: bool,
 }
 
-impl Peak {
-    pub fn of(node: &Node, free: &Free<'_>) -> Self {
+impl MaxFree {
+    pub fn of(node: &Node, free: &FreeResources<'_>) -> Self {
         let level = free.level;
         if level.cpus == 0 {
             return Self::default();
@@ -29,8 +30,8 @@ impl Peak {
         }
     }
 
-    fn now(table: &Table<'_>, slot: u32) -> Self {
-        Self::of(table.slots[slot as usize].node, &table.free.of(slot))
+    fn now(table: &NodeTable<'_>, slot: u32) -> Self {
+        Self::of(table.node(slot), &table.free.of(slot))
     }
 
     fn join(self, other: Self) -> Self {
@@ -43,7 +44,7 @@ impl Peak {
         }
     }
 
-    pub fn may_hold(&self, bound: &Bound) -> bool {
+    pub fn may_hold(&self, bound: &MinFree) -> bool {
         self.cpus >= bound.cpus.max(1)
             && self.memory >= bound.memory
             && self.gres >= bound.gres
@@ -54,83 +55,88 @@ impl Peak {
 
 /// The nodes of a partition in the order in which they are used.
 #[derive(Debug, Clone)]
-pub(crate) struct View {
+pub(crate) struct PartitionView {
     /// Slots, ascending.
     pub slots: Vec<u32>,
+    /// The number of leaves, a power of two.
     width: usize,
-    now: Vec<Peak>,
+    /// The root is at 1, the children of `i` at `2 * i` and `2 * i + 1`, and the leaf of a place at `width + place`.
+    tree: Vec<MaxFree>,
 }
 
-impl View {
-    pub fn new(table: &Table<'_>, slots: Vec<u32>) -> Self {
+impl PartitionView {
+    pub fn new(table: &NodeTable<'_>, slots: Vec<u32>) -> Self {
         let width = slots.len().next_power_of_two();
-        let mut now = vec![Peak::default(); 2 * width];
+        let mut tree = vec![MaxFree::default(); 2 * width];
         for (place, slot) in slots.iter().enumerate() {
-            now[width + place] = Peak::now(table, *slot);
+            tree[width + place] = MaxFree::now(table, *slot);
         }
         for at in (1..width).rev() {
-            now[at] = now[2 * at].join(now[2 * at + 1]);
+            tree[at] = tree[2 * at].join(tree[2 * at + 1]);
         }
-        Self { slots, width, now }
+        Self { slots, width, tree }
     }
 
-    /// The place of a slot in this view.
+    /// Returns the place of a slot in this view.
     pub fn place_of(&self, slot: u32) -> Option<usize> {
         self.slots.binary_search(&slot).ok()
     }
 
-    /// True if any node has a CPU free.
-    pub fn has_free(&self) -> bool {
-        self.now.get(1).is_some_and(|peak| peak.cpus > 0)
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.slots.iter().any(|&slot| other.place_of(slot).is_some())
     }
 
-    /// Takes in that what is free on a slot changed.
-    pub fn update(&mut self, table: &Table<'_>, slot: u32) {
+    pub fn has_free_cpu(&self) -> bool {
+        self.tree.get(1).is_some_and(|root| root.cpus > 0)
+    }
+
+    /// Updates the tree after the free resources of a slot have changed.
+    pub fn update(&mut self, table: &NodeTable<'_>, slot: u32) {
         let Some(place) = self.place_of(slot) else { return };
-        set(&mut self.now, self.width + place, Peak::now(table, slot));
+        let mut at = self.width + place;
+        self.tree[at] = MaxFree::now(table, slot);
+        while at > 1 {
+            at /= 2;
+            let joined = self.tree[2 * at].join(self.tree[2 * at + 1]);
+            if self.tree[at] == joined {
+                return;
+            }
+            self.tree[at] = joined;
+        }
     }
 
-    /// The first place at or after `from` that may hold `bound` and that `test` takes, with what `test` said.
-    pub fn find<T>(&self, from: usize, bound: &Bound, mut test: impl FnMut(u32) -> Option<T>) -> Option<(usize, T)> {
-        let tree = &self.now;
+    /// Returns the first place at or after `from` that may hold `bound` and whose slot `test` accepts, with the result
+    /// of `test`.
+    pub fn find<T>(&self, from: usize, bound: &MinFree, mut test: impl FnMut(u32) -> Option<T>) -> Option<(usize, T)> {
         if from >= self.slots.len() {
             return None;
         }
         let mut at = self.width + from;
         loop {
-            // Up, as long as this is nothing or was looked at; down into the left half where it may be.
-            if tree[at].may_hold(bound) {
-                if at >= self.width {
-                    let place = at - self.width;
-                    if let Some(found) = self.slots.get(place).and_then(|slot| test(*slot)) {
-                        return Some((place, found));
-                    }
-                } else {
+            if self.tree[at].may_hold(bound) {
+                if at < self.width {
+                    // Descend to the left child.
                     at *= 2;
                     continue;
                 }
-            }
-            while at & 1 == 1 {
-                if at & (at + 1) == 0 {
-                    // The last of its row: nothing stands to the right.
-                    return None;
+                let place = at - self.width;
+                if let Some(found) = self.slots.get(place).and_then(|slot| test(*slot)) {
+                    return Some((place, found));
                 }
-                at /= 2;
             }
-            at += 1;
+            at = next_subtree(at)?;
         }
     }
 }
 
-fn set(tree: &mut [Peak], at: usize, peak: Peak) {
-    let mut at = at;
-    tree[at] = peak;
-    while at > 1 {
-        at /= 2;
-        let joined = tree[2 * at].join(tree[2 * at + 1]);
-        if tree[at] == joined {
-            return;
+/// Returns the subtree that begins directly to the right of the subtree `at`, or `None` at the tree's right edge.
+fn next_subtree(mut at: usize) -> Option<usize> {
+    while at % 2 == 1 {
+        let is_last_of_row = (at + 1).is_power_of_two();
+        if is_last_of_row {
+            return None;
         }
-        tree[at] = joined;
+        at /= 2;
     }
+    Some(at + 1)
 }

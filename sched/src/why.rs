@@ -1,4 +1,4 @@
-//! Everything that a job waits for, for people: computed on demand, since it looks at every node.
+//! Explains everything that a job waits for. This is computed on demand, because it examines every node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,56 +6,56 @@ use gpun_core::{
     JobId, NodeId, State, TimeMs,
     job::{Job, Reason},
     need::{Ground, Memory, Need},
+    node::Node,
     partition::Partition,
 };
 
 use crate::{
     Plan, Verdict,
-    level::Free,
-    queue::{Queue, Turn},
-    request::Request,
-    reserved::Reserved,
-    shape::Shape,
+    level::FreeResources,
+    queue::{JobQueue, QueueEntry},
+    request::{NodeRole, ResourceRequest},
+    reserved::NodeRestrictions,
+    shape::JobShape,
     standing,
-    table::Table,
-    timeline::{end_with, whole},
-    view::View,
+    table::NodeTable,
+    timeline::{all_resources, end_with},
+    view::PartitionView,
 };
 
-/// What a node lacks for a job.
+/// The reason why a node cannot run a job now.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shortage {
-    /// Not in contact, or set down.
+    /// The node is out of contact, or was set down.
     Down,
-    /// Drained.
     Drained,
-    /// Named by the job's exclude list.
+    /// The job excludes the node, a reservation closes it, or the job's restore has failed there.
     Excluded,
-    /// The number of the job's user is another person's there.
+    /// The job's uid belongs to another person on the node.
     OtherUser,
-    /// Its owner does not take the job.
+    /// The terms of the node's owner do not allow the job.
     Terms,
-    /// It is apart, and the job needs its home.
+    /// The node runs only sealed jobs, and this job needs its user's home.
     Apart,
-    /// It cannot seal the job, or run its image.
+    /// The node cannot seal the job, or cannot run its image.
     Ground,
-    /// Without a feature that the job wants.
+    /// The node lacks this feature.
     Feature(String),
-    /// Its processor cannot do what the job's program may use since its last checkpoint.
+    /// The node's processor lacks this feature, which the job's checkpoint may use.
     Processor(String),
-    /// It has not the GPUs that the job's checkpoint needs.
+    /// The node lacks the GPUs that the job's checkpoint needs.
     SavedGpus,
-    /// Smaller than the job needs, were it empty.
+    /// The node would be too small even without other jobs.
     TooSmall,
-    /// Used by others, and the job wants whole nodes.
+    /// Other jobs use the node, and the job wants whole nodes.
     Shared,
-    /// CPUs are taken.
+    /// Too few CPUs are free.
     Cpus,
-    /// Memory is taken.
+    /// Too little memory is free.
     Memory,
-    /// This generic resource is taken.
+    /// Too little of this generic resource is free.
     Gres(String),
-    /// Free, and kept for a job that stands before it and would start before this one ended.
+    /// The node is free, but held for another job that would start before this one ended.
     Kept,
 }
 
@@ -66,29 +66,30 @@ pub struct Why {
     pub verdict: Verdict,
     /// When that plan was made.
     pub evaluated: TimeMs,
-    /// The partition that the rest is about: the first that may run it.
+    /// The partition that the other fields describe: the first that may run the job, or else its first.
     pub partition: Option<String>,
-    /// How many jobs of this partition stand before it.
+    /// How many jobs of this partition are ahead of the job.
     pub ahead: u64,
-    /// The first ten of those.
+    /// The first ten of the jobs ahead.
     pub ahead_first: Vec<JobId>,
-    /// Fewest nodes that it needs.
+    /// The fewest nodes that the job needs.
     pub nodes_needed: u32,
-    /// Nodes of the partition.
+    /// How many nodes were examined.
     pub nodes_total: u32,
-    /// Nodes where at least one task of it, or its tasks for a node, would fit now.
+    /// How many of these nodes could hold a part of the job now.
     pub nodes_fitting: u32,
-    /// On which of the others what is missing first.
+    /// The other nodes, grouped by their first shortage. The largest group comes first.
     pub shortages: Vec<(Shortage, Vec<NodeId>)>,
-    /// Only the nodes that the job names were looked at.
+    /// Only the nodes that the job names were examined.
     pub is_of_named: bool,
-    /// A node where nothing but memory is missing, what is free there and what the job needs, in MiB.
+    /// The node with the most free memory among those that lack only memory, then its free MiB and the MiB that the job
+    /// needs.
     pub memory: Option<(NodeId, u64, u64)>,
 }
 
 const AHEAD_FIRST: usize = 10;
 
-/// Says everything that a waiting job waits for; `None` for a job that does not wait.
+/// Explains everything that a job waits for. Returns `None` if the job is not pending.
 pub fn why(state: &State, plan: &Plan, id: JobId) -> Option<Why> {
     let job = state.job(id)?;
     let verdict = plan.verdict(state, job)?;
@@ -97,7 +98,7 @@ pub fn why(state: &State, plan: &Plan, id: JobId) -> Option<Why> {
     let Some(partition) = open.or_else(|| state.partitions_of(job).next()) else { return Some(why) };
     why.partition = Some(partition.name.clone());
     why.count_ahead(state, plan, job, partition);
-    why.look_at_nodes(state, plan, job, partition);
+    why.examine_nodes(state, plan, job, partition);
     Some(why)
 }
 
@@ -108,35 +109,38 @@ impl Why {
         }
         let now = plan.made_at.max(state.now());
         let ranking = crate::Ranking::new(state, now);
-        let is_here = |turn: &Turn<'_>| turn.only.is_none_or(|only| only.name == partition.name);
-        let waits = |other: &Job| {
-            let has_begun = other.id == job.id || other.spec.begin.is_none_or(|begin| begin <= now);
-            let is_throttled = other.id != job.id
-                && other.array.is_some()
-                && plan.verdict(state, other).is_some_and(|verdict| verdict.reason == Reason::ArrayTaskLimit);
-            has_begun && !is_throttled && state.partitions_of(other).any(|theirs| theirs.name == partition.name)
-        };
-        let turns: Vec<Turn<'_>> = Queue::new(state, &ranking, &ranking.tree, waits).filter(is_here).collect();
-        let Some(at) = turns.iter().position(|turn| turn.job.id == job.id) else { return };
-        // A promise moves a job before all that do not outrank it.
-        let is_promised = |turn: &Turn<'_>| plan.promises.contains_key(&turn.job.id);
-        let own = &turns[at];
-        let promised = turns[at + 1..].iter().filter(|other| is_promised(other) && !own.outranks(other));
-        let before = turns[..at].iter().filter(|other| !is_promised(own) || other.outranks(own));
-        let ahead: Vec<JobId> = promised.chain(before).map(|turn| turn.job.id).collect();
+        let queue =
+            JobQueue::new(state, &ranking, &ranking.tree, |other| competes(state, plan, job, other, partition, now));
+        let entries: Vec<QueueEntry<'_>> =
+            queue.filter(|entry| entry.only.is_none_or(|only| only.name == partition.name)).collect();
+        let Some(position) = entries.iter().position(|entry| entry.job.id == job.id) else { return };
+        let own = &entries[position];
+        // A promise moves a job before all jobs that do not outrank it.
+        let mut ahead = Vec::new();
+        for later in &entries[position + 1..] {
+            if plan.promises.contains_key(&later.job.id) && !own.outranks(later) {
+                ahead.push(later.job.id);
+            }
+        }
+        let is_promised = plan.promises.contains_key(&job.id);
+        for earlier in &entries[..position] {
+            if !is_promised || earlier.outranks(own) {
+                ahead.push(earlier.job.id);
+            }
+        }
         self.ahead = ahead.len() as u64;
         self.ahead_first = ahead.into_iter().take(AHEAD_FIRST).collect();
     }
 
-    fn look_at_nodes(&mut self, state: &State, plan: &Plan, job: &Job, partition: &Partition) {
-        let table = Table::new(state, plan.made_at);
+    fn examine_nodes(&mut self, state: &State, plan: &Plan, job: &Job, partition: &Partition) {
+        let table = NodeTable::new(state, plan.made_at);
         let slots = table.slots_of(state, partition.named_nodes());
-        let view = View::new(&table, slots);
-        let reserved = Reserved::new(state, &table);
-        let (closed, within) = reserved.of(state, job, plan.made_at).unwrap_or((0, None));
+        let view = PartitionView::new(&table, slots);
+        let reserved = NodeRestrictions::new(state, &table);
+        let access = reserved.access(state, job, plan.made_at).unwrap_or_default();
         let request =
-            Request::new(state, job, partition).reserved(closed, within, reserved.barred(state, job, plan.made_at));
-        let shape = Shape::new(state, &table, &view, &reserved, request);
+            ResourceRequest::new(state, job, partition).restricted(access, reserved.barred(state, job, plan.made_at));
+        let shape = JobShape::new(state, &table, &view, &reserved, request);
         let choice = table.slots_named(state, shape.request.choice);
         let named = if choice.is_empty() { &shape.required } else { &choice };
         if !named.is_empty() {
@@ -146,57 +150,97 @@ impl Why {
                 return;
             }
         }
-        // Those that it names are free: it needs others too.
+        // The job names no nodes, or the named ones are free and it needs others too.
         self.is_of_named = false;
         self.count_shortages(plan, job, &table, &shape, &view.slots);
     }
 
-    fn count_shortages(&mut self, plan: &Plan, job: &Job, table: &Table<'_>, shape: &Shape<'_>, slots: &[u32]) {
-        (self.nodes_total, self.nodes_fitting) = (slots.len() as u32, 0);
+    fn count_shortages(&mut self, plan: &Plan, job: &Job, table: &NodeTable<'_>, shape: &JobShape<'_>, slots: &[u32]) {
+        self.nodes_total = slots.len() as u32;
+        self.nodes_fitting = 0;
         self.nodes_needed = if self.is_of_named && shape.request.choice.is_empty() {
             self.nodes_total
         } else {
             shape.request.nodes_min
         };
-        let end = end_with(job, job.time_limit, plan.made_at);
-        let before = plan
-            .verdicts
-            .iter()
-            .filter(|(id, verdict)| **id != job.id && verdict.start_estimate.is_some_and(|start| start < end));
-        let kept: BTreeSet<NodeId> = before.flat_map(|(_, verdict)| &verdict.planned_nodes).copied().collect();
-        let light = Request { memory: Memory::PerNode(1), ..shape.request };
-        let mut counts: BTreeMap<Shortage, Vec<NodeId>> = BTreeMap::new();
-        for slot in slots {
-            let node = table.slots[*slot as usize].node;
-            let is_kept = kept.contains(&node.id);
-            match shortage(table, shape, *slot).or(is_kept.then_some(Shortage::Kept)) {
-                None => self.nodes_fitting += 1,
-                Some(shortage) => {
-                    let Free { level: free, gres } = table.free.of(*slot);
-                    let is_best = free.memory > self.memory.map_or(0, |(_, free, _)| free);
-                    if shortage == Shortage::Memory && is_best && light.tasks_on(node, &free, &gres, false) > 0 {
-                        self.memory = Some((node.id, free.memory, shape.request.memory_least(node)));
-                    }
-                    counts.entry(shortage).or_default().push(node.id);
+        let held = nodes_held_for_others(plan, job);
+        let mut nodes_by_shortage: BTreeMap<Shortage, Vec<NodeId>> = BTreeMap::new();
+        for &slot in slots {
+            let node = table.node(slot).id;
+            let shortage = match first_shortage(table, shape, slot) {
+                Some(shortage) => shortage,
+                None if held.contains(&node) => Shortage::Kept,
+                None => {
+                    self.nodes_fitting += 1;
+                    continue;
                 }
+            };
+            if shortage == Shortage::Memory {
+                self.note_memory_shortage(table, &shape.request, slot);
             }
+            nodes_by_shortage.entry(shortage).or_default().push(node);
         }
-        self.shortages = counts.into_iter().collect();
+        self.shortages = nodes_by_shortage.into_iter().collect();
         self.shortages.sort_by_key(|(_, nodes)| std::cmp::Reverse(nodes.len()));
+    }
+
+    fn note_memory_shortage(&mut self, table: &NodeTable<'_>, request: &ResourceRequest<'_>, slot: u32) {
+        let node = table.node(slot);
+        let free = table.free.of(slot);
+        let has_most = free.level.memory > self.memory.map_or(0, |(_, free_mib, _)| free_mib);
+        let without_memory = ResourceRequest { memory: Memory::PerNode(1), ..*request };
+        if has_most && without_memory.tasks_on(node, &free, NodeRole::OneOfSeveral) > 0 {
+            self.memory = Some((node.id, free.level.memory, request.memory_least(node)));
+        }
     }
 }
 
-/// What a node lacks first.
-fn shortage(table: &Table<'_>, shape: &Shape<'_>, slot: u32) -> Option<Shortage> {
-    let at = slot as usize;
-    let (node, request) = (table.slots[at].node, &shape.request);
+/// Returns true if `other` is `job` itself, or waits in `partition` and could start now if resources were free.
+fn competes(state: &State, plan: &Plan, job: &Job, other: &Job, partition: &Partition, now: TimeMs) -> bool {
+    if other.id != job.id {
+        let begins_later = other.spec.begin.is_some_and(|begin| begin > now);
+        let is_throttled = other.array.is_some()
+            && plan.verdict(state, other).is_some_and(|verdict| verdict.reason == Reason::ArrayTaskLimit);
+        if begins_later || is_throttled {
+            return false;
+        }
+    }
+    state.partitions_of(other).any(|theirs| theirs.name == partition.name)
+}
+
+/// Returns the nodes that are held for other jobs which start before `job` would end.
+fn nodes_held_for_others(plan: &Plan, job: &Job) -> BTreeSet<NodeId> {
+    let end = end_with(job, job.time_limit, plan.made_at);
+    let mut nodes = BTreeSet::new();
+    for (id, verdict) in &plan.verdicts {
+        if *id != job.id && verdict.start_estimate.is_some_and(|start| start < end) {
+            nodes.extend(&verdict.planned_nodes);
+        }
+    }
+    nodes
+}
+
+fn first_shortage(table: &NodeTable<'_>, shape: &JobShape<'_>, slot: u32) -> Option<Shortage> {
+    let node = table.node(slot);
+    if let Some(shortage) = lasting_shortage(node, shape, slot) {
+        return Some(shortage);
+    }
+    if !table.is_usable(slot) {
+        return Some(if node.is_drained() { Shortage::Drained } else { Shortage::Down });
+    }
+    resource_shortage(node, &shape.request, &table.free.of(slot))
+}
+
+/// Returns the first shortage that would remain if the node were in service and idle.
+fn lasting_shortage(node: &Node, shape: &JobShape<'_>, slot: u32) -> Option<Shortage> {
+    let request = &shape.request;
     let inventory = &node.inventory;
     if let Some(feature) = request.need.features.iter().find(|feature| !inventory.features.contains(feature)) {
         return Some(Shortage::Feature(feature.clone()));
     }
-    let has = |set: &Vec<String>| set.iter().all(|feature| inventory.features.contains(feature));
-    if !request.need.feature_sets.is_empty() && !request.need.feature_sets.iter().any(has) {
-        let sets: Vec<String> = request.need.feature_sets.iter().map(|set| set.join("&")).collect();
+    let sets = request.need.feature_sets;
+    if !sets.is_empty() && !sets.iter().any(|set| set.iter().all(|feature| inventory.features.contains(feature))) {
+        let sets: Vec<String> = sets.iter().map(|set| set.join("&")).collect();
         return Some(Shortage::Feature(sets.join("|")));
     }
     let is_barred = shape.barred.contains(&slot);
@@ -209,7 +253,7 @@ fn shortage(table: &Table<'_>, shape: &Shape<'_>, slot: u32) -> Option<Shortage>
     // A missing home is the cause only on a node that could run the job if it were sealed.
     let lacks_home = inventory.apart && !request.need.ground.is_sealed;
     let ground = Ground { is_sealed: true, ..request.need.ground };
-    let sealed = Request { need: Need { ground, ..request.need }, ..*request };
+    let sealed = ResourceRequest { need: Need { ground, ..request.need }, ..*request };
     let request = if lacks_home { &sealed } else { request };
     if !request.need.ground.admits(inventory) {
         return Some(if lacks_home && !inventory.seals { Shortage::Apart } else { Shortage::Ground });
@@ -220,9 +264,7 @@ fn shortage(table: &Table<'_>, shape: &Shape<'_>, slot: u32) -> Option<Shortage>
     if request.need.gpus.saved.is_some() && !request.need.gpus.admits(inventory) {
         return Some(Shortage::SavedGpus);
     }
-    let lots = inventory.lots();
-    let whole = whole(node);
-    if !request.admits(node) || request.tasks_on(node, &whole.level, &whole.gres, false) == 0 {
+    if !request.admits(node) || request.tasks_on(node, &all_resources(node), NodeRole::OneOfSeveral) == 0 {
         return Some(Shortage::TooSmall);
     }
     if lacks_home {
@@ -232,30 +274,35 @@ fn shortage(table: &Table<'_>, shape: &Shape<'_>, slot: u32) -> Option<Shortage>
     if is_barred {
         return Some(Shortage::Terms);
     }
-    if !table.slots[at].usable {
-        return Some(if node.is_drained() { Shortage::Drained } else { Shortage::Down });
-    }
-    let Free { level: free, gres } = table.free.of(slot);
-    if request.tasks_on(node, &free, &gres, false) > 0 {
+    None
+}
+
+/// Returns the first resource that other jobs have taken from a node on which the request would otherwise fit.
+fn resource_shortage(node: &Node, request: &ResourceRequest<'_>, free: &FreeResources<'_>) -> Option<Shortage> {
+    if request.tasks_on(node, free, NodeRole::OneOfSeveral) > 0 {
         return None;
     }
-    if request.exclusive && (free.jobs > 0 || free.cpus < inventory.cpus) {
+    if request.exclusive && (free.level.jobs > 0 || free.level.cpus < node.inventory.cpus) {
         return Some(Shortage::Shared);
     }
-    let least = request.tasks_least();
-    let of_total = request.of_total_least(false);
-    let gpus = request.gpus_of(least, &of_total);
-    if free.cpus < request.cpus_for(node, least, gpus) {
+    let tasks = request.tasks_least();
+    let of_total = request.of_total_least(NodeRole::OneOfSeveral);
+    let gpus = request.gpus_of(tasks, &of_total);
+    if free.level.cpus < request.cpus_for(node, tasks, gpus) {
         return Some(Shortage::Cpus);
     }
-    if free.memory < request.memory_least(node) {
+    if free.level.memory < request.memory_least(node) {
         return Some(Shortage::Memory);
     }
-    let mut wanted = request.gres_of(least, &of_total).peekable();
-    let first = wanted.peek().copied();
-    let missing = wanted.find(|(name, kind, count)| {
-        let have = lots.iter().zip(gres.iter()).filter(|(lot, _)| lot.is(name, *kind));
-        have.map(|(_, count)| u64::from(*count)).sum::<u64>() < u64::from(*count)
-    });
-    missing.or(first).map(|(name, _, _)| Shortage::Gres(name.to_owned()))
+    let lots = node.inventory.lots();
+    for (name, kind, count) in request.gres_of(tasks, &of_total) {
+        let matching = lots.iter().zip(free.gres.iter()).filter(|(lot, _)| lot.is(name, kind));
+        let available: u64 = matching.map(|(_, count)| u64::from(*count)).sum();
+        if available < u64::from(count) {
+            return Some(Shortage::Gres(name.to_owned()));
+        }
+    }
+    // Enough devices are free, but not ones that suit the job.
+    let (name, _, _) = request.gres_of(tasks, &of_total).next()?;
+    Some(Shortage::Gres(name.to_owned()))
 }

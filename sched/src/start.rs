@@ -1,0 +1,144 @@
+//! Starts a job now: tries its partitions and preferences in order, and records the placement.
+
+use gpun_core::{MemoryMib, TimeLimit, TimeMs, command::Placement, job::Job};
+
+use crate::{
+    cache::Preference,
+    pick::{NodeTasks, pick_now},
+    planner::Planner,
+    request::feature_sets_of,
+    timeline::{TimeWindow, end_with},
+};
+
+/// The nodes that were picked for a shape.
+pub(crate) struct Fit {
+    shape: usize,
+    nodes: Vec<NodeTasks>,
+}
+
+impl<'a> Planner<'a> {
+    /// Starts a job or one task of an array in the first of `parts` where it fits. Returns whether it started.
+    pub(crate) fn try_start(&mut self, job: &'a Job, task: Option<u32>, parts: &[usize]) -> bool {
+        self.try_start_with_limit(job, task, parts, None) || self.try_start_shortened(job, task, parts)
+    }
+
+    /// Starts a job that has `--time-min` with the longest limit that ends before a reserved start.
+    fn try_start_shortened(&mut self, job: &'a Job, task: Option<u32>, parts: &[usize]) -> bool {
+        let Some(TimeLimit::Seconds(minimum_s)) = job.spec.time_min else { return false };
+        let mut limits = Vec::new();
+        for start in self.table.hold_starts.iter().rev() {
+            // Slurm counts limits in whole minutes.
+            let limit = TimeLimit::Seconds(start.since_s(self.now) / 60 * 60);
+            if limit >= TimeLimit::Seconds(minimum_s.max(60)) && limit < job.time_limit {
+                limits.push(limit);
+            }
+        }
+        limits.dedup();
+        limits.into_iter().any(|limit| self.try_start_with_limit(job, task, parts, Some(limit)))
+    }
+
+    /// `limit` replaces the job's own time limit if it is set.
+    fn try_start_with_limit(
+        &mut self,
+        job: &'a Job,
+        task: Option<u32>,
+        parts: &[usize],
+        limit: Option<TimeLimit>,
+    ) -> bool {
+        let until = end_with(job, limit.unwrap_or(job.time_limit), self.now);
+        for &part in parts {
+            let is_backfill = self.parts[part].searches_behind_jobs > 0;
+            if self.parts[part].closed || (is_backfill && self.work.done() > self.limits.tests_max) {
+                continue;
+            }
+            if let Some(fit) = self.pick_at_home(job, part, until).or_else(|| self.pick_preferred(job, part, until)) {
+                self.place(job, task, part, &fit, limit);
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Picks the node from which a job was evicted, unless the job names its nodes.
+    pub(crate) fn pick_at_home(&mut self, job: &'a Job, part: usize, until: TimeMs) -> Option<Fit> {
+        if !job.spec.node_list.is_empty() {
+            return None;
+        }
+        let home = self.state.node(job.home?)?;
+        let shape = self.shape_on_node(job, part, &home.name);
+        self.pick_for_shape(part, shape, until)
+    }
+
+    /// Picks nodes for the best of the job's preferences that can be met.
+    fn pick_preferred(&mut self, job: &'a Job, part: usize, until: TimeMs) -> Option<Fit> {
+        let feature_choices: &[&'a [String]] =
+            if job.spec.prefer.is_empty() { &[&[]] } else { &[&job.spec.prefer, &[]] };
+        // A sealed job leaves the shared machines to the jobs that need them.
+        let apart_choices: &[bool] = if job.spec.is_sealed() { &[true, false] } else { &[false] };
+        let gpu_memory_caps = self.gpu_memory_caps(job);
+        for &features in feature_choices {
+            for &only_apart in apart_choices {
+                for &gpu_memory_max in &gpu_memory_caps {
+                    for set in feature_sets_of(job) {
+                        let shape =
+                            self.shape_with(job, part, Preference { features, gpu_memory_max, only_apart }, set);
+                        if let Some(fit) = self.pick_for_shape(part, shape, until) {
+                            return Some(fit);
+                        }
+                    }
+                }
+            }
+        }
+        None
+    }
+
+    /// Returns the caps on GPU memory to try in order, so that a job with `--vram` gets the smallest GPUs that are free.
+    fn gpu_memory_caps(&self, job: &Job) -> Vec<Option<MemoryMib>> {
+        let mut caps = Vec::new();
+        if job.spec.vram.is_some()
+            && let Some((_, smaller_sizes)) = self.table.gpu_sizes.split_last()
+        {
+            caps.extend(smaller_sizes.iter().copied().map(Some));
+        }
+        caps.push(None);
+        caps
+    }
+
+    fn pick_for_shape(&mut self, part: usize, shape: usize, until: TimeMs) -> Option<Fit> {
+        let view = self.view_of(part);
+        let nodes = pick_now(&self.table, &self.views[view], &mut self.shapes[shape], until, &mut self.work)?;
+        Some(Fit { shape, nodes })
+    }
+
+    /// Returns true if `part` is a lab's machines and the job fits now in the whole partition. It then starts in the
+    /// pass over the whole cluster, and no guest has to leave for it.
+    pub(crate) fn fits_outside_lab(&mut self, job: &'a Job, part: usize) -> bool {
+        let Some(lab) = self.parts[part].lab else { return false };
+        let shape = self.shape_of(job, lab.whole, None);
+        self.pick_for_shape(lab.whole, shape, end_with(job, job.time_limit, self.now)).is_some()
+    }
+
+    fn place(&mut self, job: &'a Job, task: Option<u32>, part: usize, fit: &Fit, limit: Option<TimeLimit>) {
+        let end = end_with(job, limit.unwrap_or(job.time_limit), self.now);
+        let shares = self.table.shares(&self.shapes[fit.shape].request, &fit.nodes, TimeWindow::new(self.now, end));
+        let mut allocs = Vec::with_capacity(fit.nodes.len());
+        for (&NodeTasks { slot, tasks }, share) in fit.nodes.iter().zip(shares) {
+            allocs.push(self.table.allocate(slot, tasks, &share));
+            self.table.start(slot, share, end);
+            for view in &mut self.views {
+                view.update(&self.table, slot);
+            }
+        }
+        self.count_against_limits(job);
+        let partition = self.parts[part].partition;
+        self.plan.placements.push(Placement {
+            job: job.id,
+            task,
+            seen_attempt: job.attempt,
+            partition: partition.name.clone(),
+            allocs,
+            time_limit: limit,
+            priority: Some(self.plan.ranking.priority_in(self.state, job, partition)),
+        });
+    }
+}
