@@ -1,33 +1,33 @@
-//! Clients that hold allocations: an allocation ends when its client is gone.
+//! Tracks the clients that hold allocations, such as `salloc`, and cancels an allocation when its client has vanished.
 //!
-//! Nothing of this is in the log. A new leader gives every client a full period to come back, as it does with nodes.
+//! None of this is in the log. A new leader allows every client a full timeout to reconnect, as it does with nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use gpun_core::{
     Command, JobId, State,
-    command::{Act as Wish, Identity, JobRef},
+    command::{Act as UserAct, Identity, JobRef},
 };
 
 use crate::{Act, HoldId};
 
-/// A client whose call ended may be calling again already.
-const AGAIN_MS: u64 = 1_000;
-/// A client that never called, or lost its controller, has this long.
-const SILENT_MS: u64 = 60_000;
+/// How long a client has to call again after its call has ended.
+const RECONNECT_MS: u64 = 1_000;
+/// How long a client has to call if this leader has never heard from it.
+const FIRST_CALL_MS: u64 = 60_000;
 
-/// All clients, as far as this leader has heard of them.
+/// The clients that this leader has heard from or waits for.
 #[derive(Debug, Default)]
-pub(crate) struct Clients {
-    /// Calls that hold a job.
+pub(crate) struct AllocationClients {
+    /// The open calls that hold each job.
     held: BTreeMap<JobId, BTreeSet<HoldId>>,
-    /// When the last call ended, of jobs that nobody holds.
+    /// When the last call ended, for jobs without an open call.
     released_ms: BTreeMap<JobId, u64>,
-    /// Since when nobody was seen to hold a job.
+    /// When each job was first seen without an open call.
     missed_ms: BTreeMap<JobId, u64>,
 }
 
-impl Clients {
+impl AllocationClients {
     pub fn hold(&mut self, job: JobId, id: HoldId) {
         self.held.entry(job).or_default().insert(id);
         self.released_ms.remove(&job);
@@ -42,24 +42,30 @@ impl Clients {
         }
     }
 
-    /// Cancels the allocations whose clients are gone.
-    pub fn look_after(&mut self, state: &State, now_ms: u64) -> Vec<Act> {
-        let lives = |job: &JobId| state.job(*job).is_some_and(|job| job.needs_client());
-        self.released_ms.retain(|job, _| lives(job));
-        self.missed_ms.retain(|job, _| lives(job));
+    /// Proposes to cancel the allocations whose clients have vanished.
+    pub fn cancel_abandoned(&mut self, state: &State, now_ms: u64) -> Vec<Act> {
+        self.released_ms.retain(|job, _| needs_client(state, *job));
+        self.missed_ms.retain(|job, _| needs_client(state, *job));
         let mut acts = Vec::new();
-        for job in state.held_by_clients().filter(|job| !self.held.contains_key(&job.id)) {
+        for job in state.held_by_clients() {
+            if self.held.contains_key(&job.id) {
+                continue;
+            }
             let missed_ms = *self.missed_ms.entry(job.id).or_insert(now_ms);
-            let gone = match self.released_ms.get(&job.id) {
-                Some(released_ms) => now_ms >= released_ms + AGAIN_MS,
-                None => now_ms >= missed_ms + SILENT_MS,
+            let deadline_ms = match self.released_ms.get(&job.id) {
+                Some(released_ms) => released_ms + RECONNECT_MS,
+                None => missed_ms + FIRST_CALL_MS,
             };
-            if gone {
+            if now_ms >= deadline_ms {
                 let who = Identity { uid: job.owner.uid, gid: job.owner.gid };
-                let act = Wish::Cancel(JobRef { job: job.id, tasks: None, component: None });
-                acts.push(Act::Propose(Box::new(Command::Act { who, act })));
+                let act = UserAct::Cancel(JobRef { job: job.id, tasks: None, component: None });
+                acts.push(Act::propose(Command::Act { who, act }));
             }
         }
         acts
     }
+}
+
+fn needs_client(state: &State, job: JobId) -> bool {
+    state.job(job).is_some_and(|job| job.needs_client())
 }

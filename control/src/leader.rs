@@ -1,47 +1,67 @@
-//! The leader: one event after the other.
+//! The leader's event loop.
+//!
+//! # Method
+//!
+//! The caller passes events to [`Leader::step`] one at a time, together with the current state. After entries were
+//! applied, each connected node whose record has changed gets its desired document, and a plan is requested. Once a
+//! second the leader checks what only time can change: a plan that hangs, the log's clock, deadlines in the state,
+//! unsent mail, silent nodes and vanished clients. After every event it begins a plan if one is due.
+//!
+//! # Invariants
+//!
+//! - The leader changes the state only by proposing commands. It does not track their fate: if one is lost, its cause is
+//!   still there at a later check, and it is proposed again. So a command may also be proposed more than once.
+//! - Nothing here is stored or replicated. A new leader starts from the state, sends each node its whole document, and
+//!   allows every node and client a full timeout before it counts as lost.
+//! - The leader waits for at most one plan at a time, and ignores results that carry another plan's number.
+//!
+//! # Limits
+//!
+//! Timeouts are noticed only at [`Event::Second`]. A change of leader restarts them, so it delays noticing a lost node.
 
 use gpun_core::{Command, NodeId, State};
 
-use crate::{Act, Event, Now, Step, StreamId, clients::Clients, nodes::Nodes, planning::Planning};
+use crate::{Act, Event, Now, Step, StreamId, clients::AllocationClients, nodes::NodeStreams, planning::PlanTimer};
 
-/// Clocks are set right by less than this all the time, in seconds.
-const AHEAD_S: u64 = 1;
+/// How far the log's time may be ahead of the wall clock, in seconds. Clocks are corrected by less all the time.
+const AHEAD_TOLERANCE_S: u64 = 1;
 
-/// For so long a clock has to say the same, in seconds.
-const PATIENCE_S: u64 = 10;
+/// How long the log's time must be ahead before it is turned back, in seconds.
+const TURN_BACK_AFTER_S: u64 = 10;
 
-/// What the leading controller remembers between two events.
+/// The leading controller's volatile state.
 #[derive(Debug, Default)]
 pub struct Leader {
-    nodes: Nodes,
-    clients: Clients,
-    planning: Planning,
-    /// Seconds for which the log's time was ahead of the clock.
+    nodes: NodeStreams,
+    clients: AllocationClients,
+    planning: PlanTimer,
+    /// For how many consecutive seconds the log's time has been ahead of the wall clock.
     ahead_s: u64,
 }
 
 impl Leader {
-    /// A leader that starts now.
+    /// Creates a leader, which plans at its first event.
     pub fn new(now: Now) -> Self {
-        let mut planning = Planning::default();
-        planning.want();
-        Self { nodes: Nodes::new(now.ms), clients: Clients::default(), planning, ahead_s: 0 }
+        let mut planning = PlanTimer::default();
+        planning.request();
+        Self { nodes: NodeStreams::new(now.ms), clients: AllocationClients::default(), planning, ahead_s: 0 }
     }
 
-    /// True if that is the node's present stream: what comes on an older one does not count.
+    /// Returns true if `stream` is the node's current stream. Messages on an older one must be ignored.
     pub fn listens_to(&self, node: NodeId, stream: StreamId) -> bool {
-        self.nodes.has(node, stream)
+        self.nodes.is_current(node, stream)
     }
 
-    /// A wrong clock can put the log's time ahead for years. Once the clock has said something else for a while, that counts.
-    fn turn_back(&mut self, state: &State, now: Now) -> Option<Act> {
-        let is_ahead = state.now() > now.wall.plus_s(AHEAD_S);
+    /// Proposes to turn the log's time back once it has been ahead for a while. A wrong clock can put it ahead by
+    /// years.
+    fn check_log_time(&mut self, state: &State, now: Now) -> Option<Act> {
+        let is_ahead = state.now() > now.wall.plus_s(AHEAD_TOLERANCE_S);
         self.ahead_s = if is_ahead { self.ahead_s + 1 } else { 0 };
-        if self.ahead_s < PATIENCE_S {
+        if self.ahead_s < TURN_BACK_AFTER_S {
             return None;
         }
         self.ahead_s = 0;
-        Some(Act::Propose(Box::new(Command::TurnBack { to: now.wall })))
+        Some(Act::propose(Command::TurnBack { to: now.wall }))
     }
 
     /// Decides what an event leads to. `state` holds everything that was applied before it.
@@ -49,25 +69,10 @@ impl Leader {
         let mut acts = Vec::new();
         match event {
             Event::Applied => {
-                self.planning.want();
+                self.planning.request();
                 acts.extend(self.nodes.dispatch_changed(state));
             }
-            Event::Second => {
-                acts.extend(self.planning.overdue(now.ms));
-                acts.extend(self.turn_back(state, now));
-                if state.next_due().is_some_and(|due| due <= now.wall) {
-                    acts.push(Act::Propose(Box::new(Command::Tick)));
-                }
-                if state.unsent().next().is_some() {
-                    acts.push(Act::Post);
-                }
-                acts.extend(self.nodes.look_after(state, now.ms));
-                acts.extend(self.clients.look_after(state, now.ms));
-                if state.queue_len() > 0 {
-                    // Begin times come without an entry.
-                    self.planning.want();
-                }
-            }
+            Event::Second => acts = self.on_second(state, now),
             Event::Wake => {}
             Event::Attached { node, stream } => {
                 if self.nodes.attach(node, stream, now.ms) {
@@ -78,13 +83,32 @@ impl Leader {
             Event::Detached { node, stream } => self.nodes.detach(node, stream),
             Event::Held { job, call } => self.clients.hold(job, call),
             Event::Released { job, call } => self.clients.release(job, call, now.ms),
-            Event::PlanMade { number } => self.planning.made(number, now.ms),
+            Event::PlanMade { number } => self.planning.on_made(number, now.ms),
             Event::Planned { number, costly, unfinished } => {
-                self.planning.planned(number, costly, unfinished, now.ms);
+                self.planning.on_planned(number, costly, unfinished, now.ms);
             }
-            Event::PlanFailed { number, job } => self.planning.failed(number, job, now.ms),
+            Event::PlanFailed { number, job } => self.planning.on_failed(number, job, now.ms),
         }
-        acts.extend(self.planning.begin(state, now.ms));
+        acts.extend(self.planning.begin_if_due(state, now.ms));
         Step { acts, wake_ms: self.planning.due_ms() }
+    }
+
+    fn on_second(&mut self, state: &State, now: Now) -> Vec<Act> {
+        let mut acts = Vec::new();
+        acts.extend(self.planning.give_up_if_overdue(now.ms));
+        acts.extend(self.check_log_time(state, now));
+        if state.next_due().is_some_and(|due| due <= now.wall) {
+            acts.push(Act::propose(Command::Tick));
+        }
+        if state.unsent().next().is_some() {
+            acts.push(Act::Post);
+        }
+        acts.extend(self.nodes.check_liveness(state, now.ms));
+        acts.extend(self.clients.cancel_abandoned(state, now.ms));
+        if state.queue_len() > 0 {
+            // A job's begin time can arrive without any new entry.
+            self.planning.request();
+        }
+        acts
     }
 }

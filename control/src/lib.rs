@@ -1,11 +1,8 @@
-//! What the leading controller does besides applying the log: whom it tells what, when it plans, and who counts as lost. Pure:
-//! [`Leader::step`] takes an event, the state and the time, and returns acts. `gpunctld` carries them out, and the simulator runs
-//! the same code on virtual time.
+//! The decisions of the leading controller besides applying the log: what to send to each node, when to plan, and which
+//! nodes and clients count as lost.
 //!
-//! Nothing here has to survive. A new leader starts from the state, gives every node a full period to speak, and sends it its
-//! whole document.
-
-#![warn(missing_docs)]
+//! [`Leader::step`] takes an event, the state and the time, and returns acts. It does no I/O: `gpunctld` carries the
+//! acts out, and the simulator runs the same code on virtual time. `leader.rs` describes the loop.
 
 mod clients;
 mod leader;
@@ -20,128 +17,91 @@ use gpun_core::{Attempt, Command, JobId, NodeId, TimeMs, desired::Desired};
 pub use leader::Leader;
 pub use log_clock::{LogClock, set_right};
 
-/// The time, twice.
+/// The current time by both of the controller's clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Now {
-    /// Of a clock that never jumps, in milliseconds. Periods are measured by it.
+    /// A monotonic clock in milliseconds, which measures all periods.
     pub ms: u64,
-    /// What the log's entries are stamped with.
+    /// The wall clock, from which the log's entries are stamped.
     pub wall: TimeMs,
 }
 
-/// One stream of one node; a later one of the same node has a higher number.
+/// Identifies a node's stream. A later stream of the same node has a higher number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId(pub u64);
 
-/// One call of a client that holds an allocation.
+/// Identifies a call by which a client holds an allocation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HoldId(pub u64);
 
-/// What happened.
+/// An input to the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// Entries were applied.
+    /// Entries were applied to the state.
     Applied,
-    /// A second passed.
+    /// A second has passed.
     Second,
-    /// The time has come that [`Step::wake_ms`] named.
+    /// The time in [`Step::wake_ms`] has come.
     Wake,
-    /// A node that is registered opened a stream.
-    Attached {
-        /// The node.
-        node: NodeId,
-        /// Its stream.
-        stream: StreamId,
-    },
-    /// A node said something.
-    Heard {
-        /// The node.
-        node: NodeId,
-    },
-    /// A stream ended, or takes nothing any more.
-    Detached {
-        /// The node.
-        node: NodeId,
-        /// The stream.
-        stream: StreamId,
-    },
-    /// A client called to hold an allocation.
-    Held {
-        /// The job.
-        job: JobId,
-        /// The call.
-        call: HoldId,
-    },
-    /// Such a call ended, however it did.
-    Released {
-        /// The job.
-        job: JobId,
-        /// The call.
-        call: HoldId,
-    },
-    /// A plan is made; its placements are on their way into the log.
-    PlanMade {
-        /// Which.
-        number: u64,
-    },
-    /// All placements of a plan were answered.
+    /// A registered node has opened a stream.
+    Attached { node: NodeId, stream: StreamId },
+    /// A message from a node has arrived.
+    Heard { node: NodeId },
+    /// A stream has ended, or accepts no more messages.
+    Detached { node: NodeId, stream: StreamId },
+    /// A client has begun a call that holds an allocation.
+    Held { job: JobId, call: HoldId },
+    /// A call that held an allocation has ended, for whatever reason.
+    Released { job: JobId, call: HoldId },
+    /// The plan with this number is computed, and its placements are being proposed.
+    PlanMade { number: u64 },
+    /// All proposals of the plan with this number were answered.
     Planned {
-        /// Which plan.
         number: u64,
-        /// Jobs that took too much work.
+        /// The jobs that exhausted their budget of work.
         costly: Vec<JobId>,
-        /// It ended before it had looked at all jobs.
+        /// The plan ended before it had considered all jobs.
         unfinished: bool,
     },
-    /// A plan failed or was given up.
-    PlanFailed {
-        /// Which.
-        number: u64,
-        /// The job that it was looking at.
-        job: JobId,
-    },
+    /// The plan with this number has failed or was abandoned while it was considering `job`.
+    PlanFailed { number: u64, job: JobId },
 }
 
-/// What is to be done.
+/// An output of the leader, for the caller to carry out.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Act {
-    /// Propose a command whose outcome shows in the state.
+    /// Propose a command. No answer is needed, because the outcome shows in the state.
     Propose(Box<Command>),
-    /// Plan on the present state, without the jobs in `aside`, and propose what comes out. Tell of it with
-    /// [`Event::PlanMade`] and [`Event::Planned`], or [`Event::PlanFailed`].
-    Plan {
-        /// Its number.
-        number: u64,
-        /// Jobs to leave out.
-        aside: BTreeSet<JobId>,
-    },
-    /// Send the letters that wait, each after a [`Command::TakeLetters`] that found it.
+    /// Plan on the current state without the jobs in `aside`, and propose the result. Answer with [`Event::PlanMade`]
+    /// and then [`Event::Planned`], or with [`Event::PlanFailed`].
+    Plan { number: u64, aside: BTreeSet<JobId> },
+    /// Send the waiting mail. A letter is sent only after a [`Command::TakeLetters`] has claimed it.
     Post,
-    /// No job waits: what the last plan said holds no longer.
+    /// Discard the last plan, because no job waits.
     NothingToPlan,
-    /// Stop waiting for a plan that does not end, and answer with [`Event::PlanFailed`].
-    GiveUpPlan {
-        /// Its number.
-        number: u64,
-    },
-    /// Send a node what it shall have.
+    /// Stop waiting for the plan with this number, and answer with [`Event::PlanFailed`].
+    GiveUpPlan { number: u64 },
+    /// Send a node its desired document.
     Send {
-        /// The node.
         node: NodeId,
-        /// Its stream.
         stream: StreamId,
-        /// All that it shall have.
         document: Box<Desired>,
-        /// Attempts whose launches have to go along: the stream has not carried them.
+        /// The attempts whose launches must be included, because this stream has not carried them yet.
         launches: Vec<(JobId, Attempt)>,
     },
 }
 
-/// What an event leads to.
+impl Act {
+    fn propose(command: Command) -> Self {
+        Self::Propose(Box::new(command))
+    }
+}
+
+/// The result of [`Leader::step`].
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Step {
-    /// What to do, in this order.
+    /// The acts, in the order in which to carry them out.
     pub acts: Vec<Act>,
-    /// When to come back with [`Event::Wake`] if nothing happens before, by [`Now::ms`].
+    /// When to send [`Event::Wake`] if nothing happens before, by [`Now::ms`].
     pub wake_ms: Option<u64>,
 }

@@ -4,48 +4,52 @@ use gpun_core::{TimeMs, command::JobReport};
 
 use crate::Now;
 
-/// Clocks are set right by less than this all the time, in milliseconds.
-const STEP_MS: u64 = 100;
+/// The largest backward step of the wall clock that is followed, in milliseconds. Clocks are corrected by less all the
+/// time.
+const STEP_BACK_MAX_MS: u64 = 100;
 
-/// Goes with the machine's clock, but when that is set back it goes on from where it was: what runs is measured also then, until the
-/// log's time is set back as well ([`gpun_core::Command::TurnBack`]).
+/// Follows the wall clock, but keeps advancing steadily when that is set back. So run times stay correct until the
+/// log's time is turned back too, by [`gpun_core::Command::TurnBack`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LogClock {
-    /// When it was read last, by [`Now::ms`].
+    /// When the clock showed `time`, by [`Now::ms`].
     ms: u64,
     time: TimeMs,
 }
 
 impl LogClock {
-    /// A clock that shows `time`.
+    /// Creates a clock that shows `time` at `now`.
     pub fn new(time: TimeMs, now: Now) -> Self {
         Self { ms: now.ms, time }
     }
 
-    /// The time for an entry.
+    /// Returns the time with which to stamp an entry.
     pub fn read(&mut self, now: Now) -> TimeMs {
         let steady = TimeMs(self.time.0.saturating_add(now.ms.saturating_sub(self.ms)));
-        if steady.0 > now.wall.0.saturating_add(STEP_MS) {
+        if steady.0 > now.wall.0.saturating_add(STEP_BACK_MAX_MS) {
             return steady;
         }
         self.follow_machine(now);
         now.wall
     }
 
-    /// Shows what the machine's does: nothing in the log is ahead of it.
+    /// Resets the clock to the wall clock. Call this only if nothing in the log is ahead of the wall clock.
     pub fn follow_machine(&mut self, now: Now) {
         *self = Self::new(now.wall, now);
     }
 }
 
-/// Clocks that differ by less are taken to be the same: a message takes some time.
-const DIFFER_MS: u64 = 300;
+/// The largest difference between a node's clock and the log's that is put down to a message's travel time.
+const SKEW_TOLERANCE_MS: u64 = 300;
 
-/// Brings what a node reports to the log's time. `sent` is what the node's clock said when it sent the reports.
+/// Converts the times in a node's reports to the log's time. `sent` is the node's clock when it sent them, or 0 if that
+/// is unknown.
 pub fn set_right(reports: &mut [JobReport], sent: TimeMs, log_time: TimeMs) {
     let ahead_ms = log_time.0.cast_signed().saturating_sub_unsigned(sent.0);
-    if sent > TimeMs(0) && ahead_ms.unsigned_abs() > DIFFER_MS {
-        reports.iter_mut().for_each(|report| report.set_ahead(ahead_ms));
+    if sent > TimeMs(0) && ahead_ms.unsigned_abs() > SKEW_TOLERANCE_MS {
+        for report in reports {
+            report.set_ahead(ahead_ms);
+        }
     }
 }
 
@@ -53,9 +57,12 @@ pub fn set_right(reports: &mut [JobReport], sent: TimeMs, log_time: TimeMs) {
 mod tests {
     use super::*;
 
+    fn now(ms: u64, wall_ms: u64) -> Now {
+        Now { ms, wall: TimeMs(wall_ms) }
+    }
+
     #[test]
     fn it_goes_on_when_the_machines_is_set_back() {
-        let now = |ms, wall| Now { ms, wall: TimeMs(wall) };
         let mut clock = LogClock::new(TimeMs(5_000_000), now(0, 0));
         // Seconds since the start, the machine's clock, and what the log gets.
         for (after_s, wall_s, right_s) in [

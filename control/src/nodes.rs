@@ -1,4 +1,4 @@
-//! Nodes' streams: what each node was sent, and when it was last heard.
+//! Tracks the nodes' streams: which document each node was sent, and when it was last heard.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,46 +11,47 @@ use gpun_core::{
 
 use crate::{Act, StreamId};
 
-/// All nodes, as far as this leader has heard of them.
+/// The nodes that this leader has heard from.
 #[derive(Debug, Default)]
-pub(crate) struct Nodes {
-    streams: BTreeMap<NodeId, Stream>,
-    /// When each was last heard, on whichever stream.
+pub(crate) struct NodeStreams {
+    streams: BTreeMap<NodeId, NodeStream>,
+    /// When each node was last heard, on any stream.
     heard_ms: BTreeMap<NodeId, u64>,
-    /// Nodes as of the last dispatch: one that is unchanged needs no new document.
+    /// Each node's record at the last dispatch. A node whose record is unchanged needs no new document.
     seen: BTreeMap<NodeId, Shared<Node>>,
     started_ms: u64,
 }
 
 #[derive(Debug)]
-struct Stream {
+struct NodeStream {
     id: StreamId,
     sent: Option<Desired>,
-    /// Launches that went over this stream.
+    /// The launches that were sent on this stream.
     carried: BTreeSet<(JobId, Attempt)>,
 }
 
-impl Nodes {
+impl NodeStreams {
     pub fn new(started_ms: u64) -> Self {
         Self { started_ms, ..Self::default() }
     }
 
-    /// True if that is the node's present stream.
-    pub fn has(&self, node: NodeId, stream: StreamId) -> bool {
-        self.streams.get(&node).is_some_and(|have| have.id == stream)
+    /// Returns true if `stream` is the node's current stream.
+    pub fn is_current(&self, node: NodeId, stream: StreamId) -> bool {
+        self.streams.get(&node).is_some_and(|current| current.id == stream)
     }
 
+    /// Makes a stream the node's current one. Returns false if the node already has a newer stream.
     pub fn attach(&mut self, node: NodeId, id: StreamId, now_ms: u64) -> bool {
-        if self.streams.get(&node).is_some_and(|have| have.id > id) {
+        if self.streams.get(&node).is_some_and(|current| current.id > id) {
             return false;
         }
-        self.streams.insert(node, Stream { id, sent: None, carried: BTreeSet::new() });
+        self.streams.insert(node, NodeStream { id, sent: None, carried: BTreeSet::new() });
         self.hear(node, now_ms);
         true
     }
 
     pub fn detach(&mut self, node: NodeId, stream: StreamId) {
-        if self.has(node, stream) {
+        if self.is_current(node, stream) {
             self.streams.remove(&node);
         }
     }
@@ -59,28 +60,25 @@ impl Nodes {
         self.heard_ms.insert(node, now_ms);
     }
 
-    /// Documents for the nodes on which something changed.
+    /// Sends documents to the connected nodes whose records have changed.
     pub fn dispatch_changed(&mut self, state: &State) -> Vec<Act> {
-        let changed = |id: &NodeId| {
-            let node = state.node(*id)?;
-            let is_new = self.seen.get(id).is_none_or(|seen| !seen.is_same(node));
-            is_new.then(|| (*id, node.clone()))
-        };
-        let changed: Vec<_> = self.streams.keys().filter_map(changed).collect();
-        let ids: Vec<NodeId> = changed.iter().map(|(id, _)| *id).collect();
-        self.seen.extend(changed);
-        ids.into_iter().filter_map(|id| self.dispatch(state, id)).collect()
+        let mut changed = Vec::new();
+        for &id in self.streams.keys() {
+            let Some(node) = state.node(id) else { continue };
+            if self.seen.get(&id).is_none_or(|seen| !seen.is_same(node)) {
+                self.seen.insert(id, node.clone());
+                changed.push(id);
+            }
+        }
+        changed.into_iter().filter_map(|id| self.dispatch(state, id)).collect()
     }
 
-    /// A node's document, if it differs from what was sent last, with the launches of its parts that its stream has not carried.
+    /// Sends a node its document if that differs from the last one sent, with the launches that the stream has not
+    /// carried.
     pub fn dispatch(&mut self, state: &State, node: NodeId) -> Option<Act> {
         let stream = self.streams.get_mut(&node)?;
         let document = desired(state, node);
-        let times = |document: &Desired| (document.kill_wait_s, document.node_down_s);
-        let same = |sent: &Desired| {
-            sent.jobs == document.jobs && sent.porters == document.porters && times(sent) == times(&document)
-        };
-        if stream.sent.as_ref().is_some_and(same) {
+        if stream.sent.as_ref().is_some_and(|sent| has_same_content(sent, &document)) {
             return None;
         }
         let mut launches = Vec::new();
@@ -99,28 +97,41 @@ impl Nodes {
         Some(Act::Send { node, stream: stream.id, document: Box::new(document), launches })
     }
 
-    /// Gives up who was silent for too long, and takes back who speaks again.
-    pub fn look_after(&self, state: &State, now_ms: u64) -> Vec<Act> {
-        let silent_ms = match state.settings().node_down_s {
+    /// Proposes to mark silent nodes as lost, and to register lost nodes again that have been heard since.
+    pub fn check_liveness(&self, state: &State, now_ms: u64) -> Vec<Act> {
+        let timeout_ms = match state.settings().node_down_s {
             0 => u64::MAX,
             seconds => seconds.saturating_mul(1000),
         };
-        let quiet_ms = |node: NodeId| {
-            // A new leader gives every node a full period first.
-            let since_ms = self.heard_ms.get(&node).copied().unwrap_or(0).max(self.started_ms);
-            now_ms.saturating_sub(since_ms)
-        };
-        let lost = state.nodes_to_hear().map(|node| node.id).filter(|node| quiet_ms(*node) >= silent_ms);
-        let lost = lost.map(|node| Command::NodeLost { node });
-        // It speaks, so it is there; its stream has registered it long ago.
-        let speak = self.streams.keys().filter(|node| quiet_ms(**node) < silent_ms);
-        let back = speak.filter_map(|node| state.node(*node)).filter(|node| node.wants_back());
-        let back = back.map(|node| {
-            let (name, inventory) = (node.name.clone(), (*node.inventory).clone());
-            Command::RegisterNode { name, inventory: Box::new(inventory) }
-        });
-        lost.chain(back).map(|command| Act::Propose(Box::new(command))).collect()
+        let mut acts = Vec::new();
+        for node in state.nodes_to_hear() {
+            if self.silence_ms(node.id, now_ms) >= timeout_ms {
+                acts.push(Act::propose(Command::NodeLost { node: node.id }));
+            }
+        }
+        // A node registers only when it opens a stream. If it was lost while its stream stayed open, the leader does it.
+        for &id in self.streams.keys() {
+            if self.silence_ms(id, now_ms) < timeout_ms
+                && let Some(node) = state.node(id)
+                && node.wants_back()
+            {
+                let inventory = Box::new((*node.inventory).clone());
+                acts.push(Act::propose(Command::RegisterNode { name: node.name.clone(), inventory }));
+            }
+        }
+        acts
     }
+
+    /// Returns how long a node has been silent. The time before this leader started does not count.
+    fn silence_ms(&self, node: NodeId, now_ms: u64) -> u64 {
+        let since_ms = self.heard_ms.get(&node).copied().unwrap_or(0).max(self.started_ms);
+        now_ms.saturating_sub(since_ms)
+    }
+}
+
+/// Compares two documents without their time stamps.
+fn has_same_content(a: &Desired, b: &Desired) -> bool {
+    a.jobs == b.jobs && a.porters == b.porters && a.kill_wait_s == b.kill_wait_s && a.node_down_s == b.node_down_s
 }
 
 #[cfg(test)]
@@ -140,7 +151,11 @@ mod tests {
             ];
             let mut state = State::default();
             state.apply(Entry { version: ENTRY_VERSION, stamp: TimeMs(1), commands }, &mut Discard);
-            assert_eq!(Nodes::new(0).look_after(&state, now_ms).len(), lost, "{node_down_s} s, after {now_ms} ms");
+            assert_eq!(
+                NodeStreams::new(0).check_liveness(&state, now_ms).len(),
+                lost,
+                "{node_down_s} s, after {now_ms} ms"
+            );
         }
     }
 }
