@@ -106,7 +106,7 @@ fn what_queries_refuse() {
             ran(
                 1,
                 "",
-                "gpun controller: there is no action `grow`: write list, add, remove N, replace N, backup FILE, restore FILE or rekey\n",
+                "gpun controller: there is no action `grow`: write list, add, remove N, replace N, backup FILE, restore FILE, rekey or settings\n",
             ),
         ),
         ("sacct -j abc", ran(1, "", "sacct: fatal: Bad job/step specified: abc\n")),
