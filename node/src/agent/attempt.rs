@@ -107,7 +107,11 @@ impl AttemptFacts<'_> {
         Departure { key: self.key, held: self.held, wish: self.wish, grace, now_ms: self.now_ms }
     }
 
+    /// Returns false for an attempt that is unlisted or cut off. Its job may run elsewhere, so it must not run on while it is saved.
     fn should_return(&self) -> bool {
+        if self.is_cut_off || matches!(self.listing, Listing::Unlisted) {
+            return false;
+        }
         let Self { held, wish, .. } = *self;
         let is_asked = wish.returns && !held.done.stays && !wish.by_itself && !wish.suspended && wish.end.is_none();
         let is_ending = held.done.kill_ms.is_some() || held.done.term_ms.is_some();

@@ -681,6 +681,10 @@ fn a_job_is_saved_to_return_or_stays() {
     for (what, held, acts, wake_ms) in rows {
         check(what, Some(vec![wanted()]), &view([(KEY, held)]), acts, wake_ms);
     }
+    check_one("no longer listed", Some(vec![]), done(|_| ()), &[kill(Cause::Unwanted)], None);
+    let cut_off = View { answered_ms: 40_000, ..view([(KEY, at(RUNNING))]) };
+    let leased = Desired { node_down_s: 60, ..document(vec![wanted()]) };
+    assert_eq!(step(Some(&leased), &cut_off, NOW_MS).acts, [freeze(true)]);
     let mut held = done(|done| done.unsaved = true);
     held.record(&AgentAction::Stay(KEY), NOW_MS);
     assert!(held.done.stays && held.done.released_ms.is_none());
