@@ -5,7 +5,7 @@ use gpun_node::agent::Eviction;
 use super::Broken;
 use crate::{message::Ms, node::SimNode, world::World};
 
-/// What the agent and the kernel take beyond it: the patience with a supervisor that hangs, and a SIGKILL.
+/// How long a job may still exist after the grace, because a SIGKILL takes time and may have to be repeated.
 const MORE: Ms = 7_000;
 
 /// Nothing is left of the guests on a machine whose owner sent them away, once their time is over.
