@@ -96,6 +96,9 @@ impl World {
             let act = Act::Admit { name: name.to_owned(), role: Role::Submit, key: gpun_core::Digest([0; 32]) };
             world.apply(Command::Act { who: ROOT, act });
         }
+        // This lent machine belongs to the cluster but runs no job, so the depot has to deny it every job's files.
+        let act = Act::Admit { name: "another".to_owned(), role: Role::Provider, key: gpun_core::Digest([1; 32]) };
+        world.apply(Command::Act { who: ROOT, act });
         (temp, world)
     }
 
