@@ -1,10 +1,6 @@
 //! Whatever users write into names, comments and reasons: no line of text output is forged, and JSON has it as it is.
 
-#![allow(clippy::unwrap_used, clippy::panic)]
-
-mod common;
-
-use common::{Fake, Ran};
+use crate::common::{Fake, Ran};
 use gpun_proto::core::{
     Command,
     command::{Act, Identity, NodeChange},

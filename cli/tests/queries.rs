@@ -1,10 +1,6 @@
 //! `squeue`, `sinfo`, `scancel`, `scontrol` and gpun's own commands as processes.
 
-#![allow(clippy::unwrap_used, clippy::panic)]
-
-mod common;
-
-use common::{Fake, Ran, ran};
+use crate::common::{Fake, Ran, ran};
 use gpun_proto::core::{
     JobId, TimeLimit,
     command::{Act, JobRef},

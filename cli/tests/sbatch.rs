@@ -1,12 +1,8 @@
 //! `sbatch` as a process, against the real state machine behind the real wire.
 
-#![allow(clippy::unwrap_used, clippy::panic)]
-
-mod common;
-
 use std::{io::Read, os::unix::net::UnixListener, thread, time::Duration};
 
-use common::{Fake, ran};
+use crate::common::{Fake, ran};
 use gpun_proto::core::{
     MemoryMib, TimeLimit,
     job::Hold,
@@ -126,7 +122,7 @@ fn names_and_scripts_from_every_source() {
     assert_eq!(shown, ran_ok("#!/bin/sh\n# This script was created by sbatch --wrap.\n\necho hi\n"));
 }
 
-fn ran_ok(out: &str) -> common::Ran {
+fn ran_ok(out: &str) -> crate::common::Ran {
     ran(0, out, "")
 }
 
@@ -208,7 +204,8 @@ fn after_a_lost_answer_it_says_that_the_job_may_exist() {
     let fake = Fake::start();
     // Whatever the later tries are told, the first has made the job.
     fake.held.lock().unwrap().submit_errors = vec![Status::resource_exhausted("disk full"), Status::aborted("deposed")];
-    let submit = || common::Ran::from(fake.command(&["sbatch", "-J", "fit", "--wrap", "true"]).output().unwrap());
+    let submit =
+        || crate::common::Ran::from(fake.command(&["sbatch", "-J", "fit", "--wrap", "true"]).output().unwrap());
     let text = "sbatch: error: The submission is not confirmed: disk full\n\
         sbatch: error: The job may exist. Before you submit it again, look for \"fit\" in `squeue --me --states=all`\n";
     assert_eq!(submit(), ran(1, "", text));
@@ -226,7 +223,7 @@ fn without_a_cluster_it_says_so_at_once() {
     let nowhere = fake.dir.path().join("nowhere");
     let output = fake.command(&["sbatch", "--wrap", "true"]).env("GPUN_DIR", nowhere).output().unwrap();
     let text = "sbatch: error: Batch job submission failed: Unable to contact slurm controller (connect failure)\n";
-    assert_eq!(common::Ran::from(output), ran(1, "", text));
+    assert_eq!(crate::common::Ran::from(output), ran(1, "", text));
 }
 
 #[test]
@@ -247,7 +244,7 @@ fn wait_gives_the_jobs_exit_code() {
     held.place(17, None);
     let node = held.state.nodes().next().unwrap().id;
     let ended = Ended {
-        at: TimeMs(common::NOW.0 + 5),
+        at: TimeMs(crate::common::NOW.0 + 5),
         how: EndedHow::Exited,
         exit: ExitStatus { code: 7, signal: 0 },
         text: None,

@@ -1,5 +1,4 @@
 //! Output as Slurm 24.11 printed it, on records like those of the recorded cluster.
-#![expect(clippy::unwrap_used, reason = "a test helper may fail its test")]
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,5 @@
 //! `gpun import`: what becomes of slurm.conf and gres.conf. The right values are what Slurm 24.11 does with the same lines.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use gpun_compat::{
     slurmconf::{Fate, Imported, Line, import, keys::KEYS, read},
     text::saved::decode,

@@ -1,5 +1,4 @@
 //! What jobs wait for, ask for and belong to, as Slurm 24.11 printed it.
-#![expect(clippy::unwrap_used, reason = "a test helper may fail its test")]
 
 use gpun_compat::{
     format::Shown,

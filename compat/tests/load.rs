@@ -1,7 +1,5 @@
 //! `sacctmgr load` of what Slurm 24.11 writes.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use gpun_compat::{
     sacctmgr::{World, dump::dump, load::load},
     text::saved::decode,

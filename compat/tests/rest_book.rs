@@ -1,7 +1,5 @@
 //! What GET below `/slurmdb/VERSION/` says of the records of accounting.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use gpun_compat::{
     rest::{
         answer::Answer,

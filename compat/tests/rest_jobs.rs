@@ -1,7 +1,5 @@
 //! Bodies about jobs and nodes mean what the same words mean to the commands.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use gpun_compat::{
     option::Context,
     rest::{

@@ -1,5 +1,4 @@
 //! The table of the REST interface: operations, versions of fields, and the OpenAPI document.
-#![expect(clippy::unwrap_used, reason = "a test helper may fail its test")]
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,4 @@
 //! `sacct` as Slurm 24.11 printed it, on records like those of the recorded cluster.
-#![expect(clippy::unwrap_used, reason = "a test helper may fail its test")]
 
 use gpun_compat::{
     format::{Shown, json::Meta},

@@ -1,11 +1,7 @@
 //! Accounts, users, associations and qualities of service: what may be changed and by whom, whom jobs are charged to, and which
 //! limits keep them out or waiting.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, Refusal, TimeLimit,
     accounting::{

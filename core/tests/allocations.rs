@@ -1,9 +1,5 @@
 //! Allocations without a script, and steps over several nodes.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
 use gpun_core::{
     Command, IndexSet, JobId, Outcome, Refusal, RequestId, TimeMs,
     checkpoint::EvictionNotice,
@@ -16,7 +12,7 @@ use gpun_core::{
     step::{NewStep, StepSpec},
 };
 
-use build::*;
+use crate::build::*;
 
 /// An allocation of two CPUs on each of two nodes.
 fn allocation(client: Client, spec: JobSpec) -> (World, JobId) {

@@ -1,8 +1,6 @@
 //! Job arrays: one record for all that waits, one for each task that has a life of its own.
 
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     JobId, Refusal,
     command::{Act, EndedHow, JobChange},

@@ -1,8 +1,6 @@
 //! Who may do what: who × act × whose job, and what of an own job a user may change.
 
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, Digest, JobId, Outcome, Refusal, TimeLimit,
     authz::{Call, Caller, Denial, Grant, Subject, authorize, authorize_act},

@@ -1,10 +1,6 @@
 //! A controller whose clock was wrong for a while: what happens to the times that it wrote.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, Outcome, TimeMs,
     command::EndedHow,

@@ -1,10 +1,6 @@
 //! What `scontrol update` may change of jobs, nodes and partitions, and deadlines.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, JobId, MemoryMib, Outcome, Refusal, TimeLimit,
     command::{Act, Identity, JobChange, NodeChange, NodeSettings, PartitionChange},

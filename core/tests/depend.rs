@@ -1,10 +1,6 @@
 //! Dependencies: what a job waits for, and what ends the wait.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     JobId, Refusal,
     command::{Act, EndedHow, JobChange},

@@ -1,10 +1,6 @@
 //! What the jobs of a user take in memory and in the store, and its limit.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, JobId, Refusal,
     command::{Act, Blob, Identity, JobChange, Submit},

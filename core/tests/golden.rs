@@ -4,19 +4,13 @@
 //! commands get new fields or variants, add a file of the next number: change [`entries`], add the name to [`FILES`], delete
 //! nothing, and run the tests with `GPUN_WRITE_GOLDEN=1`.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-#[path = "golden/changes.rs"]
 mod changes;
-#[path = "golden/departures.rs"]
 mod departures;
-#[path = "golden/shares.rs"]
 mod shares;
 
 use std::{collections::BTreeMap, fmt::Write as _, fs, path::PathBuf};
 
-use build::*;
+use crate::build::*;
 use changes::{accounting, control, less_accounting};
 use gpun_core::{
     Attempt, Command, Digest, Entry, IndexSet, JobId, MemoryMib, NodeId, RequestId, State, TimeLimit, TimeMs,

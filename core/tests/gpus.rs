@@ -1,8 +1,6 @@
 //! Jobs whose checkpoints need certain GPUs, and GPUs that fail or are shared out.
 
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     JobId, TimeLimit, TimeMs,
     checkpoint::{Checkpoint, Wanted},

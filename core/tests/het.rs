@@ -1,10 +1,6 @@
 //! Heterogeneous jobs: components that start together, and end with the first of them.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, JobId, Outcome, Refusal, RequestId,
     command::{Act, EndedHow, JobEvent, JobRef, NodeChange, StepEnded},

@@ -1,10 +1,6 @@
 //! What is kept of ended attempts.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, JobId, Outcome, TimeMs,
     command::{Act, EndedHow},

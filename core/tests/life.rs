@@ -1,7 +1,5 @@
 //! The life of a job: placed, launched, ended, cancelled, held, requeued, lost; attempts that come too late.
 
-mod build;
-
 use gpun_core::{
     Attempt, Command, IndexSet, JobId, MemoryMib, Outcome, Refusal, TimeLimit, TimeMs,
     checkpoint::{Checkpoint, EvictionNotice, Wanted},
@@ -17,7 +15,7 @@ use gpun_core::{
     version,
 };
 
-use build::*;
+use crate::build::*;
 
 fn running(world: &mut World, spec: JobSpec) -> JobId {
     let job = world.submit(spec);

@@ -1,8 +1,6 @@
 //! Who belongs to the cluster: a table of who asks for what.
 
-mod build;
-
-use build::{ALICE, ROOT, World, cpus, tasks};
+use crate::build::{ALICE, ROOT, World, cpus, tasks};
 use gpun_core::{
     Command, Digest, Outcome, Refusal,
     client::Client,

@@ -1,10 +1,6 @@
 //! Jobs on several nodes: what becomes of them, part by part.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Attempt, Command, Entry, JobId, NodeId, Outcome, Refusal,
     client::Client,

@@ -1,10 +1,8 @@
 //! Random commands of every kind, in any order, with time jumping back and forth: everything that must hold after an entry is
-//! checked after each (see `build::World::entry`): the invariants, a second replica, the mirror, and that a refusal changes
+//! checked after each (see `crate::build::World::entry`): the invariants, a second replica, the mirror, and that a refusal changes
 //! nothing.
 
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Attempt, Command, Digest, IndexSet, JobId, MemoryMib, NodeId, RequestId, TimeLimit, TimeMs,
     command::{

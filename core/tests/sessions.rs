@@ -1,10 +1,6 @@
 //! A session falls asleep, and wakes.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, Refusal,
     checkpoint::Checkpoint,

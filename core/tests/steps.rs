@@ -1,10 +1,6 @@
 //! Steps of a running job: their numbers, their records, and what they cost.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, Entry, JobId, Outcome, Refusal, RequestId, TimeMs,
     checkpoint::Checkpoint,

@@ -1,8 +1,6 @@
 //! What is taken, what is refused, and that a repeated submission is one job.
 
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, IndexSet, JobId, MemoryMib, Outcome, Refusal, TimeLimit, TimeMs,
     command::{Act, PartitionChange},
@@ -43,7 +41,7 @@ fn to(partition: &str) -> JobSpec {
 }
 
 fn with_array(tasks: IndexSet) -> JobSpec {
-    JobSpec { array: Some(ArrayRequest { tasks, max_running: None }), ..build::tasks(1) }
+    JobSpec { array: Some(ArrayRequest { tasks, max_running: None }), ..crate::build::tasks(1) }
 }
 
 #[test]

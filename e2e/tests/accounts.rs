@@ -1,8 +1,6 @@
 //! Accounts, users, associations and qualities of service from `sacctmgr` to the job: who may submit, which limits hold, what
 //! stays over a crash.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use gpun_e2e::{Cluster, Ran, User};
 
 const TOML: &str = "[cluster]\nname = \"accounts\"\nkill_wait_s = 2\n[accounting]\nenforce = [\"associations\", \"limits\", \

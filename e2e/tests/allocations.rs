@@ -1,7 +1,5 @@
 //! `srun` and `salloc` outside of a job: what they print, what they return, and what becomes of the allocation.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{
     io::Write,
     process::{Child, Stdio},

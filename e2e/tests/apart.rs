@@ -1,7 +1,5 @@
 //! Nodes on machines of their own: steps across a network that has firewalls, and that breaks.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{fs, net::UdpSocket, process::Stdio, time::Duration};
 
 use gpun_e2e::{COUNT, Cluster, Machine, Network, User, assert_counted, assert_safe};

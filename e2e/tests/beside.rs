@@ -1,8 +1,6 @@
 //! What steps have around them: containers of their own, programs before and after each task, copies of their program, and others who
 //! look on.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use gpun_e2e::{Cluster, Terminal, User, assert_safe, small_image};
 
 const TOML: &str = "[cluster]\nname = \"beside\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";

@@ -1,8 +1,6 @@
 //! Programs that drive Slurm, as their makers ship them: each runs a small workflow of its own scripts in `e2e/clients/` as an
 //! ordinary user, and finds the commands on the PATH. `cargo xtask setup` installs them.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{
     fs,
     os::unix::process::CommandExt,

@@ -1,7 +1,5 @@
 //! A daemon's clock jumps, by an hour or into another decade.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::time::{Duration, Instant, SystemTime};
 
 use gpun_e2e::{Clock, Cluster, User};

@@ -1,7 +1,5 @@
 //! Several controllers: the cluster outlives each of them, and nobody who uses it notices.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{
     collections::BTreeSet,
     sync::atomic::{AtomicBool, Ordering},

@@ -1,8 +1,6 @@
 //! One user opens more connections than the daemons may have files, or asks for more listings than they have threads: the
 //! others notice nothing.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{
     io::{BufRead, BufReader},
     process::{Child, Stdio},

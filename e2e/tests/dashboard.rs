@@ -1,7 +1,5 @@
 //! The dashboard in a real browser, used by keyboard only.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{fs, process::Stdio, time::Instant};
 
 use gpun_core::{RequestId, spec::JobSpec};

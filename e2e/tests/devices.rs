@@ -1,7 +1,5 @@
 //! A job with `--gres` can open its own devices and nobody else's.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
 use gpun_e2e::{Cluster, User, assert_safe_eq};

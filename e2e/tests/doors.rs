@@ -1,7 +1,5 @@
 //! What a guest can't do on a node: become root, reach other people's files, or cost them a job.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{
     fs,
     os::unix::{

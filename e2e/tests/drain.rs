@@ -1,7 +1,5 @@
 //! The owner takes his machine back, and what ran there goes on elsewhere.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::time::Duration;
 
 use gpun_e2e::{Cluster, User, assert_safe, assert_safe_eq};
@@ -114,6 +112,7 @@ fn a_job_goes_on_elsewhere_where_it_was_as_often_as_owners_want() {
     let refused = cluster.run(ALICE, "gpun", &["drain", "--now", "--node", "n1"]);
     assert_eq!((refused.code, refused.err.contains("only root")), (1, true), "{refused:?}");
     wait_lines(&cluster, "count.out", 20);
+    assert_eq!(containers_of_runc(&cluster, &place(&cluster, job)), 1, "runc starts jobs by default");
     for turn in 0..4 {
         let before = lines(&cluster, "count.out");
         let node = place(&cluster, job);
@@ -132,6 +131,26 @@ fn a_job_goes_on_elsewhere_where_it_was_as_often_as_owners_want() {
     let history = cluster.run(ALICE, "sacct", &["-D", "-X", "-n", "-o", "state", "-j", &job.to_string()]);
     let states: Vec<&str> = history.out.split_whitespace().collect();
     assert_eq!(states, ["PREEMPTED", "PREEMPTED", "PREEMPTED", "PREEMPTED", "COMPLETED"]);
+}
+
+#[test]
+fn a_job_that_was_started_directly_moves_and_runc_restores_it() {
+    let nodes = ["n1", "n2"].map(|name| format!("[[node]]\nname = \"{name}\"\ncpus = 4\nmem = 4000\n")).concat();
+    let cluster = Cluster::up_on(&format!("{TOML}{nodes}"), "direct_start = true\nwritable = [\"/var/tmp\"]");
+    let job = count(&cluster, &["--mem=500", "-o", "count.out"]);
+    wait_lines(&cluster, "count.out", 20);
+    assert_eq!(containers_of_runc(&cluster, &place(&cluster, job)), 0);
+
+    let said = cluster.move_job(job);
+    assert!(said.contains("continues on"), "{said}");
+    cluster.wait_more_lines("count.out", 20);
+    assert_eq!(containers_of_runc(&cluster, &place(&cluster, job)), 1);
+    assert_whole(&cluster, job, "count.out");
+    cluster.wait_clean();
+}
+
+fn containers_of_runc(cluster: &Cluster, node: &str) -> usize {
+    std::fs::read_dir(cluster.dir().join("nodes").join(node).join("runc")).map_or(0, Iterator::count)
 }
 
 /// Whenever the owner changes his mind, the job has done each thing once: it stays, or it has gone.

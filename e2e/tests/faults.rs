@@ -1,7 +1,5 @@
 //! Daemons are killed at every moment; jobs go on or are told lost, and nothing is left behind.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{fs, time::Duration};
 
 use gpun_e2e::{Cluster, User, processes, rounds};
@@ -123,9 +121,6 @@ fn a_machine_that_lost_power_gives_its_jobs_back() {
 #[test]
 fn soak_runc_killed_in_the_middle_of_a_start_loses_no_job() {
     let cluster = cluster();
-    fs::write(cluster.dir().join("gpund.toml"), "direct_start = false\n").unwrap();
-    assert_eq!(cluster.run(User::Root, "gpun", &["down"]).code, 0);
-    cluster.start();
     let dir = cluster.dir().to_string_lossy().into_owned();
     for round in 0..rounds(8, 60) {
         let name = format!("r{round}");

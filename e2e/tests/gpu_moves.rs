@@ -1,7 +1,5 @@
 //! CUDA programs survive a drain, or fall back and are told why. Containers and CRIU are real; NVIDIA's libraries are doubles.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::fs;
 
 use gpun_e2e::{
@@ -101,6 +99,8 @@ impl<'a> Job<'a> {
 
     /// Takes its node back, and lends it again once the job has left.
     fn drain(&self, grace: &str) {
+        // A job can print before its node knows that it runs. A drain in that moment ends it without trying to save it.
+        self.is_told(" started on ");
         let node = self.world.cluster.field(self.id, "%N").unwrap();
         self.world.gpun(&["drain", "--now", "--grace", grace, "--node", &node]);
         self.world.gpun(&["resume", "--node", &node]);

@@ -1,7 +1,5 @@
 //! GPUs are found, given, fenced and watched. The product's own loaders run against the doubles of NVIDIA's libraries.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{
     fs,
     io::{Read, Write},

@@ -1,7 +1,5 @@
 //! What users who come from Slurm do with steps and running jobs. The right values are those of Slurm 24.11.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use gpun_e2e::{Cluster, Ran, User};
 
 const TOML: &str = "[cluster]\nkill_wait_s = 20\ndef_mem_per_cpu = 200\n";

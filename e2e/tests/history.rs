@@ -1,7 +1,5 @@
 //! What `sacct` tells of jobs that left the queue, over a crash of the controller.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use gpun_e2e::{Cluster, User};
 
 const TOML: &str = "[cluster]\nname = \"past\"\nkill_wait_s = 2\nmin_job_age_s = 1\n[accounting]\nkeep_days = 30\n\

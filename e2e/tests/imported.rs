@@ -1,7 +1,5 @@
 //! A cluster that was imported from Slurm's files behaves as Slurm 24.11 does with them.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{fs, process::Command};
 
 use gpun_e2e::{Cluster, User, program};

@@ -1,7 +1,5 @@
 //! A lab lends a machine of its own: it joins, runs jobs, and its root can do nothing else in the cluster.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{fs, path::PathBuf, process::Command};
 
 use gpun_e2e::{

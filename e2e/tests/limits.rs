@@ -1,7 +1,5 @@
 //! What holds a job back: its limits of processes, memory and time.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::fs;
 
 use gpun_e2e::{Cluster, User, assert_safe};

@@ -1,7 +1,5 @@
 //! The measuring program does its work, with small loads. No speed is asserted.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use gpun_e2e::{Cluster, User, program};
 
 /// The lines of the table that it prints, without the head.

@@ -1,7 +1,5 @@
 //! Steps with many tasks on many nodes, and what becomes of one when something of it is killed.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{
     collections::BTreeSet,
     fs::{self, File},

@@ -1,7 +1,5 @@
 //! Jobs with long command lines: shown whole, given whole to the job, and kept out of the controller's memory.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::fs;
 
 use gpun_core::{Refusal, RequestId, spec::JobSpec};

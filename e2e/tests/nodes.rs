@@ -1,7 +1,5 @@
 //! A job on several nodes has a container on each, and all of them end with it.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::fs;
 
 use gpun_e2e::{Cluster, User};

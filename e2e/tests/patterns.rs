@@ -1,7 +1,5 @@
 //! What people's scripts do, with the answers that Slurm 24.11 gave to the same.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{fs, os::unix::fs::PermissionsExt};
 
 use gpun_e2e::{Cluster, User};

@@ -1,7 +1,5 @@
 //! The owner's policy, and `gpun take`.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{fs, process::Command};
 
 use gpun_e2e::{

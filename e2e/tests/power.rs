@@ -1,7 +1,5 @@
 //! Power cuts of the only machine, at random moments, on a disk that then has what was synced and little more.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{
     collections::BTreeSet,
     sync::{

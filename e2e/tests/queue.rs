@@ -1,7 +1,5 @@
 //! The order of the queue, preemption, and the figures of labs.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use gpun_e2e::{COUNT, Cluster, User, assert_counted};
 
 const ALICE: User = User::Guest(61001);

@@ -1,7 +1,5 @@
 //! Images by name, from a real registry.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use gpun_e2e::{Cluster, Registry, User, small_image};
 
 const TOML: &str = "[cluster]\ndef_mem_per_cpu = 100\n[depot]\nregistries = [\"http://127.0.0.1:5000\"]\n\

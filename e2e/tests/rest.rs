@@ -1,7 +1,5 @@
 //! Slurm's REST interface on a real cluster.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{
     fs,
     io::{Read, Write},

@@ -1,7 +1,5 @@
 //! Machines that are apart: what a guest reaches there, and how it moves.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{
     fs,
     io::Write,
@@ -392,10 +390,6 @@ fn a_confined_pasta_starts_and_ends_with_its_supervisor() {
 fn soak_a_sealed_job_beside_a_plain_one() {
     let campus = campus(0);
     let home = &campus.0[0];
-    // A sealed job always starts with runc, so the plain job must too.
-    fs::write(home.dir().join("gpund.toml"), "direct_start = false\n").unwrap();
-    home.gpun("down");
-    home.gpun("up");
     let seconds = |line: &str| {
         let begun = Instant::now();
         home.sh(ALICE, &format!("set -e; {line}"));

@@ -1,7 +1,5 @@
 //! Sessions: their time, their sleep, what of them cannot be saved, and their web apps.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{
     fs,
     io::{BufRead, BufReader},

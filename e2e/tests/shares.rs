@@ -1,8 +1,6 @@
 //! What a step has of its job: GPUs, memory and CPUs of its own, and for each of its tasks; and MPI programs, whose tasks find each
 //! other.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use gpun_e2e::{Cluster, User, processes};
 
 const TOML: &str = "[cluster]\nname = \"shares\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";

@@ -1,7 +1,5 @@
 //! Ten jobs of one user do all the harm they can, at the same time. The jobs of another user run as if nothing were.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{
     fs,
     process::{Command, Stdio},

@@ -1,7 +1,5 @@
 //! The system's `ssh`, `scp`, `sftp` and `rsync` into jobs, also while these move.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{
     fs,
     process::{Child, Stdio},

@@ -1,7 +1,5 @@
 //! `srun` inside a job: tasks, streams, exit statuses, signals, shares of the job's CPUs, and what accounting keeps.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{
     io::{Read, Write},
     os::unix::net::UnixStream,

@@ -1,7 +1,5 @@
 //! What a stock Linux machine does otherwise than a bare one. The sandbox shares all mounts, as systemd does.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{
     fs,
     os::unix::fs::{PermissionsExt, symlink},

@@ -1,7 +1,5 @@
 //! A controller whose store can't be written any more ends, and its next start has everything that was answered.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{fs, path::Path, process::Command, time::Duration};
 
 use gpun_core::{RequestId, spec::JobSpec};

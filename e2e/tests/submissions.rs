@@ -1,7 +1,5 @@
 //! What a submission may ask for and how large it may be: by `sbatch`, and by whoever speaks to the controller without it.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use gpun_core::{Refusal, RequestId, spec::JobSpec};
 use gpun_e2e::{Cluster, User, submit};
 use gpun_proto::{

@@ -1,7 +1,5 @@
 //! The kinds of programs that a checkpoint has trouble with, each by its smallest input, and what people are told of them.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{fs, io::Write, net::TcpListener, process::Stdio};
 
 use gpun_e2e::{COUNT, Cluster, Network, Terminal, User, assert_counted, assert_safe, assert_safe_eq};

@@ -1,7 +1,5 @@
 //! `srun --pty`: a shell on a node, as people use one.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use gpun_e2e::{Cluster, Terminal, User};
 
 const TOML: &str = "[cluster]\nname = \"terminal\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";

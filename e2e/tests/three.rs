@@ -1,7 +1,5 @@
 //! Controllers on three machines: any of them may be cut off, burn, be restored or leave.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{
     collections::BTreeSet,
     fs,

@@ -1,7 +1,5 @@
 //! Jobs that wait for others, for licences, or start together: by real commands and daemons.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use gpun_e2e::{Cluster, User};
 
 const ALICE: User = User::Guest(61001);

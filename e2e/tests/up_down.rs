@@ -1,7 +1,5 @@
 //! `gpun up` and `gpun down`: what is stopped loses nothing, what runs is left alone.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use gpun_e2e::{Cluster, Leftovers, User};
 
 const TOML: &str = "[cluster]\nname = \"updown\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";

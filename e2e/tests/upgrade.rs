@@ -3,8 +3,6 @@
 //! `cargo xtask soak` builds the last release and names its programs' folder in `GPUN_RELEASED`. Without that the daemons are
 //! replaced by themselves.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::path::PathBuf;
 
 use gpun_core::command::ENTRY_VERSION;

@@ -1,7 +1,5 @@
 //! What jobs use, while they run: `sstat`.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use gpun_e2e::{Cluster, User};
 
 const TOML: &str = "[cluster]\nname = \"usage\"\nkill_wait_s = 2\n[[partition]]\nname = \"debug\"\n";

@@ -1,7 +1,5 @@
 //! A cluster that is watched: by `sdiag`, by Prometheus, and by a service manager.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{
     io::{Read, Write},
     net::{TcpListener, TcpStream},

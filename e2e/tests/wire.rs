@@ -1,7 +1,5 @@
 //! Launches and replies that exceed the largest message, and a node that cannot start its jobs.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::{fs, time::Instant};
 
 use gpun_core::{

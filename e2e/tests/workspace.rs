@@ -1,7 +1,5 @@
 //! A sealed job's folder goes out, and its output and results come home.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::fs;
 
 use gpun_e2e::{COUNT, Cluster, User, assert_counted, processes, small_image};

@@ -1,8 +1,4 @@
 //! The supervisor or the runtime is killed at any moment: what was launched is taken away again.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
-
-mod common;
-mod wait;
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -12,7 +8,7 @@ use gpun_node::shimlink::ShimCommand;
 use gpund::shim::recover::{self, CleanError};
 use gpund::sys::Linux;
 
-use common::{HANG, Node, out, until};
+use crate::common::{HANG, Node, out, until};
 
 /// Processes whose command line names that text.
 fn named(text: &str) -> Vec<i32> {
@@ -136,7 +132,7 @@ fn a_live_supervisor_is_left_alone_and_many_may_listen() {
     let mut job = node.launch(&spec, "#!/bin/sh\necho ready; sleep 1000\n");
     let running = job.until_running();
     assert!(matches!(recover::clean_orphan(&Linux, job.dir.path()), Err(CleanError::Alive(_))));
-    let error = job.dir.shim_command(std::path::Path::new(common::SHIM)).unwrap_err();
+    let error = job.dir.shim_command(std::path::Path::new(crate::common::SHIM)).unwrap_err();
     assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock, "no second supervisor");
     let seen = recover::inspect(job.dir.path()).unwrap();
     assert!(seen.shim_alive);

@@ -2,8 +2,6 @@
 //!
 //! With `GPUN_REAL_DRIVER=ROOT` the libraries below `ROOT/usr/lib` are asked instead of the doubles; see `docs/gpus.md`.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,13 +1,9 @@
 //! The whole node against a controller that does as it is told: real daemon, real supervisors, real containers.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that can't go on fails")]
-
-mod cluster;
-mod wait;
 
 use std::fs;
 use std::time::{Duration, Instant};
 
-use cluster::{Cluster, until};
+use crate::cluster::{Cluster, until};
 use gpun_core::TimeLimit;
 use gpun_core::command::{EndedHow, JobEvent};
 use gpun_core::job::{ExitStatus, SignalOrder, SignalScope};

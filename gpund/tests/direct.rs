@@ -1,8 +1,4 @@
 //! A container that is started directly is the one that runc makes.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
-
-mod common;
-mod wait;
 
 use std::fs;
 
@@ -10,9 +6,11 @@ use gpun_node::shimlink::Target;
 use gpund::launch::spec::{CpuLimit, LaunchSpec, Limits};
 use gpund::sys::Linux;
 use gpund::sys::cgroup::Cgroups;
+use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
+use nix::unistd::Pid;
 
-use common::{Node, UID, out, until};
+use crate::common::{Node, UID, out, until};
 
 /// Prints what a job can learn of its confinement, without the numbers that differ between any two containers, and waits.
 const LOOKS: &str = r#"#!/bin/sh
@@ -80,7 +78,7 @@ fn confinement(node: &Node, spec: &LaunchSpec) -> Vec<String> {
 fn compare(limits: &Limits) {
     let node = Node::new();
     for uid in [UID, 0] {
-        let mut spec = LaunchSpec { limits: limits.clone(), ..node.spec() };
+        let mut spec = LaunchSpec { limits: limits.clone(), direct_start: true, ..node.spec() };
         spec.identity.uid = uid;
         for (name, kind, number) in
             [("character", SFlag::S_IFCHR, makedev(1, 11)), ("block", SFlag::S_IFBLK, makedev(1, 3))]
@@ -118,14 +116,31 @@ fn the_job_is_confined_as_by_runc() {
 
 #[test]
 fn with_cgroup_v2_the_job_is_confined_as_by_runc() {
-    common::only_cgroup_v2();
+    crate::common::only_cgroup_v2();
     compare(&Limits::default());
+}
+
+#[test]
+fn a_job_does_not_inherit_the_daemons_cpu_affinity() {
+    let node = Node::new();
+    let this_thread = Pid::from_raw(0);
+    let before = sched_getaffinity(this_thread).unwrap();
+    let allowed: Vec<usize> = (0..CpuSet::count()).filter(|cpu| before.is_set(*cpu).unwrap()).collect();
+    let mut one_cpu = CpuSet::new();
+    one_cpu.set(allowed[0]).unwrap();
+    sched_setaffinity(this_thread, &one_cpu).unwrap();
+    for direct_start in [false, true] {
+        let spec = LaunchSpec { direct_start, limits: Limits::default(), ..node.spec() };
+        assert_eq!(node.launch(&spec, "#!/bin/sh\nnproc\n").wait().code, 0);
+        let cpus: usize = out(&spec).trim().parse().unwrap();
+        assert!(cpus >= allowed.len(), "direct start: {direct_start}; the job has {cpus} of the CPUs {allowed:?}");
+    }
 }
 
 #[test]
 fn what_cannot_start_directly_is_started_by_runc() {
     let node = Node::new();
-    let spec = node.spec();
+    let spec = LaunchSpec { direct_start: true, ..node.spec() };
     for folder in Cgroups::detect(&Linux).unwrap().folder("pids", &spec.cgroup()).iter() {
         fs::create_dir_all(folder).unwrap();
     }

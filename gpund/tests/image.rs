@@ -1,8 +1,4 @@
 //! Jobs in images that the tests build: OCI layouts and tar files.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "helpers of tests")]
-
-mod common;
-mod wait;
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -17,7 +13,7 @@ use serde_json::json;
 use sha2::{Digest, Sha256};
 use tar::EntryType::{Directory, Link, Regular, Symlink};
 
-use common::Node;
+use crate::common::Node;
 
 fn digest(bytes: &[u8]) -> String {
     format!("sha256:{}", to_hex(&Sha256::digest(bytes)))
@@ -576,7 +572,7 @@ fn soak_an_image_that_is_being_unpacked_is_given_up() {
     let mut job = node.launch(&spec, "#!/bin/sh\n");
     let store = node.root.path().join("share/images/layers");
     let mut unpacked = None;
-    common::until("it is being unpacked", || {
+    crate::common::until("it is being unpacked", || {
         let new = in_store(&node).into_iter().find(|name| name.ends_with(".new"));
         unpacked = new.and_then(|name| File::open(store.join(name).join("zeros")).ok());
         unpacked.is_some()

@@ -1,8 +1,4 @@
 //! Real launches with the real runtime.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
-
-mod common;
-mod wait;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -12,7 +8,7 @@ use gpun_node::shimlink::Target;
 use gpund::sys::Linux;
 use gpund::sys::cgroup::Cgroups;
 
-use common::{Node, UID, out, until};
+use crate::common::{Node, UID, out, until};
 
 #[test]
 fn exit_codes_and_signals_are_the_scripts() {

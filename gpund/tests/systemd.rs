@@ -1,8 +1,4 @@
 //! The supervisor on a machine with systemd: only cgroup v2 is mounted, and a shutdown sends SIGTERM to every process.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
-
-mod common;
-mod wait;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -14,7 +10,7 @@ use gpund::launch::folder::JobDir;
 use gpund::launch::spec::{LaunchSpec, Limits, Means};
 use nix::sys::signal::{Signal, kill};
 
-use common::{Node, SHIM, UID, out, until};
+use crate::common::{Node, SHIM, UID, out, until};
 
 /// Says its number when it gets SIGUSR1, and ends.
 const WAITS: &str = "#!/bin/sh\nnumber=$$$PPID\ntrap 'echo $number; exit 0' USR1 TERM\necho $number\n\
@@ -22,7 +18,7 @@ const WAITS: &str = "#!/bin/sh\nnumber=$$$PPID\ntrap 'echo $number; exit 0' USR1
 
 #[test]
 fn with_cgroup_v2_a_job_moves_into_the_next_nodes_group() {
-    common::only_cgroup_v2();
+    crate::common::only_cgroup_v2();
     let (from, to) = (Node::new(), Node::new());
     let machine = Machine::default();
     let means = Means { criu: machine.criu(), vault: machine.place(from.root.path(), from.root.path()) };

@@ -1,14 +1,10 @@
 //! Three members in one process, over a transport that can be cut.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod common;
-
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use common::{App, config, open_with, records, until, until_some};
+use crate::common::{App, config, open_with, records, until, until_some};
 use gpun_raft_store::{
     Bytes, Config, Lane, Member, MemberError, ProposeError, ReadError, ServeError, SnapshotStream, Store, Transport,
     TransportError, TransportFuture,

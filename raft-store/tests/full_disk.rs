@@ -2,17 +2,13 @@
 //!
 //! Each test mounts a small tmpfs of its own, and unmounts it.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod common;
-
 use std::fs;
 use std::io::Write;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use common::crash::copy;
-use common::{App, HANG, config, open_alone, until};
+use crate::common::crash::copy;
+use crate::common::{App, HANG, config, open_alone, until};
 use gpun_raft_store::{Config, OpenError, ProposeError, Store};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use rand::distr::{Alphanumeric, SampleString};

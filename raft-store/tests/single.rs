@@ -1,11 +1,9 @@
 //! One member: propose, read, restart, snapshot, purge.
 
-mod common;
-
 use std::ops::Bound;
 use std::sync::Arc;
 
-use common::{App, VALUES, config, open_alone, open_single, records, until};
+use crate::common::{App, VALUES, config, open_alone, open_single, records, until};
 use gpun_raft_store::{Bytes, NoTransport, OpenError, ProposeError, Store};
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,16 +1,12 @@
 //! Torn and damaged files: the store opens with exactly what was there before the last write, or with it, or refuses.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod common;
-
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use common::crash::copy;
-use common::{App, View, config, open_single};
+use crate::common::crash::copy;
+use crate::common::{App, View, config, open_single};
 use gpun_raft_store::{Config, NoTransport, OnDamage, OpenError, Store};
 
 /// A store with three entries, cut off as if by a power cut: its files, and the write-ahead log's length before and

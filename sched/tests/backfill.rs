@@ -1,10 +1,6 @@
 //! Room that is kept for waiting jobs: when they start, and what may start before them.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     JobId,
     checkpoint::{EvictionNotice, Wanted},

@@ -1,10 +1,6 @@
 //! More time for a running job.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, IndexSet, JobId, TimeLimit,
     accounting::{Limit, QosChange, QosFlag, Rule, Tres, limit::LimitEdit},

@@ -1,7 +1,5 @@
 //! Which nodes, CPUs and devices a job gets on a free or partly used cluster.
 
-mod build;
-
 use gpun_core::{
     Command, IndexSet, MemoryMib,
     checkpoint::EvictionNotice,
@@ -11,7 +9,7 @@ use gpun_core::{
     spec::{JobSpec, MemoryRequest},
 };
 
-use build::*;
+use crate::build::*;
 
 fn weighted(weight: u32, inventory: Inventory) -> Inventory {
     Inventory { weight, ..inventory }

@@ -1,10 +1,6 @@
 //! Jobs of several components: all start in one plan, or none.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{JobId, job::Reason, spec::JobSpec};
 
 fn starts(cluster: &mut Cluster) -> Vec<Vec<u32>> {

@@ -1,8 +1,6 @@
 //! What a raw caller may ask for, with numbers at their ends: everything is answered, and no plan does more than its budget.
 
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, Digest, MemoryMib, Outcome, RequestId, TimeLimit, TimeMs,
     bounds::{check_spec, check_step},

@@ -1,10 +1,6 @@
 //! GPUs counted over a job, a task or a socket, and what a job asks of the insides of nodes.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, MemoryMib, Outcome, Refusal,
     layout::Layout,

@@ -1,10 +1,6 @@
 //! Who comes first, whom nobody may delay, and why the others wait.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, JobId, NodeId, Outcome, Refusal, TimeLimit,
     command::{Act, JobRef, NodeChange, PartitionChange},

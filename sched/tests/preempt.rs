@@ -1,10 +1,6 @@
 //! Who gives way to whom, and what becomes of them.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, JobId, NodeId, Outcome,
     accounting::{PreemptMode, QosChange, QosListChange},

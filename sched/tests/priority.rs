@@ -1,10 +1,6 @@
 //! Who goes first: the factors of a priority, the fair tree, and turns.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, JobId,
     accounting::{QosChange, Tres},

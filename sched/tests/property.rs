@@ -1,8 +1,6 @@
 //! Every placement of a plan is taken, whatever the cluster and the queue; and what starts early delays nobody.
 
-mod build;
-
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, MemoryMib, Outcome, TimeLimit,
     command::NodeChange,

@@ -1,7 +1,5 @@
 //! What must hold over weeks: limits, promises, fair shares, and that nobody starves.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 use std::collections::BTreeMap;
 
 use gpun_core::{

@@ -1,7 +1,5 @@
 //! Many runs, each from a seed. One that fails says how to run it alone:
-//! `GPUN_SIM_SEED=7 cargo test -p gpun-sim --test seeds one_seed -- --nocapture`.
-
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
+//! `GPUN_SIM_SEED=7 cargo test -p gpun-sim --test tests one_seed -- --nocapture`.
 
 use std::time::Instant;
 
@@ -13,7 +11,7 @@ fn number(name: &str) -> Option<u64> {
 
 fn told(seed: u64, failure: &Failure) -> String {
     format!(
-        "seed {seed}: {}\nthe last events:\n{}\nrun it alone: GPUN_SIM_SEED={seed} cargo test -p gpun-sim --test seeds \
+        "seed {seed}: {}\nthe last events:\n{}\nrun it alone: GPUN_SIM_SEED={seed} cargo test -p gpun-sim --test tests \
          one_seed -- --nocapture",
         failure.what,
         failure.last.join("\n")
@@ -83,37 +81,69 @@ fn the_same_seed_is_the_same_run() {
     assert_ne!(run(Plan { seed: 3, broken: None }).unwrap().trace, run(Plan { seed: 4, broken: None }).unwrap().trace);
 }
 
+/// A bug that the simulator can inject, and how it is found.
+struct InjectedBug {
+    bug: Break,
+    /// A seed whose run shows the bug. It is tried first, which saves a search through hundreds of seeds.
+    seed: u64,
+    /// The invariants that may notice the bug. Which of them does so first depends on the load.
+    invariants: &'static [&'static str],
+}
+
+const INVARIANTS_OF_RUNS: &[&str] = &[
+    "the controller knows what runs",
+    "an attempt is started once",
+    "what is not wanted ends",
+    "no CPU is given twice",
+];
+
+const INJECTED_BUGS: [InjectedBug; Break::ALL.len()] = [
+    InjectedBug {
+        bug: Break::AnswersBeforeCommit,
+        seed: 1,
+        invariants: &["no acknowledged job is lost", "acknowledged once"],
+    },
+    InjectedBug { bug: Break::ForgetsLedger, seed: 1, invariants: INVARIANTS_OF_RUNS },
+    InjectedBug { bug: Break::LaunchesAgain, seed: 1, invariants: INVARIANTS_OF_RUNS },
+    InjectedBug { bug: Break::KeepsUnwanted, seed: 1, invariants: INVARIANTS_OF_RUNS },
+    InjectedBug { bug: Break::LosesRecords, seed: 1, invariants: &["the mirror holds the state", "replicas agree"] },
+    InjectedBug { bug: Break::LiesAboutExit, seed: 1, invariants: &["ends are true"] },
+    InjectedBug { bug: Break::ForgetsReports, seed: 1, invariants: &["everything comes to an end"] },
+    InjectedBug { bug: Break::ReplicaClock, seed: 1, invariants: &["replicas agree"] },
+    InjectedBug {
+        bug: Break::SendsOnce,
+        seed: 1,
+        invariants: &["everything comes to an end", "what is not wanted ends", "all nodes end a job"],
+    },
+    InjectedBug { bug: Break::HoldsOn, seed: 1, invariants: &["all nodes end a job"] },
+    InjectedBug { bug: Break::MissesDeaths, seed: 1, invariants: &["an allocation ends with its client"] },
+    InjectedBug { bug: Break::GoesOnAlone, seed: 1, invariants: &["never two live runs"] },
+    InjectedBug { bug: Break::IgnoresOwner, seed: 1, invariants: &["the owner has his machine"] },
+    InjectedBug { bug: Break::HidesDrain, seed: 1, invariants: &["a drain ends no job half done"] },
+];
+
+/// Returns the failure of the pinned seed. If a change to the simulator has made that seed pass, searches for another
+/// and prints it.
+fn first_failure(injected: &InjectedBug) -> Box<Failure> {
+    let broken = Some(injected.bug);
+    if let Err(failure) = run(Plan { seed: injected.seed, broken }) {
+        return failure;
+    }
+    for seed in 1..400 {
+        if let Err(failure) = run(Plan { seed, broken }) {
+            println!("pin seed {seed} for {:?}", injected.bug);
+            return failure;
+        }
+    }
+    panic!("{:?} is not noticed", injected.bug)
+}
+
 #[test]
 fn rules_that_are_broken_on_purpose_are_noticed() {
-    // break → the invariants that may notice it
-    // What a load makes show first changes with the load.
-    let runs: &[&str] = &[
-        "the controller knows what runs",
-        "an attempt is started once",
-        "what is not wanted ends",
-        "no CPU is given twice",
-    ];
-    let rows: [(Break, &[&str]); 14] = [
-        (Break::AnswersBeforeCommit, &["no acknowledged job is lost", "acknowledged once"]),
-        (Break::ForgetsLedger, runs),
-        (Break::LaunchesAgain, runs),
-        (Break::KeepsUnwanted, runs),
-        (Break::LosesRecords, &["the mirror holds the state", "replicas agree"]),
-        (Break::LiesAboutExit, &["ends are true"]),
-        (Break::ForgetsReports, &["everything comes to an end"]),
-        (Break::ReplicaClock, &["replicas agree"]),
-        (Break::SendsOnce, &["everything comes to an end", "what is not wanted ends", "all nodes end a job"]),
-        (Break::HoldsOn, &["all nodes end a job"]),
-        (Break::MissesDeaths, &["an allocation ends with its client"]),
-        (Break::GoesOnAlone, &["never two live runs"]),
-        (Break::IgnoresOwner, &["the owner has his machine"]),
-        (Break::HidesDrain, &["a drain ends no job half done"]),
-    ];
-    assert_eq!(rows.len(), Break::ALL.len());
-    for (broken, names) in rows {
-        let failure = (1..400).find_map(|seed| run(Plan { seed, broken: Some(broken) }).err());
-        let failure = failure.unwrap_or_else(|| panic!("{broken:?} is not noticed"));
-        assert!(names.iter().any(|name| failure.what.contains(&format!("\"{name}\""))), "{broken:?}: {}", failure.what);
+    for injected in &INJECTED_BUGS {
+        let failure = first_failure(injected);
+        let is_expected = injected.invariants.iter().any(|name| failure.what.contains(&format!("\"{name}\"")));
+        assert!(is_expected, "{:?}: {}", injected.bug, failure.what);
     }
 }
 

@@ -9,8 +9,6 @@
 //! | [`trace`] | recorded loads |
 //! | [`arms`] | one campus, run in several ways |
 
-#![warn(missing_docs)]
-
 pub mod arms;
 pub mod campus;
 pub mod figures;

@@ -45,6 +45,10 @@ impl Context {
             }
         }
         command.env("CARGO_TARGET_DIR", &self.target);
+        if self.ci {
+            // A fresh clone in another folder cannot use the incremental cache, and writing it takes time and gigabytes.
+            command.env("CARGO_INCREMENTAL", "0");
+        }
         if let Some(folder) = &self.rocksdb {
             command.env("ROCKSDB_LIB_DIR", folder).env("ROCKSDB_STATIC", "1");
         }

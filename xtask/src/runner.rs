@@ -23,6 +23,9 @@ const VIOLATION: &str = "safety violation in ";
 /// The seed of property tests, unless the environment has one.
 const SEED: (&str, &str) = ("PROPTEST_RNG_SEED", "1");
 
+/// How many of the slowest tests a run lists.
+const SLOWEST_SHOWN: usize = 20;
+
 /// How long things may take.
 #[derive(Clone, Copy)]
 pub struct Limits {
@@ -50,6 +53,28 @@ pub struct Tally {
     violations: BTreeSet<String>,
     /// Lines that a soak test prints: `soak: NAME = VALUE`.
     figures: Vec<String>,
+    durations: Vec<TestDuration>,
+}
+
+/// How long one try of a test took. The order is by time.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TestDuration {
+    took: Duration,
+    name: String,
+}
+
+impl TestDuration {
+    /// Reads nextest's line for a test that passed, such as `PASS [   1.250s] (3/8) gpun-e2e::tests drain::moves`.
+    fn parse(line: &str) -> Option<Self> {
+        let (status, rest) = line.split_once(" [")?;
+        if !status.ends_with("PASS") {
+            return None;
+        }
+        let (seconds, rest) = rest.split_once("s] ")?;
+        let took = Duration::try_from_secs_f64(seconds.trim().parse().ok()?).ok()?;
+        let (_progress, name) = rest.split_once(") ")?;
+        Some(Self { took, name: name.to_owned() })
+    }
 }
 
 /// Installs cargo-nextest if it is missing or too old.
@@ -156,7 +181,17 @@ impl Tally {
             self.violations.insert(place.to_owned());
         } else if let Some(figure) = figure(text) {
             self.figures.push(figure.to_owned());
+        } else if let Some(duration) = TestDuration::parse(text) {
+            self.durations.push(duration);
         }
+    }
+
+    /// Returns one line for each of the slowest tests, the slowest first.
+    fn slowest(&self) -> Vec<String> {
+        let mut durations: Vec<&TestDuration> = self.durations.iter().collect();
+        durations.sort();
+        let slowest = durations.into_iter().rev().take(SLOWEST_SHOWN);
+        slowest.map(|test| format!("{:>10}  {}", seconds(test.took), test.name)).collect()
     }
 
     /// Fails if a run without a filter skipped tests.
@@ -168,6 +203,7 @@ impl Tally {
 
     /// Prints the end of a run and gives its result.
     pub fn finish(self, parts: Parts) -> Result<()> {
+        list("slowest tests", &self.slowest());
         list("figures", &self.figures);
         list("flaky: passed only at the second try; the output of the first is above", &self.flaky);
         list("safety violations", &self.violations);
@@ -225,6 +261,19 @@ test result: ok. 4 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; fini
         assert_eq!(tally.figures, ["kills survived = 50", "lost = 0"]);
         assert_eq!(tally.flaky, BTreeSet::from(["gpun-e2e::drain moves".to_owned()]));
         assert!(tally.none_ignored().is_err());
+    }
+
+    #[test]
+    fn the_slowest_tests_are_listed_first() {
+        let mut output = "  TRY 2 PASS [  90.500s] ( 1/31) gpun-e2e::tests drain::moves\n".to_owned();
+        output += "        SLOW [>120.000s] (─────) gpun-e2e::tests drain::waits\n";
+        for number in 1..=30 {
+            output += &format!("        PASS [  {number}.000s] ( 2/31) gpun-core::tests case_{number}\n");
+        }
+        let slowest = tally(&output).slowest();
+        assert_eq!(slowest.len(), 20);
+        assert_eq!(slowest[0], "1 min 30 s  gpun-e2e::tests drain::moves");
+        assert_eq!(slowest[19], "    12.0 s  gpun-core::tests case_12");
     }
 
     #[test]

@@ -4,6 +4,7 @@ mod manifests;
 mod promises;
 mod rings;
 mod source;
+mod test_programs;
 mod text;
 
 use std::collections::BTreeMap;
@@ -49,6 +50,7 @@ fn findings(files: &Files) -> Vec<Finding> {
     found.extend(manifests::check(files));
     found.extend(rings::check(files));
     found.extend(promises::check(files));
+    found.extend(test_programs::check(files));
     let built = files.keys().filter(|path| path.split('/').rev().skip(1).any(|folder| folder == "target"));
     let message = "it is build output; take it out with `git rm --cached`";
     found.extend(built.map(|path| Finding { path: path.clone(), line: 1, message: message.to_owned() }));

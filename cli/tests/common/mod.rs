@@ -1,11 +1,9 @@
 //! A controller for tests: the real state machine behind the real wire, without a log, a planner and nodes.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, dead_code)]
-
 use std::{
     io::Write,
     os::unix::net::UnixListener as StdListener,
-    path::{Path, PathBuf},
+    path::PathBuf,
     pin::Pin,
     process::{Command as Process, Output, Stdio},
     sync::{Arc, Mutex},
@@ -547,8 +545,4 @@ impl From<Output> for Ran {
 
 pub fn ran(status: i32, out: &str, err: &str) -> Ran {
     Ran { status, out: out.to_owned(), err: err.to_owned() }
-}
-
-pub fn exists(path: &Path) -> bool {
-    path.exists()
 }

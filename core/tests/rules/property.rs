@@ -18,7 +18,8 @@ use proptest::{
     test_runner::TestRunner,
 };
 
-use crate::{build::*, site::*};
+use super::site::*;
+use crate::build::*;
 
 const ACCOUNTS: &[&str] = &["lab", "team", "other"];
 const QOS: &[&str] = &["normal", "short", "single", "wide", "urgent"];

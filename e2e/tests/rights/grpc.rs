@@ -23,7 +23,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::{
+use super::{
     Findings,
     scene::{Actor, Job, Kind, LAB, Scene, as_uid},
     table_allows,

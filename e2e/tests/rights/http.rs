@@ -8,7 +8,7 @@ use gpun_e2e::{
 use gpun_proto::REST_SOCKET;
 use serde_json::{Value, json};
 
-use crate::{
+use super::{
     Findings,
     scene::{Actor, Job, Kind, LAB, REST_ADDRESS, Scene, as_uid},
 };
@@ -128,7 +128,7 @@ pub fn try_dashboard(scene: &Scene, actor: &Actor, findings: &mut Findings) {
         probe(&format!("POST jobs/{}/notebook", job.id), Call::ReadOutput, Some(job), None);
         probe(&format!("POST jobs/{}/extend", job.id), Call::ControlJob, Some(job), Some(json!({"seconds": 0})));
         // A cancellation that is allowed would end a job of the scene.
-        if !crate::table_allows(actor, Call::ControlJob, Some(job)) {
+        if !super::table_allows(actor, Call::ControlJob, Some(job)) {
             probe(&format!("POST jobs/{}/cancel", job.id), Call::ControlJob, Some(job), None);
         }
     }

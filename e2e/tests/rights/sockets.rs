@@ -15,7 +15,7 @@ use gpun_proto::{
 };
 use prost::Message;
 
-use crate::{
+use super::{
     Findings,
     scene::{Actor, Scene, as_uid},
 };

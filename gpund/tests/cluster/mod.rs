@@ -459,7 +459,7 @@ impl Cluster {
             cluster_dir: fs::canonicalize(self.root.path()).unwrap(),
             node_dir: self.node_dir(),
             runc: PathBuf::new(),
-            direct_start: true,
+            direct_start: false,
             init: PathBuf::new(),
             writable: Vec::new(),
             pids_max: 0,

@@ -1,6 +1,4 @@
 //! A node in a temporary folder, and launches on it.
-#![allow(clippy::unwrap_used, clippy::panic, reason = "helpers of tests")]
-#![allow(dead_code, reason = "each test program uses another part")]
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -80,7 +78,7 @@ impl Node {
             runc_root: self.places.runc_root.clone(),
             share: self.root.path().join("share"),
             init: self.init.clone(),
-            direct_start: true,
+            direct_start: false,
             ..gpund::launch::testing::spec()
         }
     }

@@ -1,8 +1,5 @@
 //! Small clusters for tests, made with the real commands.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-#![allow(dead_code, reason = "each test binary uses its own part")]
-
 use gpun_core::{
     Command, Digest, Entry, IndexSet, JobId, MemoryMib, Outcome, RequestId, State, TimeLimit, TimeMs,
     accounting::{Change, Fairshare, QosChange, RuleChange, change::Place},

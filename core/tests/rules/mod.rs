@@ -1,13 +1,9 @@
 //! A rule that holds at submission holds at every change that a user or a coordinator makes.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
-#[path = "../build/mod.rs"]
-mod build;
 mod property;
 mod site;
 
-use build::*;
+use crate::build::*;
 use gpun_core::{
     Command, Refusal, TimeLimit,
     accounting::{AdminLevel, Change, Edit, Fairshare, PreemptMode, QosChange, QosListChange, Rule, RuleChange},

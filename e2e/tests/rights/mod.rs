@@ -1,7 +1,5 @@
 //! Every call by every kind of caller, on real daemons, against the table of rights.
 
-#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used)] // A test's way to fail, in its helpers too.
-
 mod grpc;
 mod http;
 mod scene;
@@ -12,7 +10,7 @@ use std::collections::BTreeSet;
 use gpun_core::authz::{Call, Grant};
 use gpun_e2e::{User, assert_safe, assert_safe_eq};
 
-use crate::scene::{ALICE, Actor, Job, Kind, OPERATOR, Scene};
+use self::scene::{ALICE, Actor, Job, Kind, OPERATOR, Scene};
 
 /// Collects what the daemons answer, and where that differs from the table.
 #[derive(Default)]

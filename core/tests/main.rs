@@ -1,0 +1,27 @@
+//! The tests of the state machine. They are one program, because each program takes seconds to check and to link.
+
+#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "helpers fail their test in these ways")]
+
+mod accounting;
+mod allocations;
+mod arrays;
+mod authz;
+mod build;
+mod clock;
+mod control;
+mod depend;
+mod footprint;
+mod golden;
+mod gpus;
+mod het;
+mod history;
+mod index_set;
+mod life;
+mod machines;
+mod parts;
+mod random;
+mod reserve;
+mod rules;
+mod sessions;
+mod steps;
+mod submit;

@@ -1,0 +1,57 @@
+//! The end-to-end tests. They are one program, because each program takes seconds to check and to link.
+
+#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "helpers fail their test in these ways")]
+
+mod accounts;
+mod allocations;
+mod apart;
+mod beside;
+mod clients;
+mod clocks;
+mod controllers;
+mod crowd;
+mod dashboard;
+mod devices;
+mod disk_full;
+mod doors;
+mod drain;
+mod durability;
+mod faults;
+mod gpu_moves;
+mod gpus;
+mod habits;
+mod history;
+mod imported;
+mod jobs;
+mod join;
+mod limits;
+mod loads;
+mod many;
+mod memory;
+mod nodes;
+mod patterns;
+mod policy;
+mod power;
+mod queue;
+mod registry;
+mod rest;
+mod rights;
+mod sealed;
+mod sessions;
+mod shares;
+mod siege;
+mod ssh;
+mod steps;
+mod stock;
+mod store_failure;
+mod submissions;
+mod survive;
+mod terminal;
+mod three;
+mod together;
+mod up_down;
+mod upgrade;
+mod usage;
+mod watched;
+mod wire;
+mod workspace;

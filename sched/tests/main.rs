@@ -1,0 +1,15 @@
+//! The tests of the scheduler. They are one program, because each program takes seconds to check and to link.
+
+#![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "helpers fail their test in these ways")]
+
+mod backfill;
+mod build;
+mod extend;
+mod fit;
+mod het;
+mod hostile;
+mod layout;
+mod order;
+mod preempt;
+mod priority;
+mod property;
