@@ -1,4 +1,4 @@
-//! What gpund is told: its command line, and `gpund.toml` in the cluster's folder for what belongs to the machine.
+//! gpund's configuration: its command line, and the machine's settings in `gpund.toml` in the cluster's folder.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -69,8 +69,8 @@ pub struct Args {
 }
 
 fn node_name(text: &str) -> Result<String, String> {
-    let sound = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
-    if sound && !text.is_empty() && !text.starts_with(['.', '-']) && text.len() <= 64 {
+    let has_valid_characters = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b));
+    if has_valid_characters && !text.is_empty() && !text.starts_with(['.', '-']) && text.len() <= 64 {
         Ok(text.to_owned())
     } else {
         Err("a node's name is made of letters, digits, '-', '_' and '.', at most 64 of them".to_owned())
@@ -78,15 +78,12 @@ fn node_name(text: &str) -> Result<String, String> {
 }
 
 impl Args {
-    /// This node's folder.
+    /// Returns the folder for this node's jobs and state.
     pub fn node_dir(&self) -> PathBuf {
         self.dir.join("nodes").join(&self.node)
     }
 
-    /// The sizes that are stated.
-    ///
-    /// # Errors
-    /// A `--gres` is none.
+    /// Returns the sizes that the command line gives in place of those found. Fails on an invalid `--gres`.
     pub fn stated(&self) -> Result<Stated, StatedError> {
         Ok(Stated {
             cpus: self.cpus,
@@ -102,51 +99,53 @@ impl Args {
     }
 }
 
-/// `gpund.toml`: what belongs to the machine. Every key may be left out.
+/// The contents of `gpund.toml`. Every key is optional.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Machine {
-    /// It takes only sealed jobs, whatever a controller says.
+    /// The machine takes only sealed jobs, whatever a controller says.
     pub apart: bool,
-    /// The OCI runtime; none: `runc` from the usual folders.
+    /// The OCI runtime. `None` means `runc` from the usual folders.
     pub runc: Option<PathBuf>,
-    /// Jobs without an image or a device start without the runtime; none: unless `runc` names one.
+    /// Jobs without an image or a device start without the runtime (ADR 0023). `None` means false.
     pub direct_start: Option<bool>,
-    /// CRIU, which saves running jobs; none: `/opt/gpunion/criu/criu`, else `criu` from the usual folders.
+    /// CRIU, which saves running jobs. `None` means `/opt/gpunion/criu/criu`, or else `criu` from the usual folders.
     pub criu: Option<PathBuf>,
-    /// Where checkpoints are kept: a folder that all nodes share, or `s3://BUCKET/PREFIX`; none: `vault` in the cluster's folder.
+    /// Where checkpoints are kept: a folder that all nodes share, or `s3://BUCKET/PREFIX`. `None` means `vault` in the
+    /// cluster's folder.
     pub vault: Option<String>,
-    /// What an S3 service needs besides: `endpoint`, `region`, `access_key_id`, `secret_access_key` and others of the AWS tools' names.
+    /// Settings for an S3 service under the names of the AWS tools, such as `endpoint` and `secret_access_key`.
     pub vault_options: BTreeMap<String, String>,
-    /// Most MiB that this machine sends to the vault or fetches each second, over all jobs; 0: as fast as it can.
+    /// The limit for transfers to and from the vault, for all jobs together. 0 means unlimited.
     pub vault_mib_s: u32,
     /// Members of this group may take the machine back and lend it again, as root may.
     pub owners: Option<String>,
     /// Host folders that are bound writable into containers without an image, where they exist.
     pub writable: Vec<PathBuf>,
-    /// A job without an image has a `/tmp` and a `/var/tmp` of its own, which end with it; else those of the machine.
+    /// A job without an image has a `/tmp` and a `/var/tmp` of its own, which are removed when it ends.
+    /// Otherwise it uses those of the machine.
     pub private_tmp: bool,
-    /// Most processes and threads of a job.
+    /// The limit of processes and threads for one job.
     pub pids_max: u32,
-    /// Most launches in the making at once; none: the machine's CPUs and two more.
+    /// How many jobs may be starting at once. `None` means the number of CPUs plus two.
     pub launches_max: Option<usize>,
     /// Days for which the layers of an image are kept on this machine after the last job that used them.
     pub image_keep_days: u32,
-    /// Share of the disk's free room that one image may take when it is unpacked.
+    /// The share of the disk's free space that one image may take when it is unpacked.
     pub image_percent: u32,
-    /// Share of the disk that all unpacked images may take; beyond it the longest unused layers go.
+    /// The share of the disk that all unpacked images may take. Beyond it, the least recently used layers are removed.
     pub image_cache_percent: u32,
-    /// A program to run as root before each job on this machine, and one to run after it.
+    /// A program that runs as root before each job on this machine.
     pub prolog: Option<PathBuf>,
-    /// See `prolog`.
+    /// A program that runs as root after each job on this machine.
     pub epilog: Option<PathBuf>,
-    /// Share of the disk that a job may take with what it writes to its private folders, unless it asked for more.
+    /// The share of the disk that a job may fill in its private folders, unless it asked for more.
     pub tmp_percent: u32,
-    /// The machine's GPUs are looked for, and offered unless `gres` names others.
+    /// The node looks for GPUs, and offers them unless `gres` names others.
     pub find_gpus: bool,
-    /// A job that has not used its GPUs for so many seconds is told; 0: never.
+    /// A job gets a notice when it has not used its GPUs for this long. 0 means never.
     pub gpu_idle_s: u64,
-    /// It is ended then.
+    /// A job is ended after `gpu_idle_s`, in addition to the notice.
     pub gpu_idle_ends: bool,
 }
 
@@ -178,34 +177,24 @@ impl Default for Machine {
     }
 }
 
-/// What is wrong with `gpund.toml`, or with the machine.
+/// A fault in `gpund.toml`, or a program that the machine lacks.
 #[derive(Debug, Error)]
 pub enum MachineError {
-    /// It can't be read.
-    #[error("{path} can't be read")]
+    #[error("cannot read {path}")]
     Read {
-        /// Which file.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// It is not what it should be; the cause names line and column.
-    #[error("{path} is wrong")]
+    /// The source names the line and column.
+    #[error("invalid configuration file {path}")]
     Parse {
-        /// Which file.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: Box<toml::de::Error>,
     },
-    /// Everybody can read a secret in it.
     #[error("{path} holds a secret of the vault, and others than root can read it: chmod 600 {path}")]
-    Open {
-        /// Which file.
-        path: PathBuf,
-    },
-    /// No runtime.
+    Open { path: PathBuf },
     #[error(
         "runc is not installed; install it (Debian: apt-get install runc) or name it in gpund.toml: runc = \"/path\""
     )]
@@ -213,28 +202,27 @@ pub enum MachineError {
 }
 
 impl Machine {
-    /// All host folders that are writable for jobs without an image.
+    /// Returns all host folders that jobs without an image can write.
     pub fn shared_folders(&self) -> Vec<PathBuf> {
-        let tmp = ["/tmp", "/var/tmp"].map(PathBuf::from).into_iter().filter(|_| !self.private_tmp);
-        self.writable.iter().cloned().chain(tmp).collect()
+        let mut folders = self.writable.clone();
+        if !self.private_tmp {
+            folders.extend(["/tmp", "/var/tmp"].map(PathBuf::from));
+        }
+        folders
     }
 
-    /// Where checkpoints are kept, for a node of that folder.
+    /// Returns where a node keeps its checkpoints.
     pub fn place(&self, cluster_dir: &Path, node_dir: &Path) -> Place {
-        let shared = || cluster_dir.join("vault").to_string_lossy().into_owned();
         let pace = Pace { mib_s: self.vault_mib_s, file: node_dir.join("vault.pace") };
         Place {
-            at: self.vault.clone().unwrap_or_else(shared),
+            at: self.vault.clone().unwrap_or_else(|| cluster_dir.join("vault").to_string_lossy().into_owned()),
             options: self.vault_options.clone(),
             pace: (self.vault_mib_s > 0).then_some(pace),
             ..Place::default()
         }
     }
 
-    /// Reads the file; one that is not there leaves everything at its default.
-    ///
-    /// # Errors
-    /// It can't be read, or says what nobody understands.
+    /// Reads the file. A missing file means the defaults. A file with a secret that others can read is refused.
     pub fn read(path: &Path) -> Result<Self, MachineError> {
         let text = match fs::read_to_string(path) {
             Ok(text) => text,
@@ -247,35 +235,41 @@ impl Machine {
             .vault_options
             .keys()
             .any(|name| ["secret", "token", "key_base64"].iter().any(|part| name.contains(part)));
-        let others = fs::metadata(path).is_ok_and(|meta| meta.mode() & 0o077 != 0);
-        if has_secret && others { Err(MachineError::Open { path: path.to_owned() }) } else { Ok(machine) }
+        let others_have_access = fs::metadata(path).is_ok_and(|meta| meta.mode() & 0o077 != 0);
+        if has_secret && others_have_access { Err(MachineError::Open { path: path.to_owned() }) } else { Ok(machine) }
     }
 
     fn parse(text: &str) -> Result<Self, toml::de::Error> {
         toml::from_str(text)
     }
 
-    /// What the file names and this machine does not have, each as a sentence.
+    /// Returns one message for each group, program or folder that the file names and this machine lacks.
     pub fn missing(&self) -> Vec<String> {
-        let is_group = |name: &&String| nix::unistd::Group::from_name(name).is_ok_and(|group| group.is_some());
-        let owners = self.owners.iter().filter(|name| !is_group(name));
-        let mut missing: Vec<String> = owners
-            .map(|name| format!("owners: there is no group {name}, so only root can take the machine back"))
-            .collect();
+        let mut missing = Vec::new();
+        if let Some(name) = &self.owners
+            && !matches!(nix::unistd::Group::from_name(name), Ok(Some(_)))
+        {
+            missing.push(format!("owners: there is no group {name}, so only root can take the machine back"));
+        }
         let programs = [("runc", &self.runc), ("criu", &self.criu), ("prolog", &self.prolog), ("epilog", &self.epilog)];
-        let programs = programs.into_iter().filter_map(|(key, path)| Some((key, path.as_ref()?)));
-        // The default names what many machines have, and few have all of it.
-        let usual = Self::default().writable;
-        let folders = self.writable.iter().filter(|folder| !usual.contains(folder)).map(|folder| ("writable", folder));
-        let paths = programs.chain(folders).filter(|(_, path)| !path.exists());
-        missing.extend(paths.map(|(key, path)| format!("{key}: {} does not exist", path.display())));
+        for (key, program) in programs {
+            if let Some(path) = program
+                && !path.exists()
+            {
+                missing.push(format!("{key}: {} does not exist", path.display()));
+            }
+        }
+        // Few machines have all the default folders, so those are not reported.
+        let default_folders = Self::default().writable;
+        for folder in &self.writable {
+            if !default_folders.contains(folder) && !folder.exists() {
+                missing.push(format!("writable: {} does not exist", folder.display()));
+            }
+        }
         missing
     }
 
-    /// The OCI runtime's path.
-    ///
-    /// # Errors
-    /// There is none.
+    /// Returns the path of the OCI runtime.
     pub fn runtime(&self) -> Result<PathBuf, MachineError> {
         if let Some(named) = &self.runc {
             return Ok(named.clone());
@@ -283,14 +277,19 @@ impl Machine {
         program("runc").ok_or(MachineError::NoRuntime)
     }
 
-    /// CRIU; none: there is none.
+    /// Returns the path of CRIU, or `None` if it is not installed.
     pub fn criu(&self) -> Option<PathBuf> {
-        let own = || Some(PathBuf::from(OWN_CRIU)).filter(|path| path.is_file());
-        self.criu.clone().or_else(own).or_else(|| program("criu"))
+        if let Some(named) = &self.criu {
+            return Some(named.clone());
+        }
+        if Path::new(OWN_CRIU).is_file() {
+            return Some(OWN_CRIU.into());
+        }
+        program("criu")
     }
 }
 
-/// Where `install-criu` puts it. Whoever ran that means it, also where the distribution has installed an older one.
+/// Where `install-criu` puts CRIU. That one is preferred, because the distribution's may be older.
 const OWN_CRIU: &str = "/opt/gpunion/criu/criu";
 
 #[cfg(test)]
@@ -301,7 +300,7 @@ mod tests {
 
     use super::*;
 
-    /// The terms of a manual page's section, up to the end of the bold words.
+    /// Returns the bold terms that a section of a manual page defines.
     fn terms(page: &str, section: &str) -> BTreeSet<String> {
         let part = page.split(".SH ").find(|part| part.lines().next() == Some(section)).unwrap_or_default();
         let terms = part.split(".TP\n\\fB").skip(1).filter_map(|term| term.split("\\fR").next());

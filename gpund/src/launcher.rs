@@ -1,4 +1,7 @@
-//! From a controller's launch to what the supervisor needs to know.
+//! Turns a controller's launch message into the [`LaunchSpec`] that a job's supervisor reads.
+//!
+//! The message is checked here and joined with this machine's settings. The node does not trust it with the machine:
+//! device files come from the node's own configuration, and a sealed job loses every path of the host.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,14 +31,11 @@ use crate::sys::text::{RawText, to_hex};
 #[doc(hidden)]
 pub use crate::former::launcher::*;
 
-/// What all launches on this node share.
+/// The settings of this node that go into every launch.
 #[derive(Clone, Debug)]
 pub struct Site {
-    /// This node's name.
     pub node_name: String,
-    /// The cluster's folder.
     pub cluster_dir: PathBuf,
-    /// This node's folder.
     pub node_dir: PathBuf,
     /// The OCI runtime.
     pub runc: PathBuf,
@@ -43,73 +43,61 @@ pub struct Site {
     pub direct_start: bool,
     /// The installed `gpun-init`.
     pub init: PathBuf,
-    /// Host folders that are writable inside.
+    /// Host folders that a job without an image can write.
     pub writable: Vec<PathBuf>,
-    /// Most processes and threads of a job, however large it is.
+    /// The limit of processes and threads for one job, however many CPUs it has.
     pub pids_max: u32,
-    /// Most processes and threads of the whole machine.
+    /// The kernel's limit of processes and threads for the whole machine.
     pub machine_pids: u32,
-    /// This node's CPUs.
     pub cpus: u32,
-    /// The share of the disk's free room that an image may take, in percent.
+    /// The share of the disk's free space that an image may take, in percent.
     pub image_percent: u32,
-    /// Programs around each job.
+    /// The programs that run before and after each job.
     pub hooks: Hooks,
-    /// What this node has for checkpoints.
+    /// CRIU and the vault, which checkpoints need.
     pub means: Means,
-    /// CPU numbers are not those of the machine.
+    /// The number of CPUs was configured instead of found, so jobs are not bound to CPUs and have no quota.
     pub cpus_stated: bool,
-    /// The node's generic resources, as they were registered. Only device files that stand here are ever given to jobs.
+    /// The node's generic resources, as they were registered. Jobs get no device files except those listed here.
     pub gres: Vec<GresInventory>,
-    /// The GPUs among them that were found.
+    /// The GPUs in `gres` that the driver reported.
     pub gpus: Arc<Gpus>,
-    /// It takes only sealed jobs.
+    /// The node takes only sealed jobs.
     pub apart: bool,
-    /// What all unpacked images may take, in bytes.
+    /// The limit for all unpacked images together, in bytes.
     pub image_cache: Option<u64>,
 }
 
-/// Why a launch can't be used.
+/// The reason why a node refuses a launch.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum BadLaunch {
-    /// The message lacks a part.
     #[error("the controller's launch has no {0}")]
     Missing(&'static str),
-    /// A path that has to be absolute is not.
     #[error("{what} {path:?} is not an absolute path")]
-    Relative {
-        /// Whose.
-        what: &'static str,
-        /// The path.
-        path: String,
-    },
-    /// A variable without a name.
+    Relative { what: &'static str, path: String },
     #[error("environment entry {0:?} is not NAME=value")]
     Variable(String),
-    /// A text with a NUL in it.
     #[error("{0} holds a NUL byte")]
     Nul(&'static str),
-    /// It is not sealed, and the machine is apart.
     #[error("this machine is apart, and takes only jobs with --workspace=sync")]
     Apart,
-    /// A sealed job names something of the machine.
+    /// A sealed job asks for a path of the machine.
     #[error("{0} is not in the workspace, and a job with --workspace=sync has nothing else")]
     Outside(String),
-    /// There are no user numbers for a sealed job.
+    /// No range of user ids is free for a sealed job.
     #[error("{0}")]
     NoSlot(String),
-    /// The node was configured anew since the job was placed.
+    /// The node's configuration has changed since the job was placed.
     #[error("this node has no {name} number {position} any more")]
     NoSuchGres {
-        /// The resource.
         name: String,
-        /// Its position among those of the name, from 0.
+        /// The position among the node's resources of this name, from 0.
         position: u32,
     },
 }
 
 impl BadLaunch {
-    /// Whether another attempt would fail alike.
+    /// Returns whether this node is the cause, so that the job may run elsewhere, or the launch itself.
     pub fn kind(&self) -> ExitKind {
         match self {
             Self::NoSuchGres { .. } | Self::Apart | Self::NoSlot(_) => ExitKind::NodeFailed,
@@ -120,10 +108,10 @@ impl BadLaunch {
     }
 }
 
-/// Processes and threads that every job may have, unless `pids_max` is lower still.
+/// Every job may have this many processes and threads, unless `pids_max` is lower.
 const PIDS_AT_LEAST: u32 = 128;
 
-/// Parent of all job cgroups of a node: unique on the machine, also among clusters.
+/// Returns the parent cgroup of a node's jobs. It differs between the nodes and clusters that share a machine.
 pub fn cgroup_parent(cluster_dir: &Path, node_name: &str) -> String {
     let cluster = to_hex(&Sha256::digest(cluster_dir.as_os_str().as_encoded_bytes()));
     let node: String = node_name.chars().map(|c| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' }).collect();
@@ -131,19 +119,16 @@ pub fn cgroup_parent(cluster_dir: &Path, node_name: &str) -> String {
 }
 
 impl Site {
-    /// A node of the cluster in that folder. Installs `gpun-init` in the node's folder.
-    ///
-    /// # Errors
-    /// There is no runtime, or the folder cannot be written.
+    /// Collects the settings of the node `name`, and installs `gpun-init` in the node's folder.
     pub fn new(machine: &Machine, cluster_dir: &Path, name: &str, inventory: &Inventory) -> anyhow::Result<Self> {
         let node_dir = cluster_dir.join("nodes").join(name);
         Ok(Self {
             node_name: name.to_owned(),
             cluster_dir: cluster_dir.to_owned(),
             init: embed::install_init(&node_dir)
-                .with_context(|| format!("gpun-init can't be installed in {}", node_dir.display()))?,
+                .with_context(|| format!("cannot install gpun-init in {}", node_dir.display()))?,
             runc: machine.runtime()?,
-            direct_start: machine.direct_start.unwrap_or(machine.runc.is_none()),
+            direct_start: machine.direct_start.unwrap_or(false),
             writable: machine.shared_folders(),
             pids_max: machine.pids_max,
             machine_pids: probe::machine_pids(),
@@ -165,58 +150,63 @@ impl Site {
         cgroup_parent(&self.cluster_dir, &self.node_name)
     }
 
-    /// The runtime's own folder.
+    /// Returns the folder in which the runtime keeps the state of its containers.
     pub fn runc_root(&self) -> PathBuf {
         self.node_dir.join("runc")
     }
 
-    /// The folder of what jobs share.
+    /// Returns the folder for files that the node's jobs share.
     pub fn share(&self) -> PathBuf {
         self.node_dir.join("share")
     }
 
-    /// What is to be started.
-    ///
-    /// # Errors
-    /// The launch is not complete or not sound.
+    /// Checks a launch and returns what the supervisor must start. For a sealed job it also reserves user ids.
     pub fn spec(&self, launch: &pb::Launch) -> Result<LaunchSpec, BadLaunch> {
-        match (launch.sealed, self.apart) {
-            (true, _) => {
-                let spec = self.without_the_machine(self.plain(launch)?)?;
-                let job_dir = self.node_dir.join(format!("jobs/{}", Key::new(spec.job_id, spec.attempt)));
-                let slot = Slot::take(&job_dir, spec.identity.uid, spec.identity.gid);
-                Ok(self.in_slot(spec, slot.map_err(|error| BadLaunch::NoSlot(error.to_string()))?))
-            }
-            (false, true) => Err(BadLaunch::Apart),
-            (false, false) => self.plain(launch),
+        if !launch.sealed {
+            return if self.apart { Err(BadLaunch::Apart) } else { self.plain(launch) };
         }
+        let spec = self.without_host_paths(self.plain(launch)?)?;
+        let job_dir = self.node_dir.join(format!("jobs/{}", Key::new(spec.job_id, spec.attempt)));
+        let slot = Slot::take(&job_dir, spec.identity.uid, spec.identity.gid)
+            .map_err(|error| BadLaunch::NoSlot(error.to_string()))?;
+        Ok(self.in_slot(spec, slot))
     }
 
-    /// Leaves a launch no path of this machine, whatever a controller has put into it.
-    fn without_the_machine(&self, mut spec: LaunchSpec) -> Result<LaunchSpec, BadLaunch> {
+    /// Removes every path of this machine from a sealed job's launch, whatever the controller has sent. Output goes to
+    /// files inside the container, and checkpoints go to the depot.
+    fn without_host_paths(&self, mut spec: LaunchSpec) -> Result<LaunchSpec, BadLaunch> {
         let Root::Image(image @ ImageRoot { in_depot: Some(_), .. }) = &mut spec.root else {
             return Err(BadLaunch::Missing("image in the depot"));
         };
         image.work_dir.get_or_insert_with(|| spec.work_dir.clone());
-        let is_inside = |mount: &&Mount| mount.by_user && mount.source.as_path().starts_with(spec.work_dir.as_path());
-        if let Some(outside) = spec.mounts.iter().find(|mount| !is_inside(mount)) {
-            return Err(BadLaunch::Outside(outside.source.lossy()));
+        for mount in &spec.mounts {
+            let is_in_workspace = mount.by_user && mount.source.as_path().starts_with(spec.work_dir.as_path());
+            if !is_in_workspace {
+                return Err(BadLaunch::Outside(mount.source.lossy()));
+            }
         }
-        let [out, err] = STREAMS.map(|name| RawText::from(format!("{}/{name}", gpun_init::RUN_DIR)));
-        let stream = |path: &RawText, own| if gpun_proto::is_device(&path.0) { "/dev/null".into() } else { own };
+
+        let [stdout_name, stderr_name] = STREAMS;
         let is_joined = spec.stdio.stderr == spec.stdio.stdout;
-        spec.stdio.stdout = stream(&spec.stdio.stdout, out);
-        spec.stdio.stderr = if is_joined { spec.stdio.stdout.clone() } else { stream(&spec.stdio.stderr, err) };
-        let (at, job) = (spec.depot.to_string_lossy().into_owned(), Some((spec.job_id, spec.attempt)));
-        spec.means.vault = Place { at, job, pace: self.means.vault.pace.clone(), ..Place::default() };
+        spec.stdio.stdout = sealed_output(&spec.stdio.stdout, stdout_name);
+        spec.stdio.stderr =
+            if is_joined { spec.stdio.stdout.clone() } else { sealed_output(&spec.stdio.stderr, stderr_name) };
+
+        spec.means.vault = Place {
+            at: spec.depot.to_string_lossy().into_owned(),
+            job: Some((spec.job_id, spec.attempt)),
+            pace: self.means.vault.pace.clone(),
+            ..Place::default()
+        };
         Ok(LaunchSpec { resume_at: None, hosts: Vec::new(), ..spec })
     }
 
-    /// Whatever the node does as the job's user, it does under a number of the slot.
+    /// Gives a sealed job the user ids of `slot`. The node uses them for everything that it does as the job's user.
     pub(crate) fn in_slot(&self, mut spec: LaunchSpec, slot: Slot) -> LaunchSpec {
         let stage = self.cluster_dir.join(gpun_proto::step::SOCKET_FOLDER).join("stage");
         let gpun = std::env::current_exe().unwrap_or_default().with_file_name("gpun");
-        ((spec.identity.uid, spec.identity.gid), spec.identity.groups) = (slot.user(), Vec::new());
+        (spec.identity.uid, spec.identity.gid) = slot.user();
+        spec.identity.groups.clear();
         spec.means.vault.slot = Some(slot);
         LaunchSpec {
             runc_root: stage.join("runc"),
@@ -225,17 +215,11 @@ impl Site {
         }
     }
 
+    /// Converts a launch as for a job that is not sealed.
     fn plain(&self, launch: &pb::Launch) -> Result<LaunchSpec, BadLaunch> {
         let user = launch.user.as_ref().ok_or(BadLaunch::Missing("user"))?;
-        let texts = [("an argument", &launch.args), ("the environment", &launch.environment)];
-        for (what, list) in texts {
-            list.iter().try_for_each(|text| no_nul(what, text))?;
-        }
-        if let Some(bad) =
-            launch.environment.iter().find(|text| text.iter().position(|b| *b == b'=').is_none_or(|at| at == 0))
-        {
-            return Err(BadLaunch::Variable(String::from_utf8_lossy(bad).into_owned()));
-        }
+        check_arguments_and_environment(launch)?;
+        let stderr = if launch.std_err.is_empty() { &launch.std_out } else { &launch.std_err };
         let gpus = launch.limits.iter().flat_map(|limits| &limits.gres).filter(|share| share.name == GPU);
         Ok(LaunchSpec {
             gpus: self.gpus.give(gpus.flat_map(|share| share.positions.iter().copied()), launch.gpu_unsavable),
@@ -255,7 +239,7 @@ impl Site {
             stdio: Stdio {
                 stdin: absolute("standard input", &launch.std_in)?,
                 stdout: absolute("standard output", &launch.std_out)?,
-                stderr: absolute("standard error", or(&launch.std_err, &launch.std_out))?,
+                stderr: absolute("standard error", stderr)?,
                 open_mode: if launch.append { OpenMode::Append } else { OpenMode::Truncate },
             },
             umask: launch.umask & 0o777,
@@ -276,8 +260,8 @@ impl Site {
             part: None,
             hooks: self.hooks.clone(),
             means: self.means.clone(),
-            resume: Some(to_hex(&launch.resume)).filter(|name| !name.is_empty()),
-            resume_before: Some(to_hex(&launch.resume_before)).filter(|name| !name.is_empty()),
+            resume: checkpoint_name(&launch.resume),
+            resume_before: checkpoint_name(&launch.resume_before),
             resume_at: launch.resume_at.parse().ok(),
             moves: Moves {
                 notice: launch.course.clone(),
@@ -296,15 +280,19 @@ impl Site {
     }
 
     fn limits(&self, limits: &pb::Limits) -> Result<Limits, BadLaunch> {
-        let list = Some(limits.cpu_list.clone()).filter(|list| !list.is_empty() && !self.cpus_stated);
-        let positions =
-            limits.gres.iter().flat_map(|share| share.positions.iter().map(|at| (share.name.as_str(), *at)));
-        let files = positions.map(|(name, position)| self.device_file(name, position));
+        let is_bound = !limits.cpu_list.is_empty() && !self.cpus_stated;
+        let list = is_bound.then(|| limits.cpu_list.clone());
+        let mut devices = Vec::new();
+        for share in &limits.gres {
+            for position in &share.positions {
+                devices.extend(self.device_file(&share.name, *position)?);
+            }
+        }
         Ok(Limits {
             cpu: (limits.cpus > 0).then_some(CpuLimit { count: limits.cpus, quota: !self.cpus_stated, list }),
             memory_mib: (limits.memory_mib > 0).then_some(limits.memory_mib),
             pids_max: Some(self.pids_of_job(limits.cpus)),
-            devices: files.filter_map(Result::transpose).collect::<Result<_, _>>()?,
+            devices,
             tmp_mib: limits.tmp_mib,
             image_cache: self.image_cache,
             disk_max: None,
@@ -312,8 +300,10 @@ impl Site {
         })
     }
 
-    /// Most processes and threads of a job with this many CPUs. A quarter of what the machine can have stays free whatever jobs
-    /// do, so that no job that forks without end keeps others, or this node, from starting a process.
+    /// Returns the limit of processes and threads for a job with this many CPUs.
+    ///
+    /// A quarter of the machine's limit always stays free, so that a job that forks without end cannot keep other jobs
+    /// or this node from starting a process.
     fn pids_of_job(&self, cpus: u32) -> u32 {
         // Nodes of one cluster may share a machine.
         let nodes = std::fs::read_dir(self.cluster_dir.join("nodes")).map_or(1, |nodes| nodes.count().max(1) as u64);
@@ -322,13 +312,13 @@ impl Site {
         self.pids_max.min(u32::try_from(share).unwrap_or(u32::MAX).max(PIDS_AT_LEAST))
     }
 
-    /// The device file of one resource; `None`: it has none.
+    /// Returns the device file of one generic resource, or `None` if it has no file.
     fn device_file(&self, name: &str, position: u32) -> Result<Option<PathBuf>, BadLaunch> {
         let mut left = position;
-        for have in self.gres.iter().filter(|have| have.name == name) {
-            match left.checked_sub(have.count) {
+        for gres in self.gres.iter().filter(|gres| gres.name == name) {
+            match left.checked_sub(gres.count) {
                 Some(rest) => left = rest,
-                None => return Ok(have.files.get(left as usize).map(PathBuf::from)),
+                None => return Ok(gres.files.get(left as usize).map(PathBuf::from)),
             }
         }
         Err(BadLaunch::NoSuchGres { name: name.to_owned(), position })
@@ -359,25 +349,50 @@ impl Site {
     }
 
     fn mount(&self, mount: &pb::Mount) -> Result<Mount, BadLaunch> {
-        // The one mount that the controller adds by itself; all others are the user's and checked as such.
+        // The cluster's folder is the only mount that the controller adds itself. All others are opened with the
+        // user's rights.
         let source = if mount.cluster { self.cluster_dir.as_os_str().as_encoded_bytes() } else { &mount.source };
         let source = absolute("a mount's source", source)?;
         let target = absolute("a mount's target", &mount.target)?;
-        let (read_only, optional) = (mount.read_only || mount.cluster, mount.optional);
-        Ok(Mount { source, target, read_only, optional, by_user: !mount.cluster })
+        let read_only = mount.read_only || mount.cluster;
+        Ok(Mount { source, target, read_only, optional: mount.optional, by_user: !mount.cluster })
     }
 }
 
-fn or<'a>(text: &'a [u8], default: &'a [u8]) -> &'a [u8] {
-    if text.is_empty() { default } else { text }
+/// Returns where a sealed job writes the stream `name`. A request for any device becomes `/dev/null`.
+fn sealed_output(requested: &RawText, name: &str) -> RawText {
+    if gpun_proto::is_device(&requested.0) {
+        return "/dev/null".into();
+    }
+    RawText::from(format!("{}/{name}", gpun_init::RUN_DIR))
 }
 
-fn no_nul(what: &'static str, text: &[u8]) -> Result<(), BadLaunch> {
+fn checkpoint_name(digest: &[u8]) -> Option<String> {
+    if digest.is_empty() { None } else { Some(to_hex(digest)) }
+}
+
+fn check_arguments_and_environment(launch: &pb::Launch) -> Result<(), BadLaunch> {
+    for argument in &launch.args {
+        refuse_nul("an argument", argument)?;
+    }
+    for entry in &launch.environment {
+        refuse_nul("the environment", entry)?;
+    }
+    for entry in &launch.environment {
+        let name_length = entry.iter().position(|byte| *byte == b'=').unwrap_or(0);
+        if name_length == 0 {
+            return Err(BadLaunch::Variable(String::from_utf8_lossy(entry).into_owned()));
+        }
+    }
+    Ok(())
+}
+
+fn refuse_nul(what: &'static str, text: &[u8]) -> Result<(), BadLaunch> {
     if text.contains(&0) { Err(BadLaunch::Nul(what)) } else { Ok(()) }
 }
 
 fn absolute(what: &'static str, path: &[u8]) -> Result<RawText, BadLaunch> {
-    no_nul(what, path)?;
+    refuse_nul(what, path)?;
     let text = RawText(path.to_vec());
     if Path::is_absolute(text.as_path()) { Ok(text) } else { Err(BadLaunch::Relative { what, path: text.lossy() }) }
 }
@@ -444,7 +459,7 @@ mod tests {
     #[test]
     fn the_machines_file_says_whether_it_is_apart_and_who_starts_its_jobs() {
         let cluster = tempfile::tempdir().unwrap();
-        let rows = [("", false, true), ("direct_start = false", false, false), ("apart = true", true, true)];
+        let rows = [("", false, false), ("direct_start = true", false, true), ("apart = true", true, false)];
         for (text, is_apart, starts_directly) in rows {
             let site = Site::new(&toml::from_str(text).unwrap(), cluster.path(), "n1", &Inventory::default()).unwrap();
             assert_eq!((site.spec(&launch()) == Err(BadLaunch::Apart), site.direct_start), (is_apart, starts_directly));
@@ -578,7 +593,7 @@ mod tests {
             assert_eq!(site.spec(&launch).unwrap_err().kind(), ExitKind::LaunchFailed);
         }
         let slot = Slot { first: 1 << 30, uid: 0, gid: 0 };
-        let spec = site.in_slot(site.without_the_machine(site.plain(&sealed).unwrap()).unwrap(), slot);
+        let spec = site.in_slot(site.without_host_paths(site.plain(&sealed).unwrap()).unwrap(), slot);
         assert_eq!((spec.identity.uid, spec.identity.gid, spec.identity.groups.len()), (1 << 30, 1 << 30, 0));
         assert_eq!([spec.stdio.stdout.lossy(), spec.stdio.stderr.lossy()], ["/.gpun/stdout", "/.gpun/stderr"]);
     }

@@ -389,8 +389,9 @@ const MACHINE: &[Key] = &[
     (
         "direct_start",
         "true or false",
-        "true, unless runc is given",
-        "A job without an image or a device starts without the OCI runtime, in the same container and much sooner.",
+        "false",
+        "gpunion starts jobs without an image or a device itself, instead of through runc. They get the same container \
+         and start sooner, which helps sites with very short jobs. Updates of runc do not apply to these jobs.",
     ),
     (
         "criu",

@@ -123,6 +123,7 @@ fn supervise(dir: JobDir) -> Result<()> {
         // Stopping gpund's service may then stop this job; that is no reason not to run it.
         eprintln!("gpund-shim: cannot leave the service's cgroup: {e}");
     }
+    sys::reset_cpu_affinity().context("cannot reset the CPU affinity")?;
     let mut supervisor = Supervisor::new(&system, dir.clone(), spec, cgroups);
     socket::run(&mut supervisor, &listener, &children, log_start)?;
     socket::remove_socket(&system, &dir)?;
@@ -138,6 +139,7 @@ fn run_step(dir: &JobDir, step: u32, grant: &OsString, waits: bool) -> Result<()
     if let Err(e) = cgroups.leave_service(&Linux, &spec.cgroup_parent) {
         eprintln!("gpund-shim: cannot leave the service's cgroup: {e}");
     }
+    sys::reset_cpu_affinity().context("cannot reset the CPU affinity")?;
     if waits && !ahead::is_released()? {
         return Ok(());
     }

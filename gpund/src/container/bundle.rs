@@ -176,7 +176,11 @@ fn resources(limits: &Limits, parts: &Parts<'_>) -> Value {
     }
     if let Some(cpu) = &limits.cpu {
         let count = u64::from(cpu.count.max(1));
-        resources["cpu"] = json!({"shares": (count * 1024).min(262_144)});
+        let shares = (count * 1024).min(SHARES_MAX);
+        resources["cpu"] = json!({"shares": shares});
+        if parts.cgroup_v2 {
+            resources["unified"] = json!({"cpu.weight": cpu_weight(shares).to_string()});
+        }
         if cpu.quota {
             resources["cpu"]["period"] = 100_000.into();
             resources["cpu"]["quota"] = (count * 100_000).into();
@@ -189,6 +193,16 @@ fn resources(limits: &Limits, parts: &Parts<'_>) -> Value {
         resources["pids"] = json!({"limit": max});
     }
     resources
+}
+
+/// The kernel's upper limit for `cpu.shares`.
+const SHARES_MAX: u64 = 262_144;
+
+/// Converts the shares of cgroup v1 to the weight of cgroup v2, in proportion.
+///
+/// The weight is stated in the configuration because runc 1.3.2 changed to a formula that is not proportional.
+fn cpu_weight(shares: u64) -> u64 {
+    1 + shares.saturating_sub(2) * 9999 / (SHARES_MAX - 2)
 }
 
 /// What a job that root submitted may do beyond its files: those of other users, and becoming one.

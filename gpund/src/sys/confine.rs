@@ -1,4 +1,4 @@
-//! The system calls that turn a new process into a container, as far as they need unsafe code.
+//! Safe wrappers for the system calls that turn a new process into a container.
 #![allow(unsafe_code)]
 
 use std::ffi::CString;
@@ -16,35 +16,34 @@ use nix::sched::{CloneFlags, unshare};
 
 use super::raw;
 
-/// Owns the result of a call that makes a descriptor.
+/// Takes ownership of the descriptor that a system call returned.
 ///
 /// # Safety
-/// Nothing else owns it.
+/// Nothing else may own the descriptor.
 unsafe fn owned(result: c_long) -> io::Result<File> {
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller guarantees that the descriptor has no other owner.
     Ok(unsafe { File::from_raw_fd(Errno::result(result)? as i32) })
 }
 
-fn done(result: c_long) -> io::Result<()> {
+fn check(result: c_long) -> io::Result<()> {
     Ok(Errno::result(result).map(drop)?)
 }
 
-/// `fork` into new namespaces. Returns the child's pid, and `None` in the child.
+/// Forks into new namespaces. Returns the child's pid in the parent, and `None` in the child.
 ///
-/// # Errors
-/// This process has several threads, or the kernel refuses.
+/// Fails if this process has more than one thread.
 pub fn fork_into(spaces: CloneFlags) -> io::Result<Option<i32>> {
-    // It changes nothing, and fails if there is another thread.
+    // This call changes nothing, but fails if there is another thread.
     unshare(CloneFlags::CLONE_VM)?;
     let flags = c_long::from(spaces.difference(CloneFlags::CLONE_VM).bits() | libc::SIGCHLD);
     // SAFETY: the child has a copy of the memory, in which no other thread holds a lock.
     let pid = Errno::result(unsafe { syscall(libc::SYS_clone, flags, 0usize, 0usize, 0usize, 0usize) })?;
-    Ok(Some(pid as i32).filter(|pid| *pid != 0))
+    Ok(if pid == 0 { None } else { Some(pid as i32) })
 }
 
-/// Ends such a child, without the parent's destructors.
+/// Ends a child of [`fork_into`] without running the parent's destructors.
 pub fn exit() -> ! {
-    // SAFETY: it takes an integer.
+    // SAFETY: the only argument is an integer.
     unsafe { libc::_exit(1) }
 }
 
@@ -54,11 +53,11 @@ pub fn leave_parent() -> io::Result<()> {
     raw::default_signals()?;
     // SAFETY: all arguments are integers or null.
     unsafe {
-        match done(syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, ptr::null::<u8>())) {
+        match check(syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, ptr::null::<u8>())) {
             Err(error) if error.raw_os_error() == Some(libc::ENOSYS) => {}
             joined => joined?,
         }
-        done(syscall(libc::SYS_close_range, 3u32, u32::MAX, libc::CLOSE_RANGE_CLOEXEC))
+        check(syscall(libc::SYS_close_range, 3u32, u32::MAX, libc::CLOSE_RANGE_CLOEXEC))
     }
 }
 
@@ -66,15 +65,18 @@ pub fn leave_parent() -> io::Result<()> {
 pub fn limit_processes(pid: i32, soft: u64, hard: u64) -> io::Result<()> {
     let limit = libc::rlimit { rlim_cur: soft, rlim_max: hard };
     // SAFETY: the limit lives through the call.
-    done(unsafe { libc::prlimit(pid, libc::RLIMIT_NPROC, &raw const limit, ptr::null_mut()) }.into())
+    check(unsafe { libc::prlimit(pid, libc::RLIMIT_NPROC, &raw const limit, ptr::null_mut()) }.into())
 }
 
-/// Removes all capabilities but these from the bounding set.
+/// Removes all capabilities except the mask `kept` from the bounding set.
 pub fn bound_capabilities(kept: u32) -> io::Result<()> {
-    for number in (0..u64::from(u64::BITS)).filter(|number| u64::from(kept) >> number & 1 == 0) {
+    for number in 0..u64::from(u64::BITS) {
+        if u64::from(kept) & (1 << number) != 0 {
+            continue;
+        }
         // SAFETY: all arguments are integers.
         match Errno::result(unsafe { libc::prctl(libc::PR_CAPBSET_DROP, number, 0u64, 0u64, 0u64) }) {
-            // The kernel has no more.
+            // The kernel knows no higher capability.
             Err(Errno::EINVAL) => break,
             dropped => drop(dropped?),
         }
@@ -82,7 +84,7 @@ pub fn bound_capabilities(kept: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// Lays down all capabilities but these. None is inheritable, and so none is ambient.
+/// Drops all capabilities except these masks. None stays inheritable, and therefore none is ambient.
 pub fn keep_capabilities(effective: u32, permitted: u32) -> io::Result<()> {
     raw::capabilities(libc::SYS_capset, &mut [[effective, permitted, 0], [0; 3]])
 }
@@ -91,11 +93,23 @@ pub fn keep_capabilities(effective: u32, permitted: u32) -> io::Result<()> {
 pub fn filter_calls(filter: &[libc::sock_filter]) -> io::Result<()> {
     let len = u16::try_from(filter.len()).map_err(io::Error::other)?;
     let program = libc::sock_fprog { len, filter: filter.as_ptr().cast_mut() };
+    // Without this flag, which is runc's default since 1.2, some kernels restrict speculation and slow the job down.
+    let flags = libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
     // SAFETY: the kernel only reads the program, which has that length and lives through the call.
-    done(unsafe { syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, 0u32, &raw const program) })
+    check(unsafe { syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const program) })
 }
 
-/// Has an eBPF program decide which devices a group of cgroup v2 may use. Groups below it may add theirs.
+/// Lets this process and its future children run on every CPU that their cgroups allow.
+///
+/// A job would otherwise inherit the affinity that gpund was started with, except with runc 1.3.1 or newer.
+pub fn reset_cpu_affinity() -> io::Result<()> {
+    // The mask has room for 8,192 CPUs. The kernel ignores those that the machine does not have.
+    let all_cpus = [u64::MAX; 128];
+    // SAFETY: the kernel only reads the mask, which has that size and lives through the call.
+    check(unsafe { syscall(libc::SYS_sched_setaffinity, 0, size_of_val(&all_cpus), all_cpus.as_ptr()) })
+}
+
+/// Attaches an eBPF program that decides which devices a cgroup v2 may use. Its children may add their own programs.
 pub fn limit_devices(group: &Path, program: &[[u8; 8]]) -> io::Result<()> {
     const LOAD: u32 = 5;
     const ATTACH: u32 = 8;
@@ -103,20 +117,31 @@ pub fn limit_devices(group: &Path, program: &[[u8; 8]]) -> io::Result<()> {
     const TO_DEVICES: u32 = 6;
     const ALLOW_MULTI: u32 = 2;
     #[repr(C)]
-    struct Load(u32, u32, *const [u8; 8], *const libc::c_char);
+    struct LoadRequest {
+        program_type: u32,
+        length: u32,
+        instructions: *const [u8; 8],
+        license: *const libc::c_char,
+    }
     let group = File::open(group)?;
     let length = u32::try_from(program.len()).map_err(io::Error::other)?;
-    let load = Load(DEVICE_PROGRAM, length, program.as_ptr(), c"Apache-2.0".as_ptr());
-    // SAFETY: both requests are the beginnings of `bpf_attr` with these sizes, and all they point to lives through the calls. The first
-    // gives a new descriptor.
+    let load = LoadRequest {
+        program_type: DEVICE_PROGRAM,
+        length,
+        instructions: program.as_ptr(),
+        license: c"Apache-2.0".as_ptr(),
+    };
+    // SAFETY: both requests are the beginnings of `bpf_attr` with these sizes, and all they point to lives through
+    // the calls. The first call returns a new descriptor.
     unsafe {
-        let loaded = owned(syscall(libc::SYS_bpf, LOAD, &raw const load, size_of::<Load>()))?;
+        let loaded = owned(syscall(libc::SYS_bpf, LOAD, &raw const load, size_of::<LoadRequest>()))?;
         let attach = [group.as_raw_fd() as u32, loaded.as_raw_fd() as u32, TO_DEVICES, ALLOW_MULTI];
-        done(syscall(libc::SYS_bpf, ATTACH, attach.as_ptr(), size_of_val(&attach)))
+        check(syscall(libc::SYS_bpf, ATTACH, attach.as_ptr(), size_of_val(&attach)))
     }
 }
 
-/// A bind of a path that is not attached anywhere yet. It takes the flags of `mount` for recursion, propagation and restrictions.
+/// Creates a bind mount of `source` that is not attached anywhere yet. `flags` are those of `mount` for recursion,
+/// propagation and restrictions.
 pub fn copy_mount(source: &Path, flags: MsFlags) -> io::Result<File> {
     let source = CString::new(source.as_os_str().as_bytes())?;
     let how = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | recursion(flags);
@@ -135,19 +160,23 @@ fn recursion(flags: MsFlags) -> u32 {
 }
 
 fn change_mount(mount: &File, flags: MsFlags) -> io::Result<()> {
-    // These four have the same values as attributes.
+    // These four flags have the same values as the mount attributes of the same meaning.
     let restrictions = MsFlags::MS_RDONLY | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    let (attr_set, propagation) =
-        ((flags & restrictions).bits(), (flags & (MsFlags::MS_PRIVATE | MsFlags::MS_SLAVE)).bits());
+    let attr_set = (flags & restrictions).bits();
+    let propagation = (flags & (MsFlags::MS_PRIVATE | MsFlags::MS_SLAVE)).bits();
     let attributes = libc::mount_attr { attr_set, attr_clr: 0, propagation, userns_fd: 0 };
-    let (how, size) = (libc::AT_EMPTY_PATH as u32 | recursion(flags), size_of::<libc::mount_attr>());
+    let how = libc::AT_EMPTY_PATH as u32 | recursion(flags);
+    let size = size_of::<libc::mount_attr>();
     // SAFETY: the attributes have that size and live through the call.
-    done(unsafe { syscall(libc::SYS_mount_setattr, mount.as_raw_fd(), c"".as_ptr(), how, &raw const attributes, size) })
+    check(unsafe {
+        syscall(libc::SYS_mount_setattr, mount.as_raw_fd(), c"".as_ptr(), how, &raw const attributes, size)
+    })
 }
 
-/// Attaches what [`copy_mount`] made.
+/// Attaches a mount from [`copy_mount`] to the opened path `at`.
 pub fn attach_mount(tree: &File, at: &File) -> io::Result<()> {
-    let (none, how) = (c"".as_ptr(), libc::MOVE_MOUNT_F_EMPTY_PATH | libc::MOVE_MOUNT_T_EMPTY_PATH);
+    let empty = c"".as_ptr();
+    let how = libc::MOVE_MOUNT_F_EMPTY_PATH | libc::MOVE_MOUNT_T_EMPTY_PATH;
     // SAFETY: the empty path is static.
-    done(unsafe { syscall(libc::SYS_move_mount, tree.as_raw_fd(), none, at.as_raw_fd(), none, how) })
+    check(unsafe { syscall(libc::SYS_move_mount, tree.as_raw_fd(), empty, at.as_raw_fd(), empty, how) })
 }

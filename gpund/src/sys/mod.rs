@@ -35,6 +35,7 @@ use budget::Budget;
 use device::Device;
 use identity::Identity;
 
+pub use confine::reset_cpu_affinity;
 pub use linux::{Linux, OWNED_LAYERS, wait_for_orders};
 pub use raw::{
     Held, Reaped, as_user, become_session_leader, become_subreaper, child_signal_fd, has_xattr, reap, set_xattr,

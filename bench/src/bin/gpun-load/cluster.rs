@@ -10,19 +10,25 @@ use anyhow::{Context, Result, ensure};
 use gpun_proto::quick::Quick;
 use tempfile::TempDir;
 
-/// It is stopped and removed when it is dropped.
+/// A running cluster, which is stopped and removed when it is dropped.
 pub struct Cluster {
     folder: TempDir,
     gpun: PathBuf,
 }
 
 impl Cluster {
-    /// Starts one with these lines under `[cluster]`, and these options of `gpun up`.
+    /// Starts a cluster with the lines `settings` under `[cluster]`, and these options of `gpun up`.
     pub fn up(settings: &str, options: &[&str]) -> Result<Self> {
+        Self::up_with_machine(settings, "", options)
+    }
+
+    /// Starts a cluster as [`Self::up`] does, with `machine` as its `gpund.toml`.
+    pub fn up_with_machine(settings: &str, machine: &str, options: &[&str]) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("gpun-load").tempdir_in("/var/tmp")?;
         let cluster = Self { folder, gpun: std::env::current_exe()?.with_file_name("gpun") };
         fs::set_permissions(cluster.dir(), fs::Permissions::from_mode(0o755))?;
         fs::write(cluster.dir().join("gpunion.toml"), format!("[cluster]\n{settings}"))?;
+        fs::write(cluster.dir().join("gpund.toml"), machine)?;
         output(Command::new(&cluster.gpun).args(["up", "--dir"]).arg(cluster.dir()).args(options))?;
         Ok(cluster)
     }

@@ -1,5 +1,9 @@
-//! One load through gpunion and through Slurm, in turns.
+//! Runs one load through gpunion and through Slurm, in turns.
+//!
+//! The rows that start jobs are also measured on gpunion with `direct_start`, and on Slurm with a container for each
+//! job if a bundle is given.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -7,7 +11,7 @@ use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
 
 use crate::cluster::{Cluster, output};
-use crate::report::{self, Measured};
+use crate::report::{self, Contender, Measured};
 use crate::rows::{CLIENTS, Row, TASKS};
 
 /// Which Slurm, and how much load.
@@ -25,6 +29,9 @@ pub struct Options {
     /// Who submits to Slurm, if that is somebody else
     #[arg(long)]
     slurm_user: Option<String>,
+    /// An OCI bundle, as Slurm's nodes see it. Adds a column for Slurm with --container=BUNDLE, which needs its oci.conf
+    #[arg(long, value_name = "BUNDLE")]
+    slurm_container: Option<PathBuf>,
     /// How often each row is measured on each side
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
@@ -39,86 +46,148 @@ pub struct Options {
     plot: Option<PathBuf>,
 }
 
-/// Calls of which a round takes the median.
+/// A round of a single command takes the median of this many calls.
 const CALLS: usize = 25;
 
+/// A cluster under load, and how its commands are called.
+#[derive(Clone)]
 struct Side<'a> {
+    contender: Contender,
+    /// The folder that is `/` for the commands.
     root: &'a Path,
     bin: PathBuf,
     user: &'a str,
-    dir: Option<&'a Path>,
+    gpun_dir: Option<&'a Path>,
+    container: Option<&'a Path>,
 }
 
-impl Side<'_> {
+impl<'a> Side<'a> {
+    fn of_gpunion(contender: Contender, cluster: &'a Cluster, user: &'a str) -> Self {
+        let bin = cluster.dir().join("bin");
+        Self { contender, root: Path::new("/"), bin, user, gpun_dir: Some(cluster.dir()), container: None }
+    }
+
+    /// Runs one row in a child process, which changes its root and user, and returns what it printed.
     fn run(&self, row: Row, count: usize) -> Result<String> {
-        let name = row.to_possible_value().context("no name")?;
+        let name = row.to_possible_value().context("the row has no name")?;
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["row", name.get_name(), "--user", self.user, "--count", &count.to_string()]);
-        command.arg("--root").arg(self.root).arg("--bin").arg(&self.bin).env_clear().env("PATH", "/usr/bin:/bin");
-        output(
-            command
-                .envs(self.dir.map(|dir| ("GPUN_DIR", dir)))
-                .envs(std::env::vars_os().filter(|(name, _)| name == "SLURM_CONF")),
-        )
+        command.arg("--root").arg(self.root).arg("--bin").arg(&self.bin);
+        if let Some(bundle) = self.container {
+            command.arg("--container").arg(bundle);
+        }
+        command.env_clear().env("PATH", "/usr/bin:/bin");
+        if let Some(dir) = self.gpun_dir {
+            command.env("GPUN_DIR", dir);
+        }
+        if let Some(conf) = std::env::var_os("SLURM_CONF") {
+            command.env("SLURM_CONF", conf);
+        }
+        output(&mut command)
     }
 }
 
 pub fn run(options: &Options) -> Result<()> {
-    let user = options.slurm_user.as_ref().unwrap_or(&options.user);
-    let slurm = Side { root: &options.slurm_root, bin: options.slurm_bin.clone(), user, dir: None };
-    let said =
-        slurm.run(Row::Describe, 0).context("Slurm is not ready; see --slurm-bin, --slurm-root and --slurm-user")?;
-    let [version, age, nodes, cpus, memory] = said.split_whitespace().collect::<Vec<_>>()[..] else {
-        bail!("Slurm's answers cannot be read: {said}");
+    let slurm = Side {
+        contender: Contender::Slurm,
+        root: &options.slurm_root,
+        bin: options.slurm_bin.clone(),
+        user: options.slurm_user.as_ref().unwrap_or(&options.user),
+        gpun_dir: None,
+        container: None,
     };
+    let description =
+        slurm.run(Row::Describe, 0).context("Slurm is not ready; see --slurm-bin, --slurm-root and --slurm-user")?;
+    let [version, age, nodes, cpus, memory] = description.split_whitespace().collect::<Vec<_>>()[..] else {
+        bail!("Slurm's answers cannot be read: {description}");
+    };
+
     let settings = format!("min_job_age_s = {age}\nmax_job_count = 1000000\n");
-    let cluster = Cluster::up(&settings, &["--nodes", nodes, "--cpus", cpus, "--mem", memory])?;
-    let ours =
-        Side { root: Path::new("/"), bin: cluster.dir().join("bin"), user: &options.user, dir: Some(cluster.dir()) };
-    let sides = [ours, slurm];
-    let measured = measure(options, &sides);
-    sides.iter().try_for_each(|side| side.run(Row::Cancel, 0).map(drop))?;
-    let (measured, cores) = (measured?, std::thread::available_parallelism()?);
+    let sizes = ["--nodes", nodes, "--cpus", cpus, "--mem", memory];
+    let cluster = Cluster::up(&settings, &sizes)?;
+    let direct_cluster = Cluster::up_with_machine(&settings, "direct_start = true\n", &sizes)?;
+    let gpunion = Side::of_gpunion(Contender::Gpunion, &cluster, &options.user);
+    let direct = Side::of_gpunion(Contender::DirectStart, &direct_cluster, &options.user);
+
+    let mut starting_sides = vec![gpunion.clone(), slurm.clone(), direct];
+    if let Some(bundle) = &options.slurm_container {
+        starting_sides.push(Side {
+            contender: Contender::SlurmWithContainers,
+            container: Some(bundle),
+            ..slurm.clone()
+        });
+    }
+    let main_sides = [gpunion, slurm];
+    let measured = measure_all(options, &starting_sides, &main_sides);
+    // Slurm's queue is emptied also after a failure.
+    run_on_each(&main_sides, Row::Cancel, 0)?;
+    let measured = measured?;
+
+    let cores = std::thread::available_parallelism()?;
     println!(
         "Slurm {version} and gpunion each have {nodes} nodes of {cpus} CPUs, on {cores} real cores; {} rounds.\n",
         options.rounds
     );
     print!("{}", report::table(&measured));
-    options.plot.iter().try_for_each(|file| Ok(std::fs::write(file, report::plot(&measured))?))
+    if let Some(file) = &options.plot {
+        std::fs::write(file, report::plot(&measured))?;
+    }
+    Ok(())
 }
 
-fn measure(options: &Options, sides: &[Side<'_>; 2]) -> Result<Vec<Measured>> {
-    let (jobs, pending) = (usize::from(options.jobs), options.pending);
-    let both = |what: &str, row, count| {
-        eprintln!("{what}");
-        sides.iter().try_for_each(|side| side.run(row, count).map(drop))
-    };
-    let mut all = Vec::new();
-    let mut add = |row, name: String, jobs: Option<usize>| {
-        eprintln!("measuring: {name}");
-        let mut rounds = Vec::new();
-        for round in 0..usize::from(options.rounds) {
-            let mut seconds = [0.0; 2];
-            // Neither side is always the first.
-            for side in [round % 2, 1 - round % 2] {
-                seconds[side] = sides[side].run(row, jobs.unwrap_or(CALLS))?.trim().parse()?;
-            }
-            rounds.push(seconds);
+/// Measures the rows that start jobs on `starting_sides`, and the others on `main_sides`.
+fn measure_all(options: &Options, starting_sides: &[Side<'_>], main_sides: &[Side<'_>]) -> Result<Vec<Measured>> {
+    let jobs = usize::from(options.jobs);
+    let pending = options.pending;
+    let mut measured = Vec::new();
+
+    let starting_rows = [
+        (Row::Srun, "`srun -n1 true`".to_owned()),
+        (Row::Jobs, format!("{jobs} jobs, until the last has ended")),
+        (Row::Array, format!("an array of {jobs}, until its last task has ended")),
+    ];
+    for (row, name) in starting_rows {
+        measured.push(measure(options, starting_sides, row, name)?);
+    }
+
+    eprintln!("waiting until ended jobs are forgotten (MinJobAge)");
+    run_on_each(main_sides, Row::Settle, 0)?;
+    measured.push(measure(options, main_sides, Row::Submit, "`sbatch`, one client".to_owned())?);
+    measured.push(measure(options, main_sides, Row::SubmitMany, format!("`sbatch`, {CLIENTS} clients"))?);
+
+    eprintln!("filling the queues");
+    run_on_each(main_sides, Row::Fill, pending)?;
+    let rows_with_queue = [
+        (Row::Squeue, "squeue"),
+        (Row::SqueueOne, "squeue -j JOB"),
+        (Row::Sinfo, "sinfo"),
+        (Row::ShowNode, "scontrol show node"),
+        (Row::SubmitArray, &format!("sbatch --array=1-{TASKS}")),
+    ];
+    for (row, command) in rows_with_queue {
+        measured.push(measure(options, main_sides, row, format!("`{command}`, {pending} pending"))?);
+    }
+    Ok(measured)
+}
+
+fn measure(options: &Options, sides: &[Side<'_>], row: Row, name: String) -> Result<Measured> {
+    eprintln!("measuring: {name}");
+    let is_rate = matches!(row, Row::Jobs | Row::Array | Row::Submit | Row::SubmitMany);
+    let jobs = is_rate.then_some(usize::from(options.jobs));
+    let mut seconds: BTreeMap<Contender, Vec<f64>> = BTreeMap::new();
+    for round in 0..usize::from(options.rounds) {
+        // Each round begins with another side, so that none is always the first.
+        for side in sides.iter().cycle().skip(round).take(sides.len()) {
+            let took = side.run(row, jobs.unwrap_or(CALLS))?.trim().parse()?;
+            seconds.entry(side.contender).or_default().push(took);
         }
-        all.push(Measured { name, jobs, rounds });
-        anyhow::Ok(())
-    };
-    add(Row::Srun, "`srun -n1 true`".into(), None)?;
-    add(Row::Jobs, format!("{jobs} jobs, until the last has ended"), Some(jobs))?;
-    add(Row::Array, format!("an array of {jobs}, until its last task has ended"), Some(jobs))?;
-    both("waiting until ended jobs are forgotten (MinJobAge)", Row::Settle, 0)?;
-    add(Row::Submit, "`sbatch`, one client".into(), Some(jobs))?;
-    add(Row::SubmitMany, format!("`sbatch`, {CLIENTS} clients"), Some(jobs))?;
-    both("filling the queues", Row::Fill, pending)?;
-    add(Row::Squeue, format!("`squeue`, {pending} pending"), None)?;
-    add(Row::SqueueOne, format!("`squeue -j JOB`, {pending} pending"), None)?;
-    add(Row::Sinfo, format!("`sinfo`, {pending} pending"), None)?;
-    add(Row::ShowNode, format!("`scontrol show node`, {pending} pending"), None)?;
-    add(Row::SubmitArray, format!("`sbatch --array=1-{TASKS}`, {pending} pending"), None)?;
-    Ok(all)
+    }
+    Ok(Measured { name, jobs, seconds })
+}
+
+fn run_on_each(sides: &[Side<'_>], row: Row, count: usize) -> Result<()> {
+    for side in sides {
+        side.run(row, count)?;
+    }
+    Ok(())
 }

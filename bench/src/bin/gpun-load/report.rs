@@ -1,70 +1,133 @@
-//! The results of `compare` as a table and as a plot. Pure.
+//! Formats the results of `compare` as a table and as a plot. This module does no I/O.
 
-/// One row, measured on both sides.
+use std::collections::BTreeMap;
+
+/// A system under load, in one configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Contender {
+    /// gpunion with its defaults, so that runc starts each job.
+    Gpunion,
+    /// Slurm without containers. All ratios are relative to it.
+    Slurm,
+    DirectStart,
+    SlurmWithContainers,
+}
+
+/// The results of one row.
 pub struct Measured {
     /// Markdown, with code as its only markup.
     pub name: String,
-    /// Given: the times are those of so many jobs, and are shown as a rate.
+    /// If set, each time is that of this many jobs, and is shown as a rate.
     pub jobs: Option<usize>,
-    /// Seconds of gpunion and of Slurm.
-    pub rounds: Vec<[f64; 2]>,
+    /// The time of each round, for each contender that was measured.
+    pub seconds: BTreeMap<Contender, Vec<f64>>,
 }
 
-/// The middle value; 0 of none.
+/// How many times as fast as Slurm a contender was, over the rounds.
+struct Speedup {
+    lowest: f64,
+    median: f64,
+    highest: f64,
+}
+
+/// Returns the middle value, or 0 if there is none.
 pub fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
-    let at = |index: usize| sorted.get(index).copied().unwrap_or(0.0);
-    f64::midpoint(at(sorted.len().saturating_sub(1) / 2), at(sorted.len() / 2))
+    if sorted.is_empty() {
+        return 0.0;
+    }
+    f64::midpoint(sorted[(sorted.len() - 1) / 2], sorted[sorted.len() / 2])
 }
 
 impl Measured {
-    /// How many times as fast gpunion was: the lowest, the median and the highest of the rounds.
-    fn ratios(&self) -> [f64; 3] {
-        let all: Vec<f64> = self.rounds.iter().map(|[ours, slurm]| slurm / ours).collect();
-        [all.iter().copied().fold(f64::INFINITY, f64::min), median(&all), all.iter().copied().fold(0.0, f64::max)]
+    fn rounds(&self, contender: Contender) -> &[f64] {
+        self.seconds.get(&contender).map_or(&[], Vec::as_slice)
     }
 
-    fn shown(&self, side: usize) -> String {
-        let seconds = median(&self.rounds.iter().map(|round| round[side]).collect::<Vec<_>>());
+    /// Takes the ratio within each round, because the machine's speed varies between rounds.
+    fn speedup(&self, contender: Contender) -> Speedup {
+        let pairs = self.rounds(Contender::Slurm).iter().zip(self.rounds(contender));
+        let ratios: Vec<f64> = pairs.map(|(slurm, own)| slurm / own).collect();
+        Speedup {
+            lowest: ratios.iter().copied().fold(f64::INFINITY, f64::min),
+            median: median(&ratios),
+            highest: ratios.iter().copied().fold(0.0, f64::max),
+        }
+    }
+
+    /// Returns the contender's median, as a rate or as a time.
+    fn figure(&self, contender: Contender) -> String {
+        let seconds = median(self.rounds(contender));
         match self.jobs {
             Some(jobs) => format!("{:.0}/s", jobs as f64 / seconds),
             None => format!("{:.1} ms", seconds * 1000.0),
         }
     }
+
+    /// Returns the figure with its speedup in brackets, or a dash if the contender was not measured.
+    fn figure_with_speedup(&self, contender: Contender) -> String {
+        if self.rounds(contender).is_empty() {
+            return "–".to_owned();
+        }
+        format!("{} ({:.1})", self.figure(contender), self.speedup(contender).median)
+    }
 }
 
 pub fn table(rows: &[Measured]) -> String {
-    let line = |row: &Measured| {
-        let [low, middle, high] = row.ratios();
-        format!("| {} | {} | {} | {middle:.1} | {low:.1} to {high:.1} |\n", row.name, row.shown(0), row.shown(1))
-    };
-    let head = "| what | gpunion | Slurm | times as fast | range of the rounds |\n| --- | --- | --- | --- | --- |\n";
-    head.to_owned() + &rows.iter().map(line).collect::<String>()
+    let mut table = "| what | gpunion | Slurm | times as fast | range of the rounds | gpunion with `direct_start` \
+                     | Slurm with containers |\n| --- | --- | --- | --- | --- | --- | --- |\n"
+        .to_owned();
+    for row in rows {
+        let speedup = row.speedup(Contender::Gpunion);
+        let cells = [
+            row.name.clone(),
+            row.figure(Contender::Gpunion),
+            row.figure(Contender::Slurm),
+            format!("{:.1}", speedup.median),
+            format!("{:.1} to {:.1}", speedup.lowest, speedup.highest),
+            row.figure_with_speedup(Contender::DirectStart),
+            row.figure_with_speedup(Contender::SlurmWithContainers),
+        ];
+        table += &format!("| {} |\n", cells.join(" | "));
+    }
+    table
 }
 
-/// A bar for each median, with the range as a line.
+/// The plot's measures, in pixels.
+const BARS_LEFT: f64 = 330.0;
+const BARS_WIDTH: f64 = 420.0;
+const ROW_HEIGHT: usize = 26;
+const TOP_MARGIN: usize = 10;
+
+/// Returns the position of `ratio` on an axis that ends at `axis_end`.
+fn x_of(ratio: f64, axis_end: f64) -> f64 {
+    (BARS_LEFT + ratio / axis_end * BARS_WIDTH).round()
+}
+
+/// Draws gpunion's speedups as SVG: a bar for each median, and a line for the range of the rounds.
 pub fn plot(rows: &[Measured]) -> String {
-    const LEFT: f64 = 330.0;
-    const WIDE: f64 = 420.0;
-    const LINE: usize = 26;
-    let most = rows.iter().map(|row| row.ratios()[2]).fold(2.0, f64::max).ceil();
-    let (x, bottom) = (|ratio: f64| (LEFT + ratio / most * WIDE).round(), 10 + rows.len() * LINE);
-    let mut parts = vec![r#"<rect width="100%" height="100%" fill="white"/>"#.to_owned()];
-    for (row, y) in rows.iter().zip((10 + LINE / 2..).step_by(LINE)) {
-        let (name, [low, middle, high]) = (row.name.replace('`', ""), row.ratios().map(x));
-        parts.push(format!(r#"<text x="{}" y="{}" text-anchor="end">{name}</text>"#, LEFT - 8.0, y + 4));
-        parts.push(format!(r##"<path d="M{LEFT} {y}H{middle}" stroke="#56b4e9" stroke-width="16"/>"##));
-        parts.push(format!(r#"<path d="M{low} {y}H{high}" stroke="black"/>"#));
-        parts.push(format!(r#"<text x="{}" y="{}">{:.1}</text>"#, high + 6.0, y + 4, row.ratios()[1]));
+    let axis_end = rows.iter().map(|row| row.speedup(Contender::Gpunion).highest).fold(2.0, f64::max).ceil();
+    let bottom = TOP_MARGIN + rows.len() * ROW_HEIGHT;
+    let mut shapes = vec![r#"<rect width="100%" height="100%" fill="white"/>"#.to_owned()];
+    for (index, row) in rows.iter().enumerate() {
+        let y = TOP_MARGIN + index * ROW_HEIGHT + ROW_HEIGHT / 2;
+        let name = row.name.replace('`', "");
+        let speedup = row.speedup(Contender::Gpunion);
+        let [low, middle, high] = [speedup.lowest, speedup.median, speedup.highest].map(|ratio| x_of(ratio, axis_end));
+        shapes.push(format!(r#"<text x="{}" y="{}" text-anchor="end">{name}</text>"#, BARS_LEFT - 8.0, y + 4));
+        shapes.push(format!(r##"<path d="M{BARS_LEFT} {y}H{middle}" stroke="#56b4e9" stroke-width="16"/>"##));
+        shapes.push(format!(r#"<path d="M{low} {y}H{high}" stroke="black"/>"#));
+        shapes.push(format!(r#"<text x="{}" y="{}">{:.1}</text>"#, high + 6.0, y + 4, speedup.median));
     }
     for (ratio, label) in [(1.0, "Slurm"), (2.0, "2×")] {
-        parts.push(format!(r#"<path d="M{} 5V{bottom}" stroke="gray" stroke-dasharray="3"/>"#, x(ratio)));
-        parts.push(format!(r#"<text x="{}" y="{}" text-anchor="middle">{label}</text>"#, x(ratio), bottom + 16));
+        let x = x_of(ratio, axis_end);
+        shapes.push(format!(r#"<path d="M{x} 5V{bottom}" stroke="gray" stroke-dasharray="3"/>"#));
+        shapes.push(format!(r#"<text x="{x}" y="{}" text-anchor="middle">{label}</text>"#, bottom + 16));
     }
-    let (size, font) =
-        (format!(r#"width="800" height="{}""#, bottom + 26), r#"font-family="sans-serif" font-size="13""#);
-    format!("<svg xmlns=\"http://www.w3.org/2000/svg\" {size} {font}>\n{}\n</svg>\n", parts.join("\n"))
+    let size = format!(r#"width="800" height="{}""#, bottom + ROW_HEIGHT);
+    let font = r#"font-family="sans-serif" font-size="13""#;
+    format!("<svg xmlns=\"http://www.w3.org/2000/svg\" {size} {font}>\n{}\n</svg>\n", shapes.join("\n"))
 }
 
 #[cfg(test)]
@@ -73,14 +136,21 @@ mod tests {
 
     #[test]
     fn a_ratio_is_taken_within_each_round() {
-        let rounds = vec![[1.0, 4.0], [4.0, 8.0], [2.0, 3.0]];
+        let rate = [
+            (Contender::Gpunion, vec![1.0, 4.0, 2.0]),
+            (Contender::Slurm, vec![4.0, 8.0, 3.0]),
+            (Contender::DirectStart, vec![1.0, 1.0, 1.0]),
+            (Contender::SlurmWithContainers, vec![8.0, 8.0, 8.0]),
+        ];
+        let time = [(Contender::Gpunion, vec![0.002, 0.004]), (Contender::Slurm, vec![0.002, 0.012])];
         let rows = [
-            Measured { name: "`a`".into(), jobs: Some(400), rounds },
-            Measured { name: "b".into(), jobs: None, rounds: vec![[0.002, 0.002], [0.004, 0.012]] },
+            Measured { name: "`a`".into(), jobs: Some(400), seconds: rate.into() },
+            Measured { name: "b".into(), jobs: None, seconds: time.into() },
         ];
         let table = table(&rows);
         let lines: Vec<&str> = table.lines().skip(2).collect();
-        assert_eq!(lines, ["| `a` | 200/s | 100/s | 2.0 | 1.5 to 4.0 |", "| b | 3.0 ms | 7.0 ms | 2.0 | 1.0 to 3.0 |"]);
+        assert_eq!(lines[0], "| `a` | 200/s | 100/s | 2.0 | 1.5 to 4.0 | 400/s (4.0) | 50/s (0.5) |");
+        assert_eq!(lines[1..], ["| b | 3.0 ms | 7.0 ms | 2.0 | 1.0 to 3.0 | – | – |"]);
         assert!(plot(&rows).contains("M330 23H540") && plot(&rows).contains("M488 23H750"));
     }
 }

@@ -25,7 +25,7 @@ pub enum Row {
     ShowNode,
     /// Prints the version, `MinJobAge`, and each node's CPUs and memory. Fails if the user has jobs.
     Describe,
-    /// Submits held jobs until so many are pending.
+    /// Submits held jobs until `count` are pending.
     Fill,
     /// Cancels the user's jobs.
     Cancel,
@@ -49,6 +49,9 @@ pub struct Options {
     /// Jobs or calls
     #[arg(long)]
     count: usize,
+    /// The OCI bundle in which Slurm runs each job
+    #[arg(long)]
+    container: Option<PathBuf>,
 }
 
 /// Callers that submit at the same time.
@@ -95,6 +98,11 @@ pub fn run(options: &Options) -> Result<()> {
 impl Options {
     fn command(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(self.bin.join(program));
+        if let Some(bundle) = &self.container
+            && matches!(program, "sbatch" | "srun")
+        {
+            command.arg("--container").arg(bundle);
+        }
         command.args(arguments);
         command
     }

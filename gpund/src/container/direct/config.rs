@@ -1,5 +1,7 @@
-//! The part of the OCI configuration that a direct start implements. A file with any other field or value is not read, so nothing that
-//! [`bundle`](crate::container::bundle) asks for is ever left out.
+//! The part of the OCI configuration that a direct start implements.
+//!
+//! A file with any other field or value fails to parse, so nothing that [`bundle`](crate::container::bundle) asks for
+//! is ever left out. Fields that begin with `_` exist only to restrict what the file may contain.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,7 +18,7 @@ macro_rules! strict {
 }
 
 strict! {
-    /// `config.json`.
+    /// A bundle's `config.json`.
     pub struct Config {
         #[serde(rename = "ociVersion")]
         _version: IgnoredAny,
@@ -91,10 +93,10 @@ strict! {
 
     struct Namespace {
         #[serde(rename = "type")]
-        kind: Space,
+        kind: NamespaceKind,
     }
 
-    enum Space {
+    enum NamespaceKind {
         Pid,
         Mount,
         Ipc,
@@ -111,16 +113,23 @@ strict! {
     }
 
     pub struct Resources {
-        /// The rule that refuses all devices but those of every container.
+        /// The only rule refuses all devices except those that every container has.
         #[serde(rename = "devices")]
         _devices: [NoDevice; 1],
         pub memory: Option<Memory>,
         pub cpu: Option<Cpu>,
         pub pids: Option<Pids>,
+        pub unified: Option<Unified>,
+    }
+
+    /// Values that are written to the files of cgroup v2 as they are.
+    pub struct Unified {
+        #[serde(rename = "cpu.weight")]
+        pub cpu_weight: String,
     }
 
     struct NoDevice {
-        #[serde(rename = "allow", deserialize_with = "no")]
+        #[serde(rename = "allow", deserialize_with = "require_false")]
         _allow: (),
         #[serde(rename = "access")]
         _access: Access,
@@ -132,7 +141,7 @@ strict! {
 
     pub struct Memory {
         pub limit: u64,
-        /// Memory and swap together.
+        /// The limit for memory and swap together.
         pub swap: Option<u64>,
     }
 
@@ -147,7 +156,7 @@ strict! {
         pub limit: u64,
     }
 
-    /// Allows all calls but those named.
+    /// A filter that allows all system calls except those in `syscalls`.
     pub struct Seccomp {
         #[serde(rename = "defaultAction")]
         _default: Allow,
@@ -173,11 +182,11 @@ strict! {
     }
 }
 
-fn no<'de, D: serde::Deserializer<'de>>(from: D) -> Result<(), D::Error> {
+fn require_false<'de, D: serde::Deserializer<'de>>(from: D) -> Result<(), D::Error> {
     if bool::deserialize(from)? { Err(serde::de::Error::custom("a rule allows devices")) } else { Ok(()) }
 }
 
-/// With the kernel's numbers.
+/// The capabilities that a container may keep. The values are the kernel's numbers.
 #[derive(Clone, Copy, Debug, Deserialize)]
 pub enum Capability {
     #[serde(rename = "CAP_CHOWN")]
@@ -201,22 +210,25 @@ pub enum Capability {
 }
 
 impl Capability {
-    /// A set as the kernel takes it.
+    /// Returns the set as a bit mask.
     pub fn bits(set: &[Self]) -> u32 {
-        set.iter().fold(0, |bits, one| bits | 1 << *one as u32)
+        set.iter().fold(0, |bits, capability| bits | 1 << *capability as u32)
     }
 }
 
 impl Linux {
-    /// The namespaces that are made.
+    /// Returns the `clone` flags for the container's namespaces.
     pub fn spaces(&self) -> CloneFlags {
-        let flag = |space: &Namespace| match space.kind {
-            Space::Pid => CloneFlags::CLONE_NEWPID,
-            Space::Mount => CloneFlags::CLONE_NEWNS,
-            Space::Ipc => CloneFlags::CLONE_NEWIPC,
-            Space::Uts => CloneFlags::CLONE_NEWUTS,
-            Space::User => CloneFlags::CLONE_NEWUSER,
-        };
-        self.namespaces.iter().map(flag).collect()
+        let mut flags = CloneFlags::empty();
+        for namespace in &self.namespaces {
+            flags |= match namespace.kind {
+                NamespaceKind::Pid => CloneFlags::CLONE_NEWPID,
+                NamespaceKind::Mount => CloneFlags::CLONE_NEWNS,
+                NamespaceKind::Ipc => CloneFlags::CLONE_NEWIPC,
+                NamespaceKind::Uts => CloneFlags::CLONE_NEWUTS,
+                NamespaceKind::User => CloneFlags::CLONE_NEWUSER,
+            };
+        }
+        flags
     }
 }

@@ -1,4 +1,5 @@
-//! The two programs that the kernel runs for a container: which system calls it may make, and which devices it may open. Pure.
+//! Builds the two programs that the kernel runs for a container. The seccomp filter decides which system calls it may
+//! make, and the device program decides which devices it may open. This module does no I/O.
 
 use libc::{BPF_ABS, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, BPF_W, sock_filter};
 
@@ -9,107 +10,178 @@ use crate::sys::device::USUAL;
 const ARCHITECTURES: [&str; 3] = ["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"];
 const AUDIT_X86_64: u32 = 0xc000_003e;
 const AUDIT_I386: u32 = 0x4000_0003;
-/// Set in the calls of x32 programs, which are x86-64 programs otherwise.
+/// This bit is set in the call numbers of x32 programs, which report the architecture of x86-64.
 const X32: u32 = 0x4000_0000;
 
-/// The calls that can be refused, with their numbers in x86-64, x32 and i386.
-const CALLS: [(&str, u32, u32, Option<u32>); 12] = [
-    ("add_key", 248, 248, Some(286)),
-    ("bpf", 321, 321, Some(357)),
-    ("delete_module", 176, 176, Some(129)),
-    ("finit_module", 313, 313, Some(350)),
-    ("init_module", 175, 175, Some(128)),
-    ("io_uring_setup", 425, 425, Some(425)),
-    ("kexec_file_load", 320, 320, None),
-    ("kexec_load", 246, 528, Some(283)),
-    ("keyctl", 250, 250, Some(288)),
-    ("open_by_handle_at", 304, 304, Some(342)),
-    ("request_key", 249, 249, Some(287)),
-    ("userfaultfd", 323, 323, Some(374)),
+/// A system call, with its number in each calling convention.
+struct SystemCall {
+    name: &'static str,
+    x86_64: u32,
+    x32: u32,
+    i386: Option<u32>,
+}
+
+/// The calls that a filter can refuse.
+const KNOWN_CALLS: [SystemCall; 12] = [
+    SystemCall { name: "add_key", x86_64: 248, x32: 248, i386: Some(286) },
+    SystemCall { name: "bpf", x86_64: 321, x32: 321, i386: Some(357) },
+    SystemCall { name: "delete_module", x86_64: 176, x32: 176, i386: Some(129) },
+    SystemCall { name: "finit_module", x86_64: 313, x32: 313, i386: Some(350) },
+    SystemCall { name: "init_module", x86_64: 175, x32: 175, i386: Some(128) },
+    SystemCall { name: "io_uring_setup", x86_64: 425, x32: 425, i386: Some(425) },
+    SystemCall { name: "kexec_file_load", x86_64: 320, x32: 320, i386: None },
+    SystemCall { name: "kexec_load", x86_64: 246, x32: 528, i386: Some(283) },
+    SystemCall { name: "keyctl", x86_64: 250, x32: 250, i386: Some(288) },
+    SystemCall { name: "open_by_handle_at", x86_64: 304, x32: 304, i386: Some(342) },
+    SystemCall { name: "request_key", x86_64: 249, x32: 249, i386: Some(287) },
+    SystemCall { name: "userfaultfd", x86_64: 323, x32: 323, i386: Some(374) },
 ];
 
-/// The seccomp filter.
+/// Offsets in the kernel's `seccomp_data`.
+const CALL_NUMBER_OFFSET: u32 = 0;
+const ARCHITECTURE_OFFSET: u32 = 4;
+
+/// Compiles the seccomp filter. Fails if it names an architecture or a call that is not known here.
 ///
-/// # Errors
-/// It names an architecture or a call that is not known here.
-pub fn calls(seccomp: &Seccomp) -> Result<Vec<sock_filter>, String> {
-    const NUMBER: u32 = 0;
-    const ARCHITECTURE: u32 = 4;
+/// The program has one block for x86-64 and x32, and one for i386. A block compares the call's number with each refused
+/// one, and allows the call if none matches. A call of any other architecture kills the thread.
+pub fn seccomp_program(seccomp: &Seccomp) -> Result<Vec<sock_filter>, String> {
     if seccomp.architectures != ARCHITECTURES {
         return Err(format!("no filter for {:?}", seccomp.architectures));
     }
-    let step = |code: u32, k, jf| sock_filter { code: code as u16, jt: 0, jf, k };
-    let load = |field| step(BPF_LD | BPF_W | BPF_ABS, field, 0);
-    let unless = |value, skip| step(BPF_JMP | BPF_JEQ | BPF_K, value, skip);
-    let answer = |action| step(BPF_RET | BPF_K, action, 0);
-    let (mut wide, mut narrow) = (Vec::new(), Vec::new());
-    for (name, refusal) in seccomp.syscalls.iter().flat_map(|one| one.names.iter().map(move |name| (name, one))) {
-        let known = CALLS.iter().find(|(have, ..)| have == name);
-        let (_, native, x32, i386) = known.ok_or_else(|| format!("no number for the call {name}"))?;
-        let error = refusal.errno_ret.map_or(libc::EPERM as u32, u32::from);
-        let refuse = |number| [unless(number, 1), answer(libc::SECCOMP_RET_ERRNO | error)];
-        wide.extend([*native, x32 | X32].into_iter().flat_map(refuse));
-        narrow.extend(i386.iter().copied().flat_map(refuse));
+    let mut x86_64_block = Vec::new();
+    let mut i386_block = Vec::new();
+    for refusal in &seccomp.syscalls {
+        let errno = refusal.errno_ret.map_or(libc::EPERM as u32, u32::from);
+        for name in &refusal.names {
+            let Some(call) = KNOWN_CALLS.iter().find(|call| call.name == name) else {
+                return Err(format!("no number for the call {name}"));
+            };
+            x86_64_block.extend(refuse_call(call.x86_64, errno));
+            x86_64_block.extend(refuse_call(call.x32 | X32, errno));
+            if let Some(number) = call.i386 {
+                i386_block.extend(refuse_call(number, errno));
+            }
+        }
     }
-    let mut program = vec![load(ARCHITECTURE)];
-    for (architecture, refusals) in [(AUDIT_X86_64, wide), (AUDIT_I386, narrow)] {
-        let length = u8::try_from(refusals.len() + 2).map_err(|_| "too many calls are refused")?;
-        program.extend([unless(architecture, length), load(NUMBER)]);
-        program.extend(refusals.into_iter().chain([answer(libc::SECCOMP_RET_ALLOW)]));
+    let mut program = vec![load_field(ARCHITECTURE_OFFSET)];
+    for (architecture, block) in [(AUDIT_X86_64, x86_64_block), (AUDIT_I386, i386_block)] {
+        let length = u8::try_from(block.len() + 2).map_err(|_| "too many calls are refused")?;
+        program.push(skip_unless_equal(architecture, length));
+        program.push(load_field(CALL_NUMBER_OFFSET));
+        program.extend(block);
+        program.push(return_action(libc::SECCOMP_RET_ALLOW));
     }
-    program.push(answer(libc::SECCOMP_RET_KILL_THREAD));
+    program.push(return_action(libc::SECCOMP_RET_KILL_THREAD));
     Ok(program)
 }
 
-/// The character devices of every container, by their numbers. `None`: every minor number.
+fn refuse_call(number: u32, errno: u32) -> [sock_filter; 2] {
+    [skip_unless_equal(number, 1), return_action(libc::SECCOMP_RET_ERRNO | errno)]
+}
+
+fn load_field(offset: u32) -> sock_filter {
+    sock_filter { code: (BPF_LD | BPF_W | BPF_ABS) as u16, jt: 0, jf: 0, k: offset }
+}
+
+fn skip_unless_equal(value: u32, instructions: u8) -> sock_filter {
+    sock_filter { code: (BPF_JMP | BPF_JEQ | BPF_K) as u16, jt: 0, jf: instructions, k: value }
+}
+
+fn return_action(action: u32) -> sock_filter {
+    sock_filter { code: (BPF_RET | BPF_K) as u16, jt: 0, jf: 0, k: action }
+}
+
+/// Returns the major and minor numbers of the character devices that every container may open. A minor number of
+/// `None` stands for all.
 fn usual_devices() -> impl Iterator<Item = (u32, Option<u32>)> {
     let terminals = [(5, Some(2)), (136, None)];
     USUAL.into_iter().map(|(_, major, minor)| (major, Some(minor))).chain(terminals)
 }
 
-/// The lines for `devices.allow` of cgroup v1. Making a device file is allowed, as CRIU does that; opening it is not.
+/// Returns the lines for `devices.allow` of cgroup v1. Any device file may be created, because CRIU needs that, but
+/// only the usual ones may be opened.
 pub fn device_rules() -> Vec<String> {
-    let rule =
-        |(major, minor): (u32, Option<u32>)| format!("c {major}:{} rwm", minor.map_or("*".into(), |n| n.to_string()));
-    // runc allows the last one in a step's own container, and fails unless the group above does. No container has a file for it.
-    ["c *:* m", "b *:* m", "c 10:200 rwm"].map(str::to_owned).into_iter().chain(usual_devices().map(rule)).collect()
+    // runc allows 10:200 (`/dev/net/tun`) in a step's own container, and fails unless the parent group allows it too.
+    // No container has a file for it.
+    let mut rules = ["c *:* m", "b *:* m", "c 10:200 rwm"].map(str::to_owned).to_vec();
+    for (major, minor) in usual_devices() {
+        rules.push(match minor {
+            Some(minor) => format!("c {major}:{minor} rwm"),
+            None => format!("c {major}:* rwm"),
+        });
+    }
+    rules
 }
 
-/// The same for cgroup v2, as an eBPF program. It reads `bpf_cgroup_dev_ctx` through register 1, and answers in register 0.
-pub fn device_program() -> Vec<[u8; 8]> {
-    const LOAD: u8 = 0x61;
-    const COPY: u8 = 0xbf;
-    const SET: u8 = 0xb7;
-    const AND: u8 = 0x57;
-    const SHIFT_RIGHT: u8 = 0x77;
-    const SKIP_UNLESS: u8 = 0x55;
-    const EXIT: u8 = 0x95;
-    const MAKE: u32 = 1;
-    const CHARACTER: u32 = 2;
-    let (kind, access, major, minor) = (2, 3, 4, 5);
-    let step = |code: u8, to: u8, from: u8, offset: usize, value: u32| {
-        let ([a, b], [c, d, e, f]) = ((offset as u16).to_le_bytes(), value.to_le_bytes());
-        [code, from << 4 | to, a, b, c, d, e, f]
-    };
-    let answer = |allowed| [step(SET, 0, 0, 0, allowed), step(EXIT, 0, 0, 0, 0)];
+/// The operation codes of eBPF that the device program uses.
+mod opcode {
+    pub const LOAD: u8 = 0x61;
+    pub const COPY: u8 = 0xbf;
+    pub const SET: u8 = 0xb7;
+    pub const AND: u8 = 0x57;
+    pub const SHIFT_RIGHT: u8 = 0x77;
+    pub const SKIP_UNLESS_EQUAL: u8 = 0x55;
+    pub const EXIT: u8 = 0x95;
+}
+
+/// What the device program keeps in each register. The kernel fixes the first two.
+mod register {
+    pub const RESULT: u8 = 0;
+    /// Points to the kernel's `bpf_cgroup_dev_ctx`.
+    pub const CONTEXT: u8 = 1;
+    pub const KIND: u8 = 2;
+    pub const ACCESS: u8 = 3;
+    pub const MAJOR: u8 = 4;
+    pub const MINOR: u8 = 5;
+}
+
+type EbpfInstruction = [u8; 8];
+
+/// Returns the rules of [`device_rules`] for cgroup v2, where they are an eBPF program.
+pub fn device_program() -> Vec<EbpfInstruction> {
+    const ACCESS_MKNOD: u32 = 1;
+    const KIND_CHARACTER: u32 = 2;
+    // The first field of the context has the device's kind in its low half, and the access in its high half.
     let mut program = vec![
-        step(LOAD, kind, 1, 0, 0),
-        step(LOAD, major, 1, 4, 0),
-        step(LOAD, minor, 1, 8, 0),
-        step(COPY, access, kind, 0, 0),
-        step(AND, kind, 0, 0, 0xffff),
-        step(SHIFT_RIGHT, access, 0, 0, 16),
+        instruction(opcode::LOAD, register::KIND, register::CONTEXT, 0, 0),
+        instruction(opcode::LOAD, register::MAJOR, register::CONTEXT, 4, 0),
+        instruction(opcode::LOAD, register::MINOR, register::CONTEXT, 8, 0),
+        instruction(opcode::COPY, register::ACCESS, register::KIND, 0, 0),
+        instruction(opcode::AND, register::KIND, 0, 0, 0xffff),
+        instruction(opcode::SHIFT_RIGHT, register::ACCESS, 0, 0, 16),
     ];
-    let devices = usual_devices().map(|(first, second)| {
-        [(kind, CHARACTER), (major, first)].into_iter().chain(second.map(|second| (minor, second))).collect()
-    });
-    for conditions in std::iter::once(vec![(access, MAKE)]).chain(devices) {
-        let skips = (2..conditions.len() + 2).rev();
-        program.extend(conditions.iter().zip(skips).map(|((of, value), skip)| step(SKIP_UNLESS, *of, 0, skip, *value)));
-        program.extend(answer(1));
+    allow_if_equal(&mut program, &[(register::ACCESS, ACCESS_MKNOD)]);
+    for (major, minor) in usual_devices() {
+        let mut conditions = vec![(register::KIND, KIND_CHARACTER), (register::MAJOR, major)];
+        if let Some(minor) = minor {
+            conditions.push((register::MINOR, minor));
+        }
+        allow_if_equal(&mut program, &conditions);
     }
-    program.extend(answer(0));
+    program.extend(exit_with(0));
     program
+}
+
+/// Appends instructions that allow the access if each register has its value, and otherwise continue after them.
+fn allow_if_equal(program: &mut Vec<EbpfInstruction>, conditions: &[(u8, u32)]) {
+    let allow = exit_with(1);
+    for (index, (register, value)) in conditions.iter().enumerate() {
+        let remaining = conditions.len() - index - 1 + allow.len();
+        program.push(instruction(opcode::SKIP_UNLESS_EQUAL, *register, 0, remaining as u16, *value));
+    }
+    program.extend(allow);
+}
+
+fn exit_with(result: u32) -> [EbpfInstruction; 2] {
+    [instruction(opcode::SET, register::RESULT, 0, 0, result), instruction(opcode::EXIT, 0, 0, 0, 0)]
+}
+
+fn instruction(opcode: u8, destination: u8, source: u8, offset: u16, value: u32) -> EbpfInstruction {
+    let mut bytes = [opcode, source << 4 | destination, 0, 0, 0, 0, 0, 0];
+    bytes[2..4].copy_from_slice(&offset.to_le_bytes());
+    bytes[4..].copy_from_slice(&value.to_le_bytes());
+    bytes
 }
 
 #[cfg(test)]
@@ -120,7 +192,8 @@ mod tests {
 
     /// Interprets the filter.
     fn verdict(program: &[sock_filter], architecture: u32, number: u32) -> u32 {
-        let (mut at, mut value) = (0, 0);
+        let mut at = 0;
+        let mut value = 0;
         loop {
             let step = program[at];
             at += 1;
@@ -134,7 +207,7 @@ mod tests {
 
     #[test]
     fn each_calling_convention_is_refused_the_named_calls_and_no_others() {
-        let program = calls(&config(&spec()).linux.seccomp).unwrap();
+        let program = seccomp_program(&config(&spec()).linux.seccomp).unwrap();
         let refused = |architecture, bit: u32| {
             let all = (0..1024).map(|number| (number, verdict(&program, architecture, number | bit)));
             all.filter(|(_, verdict)| *verdict != libc::SECCOMP_RET_ALLOW).collect::<Vec<_>>()
@@ -154,6 +227,6 @@ mod tests {
     fn a_call_without_a_number_is_not_left_out() {
         let mut seccomp = config(&spec()).linux.seccomp;
         seccomp.syscalls[0].names.push("ptrace".into());
-        assert_eq!(calls(&seccomp).err().as_deref(), Some("no number for the call ptrace"));
+        assert_eq!(seccomp_program(&seccomp).err().as_deref(), Some("no number for the call ptrace"));
     }
 }

@@ -1,110 +1,178 @@
-//! A container's control groups and their limits.
+//! Creates a container's cgroups and writes their limits, for cgroup v1 and v2.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::config::Resources;
-use super::{about, filters};
+use super::config::{Cpu, Memory, Resources};
+use super::{filters, with_path};
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{Sys, confine, ensure_dirs};
 
-/// A limit: its controller, its file, and what is written there.
-type Setting = (&'static str, &'static str, String);
+/// The controllers of cgroup v1 that every container joins, with or without a limit. Each further hierarchy would
+/// cost time.
+const ALWAYS_JOINED: [&str; 6] = ["cpu", "cpuacct", "devices", "freezer", "memory", "pids"];
 
-/// The controllers of version 1 that every container is in, with or without a limit. Each further hierarchy would cost time.
-const ALWAYS: [&str; 6] = ["cpu", "cpuacct", "devices", "freezer", "memory", "pids"];
+/// The kernel's default period for a CPU quota.
+const DEFAULT_PERIOD_US: u64 = 100_000;
 
-/// The limits, in the order in which the kernel takes them.
-fn settings(resources: &Resources, is_v2: bool) -> Vec<Setting> {
-    let mut all = Vec::new();
-    let mut set = |file: &'static str, value: String| all.push((file.split('.').next().unwrap_or(file), file, value));
-    if let Some(memory) = &resources.memory {
-        set(if is_v2 { "memory.max" } else { "memory.limit_in_bytes" }, memory.limit.to_string());
-        match memory.swap {
-            Some(both) if is_v2 => set("memory.swap.max", both.saturating_sub(memory.limit).to_string()),
-            Some(both) => set("memory.memsw.limit_in_bytes", both.to_string()),
-            None => {}
-        }
-    }
-    if let Some(cpu) = &resources.cpu {
-        match is_v2 {
-            // As runc converts them, which starts the node's other containers.
-            true => set("cpu.weight", (1 + cpu.shares.saturating_sub(2) * 9999 / 262_142).to_string()),
-            false => set("cpu.shares", cpu.shares.to_string()),
-        }
-        match cpu.quota.map(|quota| (quota, cpu.period.unwrap_or(100_000))) {
-            Some((quota, period)) if is_v2 => set("cpu.max", format!("{quota} {period}")),
-            Some((quota, period)) => {
-                set("cpu.cfs_period_us", period.to_string());
-                set("cpu.cfs_quota_us", quota.to_string());
-            }
-            None => {}
-        }
-        cpu.cpus.iter().for_each(|list| set("cpuset.cpus", list.clone()));
-    }
-    resources.pids.iter().for_each(|pids| set("pids.max", pids.limit.to_string()));
-    if !is_v2 {
-        set("devices.deny", "a".to_owned());
-        filters::device_rules().into_iter().for_each(|rule| set("devices.allow", rule));
-    }
-    all
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CgroupVersion {
+    V1,
+    V2,
 }
 
-/// Makes the groups and sets their limits. Returns their folders.
+/// A value to write to one file of a cgroup.
+struct CgroupSetting {
+    file: &'static str,
+    value: String,
+}
+
+impl CgroupSetting {
+    fn new(file: &'static str, value: impl ToString) -> Self {
+        Self { file, value: value.to_string() }
+    }
+
+    fn controller(&self) -> &'static str {
+        self.file.split_once('.').map_or(self.file, |(controller, _)| controller)
+    }
+}
+
+/// Returns the limits in an order that the kernel accepts.
+fn settings(resources: &Resources, version: CgroupVersion) -> Vec<CgroupSetting> {
+    let mut settings = Vec::new();
+    if let Some(memory) = &resources.memory {
+        add_memory_settings(&mut settings, memory, version);
+    }
+    if let Some(unified) = &resources.unified {
+        settings.push(CgroupSetting::new("cpu.weight", &unified.cpu_weight));
+    }
+    if let Some(cpu) = &resources.cpu {
+        add_cpu_settings(&mut settings, cpu, version);
+    }
+    if let Some(pids) = &resources.pids {
+        settings.push(CgroupSetting::new("pids.max", pids.limit));
+    }
+    if version == CgroupVersion::V1 {
+        settings.push(CgroupSetting::new("devices.deny", "a"));
+        for rule in filters::device_rules() {
+            settings.push(CgroupSetting::new("devices.allow", rule));
+        }
+    }
+    settings
+}
+
+fn add_memory_settings(settings: &mut Vec<CgroupSetting>, memory: &Memory, version: CgroupVersion) {
+    match version {
+        CgroupVersion::V1 => {
+            settings.push(CgroupSetting::new("memory.limit_in_bytes", memory.limit));
+            if let Some(with_swap) = memory.swap {
+                settings.push(CgroupSetting::new("memory.memsw.limit_in_bytes", with_swap));
+            }
+        }
+        CgroupVersion::V2 => {
+            settings.push(CgroupSetting::new("memory.max", memory.limit));
+            if let Some(with_swap) = memory.swap {
+                settings.push(CgroupSetting::new("memory.swap.max", with_swap.saturating_sub(memory.limit)));
+            }
+        }
+    }
+}
+
+fn add_cpu_settings(settings: &mut Vec<CgroupSetting>, cpu: &Cpu, version: CgroupVersion) {
+    let period = cpu.period.unwrap_or(DEFAULT_PERIOD_US);
+    match version {
+        CgroupVersion::V1 => {
+            settings.push(CgroupSetting::new("cpu.shares", cpu.shares));
+            if let Some(quota) = cpu.quota {
+                settings.push(CgroupSetting::new("cpu.cfs_period_us", period));
+                settings.push(CgroupSetting::new("cpu.cfs_quota_us", quota));
+            }
+        }
+        // The weight is in `unified`, and takes the place of the shares.
+        CgroupVersion::V2 => {
+            if let Some(quota) = cpu.quota {
+                settings.push(CgroupSetting::new("cpu.max", format!("{quota} {period}")));
+            }
+        }
+    }
+    if let Some(list) = &cpu.cpus {
+        settings.push(CgroupSetting::new("cpuset.cpus", list));
+    }
+}
+
+/// Creates the cgroups named `group` and sets their limits. Returns their folders.
 ///
-/// # Errors
-/// One exists already, a controller is missing, or the kernel refuses a limit.
-pub fn make(sys: &dyn Sys, cgroups: &Cgroups, group: &str, resources: &Resources) -> io::Result<Vec<PathBuf>> {
-    let settings = settings(resources, cgroups.is_v2());
-    let folder = |controller: &str| {
-        cgroups.folder(controller, group).ok_or_else(|| io::Error::other(format!("no controller {controller}")))
-    };
+/// Fails if one of the cgroups exists already.
+pub fn create(sys: &dyn Sys, cgroups: &Cgroups, group: &str, resources: &Resources) -> io::Result<Vec<PathBuf>> {
+    let version = if cgroups.is_v2() { CgroupVersion::V2 } else { CgroupVersion::V1 };
+    let settings = settings(resources, version);
     let mut folders = Vec::new();
-    for controller in ALWAYS.into_iter().chain(settings.iter().map(|(controller, ..)| *controller)) {
-        let at = folder(controller)?;
-        if folders.contains(&at) {
+    for controller in ALWAYS_JOINED.into_iter().chain(settings.iter().map(CgroupSetting::controller)) {
+        let folder = folder_of(cgroups, controller, group)?;
+        if folders.contains(&folder) {
             continue;
         }
-        sys.make_dir(&at, 0o755, None)
-            .or_else(|_| ensure_dirs(sys, at.parent().unwrap_or(&at)).and_then(|()| sys.make_dir(&at, 0o755, None)))
-            .map_err(about(&at))?;
-        if cgroups.is_v2() {
-            ["cpu", "cpuset", "memory", "pids"].into_iter().for_each(|controller| enable(sys, &at, controller));
-            confine::limit_devices(&at, &filters::device_program()).map_err(about(&at))?;
-        } else if cgroups.folder("cpuset", group).as_ref() == Some(&at) {
-            ["cpuset.cpus", "cpuset.mems"].into_iter().try_for_each(|file| inherit(sys, &at, file).map(drop))?;
+        create_folder(sys, &folder).map_err(with_path(&folder))?;
+        if version == CgroupVersion::V2 {
+            for controller in ["cpu", "cpuset", "memory", "pids"] {
+                enable(sys, &folder, controller);
+            }
+            confine::limit_devices(&folder, &filters::device_program()).map_err(with_path(&folder))?;
+        } else if cgroups.folder("cpuset", group).as_ref() == Some(&folder) {
+            inherit(sys, &folder, "cpuset.cpus")?;
+            inherit(sys, &folder, "cpuset.mems")?;
         }
-        folders.push(at);
+        folders.push(folder);
     }
-    for (controller, file, value) in &settings {
-        let path = folder(controller)?.join(file);
-        match sys.write(&path, value.as_bytes()) {
-            // The kernel does not count swap.
-            Err(error) if error.kind() == io::ErrorKind::NotFound && *file == "memory.swap.max" => {}
-            written => written.map_err(about(&path))?,
+    for setting in &settings {
+        let path = folder_of(cgroups, setting.controller(), group)?.join(setting.file);
+        match sys.write(&path, setting.value.as_bytes()) {
+            // A kernel that does not count swap has no such file.
+            Err(error) if error.kind() == io::ErrorKind::NotFound && setting.file == "memory.swap.max" => {}
+            written => written.map_err(with_path(&path))?,
         }
     }
     Ok(folders)
 }
 
-/// Version 2: gives a group a controller, if the machine has it.
+fn folder_of(cgroups: &Cgroups, controller: &str, group: &str) -> io::Result<PathBuf> {
+    cgroups.folder(controller, group).ok_or_else(|| io::Error::other(format!("no controller {controller}")))
+}
+
+/// Creates a cgroup's folder. Its parents usually exist, so they are created only after a first attempt has failed.
+fn create_folder(sys: &dyn Sys, folder: &Path) -> io::Result<()> {
+    if sys.make_dir(folder, 0o755, None).is_ok() {
+        return Ok(());
+    }
+    ensure_dirs(sys, folder.parent().unwrap_or(folder))?;
+    sys.make_dir(folder, 0o755, None)
+}
+
+/// Makes a controller of cgroup v2 available in `group`, by enabling it in the groups above. Does nothing if the
+/// machine lacks the controller.
 pub(in crate::container) fn enable(sys: &dyn Sys, group: &Path, controller: &str) {
-    let Ok(listed) = sys.read(&group.join("cgroup.controllers")) else { return };
-    if let Some(above) = group.parent()
-        && !listed.split(u8::is_ascii_whitespace).any(|have| have == controller.as_bytes())
-    {
-        enable(sys, above, controller);
-        let _ = sys.write(&above.join("cgroup.subtree_control"), format!("+{controller}").as_bytes());
+    let Ok(available) = sys.read(&group.join("cgroup.controllers")) else { return };
+    if available.split(u8::is_ascii_whitespace).any(|name| name == controller.as_bytes()) {
+        return;
+    }
+    if let Some(parent) = group.parent() {
+        enable(sys, parent, controller);
+        let _ = sys.write(&parent.join("cgroup.subtree_control"), format!("+{controller}").as_bytes());
     }
 }
 
-/// Version 1: a new group has no CPUs and no memory nodes. It gets those of the group above.
+/// Fills an empty `file` of a cgroup v1 with its parent's value, and returns the file's value. A new cpuset has no
+/// CPUs and no memory nodes, and no process can join it until it has both.
 pub(in crate::container) fn inherit(sys: &dyn Sys, group: &Path, file: &str) -> io::Result<Vec<u8>> {
     let path = group.join(file);
-    let own = sys.read(&path).map_err(about(&path))?;
-    let Some(above) = group.parent().filter(|_| own.trim_ascii().is_empty()) else { return Ok(own) };
-    let value = inherit(sys, above, file)?;
-    sys.write(&path, &value).map_err(about(&path)).map(|()| value)
+    let own = sys.read(&path).map_err(with_path(&path))?;
+    if !own.trim_ascii().is_empty() {
+        return Ok(own);
+    }
+    let Some(parent) = group.parent() else { return Ok(own) };
+    let inherited = inherit(sys, parent, file)?;
+    sys.write(&path, &inherited).map_err(with_path(&path))?;
+    Ok(inherited)
 }
 
 #[cfg(test)]
@@ -114,19 +182,29 @@ mod tests {
     use crate::container::tests::spec;
     use crate::launch::spec::{CpuLimit, LaunchSpec, Limits};
 
-    #[test]
-    fn each_version_gets_the_limits_in_its_own_files() {
+    /// Returns what is written for a job with every limit, without the rules that allow devices.
+    fn written(version: CgroupVersion) -> String {
         let cpu = Some(CpuLimit { count: 2, quota: true, list: Some("0-1".into()) });
         let limits = Limits { cpu, memory_mib: Some(100), pids_max: Some(9), ..Limits::default() };
-        let resources = config(&LaunchSpec { limits, ..spec() }).linux.resources;
-        let written = |is_v2| {
-            let all = settings(&resources, is_v2).into_iter().map(|(_, file, value)| format!("{file}={value}"));
-            all.filter(|line| !line.starts_with("devices.allow")).collect::<Vec<_>>().join(", ")
-        };
+        let mut resources = config(&LaunchSpec { limits, ..spec() }).linux.resources;
+        if version == CgroupVersion::V1 {
+            resources.unified = None;
+        }
+        let mut lines = Vec::new();
+        for CgroupSetting { file, value } in settings(&resources, version) {
+            if file != "devices.allow" {
+                lines.push(format!("{file}={value}"));
+            }
+        }
+        lines.join(", ")
+    }
+
+    #[test]
+    fn each_version_gets_the_limits_in_its_own_files() {
         let v2 = "memory.max=104857600, memory.swap.max=0, cpu.weight=79, cpu.max=200000 100000, cpuset.cpus=0-1, pids.max=9";
-        assert_eq!(written(true), v2);
+        assert_eq!(written(CgroupVersion::V2), v2);
         let v1 = "memory.limit_in_bytes=104857600, memory.memsw.limit_in_bytes=104857600, cpu.shares=2048, \
                   cpu.cfs_period_us=100000, cpu.cfs_quota_us=200000, cpuset.cpus=0-1, pids.max=9, devices.deny=a";
-        assert_eq!(written(false), v1);
+        assert_eq!(written(CgroupVersion::V1), v1);
     }
 }

@@ -1,5 +1,10 @@
-//! Starts a bundle without the OCI runtime, in a tenth of its time. The container is the one that runc makes of the same `config.json`,
-//! and runc restores it. ADR 0019 has the reasons.
+//! The direct start: the supervisor creates a container from its `config.json` without the OCI runtime.
+//!
+//! A site turns it on with `direct_start = true`, because it takes a tenth of runc's time. The container is the one
+//! that runc makes of the same file, and runc restores its checkpoints.
+//!
+//! This is a second runtime that runs as root, so it must not grow. It refuses every field or value that it does not
+//! implement, and runc then starts the job. ADR 0019 describes it, and ADR 0023 says why it is not the default.
 
 pub(crate) mod config;
 mod filters;
@@ -7,7 +12,7 @@ pub(super) mod groups;
 mod root;
 
 use std::convert::Infallible;
-use std::ffi::CString;
+use std::ffi::{CString, NulError};
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -21,15 +26,16 @@ use crate::launch::folder::JobDir;
 use crate::launch::spec::{LaunchSpec, Root};
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{Linux, Sys, confine};
-use config::{Capability, Config, Extent, Rlimit};
+use config::{Capability, Config, Extent, Process, Rlimit};
 
-/// Whether a launch is tried directly. Images, devices and containers within a job are left to the runtime.
+/// Returns whether the supervisor tries a direct start for this launch. Images, devices, restores and containers
+/// within a job are left to the runtime.
 pub fn suits(spec: &LaunchSpec) -> bool {
     let is_plain = matches!(spec.root, Root::Host { .. }) && spec.sealed.is_none() && spec.part.is_none();
     let has_devices = spec.gpus.is_some() || !spec.limits.devices.is_empty();
     // runc refuses higher numbers, and could not restore the job.
-    let who = &spec.identity;
-    let has_low_ids = [who.uid, who.gid].iter().chain(&who.groups).all(|id| i32::try_from(*id).is_ok());
+    let identity = &spec.identity;
+    let has_low_ids = [identity.uid, identity.gid].iter().chain(&identity.groups).all(|id| i32::try_from(*id).is_ok());
     spec.direct_start
         && cfg!(target_arch = "x86_64")
         && is_plain
@@ -38,7 +44,7 @@ pub fn suits(spec: &LaunchSpec) -> bool {
         && spec.resume.is_none()
 }
 
-/// Whether a container that runs was started directly: the runtime does not know it.
+/// Returns whether a running container was started directly, in which case the runtime has no record of it.
 pub fn was_used(spec: &LaunchSpec) -> bool {
     suits(spec) && !spec.runc_root.join(spec.container_id()).exists()
 }
@@ -48,85 +54,123 @@ pub(crate) fn read(dir: &JobDir) -> io::Result<Config> {
     Ok(serde_json::from_slice(&Linux.read(&dir.bundle().join("config.json"))?)?)
 }
 
-/// Starts a prepared container as a child of this process, which must have one thread. Returns the pid of its process 1.
+/// Starts a prepared container as a child of this process, which must have one thread. Returns the pid of its
+/// process 1.
 ///
 /// # Errors
-/// Nothing of the job has run then, and the runtime can still start it.
+/// After an error nothing of the job has run, so the caller can still have the runtime start it.
 pub fn start(dir: &JobDir, cgroups: &Cgroups) -> io::Result<i32> {
     let config = read(dir)?;
-    let filter = filters::calls(&config.linux.seccomp).map_err(io::Error::other)?;
-    let spaces = config.linux.spaces();
-    if !spaces.contains(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS) {
-        return Err(io::Error::other("it would change the machine's mounts or name"));
+    let filter = filters::seccomp_program(&config.linux.seccomp).map_err(io::Error::other)?;
+    let namespaces = config.linux.spaces();
+    if !namespaces.contains(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS) {
+        return Err(io::Error::other("the container has no mount or UTS namespace of its own"));
     }
-    let folders = groups::make(&Linux, cgroups, &config.linux.cgroups_path, &config.linux.resources)?;
-    let (mut ours, mut theirs) = UnixStream::pair()?;
-    let Some(pid) = confine::fork_into(spaces)? else {
-        drop(ours);
-        let Err(error) = become_init(&config, &filter, &mut theirs);
-        let _ = write!(theirs, "{error}");
+    let cgroup_folders = groups::create(&Linux, cgroups, &config.linux.cgroups_path, &config.linux.resources)?;
+    let (mut to_child, mut to_parent) = UnixStream::pair()?;
+    let Some(pid) = confine::fork_into(namespaces)? else {
+        drop(to_child);
+        let Err(error) = become_init(&config, &filter, &mut to_parent);
+        let _ = write!(to_parent, "{error}");
         confine::exit()
     };
-    drop(theirs);
-    let started = admit(pid, &config, &folders).and_then(|()| {
-        ours.write_all(b"!")?;
-        // Its end is closed by exec.
-        let mut said = String::new();
-        ours.read_to_string(&mut said)?;
-        if said.is_empty() { Ok(pid) } else { Err(io::Error::other(said)) }
-    });
-    if started.is_err() {
-        let _ = kill(Pid::from_raw(pid), Signal::SIGKILL).and_then(|()| waitpid(Pid::from_raw(pid), None));
-    }
-    started
-}
-
-/// Does for the waiting child what only a process outside of its namespaces can.
-fn admit(pid: i32, config: &Config, groups: &[PathBuf]) -> io::Result<()> {
-    let write = |path: PathBuf, text: String| Linux.write(&path, text.as_bytes()).map_err(about(&path));
-    let process = PathBuf::from(format!("/proc/{pid}"));
-    groups.iter().try_for_each(|group| write(group.join("cgroup.procs"), pid.to_string()))?;
-    for (file, map) in [("uid_map", &config.linux.uid_mappings), ("gid_map", &config.linux.gid_mappings)] {
-        let line = |Extent { inside, outside, size }: &Extent| format!("{inside} {outside} {size}\n");
-        if !map.is_empty() {
-            write(process.join(file), map.iter().map(line).collect())?;
+    drop(to_parent);
+    let started = configure_child(pid, &config, &cgroup_folders).and_then(|()| release_child(&mut to_child));
+    if let Err(error) = started {
+        let child = Pid::from_raw(pid);
+        if kill(child, Signal::SIGKILL).is_ok() {
+            let _ = waitpid(child, None);
         }
+        return Err(error);
     }
-    if let Some(score) = config.process.oom_score_adj {
-        write(process.join("oom_score_adj"), score.to_string())?;
-    }
-    let mut limits = config.process.rlimits.iter();
-    limits.try_for_each(|Rlimit::Processes { soft, hard }| confine::limit_processes(pid, *soft, *hard))
+    Ok(pid)
 }
 
-/// In the child. Comes back only if the program cannot be executed.
+/// Sets up the parts of the waiting child that only a process outside its namespaces can set: its cgroups, its id
+/// maps and its limits.
+fn configure_child(pid: i32, config: &Config, cgroup_folders: &[PathBuf]) -> io::Result<()> {
+    for folder in cgroup_folders {
+        write_text(&folder.join("cgroup.procs"), &pid.to_string())?;
+    }
+    let process = PathBuf::from(format!("/proc/{pid}"));
+    write_id_map(&process.join("uid_map"), &config.linux.uid_mappings)?;
+    write_id_map(&process.join("gid_map"), &config.linux.gid_mappings)?;
+    if let Some(score) = config.process.oom_score_adj {
+        write_text(&process.join("oom_score_adj"), &score.to_string())?;
+    }
+    for Rlimit::Processes { soft, hard } in &config.process.rlimits {
+        confine::limit_processes(pid, *soft, *hard)?;
+    }
+    Ok(())
+}
+
+fn write_id_map(path: &Path, extents: &[Extent]) -> io::Result<()> {
+    if extents.is_empty() {
+        return Ok(());
+    }
+    let mut text = String::new();
+    for Extent { inside, outside, size } in extents {
+        text += &format!("{inside} {outside} {size}\n");
+    }
+    write_text(path, &text)
+}
+
+fn write_text(path: &Path, text: &str) -> io::Result<()> {
+    Linux.write(path, text.as_bytes()).map_err(with_path(path))
+}
+
+/// Lets the waiting child continue, and waits until it has executed its program or has reported an error.
+fn release_child(child: &mut UnixStream) -> io::Result<()> {
+    child.write_all(b"!")?;
+    // A successful `exec` closes the child's end without a message.
+    let mut message = String::new();
+    child.read_to_string(&mut message)?;
+    if message.is_empty() { Ok(()) } else { Err(io::Error::other(message)) }
+}
+
+/// Turns the child into the container's process 1. Returns only if that fails.
 fn become_init(config: &Config, filter: &[libc::sock_filter], parent: &mut UnixStream) -> io::Result<Infallible> {
-    // If the supervisor dies first, this ends too. It holds the supervisor's lock until it can be found in the job's groups.
+    // If the supervisor dies before it releases the child, this read fails and the child exits. The child holds the
+    // supervisor's lock until it can be found in the job's cgroups.
     parent.read_exact(&mut [0])?;
     unistd::dup2_stdin(std::fs::File::open("/dev/null")?)?;
     unistd::dup2_stdout(io::stderr())?;
     confine::leave_parent()?;
     root::enter(config)?;
     unistd::sethostname(&config.hostname)?;
+
     let process = &config.process;
     unistd::chdir(&process.cwd)?;
-    let (user, sets) = (&process.user, &process.capabilities);
-    confine::bound_capabilities(Capability::bits(&sets.bounding))?;
-    unistd::setgroups(&user.additional_gids.iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
-    unistd::setgid(user.gid.into())?;
-    unistd::setuid(user.uid.into())?;
-    confine::keep_capabilities(Capability::bits(&sets.effective), Capability::bits(&sets.permitted))?;
+    drop_privileges(process)?;
+    confine::filter_calls(filter)?;
+
+    let args = c_strings(&process.args)?;
+    let env = c_strings(&process.env)?;
+    let program = args.first().ok_or(io::ErrorKind::InvalidInput)?;
+    Ok(unistd::execve(program, &args, &env)?)
+}
+
+/// Takes on the job's identity and capabilities.
+fn drop_privileges(process: &Process) -> io::Result<()> {
+    let capabilities = &process.capabilities;
+    confine::bound_capabilities(Capability::bits(&capabilities.bounding))?;
+    let groups: Vec<Gid> = process.user.additional_gids.iter().copied().map(Gid::from_raw).collect();
+    unistd::setgroups(&groups)?;
+    unistd::setgid(process.user.gid.into())?;
+    unistd::setuid(process.user.uid.into())?;
+    confine::keep_capabilities(Capability::bits(&capabilities.effective), Capability::bits(&capabilities.permitted))?;
     if process.no_new_privileges {
         nix::sys::prctl::set_no_new_privs()?;
     }
-    confine::filter_calls(filter)?;
-    let texts = |list: &[String]| list.iter().map(|text| CString::new(text.as_str())).collect::<Result<Vec<_>, _>>();
-    let (args, env) = (texts(&process.args)?, texts(&process.env)?);
-    Ok(unistd::execve(args.first().ok_or(io::ErrorKind::InvalidInput)?, &args, &env)?)
+    Ok(())
 }
 
-/// Adds a path to an error.
-fn about(path: &Path) -> impl Fn(io::Error) -> io::Error {
+fn c_strings(texts: &[String]) -> Result<Vec<CString>, NulError> {
+    texts.iter().map(|text| CString::new(text.as_str())).collect()
+}
+
+/// Returns a function that adds `path` to an error's message.
+fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
@@ -144,7 +188,8 @@ mod tests {
 
     #[test]
     fn a_configuration_that_asks_for_more_is_left_to_the_runtime() {
-        let rows: [(&str, &str, Value); 8] = [
+        let rows: [(&str, &str, Value); 9] = [
+            ("/linux/resources", "unified", json!({"io.weight": "1"})),
             ("", "hooks", json!({})),
             ("/process", "apparmorProfile", json!("x")),
             ("/process/capabilities", "ambient", json!(["CAP_KILL"])),

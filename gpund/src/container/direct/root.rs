@@ -11,40 +11,59 @@ use nix::sched::CloneFlags;
 use nix::sys::stat::{Mode, mkdirat};
 use nix::unistd::{fchdir, pivot_root};
 
-use super::about;
 use super::config::{Config, Mount};
+use super::with_path;
 use crate::sys::device::{Device, LINKS};
 use crate::sys::raw::{self, open_inside};
 use crate::sys::{Linux, Sys, confine};
 
 const NONE: Option<&str> = None;
 
-/// Mounts everything, and makes it this process's root. Nothing else of the machine stays mounted.
+/// What is created where a mount point is missing.
+#[derive(Clone, Copy)]
+enum MountPointKind {
+    Folder,
+    File,
+}
+
+/// Mounts the container's file systems and makes them this process's root. No other mount of the machine stays visible.
 pub fn enter(config: &Config) -> io::Result<()> {
     let rootfs = &config.root.path;
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
     mount(Some(rootfs), rootfs, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?;
-    // As runc 1.1.15 has it: a checkpoint then refers to no mount of the machine's.
+    // The root is private, as with runc 1.1.15, so that a checkpoint refers to no mount of the machine.
     mount(NONE, rootfs, NONE, MsFlags::MS_PRIVATE, NONE)?;
     let root = File::open(rootfs)?;
-    config.mounts.iter().try_for_each(|one| attach(&root, one).map_err(about(&one.destination)))?;
+    for entry in &config.mounts {
+        attach(&root, entry).map_err(with_path(&entry.destination))?;
+    }
     fchdir(&open_inside(&root, Path::new("/dev"))?)?;
-    fill_dev(config.linux.spaces().contains(CloneFlags::CLONE_NEWUSER)).map_err(about(Path::new("/dev")))?;
+    fill_dev(config).map_err(with_path(Path::new("/dev")))?;
+
     fchdir(&root)?;
     pivot_root(".", ".")?;
     umount2(".", MntFlags::MNT_DETACH)?;
+
     if config.root.readonly {
         confine::set_mount_read_only(&root)?;
     }
-    for path in config.linux.readonly_paths.iter().filter(|path| path.exists()) {
-        Linux.bind(path, path).and_then(|()| raw::make_read_only(path)).map_err(about(path))?;
+    for path in &config.linux.readonly_paths {
+        if path.exists() {
+            Linux.bind(path, path).and_then(|()| raw::make_read_only(path)).map_err(with_path(path))?;
+        }
     }
-    config.linux.masked_paths.iter().try_for_each(|path| mask(path).map_err(about(path)))
+    for path in &config.linux.masked_paths {
+        mask(path).map_err(with_path(path))?;
+    }
+    Ok(())
 }
 
-fn attach(root: &File, one: &Mount) -> io::Result<()> {
-    let (mut flags, mut data) = (MsFlags::empty(), Vec::new());
-    for option in &one.options {
+/// Mounts one entry of the configuration below `root`.
+fn attach(root: &File, entry: &Mount) -> io::Result<()> {
+    let is_bind = entry.kind == "bind";
+    let mut flags = MsFlags::empty();
+    let mut data = Vec::new();
+    for option in &entry.options {
         match option.as_str() {
             "bind" => flags |= MsFlags::MS_BIND,
             "rbind" => flags |= MsFlags::MS_BIND | MsFlags::MS_REC,
@@ -54,47 +73,58 @@ fn attach(root: &File, one: &Mount) -> io::Result<()> {
             "nosuid" => flags |= MsFlags::MS_NOSUID,
             "nodev" => flags |= MsFlags::MS_NODEV,
             "noexec" => flags |= MsFlags::MS_NOEXEC,
-            "strictatime" if one.kind != "bind" => flags |= MsFlags::MS_STRICTATIME,
-            other if one.kind != "bind" => data.push(other),
-            other => return Err(io::Error::other(format!("a bind has no option {other}"))),
+            "strictatime" if !is_bind => flags |= MsFlags::MS_STRICTATIME,
+            other if !is_bind => data.push(other),
+            other => return Err(io::Error::other(format!("a bind mount has no option {other}"))),
         }
     }
-    if one.kind == "bind" {
-        let tree = confine::copy_mount(&one.source, flags)?;
-        return confine::attach_mount(&tree, &mount_point(root, &one.destination, tree.metadata()?.is_dir())?);
+    if is_bind {
+        let tree = confine::copy_mount(&entry.source, flags)?;
+        let kind = if tree.metadata()?.is_dir() { MountPointKind::Folder } else { MountPointKind::File };
+        return confine::attach_mount(&tree, &open_mount_point(root, &entry.destination, kind)?);
     }
-    let at = mount_point(root, &one.destination, true)?;
-    let (held, data) = (format!("/proc/self/fd/{}", at.as_raw_fd()), data.join(","));
-    Ok(mount(Some(&one.source), held.as_str(), Some(one.kind.as_str()), flags, Some(data.as_str()))?)
+    let mount_point = open_mount_point(root, &entry.destination, MountPointKind::Folder)?;
+    let target = format!("/proc/self/fd/{}", mount_point.as_raw_fd());
+    let data = data.join(",");
+    Ok(mount(Some(&entry.source), target.as_str(), Some(entry.kind.as_str()), flags, Some(data.as_str()))?)
 }
 
-/// Opens a path of the container, and makes it if it is missing. No link leads out of the container.
-fn mount_point(root: &File, path: &Path, is_dir: bool) -> io::Result<File> {
-    match (open_inside(root, path), path.parent().zip(path.file_name())) {
-        (Err(error), Some((above, name))) if error.kind() == io::ErrorKind::NotFound => {
-            let (above, mode) = (mount_point(root, above, true)?, Mode::from_bits_truncate(0o755));
-            match is_dir {
-                true => mkdirat(&above, name, mode)?,
-                false => drop(openat(&above, name, OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC, mode)?),
-            }
-            open_inside(root, path)
-        }
-        (opened, _) => opened,
+/// Opens a path of the container, and creates it if it is missing. Links cannot lead out of the container.
+fn open_mount_point(root: &File, path: &Path, kind: MountPointKind) -> io::Result<File> {
+    let missing = match open_inside(root, path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => error,
+        opened => return opened,
+    };
+    let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Err(missing) };
+    let parent = open_mount_point(root, parent, MountPointKind::Folder)?;
+    let mode = Mode::from_bits_truncate(0o755);
+    match kind {
+        MountPointKind::Folder => mkdirat(&parent, name, mode)?,
+        MountPointKind::File => drop(openat(&parent, name, OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC, mode)?),
     }
+    open_inside(root, path)
 }
 
-/// Fills the working folder, which is the container's new `/dev`. In a user namespace no device file can be made.
-fn fill_dev(is_bound: bool) -> io::Result<()> {
+/// Creates the usual devices and links in the working folder, which is the container's new `/dev`.
+fn fill_dev(config: &Config) -> io::Result<()> {
+    // A process in a user namespace cannot create device files, so it binds those of the machine.
+    let has_user_namespace = config.linux.spaces().contains(CloneFlags::CLONE_NEWUSER);
     for device in Device::usual() {
         let name = Path::new(device.path.file_name().unwrap_or_default());
-        match is_bound {
-            true => File::create_new(name).and_then(|_| Linux.bind(&device.path, name))?,
-            false => Linux.make_device(name, &device)?,
+        if has_user_namespace {
+            File::create_new(name)?;
+            Linux.bind(&device.path, name)?;
+        } else {
+            Linux.make_device(name, &device)?;
         }
     }
-    LINKS.into_iter().try_for_each(|(name, to)| std::os::unix::fs::symlink(to, name))
+    for (name, target) in LINKS {
+        std::os::unix::fs::symlink(target, name)?;
+    }
+    Ok(())
 }
 
+/// Covers a folder with an empty one, and a file with `/dev/null`. A missing path needs no cover.
 fn mask(path: &Path) -> io::Result<()> {
     match fs::metadata(path) {
         Ok(found) if found.is_dir() => Ok(mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::MS_RDONLY, NONE)?),
