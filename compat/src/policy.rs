@@ -70,11 +70,18 @@ struct Written {
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct Caps {
+    #[serde(deserialize_with = "gpu_numbers")]
     gpus: Option<Vec<u16>>,
     cpus: Option<std::num::NonZeroU32>,
     memory: Option<Text>,
     disk: Option<Text>,
     job_time: Option<Text>,
+}
+
+/// Reads `caps.gpus`, with a message for owners who write a count instead of a list.
+fn gpu_numbers<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<u16>>, D::Error> {
+    Option::deserialize(deserializer)
+        .map_err(|_| serde::de::Error::custom("`caps.gpus` is a list of GPU numbers, such as `[0, 1]`"))
 }
 
 #[derive(Deserialize)]
@@ -318,6 +325,7 @@ mod tests {
             ("hours = [\"\"]", "write days"),
             ("hours = [\"Mon 25:00-26:00\"]", "Mon 25:00-26:00"),
             ("hours = [\"Mo\"]", "write days"),
+            ("caps = { gpus = 2 }", "a list of GPU numbers"),
             ("caps = { cpus = 0 }", "nonzero"),
             ("caps = { memory = \"much\" }", "such as 64G"),
             ("reclaim = \"mouse\"", "\"login\""),

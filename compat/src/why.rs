@@ -35,6 +35,15 @@ fn clock(at: TimeMs, zone: &TimeZone) -> String {
     moment::show(i64::try_from(at.as_s()).unwrap_or(i64::MAX), 0, zone, &moment::Style::Standard)
 }
 
+/// Returns a length of time in the largest unit in which it is at least 2, such as `21 min`.
+fn rounded_span(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7200 => format!("{} min", (seconds + 30) / 60),
+        _ => format!("{} h", seconds.saturating_add(1800) / 3600),
+    }
+}
+
 /// Everything there is to say of a job.
 pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
     let view = &answer.job;
@@ -70,7 +79,7 @@ pub fn sentences(answer: &WhyView, zone: &TimeZone) -> String {
             }
             out.push_str(&causes(answer, zone));
             if answer.checkpoint_every_s > 0 {
-                let _ = write!(out, "\n  It is saved every {}.", time::short(answer.checkpoint_every_s));
+                let _ = write!(out, "\n  It is checkpointed every {}.", rounded_span(answer.checkpoint_every_s));
             }
             if let Some(why) = &job.unsaved {
                 let _ = write!(out, "\n  When its machine is taken back it starts again elsewhere: {why}.");

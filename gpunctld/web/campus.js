@@ -9,7 +9,7 @@ import { count, number } from "./format.js";
 import { jobTable } from "./jobs.js";
 import { card, note, terms } from "./parts.js";
 
-const STATES = { free: "Free", lent: "Lent", taken_back: "Taken back", ill: "Ill", away: "Away" };
+const STATES = { free: "Free", lent: "Lent", taken_back: "Taken back", ill: "Faulty", away: "Offline" };
 const USAGE_MS = 60_000;
 
 /** @param {Gpu} gpu */
@@ -54,7 +54,7 @@ function headline({ nodes, queue }) {
           ["GPUs free", `${having("free")} of ${number(gpus.length)}`],
           ["Lent", having("lent")],
           ["Taken back", having("taken_back")],
-          ["Ill or away", having("ill", "away")],
+          ["Faulty or offline", having("ill", "away")],
         ]
       : [
           ["Nodes", number(nodes.length)],

@@ -10,6 +10,9 @@ import { badge, button, card, code, field, form, note, outcome, table, terms } f
 const STAGES = { running: "Running", leaving: "Being saved", left: "Left; its checkpoint is being sent" };
 
 /** @param {Machine} machine */
+const isOutsideHours = ({ withheld }) => withheld.endsWith("outside of its hours");
+
+/** @param {Machine} machine */
 function standing({ taken, until, taken_gpus, withheld }) {
   const what = taken_gpus.length > 0 ? `GPU ${taken_gpus.join(", ")}` : "the machine";
   const end = until === null ? "" : ` It is lent again at ${time(until)}.`;
@@ -113,7 +116,8 @@ function machineView(name) {
     fill(guests, guestTable(machine));
     fill(
       change,
-      machine.hours_change !== null && note(`The hours begin or end next at ${time(machine.hours_change)}.`),
+      machine.hours_change !== null &&
+        note(`The lending hours ${isOutsideHours(machine) ? "begin" : "end"} at ${time(machine.hours_change)}.`),
     );
     fill(earned, earnings(machine));
     lend.ariaDisabled = String(machine.taken === null);

@@ -1,4 +1,4 @@
-//! The commands, each in its own file, and which of them is meant.
+//! Chooses the command from the program's name and arguments. Each command has its own file.
 
 pub mod checkpoint;
 mod checkpoints;
@@ -88,17 +88,18 @@ const SLURM: [SlurmCommand; 16] = [
 
 /// The names of Slurm's commands.
 pub const SLURM_NAMES: [&str; SLURM.len()] = {
-    let (mut names, mut at) = ([""; SLURM.len()], 0);
-    while at < names.len() {
-        names[at] = SLURM[at].name;
-        at += 1;
+    let mut names = [""; SLURM.len()];
+    let mut index = 0;
+    while index < names.len() {
+        names[index] = SLURM[index].name;
+        index += 1;
     }
     names
 };
 
 // Values are kept as text and checked by the command: clap's errors have exit status 2, and an invalid value has 1.
 #[derive(Subcommand)]
-enum Own {
+enum OwnCommand {
     Up(up::Options),
     Down(down::Options),
     Status(status::Options),
@@ -136,7 +137,7 @@ enum Own {
     Man(man::Options),
 }
 
-impl Own {
+impl OwnCommand {
     fn run(&self, out: &mut Out) -> anyhow::Result<u8> {
         match self {
             Self::Up(options) => up::run(options, out),
@@ -180,50 +181,56 @@ impl Own {
 
 /// Describes all commands. That takes time, so Slurm's commands run without it.
 pub(crate) fn catalog() -> Catalog {
-    let gpun = Own::augment_subcommands(clap::Command::new("gpun")).mut_subcommands(|command| {
-        // A value may begin with a dash, and of an option that is repeated the last counts.
+    let gpun = OwnCommand::augment_subcommands(clap::Command::new("gpun")).mut_subcommands(|command| {
+        // A value may begin with a dash, and the last value of a repeated option counts.
         let command = command.args_override_self(true).mut_args(|arg| {
             let is_option_with_value = !arg.is_positional() && arg.get_action().takes_values();
             arg.allow_hyphen_values(is_option_with_value)
         });
         // Every command accepts `--json`, but only those that print JSON list it.
         let has_json = command.get_arguments().any(|arg| arg.get_id() == "json");
-        command.args((!has_json).then(|| Arg::new("json").long("json").action(ArgAction::SetTrue).hide(true)))
+        if has_json {
+            command
+        } else {
+            command.arg(Arg::new("json").long("json").action(ArgAction::SetTrue).hide(true))
+        }
     });
     Catalog { slurm: &SLURM, gpun: gpun.disable_help_subcommand(true).styles(Styles::plain()) }
 }
 
-/// Runs the command that the arguments mean, the program's name first; gives the exit status.
+/// Runs the command that `args` selects, and returns its exit status. The first argument is the program's name.
 pub fn run(args: impl IntoIterator<Item = OsString>) -> u8 {
-    // Slurm's texts are UTF-8 to us; what is not is shown with a replacement and refused by whoever looks it up.
+    // Bytes that are not UTF-8 become replacement characters, so a later lookup of such a name fails with a message.
     let mut args =
         args.into_iter().map(|arg| arg.into_string().unwrap_or_else(|arg| arg.to_string_lossy().into_owned()));
     let program = args.next().unwrap_or_default();
-    let called = Path::new(&program).file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned());
+    let program_name = Path::new(&program).file_name().unwrap_or_default().to_string_lossy();
     let args: Vec<String> = args.collect();
-    let slurm = |name: &str| SLURM.iter().find(|command| command.name == name);
-    if let Some(command) = slurm(&called) {
+    if let Some(command) = slurm_command(&program_name) {
         return (command.run)(&args);
     }
     let Some((name, rest)) = args.split_first() else { return help::run(&[], 2) };
-    match (name.as_str(), slurm(name)) {
-        (_, Some(command)) => (command.run)(rest),
-        ("help" | "--help" | "-h", _) => help::run(rest, 0),
-        ("version" | "--version" | "-V", _) => help::version(rest),
-        _ if Own::has_subcommand(name) => own(name, &args),
-        _ => {
-            complain(&format!("gpun: there is no command `{name}`\nCommands are listed by `gpun --help`."));
-            2
-        }
+    if let Some(command) = slurm_command(name) {
+        return (command.run)(rest);
+    }
+    match name.as_str() {
+        "help" | "--help" | "-h" => help::run(rest, 0),
+        "version" | "--version" | "-V" => help::version(rest),
+        _ if OwnCommand::has_subcommand(name) => run_own(name, &args),
+        _ => help::refuse_unknown(name),
     }
 }
 
-fn parse(args: &[String]) -> Result<Own, clap::Error> {
-    let line = std::iter::once("gpun").chain(args.iter().map(String::as_str));
-    Own::from_arg_matches(&catalog().gpun.try_get_matches_from(line)?)
+fn slurm_command(name: &str) -> Option<&'static SlurmCommand> {
+    SLURM.iter().find(|command| command.name == name)
 }
 
-fn own(name: &str, args: &[String]) -> u8 {
+fn parse(args: &[String]) -> Result<OwnCommand, clap::Error> {
+    let line = std::iter::once("gpun").chain(args.iter().map(String::as_str));
+    OwnCommand::from_arg_matches(&catalog().gpun.try_get_matches_from(line)?)
+}
+
+fn run_own(name: &str, args: &[String]) -> u8 {
     let mut out = Out::default();
     match parse(args).map(|command| command.run(&mut out)) {
         Ok(Ok(status)) => out.finish(status),
@@ -233,7 +240,7 @@ fn own(name: &str, args: &[String]) -> u8 {
             1
         }
         Err(error) if error.use_stderr() => {
-            // As it was typed: clap would drop control characters, and `complain` shows them.
+            // clap's plain text drops control characters. The ANSI form keeps them, and `complain` makes them visible.
             complain(error.render().ansi().to_string().trim_end());
             2
         }

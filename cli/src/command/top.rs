@@ -7,12 +7,17 @@ use std::{
 };
 
 use clap::Args;
+use gpun_compat::text::jobid;
 use gpun_proto::{
-    core::{JobId, job::JobState},
+    core::{
+        JobId, MemoryMib,
+        gpu::GpuUsage,
+        job::{Job, JobState},
+    },
     pb,
 };
 use ratatui::{
-    DefaultTerminal,
+    DefaultTerminal, Frame,
     crossterm::event::{self, Event, KeyCode, KeyModifiers},
     layout::{Constraint, Layout},
     style::Stylize,
@@ -45,100 +50,152 @@ pub struct Options {
 
 const REFRESH: Duration = Duration::from_secs(2);
 
-/// The width of the bar of utilisation.
-const BAR: usize = 10;
+/// The width of the bar that shows utilisation, in characters.
+const BAR_WIDTH: usize = 10;
 
-/// Shows it.
-///
-/// # Errors
-/// Nobody answers at the start, or the terminal is gone.
+/// A job's name is cut to this many characters.
+const NAME_WIDTH: usize = 40;
+
+const HEADINGS: [&str; 13] = [
+    "NODE",
+    "GPU",
+    "TYPE",
+    "STATE",
+    "UTILISATION",
+    "MEMORY",
+    "TEMP(C)",
+    "POWER(W)",
+    "JOB",
+    "USER",
+    "JOB%",
+    "JOBMEM",
+    "NAME",
+];
+
 pub fn run(args: &Options, out: &mut Out) -> anyhow::Result<u8> {
     if args.json {
         let (nodes, _) = controller::list_nodes(&mut controller::connect()?, Vec::new())?;
         out.line(&json!({ "gpus": gpus::all(&nodes).iter().map(Device::json).collect::<Vec<_>>() }).to_string());
         return Ok(0);
     }
-    let first = lines()?;
+    let table = fetch_table()?;
     if !stdout().is_terminal() || !stdin().is_terminal() {
-        first.iter().for_each(|line| out.line(line));
+        for line in &table {
+            out.line(line);
+        }
         return Ok(0);
     }
-    let shown = ratatui::try_init().and_then(|mut terminal| show(&mut terminal, first));
+    let shown = ratatui::try_init().and_then(|mut terminal| show_until_quit(&mut terminal, table));
     ratatui::restore();
-    Ok(shown.map(|()| 0)?)
+    shown?;
+    Ok(0)
 }
 
-/// The head, and a line for each job on each GPU and for each GPU without one.
-fn lines() -> anyhow::Result<Vec<String>> {
-    let mut quick = controller::connect()?;
-    let (nodes, _) = controller::list_nodes(&mut quick, Vec::new())?;
+/// Returns the headings, one line for each job on each GPU, and one for each GPU without a job.
+fn fetch_table() -> anyhow::Result<Vec<String>> {
+    let mut client = controller::connect()?;
+    let (nodes, _) = controller::list_nodes(&mut client, Vec::new())?;
     let states = [JobState::Running, JobState::Suspended].map(JobState::number).to_vec();
-    let jobs =
-        controller::list_jobs(&mut quick, &pb::ListJobsRequest { states, ..pb::ListJobsRequest::default() })?.jobs;
-    let jobs: BTreeMap<JobId, _> = jobs.iter().map(|view| (view.job.id, &view.job)).collect();
-    let devices = gpus::all(&nodes);
-    let rows = devices.iter().flat_map(|one| {
-        let guests = one.now.jobs.iter().map(Some).chain(one.now.jobs.is_empty().then_some(None));
-        guests.map(|guest| {
-            let (job, usage) = (guest.and_then(|(id, _)| jobs.get(id)), guest.map(|(_, usage)| usage));
-            let bar = |percent: u32| {
-                format!("{:.<BAR$} {percent:3}%", "#".repeat((percent.min(100) as usize * BAR).div_ceil(100)))
-            };
-            let memory = |used: Option<_>| or_dash(used.map(|gpun_proto::core::MemoryMib(mib)| format!("{mib}M")));
-            [
-                one.view.node.name.clone(),
-                one.position.to_string(),
-                one.kind().to_owned(),
-                one.state().to_owned(),
-                or_dash(one.now.percent.map(bar)),
-                format!("{}/{}", memory(one.now.memory), memory(one.gpu.memory)),
-                or_dash(one.now.celsius),
-                or_dash(one.now.watts),
-                or_dash(guest.map(|(id, _)| id)),
-                or_dash(job.map(|job| &job.owner.user)),
-                or_dash(usage.and_then(|usage| usage.percent)),
-                memory(usage.map(|usage| usage.memory)),
-                or_dash(job.map(|job| job.spec.name.chars().take(40).collect::<String>())),
-            ]
-        })
-    });
-    let head =
-        ["NODE", "GPU", "TYPE", "STATE", "UTILISATION", "MEMORY", "C", "W", "JOB", "USER", "JOB%", "JOBMEM", "NAME"];
-    Ok(gpus::table(head, rows))
+    let listed = controller::list_jobs(&mut client, &pb::ListJobsRequest { states, ..pb::ListJobsRequest::default() })?;
+    let jobs: BTreeMap<JobId, &Job> = listed.jobs.iter().map(|view| (view.job.id, &*view.job)).collect();
+    let mut rows = Vec::new();
+    for device in gpus::all(&nodes) {
+        if device.now.jobs.is_empty() {
+            rows.push(row(&device, None));
+        }
+        for (id, usage) in &device.now.jobs {
+            rows.push(row(&device, Some(JobOnGpu { id: *id, job: jobs.get(id).copied(), usage })));
+        }
+    }
+    Ok(gpus::table(HEADINGS, rows.into_iter()))
 }
 
-fn show(terminal: &mut DefaultTerminal, mut shown: Vec<String>) -> std::io::Result<()> {
-    let (mut top, mut asked, mut problem) = (0usize, Instant::now(), None::<String>);
+#[derive(Clone, Copy)]
+struct JobOnGpu<'a> {
+    id: JobId,
+    /// `None` if the job has ended since the node's last report.
+    job: Option<&'a Job>,
+    usage: &'a GpuUsage,
+}
+
+impl JobOnGpu<'_> {
+    /// Returns the id as `squeue` shows it, such as `52_3` for a task of an array.
+    fn shown_id(self) -> String {
+        self.job.map_or_else(|| self.id.to_string(), jobid::shown_id)
+    }
+}
+
+fn row(device: &Device<'_>, guest: Option<JobOnGpu<'_>>) -> [String; HEADINGS.len()] {
+    let job = guest.and_then(|guest| guest.job);
+    let usage = guest.map(|guest| guest.usage);
+    [
+        device.view.node.name.clone(),
+        device.position.to_string(),
+        device.kind().to_owned(),
+        device.state().to_owned(),
+        or_dash(device.now.percent.map(utilisation_bar)),
+        format!("{}/{}", shown_memory(device.now.memory), shown_memory(device.gpu.memory)),
+        or_dash(device.now.celsius),
+        or_dash(device.now.watts),
+        or_dash(guest.map(JobOnGpu::shown_id)),
+        or_dash(job.map(|job| &job.owner.user)),
+        or_dash(usage.and_then(|usage| usage.percent)),
+        shown_memory(usage.map(|usage| usage.memory)),
+        or_dash(job.map(|job| job.spec.name.chars().take(NAME_WIDTH).collect::<String>())),
+    ]
+}
+
+fn utilisation_bar(percent: u32) -> String {
+    let filled = (percent.min(100) as usize * BAR_WIDTH).div_ceil(100);
+    format!("{:.<BAR_WIDTH$} {percent:3}%", "#".repeat(filled))
+}
+
+fn shown_memory(memory: Option<MemoryMib>) -> String {
+    or_dash(memory.map(|MemoryMib(mib)| format!("{mib}M")))
+}
+
+/// Shows the table, refreshes it and scrolls it until the user quits.
+fn show_until_quit(terminal: &mut DefaultTerminal, mut table: Vec<String>) -> std::io::Result<()> {
+    let mut first_row = 0_usize;
+    let mut fetched_at = Instant::now();
+    let mut problem: Option<String> = None;
     loop {
         let page = usize::from(terminal.size()?.height.saturating_sub(2)).max(1);
-        top = top.min((shown.len() - 1).saturating_sub(page));
-        terminal.draw(|frame| {
-            let [head, body, foot] =
-                Layout::vertical([Constraint::Length(1), Constraint::Fill(1), Constraint::Length(1)])
-                    .areas(frame.area());
-            let rows: Vec<Line<'_>> = shown.iter().skip(1 + top).take(page).map(Line::raw).collect();
-            frame.render_widget(Line::raw(&shown[0]).reversed(), head);
-            frame.render_widget(Paragraph::new(rows), body);
-            let keys = if shown.len() > 1 {
-                "q quits; arrow and page keys scroll"
-            } else {
-                "No node has found a GPU; q quits"
-            };
-            frame.render_widget(problem.as_deref().map_or(Line::raw(keys).dim(), |why| Line::raw(why).red()), foot);
-        })?;
-        if !event::poll(REFRESH.saturating_sub(asked.elapsed()))? {
-            problem = lines().map(|new| shown = new).err().map(|error| format!("These figures are old: {error}"));
-            asked = Instant::now();
+        first_row = first_row.min((table.len() - 1).saturating_sub(page));
+        terminal.draw(|frame| draw(frame, &table, first_row, problem.as_deref()))?;
+        if !event::poll(REFRESH.saturating_sub(fetched_at.elapsed()))? {
+            match fetch_table() {
+                Ok(fresh) => {
+                    table = fresh;
+                    problem = None;
+                }
+                Err(error) => problem = Some(format!("These figures are old: {error}")),
+            }
+            fetched_at = Instant::now();
         } else if let Event::Key(key) = event::read()? {
-            top = match key.code {
+            first_row = match key.code {
                 KeyCode::Char('q') | KeyCode::Esc => return Ok(()),
                 KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return Ok(()),
-                KeyCode::Up => top.saturating_sub(1),
-                KeyCode::Down => top + 1,
-                KeyCode::PageUp => top.saturating_sub(page),
-                KeyCode::PageDown => top + page,
-                _ => top,
+                KeyCode::Up => first_row.saturating_sub(1),
+                KeyCode::Down => first_row + 1,
+                KeyCode::PageUp => first_row.saturating_sub(page),
+                KeyCode::PageDown => first_row + page,
+                _ => first_row,
             };
         }
     }
+}
+
+fn draw(frame: &mut Frame<'_>, table: &[String], first_row: usize, problem: Option<&str>) {
+    let [head, body, foot] =
+        Layout::vertical([Constraint::Length(1), Constraint::Fill(1), Constraint::Length(1)]).areas(frame.area());
+    let rows: Vec<Line<'_>> = table.iter().skip(1 + first_row).take(body.height.into()).map(Line::raw).collect();
+    frame.render_widget(Line::raw(&table[0]).reversed(), head);
+    frame.render_widget(Paragraph::new(rows), body);
+    let footer = match problem {
+        Some(problem) => Line::raw(problem).red(),
+        None if table.len() > 1 => Line::raw("q quits; arrow and page keys scroll").dim(),
+        None => Line::raw("No node has found a GPU; q quits").dim(),
+    };
+    frame.render_widget(footer, foot);
 }
