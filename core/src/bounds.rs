@@ -1,7 +1,7 @@
-//! How large a submission may be. Slurm's limits, and some for what Slurm leaves open.
+//! Limits on the size of a submission: those of Slurm, and some for what Slurm leaves open.
 //!
-//! The command and the controller ask the same functions: the command to refuse at once, the controller because others may
-//! speak to it too.
+//! Commands and the controller call the same functions. A command does so to refuse at once, and the controller because
+//! it cannot trust its clients.
 
 use crate::{
     Refusal,
@@ -13,58 +13,54 @@ use crate::{
     step::StepSpec,
 };
 
-/// Longest name or comment, in bytes.
+/// The longest name or comment, in bytes.
 pub const NAME_MAX: usize = 1024;
-/// Longest path, in bytes.
+/// The longest path, in bytes.
 pub const PATH_MAX: usize = 4096;
-/// Longest command line of a submission, in bytes (Slurm's `max_submit_line_size`).
+/// The longest command line of a submission, in bytes (Slurm's `max_submit_line_size`).
 pub const SUBMIT_LINE_MAX: usize = 1 << 20;
-/// Largest script, in bytes (Slurm's `max_script_size`).
+/// The largest script, in bytes (Slurm's `max_script_size`).
 pub const SCRIPT_MAX: usize = 4 << 20;
-/// Largest environment, in bytes: as much as Linux gives a program by default.
+/// The largest environment, in bytes. Linux allows a program this much by default.
 pub const ENVIRONMENT_MAX: usize = 2 << 20;
-/// Longest list of nodes, written with a separator between two names, in bytes.
+/// The longest list of nodes in bytes, with a separator between two names.
 const NODES_MAX: usize = 1 << 20;
-/// Longest of the other lists, measured likewise.
+/// The longest of any other list, measured in the same way.
 const LIST_MAX: usize = 64 << 10;
-/// Greatest number of tasks, nodes, CPUs and the like. More than any cluster has, and small enough to be multiplied.
+/// The highest number of tasks, nodes, CPUs and the like. It is more than any cluster has, and small enough to
+/// multiply.
 const COUNT_MAX: u32 = 1 << 24;
-/// Most lists of features one of which the nodes must have: each is looked for on its own.
+/// The most alternative lists of features. The planner searches for each of them separately.
 const FEATURE_SETS_MAX: usize = 64;
-/// Most conditions of a dependency.
+/// The most conditions in a dependency.
 const CONDITIONS_MAX: usize = 10_000;
 /// Linux has 16 kinds of resource limits.
 const RLIMITS_MAX: usize = 16;
-/// All components together as they are stored, in bytes. A command line of full length is in it twice: as it was written, and
-/// as arguments.
+/// The most bytes that the encoded requests of all components may take. A command line of full length is stored twice:
+/// as it was written, and as arguments.
 const SPECS_MAX: usize = 3 << 20;
 
-/// Refuses a submission that is too large.
-///
-/// # Errors
-/// [`Refusal::TooLong`], which names the part.
+/// Refuses a submission that is too large with a [`Refusal::TooLong`] that names the part.
 pub fn check_submission<'a>(
     specs: impl IntoIterator<Item = &'a JobSpec>,
     script: &[u8],
     environment: &[u8],
 ) -> Result<(), Refusal> {
-    at_most(SCRIPT_MAX, script.len(), "the script", "bytes")?;
-    at_most(ENVIRONMENT_MAX, environment.len(), "the environment", "bytes")?;
+    check_length(SCRIPT_MAX, script.len(), "the script", "bytes")?;
+    check_length(ENVIRONMENT_MAX, environment.len(), "the environment", "bytes")?;
     let mut sum = 0;
     for spec in specs {
         check_spec(spec)?;
         sum += encode(spec).len();
-        at_most(SPECS_MAX, sum, "the request without script and environment", "bytes")?;
+        check_length(SPECS_MAX, sum, "the request without script and environment", "bytes")?;
     }
     Ok(())
 }
 
-/// Refuses a request with a text or a list that is too long.
-///
-/// # Errors
-/// [`Refusal::TooLong`], which names the part.
+/// Refuses a request in which a text, a list or a number exceeds its limit. It also refuses an invalid mail address,
+/// and a session that is not a single batch job on one node.
 pub fn check_spec(spec: &JobSpec) -> Result<(), Refusal> {
-    // Spelled out, so that a new field does not compile before it has a place here.
+    // Every field is named, so that a new one does not compile until somebody has considered its limit.
     let JobSpec {
         name,
         partitions,
@@ -145,9 +141,8 @@ pub fn check_spec(spec: &JobSpec) -> Result<(), Refusal> {
         mail,
         session,
     } = spec;
-    if *session
-        && (array.is_some() || spec.client.is_some() || spec.nodes_max.or(*nodes_min).is_some_and(|most| most > 1))
-    {
+    let has_several_nodes = spec.nodes_max.or(*nodes_min).is_some_and(|max| max > 1);
+    if *session && (array.is_some() || spec.client.is_some() || has_several_nodes) {
         return Err(Refusal::Invalid { what: "a session that is not one batch job on one node".to_owned() });
     }
     let names = [
@@ -173,35 +168,35 @@ pub fn check_spec(spec: &JobSpec) -> Result<(), Refusal> {
         ("the working directory in the container", container_workdir.as_ref()),
         ("the script's path", command.as_ref()),
     ];
-    let texts = |max, texts: &[(&str, Option<&String>)]| {
-        texts.iter().try_for_each(|(what, text)| at_most(max, text.map_or(0, |text| text.len()), what, "bytes"))
-    };
+
     if mail.as_ref().and_then(|mail| mail.to.as_deref()).is_some_and(|to| !is_address(to)) {
         return Err(Refusal::Invalid { what: "the mail address".to_owned() });
     }
-    texts(NAME_MAX, &names)?;
-    texts(PATH_MAX, &paths)?;
-    texts(LIST_MAX, &[("the constraint", features_text.as_ref())])?;
-    texts(SUBMIT_LINE_MAX, &[("the command line", submit_line.as_ref())])?;
+    check_texts(NAME_MAX, &names)?;
+    check_texts(PATH_MAX, &paths)?;
+    check_texts(LIST_MAX, &[("the constraint", features_text.as_ref())])?;
+    check_texts(SUBMIT_LINE_MAX, &[("the command line", submit_line.as_ref())])?;
 
     let lists = [
-        ("the list of partitions", NAME_MAX, joined(partitions)),
-        ("the list of architectures", NAME_MAX, joined(image.iter().flat_map(|image| &image.architectures))),
-        ("the list of nodes", NODES_MAX, joined(node_list)),
-        ("the list of excluded nodes", NODES_MAX, joined(exclude)),
-        ("the list of arguments", SUBMIT_LINE_MAX, joined(args)),
-        ("the list of features", LIST_MAX, joined(features)),
-        ("the list of alternative features", LIST_MAX, feature_sets.iter().map(|set| 1 + joined(set)).sum()),
-        ("the list of preferred features", LIST_MAX, joined(prefer)),
-        ("the list of the script's features", LIST_MAX, joined(batch_features)),
-        ("the list of mounts", LIST_MAX, joined(container_mounts)),
-        ("the list of licences", LIST_MAX, joined(licenses.iter().map(|license| &license.name))),
+        ("the list of partitions", NAME_MAX, joined_len(partitions)),
+        ("the list of architectures", NAME_MAX, joined_len(image.iter().flat_map(|image| &image.architectures))),
+        ("the list of nodes", NODES_MAX, joined_len(node_list)),
+        ("the list of excluded nodes", NODES_MAX, joined_len(exclude)),
+        ("the list of arguments", SUBMIT_LINE_MAX, joined_len(args)),
+        ("the list of features", LIST_MAX, joined_len(features)),
+        ("the list of alternative features", LIST_MAX, feature_sets.iter().map(|set| 1 + joined_len(set)).sum()),
+        ("the list of preferred features", LIST_MAX, joined_len(prefer)),
+        ("the list of the script's features", LIST_MAX, joined_len(batch_features)),
+        ("the list of mounts", LIST_MAX, joined_len(container_mounts)),
+        ("the list of licences", LIST_MAX, joined_len(licenses.iter().map(|license| &license.name))),
     ];
-    lists.into_iter().try_for_each(|(what, max, length)| at_most(max, length, what, "bytes"))?;
-    for list in [gres, gres_total, gres_per_task, gres_per_socket] {
-        at_most(NAME_MAX, list.iter().map(gres_len).sum(), "the list of generic resources", "bytes")?;
+    for (what, max, length) in lists {
+        check_length(max, length, what, "bytes")?;
     }
-    at_most(FEATURE_SETS_MAX, feature_sets.len(), "the list of alternative features", "entries")?;
+    for list in [gres, gres_total, gres_per_task, gres_per_socket] {
+        check_length(NAME_MAX, list.iter().map(gres_len).sum(), "the list of generic resources", "bytes")?;
+    }
+    check_length(FEATURE_SETS_MAX, feature_sets.len(), "the list of alternative features", "entries")?;
     let counts = [
         ("the number of nodes", nodes_min),
         ("the number of tasks", ntasks),
@@ -222,39 +217,46 @@ pub fn check_spec(spec: &JobSpec) -> Result<(), Refusal> {
         }
     }
     let conditions = dependency.as_ref().map_or(0, |Dependency { conditions, .. }| conditions.len());
-    at_most(CONDITIONS_MAX, conditions, "the dependency", "conditions")?;
-    at_most(RLIMITS_MAX, rlimits.len(), "the list of resource limits", "entries")?;
+    check_length(CONDITIONS_MAX, conditions, "the dependency", "conditions")?;
+    check_length(RLIMITS_MAX, rlimits.len(), "the list of resource limits", "entries")?;
     let ranges = array.as_ref().map_or(0, |ArrayRequest { tasks, .. }| tasks.ranges().len());
-    at_most(LIST_MAX, ranges, "the list of array tasks", "ranges")
+    check_length(LIST_MAX, ranges, "the list of array tasks", "ranges")
 }
 
-/// Refuses a step whose name or command line is too long.
-///
-/// # Errors
-/// [`Refusal::TooLong`], which names the part.
+/// Refuses a step whose request is too large with a [`Refusal::TooLong`] that names the part.
 pub fn check_step(spec: &StepSpec) -> Result<(), Refusal> {
-    at_most(COUNT_MAX as usize, spec.ntasks.unwrap_or(1) as usize, "the step", "tasks")?;
+    check_length(COUNT_MAX as usize, spec.ntasks.unwrap_or(1) as usize, "the step", "tasks")?;
     let names = spec.node_list.iter().chain(&spec.exclude);
-    at_most(NODES_MAX, joined(names), "the step's lists of nodes", "bytes")?;
-    at_most(NAME_MAX, spec.name.len(), "the step's name", "bytes")?;
+    check_length(NODES_MAX, joined_len(names), "the step's lists of nodes", "bytes")?;
+    check_length(NAME_MAX, spec.name.len(), "the step's name", "bytes")?;
     let gres = spec.gres.iter().chain(&spec.gres_total).chain(&spec.gres_per_task);
-    at_most(NAME_MAX, gres.map(gres_len).sum(), "the step's generic resources", "bytes")?;
-    // Linux gives a program as much for its arguments and environment together.
-    at_most(ENVIRONMENT_MAX, spec.submit_line.as_ref().map_or(0, String::len), "the command line", "bytes")
+    check_length(NAME_MAX, gres.map(gres_len).sum(), "the step's generic resources", "bytes")?;
+    // Linux allows a program this much for its arguments and environment together.
+    check_length(ENVIRONMENT_MAX, spec.submit_line.as_ref().map_or(0, String::len), "the command line", "bytes")
 }
 
-/// Longest text of an end that is recorded, in bytes.
+/// The longest text about a job's end that is recorded, in bytes.
 const END_TEXT_MAX: usize = 2048;
 
-/// Cuts what a node says of an end in words: the runtime or the job may have written any amount of it.
+/// Truncates the texts in a node's report of an end. The runtime or the job may have written any amount of them.
 pub fn shorten(report: &mut JobReport) {
     if let JobEvent::Ended(Ended { text, drain, .. }) = &mut report.event {
-        text.iter_mut().chain(drain).for_each(|text| text.truncate(text.floor_char_boundary(END_TEXT_MAX)));
+        for text in [text, drain].into_iter().flatten() {
+            text.truncate(text.floor_char_boundary(END_TEXT_MAX));
+        }
     }
 }
 
-/// The length of a list with a separator between two items.
-fn joined<'a>(list: impl IntoIterator<Item = &'a String>) -> usize {
+/// Refuses the first of the named texts that is longer than `max` bytes.
+fn check_texts(max: usize, texts: &[(&str, Option<&String>)]) -> Result<(), Refusal> {
+    for (what, text) in texts {
+        check_length(max, text.map_or(0, String::len), what, "bytes")?;
+    }
+    Ok(())
+}
+
+/// Returns the length that a list has with a separator between two items.
+fn joined_len<'a>(list: impl IntoIterator<Item = &'a String>) -> usize {
     list.into_iter().map(|item| item.len() + 1).sum::<usize>().saturating_sub(1)
 }
 
@@ -262,7 +264,7 @@ fn gres_len(gres: &GresRequest) -> usize {
     gres.name.len() + gres.kind.as_ref().map_or(0, |kind| kind.len() + 1) + 1
 }
 
-fn at_most(max: usize, length: usize, what: &str, unit: &str) -> Result<(), Refusal> {
+fn check_length(max: usize, length: usize, what: &str, unit: &str) -> Result<(), Refusal> {
     if length <= max {
         return Ok(());
     }
@@ -365,8 +367,8 @@ mod tests {
 
     #[test]
     fn a_submission_has_a_limit_as_a_whole() {
-        let spec = |length| JobSpec { submit_line: Some(text(length)), ..JobSpec::default() };
-        let (long, short) = (spec(SUBMIT_LINE_MAX), spec(1));
+        let long = JobSpec { submit_line: Some(text(SUBMIT_LINE_MAX)), ..JobSpec::default() };
+        let short = JobSpec { submit_line: Some(text(1)), ..JobSpec::default() };
         let rows: [(&[&JobSpec], usize, usize, Result<(), &str>); 6] = [
             (&[&short], SCRIPT_MAX, ENVIRONMENT_MAX, Ok(())),
             (&[&short], SCRIPT_MAX + 1, 0, Err("the script has 4194305 bytes, at most 4194304 are allowed")),

@@ -1,4 +1,4 @@
-//! Every invariant of the state, as one function: tests call it after each entry, daemons after loading.
+//! Checks all invariants of the state. Tests do so after each entry, and daemons after loading.
 
 use std::collections::BTreeMap;
 
@@ -6,173 +6,143 @@ use thiserror::Error;
 
 use crate::{
     IndexSet, JobId, NodeId, State,
-    job::{ArrayRole, Hold, Job, JobState},
+    job::{ArrayRole, Hold, Job, JobState, NodeAlloc},
     mirror::encode,
-    node::Taken,
+    node::{GresTaken, Taken},
+    reservation::Reservation,
     run::Run,
+    step::Step,
 };
 
-/// An invariant that does not hold: a fault of this program, never of its input.
+/// An invariant that does not hold. This is always a bug in the program, never a fault of its input.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Broken {
     /// A job contradicts itself.
     #[error("job {job}: {what}")]
-    Job {
-        /// The job.
-        job: JobId,
-        /// How.
-        what: &'static str,
-    },
-    /// What a node has given is not what its jobs have.
+    Job { job: JobId, what: &'static str },
+    /// The resources that a node counts as taken are not those that its jobs hold.
     #[error("node {node}: what is taken is not what its jobs hold")]
-    Taken {
-        /// The node.
-        node: NodeId,
-    },
+    Taken { node: NodeId },
     /// Two jobs have the same CPU or device.
     #[error("node {node}: {what} given twice (job {job})")]
     DoubleBooked {
-        /// The node.
         node: NodeId,
         /// The later of the jobs.
         job: JobId,
-        /// What.
         what: &'static str,
     },
-    /// An index differs from what the records say.
+    /// An index differs from the one that is rebuilt from the records.
     #[error("the derived index {index} differs from the records")]
-    Index {
-        /// Which.
-        index: &'static str,
-    },
+    Index { index: &'static str },
     /// Records of accounting contradict each other.
     #[error("accounting: {what}")]
-    Accounting {
-        /// How.
-        what: &'static str,
-    },
-    /// More than one default partition.
+    Accounting { what: &'static str },
     #[error("more than one default partition")]
     DefaultPartition,
     /// A reservation contradicts itself.
     #[error("reservation {name}: {what}")]
-    Reservation {
-        /// Which.
-        name: String,
-        /// How.
-        what: &'static str,
-    },
+    Reservation { name: String, what: &'static str },
 }
 
 impl State {
-    /// Checks every invariant.
-    ///
-    /// # Errors
-    /// The first that does not hold.
+    /// Checks every invariant, and returns the first that does not hold.
     pub fn check(&self) -> Result<(), Broken> {
-        self.jobs.iter().try_for_each(|(id, job)| check_job(self, *id, job))?;
+        for (id, job) in &self.jobs {
+            check_job(self, *id, job)?;
+        }
         self.check_nodes()?;
         self.check_steps()?;
         self.check_indexes()?;
-        if let Some(what) = self.book.broken() {
+        if let Some(what) = self.book.broken_invariant() {
             return Err(Broken::Accounting { what });
         }
         if self.partitions.values().filter(|partition| partition.is_default).count() > 1 {
             return Err(Broken::DefaultPartition);
         }
-        for (name, one) in &self.reservations {
-            let rules = [
-                ("stands under another name", one.name == *name),
-                ("ends before it starts", one.start < one.end),
-                ("has no nodes", !one.nodes.is_empty()),
-                ("is for nobody", !one.uids.is_empty() || !one.accounts.is_empty()),
-            ];
-            if let Some((what, _)) = rules.into_iter().find(|(_, holds)| !holds) {
+        for (name, reservation) in &self.reservations {
+            if let Some(what) = reservation_fault(name, reservation) {
                 return Err(Broken::Reservation { name: name.clone(), what });
             }
         }
         Ok(())
     }
 
+    /// Checks that nothing is allocated twice, and that each node counts as taken exactly what its jobs hold.
     fn check_nodes(&self) -> Result<(), Broken> {
-        let mut taken: BTreeMap<NodeId, Taken> = self.nodes.keys().map(|id| (*id, Taken::default())).collect();
+        let mut expected: BTreeMap<NodeId, Taken> = self.nodes.keys().map(|id| (*id, Taken::default())).collect();
         for job in self.jobs.values().filter(|job| job.holds_resources()) {
             for alloc in job.run.iter().flat_map(Run::held) {
-                let double = |what| Broken::DoubleBooked { node: alloc.node, job: job.id, what };
-                self.nodes.get(&alloc.node).ok_or(Broken::Taken { node: alloc.node })?;
-                let have = taken.entry(alloc.node).or_default();
-                if !job.lends_cpus() {
-                    if !have.cpus.is_disjoint(&alloc.cpus) {
-                        return Err(double("a CPU"));
-                    }
-                    have.cpus.insert_all(&alloc.cpus);
-                }
-                have.memory.0 += alloc.memory.0;
-                for gres in &alloc.gres {
-                    let mine = have.gres.iter_mut().find(|mine| mine.name == gres.name);
-                    if mine.as_ref().is_some_and(|mine| !mine.indexes.is_disjoint(&gres.indexes)) {
-                        return Err(double("a device"));
-                    }
-                    match mine {
-                        Some(mine) => mine.indexes.insert_all(&gres.indexes),
-                        None => have
-                            .gres
-                            .push(crate::node::GresTaken { name: gres.name.clone(), indexes: gres.indexes.clone() }),
-                    }
-                }
-                // Memory is a sum, and a node may come back with less of it: `place` refuses what does not fit then.
-                have.jobs.push(job.id);
+                let taken = expected.get_mut(&alloc.node).ok_or(Broken::Taken { node: alloc.node })?;
+                add_disjoint(taken, job, alloc)?;
             }
         }
         for (id, node) in &self.nodes {
-            let (have, want) = (&node.taken, taken.remove(id).unwrap_or_default());
-            let gres_same = have.gres.len() == want.gres.len()
-                && want.gres.iter().all(|gres| node.gres_taken(&gres.name).same_members(&gres.indexes));
-            let same = have.cpus.same_members(&want.cpus) && have.memory == want.memory && have.jobs == want.jobs;
-            if !same || !gres_same {
+            let expected = expected.remove(id).unwrap_or_default();
+            let is_as_expected = node.taken.cpus.same_members(&expected.cpus)
+                && node.taken.memory == expected.memory
+                && node.taken.jobs == expected.jobs
+                && node.taken.gres.len() == expected.gres.len()
+                && expected.gres.iter().all(|gres| node.gres_taken(&gres.name).same_members(&gres.indexes));
+            if !is_as_expected {
                 return Err(Broken::Taken { node: *id });
             }
         }
         Ok(())
     }
 
-    /// Steps are of running jobs, and share out what these have.
+    /// Checks that steps and their counters belong to running jobs.
     fn check_steps(&self) -> Result<(), Broken> {
-        // They end with the job's record, which is written when its files are at home.
-        let has_steps = |job: &Job| job.holds_resources() || job.is_returning();
-        let mut shared: BTreeMap<(JobId, NodeId), IndexSet> = BTreeMap::new();
-        for ((id, number), step) in &self.steps {
-            let broken = |what| Broken::Job { job: *id, what };
-            let run = self.jobs.get(id).filter(|job| has_steps(job)).and_then(|job| job.run.as_ref());
-            let run = run.ok_or(broken("a step of a job that does not run"))?;
-            if step.number != *number {
-                return Err(broken("a step under another's number"));
-            }
-            if self.step_counts.get(id).is_some_and(|count| count.next <= *number) {
-                return Err(broken("a step with a number that was not given out"));
-            }
-            for alloc in step.allocs.iter().filter(|alloc| alloc.end.is_none()) {
-                let held = run.allocs.iter().find(|held| held.node == alloc.node);
-                let mut beyond = alloc.cpus.clone();
-                held.iter().for_each(|held| beyond.remove_all(&held.cpus));
-                if held.is_none() || !beyond.is_empty() {
-                    return Err(broken("a step has more than its job"));
-                }
-                if step.overlap || !step.is_live() {
-                    continue;
-                }
-                let taken = shared.entry((*id, alloc.node)).or_default();
-                if !taken.is_disjoint(&alloc.cpus) {
-                    return Err(broken("two steps have the same CPU"));
-                }
-                taken.insert_all(&alloc.cpus);
+        let mut exclusive_cpus = BTreeMap::new();
+        for (&(job, number), step) in &self.steps {
+            if let Some(what) = self.step_fault(job, number, step, &mut exclusive_cpus) {
+                return Err(Broken::Job { job, what });
             }
         }
-        let runs = |id: &JobId| self.jobs.get(id).is_some_and(|job| has_steps(job));
-        match self.step_counts.keys().find(|id| !runs(id)) {
+        match self.step_counts.keys().find(|id| self.job_with_steps(**id).is_none()) {
             Some(job) => Err(Broken::Job { job: *job, what: "counts steps without a run" }),
             None => Ok(()),
         }
+    }
+
+    /// Returns a job if it may have steps. They end when the job's record is written to the history, which waits until
+    /// its files are delivered.
+    fn job_with_steps(&self, id: JobId) -> Option<&Job> {
+        let job = self.jobs.get(&id)?;
+        (job.holds_resources() || job.is_returning()).then_some(job)
+    }
+
+    /// Says what is wrong with a step, if anything. `exclusive_cpus` collects the CPUs of steps that do not overlap.
+    fn step_fault(
+        &self,
+        job: JobId,
+        number: u32,
+        step: &Step,
+        exclusive_cpus: &mut BTreeMap<(JobId, NodeId), IndexSet>,
+    ) -> Option<&'static str> {
+        let Some(run) = self.job_with_steps(job).and_then(|job| job.run.as_ref()) else {
+            return Some("a step of a job that does not run");
+        };
+        if step.number != number {
+            return Some("a step under another's number");
+        }
+        if self.step_counts.get(&job).is_some_and(|count| count.next <= number) {
+            return Some("a step with a number that was not given out");
+        }
+        for alloc in step.allocs.iter().filter(|alloc| alloc.end.is_none()) {
+            let job_alloc = run.allocs.iter().find(|held| held.node == alloc.node);
+            if !job_alloc.is_some_and(|held| held.cpus.contains_all(&alloc.cpus)) {
+                return Some("a step has more than its job");
+            }
+            if step.overlap || !step.is_live() {
+                continue;
+            }
+            let taken = exclusive_cpus.entry((job, alloc.node)).or_default();
+            if !taken.is_disjoint(&alloc.cpus) {
+                return Some("two steps have the same CPU");
+            }
+            taken.insert_all(&alloc.cpus);
+        }
+        None
     }
 
     /// Rebuilds the indexes from the records and compares.
@@ -182,31 +152,74 @@ impl State {
         if rebuilt.derived == self.derived { Ok(()) } else { Err(Broken::Index { index: "set" }) }
     }
 
-    /// All records as bytes, in order: two replicas are equal if these are.
+    /// Returns all records as bytes, in a fixed order. Two replicas are equal if their fingerprints are.
     pub fn fingerprint(&self) -> Vec<u8> {
         let mut bytes = encode(&self.meta);
         bytes.extend(encode(&*self.settings));
-        self.jobs.values().for_each(|job| bytes.extend(encode(job)));
-        self.nodes.values().for_each(|node| bytes.extend(encode(node)));
-        self.partitions.values().for_each(|partition| bytes.extend(encode(partition)));
-        self.requests.values().for_each(|record| bytes.extend(encode(record)));
-        self.array_tallies.values().for_each(|tally| bytes.extend(encode(tally)));
-        self.reservations.values().for_each(|one| bytes.extend(encode(one)));
-        self.spent.iter().for_each(|spent| bytes.extend(encode(&spent)));
+        append_encoded(&mut bytes, self.jobs.values());
+        append_encoded(&mut bytes, self.nodes.values());
+        append_encoded(&mut bytes, self.partitions.values());
+        append_encoded(&mut bytes, self.requests.values());
+        append_encoded(&mut bytes, self.array_tallies.values());
+        append_encoded(&mut bytes, self.reservations.values());
+        append_encoded(&mut bytes, self.spent.iter());
         bytes.extend(encode(&*self.machines));
         bytes.extend(encode(&self.book.view("")));
-        self.steps.values().for_each(|step| bytes.extend(encode(step)));
-        self.step_counts.values().for_each(|count| bytes.extend(encode(count)));
+        append_encoded(&mut bytes, self.steps.values());
+        append_encoded(&mut bytes, self.step_counts.values());
         bytes
     }
 }
 
-/// True if a node has still to end a part of the job, or of another component of a job that has ended.
+fn append_encoded(bytes: &mut Vec<u8>, records: impl Iterator<Item = impl minicbor::Encode<()>>) {
+    for record in records {
+        bytes.extend(encode(&record));
+    }
+}
+
+/// Adds a job's allocation to `taken`, and fails if one of its CPUs or devices is already there.
+fn add_disjoint(taken: &mut Taken, job: &Job, alloc: &NodeAlloc) -> Result<(), Broken> {
+    if !job.lends_cpus() {
+        if !taken.cpus.is_disjoint(&alloc.cpus) {
+            return Err(Broken::DoubleBooked { node: alloc.node, job: job.id, what: "a CPU" });
+        }
+        taken.cpus.insert_all(&alloc.cpus);
+    }
+    // The sum is not compared with the node's memory, because a node may register again with less than its jobs hold.
+    taken.memory.0 += alloc.memory.0;
+    for gres in &alloc.gres {
+        match taken.gres.iter_mut().find(|entry| entry.name == gres.name) {
+            Some(entry) if entry.indexes.is_disjoint(&gres.indexes) => entry.indexes.insert_all(&gres.indexes),
+            Some(_) => return Err(Broken::DoubleBooked { node: alloc.node, job: job.id, what: "a device" }),
+            None => taken.gres.push(GresTaken { name: gres.name.clone(), indexes: gres.indexes.clone() }),
+        }
+    }
+    taken.jobs.push(job.id);
+    Ok(())
+}
+
+/// Says what is wrong with the reservation that is stored under `name`, if anything.
+fn reservation_fault(name: &str, reservation: &Reservation) -> Option<&'static str> {
+    first_broken([
+        ("stands under another name", reservation.name == name),
+        ("ends before it starts", reservation.start < reservation.end),
+        ("has no nodes", !reservation.nodes.is_empty()),
+        ("is for nobody", !reservation.uids.is_empty() || !reservation.accounts.is_empty()),
+    ])
+}
+
+/// Returns the complaint of the first rule that does not hold. Each rule is a complaint and whether the rule holds.
+pub(crate) fn first_broken(rules: impl IntoIterator<Item = (&'static str, bool)>) -> Option<&'static str> {
+    rules.into_iter().find(|(_, holds)| !holds).map(|(complaint, _)| complaint)
+}
+
+/// Returns whether a node has yet to end a part of the job or, if the job has ended, of one of its other components.
 fn awaits_a_node(state: &State, job: &Job) -> bool {
     if job.has_parts_left() {
         return true;
     }
-    job.state.is_final() && job.het.is_some_and(|het| state.components_of(het.leader).any(|one| one.has_parts_left()))
+    let Some(het) = job.het else { return false };
+    job.state.is_final() && state.components_of(het.leader).any(|component| component.has_parts_left())
 }
 
 fn check_job(state: &State, id: JobId, job: &Job) -> Result<(), Broken> {
@@ -222,7 +235,8 @@ fn check_job(state: &State, id: JobId, job: &Job) -> Result<(), Broken> {
         (
             "is suspended without a moment, or has one without",
             job.state.is_final()
-                || (job.state == JobState::Suspended) == job.suspension.is_some_and(|one| one.since.is_some()),
+                || (job.state == JobState::Suspended)
+                    == job.suspension.is_some_and(|suspension| suspension.since.is_some()),
         ),
         ("runs on CPUs that it has lent", job.state != JobState::Running || !job.lends_cpus()),
         ("waits with a place", !pending || !job.holds_resources()),
@@ -246,8 +260,8 @@ fn check_job(state: &State, id: JobId, job: &Job) -> Result<(), Broken> {
             !matches!(&job.array, Some(ArrayRole::Waiting { .. })) || !job.holds_resources(),
         ),
     ];
-    match rules.iter().find(|(_, holds)| !holds) {
-        Some((what, _)) => Err(Broken::Job { job: id, what }),
+    match first_broken(rules) {
+        Some(what) => Err(Broken::Job { job: id, what }),
         None => Ok(()),
     }
 }

@@ -1,7 +1,7 @@
-//! How much memory and disk the jobs of each user take, so that no user fills the controller.
+//! Counts the memory and disk space that each user's jobs take, so that no user can fill the controller.
 //!
-//! A job's share is measured once, when it is entered or its request changes, and stands in its record. The sums are derived from
-//! the records. A blob counts once for each user who has it, whatever the number of jobs.
+//! A job is measured when it is submitted or its request changes, and the result is stored in its record. The sums are
+//! derived from the records. A blob counts once for each user who has it, however many jobs refer to it.
 
 use minicbor::{Decode, Encode};
 
@@ -15,37 +15,35 @@ use crate::{
     step::Step,
 };
 
-/// About what any job takes in memory, in bytes.
+/// Roughly the bytes that any job takes in memory.
 const JOB_BYTES: usize = 2048;
-/// About what any step takes in memory, in bytes.
+/// Roughly the bytes that any step takes in memory.
 const STEP_BYTES: usize = 512;
-/// What an item of a list takes in memory besides its text, in bytes.
+/// The bytes that an item of a list takes in memory besides its text.
 const ITEM_BYTES: usize = 40;
 
-/// What one job takes, in bytes.
+/// The space that one job takes, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 pub struct Footprint {
-    /// Its record in memory.
+    /// The record in memory. The other fields are blobs in the store.
     #[n(0)]
     pub record: u32,
-    /// Its script.
     #[n(1)]
     pub script: u32,
-    /// Its environment.
     #[n(2)]
     pub environment: u32,
-    /// The long parts of its request.
+    /// The long parts of the request: see [`crate::long`].
     #[n(3)]
     pub long: u32,
 }
 
 impl Footprint {
-    /// True for jobs that were taken before this was measured.
+    /// Returns whether the job was accepted by a version that did not measure it.
     pub fn is_unknown(&self) -> bool {
         *self == Self::default()
     }
 
-    /// The blobs of a job with their lengths.
+    /// Pairs the digests of a job's blobs with their lengths.
     pub(crate) fn blobs(
         self,
         script: Digest,
@@ -57,17 +55,17 @@ impl Footprint {
     }
 }
 
-/// A blob of one user.
+/// One user's use of a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BlobUse {
-    /// How many of the user's jobs have it.
+    /// The number of the user's jobs that refer to the blob.
     pub jobs: u32,
-    /// Its length. The same for all users.
+    /// The length of the blob, which is the same for all users.
     pub bytes: u32,
 }
 
 impl JobSpec {
-    /// About what a job with this request takes in memory, in bytes.
+    /// Estimates the bytes that a job with this request takes in memory.
     pub fn footprint(&self) -> u32 {
         let names =
             [&self.partitions, &self.features, &self.node_list, &self.exclude, &self.container_mounts, &self.args];
@@ -77,27 +75,27 @@ impl JobSpec {
             + gres.into_iter().map(Vec::len).sum::<usize>()
             + self.feature_sets.iter().map(|set| 1 + set.len()).sum::<usize>()
             + self.licenses.len()
-            // They stand in the request and in the job.
+            // Conditions are stored both in the request and in the job.
             + self.dependency.as_ref().map_or(0, |dependency| 2 * dependency.conditions.len())
             + self.array.as_ref().map_or(0, |array| array.tasks.ranges().len());
-        bytes(JOB_BYTES + encoded_len(self) + ITEM_BYTES * items)
+        clamp_to_u32(JOB_BYTES + encoded_len(self) + ITEM_BYTES * items)
     }
 }
 
 impl Job {
-    /// Its blobs with their lengths.
+    /// Returns the digests and lengths of the job's blobs.
     pub(crate) fn blob_sizes(&self) -> impl Iterator<Item = (Digest, u32)> {
         self.footprint.blobs(self.script, self.environment, self.spec.long)
     }
 
-    /// The digests of what it has in the store.
+    /// Returns the digests of the job's blobs in the store.
     pub fn blobs(&self) -> impl Iterator<Item = Digest> {
         self.blob_sizes().map(|(digest, _)| digest)
     }
 }
 
 impl Step {
-    /// About what it takes in memory, in bytes.
+    /// Estimates the bytes that the step takes in memory.
     pub(crate) fn footprint(&self) -> u64 {
         let line = self.record.submit_line.as_ref().map_or(0, String::len);
         (STEP_BYTES + self.record.name.len() + line) as u64
@@ -105,51 +103,58 @@ impl Step {
 }
 
 impl State {
-    /// What the jobs of a user take in memory and in the store, in bytes. Those that ended count until they leave the queue.
+    /// Returns the bytes that a user's jobs take in memory and in the store. Ended jobs count until they are purged.
     pub fn bytes_of(&self, uid: u32) -> u64 {
         self.derived.bytes_of.get(&uid).copied().unwrap_or(0)
     }
 
-    /// True if the bytes of a blob are kept, so that a submission need not bring them.
+    /// Returns whether a job in the state refers to a blob, so that a submission need not include it.
     pub fn has_blob(&self, digest: &Digest) -> bool {
         self.blob_bytes(digest).is_some()
     }
 
-    /// The same, quicker where this user has a job with it.
+    /// Returns the same as [`State::has_blob`], but faster if this user has a job with the blob.
     pub(crate) fn has_blob_for(&self, uid: u32, digest: &Digest) -> bool {
         self.derived.blob_uses.contains_key(&(*digest, uid)) || self.has_blob(digest)
     }
 
     fn blob_bytes(&self, digest: &Digest) -> Option<u32> {
-        self.derived.blob_uses.range((*digest, 0)..=(*digest, u32::MAX)).next().map(|(_, one)| one.bytes)
+        self.derived.blob_uses.range((*digest, 0)..=(*digest, u32::MAX)).next().map(|(_, usage)| usage.bytes)
     }
 
-    /// What a new job takes. Blobs that its owner does not have yet go to `new`, each once, if users have a limit at all.
-    pub(crate) fn measure(&self, submit: &Submit, spec: &JobSpec, new: &mut Vec<(Digest, u32)>) -> Footprint {
-        let sent = |digest| submit.blobs.iter().find(|blob| blob.digest == digest).map(|blob| bytes(blob.bytes.len()));
-        let is_limited = self.settings().user_bytes_max.is_some();
-        let mut size = |digest: Digest| {
-            if let Some(size) = sent(digest).filter(|_| !is_limited) {
-                return size;
-            }
-            if let Some(has) = self.derived.blob_uses.get(&(digest, submit.owner.uid)) {
-                return has.bytes;
-            }
-            let size = sent(digest).or_else(|| self.blob_bytes(&digest)).unwrap_or(0);
-            if !new.iter().any(|(one, _)| *one == digest) {
-                new.push((digest, size));
-            }
-            size
-        };
+    /// Returns the footprint of one component of a submission.
+    ///
+    /// Blobs that the owner does not have yet are added to `new_blobs` with their lengths, each once. That list is
+    /// complete only if users have a limit.
+    pub(crate) fn measure(&self, submit: &Submit, spec: &JobSpec, new_blobs: &mut Vec<(Digest, u32)>) -> Footprint {
         Footprint {
             record: spec.footprint(),
-            script: size(submit.script),
-            environment: size(submit.environment),
-            long: spec.long.map_or(0, size),
+            script: self.measure_blob(submit, submit.script, new_blobs),
+            environment: self.measure_blob(submit, submit.environment, new_blobs),
+            long: spec.long.map_or(0, |digest| self.measure_blob(submit, digest, new_blobs)),
         }
     }
 
-    /// Refuses to let a user have more than the settings allow. Operators may, and may let others.
+    fn measure_blob(&self, submit: &Submit, digest: Digest, new_blobs: &mut Vec<(Digest, u32)>) -> u32 {
+        let included =
+            submit.blobs.iter().find(|blob| blob.digest == digest).map(|blob| clamp_to_u32(blob.bytes.len()));
+        // Without a limit it does not matter whether the blob is new, which saves the look-ups.
+        if let Some(size) = included
+            && self.settings().user_bytes_max.is_none()
+        {
+            return size;
+        }
+        if let Some(usage) = self.derived.blob_uses.get(&(digest, submit.owner.uid)) {
+            return usage.bytes;
+        }
+        let size = included.or_else(|| self.blob_bytes(&digest)).unwrap_or(0);
+        if !new_blobs.iter().any(|(known, _)| *known == digest) {
+            new_blobs.push((digest, size));
+        }
+        size
+    }
+
+    /// Refuses to add `more` bytes to the jobs of `owner` if that exceeds the limit, unless `who` is an operator.
     pub(crate) fn admit_bytes(&self, who: u32, owner: u32, more: u64) -> Result<(), Refusal> {
         let Some(most) = self.settings().user_bytes_max else { return Ok(()) };
         let has = self.bytes_of(owner);
@@ -163,25 +168,25 @@ impl State {
         Err(Refusal::UserFull { what: text })
     }
 
-    /// Enters the blobs of a job.
+    /// Counts a job's references to its blobs. A user's first reference adds the blob to that user's bytes.
     pub(crate) fn use_blobs(&mut self, job: &Job) {
         let uid = job.owner.uid;
         for (digest, bytes) in job.blob_sizes() {
-            let one = self.derived.blob_uses.entry((digest, uid)).or_insert(BlobUse { jobs: 0, bytes });
-            one.jobs += 1;
-            if one.jobs == 1 {
+            let usage = self.derived.blob_uses.entry((digest, uid)).or_insert(BlobUse { jobs: 0, bytes });
+            usage.jobs += 1;
+            if usage.jobs == 1 {
                 self.add_bytes(uid, u64::from(bytes));
             }
         }
     }
 
-    /// Lets go of the blobs of a job. The bytes stay for as long as the history names them.
+    /// Undoes [`State::use_blobs`]. The blobs stay in the store for as long as the history refers to them.
     pub(crate) fn release_blobs(&mut self, job: &Job) {
         let uid = job.owner.uid;
         for digest in job.blobs() {
-            let Some(one) = self.derived.blob_uses.get_mut(&(digest, uid)) else { continue };
-            one.jobs -= 1;
-            let BlobUse { jobs, bytes } = *one;
+            let Some(usage) = self.derived.blob_uses.get_mut(&(digest, uid)) else { continue };
+            usage.jobs -= 1;
+            let BlobUse { jobs, bytes } = *usage;
             if jobs == 0 {
                 self.derived.blob_uses.remove(&(digest, uid));
                 self.remove_bytes(uid, u64::from(bytes));
@@ -205,6 +210,6 @@ impl State {
     }
 }
 
-fn bytes(length: usize) -> u32 {
+fn clamp_to_u32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }

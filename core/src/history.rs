@@ -1,9 +1,9 @@
-//! What is kept of ended jobs, one record an attempt: the accounting history.
+//! The accounting history, which has one record for each ended attempt of a job.
 //!
-//! Records are written when an attempt ends or is put back into the queue, and stay on disk in the mirror; the state in memory
-//! holds none of them. Besides the record itself there are indexes by end time and by user, whose entries hold what decides
-//! whether a record is looked at. What has not ended is read from the state. Steps leave their records when they end, while their job
-//! goes on.
+//! A record is written when an attempt ends or returns to the queue. It is kept only on disk, in the mirror, and
+//! attempts that have not ended are read from the state instead. The indexes by end time and by user hold an [`Entry`]
+//! for each record, so that a query can skip most records without reading them. A step gets its record when it ends,
+//! even if its job continues.
 
 use minicbor::{Decode, Encode};
 
@@ -21,18 +21,18 @@ pub struct Record {
     /// The job as it was at the end of the attempt, or as it is now.
     #[cbor(n(0), with = "stored")]
     pub view: JobView,
-    /// How the attempt ended.
     #[cbor(n(1), default)]
     pub end: AttemptEnd,
-    /// Its steps besides the batch step, in the order of their start. On disk they are records of their own.
+    /// The steps other than the batch step, in the order of their start. On disk they are separate records.
     #[cbor(n(2), default, skip_if = "Vec::is_empty")]
     pub steps: Vec<StepRecord>,
-    /// How many places its steps use in [`Table::StepRecord`].
+    /// The number of keys that the attempt's steps use in [`Table::StepRecord`].
     #[cbor(n(3), default, skip_if = "is_zero")]
     pub step_places: u32,
 }
 
-/// The format of [`Record::view`] on disk. It has numbers of its own, so a field that is added for display does not change it.
+/// The format of [`Record::view`] on disk. It has its own field numbers, so adding a field for display does not change
+/// it.
 mod stored {
     use minicbor::{Decode, Decoder, Encode, Encoder};
 
@@ -126,11 +126,10 @@ fn is_zero(value: &u32) -> bool {
     *value == 0
 }
 
-/// Most records that the steps of one run leave. Later ones take the places of the first.
+/// The most step records that are kept of one run. Later steps overwrite the earliest.
 pub const STEPS_KEPT: u32 = 10_000;
 
-/// The key in [`Table::StepRecord`] of a step of the run that began after `restarts` returns of the job to the queue. The records
-/// of a run stand together.
+/// Returns the key of a step in [`Table::StepRecord`]. `restarts` identifies the run, whose records are adjacent.
 pub fn step_key(job: JobId, restarts: u32, step: u32) -> [u8; 12] {
     let mut key = [0; 12];
     key[..4].copy_from_slice(&job.key());
@@ -143,14 +142,14 @@ pub fn step_key(job: JobId, restarts: u32, step: u32) -> [u8; 12] {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(index_only)]
 pub enum AttemptEnd {
-    /// With the job, or not yet: the job's own state tells.
+    /// The job's own state says how the attempt ended, or that it has not.
     #[n(0)]
     #[default]
     WithJob,
-    /// The job was put back into the queue on request.
+    /// The job was requeued on request, or had to leave its node.
     #[n(1)]
     Requeued,
-    /// The job was put back into the queue as its node was lost.
+    /// The job was requeued because its node was lost.
     #[n(2)]
     NodeFail,
 }
@@ -159,63 +158,58 @@ pub enum AttemptEnd {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct StepRecord {
-    /// Which.
     #[n(0)]
     pub id: StepId,
-    /// Its name.
     #[n(1)]
     pub name: String,
-    /// State.
     #[n(2)]
     pub state: JobState,
-    /// How its tasks ended: the greatest status.
+    /// The highest exit status of its tasks.
     #[cbor(n(3), default)]
     pub exit: ExitStatus,
-    /// When it started.
     #[n(4)]
     pub started: TimeMs,
-    /// When it ended.
+    /// `None` while the step runs.
     #[n(5)]
     pub ended: Option<TimeMs>,
-    /// Names of its nodes.
     #[cbor(n(6), default, skip_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
-    /// CPUs over all nodes.
+    /// The CPUs on all nodes together.
     #[n(7)]
     pub cpus: u64,
-    /// Tasks over all nodes.
+    /// The tasks on all nodes together.
     #[n(8)]
     pub tasks: u32,
-    /// Memory over all nodes.
+    /// The memory on all nodes together.
     #[cbor(n(9), default)]
     pub memory: MemoryMib,
-    /// Generic resources over all nodes, by name.
+    /// The generic resources on all nodes together, by name.
     #[cbor(n(10), default, skip_if = "Vec::is_empty")]
     pub gres: Vec<(String, u64)>,
-    /// What it used, over all tasks; the peak of memory is of one task.
+    /// The usage of all tasks together, except that the peak of memory is that of a single task.
     #[cbor(n(11), default)]
     pub usage: Usage,
-    /// The command line that started it.
+    /// The command line of `srun`.
     #[n(12)]
     pub submit_line: Option<String>,
-    /// Who cancelled it.
+    /// The id of the user who cancelled the step.
     #[n(13)]
     pub cancelled_by: Option<u32>,
-    /// Its own time limit, in seconds.
+    /// The step's own time limit, in seconds.
     #[n(14)]
     pub limit_s: Option<u64>,
 }
 
-/// Which step.
+/// Identifies a step within an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum StepId {
-    /// What the job holds besides its steps.
+    /// Slurm's `extern` step, which stands for everything that the job holds outside its steps.
     #[n(0)]
     Extern,
     /// The shell of an interactive allocation.
     #[n(1)]
     Interactive,
-    /// By number, from 0.
+    /// A step that `srun` started. They are numbered from 0.
     #[n(2)]
     Number(#[n(0)] u32),
     /// The batch script, in listings of running steps. No stored record has it.
@@ -223,25 +217,24 @@ pub enum StepId {
     Batch,
 }
 
-/// Where a record is: a job's records stand together, the oldest first.
+/// The key of a record. A job's records are adjacent, with the oldest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct RecordKey {
-    /// The job.
     #[n(0)]
     pub job: JobId,
-    /// When the attempt ended. Numbers of jobs come again after the greatest; times do not.
+    /// When the attempt ended. This keeps keys unique even if job ids are used again.
     #[n(1)]
     pub ended: TimeMs,
-    /// How often the job had been put back into the queue: counts its lives, also those that never started.
+    /// How often the job had been requeued, including the times when it had not started.
     #[n(2)]
     pub restarts: u32,
 }
 
-/// Length of a record's key, in bytes.
+/// The length of a record's key, in bytes.
 pub const KEY_LEN: usize = 16;
 
 impl RecordKey {
-    /// The key in [`Table::Record`].
+    /// Returns the key in [`Table::Record`].
     pub fn key(&self) -> [u8; KEY_LEN] {
         let mut key = [0; KEY_LEN];
         key[..4].copy_from_slice(&self.job.key());
@@ -250,7 +243,7 @@ impl RecordKey {
         key
     }
 
-    /// Reads a key of [`Table::Record`].
+    /// Decodes a key of [`Table::Record`].
     pub fn from_key(key: &[u8]) -> Option<Self> {
         let (job, rest) = key.split_first_chunk::<4>()?;
         let (ended, restarts) = rest.split_first_chunk::<8>()?;
@@ -261,72 +254,68 @@ impl RecordKey {
         })
     }
 
-    /// The key in [`Table::RecordByTime`]: by end time first.
+    /// Returns the key in [`Table::RecordByTime`], which sorts by end time first.
     pub fn time_key(&self) -> Vec<u8> {
         let key = self.key();
         [&key[4..12], &key[..4], &key[12..]].concat()
     }
 
-    /// Reads a key of [`Table::RecordByTime`].
+    /// Decodes a key of [`Table::RecordByTime`].
     pub fn from_time_key(key: &[u8]) -> Option<Self> {
         let (ended, rest) = key.split_at_checked(8)?;
         let (job, restarts) = rest.split_at_checked(4)?;
         Self::from_key(&[job, ended, restarts].concat())
     }
 
-    /// The key in [`Table::RecordByUser`]: by user, then end time.
+    /// Returns the key in [`Table::RecordByUser`], which sorts by user and then by end time.
     pub fn user_key(&self, uid: u32) -> Vec<u8> {
         [&uid.to_be_bytes()[..], &self.time_key()].concat()
     }
 
-    /// The key in [`Table::RecordByArray`]: by the number of the array that the job is a task of.
+    /// Returns the key in [`Table::RecordByArray`] for a task of `array`.
     pub fn array_key(&self, array: JobId) -> Vec<u8> {
         [&array.key()[..], &self.key()].concat()
     }
 
-    /// The key in [`Table::RecordBlob`]: by the digest of something that the job has in the store.
+    /// Returns the key in [`Table::RecordBlob`] for one of the job's blobs.
     pub fn blob_key(&self, digest: &Digest) -> Vec<u8> {
         [&digest.0[..], &self.key()].concat()
     }
 }
 
-/// What the indexes say of a record, so that most records need not be read.
+/// The summary of a record that the indexes hold, so that most records need not be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Entry {
-    /// Whose.
     #[n(0)]
     pub uid: u32,
-    /// State at the end.
+    /// The job's state at the end of the attempt.
     #[n(1)]
     pub state: JobState,
-    /// When it was submitted.
     #[n(2)]
     pub submitted: TimeMs,
-    /// When it started, if it did.
+    /// `None` if the attempt never started.
     #[n(3)]
     pub started: Option<TimeMs>,
 }
 
-/// All that is to be forgotten of one record.
+/// Everything that is needed to delete one record. The leader looks it up, because `apply` cannot read the disk.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Forget {
-    /// The record.
     #[n(0)]
     pub record: RecordKey,
-    /// Whose it is.
     #[n(1)]
     pub uid: u32,
-    /// The digests of its script, its environment and the long parts of its request.
+    /// The digests of the job's script, its environment and the long parts of its request.
     #[n(2)]
     pub uses: Vec<Digest>,
-    /// Those of them that no other record uses.
+    /// Those of `uses` that no other record refers to.
     #[n(3)]
     pub last_uses: Vec<Digest>,
     /// The array that the job was a task of.
     #[n(4)]
     pub array: Option<JobId>,
-    /// [`Record::step_places`].
+    /// See [`Record::step_places`].
     #[cbor(n(5), default)]
     pub step_places: u32,
 }
@@ -359,7 +348,7 @@ pub(crate) fn write(
     }
 }
 
-/// Deletes a record with its entries. Blobs stay while a job of the state uses them.
+/// Deletes a record with its index entries and steps. A blob stays while a job in the state uses it.
 pub(crate) fn forget(state: &State, forget: &Forget, mirror: &mut dyn MirrorSink) {
     let key = &forget.record;
     mirror.delete(Table::Record, &key.key());
@@ -379,13 +368,13 @@ pub(crate) fn forget(state: &State, forget: &Forget, mirror: &mut dyn MirrorSink
     }
 }
 
-/// A job with the names that only the state knows.
+/// Returns the view of a job that the history stores, with the names of its nodes and partitions.
 pub fn view(state: &State, job: &Job) -> JobView {
     let run = job.run.as_ref();
     let allocs = run.map(|run| run.allocs.as_slice()).unwrap_or_default();
-    // Of a job that never started, no plan has left a priority in the log.
-    let is_unknown = run.is_none() && state.entry_version() >= crate::version::SHARES;
-    let priority = if is_unknown { job.fixed_priority().unwrap_or(1) } else { job.priority };
+    // Priorities reach the log only with a placement, so that of a job that never started is unknown.
+    let priority_is_unknown = run.is_none() && state.entry_version() >= crate::version::SHARES;
+    let priority = if priority_is_unknown { job.fixed_priority().unwrap_or(1) } else { job.priority };
     let names = allocs.iter().filter_map(|alloc| state.node(alloc.node));
     JobView {
         nodes: names.map(|node| node.name.clone()).collect(),

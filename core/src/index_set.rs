@@ -1,35 +1,41 @@
-//! Sets of small numbers kept as ranges: CPUs of a node, devices of a kind, tasks of an array.
+//! Sets of numbers that are stored as ranges: the CPUs of a node, the devices of a kind, the tasks of an array.
+//!
+//! Operations on ranges with a step of 1 cost the same however many numbers they hold. Where ranges with larger steps
+//! overlap, they are processed number by number.
 
 use minicbor::{Decode, Decoder, Encode, decode};
 
 /// The numbers `first, first + step, …` up to and including `last`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Range {
-    /// The lowest number.
     #[n(0)]
     pub first: u32,
-    /// The highest number; `first` plus a multiple of `step`.
+    /// The highest number, which is `first` plus a multiple of `step`.
     #[n(1)]
     pub last: u32,
-    /// The distance of neighbours, at least 1.
+    /// The distance between neighbours, at least 1.
     #[n(2)]
     pub step: u32,
 }
 
 impl Range {
-    /// A range with `last` brought down onto the grid of `step`; `None` where it is empty or `step` is 0.
+    /// Returns a range with `last` rounded down to a member, or `None` if it is empty or `step` is 0.
     pub fn new(first: u32, last: u32, step: u32) -> Option<Self> {
         (step > 0 && first <= last).then(|| Self { first, last: last - (last - first) % step, step })
     }
 
-    /// How many numbers.
     pub fn count(self) -> u64 {
         u64::from((self.last - self.first) / self.step) + 1
     }
 
-    /// True if it leaves no number out.
-    fn is_plain(self) -> bool {
+    /// Returns whether the range has no gaps.
+    fn is_contiguous(self) -> bool {
         self.step == 1 || self.first == self.last
+    }
+
+    /// Returns whether the fields are consistent. A decoded range may hold anything.
+    fn is_valid(self) -> bool {
+        self.step > 0 && self.first <= self.last && (self.last - self.first).is_multiple_of(self.step)
     }
 
     fn contains(self, number: u32) -> bool {
@@ -40,87 +46,80 @@ impl Range {
         (self.first..=self.last).step_by(self.step as usize)
     }
 
-    /// What lies below and above the numbers from `first` to `last`.
+    /// Returns the parts of the range that lie below `first` and above `last`.
     fn outside(self, first: u32, last: u32) -> [Option<Self>; 2] {
         let below = first.checked_sub(1).and_then(|end| Self::new(self.first, self.last.min(end), self.step));
         let above = match last.checked_sub(self.first) {
             None => Some(self.first),
-            // The next on the grid, if there is one.
-            Some(passed) => {
-                (passed - passed % self.step).checked_add(self.step).and_then(|on| self.first.checked_add(on))
+            // The upper part begins with the first member above `last`, unless that overflows.
+            Some(distance) => {
+                let offset = (distance - distance % self.step).checked_add(self.step);
+                offset.and_then(|offset| self.first.checked_add(offset))
             }
         };
         [below, above.and_then(|start| Self::new(start, self.last, self.step))]
     }
 
-    /// How many of its numbers are from `first` to `last`.
+    /// Returns how many members lie from `first` to `last`, inclusive.
     fn count_within(self, first: u32, last: u32) -> u64 {
         let outside = self.outside(first, last).into_iter().flatten().map(Self::count).sum::<u64>();
         self.count() - outside
     }
 }
 
-/// A set of numbers as ranges, ascending and never interleaved. `0-999999` costs as much as `7`.
+/// A set of numbers, stored as ascending ranges that never interleave. `0-999999` takes as much space as `7`.
 ///
-/// Two sets with the same members may be cut into different ranges: compare members with [`IndexSet::same_members`].
+/// Two sets with the same members may be cut into different ranges, so compare them with [`IndexSet::same_members`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode)]
 #[cbor(transparent)]
 pub struct IndexSet(#[n(0)] Vec<Range>);
 
 impl<'b, C> Decode<'b, C> for IndexSet {
     fn decode(d: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, decode::Error> {
-        let at = d.position();
+        let position = d.position();
         let ranges = Vec::<Range>::decode(d, ctx)?;
-        let whole = |range: &Range| {
-            range.step > 0 && range.first <= range.last && (range.last - range.first).is_multiple_of(range.step)
-        };
-        if ranges.iter().all(whole) && ranges.windows(2).all(|pair| pair[0].last < pair[1].first) {
+        if ranges.iter().all(|range| range.is_valid()) && ranges.windows(2).all(|pair| pair[0].last < pair[1].first) {
             Ok(Self(ranges))
         } else {
-            Err(decode::Error::message("ranges of a set out of order").at(at))
+            Err(decode::Error::message("ranges of a set out of order").at(position))
         }
     }
 }
 
 impl IndexSet {
-    /// The empty set.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The numbers from 0 to `count` − 1.
+    /// Returns the set of the numbers from 0 to `count - 1`.
     pub fn first_n(count: u32) -> Self {
         Self(count.checked_sub(1).and_then(|last| Range::new(0, last, 1)).into_iter().collect())
     }
 
-    /// The set of all numbers of these ranges, in any order. Those with step 1 that touch or overlap are joined. The numbers of
-    /// others that overlap are spelled out on the way: their sum is the caller's to bound.
+    /// Returns the union of ranges that are given in any order.
+    ///
+    /// Ranges with a step of 1 that touch or overlap are merged. Other overlapping ranges are expanded number by
+    /// number, so the caller must bound their total size.
     pub fn from_ranges(ranges: impl IntoIterator<Item = Range>) -> Self {
         let mut ranges: Vec<Range> = ranges.into_iter().collect();
         ranges.sort_by_key(|range| (range.first, range.last));
         let mut set = Self::new();
         let mut rest = ranges.as_slice();
-        while let Some(first) = rest.first() {
-            let mut last = first.last;
-            let reached = rest.iter().take_while(|range| {
-                let reaches = range.first <= last;
-                last = if reaches { last.max(range.last) } else { last };
-                reaches
-            });
-            let (one, others) = rest.split_at(reached.count());
-            set.append(one);
+        while !rest.is_empty() {
+            let (group, others) = rest.split_at(overlapping_prefix_len(rest));
+            set.append(group);
             rest = others;
         }
         set
     }
 
-    /// Adds ranges that overlap each other and lie above all that there is.
+    /// Adds a group of overlapping ranges that lies above all members of the set.
     fn append(&mut self, ranges: &[Range]) {
-        let at = self.0.len();
+        let index = self.0.len();
         match ranges {
             [] => return,
-            [one] => self.0.push(*one),
-            [first, ..] if ranges.iter().all(|range| range.is_plain()) => {
+            [only] => self.0.push(*only),
+            [first, ..] if ranges.iter().all(|range| range.is_contiguous()) => {
                 let last = ranges.iter().map(|range| range.last).fold(first.last, u32::max);
                 self.0.push(Range { first: first.first, last, step: 1 });
             }
@@ -128,54 +127,52 @@ impl IndexSet {
                 let mut numbers: Vec<u32> = ranges.iter().flat_map(|range| range.iter()).collect();
                 numbers.sort_unstable();
                 numbers.dedup();
-                self.0.extend(runs(&numbers));
+                self.0.extend(to_ranges(&numbers));
             }
         }
-        self.join_around(at);
+        self.merge_neighbors(index);
     }
 
     fn insert_range(&mut self, range: Range) {
-        let from = self.0.partition_point(|have| have.last < range.first);
-        let is_apart = self.0.get(from).is_none_or(|have| range.last < have.first);
+        let from = self.0.partition_point(|existing| existing.last < range.first);
+        let is_apart = self.0.get(from).is_none_or(|existing| range.last < existing.first);
         if is_apart {
             self.0.insert(from, range);
-            self.join_around(from);
-        } else if range.is_plain() {
-            let at = self.remove_plain(range.first, range.last);
-            self.0.insert(at, Range { step: 1, ..range });
-            self.join_around(at);
+            self.merge_neighbors(from);
+        } else if range.is_contiguous() {
+            let index = self.remove_span(range.first, range.last);
+            self.0.insert(index, Range { step: 1, ..range });
+            self.merge_neighbors(index);
         } else {
-            range.iter().for_each(|number| self.insert(number));
+            for number in range.iter() {
+                self.insert(number);
+            }
         }
     }
 
-    /// How many numbers.
     pub fn len(&self) -> u64 {
         self.0.iter().map(|range| range.count()).sum()
     }
 
-    /// True without any number.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// True if `number` is in the set.
     pub fn contains(&self, number: u32) -> bool {
-        self.place_of(number).is_some()
+        self.position_of(number).is_some()
     }
 
-    /// The place of the range that holds a number. Ranges do not reach into each other, so only one can.
-    fn place_of(&self, number: u32) -> Option<usize> {
-        let at = self.0.partition_point(|range| range.first <= number).checked_sub(1)?;
-        self.0.get(at).is_some_and(|range| range.contains(number)).then_some(at)
+    /// Returns the position of the range that holds a number. Ranges never interleave, so only one can.
+    fn position_of(&self, number: u32) -> Option<usize> {
+        let index = self.0.partition_point(|range| range.first <= number).checked_sub(1)?;
+        self.0.get(index).is_some_and(|range| range.contains(number)).then_some(index)
     }
 
-    /// The lowest number.
     pub fn first(&self) -> Option<u32> {
         self.0.first().map(|range| range.first)
     }
 
-    /// The lowest number above this one.
+    /// Returns the lowest member above `number`.
     pub fn first_after(&self, number: u32) -> Option<u32> {
         let ranges = self.ranges();
         let range = ranges.get(ranges.partition_point(|range| range.last <= number))?;
@@ -183,84 +180,83 @@ impl IndexSet {
         Some(range.first + passed * range.step)
     }
 
-    /// The highest number.
     pub fn last(&self) -> Option<u32> {
         self.0.last().map(|range| range.last)
     }
 
-    /// The ranges, lowest first number first.
+    /// Returns the ranges in ascending order.
     pub fn ranges(&self) -> &[Range] {
         &self.0
     }
 
-    /// The numbers, ascending.
+    /// Returns the members in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u32> {
         self.0.iter().flat_map(|range| range.iter())
     }
 
-    /// Adds a number.
     pub fn insert(&mut self, number: u32) {
         if self.contains(number) {
             return;
         }
-        let at = self.0.partition_point(|range| range.first < number);
-        // A number inside a wider-stepped range would break the order of ranges, so that range is cut at the number.
-        if let Some(before) = at.checked_sub(1)
+        let index = self.0.partition_point(|range| range.first < number);
+        // A number in a gap of a range would make the ranges interleave, so that range is cut in two.
+        if let Some(before) = index.checked_sub(1)
             && self.0[before].last > number
         {
             let range = self.0[before];
             let low_last = range.first + (number - range.first) / range.step * range.step;
             self.0[before].last = low_last;
-            self.0.insert(at, Range { first: low_last + range.step, ..range });
+            self.0.insert(index, Range { first: low_last + range.step, ..range });
         }
-        self.0.insert(at, Range { first: number, last: number, step: 1 });
-        self.join_around(at);
+        self.0.insert(index, Range { first: number, last: number, step: 1 });
+        self.merge_neighbors(index);
     }
 
-    /// Joins the range at `at` with neighbours of step 1 that it touches.
-    fn join_around(&mut self, at: usize) {
-        for left in [at, at.wrapping_sub(1)] {
-            let Some([a, b]) =
-                self.0.get(left..left.wrapping_add(2)).and_then(|pair| <[Range; 2]>::try_from(pair).ok())
-            else {
-                continue;
-            };
-            if a.is_plain() && b.is_plain() && a.last.checked_add(1) == Some(b.first) {
-                self.0[left] = Range { first: a.first, last: b.last, step: 1 };
-                self.0.remove(left + 1);
-            }
+    /// Merges the range at `index` with the ranges before and after it, where they form one without gaps.
+    fn merge_neighbors(&mut self, index: usize) {
+        self.merge_with_next(index);
+        if index > 0 {
+            self.merge_with_next(index - 1);
         }
     }
 
-    /// Takes a number out; false where it was not in.
+    fn merge_with_next(&mut self, index: usize) {
+        let Some(&[low, high]) = self.0.get(index..index + 2) else { return };
+        if low.is_contiguous() && high.is_contiguous() && low.last.checked_add(1) == Some(high.first) {
+            self.0[index] = Range { first: low.first, last: high.last, step: 1 };
+            self.0.remove(index + 1);
+        }
+    }
+
+    /// Removes a number, and returns whether it was a member.
     pub fn remove(&mut self, number: u32) -> bool {
-        let Some(at) = self.place_of(number) else { return false };
-        let range = self.0[at];
+        let Some(index) = self.position_of(number) else { return false };
+        let range = self.0[index];
         let low = (range.first < number).then(|| Range { last: number.wrapping_sub(range.step), ..range });
         let high = (number < range.last).then(|| Range { first: number.wrapping_add(range.step), ..range });
-        self.0.splice(at..=at, low.into_iter().chain(high));
+        self.0.splice(index..=index, low.into_iter().chain(high));
         true
     }
 
-    /// Takes the lowest number out.
+    /// Removes and returns the lowest member.
     pub fn pop_first(&mut self) -> Option<u32> {
         let first = self.first()?;
         self.remove(first);
         Some(first)
     }
 
-    /// Takes the lowest numbers out, as many as there are up to `count`, and returns them.
+    /// Removes and returns the `count` lowest members, or all of them if there are fewer.
     pub fn take_first(&mut self, mut count: u64) -> Self {
         let mut taken = Self::new();
         while count > 0 && !self.0.is_empty() {
             let range = self.0.remove(0);
-            let has = range.count();
-            if has <= count {
+            let size = range.count();
+            if size <= count {
                 taken.0.push(range);
-                count -= has;
+                count -= size;
                 continue;
             }
-            // Below the range's count, which fits.
+            // The cast is safe, because `count` is less than the size of the range.
             let last = range.first + (count as u32 - 1) * range.step;
             taken.0.push(Range { last, ..range });
             self.0.insert(0, Range { first: last + range.step, ..range });
@@ -269,96 +265,114 @@ impl IndexSet {
         taken
     }
 
-    /// Takes all numbers from `first` to `last` out, whatever their number costs. Returns the place where they were.
-    fn remove_plain(&mut self, first: u32, last: u32) -> usize {
+    /// Removes all numbers from `first` to `last`, and returns the position at which a range of them would belong.
+    fn remove_span(&mut self, first: u32, last: u32) -> usize {
         let from = self.0.partition_point(|range| range.last < first);
         let to = self.0.partition_point(|range| range.first <= last).max(from);
-        let left = self.0.get(from..to).unwrap_or_default();
-        let left: Vec<Range> = left.iter().flat_map(|range| range.outside(first, last)).flatten().collect();
-        let below = left.iter().filter(|range| range.last < first).count();
-        self.0.splice(from..to, left);
+        let affected = self.0.get(from..to).unwrap_or_default();
+        let remnants: Vec<Range> = affected.iter().flat_map(|range| range.outside(first, last)).flatten().collect();
+        let below = remnants.iter().filter(|range| range.last < first).count();
+        self.0.splice(from..to, remnants);
         from + below
     }
 
-    /// Takes all numbers of `other` out.
+    /// Removes all members of `other`.
     pub fn remove_all(&mut self, other: &Self) {
         for range in &other.0 {
-            if range.is_plain() {
-                self.remove_plain(range.first, range.last);
+            if range.is_contiguous() {
+                self.remove_span(range.first, range.last);
             } else {
-                range.iter().for_each(|number| {
+                for number in range.iter() {
                     self.remove(number);
-                });
+                }
             }
         }
     }
 
-    /// The numbers that are in both.
+    /// Returns the intersection of the two sets.
     pub fn common(&self, other: &Self) -> Self {
-        let (mut rest, mut common) = (self.clone(), self.clone());
-        rest.remove_all(other);
-        common.remove_all(&rest);
+        let mut only_in_self = self.clone();
+        only_in_self.remove_all(other);
+        let mut common = self.clone();
+        common.remove_all(&only_in_self);
         common
     }
 
-    /// How many of its numbers are from `from` up to, but not including, `end`.
+    /// Returns how many members lie in `from..end`.
     pub fn count_between(&self, from: u32, end: u32) -> u64 {
-        end.checked_sub(1).and_then(|last| Range::new(from, last, 1)).map_or(0, |range| self.count_of(range))
+        end.checked_sub(1).and_then(|last| Range::new(from, last, 1)).map_or(0, |range| self.count_common(range))
     }
 
-    /// How many numbers of a range are in the set.
-    fn count_of(&self, range: Range) -> u64 {
-        if !range.is_plain() {
+    /// Returns how many numbers of `range` are members.
+    fn count_common(&self, range: Range) -> u64 {
+        if !range.is_contiguous() {
             return range.iter().filter(|number| self.contains(*number)).count() as u64;
         }
-        let from = self.0.partition_point(|have| have.last < range.first);
-        let reached = self.0.iter().skip(from).take_while(|have| have.first <= range.last);
-        reached.map(|have| have.count_within(range.first, range.last)).sum()
+        let from = self.0.partition_point(|existing| existing.last < range.first);
+        let reached = self.0.iter().skip(from).take_while(|existing| existing.first <= range.last);
+        reached.map(|existing| existing.count_within(range.first, range.last)).sum()
     }
 
-    /// Adds all numbers of `other`.
     pub fn insert_all(&mut self, other: &Self) {
-        other.0.iter().for_each(|range| self.insert_range(*range));
-    }
-
-    /// True if no number is in both.
-    pub fn is_disjoint(&self, other: &Self) -> bool {
-        if let (Some(a), Some(b), Some(c), Some(d)) = (self.first(), self.last(), other.first(), other.last())
-            && (b < c || d < a)
-        {
-            return true;
+        for range in &other.0 {
+            self.insert_range(*range);
         }
-        other.0.iter().all(|range| self.count_of(*range) == 0)
     }
 
-    /// True if both hold the same numbers, however they are cut into ranges.
+    pub fn is_disjoint(&self, other: &Self) -> bool {
+        self.lies_below(other) || other.lies_below(self) || other.0.iter().all(|range| self.count_common(*range) == 0)
+    }
+
+    /// Returns whether all members are less than all members of `other`, and neither set is empty.
+    fn lies_below(&self, other: &Self) -> bool {
+        self.last().zip(other.first()).is_some_and(|(last, first)| last < first)
+    }
+
+    /// Returns whether both sets have the same members, however they are cut into ranges.
     pub fn same_members(&self, other: &Self) -> bool {
         self.len() == other.len() && self.contains_all(other)
     }
 
-    /// True if all numbers of `other` are in it, of which there may be billions.
+    /// Returns whether `other` is a subset. It is fast even if a range without gaps holds billions of numbers.
     pub fn contains_all(&self, other: &Self) -> bool {
-        other.0.iter().all(|range| self.count_of(*range) == range.count())
+        other.0.iter().all(|range| self.count_common(*range) == range.count())
     }
 }
 
-/// Ascending numbers as ranges: each takes what has the distance of its first two.
-fn runs(numbers: &[u32]) -> Vec<Range> {
-    let mut runs: Vec<Range> = Vec::new();
+/// Returns how many of the first `sorted` ranges form a group in which each overlaps an earlier one.
+fn overlapping_prefix_len(sorted: &[Range]) -> usize {
+    let mut group_last = sorted.first().map_or(0, |range| range.last);
+    for (index, range) in sorted.iter().enumerate() {
+        if range.first > group_last {
+            return index;
+        }
+        group_last = group_last.max(range.last);
+    }
+    sorted.len()
+}
+
+/// Converts ascending numbers to ranges. Each range takes its step from its first two numbers.
+fn to_ranges(numbers: &[u32]) -> Vec<Range> {
+    let mut ranges: Vec<Range> = Vec::new();
     for &number in numbers {
-        match runs.last_mut() {
-            Some(run) if run.first == run.last => *run = Range { last: number, step: number - run.first, ..*run },
-            Some(run) if number - run.last == run.step => run.last = number,
-            _ => runs.push(Range { first: number, last: number, step: 1 }),
+        match ranges.last_mut() {
+            Some(range) if range.first == range.last => {
+                range.last = number;
+                range.step = number - range.first;
+            }
+            Some(range) if number - range.last == range.step => range.last = number,
+            _ => ranges.push(Range { first: number, last: number, step: 1 }),
         }
     }
-    runs
+    ranges
 }
 
 impl FromIterator<u32> for IndexSet {
     fn from_iter<I: IntoIterator<Item = u32>>(numbers: I) -> Self {
         let mut set = Self::new();
-        numbers.into_iter().for_each(|number| set.insert(number));
+        for number in numbers {
+            set.insert(number);
+        }
         set
     }
 }

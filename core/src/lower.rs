@@ -1,25 +1,27 @@
-//! Commands for members of an earlier version, during an upgrade.
+//! Rewrites commands for controllers of an earlier version, during an upgrade.
 //!
-//! Such a member cannot decode a later variant and skips a later field, so its state would differ. What only describes something is
-//! left out or put in earlier terms; what somebody asks for is refused.
+//! Such a controller cannot decode a later variant and skips a later field, so its state would diverge. A field that
+//! only describes something is therefore removed or put in earlier terms. A command that asks for a later feature is
+//! refused with [`Refusal::Upgrading`].
 
 use crate::{
     Command, Refusal,
     accounting::{Change, PreemptMode},
     checkpoint::Wanted,
-    command::{Act, Ended, EndedHow, JobEvent, JobReport, PartitionChange},
+    command::{Act, Ended, EndedHow, JobEvent, JobReport, PartitionChange, Submit},
     depot::News,
     machine::Role,
     partition::Partition,
     settings::Settings,
+    spec::JobSpec,
     version,
 };
 
 impl Command {
-    /// Makes it a command of an entry of that version: [`version::UNSAID`], or one that a member has said.
+    /// Rewrites the command for an entry of `version`, or refuses it if it asks for something that version lacks.
     ///
-    /// # Errors
-    /// It asks for what that version does not have.
+    /// `version` is [`version::UNSAID`] or one that a controller has announced, so none lies between that and
+    /// [`version::CONTROLLERS`].
     pub fn lower_to(&mut self, version: u16) -> Result<(), Refusal> {
         if let Self::Report { reports, .. } = self {
             for report in reports {
@@ -37,64 +39,72 @@ impl Command {
         {
             settings.source = None;
         }
-        if version < version::SESSIONS && self.has_sessions() {
+        if version < version::SESSIONS && self.uses_sessions() {
             return Err(Refusal::Upgrading);
         }
         if version < version::SHARES {
-            self.without_shares()?;
+            self.lower_below_shares()?;
         }
         if version < version::SEALED {
-            self.without_sealing()?;
+            self.lower_below_sealed()?;
         }
-        if version < version::CONTROLLERS { self.as_unsaid(version) } else { Ok(()) }
+        if version < version::CONTROLLERS { self.lower_to_unsaid(version) } else { Ok(()) }
     }
 
-    /// No node reports an idle session before there is one.
-    fn has_sessions(&self) -> bool {
+    /// Returns whether the command asks for sessions. Reports need no check, since a node reports an idle session only
+    /// if one exists.
+    fn uses_sessions(&self) -> bool {
         match self {
-            Self::Submit(submit) => submit.components.iter().chain([&submit.spec]).any(|spec| spec.session),
+            Self::Submit(submit) => specs(submit).any(|spec| spec.session),
             Self::Configure { settings, .. } => settings.session_idle_s.is_some(),
             _ => false,
         }
     }
 
-    fn without_shares(&mut self) -> Result<(), Refusal> {
-        let mut is_later = false;
+    fn lower_below_shares(&mut self) -> Result<(), Refusal> {
         match self {
             Self::Place(placement) => placement.priority = None,
-            Self::PlaceTogether(placements) => placements.iter_mut().for_each(|one| one.priority = None),
+            Self::PlaceTogether(placements) => {
+                for placement in placements {
+                    placement.priority = None;
+                }
+            }
             Self::RegisterNode { inventory, .. } => inventory.lab = None,
-            Self::Report { reports, .. } => reports.iter_mut().for_each(JobReport::without_cost),
-            Self::Submit(submit) => {
-                is_later = submit.components.iter().chain([&submit.spec]).any(|spec| is_timed(spec.checkpoint));
-            }
-            Self::Configure { settings, partitions } => {
-                is_later =
-                    settings.priority.is_some() || settings.preempt.is_some() || partitions.iter().any(has_shares);
-            }
-            Self::Act { act: Act::UpdatePartition { change, .. }, .. } => is_later = changes_shares(change),
-            Self::Act { act: Act::Account(changes), .. } => is_later = changes.iter().any(saves_preempted),
-            Self::Act { act: Act::CreatePartition { .. } | Act::DeletePartition { .. }, .. } | Self::Preempt(_) => {
-                is_later = true;
+            Self::Report { reports, .. } => {
+                for report in reports {
+                    report.remove_save_duration();
+                }
             }
             _ => {}
         }
-        if is_later { Err(Refusal::Upgrading) } else { Ok(()) }
+        let needs_shares = match self {
+            Self::Submit(submit) => specs(submit).any(|spec| is_timed(spec.checkpoint)),
+            Self::Configure { settings, partitions } => {
+                settings.priority.is_some() || settings.preempt.is_some() || partitions.iter().any(uses_shares_fields)
+            }
+            Self::Act { act: Act::UpdatePartition { change, .. }, .. } => changes_shares_fields(change),
+            Self::Act { act: Act::Account(changes), .. } => changes.iter().any(sets_checkpoint_preemption),
+            Self::Act { act: Act::CreatePartition { .. } | Act::DeletePartition { .. }, .. } | Self::Preempt(_) => true,
+            _ => false,
+        };
+        if needs_shares { Err(Refusal::Upgrading) } else { Ok(()) }
     }
 
-    fn without_sealing(&mut self) -> Result<(), Refusal> {
-        let is_later = match self {
+    fn lower_below_sealed(&mut self) -> Result<(), Refusal> {
+        let needs_later_version = match self {
             Self::RegisterNode { inventory, .. } => {
                 // The node itself still refuses what it must not run.
-                (inventory.has_depot, inventory.seals, inventory.apart) = (false, false, false);
-                // Nobody would keep to them.
+                inventory.has_depot = false;
+                inventory.seals = false;
+                inventory.apart = false;
+                // An earlier controller would not keep to the owner's terms, so such a node cannot register.
                 inventory.terms.is_some()
             }
             Self::Submit(submit) => {
                 submit.spec.needs_home = false;
-                submit.components.iter().chain([&submit.spec]).any(|spec| spec.image.is_some() || spec.is_sealed())
+                specs(submit).any(|spec| spec.image.is_some() || spec.is_sealed())
             }
-            Self::Configure { partitions, .. } => partitions.iter().any(|one| one.seals),
+            Self::Configure { partitions, .. } => partitions.iter().any(|partition| partition.seals),
             Self::Act { act, .. } => {
                 matches!(
                     act,
@@ -103,26 +113,31 @@ impl Command {
             }
             _ => false,
         };
-        if is_later { Err(Refusal::Upgrading) } else { Ok(()) }
+        if needs_later_version { Err(Refusal::Upgrading) } else { Ok(()) }
     }
 
-    fn as_unsaid(&mut self, version: u16) -> Result<(), Refusal> {
-        let is_later = match self {
+    fn lower_to_unsaid(&mut self, version: u16) -> Result<(), Refusal> {
+        let needs_later_version = match self {
             Self::Report { reports, .. } => {
-                reports.iter_mut().for_each(|report| report.lower_to(version));
+                for report in reports {
+                    report.lower_to(version);
+                }
                 false
             }
             Self::RegisterNode { inventory, .. } => {
-                (inventory.gpus, inventory.gpu_problem) = (Vec::new(), None);
+                inventory.gpus = Vec::new();
+                inventory.gpu_problem = None;
                 false
             }
             Self::CreateStep { new, .. } => {
-                (new.spec.nodes_max, new.spec.limit_s) = (None, None);
+                new.spec.nodes_max = None;
+                new.spec.limit_s = None;
                 false
             }
-            Self::Submit(submit) => submit.components.iter().chain([&submit.spec]).any(|spec| spec.vram.is_some()),
+            Self::Submit(submit) => specs(submit).any(|spec| spec.vram.is_some()),
             Self::Configure { settings, partitions } => {
-                has_later(settings) || partitions.iter().any(|one| one.no_nodes || !one.for_gpus.is_none())
+                uses_later_settings(settings)
+                    || partitions.iter().any(|partition| partition.no_nodes || !partition.for_gpus.is_none())
             }
             Self::Act { act, .. } => {
                 matches!(act, Act::RequeueWith { .. } | Act::Invite { role: Role::Controller, .. })
@@ -138,57 +153,65 @@ impl Command {
             | Self::EndLogin { .. }
             | Self::TakeLetters { .. } => false,
         };
-        if is_later { Err(Refusal::Upgrading) } else { Ok(()) }
+        if needs_later_version { Err(Refusal::Upgrading) } else { Ok(()) }
     }
+}
+
+/// Returns the requests of all components of a submission.
+fn specs(submit: &Submit) -> impl Iterator<Item = &JobSpec> {
+    submit.components.iter().chain([&submit.spec])
 }
 
 fn is_timed(wanted: Option<Wanted>) -> bool {
     wanted.is_some_and(|wanted| wanted.timed.is_some())
 }
 
-fn has_shares(one: &Partition) -> bool {
-    let preempts = one.preempt_mode.is_some() || one.grace_s.is_some();
+/// Returns whether a partition uses a field that came with [`version::SHARES`].
+fn uses_shares_fields(partition: &Partition) -> bool {
+    let preempts = partition.preempt_mode.is_some() || partition.grace_s.is_some();
     preempts
-        || one.billing.is_some()
-        || one.qos.is_some()
-        || one.no_root
-        || one.needs_reservation
-        || is_timed(one.checkpoint)
+        || partition.billing.is_some()
+        || partition.qos.is_some()
+        || partition.no_root
+        || partition.needs_reservation
+        || is_timed(partition.checkpoint)
 }
 
-fn changes_shares(change: &PartitionChange) -> bool {
+/// Returns whether a change uses a field that came with [`version::SHARES`].
+fn changes_shares_fields(change: &PartitionChange) -> bool {
     let preempts = change.preempt_mode.is_some() || change.grace_s.is_some();
     let admits = change.qos.is_some() || change.no_root.is_some() || change.needs_reservation.is_some();
     let has_defaults = change.for_gpus.is_some() || change.checkpoint.is_some() || change.seals.is_some();
     preempts || admits || has_defaults || change.billing.is_some()
 }
 
-fn saves_preempted(change: &Change) -> bool {
+fn sets_checkpoint_preemption(change: &Change) -> bool {
     matches!(change, Change::ChangeQos { change, .. } if change.preempt_mode == Some(PreemptMode::Checkpoint))
 }
 
-fn has_later(settings: &Settings) -> bool {
+/// Returns whether the settings use a field that came after [`version::UNSAID`] and before [`version::CONTROLLERS`].
+fn uses_later_settings(settings: &Settings) -> bool {
     let has_codes = !settings.requeue_exit.is_empty() || !settings.requeue_exit_hold.is_empty();
     let has_defaults = settings.def_mem_per_node.is_some() || !settings.for_gpus.is_none();
     has_codes || has_defaults || settings.memory_uncounted || settings.no_requeue || settings.append_output
 }
 
 impl JobReport {
-    fn without_cost(&mut self) {
+    fn remove_save_duration(&mut self) {
         match &mut self.event {
             JobEvent::Saved(saved) | JobEvent::Ended(Ended { checkpoint: Some(saved), .. }) => saved.took_ms = None,
             _ => {}
         }
     }
 
-    /// An earlier version relays no departure, and learns only why the job is not saved.
+    /// Replaces a departure, which an earlier version cannot relay, with the reason why the job is not saved.
     fn lower_departure(&mut self, version: u16) {
         if version < version::DEPARTURES && matches!(self.event, JobEvent::Leaving { .. }) {
             self.event = JobEvent::NotSaved { why: "it runs on several nodes".to_owned() };
         }
     }
 
-    /// Makes it a report that a controller of that version reads.
+    /// Rewrites the report so that a controller of `version` can read it.
     pub fn lower_to(&mut self, version: u16) {
         self.lower_departure(version);
         if version >= version::CONTROLLERS {
@@ -203,9 +226,14 @@ impl JobReport {
                     known => known,
                 };
                 ended.usage.gpu = None;
-                ended.checkpoint.iter_mut().for_each(|saved| saved.gpus = None);
+                if let Some(saved) = &mut ended.checkpoint {
+                    saved.gpus = None;
+                }
             }
-            JobEvent::StepEnded(ended) => (ended.usage.gpu, ended.timed_out) = (None, false),
+            JobEvent::StepEnded(ended) => {
+                ended.usage.gpu = None;
+                ended.timed_out = false;
+            }
             JobEvent::Saved(saved) => saved.gpus = None,
             JobEvent::Launched { .. }
             | JobEvent::Launching { .. }

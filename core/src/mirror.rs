@@ -1,65 +1,67 @@
-//! How the state's records are kept on disk: tables of keys and values. Who writes them stands outside.
+//! The mirror: the state's records on disk, as tables of keys and CBOR values.
+//!
+//! This module defines only the format. The storage is in another crate, behind [`MirrorSink`].
 
 use minicbor::{Decode, Encode};
 
 use crate::{JobId, NodeId, RequestId, TimeMs, stats::JobCounts};
 
-/// Tables of the mirror. Numbers are part of the disk format.
+/// The tables of the mirror. Their numbers are part of the disk format, and 7 is retired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Table {
-    /// One record: [`Meta`].
+    /// The single [`Meta`] record.
     Meta = 0,
-    /// Settings; one record.
+    /// The single record of the settings.
     Settings = 1,
-    /// Jobs by number.
+    /// Jobs by id.
     Job = 2,
-    /// Nodes by number.
+    /// Nodes by id.
     Node = 3,
     /// Partitions by name.
     Partition = 4,
     /// Blobs by digest.
     Blob = 5,
-    /// Request ids.
+    /// A [`RequestRecord`] for each remembered request id.
     Request = 6,
     /// Reservations by name.
     Reservation = 8,
-    /// Records of array tasks by the array's number; nothing in the values.
+    /// An index of the history by array. Its values are empty.
     RecordByArray = 15,
-    /// Ended attempts of jobs: see [`crate::history::RecordKey`]. 7 was once something else.
+    /// The history: ended attempts of jobs, by [`crate::history::RecordKey`].
     Record = 16,
-    /// Records by end time.
+    /// An index of the history by end time.
     RecordByTime = 17,
-    /// Records by user and end time.
+    /// An index of the history by user and end time.
     RecordByUser = 18,
-    /// Records by the digests of their scripts and environments; nothing in the values.
+    /// An index of the history by the digests of its blobs. Its values are empty.
     RecordBlob = 19,
     /// Accounts by name.
     Account = 20,
     /// Users by name.
     User = 21,
-    /// Associations by number.
+    /// Associations by id.
     Association = 22,
-    /// Qualities of service by number.
+    /// Qualities of service by id.
     Qos = 23,
-    /// One record: the next numbers of accounting.
+    /// The single record with the next ids of accounting.
     AccountingCounters = 24,
     /// Steps of running jobs by job and number.
     Step = 25,
-    /// How far the steps of a job's run are counted, by job.
+    /// The step counters of running jobs, by job.
     StepCount = 26,
     /// Steps that have ended: see [`crate::history::step_key`].
     StepRecord = 27,
-    /// How arrays do of which mail is sent, by the array's number.
+    /// The results so far of arrays whose users get mail about them, by array.
     ArrayTally = 28,
-    /// The machines of the cluster; one record.
+    /// The single record of the cluster's machines.
     Machines = 29,
-    /// Usage of ended runs, by the encoded [`crate::share::Payer`].
+    /// The usage of ended runs, by the encoded [`crate::share::Payer`].
     Spent = 30,
 }
 
 impl Table {
-    /// All tables that [`crate::State`] is loaded from. Blobs' bytes and the history stay on disk.
+    /// The tables from which a [`crate::State`] is loaded. Blobs and the history stay on disk.
     pub const LOADED: [Self; 17] = [
         Self::Meta,
         Self::Settings,
@@ -81,15 +83,13 @@ impl Table {
     ];
 }
 
-/// Takes the changes of records that applying an entry made.
+/// Receives the records that applying an entry has changed.
 pub trait MirrorSink {
-    /// The record is now `value`.
     fn put(&mut self, table: Table, key: &[u8], value: Vec<u8>);
-    /// The record is gone.
     fn delete(&mut self, table: Table, key: &[u8]);
 }
 
-/// A sink that keeps nothing, for a state that is only tried out.
+/// A sink that discards everything, for trying entries on a copy of the state.
 #[derive(Debug, Clone, Copy)]
 pub struct Discard;
 
@@ -98,29 +98,27 @@ impl MirrorSink for Discard {
     fn delete(&mut self, _: Table, _: &[u8]) {}
 }
 
-/// Counters and the state's own time.
+/// The counters and clocks of the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Meta {
-    /// The next job's number.
     #[n(0)]
     pub next_job: JobId,
-    /// The next node's number.
     #[n(1)]
     pub next_node: NodeId,
-    /// The latest stamp.
+    /// The log's time, which is the latest stamp of an entry.
     #[n(2)]
     pub now: TimeMs,
-    /// By how much the time was ever set back, in milliseconds.
+    /// The total by which the log's time was ever set back, in milliseconds.
     #[cbor(n(3), default)]
     pub turned_ms: u64,
-    /// The time without its leaps: of each, a day at most counts.
+    /// The log's time with each jump limited to one day.
     #[cbor(n(4), default)]
     pub steady: TimeMs,
-    /// How many jobs there ever were.
+    /// The numbers of jobs that were ever submitted, started and ended.
     #[cbor(n(5), default)]
     pub jobs: JobCounts,
-    /// The latest version of an entry, from [`crate::version::CONTROLLERS`] on.
+    /// The latest version of an applied entry. It is recorded from [`crate::version::CONTROLLERS`] on.
     #[n(6)]
     pub version: Option<u16>,
     /// The highest number that a controller is known to have had.
@@ -128,26 +126,25 @@ pub struct Meta {
     pub last_controller: Option<u64>,
 }
 
-/// A remembered request id.
+/// The job that a request id created, so that a repeated submission returns the same one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct RequestRecord {
-    /// Its job.
     #[n(0)]
     pub job: JobId,
-    /// When it is forgotten.
+    /// When the request id is forgotten.
     #[n(1)]
     pub forget: TimeMs,
 }
 
-/// The key of the one record in a table of one.
+/// The key in a table that has a single record.
 pub const SINGLE: &[u8] = b"";
 
-/// The key of a request id.
+/// Returns the key of a request id in [`Table::Request`].
 pub fn request_key(request: RequestId) -> [u8; 16] {
     request.0
 }
 
-/// Encodes a record. Encoding into a vector can't fail.
+/// Encodes a record.
 pub fn encode<T: Encode<()>>(value: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(512);
     #[expect(
@@ -158,7 +155,7 @@ pub fn encode<T: Encode<()>>(value: &T) -> Vec<u8> {
     bytes
 }
 
-/// How many bytes [`encode`] makes of a record, without making them.
+/// Returns the length of what [`encode`] would return, without allocating it.
 pub fn encoded_len<T: Encode<()>>(value: &T) -> usize {
     struct Length(usize);
     impl minicbor::encode::Write for Length {
@@ -170,12 +167,11 @@ pub fn encoded_len<T: Encode<()>>(value: &T) -> usize {
         }
     }
     let mut length = Length(0);
-    // As for `encode`, there is no error to come.
+    // This cannot fail, for the same reason as in `encode`.
     let _ = minicbor::encode(value, &mut length);
     length.0
 }
 
-/// Decodes a record.
 pub fn decode<T: for<'b> Decode<'b, ()>>(bytes: &[u8]) -> Result<T, minicbor::decode::Error> {
     minicbor::decode(bytes)
 }

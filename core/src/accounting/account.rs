@@ -1,4 +1,4 @@
-//! Accounts: whom jobs are charged to.
+//! Accounts, to which jobs are charged.
 
 use minicbor::{Decode, Encode};
 
@@ -6,16 +6,14 @@ use minicbor::{Decode, Encode};
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Account {
-    /// Its name, in lower case.
+    /// The name is always in lower case.
     #[n(0)]
     pub name: String,
-    /// In words.
     #[cbor(n(1), default)]
     pub description: String,
-    /// The organisation.
     #[cbor(n(2), default)]
     pub organization: String,
-    /// The account above it; only root has none.
+    /// Only the root account has no parent.
     #[n(3)]
     pub parent: Option<String>,
 }

@@ -1,47 +1,42 @@
-//! Changes, applied to the records.
+//! Applies a [`Change`] to the records. Who may make which change is decided in [`crate::authz`].
 
 use super::{
-    Account, AdminLevel, Book, Change, NORMAL, Qos, ROOT, User,
+    Account, AdminLevel, Association, Book, Change, NORMAL, ROOT, User,
     change::{Edit, Place, QosChange, QosListChange, RuleChange},
 };
-use crate::{Refusal, Shared, id::QosId};
-
-fn unknown(what: &str, name: &str) -> Refusal {
-    Refusal::UnknownRecord { what: format!("{what} {name}") }
-}
-
-fn exists(what: &str, name: &str) -> Refusal {
-    Refusal::RecordExists { what: format!("{what} {name}") }
-}
+use crate::{
+    Refusal,
+    change::{set, set_some},
+    id::{AssocId, QosId},
+};
 
 impl Book {
-    /// Does one change. One that is refused may have been done in part: try it on a copy.
+    /// Applies one change.
     ///
-    /// # Errors
-    /// What it names is not there, is there already, or is needed by others.
+    /// A refused change may have been applied in part, so make changes on a copy and discard it after a refusal.
     pub fn change(&mut self, change: &Change) -> Result<(), Refusal> {
         match change {
-            Change::Found => self.found(),
+            Change::Found => self.bootstrap(),
             Change::AddAccount { name, description, organization, parent } => {
                 self.add_account(name, description, organization, parent.as_deref())
             }
             Change::AddUser { name, uid } => self.add_user(name, *uid),
-            Change::AddAssociation { place } => self.add_place(place),
+            Change::AddAssociation { place } => self.add_user_association(place),
             Change::AddQos { name } => {
-                self.found()?;
+                self.bootstrap()?;
                 if name.is_empty() || self.qos_named(name).is_some() {
                     return Err(exists("quality of service", name));
                 }
                 self.add_qos(name);
                 Ok(())
             }
-            Change::AddCoordinator { account, user } => self.coordinate(account, user, true),
-            Change::RemoveCoordinator { account, user } => self.coordinate(account, user, false),
-            Change::ChangeAssociation { place, change } => self.change_rules(place, change),
+            Change::AddCoordinator { account, user } => self.add_coordinator(account, user),
+            Change::RemoveCoordinator { account, user } => self.remove_coordinator(account, user),
+            Change::ChangeAssociation { place, change } => self.change_association(place, change),
             Change::ChangeAccount { name, description, organization, parent } => {
-                let mut account = (**self.account(name).ok_or_else(|| unknown("account", name))?).clone();
-                account.description = description.clone().unwrap_or(account.description);
-                account.organization = organization.clone().unwrap_or(account.organization);
+                let mut account = self.require_account(name)?.clone();
+                set(&mut account.description, description);
+                set(&mut account.organization, organization);
                 if let Some(parent) = parent {
                     self.check_parent(name, parent)?;
                     account.parent = Some(parent.clone());
@@ -50,12 +45,12 @@ impl Book {
                 Ok(())
             }
             Change::ChangeUser { name, uid, default_account, admin, default_wckey } => {
-                let mut user = (**self.user(name).ok_or_else(|| unknown("user", name))?).clone();
-                user.uid = uid.or(user.uid);
-                user.admin = admin.unwrap_or(user.admin);
-                user.default_wckey = default_wckey.clone().or(user.default_wckey);
+                let mut user = self.require_user(name)?.clone();
+                set_some(&mut user.uid, uid);
+                set(&mut user.admin, admin);
+                set_some(&mut user.default_wckey, default_wckey);
                 if let Some(account) = default_account {
-                    if !self.associations_of(name).any(|one| one.account == *account) {
+                    if !self.is_member(name, account) {
                         return Err(unknown("association of the user with account", account));
                     }
                     user.default_account = Some(account.clone());
@@ -64,14 +59,23 @@ impl Book {
                 Ok(())
             }
             Change::ChangeQos { name, change } => self.change_qos(name, change),
-            Change::RemoveAssociation { place } => self.remove_place(place),
+            Change::RemoveAssociation { place } => self.remove_user_association(place),
             Change::RemoveUser { name } => self.remove_user(name),
             Change::RemoveAccount { name } => self.remove_account(name),
             Change::RemoveQos { name } => self.remove_qos(name),
         }
     }
 
-    fn found(&mut self) -> Result<(), Refusal> {
+    fn require_account(&self, name: &str) -> Result<&Account, Refusal> {
+        Ok(self.account(name).ok_or_else(|| unknown("account", name))?)
+    }
+
+    fn require_user(&self, name: &str) -> Result<&User, Refusal> {
+        Ok(self.user(name).ok_or_else(|| unknown("user", name))?)
+    }
+
+    /// Creates the root account, its user and the first quality of service, unless they exist.
+    fn bootstrap(&mut self) -> Result<(), Refusal> {
         if self.is_founded() {
             return Ok(());
         }
@@ -82,12 +86,12 @@ impl Book {
             organization: ROOT.to_owned(),
             parent: None,
         });
-        let own = self.add_association(&Place { account: ROOT.to_owned(), ..Place::default() });
-        if let Some(association) = self.associations.get_mut(&own) {
+        let id = self.add_association(&Place::of_account(ROOT));
+        if let Some(association) = self.associations.get_mut(&id) {
             association.make_mut().qos.exactly = Some(vec![normal]);
         }
         self.add_user(ROOT, Some(0))?;
-        self.add_place(&Place { account: ROOT.to_owned(), user: Some(ROOT.to_owned()), partition: None })?;
+        self.add_user_association(&Place { account: ROOT.to_owned(), user: Some(ROOT.to_owned()), partition: None })?;
         let root = self.users.get_mut(ROOT).ok_or_else(|| unknown("user", ROOT))?;
         root.make_mut().admin = AdminLevel::Administrator;
         Ok(())
@@ -100,19 +104,19 @@ impl Book {
         organization: &str,
         parent: Option<&str>,
     ) -> Result<(), Refusal> {
-        self.found()?;
+        self.bootstrap()?;
         if name.is_empty() || self.account(name).is_some() {
             return Err(exists("account", name));
         }
         let parent = parent.unwrap_or(ROOT);
-        self.account(parent).ok_or_else(|| unknown("account", parent))?;
+        self.require_account(parent)?;
         self.put_account(Account {
             name: name.to_owned(),
             description: description.to_owned(),
             organization: organization.to_owned(),
             parent: Some(parent.to_owned()),
         });
-        self.add_association(&Place { account: name.to_owned(), ..Place::default() });
+        self.add_association(&Place::of_account(name));
         Ok(())
     }
 
@@ -120,23 +124,21 @@ impl Book {
         if name.is_empty() || self.user(name).is_some() {
             return Err(exists("user", name));
         }
-        let (default_account, default_wckey) = (None, None);
-        let name = name.to_owned();
         self.put_user(User {
-            name,
+            name: name.to_owned(),
             uid,
-            default_account,
+            default_account: None,
             admin: AdminLevel::None,
             coordinates: Vec::new(),
-            default_wckey,
+            default_wckey: None,
         });
         Ok(())
     }
 
-    fn add_place(&mut self, place: &Place) -> Result<(), Refusal> {
+    fn add_user_association(&mut self, place: &Place) -> Result<(), Refusal> {
         let name = place.user.as_deref().unwrap_or_default();
-        let mut user = (**self.user(name).ok_or_else(|| unknown("user", name))?).clone();
-        self.account(&place.account).ok_or_else(|| unknown("account", &place.account))?;
+        let mut user = self.require_user(name)?.clone();
+        self.require_account(&place.account)?;
         if self.at(place).is_some() {
             return Err(exists("association of user", name));
         }
@@ -148,121 +150,122 @@ impl Book {
         Ok(())
     }
 
-    fn coordinate(&mut self, account: &str, user: &str, is: bool) -> Result<(), Refusal> {
-        self.account(account).ok_or_else(|| unknown("account", account))?;
-        let mut user = (**self.user(user).ok_or_else(|| unknown("user", user))?).clone();
-        user.coordinates.retain(|one| one != account);
-        if is {
-            user.coordinates.push(account.to_owned());
-            user.coordinates.sort();
-        }
+    fn add_coordinator(&mut self, account: &str, user: &str) -> Result<(), Refusal> {
+        self.require_account(account)?;
+        let mut user = self.require_user(user)?.clone();
+        extend_sorted(&mut user.coordinates, [account.to_owned()]);
         self.put_user(user);
         Ok(())
     }
 
+    fn remove_coordinator(&mut self, account: &str, user: &str) -> Result<(), Refusal> {
+        self.require_account(account)?;
+        let mut user = self.require_user(user)?.clone();
+        user.coordinates.retain(|coordinated| coordinated != account);
+        self.put_user(user);
+        Ok(())
+    }
+
+    /// Refuses a parent for the root account, and a parent that would make an account its own ancestor.
     fn check_parent(&self, name: &str, parent: &str) -> Result<(), Refusal> {
-        self.account(parent).ok_or_else(|| unknown("account", parent))?;
+        self.require_account(parent)?;
         if name == ROOT || self.line(parent).any(|above| above.name == name) {
             return Err(Refusal::Invalid { what: format!("account {parent} above {name}") });
         }
         Ok(())
     }
 
+    fn qos_id(&self, name: &str) -> Result<QosId, Refusal> {
+        Ok(self.qos_named(name).ok_or(Refusal::Qos)?.id)
+    }
+
+    /// Resolves the names of qualities of service to sorted, unique ids.
     fn qos_ids(&self, names: &[String]) -> Result<Vec<QosId>, Refusal> {
-        let id = |name: &String| self.qos_named(name).map(|qos| qos.id).ok_or(Refusal::Qos);
-        let mut ids = names.iter().map(id).collect::<Result<Vec<_>, _>>()?;
+        let mut ids = names.iter().map(|name| self.qos_id(name)).collect::<Result<Vec<_>, _>>()?;
         ids.sort_unstable();
         ids.dedup();
         Ok(ids)
     }
 
-    fn change_rules(&mut self, place: &Place, change: &RuleChange) -> Result<(), Refusal> {
-        let mut shared = self.at(place).ok_or_else(|| unknown("association of account", &place.account))?.clone();
-        let one = shared.make_mut();
-        one.fairshare = change.fairshare.unwrap_or(one.fairshare);
-        change.priority.apply(&mut one.priority);
-        one.limits.edit(&change.limits);
-        match &change.qos {
+    fn change_association(&mut self, place: &Place, change: &RuleChange) -> Result<(), Refusal> {
+        let mut record = self.at(place).ok_or_else(|| unknown("association of account", &place.account))?.clone();
+        let association = record.make_mut();
+        set(&mut association.fairshare, &change.fairshare);
+        change.priority.apply(&mut association.priority);
+        association.limits.edit(&change.limits);
+        self.change_allowed_qos(association, &change.qos)?;
+        match &change.default_qos {
+            Edit::Keep => {}
+            Edit::Clear => association.default_qos = None,
+            Edit::To(name) => association.default_qos = Some(self.qos_id(name)?),
+        }
+        self.associations.insert(record.id, record);
+        Ok(())
+    }
+
+    fn change_allowed_qos(&self, association: &mut Association, change: &QosListChange) -> Result<(), Refusal> {
+        let list = &mut association.qos;
+        match change {
             QosListChange::Keep => {}
             QosListChange::Exactly(names) => {
                 let ids = self.qos_ids(names)?;
-                (one.qos.added, one.qos.removed) = (Vec::new(), Vec::new());
-                // The tree has to end somewhere: root's list is never taken over.
-                one.qos.exactly = (!ids.is_empty() || (one.user.is_none() && one.account == ROOT)).then_some(ids);
+                // An empty list means inheritance, except for the root account, which has nothing to inherit from.
+                let is_root = association.user.is_none() && association.account == ROOT;
+                list.exactly = (!ids.is_empty() || is_root).then_some(ids);
+                list.added.clear();
+                list.removed.clear();
             }
             QosListChange::Differ { add, remove } => {
-                let (add, remove) = (self.qos_ids(add)?, self.qos_ids(remove)?);
-                let own = one.qos.exactly.as_mut();
-                match own {
-                    Some(own) => {
-                        own.extend(add);
-                        own.retain(|qos| !remove.contains(qos));
-                        own.sort_unstable();
-                        own.dedup();
-                    }
-                    None => {
-                        one.qos.removed.retain(|qos| !add.contains(qos));
-                        one.qos.added.retain(|qos| !remove.contains(qos));
-                        let (added, removed) = (&mut one.qos.added, &mut one.qos.removed);
-                        [(added, add), (removed, remove)].into_iter().for_each(|(list, more)| {
-                            list.extend(more);
-                            list.sort_unstable();
-                            list.dedup();
-                        });
-                    }
+                let add = self.qos_ids(add)?;
+                let remove = self.qos_ids(remove)?;
+                if let Some(exactly) = &mut list.exactly {
+                    extend_sorted(exactly, add);
+                    exactly.retain(|qos| !remove.contains(qos));
+                } else {
+                    list.removed.retain(|qos| !add.contains(qos));
+                    list.added.retain(|qos| !remove.contains(qos));
+                    extend_sorted(&mut list.added, add);
+                    extend_sorted(&mut list.removed, remove);
                 }
             }
         }
-        match &change.default_qos {
-            Edit::Keep => {}
-            Edit::Clear => one.default_qos = None,
-            Edit::To(name) => one.default_qos = Some(self.qos_named(name).ok_or(Refusal::Qos)?.id),
-        }
-        self.associations.insert(one.id, shared);
         Ok(())
     }
 
     fn change_qos(&mut self, name: &str, change: &QosChange) -> Result<(), Refusal> {
-        let mut shared: Shared<Qos> = self.qos_named(name).ok_or_else(|| unknown("quality of service", name))?.clone();
-        let one = shared.make_mut();
-        if let Some(description) = &change.description {
-            one.description.clone_from(description);
-        }
-        one.priority = change.priority.unwrap_or(one.priority);
-        one.grace_s = change.grace_s.unwrap_or(one.grace_s);
-        one.preempt_mode = change.preempt_mode.unwrap_or(one.preempt_mode);
-        change.preempt_exempt_s.apply(&mut one.preempt_exempt_s);
-        one.usage_factor_millionths = change.usage_factor_millionths.unwrap_or(one.usage_factor_millionths);
-        change.usage_threshold_millionths.apply(&mut one.usage_threshold_millionths);
-        if let Some(flags) = &change.flags {
-            one.flags.clone_from(flags);
-        }
-        one.flags.extend(&change.flags_add);
-        one.flags.retain(|flag| !change.flags_remove.contains(flag));
-        one.flags.sort_unstable();
-        one.flags.dedup();
+        let mut record = self.qos_named(name).ok_or_else(|| unknown("quality of service", name))?.clone();
+        let qos = record.make_mut();
+        set(&mut qos.description, &change.description);
+        set(&mut qos.priority, &change.priority);
+        set(&mut qos.grace_s, &change.grace_s);
+        set(&mut qos.preempt_mode, &change.preempt_mode);
+        change.preempt_exempt_s.apply(&mut qos.preempt_exempt_s);
+        set(&mut qos.usage_factor_millionths, &change.usage_factor_millionths);
+        change.usage_threshold_millionths.apply(&mut qos.usage_threshold_millionths);
+        set(&mut qos.flags, &change.flags);
+        extend_sorted(&mut qos.flags, change.flags_add.iter().copied());
+        qos.flags.retain(|flag| !change.flags_remove.contains(flag));
         match &change.preempt {
             QosListChange::Keep => {}
-            QosListChange::Exactly(names) => one.preempt = self.qos_ids(names)?,
+            QosListChange::Exactly(names) => qos.preempt = self.qos_ids(names)?,
             QosListChange::Differ { add, remove } => {
                 let remove = self.qos_ids(remove)?;
-                one.preempt.extend(self.qos_ids(add)?);
-                one.preempt.retain(|qos| !remove.contains(qos));
-                one.preempt.sort_unstable();
-                one.preempt.dedup();
+                extend_sorted(&mut qos.preempt, self.qos_ids(add)?);
+                qos.preempt.retain(|id| !remove.contains(id));
             }
         }
-        one.limits.edit(&change.limits);
-        self.qos.insert(one.id, shared);
+        qos.limits.edit(&change.limits);
+        self.qos.insert(record.id, record);
         Ok(())
     }
 
-    fn remove_place(&mut self, place: &Place) -> Result<(), Refusal> {
+    /// Removes an association of a user, unless it is the last one with the user's default account.
+    fn remove_user_association(&mut self, place: &Place) -> Result<(), Refusal> {
         let name = place.user.as_deref().unwrap_or_default();
-        let user = self.user(name).ok_or_else(|| unknown("user", name))?;
+        let user = self.require_user(name)?;
         let id = self.at(place).ok_or_else(|| unknown("association of user", name))?.id;
-        let others = |account: &String| self.associations_of(name).any(|one| one.id != id && one.account == *account);
-        if user.default_account.as_ref() == Some(&place.account) && !others(&place.account) {
+        let stays_member = self.associations_of(name).any(|other| other.id != id && other.account == place.account);
+        if user.default_account.as_ref() == Some(&place.account) && !stays_member {
             return Err(Refusal::RecordInUse { what: format!("the default account of user {name}") });
         }
         self.drop_association(id);
@@ -270,71 +273,91 @@ impl Book {
     }
 
     fn remove_user(&mut self, name: &str) -> Result<(), Refusal> {
-        self.user(name).ok_or_else(|| unknown("user", name))?;
+        self.require_user(name)?;
         if name == ROOT {
             return Err(Refusal::RecordInUse { what: "user root".to_owned() });
         }
-        let all: Vec<_> = self.associations_of(name).map(|one| one.id).collect();
-        all.into_iter().for_each(|id| self.drop_association(id));
+        let ids: Vec<AssocId> = self.associations_of(name).map(|association| association.id).collect();
+        for id in ids {
+            self.drop_association(id);
+        }
         self.drop_user(name);
         Ok(())
     }
 
-    /// The account and all below it.
+    /// Returns an account and all accounts below it, parents before their children.
     pub fn below<'a>(&'a self, account: &'a str) -> Vec<&'a str> {
-        let mut all = vec![account];
-        let mut at = 0;
-        while let Some(next) = all.get(at).copied() {
-            all.extend(self.children(next));
-            at += 1;
+        let mut accounts = vec![account];
+        let mut visited = 0;
+        while let Some(next) = accounts.get(visited).copied() {
+            accounts.extend(self.children(next));
+            visited += 1;
         }
-        all
+        accounts
     }
 
+    /// Removes an account and all below it, unless one of them is a user's default account.
     fn remove_account(&mut self, name: &str) -> Result<(), Refusal> {
-        self.account(name).ok_or_else(|| unknown("account", name))?;
+        self.require_account(name)?;
         if name == ROOT {
             return Err(Refusal::RecordInUse { what: "account root".to_owned() });
         }
-        let gone: Vec<String> = self.below(name).into_iter().map(str::to_owned).collect();
-        if let Some(user) =
-            self.users.values().find(|user| user.default_account.as_ref().is_some_and(|one| gone.contains(one)))
-        {
-            return Err(Refusal::RecordInUse { what: format!("the default account of user {}", user.name) });
+        let removed: Vec<String> = self.below(name).into_iter().map(str::to_owned).collect();
+        for user in self.users() {
+            if user.default_account.as_ref().is_some_and(|account| removed.contains(account)) {
+                return Err(Refusal::RecordInUse { what: format!("the default account of user {}", user.name) });
+            }
         }
-        for account in &gone {
-            let all: Vec<_> = self.associations_in(account).map(|one| one.id).collect();
-            all.into_iter().for_each(|id| self.drop_association(id));
+        for account in &removed {
+            let ids: Vec<AssocId> = self.associations_in(account).map(|association| association.id).collect();
+            for id in ids {
+                self.drop_association(id);
+            }
             self.drop_account(account);
         }
-        let coordinators: Vec<Shared<User>> =
-            self.users.values().filter(|user| user.coordinates.iter().any(|one| gone.contains(one))).cloned().collect();
-        for mut user in coordinators {
-            user.make_mut().coordinates.retain(|one| !gone.contains(one));
-            self.put_user((*user).clone());
+        for (_, user) in self.users.clone() {
+            if user.coordinates.iter().any(|account| removed.contains(account)) {
+                let mut user = (*user).clone();
+                user.coordinates.retain(|account| !removed.contains(account));
+                self.put_user(user);
+            }
         }
         Ok(())
     }
 
+    /// Removes a quality of service and every mention of it.
     fn remove_qos(&mut self, name: &str) -> Result<(), Refusal> {
-        let id = self.qos_named(name).ok_or_else(|| unknown("quality of service", name))?.id;
-        let uses = |list: &[QosId]| list.contains(&id);
-        let changed: Vec<_> = self.associations.values().cloned().collect();
-        for mut one in changed {
-            let list = one.qos.exactly.as_deref().unwrap_or_default();
-            if uses(list) || uses(&one.qos.added) || uses(&one.qos.removed) || one.default_qos == Some(id) {
-                let own = one.make_mut();
-                own.qos.forget(id);
-                own.default_qos = own.default_qos.filter(|qos| *qos != id);
-                self.associations.insert(own.id, one);
+        let removed = self.qos_named(name).ok_or_else(|| unknown("quality of service", name))?.id;
+        for (id, mut record) in self.associations.clone() {
+            if record.mentioned_qos().any(|qos| *qos == removed) {
+                let association = record.make_mut();
+                association.qos.forget(removed);
+                association.default_qos.take_if(|qos| *qos == removed);
+                self.associations.insert(id, record);
             }
         }
-        let preempting: Vec<_> = self.qos.values().filter(|one| uses(&one.preempt)).cloned().collect();
-        for mut one in preempting {
-            one.make_mut().preempt.retain(|qos| *qos != id);
-            self.qos.insert(one.id, one);
+        for (id, mut record) in self.qos.clone() {
+            if record.preempt.contains(&removed) {
+                record.make_mut().preempt.retain(|qos| *qos != removed);
+                self.qos.insert(id, record);
+            }
         }
-        self.drop_qos(id);
+        self.drop_qos(removed);
         Ok(())
     }
+}
+
+/// Adds items to a list, and leaves it sorted and without duplicates.
+fn extend_sorted<T: Ord>(list: &mut Vec<T>, items: impl IntoIterator<Item = T>) {
+    list.extend(items);
+    list.sort_unstable();
+    list.dedup();
+}
+
+fn unknown(what: &str, name: &str) -> Refusal {
+    Refusal::UnknownRecord { what: format!("{what} {name}") }
+}
+
+fn exists(what: &str, name: &str) -> Refusal {
+    Refusal::RecordExists { what: format!("{what} {name}") }
 }

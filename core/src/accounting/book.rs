@@ -1,5 +1,6 @@
-//! All records of accounting together, with the indexes that find them. Persistent maps: a copy costs a few pointers, so that
-//! changes can be tried on one.
+//! All records of accounting, with the indexes that find them.
+//!
+//! The maps are persistent, so a copy costs a few pointers and changes can be tried on one.
 
 use imbl::{OrdMap, OrdSet};
 use minicbor::{Decode, Encode};
@@ -7,22 +8,21 @@ use minicbor::{Decode, Encode};
 use super::{Account, AdminLevel, Association, Limits, NORMAL, Qos, ROOT, User, change::Place};
 use crate::{
     Shared,
+    check::first_broken,
     id::{AssocId, QosId},
 };
 
-/// The next numbers. Numbers are never given twice, so that a job never points to another's association.
+/// The next ids to assign. No id is used twice, so a job never points to somebody else's association.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Counters {
-    /// The next association's.
     #[cbor(n(0), default)]
     pub next_association: AssocId,
-    /// The next quality of service's.
     #[cbor(n(1), default)]
     pub next_qos: QosId,
 }
 
-/// The records.
+/// The accounts, users, associations and qualities of service of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Book {
     pub(crate) counters: Counters,
@@ -30,206 +30,209 @@ pub struct Book {
     pub(crate) users: OrdMap<String, Shared<User>>,
     pub(crate) associations: OrdMap<AssocId, Shared<Association>>,
     pub(crate) qos: OrdMap<QosId, Shared<Qos>>,
-    // Derived.
+    // The remaining fields are indexes, which `Book::index` rebuilds from the records.
     places: OrdMap<Place, AssocId>,
     qos_names: OrdMap<String, QosId>,
+    /// Pairs of a parent account and a child.
     children: OrdSet<(String, String)>,
+    /// Pairs of a user's name and one of the user's associations.
     of_user: OrdSet<(String, AssocId)>,
+    /// User names by user id.
     uids: OrdMap<u32, String>,
 }
 
-/// All records, as they travel.
+/// All records of accounting as they are sent to a client, with what else `sacctmgr` needs.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct BookView {
-    /// The cluster's name.
     #[cbor(n(0), default)]
     pub cluster: String,
-    /// The next numbers.
     #[cbor(n(1), default)]
     pub counters: Counters,
-    /// Accounts.
     #[cbor(n(2), default)]
     pub accounts: Vec<Shared<Account>>,
-    /// Users.
     #[cbor(n(3), default)]
     pub users: Vec<Shared<User>>,
-    /// Associations.
     #[cbor(n(4), default)]
     pub associations: Vec<Shared<Association>>,
-    /// Qualities of service.
     #[cbor(n(5), default)]
     pub qos: Vec<Shared<Qos>>,
     /// The caller may change everything.
     #[cbor(n(6), default)]
     pub is_operator: bool,
-    /// The caller's name.
+    /// The name of the calling user.
     #[cbor(n(7), default)]
     pub caller: String,
-    /// Generic resources that nodes have, in order.
+    /// The names of the generic resources that nodes have, sorted.
     #[cbor(n(8), default)]
     pub gres: Vec<String>,
-    /// Jobs that have not ended, by association.
+    /// The number of jobs that have not ended, by association.
     #[cbor(n(9), default)]
     pub active: Vec<(AssocId, u64)>,
 }
 
 impl Book {
-    /// True once there is an account: without any, nothing is checked and nobody is charged.
+    /// Returns whether any account exists. Until then, nothing is checked and nobody is charged.
     pub fn is_founded(&self) -> bool {
         !self.accounts.is_empty()
     }
 
-    /// An account.
     pub fn account(&self, name: &str) -> Option<&Shared<Account>> {
         self.accounts.get(name)
     }
 
-    /// Accounts by name.
+    /// Returns all accounts in the order of their names.
     pub fn accounts(&self) -> impl Iterator<Item = &Shared<Account>> {
         self.accounts.values()
     }
 
-    /// A user.
     pub fn user(&self, name: &str) -> Option<&Shared<User>> {
         self.users.get(name)
     }
 
-    /// The user with a number.
+    /// Returns the user with this user id.
     pub fn user_of(&self, uid: u32) -> Option<&Shared<User>> {
         self.users.get(self.uids.get(&uid)?)
     }
 
-    /// Users by name.
+    /// Returns all users in the order of their names.
     pub fn users(&self) -> impl Iterator<Item = &Shared<User>> {
         self.users.values()
     }
 
-    /// An association.
     pub fn association(&self, id: AssocId) -> Option<&Shared<Association>> {
         self.associations.get(&id)
     }
 
-    /// Associations in the order of their numbers.
+    /// Returns all associations in the order of their ids.
     pub fn associations_all(&self) -> impl Iterator<Item = &Shared<Association>> {
         self.associations.values()
     }
 
-    /// The association of an account, user and partition.
+    /// Returns the association of exactly this account, user and partition.
     pub fn at(&self, place: &Place) -> Option<&Shared<Association>> {
         self.associations.get(self.places.get(place)?)
     }
 
-    /// The association that holds for a user's job in an account: the partition's own, or else that of all partitions.
+    /// Returns the association that a user's job is charged to: the one for its partition, or else the general one.
     pub fn charged(&self, account: &str, user: &str, partition: Option<&str>) -> Option<&Shared<Association>> {
-        let place = |partition: Option<&str>| Place {
-            account: account.to_owned(),
-            user: Some(user.to_owned()),
-            partition: partition.map(str::to_owned),
-        };
-        partition.and_then(|partition| self.at(&place(Some(partition)))).or_else(|| self.at(&place(None)))
+        let mut place =
+            Place { account: account.to_owned(), user: Some(user.to_owned()), partition: partition.map(str::to_owned) };
+        if let Some(association) = self.at(&place) {
+            return Some(association);
+        }
+        place.partition = None;
+        self.at(&place)
     }
 
-    /// Associations of an account: its own, then its users'.
+    /// Returns the associations of an account: its own, then those of its users.
     pub fn associations_in<'a>(&'a self, account: &'a str) -> impl Iterator<Item = &'a Shared<Association>> {
-        let from = Place { account: account.to_owned(), user: None, partition: None };
+        let from = Place::of_account(account);
         let all = self.places.range(from..).take_while(move |(place, _)| place.account == account);
         all.filter_map(|(_, id)| self.associations.get(id))
     }
 
-    /// Associations of a user, in the order of their numbers.
+    /// Returns the associations of a user, in the order of their ids.
     pub fn associations_of<'a>(&'a self, user: &'a str) -> impl Iterator<Item = &'a Shared<Association>> {
         let all = self.of_user.range((user.to_owned(), AssocId(0))..).take_while(move |(name, _)| name == user);
         all.filter_map(|(_, id)| self.associations.get(id))
     }
 
-    /// Accounts right below one.
+    /// Returns the names of the accounts directly below an account.
     pub fn children<'a>(&'a self, account: &'a str) -> impl Iterator<Item = &'a str> {
         let from = (account.to_owned(), String::new());
         self.children.range(from..).take_while(move |(parent, _)| parent == account).map(|(_, child)| child.as_str())
     }
 
-    /// Associations as a tree is read: an account, its users, then the accounts below it. With the depth of each.
+    /// Returns all associations with their depths, in the order of a printed tree: an account, its users, and then the
+    /// accounts below it.
     pub fn tree(&self) -> Vec<(usize, &Shared<Association>)> {
-        let mut all = Vec::with_capacity(self.associations.len());
-        let mut open = vec![(0, ROOT)];
-        while let Some((depth, account)) = open.pop() {
-            let place = |one: &Shared<Association>| depth + usize::from(one.user.is_some());
-            all.extend(self.associations_in(account).map(|one| (place(one), one)));
-            let mut below: Vec<_> = self.children(account).map(|child| (depth + 1, child)).collect();
-            below.reverse();
-            open.extend(below);
+        let mut rows = Vec::with_capacity(self.associations.len());
+        let mut stack = vec![(0, ROOT)];
+        while let Some((depth, account)) = stack.pop() {
+            for association in self.associations_in(account) {
+                let depth = if association.user.is_some() { depth + 1 } else { depth };
+                rows.push((depth, association));
+            }
+            let children: Vec<_> = self.children(account).map(|child| (depth + 1, child)).collect();
+            stack.extend(children.into_iter().rev());
         }
-        all
+        rows
     }
 
-    /// A quality of service.
     pub fn qos(&self, id: QosId) -> Option<&Shared<Qos>> {
         self.qos.get(&id)
     }
 
-    /// A quality of service by name.
     pub fn qos_named(&self, name: &str) -> Option<&Shared<Qos>> {
         self.qos.get(self.qos_names.get(name)?)
     }
 
-    /// Qualities of service in the order of their numbers.
+    /// Returns all qualities of service in the order of their ids.
     pub fn all_qos(&self) -> impl Iterator<Item = &Shared<Qos>> {
         self.qos.values()
     }
 
-    /// An account and those above it.
+    /// Returns an account and its ancestors, ending with the root account.
     pub fn line<'a>(&'a self, account: &'a str) -> impl Iterator<Item = &'a Shared<Account>> {
-        std::iter::successors(self.accounts.get(account), |one| self.accounts.get(one.parent.as_ref()?))
+        // The bound ends the walk even if the parents form a loop, which `broken_invariant` has to be able to report.
+        std::iter::successors(self.accounts.get(account), |child| self.accounts.get(child.parent.as_ref()?))
             .take(self.accounts.len())
     }
 
-    /// An association and those above it, root's last.
+    /// Returns an association and those above it, ending with that of the root account.
     pub fn chain<'a>(&'a self, association: &'a Association) -> impl Iterator<Item = &'a Association> {
-        let own = association.user.is_some().then_some(association);
-        let accounts = self.line(&association.account).filter_map(|account| {
-            let place = Place { account: account.name.clone(), user: None, partition: None };
-            self.at(&place).map(|shared| &**shared)
-        });
-        own.into_iter().chain(accounts)
+        let of_user = association.user.is_some().then_some(association);
+        let of_accounts = self.line(&association.account).filter_map(|account| self.of_account(&account.name));
+        of_user.into_iter().chain(of_accounts)
     }
 
-    /// Limits of an association, with what it takes over from those above.
+    /// Returns an account's own association.
+    pub(crate) fn of_account(&self, account: &str) -> Option<&Association> {
+        self.at(&Place::of_account(account)).map(|association| &**association)
+    }
+
+    /// Returns the limits of an association, including those that it inherits.
     pub fn limits_of(&self, association: &Association) -> Limits {
         let mut limits = association.limits.clone();
-        self.chain(association).for_each(|above| limits.inherit(&above.limits));
+        for above in self.chain(association) {
+            limits.inherit(&above.limits);
+        }
         limits
     }
 
-    /// Qualities of service that an association may use, in the order of numbers.
+    /// Returns the qualities of service that an association may use, in the order of their ids.
     pub fn qos_of(&self, association: &Association) -> Vec<QosId> {
-        let mut chain: Vec<&Association> = self.chain(association).collect();
-        chain.reverse();
-        chain.into_iter().fold(Vec::new(), |above, one| one.qos.over(&above))
+        let chain: Vec<&Association> = self.chain(association).collect();
+        let mut allowed = Vec::new();
+        for level in chain.into_iter().rev() {
+            allowed = level.qos.over(&allowed);
+        }
+        allowed
     }
 
-    /// Quality of service of jobs that name none, as said for an association or above it.
+    /// Returns the default quality of service of an association, which it may inherit.
     pub fn default_qos_of(&self, association: &Association) -> Option<QosId> {
-        self.chain(association).find_map(|one| one.default_qos)
+        self.chain(association).find_map(|level| level.default_qos)
     }
 
-    /// What a user may do beyond own jobs.
+    /// Returns a user's rights in accounting. An unknown user has none.
     pub fn admin_level(&self, uid: u32) -> AdminLevel {
         self.user_of(uid).map_or(AdminLevel::None, |user| user.admin)
     }
 
-    /// True if the user coordinates the account or one above it.
+    /// Returns whether the user coordinates the account or one above it.
     pub fn coordinates(&self, uid: u32, account: &str) -> bool {
-        let Some(user) = self.user_of(uid).filter(|user| !user.coordinates.is_empty()) else { return false };
-        self.line(account).any(|one| user.coordinates.contains(&one.name))
+        let Some(user) = self.user_of(uid) else { return false };
+        !user.coordinates.is_empty() && self.line(account).any(|above| user.coordinates.contains(&above.name))
     }
 
-    /// The quality of service that is there from the start.
+    /// Returns the id of the quality of service [`NORMAL`], unless it was removed.
     pub fn normal_qos(&self) -> Option<QosId> {
         self.qos_named(NORMAL).map(|qos| qos.id)
     }
 
-    /// All records, as they travel.
+    /// Returns the records for sending to a client. The fields about the caller, the nodes and the jobs are left empty.
     pub fn view(&self, cluster: &str) -> BookView {
         BookView {
             cluster: cluster.to_owned(),
@@ -242,33 +245,36 @@ impl Book {
         }
     }
 
-    /// The records of a view.
+    /// Builds a book from the records that a client has received.
     pub fn from_view(view: &BookView) -> Self {
         let mut book = Self {
             counters: view.counters,
-            accounts: view.accounts.iter().map(|one| (one.name.clone(), one.clone())).collect(),
-            users: view.users.iter().map(|one| (one.name.clone(), one.clone())).collect(),
-            associations: view.associations.iter().map(|one| (one.id, one.clone())).collect(),
-            qos: view.qos.iter().map(|one| (one.id, one.clone())).collect(),
+            accounts: view.accounts.iter().map(|account| (account.name.clone(), account.clone())).collect(),
+            users: view.users.iter().map(|user| (user.name.clone(), user.clone())).collect(),
+            associations: view.associations.iter().map(|association| (association.id, association.clone())).collect(),
+            qos: view.qos.iter().map(|qos| (qos.id, qos.clone())).collect(),
             ..Self::default()
         };
         book.index();
         book
     }
 
-    /// Rebuilds what is derived.
+    /// Rebuilds the indexes from the records.
     pub(crate) fn index(&mut self) {
-        let place = |one: &Association| Place {
-            account: one.account.clone(),
-            user: one.user.clone(),
-            partition: one.partition.clone(),
-        };
-        self.places = self.associations.values().map(|one| (place(one), one.id)).collect();
-        self.qos_names = self.qos.values().map(|one| (one.name.clone(), one.id)).collect();
-        let pair = |one: &Shared<Account>| Some((one.parent.clone()?, one.name.clone()));
-        self.children = self.accounts.values().filter_map(pair).collect();
-        let owned = |one: &Shared<Association>| Some((one.user.clone()?, one.id));
-        self.of_user = self.associations.values().filter_map(owned).collect();
+        self.places.clear();
+        self.of_user.clear();
+        for association in self.associations.values() {
+            self.places.insert(Place::of(association), association.id);
+            if let Some(user) = &association.user {
+                self.of_user.insert((user.clone(), association.id));
+            }
+        }
+        self.qos_names = self.qos.values().map(|qos| (qos.name.clone(), qos.id)).collect();
+        self.children = self
+            .accounts
+            .values()
+            .filter_map(|account| Some((account.parent.clone()?, account.name.clone())))
+            .collect();
         self.uids = self.users.values().filter_map(|user| Some((user.uid?, user.name.clone()))).collect();
     }
 
@@ -331,11 +337,7 @@ impl Book {
 
     pub(super) fn drop_association(&mut self, id: AssocId) {
         let Some(old) = self.associations.remove(&id) else { return };
-        self.places.remove(&Place {
-            account: old.account.clone(),
-            user: old.user.clone(),
-            partition: old.partition.clone(),
-        });
+        self.places.remove(&Place::of(&old));
         if let Some(user) = &old.user {
             self.of_user.remove(&(user.clone(), id));
         }
@@ -355,20 +357,16 @@ impl Book {
         }
     }
 
-    /// What does not hold of the records, in words.
-    pub(crate) fn broken(&self) -> Option<&'static str> {
+    /// Describes the first invariant of the records that does not hold.
+    pub(crate) fn broken_invariant(&self) -> Option<&'static str> {
         let mut rebuilt = self.clone();
         rebuilt.index();
-        let known = |qos: &QosId| self.qos.contains_key(qos);
-        let rules = [
+        first_broken([
             ("the derived indexes differ from the records", rebuilt == *self),
             ("accounts without root", self.accounts.is_empty() || self.accounts.contains_key(ROOT)),
             (
                 "an account has no parent, or root has one",
-                self.accounts.values().all(|one| match &one.parent {
-                    Some(parent) => one.name != ROOT && self.accounts.contains_key(parent),
-                    None => one.name == ROOT,
-                }),
+                self.accounts().all(|account| self.has_valid_parent(account)),
             ),
             (
                 "an account is its own ancestor",
@@ -376,37 +374,50 @@ impl Book {
             ),
             (
                 "an account has no association",
-                self.accounts
-                    .keys()
-                    .all(|name| self.places.contains_key(&Place { account: name.clone(), ..Place::default() })),
+                self.accounts.keys().all(|name| self.places.contains_key(&Place::of_account(name))),
             ),
             (
                 "an association's account or user is not known",
-                self.associations.values().all(|one| {
-                    self.accounts.contains_key(&one.account)
-                        && one.user.as_ref().is_none_or(|user| self.users.contains_key(user))
-                        && one.id < self.counters.next_association
-                }),
+                self.associations_all().all(|association| self.has_valid_references(association)),
             ),
             (
                 "a default account is not an association of its user",
-                self.users.values().all(|user| {
-                    let has = |account: &String| self.associations_of(&user.name).any(|one| one.account == *account);
-                    user.default_account.as_ref().is_none_or(has)
-                }),
+                self.users().all(|user| self.has_valid_default_account(user)),
             ),
             (
                 "a coordinated account is not known",
-                self.users.values().all(|user| user.coordinates.iter().all(|one| self.accounts.contains_key(one))),
+                self.users().flat_map(|user| &user.coordinates).all(|account| self.accounts.contains_key(account)),
             ),
-            (
-                "a quality of service is not known",
-                self.associations.values().all(|one| {
-                    let lists = [one.qos.exactly.as_deref().unwrap_or_default(), &one.qos.added, &one.qos.removed];
-                    lists.into_iter().flatten().chain(&one.default_qos).all(known)
-                }) && self.qos.values().all(|one| one.preempt.iter().all(known) && one.id < self.counters.next_qos),
-            ),
-        ];
-        rules.into_iter().find(|(_, holds)| !holds).map(|(what, _)| what)
+            ("a quality of service is not known", self.all_qos_references_are_valid()),
+        ])
+    }
+
+    fn has_valid_parent(&self, account: &Account) -> bool {
+        match &account.parent {
+            Some(parent) => account.name != ROOT && self.accounts.contains_key(parent),
+            None => account.name == ROOT,
+        }
+    }
+
+    fn has_valid_references(&self, association: &Association) -> bool {
+        self.accounts.contains_key(&association.account)
+            && association.user.as_ref().is_none_or(|user| self.users.contains_key(user))
+            && association.id < self.counters.next_association
+    }
+
+    fn has_valid_default_account(&self, user: &User) -> bool {
+        user.default_account.as_ref().is_none_or(|account| self.is_member(&user.name, account))
+    }
+
+    /// Returns whether a user has an association with an account, for any partition.
+    pub(super) fn is_member(&self, user: &str, account: &str) -> bool {
+        self.associations_of(user).any(|association| association.account == account)
+    }
+
+    fn all_qos_references_are_valid(&self) -> bool {
+        let in_associations = self.associations_all().flat_map(|association| association.mentioned_qos());
+        let in_preemption = self.all_qos().flat_map(|qos| &qos.preempt);
+        in_associations.chain(in_preemption).all(|id| self.qos.contains_key(id))
+            && self.all_qos().all(|qos| qos.id < self.counters.next_qos)
     }
 }

@@ -1,31 +1,29 @@
-//! What may change accounting. Names only: numbers are given by `apply`.
+//! The changes of accounting records that `sacctmgr` requests. They refer to records by name, and ids are assigned when
+//! a change is applied.
 
 use minicbor::{Decode, Encode};
 
 use super::{
-    association::Fairshare,
+    association::{Association, Fairshare},
     limit::LimitEdit,
     qos::{PreemptMode, QosFlag},
     user::AdminLevel,
 };
 
-/// A value that may be taken away.
+/// A change to an optional setting: keep it, clear it or replace it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 pub enum Edit<T> {
-    /// Stays as it is.
     #[n(0)]
     #[default]
     Keep,
-    /// Away.
     #[n(1)]
     Clear,
-    /// Set.
     #[n(2)]
     To(#[n(0)] T),
 }
 
 impl<T: Clone> Edit<T> {
-    /// The new value.
+    /// Applies the change to a setting.
     pub fn apply(&self, to: &mut Option<T>) {
         match self {
             Self::Keep => {}
@@ -34,257 +32,218 @@ impl<T: Clone> Edit<T> {
         }
     }
 
-    /// True if nothing changes.
     pub fn is_keep(&self) -> bool {
         matches!(self, Self::Keep)
     }
 }
 
-/// A change of a list of names.
+/// A change of a list of qualities of service, by their names.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 pub enum QosListChange {
-    /// Stays.
     #[n(0)]
     #[default]
     Keep,
-    /// These and no others; none means what the account above has.
+    /// Replaces the list. For an association, an empty list means that it inherits that of the account above.
     #[n(1)]
     Exactly(#[n(0)] Vec<String>),
-    /// Some more, some less.
+    /// Adds and removes single entries.
     #[n(2)]
     Differ {
-        /// More.
         #[n(0)]
         add: Vec<String>,
-        /// Less.
         #[n(1)]
         remove: Vec<String>,
     },
 }
 
-/// Changes of an association.
+/// A change of an association. Fields mean what they mean in [`Association`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct RuleChange {
-    /// Shares.
     #[n(0)]
     pub fairshare: Option<Fairshare>,
-    /// Priority.
     #[cbor(n(1), default)]
     pub priority: Edit<u32>,
-    /// Limits.
     #[cbor(n(2), default, skip_if = "Vec::is_empty")]
     pub limits: Vec<LimitEdit>,
-    /// Qualities of service.
     #[cbor(n(3), default)]
     pub qos: QosListChange,
-    /// Quality of service of jobs that name none.
     #[cbor(n(4), default)]
     pub default_qos: Edit<String>,
 }
 
-/// Changes of a quality of service.
+/// A change of a quality of service. Fields mean what they mean in [`super::Qos`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct QosChange {
-    /// Description.
     #[n(0)]
     pub description: Option<String>,
-    /// Priority.
     #[n(1)]
     pub priority: Option<u32>,
-    /// Grace time, in seconds.
     #[n(2)]
     pub grace_s: Option<u32>,
-    /// Those that give way.
+    /// The qualities of service whose jobs may be preempted.
     #[cbor(n(3), default)]
     pub preempt: QosListChange,
-    /// How its jobs give way.
     #[n(4)]
     pub preempt_mode: Option<PreemptMode>,
-    /// Time before which they don't, in seconds.
     #[cbor(n(5), default)]
     pub preempt_exempt_s: Edit<u32>,
-    /// Flags instead of those that are set.
+    /// Replaces all flags, before `flags_add` and `flags_remove` are applied.
     #[n(6)]
     pub flags: Option<Vec<QosFlag>>,
-    /// Flags to set.
     #[cbor(n(7), default, skip_if = "Vec::is_empty")]
     pub flags_add: Vec<QosFlag>,
-    /// Flags to take away.
     #[cbor(n(8), default, skip_if = "Vec::is_empty")]
     pub flags_remove: Vec<QosFlag>,
-    /// Usage factor, in millionths.
     #[n(9)]
     pub usage_factor_millionths: Option<u64>,
-    /// Usage threshold, in millionths.
     #[cbor(n(10), default)]
     pub usage_threshold_millionths: Edit<u64>,
-    /// Limits.
     #[cbor(n(11), default, skip_if = "Vec::is_empty")]
     pub limits: Vec<LimitEdit>,
 }
 
-/// Which association.
+/// Identifies an association by its account, user and partition.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Default, Encode, Decode)]
 pub struct Place {
-    /// The account.
     #[n(0)]
     pub account: String,
-    /// The user; the account itself if not given.
+    /// `None` means the account's own association.
     #[n(1)]
     pub user: Option<String>,
-    /// The partition.
+    /// `None` means the association for all partitions.
     #[n(2)]
     pub partition: Option<String>,
 }
 
-/// One change. Several are done together or not at all.
+impl Place {
+    /// Returns the key of an account's own association.
+    pub(super) fn of_account(account: &str) -> Self {
+        Self { account: account.to_owned(), user: None, partition: None }
+    }
+
+    pub(super) fn of(association: &Association) -> Self {
+        let Association { account, user, partition, .. } = association;
+        Self { account: account.clone(), user: user.clone(), partition: partition.clone() }
+    }
+}
+
+/// One change of the records. The changes of one request are applied together or not at all.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Change {
-    /// The root account, its user and the first quality of service; nothing where they are there.
+    /// Creates the root account, its user and the first quality of service, unless they exist.
     #[n(0)]
     Found,
-    /// A new account, with its association.
+    /// Adds an account with its own association.
     #[n(1)]
     AddAccount {
-        /// Its name.
         #[n(0)]
         name: String,
-        /// Description.
         #[n(1)]
         description: String,
-        /// Organisation.
         #[n(2)]
         organization: String,
-        /// The account above; root if not given.
+        /// `None` means the root account.
         #[n(3)]
         parent: Option<String>,
     },
-    /// A new user, without any association yet.
+    /// Adds a user without any association.
     #[n(2)]
     AddUser {
-        /// The name.
         #[n(0)]
         name: String,
-        /// The number; the controller fills it in.
+        /// The user id, which the controller fills in.
         #[n(1)]
         uid: Option<u32>,
     },
-    /// A new association of a user. The user's first account becomes the default.
+    /// Adds an association of a user. The user's first account becomes the default.
     #[n(3)]
     AddAssociation {
-        /// Where.
         #[n(0)]
         place: Place,
     },
-    /// A new quality of service.
     #[n(4)]
     AddQos {
-        /// Its name.
         #[n(0)]
         name: String,
     },
-    /// A user coordinates an account.
+    /// Makes a user a coordinator of an account.
     #[n(5)]
     AddCoordinator {
-        /// The account.
         #[n(0)]
         account: String,
-        /// The user.
         #[n(1)]
         user: String,
     },
-    /// A user no longer coordinates an account.
+    /// Ends a user's role as a coordinator of an account.
     #[n(6)]
     RemoveCoordinator {
-        /// The account.
         #[n(0)]
         account: String,
-        /// The user.
         #[n(1)]
         user: String,
     },
-    /// Changes an association.
     #[n(7)]
     ChangeAssociation {
-        /// Where.
         #[n(0)]
         place: Place,
-        /// How.
         #[n(1)]
         change: Box<RuleChange>,
     },
-    /// Changes an account.
     #[n(8)]
     ChangeAccount {
-        /// Its name.
         #[n(0)]
         name: String,
-        /// Description.
         #[n(1)]
         description: Option<String>,
-        /// Organisation.
         #[n(2)]
         organization: Option<String>,
-        /// The account above.
         #[n(3)]
         parent: Option<String>,
     },
-    /// Changes a user.
     #[n(9)]
     ChangeUser {
-        /// The name.
         #[n(0)]
         name: String,
-        /// The number; the controller fills it in.
+        /// The user id, which the controller fills in.
         #[n(1)]
         uid: Option<u32>,
-        /// Account of jobs that name none.
         #[n(2)]
         default_account: Option<String>,
-        /// Rights.
         #[n(3)]
         admin: Option<AdminLevel>,
-        /// Workload key of jobs that name none.
         #[n(4)]
         default_wckey: Option<String>,
     },
-    /// Changes a quality of service.
     #[n(10)]
     ChangeQos {
-        /// Its name.
         #[n(0)]
         name: String,
-        /// How.
         #[n(1)]
         change: Box<QosChange>,
     },
-    /// An association of a user goes.
+    /// Removes an association of a user.
     #[n(11)]
     RemoveAssociation {
-        /// Where.
         #[n(0)]
         place: Place,
     },
-    /// A user goes, with all associations.
+    /// Removes a user and all their associations.
     #[n(12)]
     RemoveUser {
-        /// The name.
         #[n(0)]
         name: String,
     },
-    /// An account goes, with those below it and all associations.
+    /// Removes an account, the accounts below it and all their associations.
     #[n(13)]
     RemoveAccount {
-        /// Its name.
         #[n(0)]
         name: String,
     },
-    /// A quality of service goes.
+    /// Removes a quality of service, also from every list that names it.
     #[n(14)]
     RemoveQos {
-        /// Its name.
         #[n(0)]
         name: String,
     },

@@ -1,8 +1,9 @@
-//! A coordinator divides what an account has, and no more.
+//! Limits what a coordinator may grant to what the coordinated account has.
 //!
-//! [`crate::authz::decide_accounting`] decides which records a coordinator may touch. This module decides which values they may get,
-//! by comparing the records before and after a change. The bound is the *top account*: the highest account above the record that the
-//! caller coordinates. Limits on all jobs together (`Grp…`) need no check, because those of the top account hold besides.
+//! [`crate::authz::decide_accounting`] decides which records a coordinator may touch. This module decides which values
+//! they may get, by comparing the records before and after a change. The bound is the *top account*: the highest
+//! account above the record that the caller coordinates. Limits on all jobs together (`Grp…`) need no check, because
+//! those of the top account apply as well.
 
 use super::{AdminLevel, Association, Book, Change, Fairshare, Limit, Rule, change::Place};
 use crate::{Refusal, State, authz::decide_accounting, command::Identity};
@@ -40,14 +41,16 @@ impl Book {
         if is_allowed { Ok(()) } else { Err(Refusal::AccessDenied) }
     }
 
+    /// Returns the association of the highest account at or above `account` that the user coordinates.
     fn top_account(&self, uid: u32, account: &str) -> Option<&Association> {
         let coordinated = &self.user_of(uid)?.coordinates;
         let top = self.line(account).filter(|above| coordinated.contains(&above.name)).last()?;
-        Some(self.at(&Place { account: top.name.clone(), ..Place::default() })?)
+        self.of_account(&top.name)
     }
 
     fn may_change_association(&self, uid: u32, place: &Place, after: &Self) -> bool {
-        let (Some(old), Some(new)) = (self.at(place), after.at(place)) else { return false };
+        let Some(old) = self.at(place) else { return false };
+        let Some(new) = after.at(place) else { return false };
         if old == new {
             return true;
         }
@@ -79,6 +82,7 @@ impl Book {
         sources.iter().any(|source| after.priority_of(association) <= self.priority_of(source))
     }
 
+    /// Returns the value of a limit that an association has or inherits, or `u64::MAX` if it has none.
     fn maximum_of(&self, association: &Association, wanted: &Limit) -> u64 {
         let mut limits = self.chain(association).flat_map(|above| above.limits.iter());
         limits.find(|(limit, _)| *limit == wanted).map_or(u64::MAX, |(_, value)| value)
@@ -88,13 +92,15 @@ impl Book {
         self.chain(association).find_map(|above| above.priority).unwrap_or(0)
     }
 
-    /// An account that left its top account would shed that account's limits and usage.
+    /// Returns whether an account stays under its top account. One that left would shed that account's limits and
+    /// usage.
     fn may_move_account(&self, uid: u32, name: &str, parent: &str) -> bool {
         self.top_account(uid, name) == self.top_account(uid, parent)
     }
 
     fn may_remove_user(&self, uid: u32, name: &str) -> bool {
-        let (Some(caller), Some(user)) = (self.user_of(uid), self.user(name)) else { return false };
+        let Some(caller) = self.user_of(uid) else { return false };
+        let Some(user) = self.user(name) else { return false };
         !caller.coordinates.is_empty()
             && user.admin == AdminLevel::None
             && user.coordinates.iter().all(|account| self.coordinates(uid, account))

@@ -1,11 +1,10 @@
-//! What can be limited: a rule, for some of them a resource, and a number.
+//! Limits. Each consists of a rule, a number and, for some rules, a resource.
 
 use minicbor::{Decode, Encode};
 
-/// A resource that is counted.
+/// A trackable resource, which Slurm calls TRES.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub enum Tres {
-    /// CPUs.
     #[n(0)]
     Cpu,
     /// Memory, in MiB.
@@ -14,7 +13,6 @@ pub enum Tres {
     /// Energy, in joules.
     #[n(2)]
     Energy,
-    /// Nodes.
     #[n(3)]
     Node,
     /// The weighted sum that is billed.
@@ -26,56 +24,45 @@ pub enum Tres {
     /// Virtual memory, in MiB.
     #[n(6)]
     Vmem,
-    /// Memory pages.
     #[n(7)]
     Pages,
     /// A generic resource.
     #[n(8)]
     Gres {
-        /// Such as `gpu`.
+        /// The name, such as `gpu`.
         #[n(0)]
         name: String,
-        /// Such as `a100`; every type if not given.
+        /// The type, such as `a100`. `None` counts all types.
         #[n(1)]
         kind: Option<String>,
     },
-    /// A licence.
     #[n(9)]
     License(#[n(0)] String),
 }
 
-/// The sort of a resource, as reasons tell it.
+/// The class of a resource, as far as a job's pending reason distinguishes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum TresClass {
-    /// CPUs.
     #[n(0)]
     Cpu,
-    /// Memory.
     #[n(1)]
     Memory,
-    /// Energy.
     #[n(2)]
     Energy,
-    /// Nodes.
     #[n(3)]
     Node,
-    /// Billing.
     #[n(4)]
     Billing,
-    /// Generic resources.
     #[n(5)]
     Gres,
-    /// Licences.
     #[n(6)]
     License,
-    /// Anything else.
     #[n(7)]
     Other,
 }
 
 impl Tres {
-    /// Its sort.
     pub fn class(&self) -> TresClass {
         match self {
             Self::Cpu => TresClass::Cpu,
@@ -90,92 +77,95 @@ impl Tres {
     }
 }
 
-/// What is limited. Those of all jobs together begin with `Grp`; the unit stands last where it is a time.
+/// What a limit restricts.
+///
+/// Rules that begin with `Grp` apply to all jobs of an association and those below it together, or to all jobs of a
+/// quality of service. Rules that end in `Min` are in minutes. An accruing job is one whose age raises its priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Rule {
-    /// Running jobs of all together.
+    /// The number of running jobs.
     #[n(0)]
     GrpJobs,
-    /// Jobs that gain age, of all together.
+    /// The number of accruing jobs.
     #[n(1)]
     GrpJobsAccrue,
-    /// Jobs that have not ended, of all together.
+    /// The number of jobs that have not ended.
     #[n(2)]
     GrpSubmit,
-    /// Time used by all together, in minutes.
+    /// The run time that has been used.
     #[n(3)]
     GrpWallMin,
-    /// A resource held by all together.
+    /// The amount of a resource that running jobs hold.
     #[n(4)]
     GrpTres,
-    /// A resource used over time by all together, in minutes of it.
+    /// The amount of a resource that has been used, multiplied by the time.
     #[n(5)]
     GrpTresMin,
-    /// What running jobs of all together may still use, in minutes of the resource.
+    /// The amount of a resource that running jobs hold, multiplied by their remaining time.
     #[n(6)]
     GrpTresRunMin,
-    /// Running jobs of one association.
+    /// The number of running jobs of one association.
     #[n(7)]
     MaxJobs,
-    /// Jobs of one association that gain age.
+    /// The number of accruing jobs of one association.
     #[n(8)]
     MaxJobsAccrue,
-    /// Jobs of one association that have not ended.
+    /// The number of jobs of one association that have not ended.
     #[n(9)]
     MaxSubmit,
-    /// Limit of a job's time, in minutes.
+    /// The time limit of one job.
     #[n(10)]
     MaxWallMin,
-    /// A resource of one job.
+    /// The amount of a resource for one job.
     #[n(11)]
     MaxTres,
-    /// A resource of one job on each node.
+    /// The amount of a resource for one job on each node.
     #[n(12)]
     MaxTresPerNode,
-    /// A resource times the limit of one job, in minutes of it.
+    /// The amount of a resource for one job, multiplied by its time limit.
     #[n(13)]
     MaxTresMin,
-    /// Smallest request of a job.
+    /// The least amount of a resource that a job must ask for.
     #[n(14)]
     MinTres,
-    /// Priority that a job needs to be looked at.
+    /// The priority that a job needs to be considered.
     #[n(15)]
     MinPriority,
-    /// Running jobs of each user.
+    /// The number of running jobs of each user.
     #[n(16)]
     MaxJobsPerUser,
-    /// Jobs of each user that gain age.
+    /// The number of accruing jobs of each user.
     #[n(17)]
     MaxJobsAccruePerUser,
-    /// Jobs of each user that have not ended.
+    /// The number of jobs of each user that have not ended.
     #[n(18)]
     MaxSubmitPerUser,
-    /// A resource held by each user.
+    /// The amount of a resource that each user's jobs hold.
     #[n(19)]
     MaxTresPerUser,
-    /// What running jobs of each user may still use, in minutes of the resource.
+    /// The same as `GrpTresRunMin`, for each user.
     #[n(20)]
     MaxTresRunMinPerUser,
-    /// Running jobs of each account.
+    /// The number of running jobs of each account.
     #[n(21)]
     MaxJobsPerAccount,
-    /// Jobs of each account that gain age.
+    /// The number of accruing jobs of each account.
     #[n(22)]
     MaxJobsAccruePerAccount,
-    /// Jobs of each account that have not ended.
+    /// The number of jobs of each account that have not ended.
     #[n(23)]
     MaxSubmitPerAccount,
-    /// A resource held by each account.
+    /// The amount of a resource that each account's jobs hold.
     #[n(24)]
     MaxTresPerAccount,
-    /// What running jobs of each account may still use, in minutes of the resource.
+    /// The same as `GrpTresRunMin`, for each account.
     #[n(25)]
     MaxTresRunMinPerAccount,
 }
 
 impl Rule {
-    /// True for rules that hold for one resource each.
+    /// Returns whether the rule is set separately for each resource.
     pub fn of_tres(self) -> bool {
         use Rule::*;
         matches!(
@@ -194,7 +184,7 @@ impl Rule {
         )
     }
 
-    /// True for rules of an association that those below it take over where they say nothing of their own.
+    /// Returns whether an association inherits this rule from those above it, unless it sets the rule itself.
     pub fn is_inherited(self) -> bool {
         use Rule::*;
         matches!(
@@ -204,45 +194,42 @@ impl Rule {
     }
 }
 
-/// A rule, and its resource where it has one.
+/// Identifies a limit, without its value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct Limit {
-    /// The rule.
     #[n(0)]
     pub rule: Rule,
-    /// The resource.
+    /// The resource, for rules that are set for each resource.
     #[n(1)]
     pub tres: Option<Tres>,
 }
 
-/// A limit to set or to take away. One without a resource takes all of its rule away.
+/// Sets or removes a limit.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct LimitEdit {
-    /// Which.
     #[n(0)]
     pub limit: Limit,
-    /// To what; away if not given.
+    /// `None` removes the limit. If `limit` names no resource, it removes the rule for all resources.
     #[n(1)]
     pub value: Option<u64>,
 }
 
-/// Limits that are set, in order.
+/// A set of limits with their values, sorted by rule and resource.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(transparent)]
 pub struct Limits(#[n(0)] Vec<(Limit, u64)>);
 
 impl Limits {
-    /// True if nothing is limited.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The number of a rule without a resource.
+    /// Returns the value of a rule that has no resource.
     pub fn plain(&self, rule: Rule) -> Option<u64> {
         self.of(rule).next().map(|(_, value)| value)
     }
 
-    /// All limits of a rule, in the order of resources.
+    /// Returns all limits of a rule, in the order of their resources.
     pub fn of(&self, rule: Rule) -> impl Iterator<Item = (Option<&Tres>, u64)> {
         let from = self.0.partition_point(|(limit, _)| limit.rule < rule);
         self.0[from..]
@@ -251,32 +238,31 @@ impl Limits {
             .map(|(limit, value)| (limit.tres.as_ref(), *value))
     }
 
-    /// All limits.
     pub fn iter(&self) -> impl Iterator<Item = (&Limit, u64)> {
         self.0.iter().map(|(limit, value)| (limit, *value))
     }
 
-    /// Sets or takes away.
+    /// Applies the edits in their order.
     pub fn edit(&mut self, edits: &[LimitEdit]) {
         for LimitEdit { limit, value } in edits {
-            let place = self.0.binary_search_by(|(have, _)| have.cmp(limit));
-            match (place, value) {
-                (Ok(at), Some(value)) => self.0[at].1 = *value,
-                (Err(at), Some(value)) => self.0.insert(at, (limit.clone(), *value)),
-                (_, None) if limit.tres.is_none() => self.0.retain(|(have, _)| have.rule != limit.rule),
-                (Ok(at), None) => {
-                    self.0.remove(at);
+            let position = self.0.binary_search_by(|(existing, _)| existing.cmp(limit));
+            match (position, value) {
+                (Ok(index), Some(value)) => self.0[index].1 = *value,
+                (Err(index), Some(value)) => self.0.insert(index, (limit.clone(), *value)),
+                (_, None) if limit.tres.is_none() => self.0.retain(|(existing, _)| existing.rule != limit.rule),
+                (Ok(index), None) => {
+                    self.0.remove(index);
                 }
                 (Err(_), None) => {}
             }
         }
     }
 
-    /// Takes over what `above` says of inherited rules and this does not.
+    /// Adds the inherited limits of `above` that are not set here.
     pub fn inherit(&mut self, above: &Self) {
         for (limit, value) in above.0.iter().filter(|(limit, _)| limit.rule.is_inherited()) {
-            if let Err(at) = self.0.binary_search_by(|(have, _)| have.cmp(limit)) {
-                self.0.insert(at, (limit.clone(), *value));
+            if let Err(index) = self.0.binary_search_by(|(existing, _)| existing.cmp(limit)) {
+                self.0.insert(index, (limit.clone(), *value));
             }
         }
     }

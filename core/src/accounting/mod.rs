@@ -1,17 +1,18 @@
-//! Accounts, users, associations and qualities of service: who is charged for a job, and which limits hold for it.
+//! Accounts, users, associations and qualities of service: who is charged for a job, and which limits apply to it.
 //!
-//! An association is the place of a user in an account, perhaps for one partition only; each account has one of its own, without
-//! a user. Limits that an association does not say come from its account, then from that one's parent.
+//! Accounts form a tree under [`ROOT`]. An association is a user's membership in an account, possibly for one partition
+//! only. Each account also has an association of its own, without a user. An association inherits the limits that it
+//! does not set from its account, then from that account's parent, and so on.
 //!
-//! | module | noun |
+//! | module | contents |
 //! | --- | --- |
 //! | [`account`], [`user`], [`association`], [`qos`] | the records |
-//! | [`limit`] | what can be limited, and to how much |
-//! | [`book`] | all records together, and how they are found |
-//! | [`change`], `apply` | what may change them, and how |
+//! | [`limit`] | the resources and rules that limits consist of |
+//! | [`book`] | all records together, with their indexes |
+//! | [`change`], `apply` | the changes of records, and how they are applied |
 //! | `delegation` | how much a coordinator may grant |
-//! | [`usage`] | what jobs use, counted as they come and go |
-//! | [`policy`] | what of it keeps a job from being taken or started |
+//! | [`usage`] | the counters of what jobs use |
+//! | [`policy`] | the checks of jobs against limits, at submission and at start |
 
 pub mod account;
 mod apply;
@@ -35,7 +36,7 @@ pub use qos::{PreemptMode, Qos, QosFlag};
 pub use usage::{Charge, Holder, Used};
 pub use user::{AdminLevel, User};
 
-/// The account above all others; it and its user are there from the start.
+/// The name of the top account and of its user. Both exist as soon as accounting is used.
 pub const ROOT: &str = "root";
-/// The quality of service that is there from the start.
+/// The name of the quality of service that exists as soon as accounting is used.
 pub const NORMAL: &str = "normal";

@@ -1,5 +1,10 @@
-//! What of accounting keeps a job from being taken or started. A limit of the quality of service stands before the same limit of
-//! the association. Those of a partition's quality of service hold besides.
+//! Checks jobs against the limits of accounting, when they are submitted and when they are about to start.
+//!
+//! Three kinds of limit are checked: on the number of jobs in a group, on the size of a single job, and on the
+//! resources that a group holds. Within each kind, the quality of service is checked before the associations, and a
+//! limit that it sets replaces the association's corresponding limit. The limits of a partition's quality of service
+//! apply as well. The first limit that is exceeded becomes the job's reason, so the order of the checks is visible to
+//! users.
 
 use std::collections::BTreeMap;
 
@@ -7,239 +12,321 @@ use minicbor::{Decode, Encode};
 
 use super::{
     Association, Limits, Qos, QosFlag, Rule, Tres, TresClass,
-    usage::{Charge, Holder, Used, asked, by_starting},
+    usage::{Charge, Holder, Used, asked, usage_of_start},
 };
 use crate::{
-    Refusal, State, TimeLimit,
+    QosId, Refusal, State, TimeLimit,
     job::{Job, Owner},
     spec::JobSpec,
 };
 
-/// A limit that a job is over.
+/// A limit that a job exceeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Policy {
-    /// Of the quality of service, else of an association.
+    /// `true` for a limit of a quality of service, `false` for one of an association.
     #[n(0)]
     pub of_qos: bool,
-    /// The rule.
     #[n(1)]
     pub rule: Rule,
-    /// The resource.
+    /// The class of the resource, if the rule is about one.
     #[n(2)]
     pub tres: Option<TresClass>,
 }
 
-/// Whom a submission is charged to, with the names to show.
+/// The charge of a submission, with the names of its account and its quality of service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Charged {
-    /// Numbers.
     pub charge: Charge,
-    /// The account.
     pub account: Option<String>,
-    /// The quality of service.
     pub qos: Option<String>,
 }
 
-/// What a plan started: counted on top of what the state has.
+/// The usage of the jobs that a plan has started so far. It counts in addition to the usage in the state.
 #[derive(Debug, Clone, Default)]
 pub struct Tally(BTreeMap<Holder, Used>);
 
 impl Tally {
-    /// Counts a job that starts.
+    /// Counts a job that the plan starts.
     pub fn start(&mut self, state: &State, job: &Job) {
-        let Some(charge) = job.charge.filter(|_| state.settings.enforce.limits) else { return };
-        let own = by_starting(state, job);
+        let Some(charge) = state.enforced_charge(job) else { return };
+        let usage = usage_of_start(state, job);
         for holder in state.holders(job, charge) {
-            self.0.entry(holder).or_default().add(&own);
+            self.0.entry(holder).or_default().add(&usage);
         }
     }
 }
 
-/// The records whose limits hold for a job.
-struct Bounds<'a> {
-    qos: Option<&'a Qos>,
-    chain: Vec<&'a Association>,
-    /// The association's own limits and those that it takes over.
-    own: Limits,
-    charge: Charge,
-    uid: u32,
+/// Which jobs a limit on their number counts.
+#[derive(Clone, Copy)]
+enum JobCount {
+    Running,
+    Submitted,
 }
 
-/// How many a limit is looked at with.
-struct Ask<'a> {
+impl JobCount {
+    fn of(self, used: &Used) -> u64 {
+        match self {
+            Self::Running => used.jobs,
+            Self::Submitted => used.submitted,
+        }
+    }
+}
+
+/// A group of jobs within a quality of service, with the rules that limit it.
+struct QosGroup {
+    holder: Holder,
+    running_rule: Rule,
+    submitted_rule: Rule,
+    tres_rule: Rule,
+}
+
+/// An increase of usage that is tested against limits, together with the usage that exists already.
+struct UsageIncrease<'a> {
     state: &'a State,
     tally: Option<&'a Tally>,
-    more: &'a Used,
+    added: &'a Used,
 }
 
-impl Ask<'_> {
-    fn have(&self, holder: &Holder, of: impl Fn(&Used) -> u64) -> u64 {
-        let started = self.tally.and_then(|tally| tally.0.get(holder));
-        self.state.used(holder).map_or(0, &of).saturating_add(started.map_or(0, &of))
+impl UsageIncrease<'_> {
+    /// Returns whether a group would exceed `limit` after the increase. `measure` selects the number to compare.
+    fn exceeds(&self, holder: &Holder, limit: Option<u64>, measure: impl Fn(&Used) -> u64) -> bool {
+        let Some(limit) = limit else { return false };
+        let in_state = self.state.used(holder).map_or(0, &measure);
+        let in_plan = self.tally.and_then(|tally| tally.0.get(holder)).map_or(0, &measure);
+        in_state.saturating_add(in_plan).saturating_add(measure(self.added)) > limit
     }
 
-    fn over(&self, holder: &Holder, limit: Option<u64>, of: impl Fn(&Used) -> u64) -> bool {
-        limit.is_some_and(|limit| self.have(holder, &of).saturating_add(of(self.more)) > limit)
+    /// Returns whether the increase includes a resource and takes a group over its limit of that resource.
+    fn exceeds_tres(&self, holder: &Holder, tres: &Tres, limit: u64) -> bool {
+        self.added.tres(tres) > 0 && self.exceeds(holder, Some(limit), |used| used.tres(tres))
+    }
+}
+
+/// The size of a single job.
+struct JobSize<'a> {
+    tres: &'a BTreeMap<Tres, u64>,
+    nodes: u64,
+    /// The time limit. It is `None` if a submission names none, and `u64::MAX` if it is unlimited.
+    minutes: Option<u64>,
+}
+
+impl<'a> JobSize<'a> {
+    fn new(tres: &'a BTreeMap<Tres, u64>, spec: &JobSpec, time_limit: Option<TimeLimit>) -> Self {
+        let minutes = time_limit.map(|limit| limit.seconds().map_or(u64::MAX, |seconds| seconds.div_ceil(60)));
+        Self { tres, nodes: u64::from(spec.nodes_min()), minutes }
     }
 
-    /// The first resource of a rule that would be over.
-    fn tres_over(
+    fn violates(&self, rule: Rule, tres: &Tres, limit: u64) -> bool {
+        let amount = self.tres.get(tres).copied().unwrap_or(0);
+        match rule {
+            Rule::MaxTresPerNode => amount.div_ceil(self.nodes.max(1)) > limit,
+            Rule::MaxTresMin => self.minutes.is_some_and(|minutes| amount.saturating_mul(minutes) > limit),
+            Rule::MinTres => amount < limit,
+            _ => amount > limit,
+        }
+    }
+
+    /// Returns the first of `limits` that the job violates, among those for which `applies` holds.
+    fn first_violated(
         &self,
-        holder: &Holder,
         limits: &Limits,
-        rule: Rule,
-        skip: &dyn Fn(&Tres) -> bool,
-    ) -> Option<TresClass> {
-        limits.of(rule).find_map(|(tres, limit)| {
-            let tres = tres.filter(|tres| !skip(tres) && self.more.tres(tres) > 0)?;
-            self.over(holder, Some(limit), |used| used.tres(tres)).then(|| tres.class())
-        })
-    }
-}
-
-impl<'a> Bounds<'a> {
-    fn new(state: &'a State, charge: Charge, uid: u32) -> Self {
-        let association = charge.association.and_then(|id| state.book.association(id));
-        let chain: Vec<&Association> = association.into_iter().flat_map(|one| state.book.chain(one)).collect();
-        let own = association.map(|one| state.book.limits_of(one)).unwrap_or_default();
-        let qos = charge.qos.and_then(|id| state.book.qos(id)).map(|qos| &**qos);
-        Self { qos, chain, own, charge, uid }
-    }
-
-    /// Holders in the quality of service with their limits: the whole, each account, each user.
-    fn in_qos(&self) -> Vec<(Holder, &'a Limits, [Rule; 3])> {
-        let Some(qos) = self.qos else { return Vec::new() };
-        let account = self.chain.first().map(|one| one.account.clone()).unwrap_or_default();
-        vec![
-            (Holder::Qos(qos.id), &qos.limits, [Rule::GrpJobs, Rule::GrpSubmit, Rule::GrpTres]),
-            (
-                Holder::QosAccount(qos.id, account),
-                &qos.limits,
-                [Rule::MaxJobsPerAccount, Rule::MaxSubmitPerAccount, Rule::MaxTresPerAccount],
-            ),
-            (
-                Holder::QosUser(qos.id, self.uid),
-                &qos.limits,
-                [Rule::MaxJobsPerUser, Rule::MaxSubmitPerUser, Rule::MaxTresPerUser],
-            ),
-        ]
-    }
-
-    /// True where the quality of service says something in place of the association.
-    fn qos_says(&self, rule: Rule, tres: Option<&Tres>) -> bool {
-        let instead = match rule {
-            Rule::MaxJobs => [Rule::MaxJobsPerUser, Rule::MaxJobsPerAccount],
-            Rule::MaxSubmit => [Rule::MaxSubmitPerUser, Rule::MaxSubmitPerAccount],
-            other => [other, other],
-        };
-        self.qos.is_some_and(|qos| {
-            let said = |rule| qos.limits.of(rule).any(|(of, _)| of == tres);
-            instead.into_iter().any(said)
-        })
-    }
-
-    /// The first limit on the number of jobs that would be passed: of those that run, or of those that are there.
-    fn jobs_over(&self, ask: &Ask<'_>, submits: bool) -> Option<Policy> {
-        let count = |used: &Used| if submits { used.submitted } else { used.jobs };
-        let policy = |of_qos, rule| Policy { of_qos, rule, tres: None };
-        for (holder, limits, [jobs, submit, _]) in self.in_qos() {
-            let rule = if submits { submit } else { jobs };
-            if ask.over(&holder, limits.plain(rule), count) {
-                return Some(policy(true, rule));
-            }
+        applies: impl Fn(Rule, Option<&Tres>) -> bool,
+    ) -> Option<(Rule, Option<TresClass>)> {
+        if let Some(max) = limits.plain(Rule::MaxWallMin)
+            && self.minutes.is_some_and(|minutes| minutes > max)
+            && applies(Rule::MaxWallMin, None)
+        {
+            return Some((Rule::MaxWallMin, None));
         }
-        let (grp, max) = if submits { (Rule::GrpSubmit, Rule::MaxSubmit) } else { (Rule::GrpJobs, Rule::MaxJobs) };
-        for one in &self.chain {
-            if !self.qos_says(grp, None) && ask.over(&Holder::Association(one.id), one.limits.plain(grp), count) {
-                return Some(policy(false, grp));
-            }
-        }
-        let own = self.charge.association.map(Holder::Association)?;
-        let over = !self.qos_says(max, None) && ask.over(&own, self.own.plain(max), count);
-        over.then(|| policy(false, max))
-    }
-
-    /// The first limit of the job alone that it is over, whatever others do.
-    fn job_over(&self, asked: &BTreeMap<Tres, u64>, nodes: u64, time: Option<TimeLimit>) -> Option<Policy> {
-        let minutes = time.map(|limit| limit.seconds().map_or(u64::MAX, |seconds| seconds.div_ceil(60)));
-        let both = [(true, self.qos.map(|qos| &qos.limits)), (false, Some(&self.own))];
-        for (of_qos, limits) in both.into_iter().filter_map(|(of_qos, limits)| Some((of_qos, limits?))) {
-            let counts = |rule, tres: Option<&Tres>| of_qos || !self.qos_says(rule, tres);
-            let wall = limits.plain(Rule::MaxWallMin).zip(minutes).is_some_and(|(most, asks)| asks > most);
-            if wall && counts(Rule::MaxWallMin, None) {
-                return Some(Policy { of_qos, rule: Rule::MaxWallMin, tres: None });
-            }
-            for rule in [Rule::MaxTres, Rule::MaxTresPerNode, Rule::MaxTresMin, Rule::MinTres] {
-                for (tres, limit) in limits.of(rule) {
-                    let Some(tres) = tres.filter(|tres| counts(rule, Some(tres))) else { continue };
-                    let asks = asked.get(tres).copied().unwrap_or(0);
-                    let over = match rule {
-                        Rule::MaxTresPerNode => asks.div_ceil(nodes.max(1)) > limit,
-                        Rule::MaxTresMin => minutes.is_some_and(|minutes| asks.saturating_mul(minutes) > limit),
-                        Rule::MinTres => asks < limit,
-                        _ => asks > limit,
-                    };
-                    if over {
-                        return Some(Policy { of_qos, rule, tres: Some(tres.class()) });
-                    }
+        for rule in [Rule::MaxTres, Rule::MaxTresPerNode, Rule::MaxTresMin, Rule::MinTres] {
+            for (tres, limit) in limits.of(rule) {
+                let Some(tres) = tres else { continue };
+                if applies(rule, Some(tres)) && self.violates(rule, tres, limit) {
+                    return Some((rule, Some(tres.class())));
                 }
             }
         }
         None
     }
+}
 
-    /// The first limit on what is held together that would be passed.
-    fn tres_over(&self, ask: &Ask<'_>) -> Option<Policy> {
-        for (holder, limits, [_, _, rule]) in self.in_qos() {
-            if let Some(class) = ask.tres_over(&holder, limits, rule, &|_| false) {
-                return Some(Policy { of_qos: true, rule, tres: Some(class) });
+/// The records whose limits apply to one charge of a job.
+struct ApplicableLimits<'a> {
+    qos: Option<&'a Qos>,
+    /// The job's association and those above it.
+    chain: Vec<&'a Association>,
+    /// The limits of the job's association, including those that it inherits.
+    association_limits: Limits,
+    charge: Charge,
+    uid: u32,
+}
+
+impl<'a> ApplicableLimits<'a> {
+    fn new(state: &'a State, charge: Charge, uid: u32) -> Self {
+        let book = &state.book;
+        let (chain, association_limits) = match charge.association.and_then(|id| book.association(id)) {
+            Some(association) => (book.chain(association).collect(), book.limits_of(association)),
+            None => (Vec::new(), Limits::default()),
+        };
+        let qos = charge.qos.and_then(|id| book.qos(id)).map(|qos| &**qos);
+        Self { qos, chain, association_limits, charge, uid }
+    }
+
+    /// Returns the job's groups in a quality of service: all of its jobs, those of the account, and those of the user.
+    fn qos_groups(&self, qos: &Qos) -> [QosGroup; 3] {
+        let account = self.chain.first().map(|association| association.account.clone()).unwrap_or_default();
+        [
+            QosGroup {
+                holder: Holder::Qos(qos.id),
+                running_rule: Rule::GrpJobs,
+                submitted_rule: Rule::GrpSubmit,
+                tres_rule: Rule::GrpTres,
+            },
+            QosGroup {
+                holder: Holder::QosAccount(qos.id, account),
+                running_rule: Rule::MaxJobsPerAccount,
+                submitted_rule: Rule::MaxSubmitPerAccount,
+                tres_rule: Rule::MaxTresPerAccount,
+            },
+            QosGroup {
+                holder: Holder::QosUser(qos.id, self.uid),
+                running_rule: Rule::MaxJobsPerUser,
+                submitted_rule: Rule::MaxSubmitPerUser,
+                tres_rule: Rule::MaxTresPerUser,
+            },
+        ]
+    }
+
+    /// Returns whether the quality of service sets a limit that replaces this limit of an association.
+    fn qos_overrides(&self, rule: Rule, tres: Option<&Tres>) -> bool {
+        let Some(qos) = self.qos else { return false };
+        let replacements: &[Rule] = match rule {
+            Rule::MaxJobs => &[Rule::MaxJobsPerUser, Rule::MaxJobsPerAccount],
+            Rule::MaxSubmit => &[Rule::MaxSubmitPerUser, Rule::MaxSubmitPerAccount],
+            _ => &[rule],
+        };
+        replacements.iter().flat_map(|rule| qos.limits.of(*rule)).any(|(limited, _)| limited == tres)
+    }
+
+    /// Returns the first limit on a number of jobs that the increase would exceed.
+    fn exceeded_job_count(&self, increase: &UsageIncrease<'_>, count: JobCount) -> Option<Policy> {
+        if let Some(qos) = self.qos {
+            for group in self.qos_groups(qos) {
+                let rule = match count {
+                    JobCount::Running => group.running_rule,
+                    JobCount::Submitted => group.submitted_rule,
+                };
+                if increase.exceeds(&group.holder, qos.limits.plain(rule), |used| count.of(used)) {
+                    return Some(Policy { of_qos: true, rule, tres: None });
+                }
             }
         }
-        let rule = Rule::GrpTres;
-        self.chain.iter().find_map(|one| {
-            let skip = |tres: &Tres| self.qos_says(rule, Some(tres));
-            let class = ask.tres_over(&Holder::Association(one.id), &one.limits, rule, &skip)?;
-            Some(Policy { of_qos: false, rule, tres: Some(class) })
-        })
+        let (group_rule, own_rule) = match count {
+            JobCount::Running => (Rule::GrpJobs, Rule::MaxJobs),
+            JobCount::Submitted => (Rule::GrpSubmit, Rule::MaxSubmit),
+        };
+        if !self.qos_overrides(group_rule, None) {
+            for association in &self.chain {
+                let limit = association.limits.plain(group_rule);
+                if increase.exceeds(&Holder::Association(association.id), limit, |used| count.of(used)) {
+                    return Some(Policy { of_qos: false, rule: group_rule, tres: None });
+                }
+            }
+        }
+        let holder = Holder::Association(self.charge.association?);
+        let is_exceeded = !self.qos_overrides(own_rule, None)
+            && increase.exceeds(&holder, self.association_limits.plain(own_rule), |used| count.of(used));
+        is_exceeded.then_some(Policy { of_qos: false, rule: own_rule, tres: None })
+    }
+
+    /// Returns the first limit for a single job that a job of this size violates, whatever other jobs do.
+    fn exceeded_job_size(&self, size: &JobSize<'_>) -> Option<Policy> {
+        if let Some(qos) = self.qos
+            && let Some((rule, tres)) = size.first_violated(&qos.limits, |_, _| true)
+        {
+            return Some(Policy { of_qos: true, rule, tres });
+        }
+        let (rule, tres) =
+            size.first_violated(&self.association_limits, |rule, tres| !self.qos_overrides(rule, tres))?;
+        Some(Policy { of_qos: false, rule, tres })
+    }
+
+    /// Returns the first limit on the resources of a group that the increase would exceed.
+    fn exceeded_group_tres(&self, increase: &UsageIncrease<'_>) -> Option<Policy> {
+        if let Some(qos) = self.qos {
+            for group in self.qos_groups(qos) {
+                for (tres, limit) in qos.limits.of(group.tres_rule) {
+                    let Some(tres) = tres else { continue };
+                    if increase.exceeds_tres(&group.holder, tres, limit) {
+                        return Some(Policy { of_qos: true, rule: group.tres_rule, tres: Some(tres.class()) });
+                    }
+                }
+            }
+        }
+        for association in &self.chain {
+            for (tres, limit) in association.limits.of(Rule::GrpTres) {
+                let Some(tres) = tres else { continue };
+                if !self.qos_overrides(Rule::GrpTres, Some(tres))
+                    && increase.exceeds_tres(&Holder::Association(association.id), tres, limit)
+                {
+                    return Some(Policy { of_qos: false, rule: Rule::GrpTres, tres: Some(tres.class()) });
+                }
+            }
+        }
+        None
     }
 }
 
 impl State {
-    /// Whom a submission would be charged to; `None` where there are no accounts at all.
+    /// Returns whom a submission would be charged to, or `None` if there are no accounts at all.
     ///
-    /// # Errors
-    /// The account or the quality of service is not known, or not for this user where that is enforced.
+    /// An unknown quality of service is always refused. An account or a quality of service that is not the user's is
+    /// refused if the settings enforce that.
     pub fn charged(&self, owner: &Owner, spec: &JobSpec) -> Result<Option<Charged>, Refusal> {
         if !self.book.is_founded() {
             return Ok(None);
         }
         let user = self.book.user(&owner.user.to_lowercase());
-        let named = spec.account.as_ref().filter(|name| !name.is_empty()).map(|name| name.to_lowercase());
-        let account = named.or_else(|| user?.default_account.clone());
+        let account = match &spec.account {
+            Some(name) if !name.is_empty() => Some(name.to_lowercase()),
+            _ => user.and_then(|user| user.default_account.clone()),
+        };
         let partition = spec.partitions.first().or_else(|| self.default_partition().map(|partition| &partition.name));
-        let association = account
-            .as_deref()
-            .zip(user)
-            .and_then(|(account, user)| self.book.charged(account, &user.name, partition.map(String::as_str)));
+        let association = match (&account, user) {
+            (Some(account), Some(user)) => self.book.charged(account, &user.name, partition.map(String::as_str)),
+            _ => None,
+        };
         if association.is_none() && self.settings.enforce.associations {
             return Err(Refusal::Account);
         }
-        let allowed = association.map(|one| self.book.qos_of(one)).unwrap_or_default();
-        let qos = match spec.qos.as_ref().filter(|name| !name.is_empty()) {
-            Some(name) => Some(self.book.qos_named(&name.to_lowercase()).ok_or(Refusal::Qos)?.id),
-            None => association
-                .and_then(|one| self.book.default_qos_of(one))
-                .or_else(|| if let [only] = allowed.as_slice() { Some(*only) } else { self.book.normal_qos() }),
+        let qos = self.choose_qos(spec, association.map(|association| &**association))?;
+        let qos_name = qos.and_then(|qos| self.book.qos(qos)).map(|qos| qos.name.clone());
+        let charge = Charge { association: association.map(|association| association.id), qos };
+        Ok(Some(Charged { charge, account, qos: qos_name }))
+    }
+
+    /// Returns the quality of service that a request names. Without one, it is the association's default, or else the
+    /// only one that the association may use, or else `normal`.
+    fn choose_qos(&self, spec: &JobSpec, association: Option<&Association>) -> Result<Option<QosId>, Refusal> {
+        let allowed = association.map(|association| self.book.qos_of(association)).unwrap_or_default();
+        let qos = if let Some(name) = spec.qos.as_ref().filter(|name| !name.is_empty()) {
+            Some(self.book.qos_named(&name.to_lowercase()).ok_or(Refusal::Qos)?.id)
+        } else if let Some(default) = association.and_then(|association| self.book.default_qos_of(association)) {
+            Some(default)
+        } else if let [only] = allowed.as_slice() {
+            Some(*only)
+        } else {
+            self.book.normal_qos()
         };
         if self.settings.enforce.qos && association.is_some() && !qos.is_some_and(|qos| allowed.contains(&qos)) {
             return Err(Refusal::Qos);
         }
-        let qos_name = qos.and_then(|qos| self.book.qos(qos)).map(|qos| qos.name.clone());
-        let charge = Charge { association: association.map(|one| one.id), qos };
-        Ok(Some(Charged { charge, account, qos: qos_name }))
+        Ok(qos)
     }
 
-    /// Refuses a submission that limits never let in: too many jobs, or over a limit of a quality of service that says so at once.
+    /// Refuses a submission that exceeds a limit on submitted jobs. With [`QosFlag::DenyOnLimit`], it also refuses one
+    /// that the other limits would never let start.
+    ///
     /// `new_jobs` is the number of jobs that are not counted yet.
     pub(crate) fn admit_charge(
         &self,
@@ -251,51 +338,60 @@ impl State {
         if !self.settings.enforce.limits {
             return Ok(());
         }
-        let by_default = self.default_partition().filter(|_| spec.partitions.is_empty());
-        let partitions = spec.partitions.iter().filter_map(|name| self.partition(name)).chain(by_default);
-        let mut charges = self.charges(charge, partitions.map(|one| &**one)).into_iter();
-        charges.try_for_each(|charge| self.admit_within(&Bounds::new(self, charge, owner.uid), spec, new_jobs))
+        for charge in self.charges(charge, self.requested_partitions(spec).map(|partition| &**partition)) {
+            let limits = ApplicableLimits::new(self, charge, owner.uid);
+            if let Some(policy) = self.exceeded_at_submission(&limits, spec, new_jobs) {
+                return Err(Refusal::Policy(policy));
+            }
+        }
+        Ok(())
     }
 
-    fn admit_within(&self, bounds: &Bounds<'_>, spec: &JobSpec, new_jobs: u64) -> Result<(), Refusal> {
-        let more = Used { submitted: new_jobs, ..Used::default() };
-        if new_jobs > 0
-            && let Some(policy) = bounds.jobs_over(&Ask { state: self, tally: None, more: &more }, true)
-        {
-            return Err(Refusal::Policy(policy));
+    fn exceeded_at_submission(&self, limits: &ApplicableLimits<'_>, spec: &JobSpec, new_jobs: u64) -> Option<Policy> {
+        if new_jobs > 0 {
+            let added = Used { submitted: new_jobs, ..Used::default() };
+            let increase = UsageIncrease { state: self, tally: None, added: &added };
+            if let Some(policy) = limits.exceeded_job_count(&increase, JobCount::Submitted) {
+                return Some(policy);
+            }
         }
-        if !bounds.qos.is_some_and(|qos| qos.has(QosFlag::DenyOnLimit)) {
-            return Ok(());
+        if !limits.qos.is_some_and(|qos| qos.has(QosFlag::DenyOnLimit)) {
+            return None;
         }
-        let asked = asked(self, spec);
-        let over = bounds.job_over(&asked, u64::from(spec.nodes_min()), spec.time_limit).or_else(|| {
-            // Alone, without what others have.
-            let empty = Self::default();
-            let more = Used { jobs: 1, submitted: 0, tres: asked };
-            bounds.tres_over(&Ask { state: &empty, tally: None, more: &more })
-        });
-        over.map_or(Ok(()), |policy| Err(Refusal::Policy(policy)))
+        let added = Used { jobs: 1, submitted: 0, tres: asked(self, spec) };
+        if let Some(policy) = limits.exceeded_job_size(&JobSize::new(&added.tres, spec, spec.time_limit)) {
+            return Some(policy);
+        }
+        // The job is tested against an empty state, since other jobs only delay it.
+        limits.exceeded_group_tres(&UsageIncrease { state: &Self::default(), tally: None, added: &added })
     }
 
-    /// The limit for a single job that this one is over.
+    /// Returns a job's charge if limits are enforced.
+    fn enforced_charge(&self, job: &Job) -> Option<Charge> {
+        if self.settings.enforce.limits { job.charge } else { None }
+    }
+
+    /// Returns the first limit for a single job that this job violates.
     pub(crate) fn policy_of_one(&self, job: &Job) -> Option<Policy> {
-        let charge = job.charge.filter(|_| self.settings.enforce.limits)?;
-        let (tres, nodes) = (by_starting(self, job).tres, u64::from(job.spec.nodes_min()));
-        let over = |charge| Bounds::new(self, charge, job.owner.uid).job_over(&tres, nodes, Some(job.time_limit));
-        self.charges(charge, self.used_by(job)).into_iter().find_map(over)
+        let charge = self.enforced_charge(job)?;
+        let tres = asked(self, &job.spec);
+        let size = JobSize::new(&tres, &job.spec, Some(job.time_limit));
+        let mut charges = self.charges(charge, self.used_by(job)).into_iter();
+        charges.find_map(|charge| ApplicableLimits::new(self, charge, job.owner.uid).exceeded_job_size(&size))
     }
 
-    /// The limit that keeps a job from starting now, with what a plan started before it.
+    /// Returns the first limit that keeps a job from starting now. `tally` holds what a plan has started before it.
     pub fn policy_of(&self, job: &Job, tally: Option<&Tally>) -> Option<Policy> {
-        let charge = job.charge.filter(|_| self.settings.enforce.limits)?;
-        let more = by_starting(self, job);
-        let ask = Ask { state: self, tally, more: &more };
+        let charge = self.enforced_charge(job)?;
+        let added = usage_of_start(self, job);
+        let increase = UsageIncrease { state: self, tally, added: &added };
+        let size = JobSize::new(&added.tres, &job.spec, Some(job.time_limit));
         self.charges(charge, self.used_by(job)).into_iter().find_map(|charge| {
-            let bounds = Bounds::new(self, charge, job.owner.uid);
-            bounds
-                .jobs_over(&ask, false)
-                .or_else(|| bounds.job_over(&more.tres, u64::from(job.spec.nodes_min()), Some(job.time_limit)))
-                .or_else(|| bounds.tres_over(&ask))
+            let limits = ApplicableLimits::new(self, charge, job.owner.uid);
+            limits
+                .exceeded_job_count(&increase, JobCount::Running)
+                .or_else(|| limits.exceeded_job_size(&size))
+                .or_else(|| limits.exceeded_group_tres(&increase))
         })
     }
 }

@@ -1,42 +1,42 @@
-//! Qualities of service.
+//! Qualities of service: named sets of limits, priority and preemption rules that a job can ask for.
 
 use minicbor::{Decode, Encode};
 
 use super::limit::Limits;
 use crate::id::QosId;
 
-/// What happens to a job that gives way.
+/// What happens to a job when it is preempted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(index_only)]
 pub enum PreemptMode {
-    /// As the cluster says.
+    /// The cluster's mode applies.
     #[n(0)]
     #[default]
     Cluster,
-    /// Nothing: it does not give way.
+    /// The job is not preempted.
     #[n(1)]
     Off,
-    /// It is cancelled.
+    /// The job is cancelled.
     #[n(2)]
     Cancel,
-    /// It is requeued.
+    /// The job is requeued.
     #[n(3)]
     Requeue,
-    /// It is suspended.
+    /// The job is suspended.
     #[n(4)]
     Suspend,
-    /// It takes turns.
+    /// Slurm's gang scheduling, in which jobs take turns.
     #[n(5)]
     Gang,
-    /// It may give way to jobs of the same quality of service.
+    /// The job may be preempted by jobs of the same quality of service.
     #[n(6)]
     Within,
-    /// It is saved, and goes on from there when there is room for it again.
+    /// The job is saved, and continues from its checkpoint when there is room for it again.
     #[n(7)]
     Checkpoint,
 }
 
-/// Flags.
+/// The flags of a quality of service, as in Slurm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum QosFlag {
@@ -46,25 +46,25 @@ pub enum QosFlag {
     /// Jobs below the usage threshold wait.
     #[n(1)]
     EnforceUsageThreshold,
-    /// No room is kept for its jobs.
+    /// The planner reserves no resources for its waiting jobs.
     #[n(2)]
     NoReserve,
-    /// Stands above the partition's most nodes.
+    /// Overrides the partition's maximum number of nodes.
     #[n(3)]
     PartitionMaxNodes,
-    /// Stands above the partition's fewest nodes.
+    /// Overrides the partition's minimum number of nodes.
     #[n(4)]
     PartitionMinNodes,
-    /// Stands above the partition's quality of service.
+    /// Overrides the partition's quality of service.
     #[n(5)]
     OverPartQos,
-    /// Stands above the partition's time limit.
+    /// Overrides the partition's time limit.
     #[n(6)]
     PartitionTimeLimit,
     /// Jobs must name a reservation.
     #[n(7)]
     RequiresReservation,
-    /// Its usage never fades.
+    /// Its usage never decays.
     #[n(8)]
     NoDecay,
     /// Its limits are in percent of the cluster.
@@ -79,46 +79,43 @@ pub enum QosFlag {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Qos {
-    /// Its number.
     #[n(0)]
     pub id: QosId,
-    /// Its name, in lower case.
+    /// The name is always in lower case.
     #[n(1)]
     pub name: String,
-    /// In words.
     #[cbor(n(2), default)]
     pub description: String,
-    /// Weight in the priority of its jobs.
+    /// The weight in the priority of its jobs.
     #[cbor(n(3), default)]
     pub priority: u32,
-    /// Time that a job gets to end when it gives way, in seconds.
+    /// The time that a preempted job gets to end, in seconds.
     #[cbor(n(4), default)]
     pub grace_s: u32,
-    /// Those whose jobs give way to its own.
+    /// The qualities of service whose jobs may be preempted by jobs of this one, sorted.
     #[cbor(n(5), default, skip_if = "Vec::is_empty")]
     pub preempt: Vec<QosId>,
-    /// How its jobs give way.
+    /// What happens to its jobs when they are preempted.
     #[cbor(n(6), default)]
     pub preempt_mode: PreemptMode,
-    /// Its jobs don't give way before this time, in seconds.
+    /// Its jobs are not preempted until they have run for this many seconds.
     #[n(7)]
     pub preempt_exempt_s: Option<u32>,
-    /// Flags, in order.
+    /// The flags are sorted and unique.
     #[cbor(n(8), default, skip_if = "Vec::is_empty")]
     pub flags: Vec<QosFlag>,
-    /// Usage counts so many times, in millionths.
+    /// The factor by which its jobs' usage is multiplied, in millionths.
     #[cbor(n(9), default)]
     pub usage_factor_millionths: u64,
-    /// Lowest share at which jobs are taken, in millionths.
+    /// The lowest fair share at which jobs are accepted, in millionths.
     #[n(10)]
     pub usage_threshold_millionths: Option<u64>,
-    /// Limits.
     #[cbor(n(11), default, skip_if = "Limits::is_empty")]
     pub limits: Limits,
 }
 
 impl Qos {
-    /// One that limits nothing.
+    /// Returns a quality of service without limits.
     pub fn new(id: QosId, name: &str) -> Self {
         Self {
             id,
@@ -136,7 +133,6 @@ impl Qos {
         }
     }
 
-    /// True if the flag is set.
     pub fn has(&self, flag: QosFlag) -> bool {
         self.flags.contains(&flag)
     }

@@ -1,4 +1,5 @@
-//! What jobs use of their limits, counted as they come and go: nothing is searched when a limit is looked at.
+//! Counts what jobs use of their limits. The counters are updated whenever a job changes, so checking a limit needs no
+//! search through the jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,49 +15,46 @@ use crate::{
     spec::{JobSpec, MemoryRequest},
 };
 
-/// Whom a job is charged to.
+/// The association and the quality of service that a job is charged to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Charge {
-    /// The association.
     #[n(0)]
     pub association: Option<AssocId>,
-    /// The quality of service.
     #[n(1)]
     pub qos: Option<QosId>,
 }
 
-/// Something whose jobs are counted together.
+/// A group of jobs that are counted together against a limit.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Holder {
-    /// An association and all below it.
+    /// The jobs of an association and of all below it.
     Association(AssocId),
-    /// A quality of service.
+    /// The jobs of a quality of service.
     Qos(QosId),
-    /// A user in a quality of service.
+    /// The jobs of one user id in a quality of service.
     QosUser(QosId, u32),
-    /// An account in a quality of service.
+    /// The jobs of one account in a quality of service.
     QosAccount(QosId, String),
 }
 
-/// What jobs have.
+/// The usage of a group of jobs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Used {
-    /// Jobs that run.
+    /// The number of running jobs.
     pub jobs: u64,
-    /// Jobs that have not ended, tasks of arrays each.
+    /// The number of jobs that have not ended. Each task of an array counts.
     pub submitted: u64,
-    /// Resources of those that run.
+    /// The resources of the running jobs. No entry is zero.
     pub tres: BTreeMap<Tres, u64>,
 }
 
 impl Used {
-    /// How much of a resource.
+    /// Returns the amount of one resource.
     pub fn tres(&self, tres: &Tres) -> u64 {
         self.tres.get(tres).copied().unwrap_or(0)
     }
 
-    /// Adds what another has.
     pub fn add(&mut self, other: &Self) {
         self.jobs += other.jobs;
         self.submitted += other.submitted;
@@ -65,13 +63,13 @@ impl Used {
         }
     }
 
-    /// Takes away what another has.
-    fn sub(&mut self, other: &Self) {
+    /// Subtracts the usage of `other`. Saturates at zero.
+    fn subtract(&mut self, other: &Self) {
         self.jobs = self.jobs.saturating_sub(other.jobs);
         self.submitted = self.submitted.saturating_sub(other.submitted);
         for (tres, count) in &other.tres {
-            if let Some(have) = self.tres.get_mut(tres) {
-                *have = have.saturating_sub(*count);
+            if let Some(amount) = self.tres.get_mut(tres) {
+                *amount = amount.saturating_sub(*count);
             }
         }
         self.tres.retain(|_, count| *count > 0);
@@ -79,20 +77,24 @@ impl Used {
 }
 
 impl Book {
-    /// Everything that a job counts for.
+    /// Returns all groups in which a job of `uid` with this charge is counted.
     pub fn holders(&self, charge: Charge, uid: u32) -> Vec<Holder> {
         let association = charge.association.and_then(|id| self.association(id));
-        let chain = association.into_iter().flat_map(|one| self.chain(one)).map(|one| Holder::Association(one.id));
-        let mut holders: Vec<Holder> = chain.collect();
+        let mut holders = Vec::new();
+        if let Some(association) = association {
+            holders.extend(self.chain(association).map(|level| Holder::Association(level.id)));
+        }
         if let Some(qos) = charge.qos {
             holders.extend([Holder::Qos(qos), Holder::QosUser(qos, uid)]);
-            holders.extend(association.map(|one| Holder::QosAccount(qos, one.account.clone())));
+            if let Some(association) = association {
+                holders.push(Holder::QosAccount(qos, association.account.clone()));
+            }
         }
         holders
     }
 }
 
-/// How many jobs a record stands for.
+/// Returns the number of jobs that a record stands for, which is more than one for a waiting array.
 pub(crate) fn count_of(job: &Job) -> u64 {
     match &job.array {
         Some(ArrayRole::Waiting { tasks }) => tasks.len(),
@@ -100,53 +102,65 @@ pub(crate) fn count_of(job: &Job) -> u64 {
     }
 }
 
-/// What a job has on its nodes.
-pub(crate) fn held(job: &Job, allocs: &[NodeAlloc]) -> BTreeMap<Tres, u64> {
-    let mut tres = BTreeMap::new();
-    let mut add = |what: Tres, count: u64| {
+/// Amounts of resources that are being added up. Amounts of zero are left out.
+#[derive(Default)]
+struct TresSum(BTreeMap<Tres, u64>);
+
+impl TresSum {
+    fn add(&mut self, tres: Tres, count: u64) {
         if count > 0 {
-            *tres.entry(what).or_insert(0) += count;
-        }
-    };
-    for alloc in allocs {
-        let cpus = alloc.cpus.len();
-        add(Tres::Cpu, cpus);
-        add(Tres::Billing, cpus);
-        add(Tres::Memory, alloc.memory.0);
-        add(Tres::Node, 1);
-        for gres in &alloc.gres {
-            add(Tres::Gres { name: gres.name.clone(), kind: None }, gres.indexes.len());
-            if gres.kind.is_some() {
-                add(Tres::Gres { name: gres.name.clone(), kind: gres.kind.clone() }, gres.indexes.len());
-            }
+            *self.0.entry(tres).or_insert(0) += count;
         }
     }
-    for (name, count) in job.spec.licenses_needed() {
-        add(Tres::License(name.to_owned()), count);
+
+    /// Adds a generic resource under its name alone, and also under its type if it has one.
+    fn add_gres(&mut self, name: &str, kind: Option<&str>, count: u64) {
+        self.add(Tres::Gres { name: name.to_owned(), kind: None }, count);
+        if let Some(kind) = kind {
+            self.add(Tres::Gres { name: name.to_owned(), kind: Some(kind.to_owned()) }, count);
+        }
     }
-    tres
+
+    fn add_licenses(&mut self, spec: &JobSpec) {
+        for (name, count) in spec.licenses_needed() {
+            self.add(Tres::License(name.to_owned()), count);
+        }
+    }
 }
 
-/// What a request asks for, at least.
+/// Returns the resources that a job holds with these allocations.
+pub(crate) fn held(job: &Job, allocs: &[NodeAlloc]) -> BTreeMap<Tres, u64> {
+    let mut sum = TresSum::default();
+    for alloc in allocs {
+        let cpus = alloc.cpus.len();
+        sum.add(Tres::Cpu, cpus);
+        sum.add(Tres::Billing, cpus);
+        sum.add(Tres::Memory, alloc.memory.0);
+        sum.add(Tres::Node, 1);
+        for gres in &alloc.gres {
+            sum.add_gres(&gres.name, gres.kind.as_deref(), gres.indexes.len());
+        }
+    }
+    sum.add_licenses(&job.spec);
+    sum.0
+}
+
+/// Returns the least resources that a job with this request would hold.
 pub fn asked(state: &State, spec: &JobSpec) -> BTreeMap<Tres, u64> {
     let nodes = u64::from(spec.nodes_min());
     let tasks = u64::from(spec.tasks());
     let cpus = (tasks * u64::from(spec.cpus_per_task())).max(nodes);
-    let mut tres = BTreeMap::new();
-    let mut add = |what: Tres, count: u64| {
-        if count > 0 {
-            *tres.entry(what).or_insert(0) += count;
-        }
-    };
+    let mut sum = TresSum::default();
     let mut gpus = 0;
-    let requests =
+    let gres_options =
         [(&spec.gres, nodes), (&spec.gres_total, 1), (&spec.gres_per_task, tasks), (&spec.gres_per_socket, nodes)];
-    for (request, times) in requests.into_iter().flat_map(|(all, times)| all.iter().map(move |one| (one, times))) {
-        let count = u64::from(request.count).saturating_mul(times);
-        gpus += if request.name == GPU { count } else { 0 };
-        add(Tres::Gres { name: request.name.clone(), kind: None }, count);
-        if request.kind.is_some() {
-            add(Tres::Gres { name: request.name.clone(), kind: request.kind.clone() }, count);
+    for (requests, factor) in gres_options {
+        for request in requests {
+            let count = u64::from(request.count).saturating_mul(factor);
+            if request.name == GPU {
+                gpus += count;
+            }
+            sum.add_gres(&request.name, request.kind.as_deref(), count);
         }
     }
     let memory = match spec.memory {
@@ -158,91 +172,91 @@ pub fn asked(state: &State, spec: &JobSpec) -> BTreeMap<Tres, u64> {
             (None, memory) => memory.map_or(0, |memory| memory.0.saturating_mul(cpus)),
         },
     };
-    add(Tres::Cpu, cpus);
-    add(Tres::Billing, cpus);
-    add(Tres::Memory, memory);
-    add(Tres::Node, nodes);
-    for (name, count) in spec.licenses_needed() {
-        add(Tres::License(name.to_owned()), count);
-    }
-    tres
+    sum.add(Tres::Cpu, cpus);
+    sum.add(Tres::Billing, cpus);
+    sum.add(Tres::Memory, memory);
+    sum.add(Tres::Node, nodes);
+    sum.add_licenses(spec);
+    sum.0
 }
 
-/// What a job would add by starting.
-pub(super) fn by_starting(state: &State, job: &Job) -> Used {
+/// Returns the usage that a waiting job would add by starting.
+pub(super) fn usage_of_start(state: &State, job: &Job) -> Used {
     Used { jobs: 1, submitted: 0, tres: asked(state, &job.spec) }
 }
 
 impl State {
-    /// Accounts, users, associations and qualities of service.
+    /// Returns the accounts, users, associations and qualities of service.
     pub fn book(&self) -> &Book {
         &self.book
     }
 
-    /// What jobs have that are counted together.
+    /// Returns the usage of a group of jobs, or `None` if it has no jobs.
     pub fn used(&self, holder: &Holder) -> Option<&Used> {
         self.derived.used.get(holder).map(|used| &**used)
     }
 
-    /// Jobs of an association and all below it that have not ended.
+    /// Returns the number of jobs of an association and all below it that have not ended.
     pub fn submitted_by(&self, association: AssocId) -> u64 {
         self.used(&Holder::Association(association)).map_or(0, |used| used.submitted)
     }
 
-    /// The partition in which a job runs, or those in which it waits.
+    /// Returns the partition in which a job runs, or those in which it waits.
     pub(crate) fn used_by<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = &'a Partition> {
-        let waits_in = self.partitions_of(job).filter(|_| job.run.is_none());
-        job.run.iter().filter_map(|run| self.partition(&run.partition)).chain(waits_in).map(|one| &**one)
+        let runs_in = job.run.as_ref().and_then(|run| self.partition(&run.partition));
+        let waits_in = job.run.is_none().then(|| self.partitions_of(job));
+        runs_in.into_iter().chain(waits_in.into_iter().flatten()).map(|partition| &**partition)
     }
 
-    /// True if any partition has a quality of service.
     pub(crate) fn has_partition_qos(&self) -> bool {
         self.partitions().any(|partition| partition.qos.is_some())
     }
 
-    /// A job's own charge, and the same with each other quality of service that these partitions have.
+    /// Returns a job's `own` charge, and a copy of it for each other quality of service that these partitions have.
     pub(super) fn charges<'a>(&self, own: Charge, partitions: impl Iterator<Item = &'a Partition>) -> Vec<Charge> {
-        let mut all = vec![own];
+        let mut charges = vec![own];
         for qos in partitions.filter_map(|partition| self.book.qos_named(partition.qos.as_ref()?)) {
             let charge = Charge { qos: Some(qos.id), ..own };
-            all.extend((!all.contains(&charge)).then_some(charge));
+            if !charges.contains(&charge) {
+                charges.push(charge);
+            }
         }
-        all
+        charges
     }
 
-    /// Everything that a job counts for, each once.
+    /// Returns all groups in which a job is counted, including those of its partitions' qualities of service.
     pub(super) fn holders(&self, job: &Job, own: Charge) -> BTreeSet<Holder> {
         let charges = self.charges(own, self.used_by(job));
         charges.into_iter().flat_map(|charge| self.book.holders(charge, job.owner.uid)).collect()
     }
 
-    /// Counts a job.
+    /// Adds a job to the counters.
     pub(crate) fn charge(&mut self, job: &Job) {
-        self.count(job, true);
+        self.update_usage(job, Used::add);
     }
 
-    /// Counts a job no longer.
+    /// Removes a job from the counters.
     pub(crate) fn discharge(&mut self, job: &Job) {
-        self.count(job, false);
+        self.update_usage(job, Used::subtract);
     }
 
-    fn count(&mut self, job: &Job, more: bool) {
-        let Some(charge) = job.charge.filter(|_| !job.state.is_final()) else { return };
-        let runs = job.state != JobState::Pending;
-        let own = Used {
-            jobs: u64::from(runs),
-            submitted: count_of(job),
-            tres: job.run.as_ref().filter(|_| runs).map(|run| held(job, &run.allocs)).unwrap_or_default(),
-        };
+    /// Combines a job's usage with that of each group in which it is counted. A job in a final state counts in none.
+    fn update_usage(&mut self, job: &Job, combine: fn(&mut Used, &Used)) {
+        let Some(charge) = job.charge else { return };
+        if job.state.is_final() {
+            return;
+        }
+        let mut of_job = Used { submitted: count_of(job), ..Used::default() };
+        if job.state != JobState::Pending {
+            of_job.jobs = 1;
+            if let Some(run) = &job.run {
+                of_job.tres = held(job, &run.allocs);
+            }
+        }
         for holder in self.holders(job, charge) {
             let mut used = self.derived.used.get(&holder).cloned().unwrap_or_default();
-            let all: &mut Used = used.make_mut();
-            if more {
-                all.add(&own);
-            } else {
-                all.sub(&own);
-            }
-            if *all == Used::default() {
+            combine(used.make_mut(), &of_job);
+            if *used == Used::default() {
                 self.derived.used.remove(&holder);
             } else {
                 self.derived.used.insert(holder, used);
@@ -250,12 +264,13 @@ impl State {
         }
     }
 
-    /// Returns a copy in which no limit that a running job counts for is used up. A waiting job that is over a limit now, and not in
-    /// the copy, waits for that job or others like it.
+    /// Returns a copy in which no limit that a running job counts for is used up. A waiting job that is over a limit
+    /// now, and not in the copy, waits for that job or others like it.
     #[must_use]
     pub fn without_usage_shared_with(&self, job: &Job) -> Self {
         let mut trial = self.clone();
-        let (Some(charge), Some(run)) = (job.charge, &job.run) else { return trial };
+        let Some(charge) = job.charge else { return trial };
+        let Some(run) = &job.run else { return trial };
         let resources = held(job, &run.allocs);
         for holder in self.holders(job, charge) {
             if let Some(used) = trial.derived.used.get_mut(&holder) {
@@ -267,10 +282,12 @@ impl State {
         trial
     }
 
-    /// Counts all jobs anew: the tree that they count up has changed.
+    /// Counts all jobs again. This is needed whenever the groups of existing jobs change, as when an account moves.
     pub(crate) fn recount(&mut self) {
         self.derived.used = Default::default();
         let jobs: Vec<Shared<Job>> = self.jobs.values().filter(|job| job.charge.is_some()).cloned().collect();
-        jobs.iter().for_each(|job| self.charge(job));
+        for job in &jobs {
+            self.charge(job);
+        }
     }
 }

@@ -1,26 +1,23 @@
-//! Changes of accounts, users, associations and qualities of service.
+//! Applies changes of accounts, users, associations and qualities of service, and keeps the jobs' usage in step.
 
-use imbl::ordmap::DiffItem;
-
-use super::Applying;
+use super::Applier;
 use crate::{
-    Refusal,
-    accounting::{Book, Change, change::Place},
+    AssocId, Refusal,
+    accounting::{Book, Change},
     authz,
     command::Identity,
-    mirror::{MirrorSink, SINGLE, Table, encode},
     share::Payer,
     version,
 };
 
-impl Applying<'_> {
-    /// Does all changes, or none.
+impl Applier<'_> {
+    /// Applies all changes or none, by making them on a copy of the book. Returns their number.
     pub(super) fn change_accounting(&mut self, who: &Identity, changes: &[Change]) -> Result<u32, Refusal> {
         let is_bound = self.is_bound_by_rules(who);
         let mut book = self.state.book.clone();
         for change in changes {
             authz::decide_accounting(self.state, &book, who, change)?;
-            self.check_idle(&book, change)?;
+            self.check_removed_have_no_jobs(&book, change)?;
             if is_bound {
                 book.change_as_coordinator(who.uid, change)?;
             } else {
@@ -30,27 +27,20 @@ impl Applying<'_> {
         if self.version >= version::CHECKED_CHANGES {
             book.refuse_new_preemption_loop(&self.state.book)?;
         }
-        // What jobs use is counted along the tree: it is counted anew where that changes.
-        let moved = changes.iter().any(|change| match change {
-            Change::ChangeAccount { parent, .. } => parent.is_some(),
-            Change::RemoveAssociation { .. } | Change::RemoveUser { .. } | Change::RemoveAccount { .. } => true,
-            Change::RemoveQos { .. } => true,
-            Change::AddQos { .. } | Change::Found => self.state.has_partition_qos(),
-            _ => false,
-        });
-        if is_bound && moved {
+        let needs_recount = changes.iter().any(|change| self.affects_counted_usage(change));
+        if is_bound && needs_recount {
             self.keep_usage_of_removed(&book)?;
         }
         let before = std::mem::replace(&mut self.state.book, book);
-        self.dirty.book.get_or_insert(before);
-        if moved {
+        self.dirty.old_book.get_or_insert(before);
+        if needs_recount {
             self.state.recount();
         }
         Ok(changes.len() as u32)
     }
 
-    /// Adds the usage of removed associations to the nearest account that remains. Otherwise a coordinator could clear the account's
-    /// usage by removing its users and adding them again.
+    /// Adds the usage of removed associations to the nearest account that remains. Otherwise a coordinator could clear
+    /// the account's usage by removing its users and adding them again.
     fn keep_usage_of_removed(&mut self, after: &Book) -> Result<(), Refusal> {
         let before = self.state.book.clone();
         let removed: Vec<_> = before.associations_all().filter(|old| after.association(old.id).is_none()).collect();
@@ -69,41 +59,31 @@ impl Applying<'_> {
         Ok(())
     }
 
-    /// Refuses to take away associations whose jobs have not ended.
-    fn check_idle(&self, book: &Book, change: &Change) -> Result<(), Refusal> {
-        let of_place = |place: &Place| book.at(place).map(|one| one.id).into_iter().collect::<Vec<_>>();
-        let gone = match change {
-            Change::RemoveAssociation { place } => of_place(place),
-            Change::RemoveUser { name } => book.associations_of(name).map(|one| one.id).collect(),
-            Change::RemoveAccount { name } => of_place(&Place { account: name.clone(), ..Place::default() }),
-            _ => Vec::new(),
-        };
-        match gone.into_iter().find(|id| self.state.submitted_by(*id) > 0) {
-            Some(_) => Err(Refusal::RecordInUse { what: "an association with jobs".to_owned() }),
-            None => Ok(()),
+    /// Returns whether a change alters the holders against which existing jobs are counted.
+    fn affects_counted_usage(&self, change: &Change) -> bool {
+        match change {
+            Change::ChangeAccount { parent, .. } => parent.is_some(),
+            Change::RemoveAssociation { .. }
+            | Change::RemoveUser { .. }
+            | Change::RemoveAccount { .. }
+            | Change::RemoveQos { .. } => true,
+            // A partition may already name the new quality of service.
+            Change::AddQos { .. } | Change::Found => self.state.has_partition_qos(),
+            _ => false,
         }
     }
-}
 
-/// Hands records that differ to the mirror.
-pub(super) fn mirror_changes(before: &Book, after: &Book, mirror: &mut dyn MirrorSink) {
-    if before.counters != after.counters {
-        mirror.put(Table::AccountingCounters, SINGLE, encode(&after.counters));
-    }
-    macro_rules! differ {
-        ($field:ident, $table:expr, $key:expr) => {
-            for item in before.$field.diff(&after.$field) {
-                match item {
-                    DiffItem::Add(key, value) | DiffItem::Update { new: (key, value), .. } => {
-                        mirror.put($table, $key(key).as_ref(), encode(value));
-                    }
-                    DiffItem::Remove(key, _) => mirror.delete($table, $key(key).as_ref()),
-                }
-            }
+    /// Refuses to remove associations whose jobs have not ended.
+    fn check_removed_have_no_jobs(&self, book: &Book, change: &Change) -> Result<(), Refusal> {
+        let removed: Vec<AssocId> = match change {
+            Change::RemoveAssociation { place } => book.at(place).iter().map(|association| association.id).collect(),
+            Change::RemoveUser { name } => book.associations_of(name).map(|association| association.id).collect(),
+            Change::RemoveAccount { name } => book.of_account(name).iter().map(|association| association.id).collect(),
+            _ => Vec::new(),
         };
+        if removed.into_iter().any(|id| self.state.submitted_by(id) > 0) {
+            return Err(Refusal::RecordInUse { what: "an association with jobs".to_owned() });
+        }
+        Ok(())
     }
-    differ!(accounts, Table::Account, |name: &String| name.clone().into_bytes());
-    differ!(users, Table::User, |name: &String| name.clone().into_bytes());
-    differ!(associations, Table::Association, |id: &crate::AssocId| id.key());
-    differ!(qos, Table::Qos, |id: &crate::QosId| id.key());
 }

@@ -1,8 +1,11 @@
-//! Wishes of users and operators.
+//! Carries out the requests of users and operators ([`Act`]).
+//!
+//! An act on jobs is first resolved to its targets. Each target is then authorised, checked and changed on its own. An
+//! array's waiting task gets a record of its own only after all checks, because a refused act must change nothing.
 
-use super::Applying;
+use super::{Applier, lifecycle::RequeueMode};
 use crate::{
-    JobId, Refusal,
+    IndexSet, JobId, Refusal,
     accounting::usage::count_of,
     authz::{decide, is_operator},
     command::{Act, Identity, JobRef},
@@ -10,10 +13,26 @@ use crate::{
     version,
 };
 
-/// Signals kept for a run. More are refused: a node takes them within milliseconds, so this many waiting means it is gone.
+/// The most signals that one run keeps. A node delivers them within milliseconds, so a longer list means that it is
+/// unreachable.
 const SIGNALS_MAX: usize = 64;
 
-impl Applying<'_> {
+/// A job that an act applies to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ActTarget {
+    job: JobId,
+    /// A task that has to be split off from the waiting array `job` first. `None` means the whole record.
+    task: Option<u32>,
+}
+
+impl ActTarget {
+    fn record(job: JobId) -> Self {
+        Self { job, task: None }
+    }
+}
+
+impl Applier<'_> {
+    /// Carries out an act, and returns the number of records that it applied to.
     pub(super) fn act(&mut self, who: &Identity, act: &Act) -> Result<u32, Refusal> {
         if let Some(jobs) = act.jobs() {
             return self.act_on_jobs(who, act, jobs);
@@ -26,43 +45,45 @@ impl Applying<'_> {
             Act::CreateReservation(wanted) => self.create_reservation(who, act, wanted).map(|_| 1),
             Act::UpdateReservation { name, change } => self.update_reservation(who, act, name, change),
             Act::DeleteReservation { name } => self.delete_reservation(who, act, name),
-            Act::Depot(news) => decide(self.state, who, act, None).map(|()| self.hear_depot(news)),
+            Act::Depot(news) => {
+                decide(self.state, who, act, None)?;
+                Ok(self.apply_depot_news(news))
+            }
             Act::Account(changes) => self.change_accounting(who, changes),
             Act::Invite { .. } | Act::Admit { .. } | Act::Dismiss { .. } => self.change_machines(who, act),
             _ => Ok(0),
         }
     }
 
-    /// Does it to every job that is meant. One that refuses does not keep the others from it; if none took it, the first
-    /// refusal is the answer.
+    /// Applies an act to each of its targets. A refusal for one does not stop the others. If all of them refuse, the
+    /// first refusal is returned.
     fn act_on_jobs(&mut self, who: &Identity, act: &Act, jobs: &JobRef) -> Result<u32, Refusal> {
-        // Looked at before tasks are split off for it: a refused act changes nothing.
-        let meant = self.meant(act, jobs)?;
         let mut count = 0;
-        let mut refused = None;
-        for (id, task) in meant {
-            match self.act_on(who, act, id, task) {
+        let mut first_refusal = None;
+        for target in self.resolve_targets(act, jobs)? {
+            match self.act_on_job(who, act, target) {
                 Ok(()) => count += 1,
-                Err(refusal) => refused = refused.or(Some(refusal)),
+                Err(refusal) => first_refusal = first_refusal.or(Some(refusal)),
             }
         }
-        match refused {
+        match first_refusal {
             Some(refusal) if count == 0 => Err(refusal),
             _ => Ok(count),
         }
     }
 
-    fn act_on(&mut self, who: &Identity, act: &Act, id: JobId, task: Option<u32>) -> Result<(), Refusal> {
+    fn act_on_job(&mut self, who: &Identity, act: &Act, target: ActTarget) -> Result<(), Refusal> {
+        let ActTarget { job: id, task } = target;
         let job = self.state.job(id).ok_or(Refusal::UnknownJob)?;
         decide(self.state, who, act, Some(job))?;
         let runs = job.holds_resources() && job.end_order.is_none();
         if matches!(act, Act::RequeueWith { incomplete: true, .. }) && !runs {
             return Ok(());
         }
-        may(act, job)?;
-        self.may_change(who, act, job, task)?;
+        check_job_state(act, job)?;
+        self.admit_act(who, act, job, task)?;
         if self.version >= version::LIMITS_AND_PARTS && task.is_some() {
-            // A record of its own takes as much as the array's.
+            // The task's own record takes as many bytes as the array's.
             self.state.admit_bytes(who.uid, job.owner.uid, u64::from(job.footprint.record))?;
         }
         let id = match task {
@@ -75,8 +96,11 @@ impl Applying<'_> {
             Act::SignalStep { step, signal, .. } => self.signal_step(who, id, *step, *signal),
             Act::Hold { as_user, .. } => self.hold(who, id, *as_user),
             Act::Release(_) => self.release(id),
-            Act::Requeue { hold, .. } => self.requeue_by(who, id, *hold, false),
-            Act::RequeueWith { hold, special_exit, .. } => self.requeue_by(who, id, *hold, *special_exit),
+            Act::Requeue { hold: false, .. } | Act::RequeueWith { hold: false, .. } => {
+                self.requeue(who, id, RequeueMode::Plain)
+            }
+            Act::RequeueWith { special_exit: true, .. } => self.requeue(who, id, RequeueMode::SpecialExit),
+            Act::Requeue { .. } | Act::RequeueWith { .. } => self.requeue(who, id, RequeueMode::Held),
             Act::Suspend(_) => self.suspend(id),
             Act::Save(_) => self.save(who, id),
             Act::Restore { back, .. } => self.restore(id, *back),
@@ -98,8 +122,8 @@ impl Applying<'_> {
         }
     }
 
-    /// What only the job's present values decide. Asked before a task is split off: a refused act changes nothing.
-    fn may_change(&self, who: &Identity, act: &Act, job: &Job, task: Option<u32>) -> Result<(), Refusal> {
+    /// Runs the checks that depend on the caller, on limits or on the entry's version.
+    fn admit_act(&self, who: &Identity, act: &Act, job: &Job, task: Option<u32>) -> Result<(), Refusal> {
         match act {
             Act::Save(_) | Act::Restore { .. } if job.spec.client.is_some() && self.version >= version::MOVES => {
                 Err(Refusal::Invalid {
@@ -112,74 +136,93 @@ impl Applying<'_> {
             }
             Act::Requeue { .. } | Act::RequeueWith { .. } if job.state.is_final() && self.is_bound_by_rules(who) => {
                 let new_jobs = if task.is_some() { 1 } else { count_of(job) };
-                self.state.admit_request(&job.owner, &job.spec, new_jobs).map(drop)
+                self.state.admit_request(&job.owner, &job.spec, new_jobs)?;
+                Ok(())
             }
             Act::UpdateJob { change, .. } => {
                 let changed = self.changed_job(job.id, change, who)?;
                 if self.is_bound_by_rules(who) {
                     self.state.admit_change(job, &changed, change, task)?;
                 }
-                let more = changed.spec.footprint().saturating_sub(job.spec.footprint());
-                if self.version < version::LIMITS_AND_PARTS || more == 0 {
+                let added_bytes = changed.spec.footprint().saturating_sub(job.spec.footprint());
+                if self.version < version::LIMITS_AND_PARTS || added_bytes == 0 {
                     return Ok(());
                 }
-                self.state.admit_bytes(who.uid, job.owner.uid, u64::from(more))
+                self.state.admit_bytes(who.uid, job.owner.uid, u64::from(added_bytes))
             }
             _ => Ok(()),
         }
     }
 
-    /// The records that a reference means, each perhaps with a task to split off first.
-    fn meant(&self, act: &Act, jobs: &JobRef) -> Result<Vec<(JobId, Option<u32>)>, Refusal> {
-        let record = self.state.job(jobs.job);
-        if let Some(component) = jobs.component {
-            let mut all = self.state.components_of(jobs.job);
-            let one = all.find(|job| job.het.is_some_and(|het| het.offset == component));
-            return one.map(|job| vec![(job.id, None)]).ok_or(Refusal::UnknownJob);
+    /// Returns the jobs that a reference names. It is refused if there are none.
+    fn resolve_targets(&self, act: &Act, jobs: &JobRef) -> Result<Vec<ActTarget>, Refusal> {
+        if let Some(offset) = jobs.component {
+            let mut components = self.state.components_of(jobs.job);
+            let component = components.find(|job| job.het.is_some_and(|het| het.offset == offset));
+            return Ok(vec![ActTarget::record(component.ok_or(Refusal::UnknownJob)?.id)]);
         }
-        // The first component stands for all, but for a change of what is its own, and for signals to the script.
-        let is_firsts = match act {
-            Act::UpdateJob { .. } | Act::Signal { scope: SignalScope::Batch, .. } => true,
+        if self.applies_to_all_components(act, jobs.job) {
+            let components: Vec<_> = self.state.components_of(jobs.job).map(|job| ActTarget::record(job.id)).collect();
+            if !components.is_empty() {
+                return Ok(components);
+            }
+        }
+        let targets = match &jobs.tasks {
+            Some(tasks) => self.targets_of_tasks(jobs.job, tasks),
+            None => self.targets_of_job(jobs.job),
+        };
+        if targets.is_empty() { Err(Refusal::UnknownJob) } else { Ok(targets) }
+    }
+
+    /// Returns whether the id of a heterogeneous job's leader stands for all components in this act.
+    fn applies_to_all_components(&self, act: &Act, leader: JobId) -> bool {
+        match act {
+            // Each component has its own request, and only the leader has a script.
+            Act::UpdateJob { .. } | Act::Signal { scope: SignalScope::Batch, .. } => false,
             Act::Signal { .. } | Act::SignalStep { .. } => {
-                !record.is_some_and(|job| job.het.is_some_and(|het| het.holds))
+                self.state.job(leader).and_then(|job| job.het).is_some_and(|het| het.holds)
             }
-            _ => false,
-        };
-        if !is_firsts {
-            let all: Vec<_> = self.state.components_of(jobs.job).map(|job| (job.id, None)).collect();
-            if !all.is_empty() {
-                return Ok(all);
+            _ => true,
+        }
+    }
+
+    /// Returns the record with this id and, if the id is an array's, the records of all its tasks.
+    fn targets_of_job(&self, id: JobId) -> Vec<ActTarget> {
+        let mut targets: Vec<_> = self.state.array_tasks(id).map(|(_, job)| ActTarget::record(job.id)).collect();
+        if self.state.job(id).is_some() && !targets.contains(&ActTarget::record(id)) {
+            targets.push(ActTarget::record(id));
+        }
+        targets
+    }
+
+    /// Returns the `wanted` tasks of an array. Its waiting record is a single target if all of its tasks are wanted.
+    fn targets_of_tasks(&self, array: JobId, wanted: &IndexSet) -> Vec<ActTarget> {
+        let mut targets = Vec::new();
+        for (task, job) in self.state.array_tasks(array) {
+            if wanted.contains(task) {
+                targets.push(ActTarget::record(job.id));
             }
         }
-        let own = self.state.array_tasks(jobs.job).map(|(task, job)| (task, job.id));
-        let Some(wanted) = &jobs.tasks else {
-            let mut all: Vec<(JobId, Option<u32>)> = own.map(|(_, id)| (id, None)).collect();
-            if let Some(job) = record
-                && !all.contains(&(job.id, None))
-            {
-                all.push((job.id, None));
-            }
-            return if all.is_empty() { Err(Refusal::UnknownJob) } else { Ok(all) };
-        };
-        let mut found: Vec<(JobId, Option<u32>)> =
-            own.filter(|(task, _)| wanted.contains(*task)).map(|(_, id)| (id, None)).collect();
-        if let Some(ArrayRole::Waiting { tasks }) = record.and_then(|job| job.array.as_ref()) {
+        if let Some(ArrayRole::Waiting { tasks }) = self.state.job(array).and_then(|job| job.array.as_ref()) {
             if tasks.iter().all(|task| wanted.contains(task)) {
-                found.push((jobs.job, None));
+                targets.push(ActTarget::record(array));
             } else {
-                found.extend(tasks.iter().filter(|task| wanted.contains(*task)).map(|task| (jobs.job, Some(task))));
+                for task in tasks.iter().filter(|task| wanted.contains(*task)) {
+                    targets.push(ActTarget { job: array, task: Some(task) });
+                }
             }
         }
-        if found.is_empty() { Err(Refusal::UnknownJob) } else { Ok(found) }
+        targets
     }
 
     fn cancel(&mut self, who: &Identity, id: JobId) -> Result<(), Refusal> {
         let now = self.now;
         let uid = who.uid;
-        self.change(id, |job| {
+        self.change_job(id, |job| {
             if !job.has_containers() && job.holds_resources() {
                 job.cancelled_by = Some(uid);
-                return job.finish(now, JobState::Cancelled, Reason::None);
+                job.finish(now, JobState::Cancelled, Reason::None);
+                return;
             }
             if job.state != JobState::Pending {
                 job.reason = Reason::None;
@@ -194,6 +237,7 @@ impl Applying<'_> {
         .ok_or(Refusal::UnknownJob)
     }
 
+    /// Appends a signal to those that the job's nodes have to deliver.
     pub(super) fn signal(
         &mut self,
         id: JobId,
@@ -201,13 +245,14 @@ impl Applying<'_> {
         scope: SignalScope,
         step: Option<u32>,
     ) -> Result<(), Refusal> {
-        self.change(id, |job| {
+        self.change_job(id, |job| {
             let number = job.signals.last().map_or(1, |order| order.number + 1);
             job.signals.push(SignalOrder { number, signal, scope, step });
         })
         .ok_or(Refusal::UnknownJob)
     }
 
+    /// Ends an allocation whose client is done with it.
     fn finish_allocation(&mut self, id: JobId, exit: ExitStatus) -> Result<(), Refusal> {
         let now = self.now;
         let state = if self.state.job(id).is_some_and(|job| job.is_departing()) {
@@ -217,18 +262,19 @@ impl Applying<'_> {
         } else {
             JobState::Failed
         };
-        self.change(id, |job| job.end_for_client(now, state, exit)).ok_or(Refusal::UnknownJob)
+        self.change_job(id, |job| job.end_for_client(now, state, exit)).ok_or(Refusal::UnknownJob)
     }
 
     fn hold(&mut self, who: &Identity, id: JobId, as_user: bool) -> Result<(), Refusal> {
         let now = self.now;
         let operator = is_operator(self.state, who);
-        self.change(id, |job| {
-            let owner = job.owner.uid == who.uid;
-            let new = if operator && !as_user && !(owner && who.uid != 0) { Hold::Admin } else { Hold::User };
+        self.change_job(id, |job| {
+            // An operator other than root holds their own job as a user would.
+            let is_own_job = job.owner.uid == who.uid && who.uid != 0;
+            let hold = if operator && !as_user && !is_own_job { Hold::Admin } else { Hold::User };
             // A user's hold never weakens an operator's.
             if job.hold != Hold::Admin || operator {
-                job.hold = new;
+                job.hold = hold;
             }
             job.refresh_queueing(now);
         })
@@ -238,7 +284,7 @@ impl Applying<'_> {
     fn release(&mut self, id: JobId) -> Result<(), Refusal> {
         let now = self.now;
         let limit = self.fault_limit();
-        self.change(id, |job| {
+        self.change_job(id, |job| {
             if limit.holds(job) {
                 job.reason_text = None;
             }
@@ -252,22 +298,26 @@ impl Applying<'_> {
         .ok_or(Refusal::UnknownJob)
     }
 
+    /// Asks the job's node for a checkpoint.
     fn save(&mut self, who: &Identity, id: JobId) -> Result<(), Refusal> {
         self.state.admit_save(who, self.state.job(id).ok_or(Refusal::UnknownJob)?)?;
-        // What is said from now on is about this one.
-        let forgets = self.version >= version::MOVES;
-        self.change(id, |job| {
+        let clears_failure = self.version >= version::MOVES;
+        self.change_job(id, |job| {
             job.saves = job.saves.saturating_add(1);
-            job.unsaved.take_if(|_| forgets);
+            // Any failure that is reported from here on belongs to this request.
+            if clears_failure {
+                job.unsaved = None;
+            }
         })
         .ok_or(Refusal::UnknownJob)
     }
 
+    /// Makes a job continue from an earlier checkpoint. `back` is 0 for the last one and 1 for the one before.
     fn restore(&mut self, id: JobId, back: u32) -> Result<(), Refusal> {
         let now = self.now;
         let saved = self.state.jobs.get(&id).and_then(|job| job.checkpoint.as_ref()?.back(back)).cloned();
         let saved = saved.ok_or_else(|| Refusal::Invalid { what: "the number of the checkpoint".into() })?;
-        self.change(id, |job| {
+        self.change_job(id, |job| {
             job.checkpoint = Some(saved);
             job.settle_move();
             if job.holds_resources() {
@@ -277,61 +327,57 @@ impl Applying<'_> {
         .ok_or(Refusal::UnknownJob)
     }
 
-    fn requeue_by(&mut self, who: &Identity, id: JobId, hold: bool, special_exit: bool) -> Result<(), Refusal> {
-        if !self.is_bound_by_rules(who) {
-            return self.requeue_job(id, hold, special_exit);
-        }
-        let mut job = self.state.job(id).ok_or(Refusal::UnknownJob)?.clone();
-        if job.state.is_final() {
-            // The job's association may have been replaced since its end.
-            self.state.update_charge(job.make_mut())?;
-            self.change(id, |stored| stored.clone_from(&job));
-        }
-        // A user's hold never replaces an operator's.
-        self.requeue_job(id, hold && job.hold != Hold::Admin, special_exit)
-    }
-
-    pub(super) fn requeue_job(&mut self, id: JobId, hold: bool, special_exit: bool) -> Result<(), Refusal> {
-        let now = self.now;
-        self.change(id, |job| {
-            // As in Slurm, who asks for that wants it to start from its beginning.
-            (job.checkpoint, job.moved) = (None, None);
-            job.special_exit = hold && special_exit;
-            if job.holds_resources() {
-                job.end_order = Some(EndOrder { cause: EndCause::Requeue { hold }, since: now });
-            } else {
-                job.requeue(now, if hold { Hold::User } else { Hold::None });
+    fn requeue(&mut self, who: &Identity, id: JobId, mut mode: RequeueMode) -> Result<(), Refusal> {
+        if self.is_bound_by_rules(who) {
+            let mut job = self.state.job(id).ok_or(Refusal::UnknownJob)?.clone();
+            if job.state.is_final() {
+                // The job's association may have been replaced since its end.
+                self.state.update_charge(job.make_mut())?;
+                self.change_job(id, |stored| stored.clone_from(&job));
             }
-        })
-        .ok_or(Refusal::UnknownJob)
+            // A user's hold never replaces an operator's.
+            if job.hold == Hold::Admin {
+                mode = RequeueMode::Plain;
+            }
+        }
+        let now = self.now;
+        self.change_job(id, |job| job.restart(now, mode)).ok_or(Refusal::UnknownJob)
     }
 }
 
-/// Whether a job's state allows an act.
-fn may(act: &Act, job: &Job) -> Result<(), Refusal> {
-    let pending = job.state == JobState::Pending;
-    let requeues = matches!(act, Act::Requeue { .. } | Act::RequeueWith { .. });
+/// Refuses an act that the job's state does not allow.
+fn check_job_state(act: &Act, job: &Job) -> Result<(), Refusal> {
+    let is_pending = job.state == JobState::Pending;
+    let is_final = job.state.is_final();
+    let is_ending = is_final || job.end_order.is_some();
     match act {
-        Act::Cancel(_) if job.state.is_final() => Err(Refusal::AlreadyDone),
-        Act::Signal { .. } | Act::SignalStep { .. } if pending => Err(Refusal::JobPending),
-        Act::Signal { .. } | Act::SignalStep { .. } if job.state.is_final() => Err(Refusal::AlreadyDone),
-        Act::Hold { .. } | Act::Release(_) if job.state.is_final() => Err(Refusal::AlreadyDone),
-        _ if requeues && !job.runs_script() => Err(Refusal::NotHetLeader),
-        _ if requeues && pending => Err(Refusal::JobPending),
-        _ if requeues && !job.may_requeue() => Err(Refusal::RequeueDisabled),
-        Act::Restore { .. } if job.state.is_final() || job.end_order.is_some() => Err(Refusal::AlreadyDone),
-        _ if requeues && job.is_completing() => Err(Refusal::AlreadyDone),
-        Act::Suspend(_) | Act::Resume(_) | Act::Save(_) if pending => Err(Refusal::JobPending),
-        Act::Suspend(_) | Act::Resume(_) | Act::Save(_) if job.state.is_final() || job.end_order.is_some() => {
+        Act::Cancel(_) | Act::Hold { .. } | Act::Release(_) | Act::UpdateJob { .. } if is_final => {
             Err(Refusal::AlreadyDone)
         }
-        Act::Resume(_) if job.state != JobState::Suspended => Err(Refusal::NotSuspended),
+        Act::Signal { .. } | Act::SignalStep { .. } if is_pending => Err(Refusal::JobPending),
+        Act::Signal { .. } | Act::SignalStep { .. } if is_final => Err(Refusal::AlreadyDone),
+        Act::Requeue { .. } | Act::RequeueWith { .. } => check_requeue(job),
+        Act::Restore { .. } if is_ending => Err(Refusal::AlreadyDone),
         Act::Finish { .. } if job.spec.client.is_none() => {
             Err(Refusal::Invalid { what: "the end of a batch job".into() })
         }
-        Act::Finish { .. } if pending => Err(Refusal::JobPending),
-        Act::Finish { .. } if job.state.is_final() || job.end_order.is_some() => Err(Refusal::AlreadyDone),
-        Act::UpdateJob { .. } if job.state.is_final() => Err(Refusal::AlreadyDone),
+        Act::Suspend(_) | Act::Resume(_) | Act::Save(_) | Act::Finish { .. } if is_pending => Err(Refusal::JobPending),
+        Act::Suspend(_) | Act::Resume(_) | Act::Save(_) | Act::Finish { .. } if is_ending => Err(Refusal::AlreadyDone),
+        Act::Resume(_) if job.state != JobState::Suspended => Err(Refusal::NotSuspended),
         _ => Ok(()),
+    }
+}
+
+fn check_requeue(job: &Job) -> Result<(), Refusal> {
+    if !job.runs_script() {
+        Err(Refusal::NotHetLeader)
+    } else if job.state == JobState::Pending {
+        Err(Refusal::JobPending)
+    } else if !job.may_requeue() {
+        Err(Refusal::RequeueDisabled)
+    } else if job.is_completing() {
+        Err(Refusal::AlreadyDone)
+    } else {
+        Ok(())
     }
 }

@@ -1,120 +1,160 @@
-//! The log's time never runs backwards by itself. When a controller once had a wrong clock, it stands ahead of all real time: ended jobs
-//! would never leave, and every job would have run for 0 seconds. Then the leader has it set back, with all that happened since.
+//! Deals with clocks that jump.
+//!
+//! The log's time never runs backwards by itself. So once a controller has had a clock that was ahead, the log stays
+//! ahead of real time: ended jobs would never be purged, and every job would seem to run for 0 seconds. The leader then
+//! proposes [`crate::Command::TurnBack`], which corrects the log's time and every time recorded since the jump.
 
-use super::Applying;
+use super::Applier;
 use crate::{
-    Outcome, Shared, TimeMs,
-    job::{EndOrder, Job, Suspension},
-    run::{Part, PartEnd, Run},
+    TimeMs,
+    job::Job,
+    node::Node,
+    run::{Part, Run},
 };
 
-/// Brings a time of the wrong clock to the right one. What lies before the right time was told by a right clock.
+/// A longer gap between two entries counts as a jump of the clock.
+const JUMP_MS: u64 = 600_000;
+
+/// The most by which one entry advances the steady time, which decides the age of records.
+const LEAP_MAX_MS: u64 = 86_400_000;
+
+/// Returns the steady time after the log's time has advanced from `before` to `now`.
+pub(super) fn advance_steady(mut steady: TimeMs, before: TimeMs, now: TimeMs) -> TimeMs {
+    // The cluster is new, or its state was stored before there was a steady time.
+    if steady == TimeMs(0) {
+        steady = if before == TimeMs(0) { now } else { before };
+    }
+    let passed_ms = now.0.saturating_sub(before.0).min(LEAP_MAX_MS);
+    TimeMs(steady.0.saturating_add(passed_ms)).min(now)
+}
+
+/// Converts times from a clock that was ahead to the right one.
 #[derive(Clone, Copy)]
-struct Back {
+struct ClockCorrection {
+    /// The right time. Anything earlier was recorded before the jump, and stays.
     to: TimeMs,
     by_ms: u64,
 }
 
-impl Back {
-    fn at(self, time: TimeMs) -> TimeMs {
-        if time > self.to { TimeMs(time.0.saturating_sub(self.by_ms)) } else { time }
+impl ClockCorrection {
+    fn correct(self, time: &mut TimeMs) {
+        if *time > self.to {
+            time.0 = time.0.saturating_sub(self.by_ms);
+        }
     }
 
-    fn perhaps(self, time: Option<TimeMs>) -> Option<TimeMs> {
-        time.map(|time| self.at(time))
+    fn correct_optional(self, time: &mut Option<TimeMs>) {
+        if let Some(time) = time {
+            self.correct(time);
+        }
     }
 
-    fn job(self, job: &mut Job) {
-        job.submitted = self.at(job.submitted);
-        job.ended = self.perhaps(job.ended);
-        // A begin time that was asked for stays what it is.
-        job.eligible = job.eligible.map(|at| if Some(at) == job.spec.begin { at } else { self.at(at) });
-        job.end_order = job.end_order.map(|order| EndOrder { since: self.at(order.since), ..order });
-        job.suspension = job.suspension.map(|one| Suspension {
-            since: self.perhaps(one.since),
-            changed: self.at(one.changed),
-            ..one
-        });
-        job.preempted.iter_mut().for_each(|one| one.since = self.at(one.since));
+    fn correct_job(self, job: &mut Job) {
+        self.correct(&mut job.submitted);
+        self.correct_optional(&mut job.ended);
+        // A begin time that the user asked for did not come from the wrong clock.
+        if job.eligible != job.spec.begin {
+            self.correct_optional(&mut job.eligible);
+        }
+        if let Some(order) = &mut job.end_order {
+            self.correct(&mut order.since);
+        }
+        if let Some(suspension) = &mut job.suspension {
+            self.correct_optional(&mut suspension.since);
+            self.correct(&mut suspension.changed);
+        }
+        if let Some(preemption) = &mut job.preempted {
+            self.correct(&mut preemption.since);
+        }
         if let Some(checkpoint) = &mut job.checkpoint {
-            checkpoint.at = self.at(checkpoint.at);
+            self.correct(&mut checkpoint.at);
         }
         if let Some(run) = &mut job.run {
-            self.run(run);
+            self.correct_run(run);
         }
     }
 
-    fn run(self, run: &mut Run) {
-        run.placed = self.at(run.placed);
-        run.bill.iter_mut().for_each(|bill| bill.since = self.at(bill.since));
-        run.launched = self.perhaps(run.launched);
+    fn correct_run(self, run: &mut Run) {
+        self.correct(&mut run.placed);
+        if let Some(bill) = &mut run.bill {
+            self.correct(&mut bill.since);
+        }
+        self.correct_optional(&mut run.launched);
         for part in &mut run.parts {
-            *part = match *part {
-                Part::Running { since } => Part::Running { since: self.at(since) },
-                Part::Launching { since } => Part::Launching { since: self.at(since) },
-                Part::Ended(end) => Part::Ended(PartEnd { at: self.at(end.at), ..end }),
-                other => other,
-            };
+            match part {
+                Part::Running { since } | Part::Launching { since } => self.correct(since),
+                Part::Ended(end) => self.correct(&mut end.at),
+                Part::Assigned | Part::Lost => {}
+            }
+        }
+    }
+
+    fn correct_node(self, node: &mut Node) {
+        self.correct(&mut node.since);
+        for departure in &mut node.departures {
+            self.correct(departure);
+        }
+        self.correct_optional(&mut node.watched_since);
+        self.correct_optional(&mut node.last_busy);
+        for mark in [&mut node.down, &mut node.drain].into_iter().flatten() {
+            self.correct(&mut mark.since);
         }
     }
 }
 
-/// Of a leap of the log's time, so much counts for the age of records.
-const LEAP_MAX_MS: u64 = 86_400_000;
-
-/// The steady time after the log's went on.
-pub(super) fn steady(steady: TimeMs, before: TimeMs, now: TimeMs) -> TimeMs {
-    // A cluster that is new, or has no steady time yet.
-    let steady = if steady == TimeMs(0) { if before == TimeMs(0) { now } else { before } } else { steady };
-    TimeMs(steady.0.saturating_add(now.0.saturating_sub(before.0).min(LEAP_MAX_MS)).min(now.0))
-}
-
-impl Applying<'_> {
-    pub(super) fn turn_back(&mut self, to: TimeMs) -> Outcome {
+impl Applier<'_> {
+    /// Sets the log's time back to `to`, corrects all records, and returns the number of jobs.
+    pub(super) fn turn_back(&mut self, to: TimeMs) -> u32 {
         let by_ms = self.now.0.saturating_sub(to.0);
         if by_ms == 0 {
-            return Outcome::Done { count: 0 };
+            return 0;
         }
-        let back = Back { to, by_ms };
+        let correction = ClockCorrection { to, by_ms };
         self.now = to;
         self.state.meta.now = to;
         self.state.meta.steady = self.state.meta.steady.min(to);
         self.state.meta.turned_ms = self.state.meta.turned_ms.saturating_add(by_ms);
+
         let jobs: Vec<_> = self.state.jobs.keys().copied().collect();
-        for id in &jobs {
-            self.change(*id, |job| back.job(job));
+        for &id in &jobs {
+            self.change_job(id, |job| correction.correct_job(job));
         }
         let steps: Vec<_> = self.state.steps.iter().map(|((job, _), step)| (*job, (**step).clone())).collect();
         for (job, mut step) in steps {
-            step.record.started = back.at(step.record.started);
+            correction.correct(&mut step.record.started);
             self.put_step(job, step);
         }
         let nodes: Vec<_> = self.state.nodes.keys().copied().collect();
         for id in nodes {
-            if let Some(node) = self.state.nodes.get_mut(&id).map(Shared::make_mut) {
-                node.since = back.at(node.since);
-                node.departures.iter_mut().chain(&mut node.watched_since).for_each(|at| *at = back.at(*at));
-                node.last_busy = back.perhaps(node.last_busy);
-                for mark in [&mut node.down, &mut node.drain].into_iter().flatten() {
-                    mark.since = back.at(mark.since);
-                }
-            }
-            self.dirty.nodes.insert(id);
+            self.change_node(id, |node| correction.correct_node(node));
         }
         for (payer, mut spent) in self.state.spent.clone() {
-            spent.at = back.at(spent.at);
+            correction.correct(&mut spent.at);
             self.state.spent.insert(payer.clone(), spent);
             self.dirty.spent.insert(payer);
         }
+        self.shift_request_expiry(|forget| correction.correct(forget));
+        jobs.len() as u32
+    }
+
+    /// Postpones the expiry of request ids by the length of a jump of the clock since `before`.
+    ///
+    /// Otherwise a client that repeats its request at that moment would get a second job. A quiet log looks like a jump
+    /// too. Request ids are then remembered for longer, which does no harm.
+    pub(super) fn keep_requests_over_jump(&mut self, before: TimeMs) {
+        let jump_ms = self.now.0.saturating_sub(before.0);
+        if jump_ms > JUMP_MS && !self.state.requests.is_empty() {
+            self.shift_request_expiry(|forget| forget.0 = forget.0.saturating_add(jump_ms));
+        }
+    }
+
+    fn shift_request_expiry(&mut self, shift: impl Fn(&mut TimeMs)) {
         let requests: Vec<_> = self.state.requests.iter().map(|(id, record)| (*id, *record)).collect();
         self.state.derived.request_ends.clear();
         for (id, mut record) in requests {
-            record.forget = back.at(record.forget);
-            self.state.requests.insert(id, record);
-            self.state.derived.request_ends.insert((record.forget, id));
-            self.dirty.requests.insert(id);
+            shift(&mut record.forget);
+            self.put_request(id, record);
         }
-        Outcome::Done { count: jobs.len() as u32 }
     }
 }
 
@@ -133,7 +173,7 @@ mod tests {
             (501 * DAY, 9_000 * DAY, 9_000 * DAY + 7, 501 * DAY + 7),
             (501 * DAY, 501 * DAY, 501 * DAY, 501 * DAY),
         ] {
-            let got = steady(TimeMs(steady_was), TimeMs(before), TimeMs(now));
+            let got = advance_steady(TimeMs(steady_was), TimeMs(before), TimeMs(now));
             assert_eq!(got, TimeMs(want), "{steady_was} {before} {now}");
         }
     }

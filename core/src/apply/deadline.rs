@@ -1,41 +1,39 @@
-//! Deadlines: a job that misses its own is ended.
+//! Ends jobs that miss their `--deadline`.
 
-use super::Applying;
+use super::{Applier, tick::due_ids};
 use crate::{
     JobId,
     job::{EndCause, EndOrder, JobState, Reason},
     version,
 };
 
-/// Most jobs that one tick ends; the rest goes with the next.
+/// The most jobs that one tick ends. The next tick ends the rest.
 const LATE_MAX: usize = 5_000;
 
-impl Applying<'_> {
-    /// Ends jobs that can't meet their deadline any more, and those that run over it.
-    pub(super) fn end_late(&mut self) -> usize {
-        // Before, such a job waited for ever.
+impl Applier<'_> {
+    /// Ends the waiting jobs that can no longer meet their deadline and the running jobs that have passed it. Returns
+    /// how many were due.
+    pub(super) fn end_late_jobs(&mut self) -> usize {
+        // Under earlier versions, such a job waits for ever.
         if self.version < version::DEADLINES {
             return 0;
         }
-        let late = self.state.derived.deadlines.iter().take_while(|(due, _)| *due < self.now);
-        let late: Vec<JobId> = late.map(|(_, id)| *id).take(LATE_MAX).collect();
-        for id in &late {
-            // Components end together.
-            let mut all: Vec<JobId> = match self.state.job(*id).and_then(|job| job.het) {
-                Some(het) => self.state.components_of(het.leader).map(|job| job.id).collect(),
-                None => vec![*id],
-            };
-            all.retain(|id| self.state.job(*id).is_some_and(|job| !job.state.is_final()));
-            all.into_iter().for_each(|id| self.end_at_deadline(id));
+        let late = due_ids(&self.state.derived.deadlines, LATE_MAX, |due| due < self.now);
+        for &id in &late {
+            // The components of a heterogeneous job end together.
+            for component in self.state.component_ids(id, |job| !job.state.is_final()) {
+                self.end_at_deadline(component);
+            }
         }
         late.len()
     }
 
     fn end_at_deadline(&mut self, id: JobId) {
         let now = self.now;
-        self.change(id, |job| {
+        self.change_job(id, |job| {
             if !job.holds_resources() || !job.has_containers() {
-                return job.finish(now, JobState::Deadline, Reason::DeadLine);
+                job.finish(now, JobState::Deadline, Reason::DeadLine);
+                return;
             }
             job.state = JobState::Deadline;
             job.reason = Reason::DeadLine;

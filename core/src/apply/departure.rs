@@ -1,15 +1,16 @@
 //! A job on several nodes leaves all of them when one sends it away.
 //!
-//! The node reports [`crate::command::JobEvent::Leaving`] before it signals anything. The run then has a departure, which every
-//! part reads in its desired document: each sends the job's warning, and SIGTERM after the same time. Programs take these signals in
-//! any way, also by exiting with 0, so from then on no exit code counts as the job's result.
+//! The node reports [`crate::command::JobEvent::Leaving`] before it signals anything. The run then has a departure,
+//! which every part reads in its desired document: each sends the job's warning, and SIGTERM after the same time.
+//! Programs take these signals in any way, also by exiting with 0, so from then on no exit code counts as the job's
+//! result.
 //!
-//! A node does not wait long for a controller, so its report may come after that of the script's end. The end is then taken back.
-//! Nothing has relied on it: dependencies, mail and the history wait until all parts have ended, in a heterogeneous job those of all
-//! components. The report may also never come. So the end is taken back too if a node is given up whose tasks have not been reported
-//! as ended.
+//! A node does not wait long for a controller, so its report may come after that of the script's end. The end is then
+//! taken back. Nothing has relied on it: dependencies, mail and the history wait until all parts have ended, in a
+//! heterogeneous job those of all components. The report may also never come. So the end is taken back too if a node is
+//! given up whose tasks have not been reported as ended.
 
-use super::Applying;
+use super::Applier;
 use crate::{
     JobId, NodeId, State, TimeMs,
     command::{Ended, EndedHow},
@@ -21,24 +22,15 @@ use crate::{
 const WARNING_MAX_S: u64 = 3600;
 
 impl State {
-    /// True if a job has several parts, and the log can tell them that one has to leave.
+    /// Returns whether a job has several parts, and the log's version can tell them that one has to leave.
     pub(crate) fn relays_departure(&self, job: &Job) -> bool {
         let has_several_nodes = job.run.as_ref().is_some_and(|run| run.allocs.len() > 1);
         let has_components = job.het.is_some_and(|het| het.holds);
         self.entry_version() >= version::DEPARTURES && (has_several_nodes || has_components)
     }
-
-    /// Returns all components of a heterogeneous job, the leader first, or any other job alone.
-    fn whole_job(&self, id: JobId) -> Vec<&Job> {
-        let Some(job) = self.job(id) else { return Vec::new() };
-        match job.het {
-            Some(het) => self.components_of(het.leader).map(|component| &**component).collect(),
-            None => vec![job],
-        }
-    }
 }
 
-impl Applying<'_> {
+impl Applier<'_> {
     /// Tells all parts of a job to leave. The first report sets the time; a node with less time keeps its own deadline.
     pub(super) fn begin_departure(&mut self, id: JobId, warning_s: u64) {
         self.take_back_result(id);
@@ -46,28 +38,27 @@ impl Applying<'_> {
         if job.end_order.is_some() || job.is_departing() {
             return;
         }
-        let components = self.state.whole_job(id);
+        let components = self.state.components_or_self(id);
         let wants_warning = components.iter().any(|component| component.spec.warn.is_some());
         let script_has_ended = job.run.as_ref().is_some_and(|run| run.script_end().is_some());
         let warning_s = if wants_warning && !script_has_ended { warning_s.min(WARNING_MAX_S) } else { 0 };
-        let running = components.iter().filter(|component| component.holds_resources());
-        let running: Vec<JobId> = running.map(|component| component.id).collect();
+        let running = self.state.component_ids(id, Job::holds_resources);
         let now = self.now;
         for id in running {
-            self.change(id, |component| {
+            self.change_job(id, |component| {
                 if let Some(run) = &mut component.run {
                     run.departs_after_s = Some(warning_s);
                 }
             });
             // No further report would end a leader whose own parts have all ended.
             if self.state.job(id).is_some_and(|job| job.runs_script() && !job.has_parts_left()) {
-                self.change(id, |leader| leader.order_departure(now));
+                self.change_job(id, |leader| leader.order_departure(now));
             }
         }
     }
 
-    /// Makes the end of a part count as a drain's, if that part or another was sent away.
-    pub(super) fn end_by_departure(&mut self, id: JobId, ended: &mut Ended) {
+    /// Changes a reported end to [`EndedHow::Released`] if this part or another was sent away by its node.
+    pub(super) fn attribute_end_to_departure(&mut self, id: JobId, ended: &mut Ended) {
         if self.version < version::DEPARTURES {
             return;
         }
@@ -86,12 +77,13 @@ impl Applying<'_> {
         }
     }
 
-    /// Takes back a job's result if tasks of it have not been reported as ended by a node that is given up. Its owner may have ended
-    /// them while no controller was in reach. A job with `--no-kill` has said that its script deals with lost nodes.
-    pub(super) fn doubt_result(&mut self, id: JobId, lost: NodeId) {
-        if self.version < version::CONFIRMED_RESULTS
-            || self.state.job(id).is_none_or(|job| job.spec.no_kill == Some(true))
-        {
+    /// Takes back a job's result if the `lost` node has not reported the end of the job's tasks.
+    ///
+    /// The machine's owner may have ended them while no controller was in reach. A job with `--no-kill` has declared
+    /// that its script deals with lost nodes.
+    pub(super) fn take_back_unconfirmed_result(&mut self, id: JobId, lost: NodeId) {
+        let Some(job) = self.state.job(id) else { return };
+        if self.version < version::CONFIRMED_RESULTS || job.spec.no_kill == Some(true) {
             return;
         }
         let live_steps = self.state.steps_of(id).filter(|step| step.is_live());
@@ -100,21 +92,20 @@ impl Applying<'_> {
         }
     }
 
-    /// True if a node of another component may still report that it has sent the job away.
+    /// Returns whether a node of another component may still report that it has sent the job away.
     pub(super) fn awaits_other_components(&self, id: JobId) -> bool {
-        if self.version < version::CONFIRMED_RESULTS
-            || !self.state.job(id).is_some_and(|job| job.het.is_some_and(|het| het.holds))
-        {
+        let het = self.state.job(id).and_then(|job| job.het);
+        if self.version < version::CONFIRMED_RESULTS || !het.is_some_and(|het| het.holds) {
             return false;
         }
-        let components = self.state.whole_job(id);
+        let components = self.state.components_or_self(id);
         components.iter().any(|other| other.id != id && other.cancelled_by.is_none() && other.has_parts_left())
     }
 
     /// Ends the components of a job that have no parts left and no longer wait for the others.
     pub(super) fn end_waiting_components(&mut self, id: JobId) {
         let mut due = Vec::new();
-        for component in self.state.whole_job(id) {
+        for component in self.state.components_or_self(id) {
             if component.end_order.is_none() || component.has_parts_left() {
                 continue;
             }
@@ -124,25 +115,23 @@ impl Applying<'_> {
         }
         let now = self.now;
         for id in due {
-            self.change(id, |component| component.end(now));
+            self.change_job(id, |component| component.end_run(now));
         }
     }
 
-    /// Makes a job count as running again whose script has exited, while other parts are left.
+    /// Makes a job count as running again if its script has exited while other parts are left.
     fn take_back_result(&mut self, id: JobId) {
         let Some(job) = self.state.job(id) else { return };
         let has_several_parts = match job.het {
             Some(het) => het.holds && job.cancelled_by.is_none() && self.version >= version::CONFIRMED_RESULTS,
             None => job.run.as_ref().is_some_and(|run| run.allocs.len() > 1),
         };
-        let mut components = self.state.whole_job(id);
+        let components = self.state.components_or_self(id);
         if !has_several_parts || !components.first().is_some_and(|leader| leader.has_provisional_result()) {
             return;
         }
-        components.retain(|component| component.has_provisional_result());
-        let provisional: Vec<JobId> = components.iter().map(|component| component.id).collect();
-        for id in provisional {
-            self.change(id, |job| {
+        for id in self.state.component_ids(id, Job::has_provisional_result) {
+            self.change_job(id, |job| {
                 let is_suspended = job.suspension.is_some_and(|suspension| suspension.since.is_some());
                 job.state = if is_suspended { JobState::Suspended } else { JobState::Running };
                 job.reason = Reason::None;
@@ -154,22 +143,23 @@ impl Applying<'_> {
 }
 
 impl Job {
-    /// True if one of its nodes has sent it away, and all its parts are leaving.
+    /// Returns whether one of the job's nodes has sent it away, so that all its parts are leaving.
     pub fn is_departing(&self) -> bool {
         self.run.as_ref().is_some_and(|run| run.departs_after_s.is_some())
     }
 
-    /// Orders it back into the queue, or ends it as preempted if it may not start again.
+    /// Orders the job back into the queue, or ends it as preempted if it may not start again.
     fn order_departure(&mut self, now: TimeMs) {
         if self.may_requeue() {
-            return self.order_end(now, true);
+            self.order_requeue_or_fail(now);
+            return;
         }
         self.state = JobState::Preempted;
         self.ended = Some(now);
         self.end_order = Some(EndOrder { cause: EndCause::Finished, since: now });
     }
 
-    /// True if its state comes from an exit code, and it is not over yet.
+    /// Returns whether the job's state comes from an exit code while its run has not yet left all nodes.
     pub(super) fn has_provisional_result(&self) -> bool {
         let is_by_exit = match self.state {
             JobState::Completed => true,

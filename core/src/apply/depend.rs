@@ -1,127 +1,140 @@
-//! Dependencies: looked at when a job is submitted or changed, and again whenever a job that it waits for moves. An index leads
-//! from a job to those that wait for it, so nothing is searched.
+//! Evaluates dependencies between jobs.
+//!
+//! A dependency is reviewed when its job is submitted or changed, and again whenever a job that it names makes
+//! progress. An index leads from each job to those that wait for it, so the queue is never searched. A condition that
+//! is met is removed from the dependency, and one that can never be met is marked as failed.
 
-use super::Applying;
+use std::collections::BTreeSet;
+
+use super::{Applier, tick::due_ids};
 use crate::{
     JobId, NodeId, Refusal, Shared, State, TimeMs,
     dependency::{Condition, Dependency, Kind},
     job::{ArrayRole, Job, JobState, Reason},
 };
 
-/// How far a condition is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Look {
+enum ConditionStatus {
     Met,
     Open,
     Failed,
 }
 
-/// What of a job others may wait for: a change of it wakes them.
+/// The facts about a job that other jobs may wait for. A change of any of them makes those jobs be reviewed.
 #[derive(PartialEq, Eq)]
-pub(super) struct Standing {
+pub(super) struct Progress {
     state: JobState,
-    over: bool,
-    settled: bool,
-    holds: bool,
-    /// Other components end with this one.
-    ends: bool,
+    is_over: bool,
+    is_settled: bool,
+    holds_resources: bool,
+    /// The job is ordered to end, and the other components of its heterogeneous job must end with it.
+    ends_components: bool,
 }
 
-impl Standing {
+impl Progress {
     pub(super) fn of(job: &Job) -> Self {
-        let ends = job.end_order.is_some() && job.het.is_some_and(|het| het.holds);
-        Self { state: job.state, over: job.is_over(), settled: job.is_settled(), holds: job.holds_resources(), ends }
+        Self {
+            state: job.state,
+            is_over: job.is_over(),
+            is_settled: job.is_settled(),
+            holds_resources: job.holds_resources(),
+            ends_components: job.end_order.is_some() && job.het.is_some_and(|het| het.holds),
+        }
     }
 }
 
-impl Applying<'_> {
-    /// Looks again at all that waited for jobs which moved, until nothing moves any more.
-    pub(super) fn settle(&mut self) {
-        while let Some(id) = self.moved.pop_first() {
+impl Applier<'_> {
+    /// Updates the jobs that are affected by others' progress, and those affected by these in turn, until none is left.
+    pub(super) fn propagate_changes(&mut self) {
+        while let Some(id) = self.progressed_jobs.pop_first() {
             let Some(job) = self.state.jobs.get(&id).cloned() else { continue };
-            self.keep_together(&job);
-            let array = job.array_id().filter(|array| *array != id);
-            for on in std::iter::once(id).chain(array) {
-                let waiting: Vec<JobId> = self.state.dependents_of(on).collect();
-                waiting.into_iter().for_each(|waiting| self.wake(waiting, &job));
+            self.align_components(&job);
+            self.review_dependents(id, &job);
+            if let Some(array) = job.array_id()
+                && array != id
+            {
+                self.review_dependents(array, &job);
             }
             if job.is_over() {
-                self.wake_singletons(&job);
+                self.review_singletons(&job);
             }
         }
-        while let Some(uid) = self.relieved.pop_first() {
-            self.tell_nodes_of(uid);
+        while let Some(uid) = self.users_back_under_quota.pop_first() {
+            self.touch_nodes_of_user(uid);
         }
     }
 
-    /// Has the nodes of a user's jobs told again what they shall do.
-    fn tell_nodes_of(&mut self, uid: u32) {
-        let of_user = ((uid, 0), false, JobId(0))..=((uid, u64::MAX), true, JobId(u32::MAX));
-        let runs = self.state.derived.named.range(of_user).filter(|(_, waits, _)| !waits);
-        let jobs = runs.filter_map(|(_, _, id)| self.state.job(*id)?.run.clone());
-        let nodes: Vec<NodeId> = jobs.flat_map(|run| run.allocs).map(|alloc| alloc.node).collect();
+    /// Makes the leader send new desired documents to the nodes on which a user has jobs.
+    fn touch_nodes_of_user(&mut self, uid: u32) {
+        let runs = self.state.running_jobs_of_user(uid).filter_map(|job| job.run.as_ref());
+        let nodes: Vec<NodeId> = runs.flat_map(|run| &run.allocs).map(|alloc| alloc.node).collect();
         for node in nodes {
-            if let Some(node) = self.state.nodes.get_mut(&node) {
-                node.make_mut();
-            }
+            self.touch_node(node);
         }
     }
 
-    /// Looks at conditions whose time has come.
-    pub(super) fn wake_due(&mut self) -> usize {
-        let due: Vec<JobId> =
-            self.state.derived.delays.iter().take_while(|(at, _)| *at <= self.now).map(|(_, id)| *id).collect();
-        due.iter().for_each(|id| self.reconsider(*id, None));
+    /// Reviews the jobs with a condition whose delay has passed, and returns their number.
+    pub(super) fn review_delayed_dependencies(&mut self) -> usize {
+        let due = due_ids(&self.state.derived.delays, usize::MAX, |due| due <= self.now);
+        for &id in &due {
+            self.review_dependency(id, None);
+        }
         due.len()
     }
 
-    fn wake(&mut self, waiting: JobId, moved: &Job) {
-        if let Some(task) = moved.array_task().filter(|_| moved.is_settled()) {
-            self.part_task(waiting, moved, task);
+    /// Reviews the jobs that wait for `awaited`, which is the id of `progressed` or of its array.
+    fn review_dependents(&mut self, awaited: JobId, progressed: &Job) {
+        let dependents: Vec<JobId> = self.state.dependents_of(awaited).collect();
+        for dependent in dependents {
+            if progressed.is_settled() {
+                self.split_corresponding_task(dependent, progressed);
+            }
+            self.review_dependency(dependent, Some(progressed));
         }
-        self.reconsider(waiting, Some(moved));
     }
 
-    /// Gives a waiting array's task its own record once the task that corresponds to it has ended.
-    fn part_task(&mut self, waiting: JobId, moved: &Job, task: u32) {
+    /// Handles `aftercorr` for an array task that has ended: the task with the same number in the `waiting` array gets
+    /// its own record and is reviewed.
+    fn split_corresponding_task(&mut self, waiting: JobId, ended: &Job) {
+        let Some(task) = ended.array_task() else { return };
         let Some(job) = self.state.jobs.get(&waiting) else { return };
         let Some(ArrayRole::Waiting { tasks }) = &job.array else { return };
-        let corresponds = |one: &Condition| one.kind == Kind::AfterCorr && Some(one.job) == moved.array_id();
-        let wanted = job.dependency.as_ref().is_some_and(|all| all.conditions.iter().any(corresponds));
-        if wanted
+        let Some(dependency) = &job.dependency else { return };
+        let mut conditions = dependency.conditions.iter();
+        if conditions.any(|condition| condition.kind == Kind::AfterCorr && Some(condition.job) == ended.array_id())
             && tasks.contains(task)
-            && let Ok(own) = self.split_task(waiting, task)
+            && let Ok(task_job) = self.split_task(waiting, task)
         {
-            self.reconsider(own, Some(moved));
+            self.review_dependency(task_job, Some(ended));
         }
     }
 
-    /// The first of those that wait for their name to be free; later ones wait for it in turn.
-    fn wake_singletons(&mut self, ended: &Job) {
+    /// Reviews the `singleton` jobs with the name of a job that has ended. It stops at the first that still has to
+    /// wait, since the later ones wait for that one.
+    fn review_singletons(&mut self, ended: &Job) {
         let waiting: Vec<JobId> = self.state.singletons_named(ended).collect();
         for id in waiting {
-            self.reconsider(id, None);
-            let still = self.state.jobs.get(&id).and_then(|job| job.dependency.as_ref());
-            if still.is_some_and(|all| all.has_singleton()) {
+            self.review_dependency(id, None);
+            let remaining = self.state.jobs.get(&id).and_then(|job| job.dependency.as_ref());
+            if remaining.is_some_and(|dependency| dependency.has_singleton()) {
                 return;
             }
         }
     }
 
-    /// Looks at a dependency again; what is met leaves it.
-    pub(super) fn reconsider(&mut self, id: JobId, moved: Option<&Job>) {
+    /// Evaluates a waiting job's dependency again. `progressed` is the job whose change caused this, if there is one.
+    fn review_dependency(&mut self, id: JobId, progressed: Option<&Job>) {
         let Some(job) = self.state.jobs.get(&id).filter(|job| job.state == JobState::Pending) else { return };
         let Some(dependency) = job.dependency.clone() else { return };
-        let new = looked_at(self.state, job, &dependency, moved, self.now);
-        if new.as_ref() == Some(&*dependency) {
+        let remaining = remaining_conditions(self.state, job, &dependency, progressed, self.now);
+        if remaining.as_ref() == Some(&*dependency) {
             return;
         }
-        let lost = new.as_ref().is_some_and(Dependency::is_lost);
-        let ends = lost && job.spec.kill_on_invalid_dep == Some(true);
+        let is_never_satisfied = remaining.as_ref().is_some_and(Dependency::is_lost);
         let now = self.now;
-        self.change(id, |job| {
-            job.dependency = new.map(Shared::new);
-            if ends {
+        self.change_job(id, |job| {
+            job.dependency = remaining.map(Shared::new);
+            if is_never_satisfied && job.spec.kill_on_invalid_dep == Some(true) {
                 job.state = JobState::Cancelled;
                 job.reason = Reason::DependencyNeverSatisfied;
                 job.ended = Some(now);
@@ -131,156 +144,171 @@ impl Applying<'_> {
         });
     }
 
-    /// Looks at a job that was submitted or got a new dependency: what others did before counts too.
-    pub(super) fn consider_new(&mut self, id: JobId) {
+    /// Evaluates a dependency that was just submitted or changed. The jobs that it names may have ended already.
+    pub(super) fn review_new_dependency(&mut self, id: JobId) {
         let Some(dependency) = self.state.jobs.get(&id).and_then(|job| job.dependency.clone()) else { return };
-        let correspond = dependency.conditions.iter().filter(|one| one.kind == Kind::AfterCorr && one.task.is_none());
-        let ended: Vec<Shared<Job>> = correspond
-            .flat_map(|one| self.state.array_tasks(one.job))
-            .map(|(_, job)| job.clone())
-            .filter(|job| job.is_settled())
-            .collect();
-        for moved in ended {
-            if let Some(task) = moved.array_task() {
-                self.part_task(id, &moved, task);
+        let mut ended_tasks: Vec<Shared<Job>> = Vec::new();
+        for condition in &dependency.conditions {
+            if condition.kind == Kind::AfterCorr && condition.task.is_none() {
+                let tasks = self.state.array_tasks(condition.job).map(|(_, job)| job);
+                ended_tasks.extend(tasks.filter(|job| job.is_settled()).cloned());
             }
         }
-        self.reconsider(id, None);
+        for ended in ended_tasks {
+            self.split_corresponding_task(id, &ended);
+        }
+        self.review_dependency(id, None);
     }
 }
 
-/// What is left of a dependency; `None` once it is met.
-fn looked_at(
+/// Returns what is left of a dependency, or `None` if it is met.
+fn remaining_conditions(
     state: &State,
     job: &Job,
     dependency: &Dependency,
-    moved: Option<&Job>,
+    progressed: Option<&Job>,
     now: TimeMs,
 ) -> Option<Dependency> {
-    let mut left = Vec::with_capacity(dependency.conditions.len());
+    let mut remaining = Vec::with_capacity(dependency.conditions.len());
     for condition in &dependency.conditions {
         let mut condition = *condition;
         if condition.failed {
-            left.push(condition);
+            remaining.push(condition);
             continue;
         }
-        match look(state, job, &mut condition, moved, now) {
-            Look::Met if dependency.any => return None,
-            Look::Met => continue,
-            Look::Failed => condition.failed = true,
-            Look::Open => {}
+        match evaluate(state, job, &mut condition, progressed, now) {
+            ConditionStatus::Met if dependency.any => return None,
+            ConditionStatus::Met => continue,
+            ConditionStatus::Failed => condition.failed = true,
+            ConditionStatus::Open => {}
         }
-        left.push(condition);
+        remaining.push(condition);
     }
-    (!left.is_empty()).then_some(Dependency { conditions: left, any: dependency.any })
+    (!remaining.is_empty()).then_some(Dependency { conditions: remaining, any: dependency.any })
 }
 
-fn look(state: &State, job: &Job, condition: &mut Condition, moved: Option<&Job>, now: TimeMs) -> Look {
+/// Evaluates one condition, and stores in it what must be remembered: the end of its delay, or a failed task.
+fn evaluate(
+    state: &State,
+    job: &Job,
+    condition: &mut Condition,
+    progressed: Option<&Job>,
+    now: TimeMs,
+) -> ConditionStatus {
     if let Some(due) = condition.due {
-        return if due <= now { Look::Met } else { Look::Open };
+        return if due <= now { ConditionStatus::Met } else { ConditionStatus::Open };
     }
     if condition.kind == Kind::Singleton {
-        return if state.name_is_free_for(job) { Look::Met } else { Look::Open };
+        return if state.name_is_free_for(job) { ConditionStatus::Met } else { ConditionStatus::Open };
     }
-    match target(state, job, condition) {
-        Target::One(other) => look_at_one(other, condition, now),
-        Target::Array => look_at_array(state, condition, moved, now),
-        // Those who wait are told before a record leaves, so this is one of which nothing is known.
-        Target::Gone if condition.kind.needs_outcome() => Look::Failed,
-        Target::Gone => Look::Met,
+    match find_target(state, job, condition) {
+        ConditionTarget::Job(other) => evaluate_on_job(other, condition, now),
+        ConditionTarget::Array => evaluate_on_array(state, condition, progressed, now),
+        // Dependents are reviewed before a record is purged, so the outcome of this job was never known.
+        ConditionTarget::Unknown if condition.kind.needs_outcome() => ConditionStatus::Failed,
+        ConditionTarget::Unknown => ConditionStatus::Met,
     }
 }
 
-enum Target<'a> {
-    One(&'a Job),
+/// What a condition waits for.
+enum ConditionTarget<'a> {
+    Job(&'a Job),
+    /// All tasks of the array that the condition names.
     Array,
-    Gone,
+    Unknown,
 }
 
-fn target<'a>(state: &'a State, job: &Job, condition: &Condition) -> Target<'a> {
-    let task = match (condition.kind, condition.task, job.array_task()) {
-        (_, Some(task), _) => Some((task, true)),
-        (Kind::AfterCorr, None, Some(own)) if condition.whole_array => Some((own, false)),
-        _ => None,
-    };
-    if let Some((task, named)) = task {
-        match state.array_task(condition.job, task) {
-            Some(record) => return Target::One(record),
-            None if named => return Target::Gone,
-            // Without a task of the same number, the whole array counts.
-            None => {}
-        }
+fn find_target<'a>(state: &'a State, job: &Job, condition: &Condition) -> ConditionTarget<'a> {
+    if let Some(task) = condition.task {
+        return state.array_task(condition.job, task).map_or(ConditionTarget::Unknown, |job| ConditionTarget::Job(job));
     }
     if condition.whole_array {
-        return Target::Array;
+        // `aftercorr` waits for the task with the same number. If there is none, it waits for the whole array.
+        if condition.kind == Kind::AfterCorr
+            && let Some(task) = job.array_task()
+            && let Some(corresponding) = state.array_task(condition.job, task)
+        {
+            return ConditionTarget::Job(corresponding);
+        }
+        return ConditionTarget::Array;
     }
-    state.jobs.get(&condition.job).map_or(Target::Gone, |record| Target::One(record))
+    state.jobs.get(&condition.job).map_or(ConditionTarget::Unknown, |record| ConditionTarget::Job(record))
 }
 
-fn look_at_one(other: &Job, condition: &mut Condition, now: TimeMs) -> Look {
-    let well = other.state == JobState::Completed;
+fn evaluate_on_job(other: &Job, condition: &mut Condition, now: TimeMs) -> ConditionStatus {
+    let has_completed = other.state == JobState::Completed;
     match condition.kind {
-        Kind::After if other.state == JobState::Pending => Look::Open,
-        Kind::After => started(condition, start_of(other, now), now),
-        _ if !other.is_settled() => Look::Open,
-        Kind::AfterOk | Kind::AfterCorr if !well => Look::Failed,
-        Kind::AfterNotOk if well => Look::Failed,
-        _ => Look::Met,
+        Kind::After if other.state == JobState::Pending => ConditionStatus::Open,
+        Kind::After => evaluate_delay(condition, start_time(other, now), now),
+        _ if !other.is_settled() => ConditionStatus::Open,
+        Kind::AfterOk | Kind::AfterCorr if !has_completed => ConditionStatus::Failed,
+        Kind::AfterNotOk if has_completed => ConditionStatus::Failed,
+        _ => ConditionStatus::Met,
     }
 }
 
-fn look_at_array(state: &State, condition: &mut Condition, moved: Option<&Job>, now: TimeMs) -> Look {
-    let of_it = |job: &Job| job.array_id() == Some(condition.job);
-    let fault = |job: &Job| job.is_over() && job.state != JobState::Completed;
-    condition.fault_seen |= match moved.filter(|job| of_it(job)) {
-        Some(moved) => fault(moved),
-        None => state.array_records(condition.job).any(|job| fault(job)),
+fn evaluate_on_array(
+    state: &State,
+    condition: &mut Condition,
+    progressed: Option<&Job>,
+    now: TimeMs,
+) -> ConditionStatus {
+    // A failure is remembered, since the task's record may be purged before the array ends.
+    condition.fault_seen |= match progressed {
+        Some(task) if task.array_id() == Some(condition.job) => has_failed(task),
+        _ => state.array_records(condition.job).any(|task| has_failed(task)),
     };
     let counts = state.array_counts(condition.job);
     match condition.kind {
-        Kind::After if counts.pending > 0 => Look::Open,
+        Kind::After if counts.pending > 0 => ConditionStatus::Open,
         Kind::After => {
-            let last = state.array_records(condition.job).map(|job| start_of(job, now)).max();
-            started(condition, last.unwrap_or(now), now)
+            let last = state.array_records(condition.job).map(|job| start_time(job, now)).max();
+            evaluate_delay(condition, last.unwrap_or(now), now)
         }
-        _ if counts.open > 0 => Look::Open,
-        Kind::AfterOk | Kind::AfterCorr if condition.fault_seen => Look::Failed,
-        Kind::AfterNotOk if !condition.fault_seen => Look::Failed,
-        _ => Look::Met,
+        _ if counts.open > 0 => ConditionStatus::Open,
+        Kind::AfterOk | Kind::AfterCorr if condition.fault_seen => ConditionStatus::Failed,
+        Kind::AfterNotOk if !condition.fault_seen => ConditionStatus::Failed,
+        _ => ConditionStatus::Met,
     }
 }
 
-fn start_of(job: &Job, now: TimeMs) -> TimeMs {
+fn has_failed(job: &Job) -> bool {
+    job.is_over() && job.state != JobState::Completed
+}
+
+/// Returns when a job started. A job that ended without a run counts as started at its end.
+fn start_time(job: &Job, now: TimeMs) -> TimeMs {
     job.run.as_ref().map(|run| run.placed).or(job.ended).unwrap_or(now)
 }
 
-fn started(condition: &mut Condition, start: TimeMs, now: TimeMs) -> Look {
+/// Evaluates an `after` condition whose job has started, and stores the end of its delay if that lies ahead.
+fn evaluate_delay(condition: &mut Condition, start: TimeMs, now: TimeMs) -> ConditionStatus {
     let due = start.plus_s(u64::from(condition.delay_min) * 60);
     if due <= now {
-        return Look::Met;
+        return ConditionStatus::Met;
     }
     condition.due = Some(due);
-    Look::Open
+    ConditionStatus::Open
 }
 
-/// Checks the jobs that a dependency names, and drops conditions that are met because nothing is known of their job. `job` is
-/// the one that is to wait, where it exists already.
+/// Checks a requested dependency, and returns it as it is stored. `None` means that it is already met.
+///
+/// A condition on an unknown job is refused if it needs that job's outcome, and counts as met otherwise. `job` is the
+/// job that will wait, unless it is only being submitted.
 pub(super) fn admit_dependency(
     state: &State,
     job: Option<JobId>,
-    asked: &Dependency,
+    requested: &Dependency,
 ) -> Result<Option<Dependency>, Refusal> {
-    let mut conditions = Vec::with_capacity(asked.conditions.len());
-    for condition in &asked.conditions {
+    let mut conditions = Vec::with_capacity(requested.conditions.len());
+    for condition in &requested.conditions {
         let mut condition = Condition {
             delay_min: condition.delay_min,
             task: condition.task,
             ..Condition::new(condition.kind, condition.job)
         };
         if condition.kind != Kind::Singleton {
-            let mut records = state.array_records(condition.job).peekable();
-            let is_array = records.peek().is_some();
-            drop(records);
+            let is_array = state.array_records(condition.job).next().is_some();
             let known = match condition.task {
                 Some(task) => state.array_task(condition.job, task).is_some(),
                 None => is_array || state.jobs.contains_key(&condition.job),
@@ -289,7 +317,7 @@ pub(super) fn admit_dependency(
                 return Err(Refusal::Dependency);
             }
             if !known {
-                if asked.any {
+                if requested.any {
                     return Ok(None);
                 }
                 continue;
@@ -303,20 +331,21 @@ pub(super) fn admit_dependency(
     {
         return Err(Refusal::CircularDependency);
     }
-    Ok((!conditions.is_empty()).then_some(Dependency { conditions, any: asked.any }))
+    Ok((!conditions.is_empty()).then_some(Dependency { conditions, any: requested.any }))
 }
 
-/// True if one of the conditions' jobs waits, in turn, for `job`.
+/// Returns whether one of the conditions' jobs waits for `job`, directly or through others.
 fn is_circular(state: &State, job: JobId, conditions: &[Condition]) -> bool {
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = BTreeSet::new();
     let mut next: Vec<JobId> = conditions.iter().map(|condition| condition.job).collect();
     while let Some(id) = next.pop() {
         if id == job {
             return true;
         }
-        if seen.insert(id) {
-            let waits = |id: JobId| state.jobs.get(&id).and_then(|job| job.dependency.as_ref());
-            next.extend(waits(id).into_iter().flat_map(|all| all.jobs()));
+        if seen.insert(id)
+            && let Some(dependency) = state.jobs.get(&id).and_then(|job| job.dependency.as_ref())
+        {
+            next.extend(dependency.jobs());
         }
     }
     false

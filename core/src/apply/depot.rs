@@ -1,112 +1,156 @@
-//! What the depot says of jobs, and which jobs may be sealed.
+//! Applies the depot's news about images and workspaces, and decides which jobs may be sealed.
 
-use super::Applying;
+use super::Applier;
 use crate::{
-    JobId, Refusal, State,
+    Digest, JobId, Refusal, State,
     checkpoint::WHY_MAX,
     depot::{News, Undelivered},
-    job::{EndCause, EndOrder, ExitStatus, Job, JobState, Reason},
-    node::Node,
+    job::{EndCause, EndOrder, Job, JobState, Reason},
     partition::Partition,
     spec::JobSpec,
     version,
 };
 
-impl Applying<'_> {
-    /// News that comes twice, or too late, changes nothing.
-    pub(super) fn hear_depot(&mut self, news: &News) -> u32 {
+impl Applier<'_> {
+    /// Applies news from the depot, and returns how many jobs changed. News that is repeated or late changes nothing.
+    pub(super) fn apply_depot_news(&mut self, news: &News) -> u32 {
         let now = self.now;
-        let short = |why: &str| why.chars().take(2 * WHY_MAX).collect::<String>();
         match news {
-            News::Image(digest) => {
-                let all = self.state.derived.awaiting_images.range((*digest, JobId(0))..=(*digest, JobId(u32::MAX)));
-                let all: Vec<JobId> = all.map(|(_, id)| *id).collect();
-                let is_there = |job: &mut Job| job.spec.make_mut().image.iter_mut().for_each(|one| one.is_there = true);
-                all.into_iter().filter_map(|id| self.change(id, is_there)).count() as u32
-            }
-            News::Copied(id, list, bytes) => self.change_if(*id, Job::awaits_copy, |job| {
+            News::Image(digest) => self.mark_image_present(*digest),
+            News::Copied(id, list, bytes) => self.change_job_if(*id, Job::awaits_copy, |job| {
                 if let Some(workspace) = &mut job.spec.make_mut().workspace {
-                    (workspace.list, workspace.bytes) = (Some(*list), *bytes);
+                    workspace.list = Some(*list);
+                    workspace.bytes = *bytes;
                 }
             }),
-            News::Delivered(id) => self.change_if(*id, has_files_left, |job| job.undelivered = None),
+            News::Delivered(id) => self.change_job_if(*id, has_files_left, |job| job.undelivered = None),
             News::Kept(id, why) => {
                 let may_be_kept = if self.version >= version::DEPARTURES { has_files_left } else { Job::is_returning };
-                self.change_if(*id, may_be_kept, |job| job.undelivered = Some(Undelivered::Kept(short(why))))
+                self.change_job_if(*id, may_be_kept, |job| job.undelivered = Some(Undelivered::Kept(shorten(why))))
             }
-            News::Held(id, why) => self.change_if(*id, is_starting, |job| {
+            News::Held(id, why) => self.change_job_if(*id, is_starting, |job| {
                 job.forget_copy();
-                job.reason_text = Some(short(why));
+                job.reason_text = Some(shorten(why));
                 job.end_order = Some(EndOrder { cause: EndCause::Requeue { hold: true }, since: now });
             }),
-            News::Failed(id, why) => self.change_if(
-                *id,
-                |job| job.awaits_depot() || has_files_left(job),
-                |job| {
-                    let reason = if job.awaits_depot() { Reason::LaunchFailure } else { job.reason };
-                    job.finish(now, JobState::Failed, reason);
-                    (job.exit, job.undelivered) = (ExitStatus { code: job.exit.code.max(1), ..job.exit }, None);
-                    job.reason_text = Some(short(why));
-                },
-            ),
+            News::Failed(id, why) => self.change_job_if(*id, depends_on_depot, |job| {
+                let reason = if job.awaits_depot() { Reason::LaunchFailure } else { job.reason };
+                job.finish(now, JobState::Failed, reason);
+                job.exit.code = job.exit.code.max(1);
+                job.undelivered = None;
+                job.reason_text = Some(shorten(why));
+            }),
         }
     }
 
-    fn change_if(&mut self, id: JobId, test: impl Fn(&Job) -> bool, how: impl FnOnce(&mut Job)) -> u32 {
-        let is_meant = self.state.job(id).is_some_and(|job| test(job));
-        (is_meant && self.change(id, how).is_some()).into()
+    /// Tells the jobs that wait for an image that the depot has it, and returns their number.
+    fn mark_image_present(&mut self, digest: Digest) -> u32 {
+        let waiting = self.state.derived.awaiting_images.range((digest, JobId(0))..=(digest, JobId(u32::MAX)));
+        let waiting: Vec<JobId> = waiting.map(|(_, id)| *id).collect();
+        for &id in &waiting {
+            self.change_job(id, |job| {
+                if let Some(image) = &mut job.spec.make_mut().image {
+                    image.is_there = true;
+                }
+            });
+        }
+        waiting.len() as u32
     }
 
-    /// Has the node of a job's porter told again what it shall do.
-    pub(super) fn tell_porter(&mut self, job: &Job) {
-        let named = job.spec.workspace.as_ref().and_then(|one| self.state.derived.node_names.get(&one.porter));
-        if let Some(node) = named.and_then(|id| self.state.nodes.get_mut(id)) {
-            node.make_mut();
+    /// Changes a job if it exists and passes `test`. Returns the number of jobs changed, 0 or 1.
+    fn change_job_if(&mut self, id: JobId, test: impl Fn(&Job) -> bool, edit: impl FnOnce(&mut Job)) -> u32 {
+        if !self.state.job(id).is_some_and(|job| test(job)) {
+            return 0;
+        }
+        self.change_job(id, edit);
+        1
+    }
+
+    /// Makes the leader send a new desired document to the node that runs a job's porter.
+    pub(super) fn touch_porter_node(&mut self, job: &Job) {
+        if let Some(workspace) = &job.spec.workspace
+            && let Some(&node) = self.state.derived.node_names.get(&workspace.porter)
+        {
+            self.touch_node(node);
         }
     }
 }
 
+fn shorten(why: &str) -> String {
+    why.chars().take(2 * WHY_MAX).collect()
+}
+
+/// Returns whether a job is placed, but its script has not started.
 fn is_starting(job: &Job) -> bool {
     job.holds_resources() && job.end_order.is_none() && job.run.as_ref().is_some_and(|run| run.launched.is_none())
 }
 
+/// Returns whether a job has ended and its results are still in the depot.
 fn has_files_left(job: &Job) -> bool {
     job.state.is_final() && !job.holds_resources() && job.undelivered.is_some()
+}
+
+fn depends_on_depot(job: &Job) -> bool {
+    job.awaits_depot() || has_files_left(job)
 }
 
 fn refuse(why: impl Into<String>) -> Result<(), Refusal> {
     Err(Refusal::Sealing { why: why.into() })
 }
 
-/// Refuses a sealed job that could never run or return, and a plain one that needs a machine which is apart.
+/// Refuses a sealed job that could never run or deliver its results, and a plain job that could only run on machines
+/// that are apart.
 pub(super) fn admit_sealing(state: &State, spec: &JobSpec, partition: &Partition) -> Result<(), Refusal> {
-    let Some(workspace) = &spec.workspace else {
-        let is_apart = |name: &&String| state.node_named(name).is_some_and(|node| node.inventory.apart);
-        let (required, choice) = spec.named_nodes();
-        let named =
-            required.iter().find(is_apart).or(choice.first().filter(|_| choice.iter().all(|one| is_apart(&one))));
-        let mut nodes = state.nodes_of(partition).peekable();
-        let only_apart = nodes.peek().is_some() && nodes.all(|node| node.inventory.apart);
-        let advice = if spec.client.is_some() { "use sbatch --workspace=sync" } else { "add --workspace=sync" };
-        return match named {
-            _ if partition.seals && spec.client.is_none() && !spec.needs_home => Err(Refusal::WorkspaceWanted),
-            Some(name) => refuse(format!("{name} does not have your home: {advice}")),
-            None if only_apart => refuse(format!("no node of partition {} has your home: {advice}", partition.name)),
-            None => Ok(()),
-        };
-    };
-    let can_port = |node: &Node| node.inventory.has_depot && !state.machines.is_lent(&node.name);
-    let can_seal =
-        |node: &Node| node.inventory.seals && (spec.node_list.is_empty() || spec.node_list.contains(&node.name));
-    if spec.nodes_min() > 1 || spec.nodes_max != Some(1) || spec.client.is_some() {
-        refuse("a job with --workspace=sync is a batch job on one node")
-    } else if spec.image.is_none() {
-        refuse("a job with --workspace=sync needs an image")
-    } else if !state.node_named(&workspace.porter).is_some_and(|node| can_port(node)) {
-        refuse(format!("{} cannot bring results home: it is lent, or runs an earlier version", workspace.porter))
-    } else if !spec.hold && !state.nodes_of(partition).any(|node| can_seal(node)) {
-        refuse("none of its nodes can run a job with --workspace=sync: `gpun doctor` on a node says what is missing")
-    } else {
-        Ok(())
+    match &spec.workspace {
+        Some(workspace) => admit_sealed_job(state, spec, partition, &workspace.porter),
+        None => admit_plain_job(state, spec, partition),
     }
+}
+
+fn admit_sealed_job(state: &State, spec: &JobSpec, partition: &Partition, porter: &str) -> Result<(), Refusal> {
+    if spec.nodes_min() > 1 || spec.nodes_max != Some(1) || spec.client.is_some() {
+        return refuse("a job with --workspace=sync is a batch job on one node");
+    }
+    if spec.image.is_none() {
+        return refuse("a job with --workspace=sync needs an image");
+    }
+    if !state.node_named(porter).is_some_and(|node| node.inventory.has_depot && !state.machines.is_lent(&node.name)) {
+        return refuse(format!("{porter} cannot bring results home: it is lent, or runs an earlier version"));
+    }
+    let mut candidates =
+        state.nodes_of(partition).filter(|node| spec.node_list.is_empty() || spec.node_list.contains(&node.name));
+    if !spec.hold && !candidates.any(|node| node.inventory.seals) {
+        return refuse(
+            "none of its nodes can run a job with --workspace=sync: `gpun doctor` on a node says what is missing",
+        );
+    }
+    Ok(())
+}
+
+fn admit_plain_job(state: &State, spec: &JobSpec, partition: &Partition) -> Result<(), Refusal> {
+    if partition.seals && spec.client.is_none() && !spec.needs_home {
+        return Err(Refusal::WorkspaceWanted);
+    }
+    let advice = if spec.client.is_some() { "use sbatch --workspace=sync" } else { "add --workspace=sync" };
+    if let Some(name) = unavoidable_apart_node(state, spec) {
+        return refuse(format!("{name} does not have your home: {advice}"));
+    }
+    let mut nodes = state.nodes_of(partition).peekable();
+    if nodes.peek().is_some() && nodes.all(|node| node.inventory.apart) {
+        return refuse(format!("no node of partition {} has your home: {advice}", partition.name));
+    }
+    Ok(())
+}
+
+/// Returns a node that is apart and that the job requires, or the first of its choices if all of them are apart.
+fn unavoidable_apart_node<'a>(state: &State, spec: &'a JobSpec) -> Option<&'a String> {
+    let (required, choice) = spec.named_nodes();
+    if let Some(name) = required.iter().find(|name| is_apart(state, name)) {
+        return Some(name);
+    }
+    if choice.iter().all(|name| is_apart(state, name)) { choice.first() } else { None }
+}
+
+fn is_apart(state: &State, node: &str) -> bool {
+    state.node_named(node).is_some_and(|node| node.inventory.apart)
 }

@@ -1,107 +1,144 @@
-//! Heterogeneous jobs: components that start together, and end with the first of them.
+//! Keeps the components of a heterogeneous job together: they start at once, and all end when one of them does.
+//!
+//! The first component is the leader, and runs the script. The others follow its state. An end that begins in a later
+//! component is first passed to the leader, and from there to the rest.
 
-use super::Applying;
+use super::Applier;
 use crate::{
-    JobId,
+    JobId, State,
     job::{EndCause, EndOrder, Hold, Job, JobState, Reason},
 };
 
-/// True for a component that ended because its leader did, and not by itself.
-fn ended_with_it(job: &Job) -> bool {
-    job.is_over() && job.attempt.0 > 0 && job.cancelled_by.is_none()
+impl State {
+    /// Returns all components of a heterogeneous job, the leader first, or any other job alone.
+    pub(super) fn components_or_self(&self, id: JobId) -> Vec<&Job> {
+        let Some(job) = self.job(id) else { return Vec::new() };
+        match job.het {
+            Some(het) => self.components_of(het.leader).map(|component| &**component).collect(),
+            None => vec![job],
+        }
+    }
+
+    /// Returns the ids of those [`State::components_or_self`] that pass `test`.
+    pub(super) fn component_ids(&self, id: JobId, test: impl Fn(&Job) -> bool) -> Vec<JobId> {
+        self.components_or_self(id).into_iter().filter(|job| test(job)).map(|job| job.id).collect()
+    }
 }
 
-impl Applying<'_> {
-    /// Brings the other components of a job to where this one has come.
-    pub(super) fn keep_together(&mut self, moved: &Job) {
-        let Some(het) = moved.het else { return };
+impl Applier<'_> {
+    /// Brings the other components of a job into line with one that has changed.
+    pub(super) fn align_components(&mut self, changed: &Job) {
+        let Some(het) = changed.het else { return };
         if het.offset == 0 {
-            let others: Vec<_> =
-                self.state.components_of(het.leader).filter(|job| job.id != moved.id).map(|job| job.id).collect();
-            for id in others {
-                if het.holds { self.follow(moved, id) } else { self.follow_without_nodes(moved, id) }
+            for id in self.state.component_ids(changed.id, |job| job.id != changed.id) {
+                if het.holds {
+                    self.follow_leader(changed, id);
+                } else {
+                    self.follow_leader_without_containers(changed, id);
+                }
             }
         } else if het.holds {
-            self.end_with_component(het.leader, moved);
+            self.end_leader_with_component(het.leader, changed);
         }
-        self.end_waiting_components(moved.id);
+        self.end_waiting_components(changed.id);
     }
 
-    /// A component follows its leader. Its nodes have to end their containers first.
-    fn follow(&mut self, leader: &Job, id: JobId) {
+    /// Makes a component follow its leader. A running component gets an order, since its nodes have containers to end.
+    fn follow_leader(&mut self, leader: &Job, id: JobId) {
         let now = self.now;
         let Some(job) = self.state.job(id) else { return };
-        let runs = job.holds_resources() && !job.state.is_final() && job.end_order.is_none();
-        let order = |cause| Some(EndOrder { cause, since: now });
+        let runs = is_running_without_end_order(job);
         if leader.state.is_final() && !job.state.is_final() {
-            self.change(id, |job| {
-                (job.exit, job.cancelled_by) = (leader.exit, leader.cancelled_by);
+            self.change_job(id, |job| {
+                job.exit = leader.exit;
+                job.cancelled_by = leader.cancelled_by;
                 job.ended = leader.ended.or(Some(now));
                 let reason = if job.state == JobState::Pending { job.reason } else { leader.reason };
-                if !job.holds_resources() {
-                    return job.finish(now, leader.state, reason);
+                if job.holds_resources() {
+                    job.state = leader.state;
+                    job.reason = reason;
+                    job.end_order.get_or_insert(EndOrder { cause: EndCause::Finished, since: now });
+                } else {
+                    job.finish(now, leader.state, reason);
                 }
-                (job.state, job.reason) = (leader.state, reason);
-                job.end_order = job.end_order.or(order(EndCause::Finished));
             });
         } else if leader.state == JobState::Pending && runs {
-            let hold = leader.reason == Reason::RequeuedHeld;
-            self.change(id, |job| job.end_order = order(EndCause::Requeue { hold }));
-        } else if leader.state == JobState::Pending && ended_with_it(job) {
-            self.change(id, |job| job.requeue(now, leader.hold));
+            let cause = EndCause::Requeue { hold: leader.reason == Reason::RequeuedHeld };
+            self.change_job(id, |job| job.end_order = Some(EndOrder { cause, since: now }));
+        } else if leader.state == JobState::Pending && has_ended_with_leader(job) {
+            self.change_job(id, |job| job.requeue(now, leader.hold));
         } else if leader.end_order.is_some() && runs {
-            self.change(id, |job| job.end_order = leader.end_order);
+            self.change_job(id, |job| job.end_order = leader.end_order);
         } else if runs && leader.state != job.state {
-            // Stopped, or going on.
-            self.change(id, |job| (job.state, job.suspension) = (leader.state, leader.suspension));
+            self.copy_suspension(leader, id);
         }
     }
 
-    /// All end with a component that did not get to its end. One that was cancelled by itself is done without.
-    fn end_with_component(&mut self, leader: JobId, component: &Job) {
-        let now = self.now;
-        let ends = component.end_order.is_some() || !component.holds_resources();
-        let is_running = |job: &Job| job.holds_resources() && !job.state.is_final() && job.end_order.is_none();
-        let leader_runs = self.state.job(leader).is_some_and(|job| is_running(job));
-        if !ends || !leader_runs || component.attempt.0 == 0 || component.cancelled_by.is_some() {
-            return;
-        }
-        self.change(leader, |job| {
-            if !component.state.is_final() {
-                return job.order_end(now, true);
-            }
-            (job.state, job.reason, job.ended) = (component.state, component.reason, component.ended.or(Some(now)));
-            job.end_order = Some(EndOrder { cause: EndCause::Finished, since: now });
-        });
-    }
-
-    /// The same for a job from before version 12: the nodes of its later components run nothing of their own.
-    fn follow_without_nodes(&mut self, moved: &Job, id: JobId) {
+    /// Makes a component from before [`crate::version::HET_CONTAINERS`] follow its leader. Its nodes run nothing, so it
+    /// ends at once.
+    fn follow_leader_without_containers(&mut self, leader: &Job, id: JobId) {
         let now = self.now;
         let Some(job) = self.state.job(id) else { return };
         let runs = job.holds_resources() && !job.state.is_final();
-        if moved.is_over() && !job.is_over() {
-            let (state, reason, exit) = (moved.state, moved.reason, moved.exit);
-            let ended = moved.ended;
-            self.change(id, |job| {
-                job.ended = job.ended.or(ended);
-                job.exit = exit;
-                job.cancelled_by = moved.cancelled_by;
-                let reason = if job.state == JobState::Pending { job.reason } else { reason };
-                job.finish(now, state, reason);
+        let differs_in_suspension = matches!(
+            (leader.state, job.state),
+            (JobState::Suspended, JobState::Running) | (JobState::Running, JobState::Suspended)
+        );
+        if leader.is_over() && !job.is_over() {
+            self.change_job(id, |job| {
+                job.ended = job.ended.or(leader.ended);
+                job.exit = leader.exit;
+                job.cancelled_by = leader.cancelled_by;
+                let reason = if job.state == JobState::Pending { job.reason } else { leader.reason };
+                job.finish(now, leader.state, reason);
             });
-        } else if moved.state == JobState::Pending && (runs || ended_with_it(job)) {
-            let hold = moved.hold;
-            self.change(id, |job| {
-                job.requeue(now, hold);
-                if hold == Hold::User && moved.reason == Reason::RequeuedHeld {
+        } else if leader.state == JobState::Pending && (runs || has_ended_with_leader(job)) {
+            self.change_job(id, |job| {
+                job.requeue(now, leader.hold);
+                if leader.hold == Hold::User && leader.reason == Reason::RequeuedHeld {
                     job.reason = Reason::RequeuedHeld;
                 }
             });
-        } else if moved.state == JobState::Suspended && job.state == JobState::Running && runs {
-            self.change(id, |job| (job.state, job.suspension) = (JobState::Suspended, moved.suspension));
-        } else if moved.state == JobState::Running && job.state == JobState::Suspended && runs {
-            self.change(id, |job| (job.state, job.suspension) = (JobState::Running, moved.suspension));
+        } else if runs && differs_in_suspension {
+            self.copy_suspension(leader, id);
         }
     }
+
+    /// Suspends or resumes a component along with its leader.
+    fn copy_suspension(&mut self, leader: &Job, id: JobId) {
+        self.change_job(id, |job| {
+            job.state = leader.state;
+            job.suspension = leader.suspension;
+        });
+    }
+
+    /// Ends a running leader if a later component ends first. The job continues without a component that was cancelled
+    /// on its own.
+    fn end_leader_with_component(&mut self, leader: JobId, component: &Job) {
+        let now = self.now;
+        let is_ending = component.end_order.is_some() || !component.holds_resources();
+        let leader_runs = self.state.job(leader).is_some_and(|job| is_running_without_end_order(job));
+        if !is_ending || !leader_runs || component.attempt.0 == 0 || component.cancelled_by.is_some() {
+            return;
+        }
+        self.change_job(leader, |job| {
+            if component.state.is_final() {
+                job.state = component.state;
+                job.reason = component.reason;
+                job.ended = component.ended.or(Some(now));
+                job.end_order = Some(EndOrder { cause: EndCause::Finished, since: now });
+            } else {
+                job.order_requeue_or_fail(now);
+            }
+        });
+    }
+}
+
+fn is_running_without_end_order(job: &Job) -> bool {
+    job.holds_resources() && !job.state.is_final() && job.end_order.is_none()
+}
+
+/// Returns whether a component has run and has ended because its leader did, rather than by being cancelled.
+fn has_ended_with_leader(job: &Job) -> bool {
+    job.is_over() && job.attempt.0 > 0 && job.cancelled_by.is_none()
 }

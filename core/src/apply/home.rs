@@ -1,6 +1,8 @@
-//! Evicted jobs that return to their machine once it is lent again.
+//! Returns evicted jobs to their home node once its owner lends it again.
+//!
+//! A job's home is the node from which it was first sent away, if the job has asked to return.
 
-use super::Applying;
+use super::Applier;
 use crate::{
     JobId, NodeId, State,
     job::{Job, JobState},
@@ -10,41 +12,41 @@ use crate::{
 };
 
 impl State {
-    /// Jobs that want to return to a node, and that node.
+    /// Returns the jobs that want to return to a node, each with that node.
     pub fn homebound(&self) -> impl Iterator<Item = (NodeId, &Shared<Job>)> {
         self.derived.homebound.iter().filter_map(|(node, id)| Some((*node, self.job(*id)?)))
     }
 }
 
-impl Applying<'_> {
-    /// Has jobs return to a node that was lent again, as many as fit there now.
-    pub(super) fn call_home(&mut self, home: NodeId) {
+impl Applier<'_> {
+    /// Tells as many running jobs to return to their `home` node as fit there.
+    pub(super) fn call_jobs_home(&mut self, home: NodeId) {
         let Some(node) = self.state.node(home) else { return };
-        let (mut cpus, mut memory) = (u64::from(node.cpus_free()), node.memory_free());
-        let mut gpus = node.gres_positions(GPU, None).len().saturating_sub(node.gres_busy(GPU).len());
-        let mut going = Vec::new();
-        let all = self.state.derived.homebound.range((home, JobId(0))..=(home, JobId(u32::MAX)));
-        for job in all.filter_map(|(_, id)| self.state.job(*id)) {
-            let allocs = job.run.as_ref().map_or(&[][..], |run| run.allocs.as_slice());
-            let [alloc] = allocs else { continue };
-            let has_gpus = u64::from(alloc.gpus());
-            let fits = alloc.cpus.len() <= cpus && alloc.memory <= memory && has_gpus <= gpus;
+        let mut free_cpus = u64::from(node.cpus_free());
+        let mut free_memory = node.memory_free();
+        let mut free_gpus = node.gres_positions(GPU, None).len().saturating_sub(node.gres_busy(GPU).len());
+        let mut returning = Vec::new();
+        for (_, id) in self.state.derived.homebound.range((home, JobId(0))..=(home, JobId(u32::MAX))) {
+            let Some(job) = self.state.job(*id) else { continue };
+            let Some([alloc]) = job.run.as_ref().map(|run| run.allocs.as_slice()) else { continue };
+            let gpus = u64::from(alloc.gpus());
+            let fits = alloc.cpus.len() <= free_cpus && alloc.memory <= free_memory && gpus <= free_gpus;
             if job.state == JobState::Running && job.end_order.is_none() && alloc.node != home && fits {
-                cpus -= alloc.cpus.len();
-                memory.0 -= alloc.memory.0;
-                gpus -= has_gpus;
-                going.push(job.id);
+                free_cpus -= alloc.cpus.len();
+                free_memory.0 -= alloc.memory.0;
+                free_gpus -= gpus;
+                returning.push(job.id);
             }
         }
-        for id in going {
-            self.change(id, |job| job.returns = true);
+        for id in returning {
+            self.change_job(id, |job| job.returns = true);
         }
     }
 }
 
 impl Job {
-    /// Remembers from where its machine's owner sent it away.
-    pub(super) fn leave_home(&mut self, node: NodeId) {
+    /// Makes `node` the job's home, if the job has none and leaves because the owner has sent it away.
+    pub(super) fn remember_home(&mut self, node: NodeId) {
         if self.spec.prefer_home
             && !self.returns
             && self.sleep.is_none()
@@ -55,10 +57,12 @@ impl Job {
         }
     }
 
-    /// It begins to run somewhere.
-    pub(super) fn arrive(&mut self, node: Option<NodeId>) {
+    /// Notes that the job starts on `node`. A job that is back at home forgets it.
+    pub(super) fn note_arrival(&mut self, node: Option<NodeId>) {
         self.returns = false;
-        self.home = self.home.filter(|home| Some(*home) != node);
+        if self.home == node {
+            self.home = None;
+        }
     }
 }
 

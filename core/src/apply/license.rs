@@ -1,4 +1,4 @@
-//! Licences: counted over the whole cluster, taken by jobs that hold resources.
+//! Counts licences over the whole cluster. A job has its licences for as long as it holds resources.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::{
 };
 
 impl JobSpec {
-    /// How many of each licence a run takes, in the order of names.
+    /// Returns how many of each licence a run takes, by name.
     pub fn licenses_needed(&self) -> BTreeMap<&str, u64> {
         let mut needed = BTreeMap::new();
         for LicenseRequest { name, count } in &self.licenses {
@@ -20,21 +20,24 @@ impl JobSpec {
 }
 
 impl State {
-    /// How many of a licence there are; `None` for one that the cluster does not have.
+    /// Returns how many of a licence the cluster has, or `None` if the licence is unknown.
     pub fn license_total(&self, name: &str) -> Option<u32> {
         self.settings.licenses.iter().find(|license| license.name == name).map(|license| license.total)
     }
 
-    /// How many of a licence jobs have.
+    /// Returns how many of a licence are in use.
     pub fn license_used(&self, name: &str) -> u64 {
         self.derived.licenses_taken.get(name).copied().unwrap_or(0)
     }
 
-    /// True if what a job needs of licences is there now.
+    /// Returns whether all the licences that a job needs are free.
     pub fn licenses_free_for(&self, job: &Job) -> bool {
-        let free =
-            |name: &str| u64::from(self.license_total(name).unwrap_or(0)).saturating_sub(self.license_used(name));
-        job.spec.licenses.is_empty() || job.spec.licenses_needed().iter().all(|(name, count)| *count <= free(name))
+        job.spec.licenses.is_empty()
+            || job.spec.licenses_needed().iter().all(|(name, count)| *count <= self.license_free(name))
+    }
+
+    fn license_free(&self, name: &str) -> u64 {
+        u64::from(self.license_total(name).unwrap_or(0)).saturating_sub(self.license_used(name))
     }
 
     pub(crate) fn take_licenses(&mut self, job: &Job) {
@@ -57,6 +60,10 @@ impl State {
 
 /// Refuses licences that the cluster does not have, and more than it has.
 pub(super) fn admit_licenses(state: &State, spec: &JobSpec) -> Result<(), Refusal> {
-    let has = |(name, count): (&str, u64)| state.license_total(name).is_some_and(|total| count <= u64::from(total));
-    if spec.licenses_needed().into_iter().all(has) { Ok(()) } else { Err(Refusal::License) }
+    for (name, count) in spec.licenses_needed() {
+        if state.license_total(name).is_none_or(|total| count > u64::from(total)) {
+            return Err(Refusal::License);
+        }
+    }
+    Ok(())
 }

@@ -1,8 +1,8 @@
-//! Machines are invited, taken in and dismissed.
+//! Changes who belongs to the cluster: invites, admits and dismisses machines, and records controllers and logouts.
 
-use super::Applying;
+use super::Applier;
 use crate::{
-    Digest, NodeId, Outcome, Refusal,
+    Digest, NodeId, Refusal,
     authz::decide,
     command::{Act, Identity},
     logins::{LoginId, LoginOwner},
@@ -10,22 +10,16 @@ use crate::{
     version,
 };
 
-/// Most invitations at a time.
+/// The most invitations that may be open at a time.
 const INVITED_MAX: usize = 1000;
 
-impl Applying<'_> {
+impl Applier<'_> {
     pub(super) fn change_machines(&mut self, who: &Identity, act: &Act) -> Result<u32, Refusal> {
         decide(self.state, who, act, None)?;
         match act {
             Act::Invite { secret, role, valid_s } => self.invite(*secret, *role, *valid_s)?,
             Act::Admit { name, role, key } => self.admit_machine(name, *role, *key)?,
-            Act::Dismiss { name } => {
-                let gone = self.state.machines.make_mut().members.remove(name);
-                gone.ok_or_else(|| Refusal::UnknownRecord { what: format!("machine {name}") })?;
-                if let Some(id) = self.state.derived.node_names.get(name).copied() {
-                    self.on_node(id, |node| node.dismissed = true);
-                }
-            }
+            Act::Dismiss { name } => self.dismiss_machine(name)?,
             _ => return Ok(0),
         }
         self.dirty.machines = true;
@@ -33,9 +27,9 @@ impl Applying<'_> {
     }
 
     fn invite(&mut self, secret: Digest, role: Role, valid_s: u32) -> Result<(), Refusal> {
-        let (now, until) = (self.now, self.now.plus_s(u64::from(valid_s)));
+        let until = self.now.plus_s(u64::from(valid_s));
         let invited = &mut self.state.machines.make_mut().invited;
-        invited.retain(|_, one| one.until > now);
+        invited.retain(|_, invitation| invitation.until > self.now);
         if invited.len() >= INVITED_MAX {
             return Err(Refusal::TooLong { what: format!("{INVITED_MAX} invitations are open: wait until some end") });
         }
@@ -52,52 +46,65 @@ impl Applying<'_> {
         Ok(())
     }
 
-    pub(super) fn use_controller_number(&mut self, number: u64) -> Result<Outcome, Refusal> {
+    fn dismiss_machine(&mut self, name: &str) -> Result<(), Refusal> {
+        if self.state.machines.make_mut().members.remove(name).is_none() {
+            return Err(Refusal::UnknownRecord { what: format!("machine {name}") });
+        }
+        if let Some(&id) = self.state.derived.node_names.get(name) {
+            self.change_node(id, |node| node.dismissed = true);
+        }
+        Ok(())
+    }
+
+    /// Records a controller's number. It must be higher than all earlier ones, so that no number is used twice.
+    pub(super) fn use_controller_number(&mut self, number: u64) -> Result<(), Refusal> {
         if number <= self.state.last_controller() {
             return Err(Refusal::RecordExists { what: format!("controller {number}") });
         }
         self.state.meta.last_controller = Some(number);
-        Ok(Outcome::Done { count: 1 })
+        Ok(())
     }
 
-    pub(super) fn end_login(&mut self, owner: LoginOwner, login: LoginId) -> Outcome {
+    pub(super) fn end_login(&mut self, owner: LoginOwner, login: LoginId) {
         self.state.machines.make_mut().logouts.add(owner, login, self.now);
         self.dirty.machines = true;
-        Outcome::Done { count: 1 }
     }
 
-    /// Keeps the jobs of a user from a node on which the number is another person's.
-    pub(super) fn close_to(&mut self, uid: u32, node: NodeId) {
-        if let Err(at) = self.state.machines.closed_to(uid).binary_search(&node) {
-            self.state.machines.make_mut().other_users.entry(uid).or_default().insert(at, node);
+    /// Keeps a user's jobs off a node on which the user's id belongs to another person.
+    pub(super) fn close_node_to_user(&mut self, node: NodeId, uid: u32) {
+        if let Err(index) = self.state.machines.closed_to(uid).binary_search(&node) {
+            self.state.machines.make_mut().other_users.entry(uid).or_default().insert(index, node);
             self.dirty.machines = true;
         }
     }
 
-    /// Forgets to whom a node was closed: its accounts may have changed.
-    pub(super) fn open_to_all(&mut self, node: NodeId) {
+    /// Forgets to whom a node was closed. This is done when it registers, since its user accounts may have changed.
+    pub(super) fn open_node_to_all_users(&mut self, node: NodeId) {
         if self.state.machines.other_users.values().any(|nodes| nodes.contains(&node)) {
             self.state.machines.make_mut().other_users.retain(|_, nodes| {
-                nodes.retain(|one| *one != node);
+                nodes.retain(|closed| *closed != node);
                 !nodes.is_empty()
             });
             self.dirty.machines = true;
         }
     }
 
-    /// Takes in whoever shows an invitation. The invitation is used up.
+    /// Admits a machine that presents an invitation, uses the invitation up, and returns the machine's role.
     pub(super) fn join(&mut self, secret: Digest, name: &str, key: Digest) -> Result<Role, Refusal> {
         let machines = &self.state.machines;
-        let invitation = machines.invited.get(&secret).filter(|one| one.until > self.now);
-        let role = invitation.map(|one| one.role);
-        // An answer that was lost is given again.
-        let before = machines.members.get(name);
-        if let Some(same) = before.filter(|one| one.key == key) {
-            return Ok(same.role);
+        let member = machines.members.get(name);
+        // The machine has joined already and repeats its request, because the answer was lost.
+        if let Some(member) = member
+            && member.key == key
+        {
+            return Ok(member.role);
         }
-        let role = role.ok_or(Refusal::Invitation)?;
+        let role = match machines.invited.get(&secret) {
+            Some(invitation) if invitation.until > self.now => invitation.role,
+            _ => return Err(Refusal::Invitation),
+        };
         let node = self.state.node_named(name);
-        if before.is_some() || node.is_some_and(|node| !node.dismissed) {
+        if member.is_some() || node.is_some_and(|node| !node.dismissed) {
             return Err(Refusal::RecordExists { what: format!("a machine named {name}") });
         }
         // A controller gets the cluster's key, and admits its machine's node itself.

@@ -1,25 +1,30 @@
-//! Letters are written as things happen, and taken out by the leader that sends them.
+//! Writes the letters that users ask for with `--mail-type`.
+//!
+//! A letter is stored in its job's record when the event happens, and stays there until the leader takes it to send it.
 
-use super::Applying;
+use super::{Applier, tick::due_ids};
 use crate::{
-    JobId, Outcome, Refusal, Shared,
+    JobId, Refusal, Shared,
     job::Job,
     mail::{Letter, Occasion, Standing, Tally},
 };
 
-impl Applying<'_> {
-    /// Writes what a change of a job is worth. The job stands in no index at that moment.
+impl Applier<'_> {
+    /// Writes the letters that a change of a job calls for. The job must be out of the indexes at this point.
     pub(super) fn write_letters(&mut self, job: &mut Shared<Job>, before: Standing) {
-        let Some(wanted) = job.spec.mail.as_ref().filter(|_| self.state.settings.mail) else { return };
+        if !self.state.settings.mail {
+            return;
+        }
+        let Some(wanted) = &job.spec.mail else { return };
         let each_task = wanted.each_task;
         for (occasion, seconds) in before.until(job, self.now) {
-            let (state, exit) = (job.state, job.exit);
-            let mut letter = Letter { number: 0, occasion, seconds, state, exit, array: None };
-            let is_of_one = matches!(occasion, Occasion::Time | Occasion::InvalidDependency);
-            if let Some(array) = job.array_id().filter(|_| !each_task && !is_of_one) {
-                let Some(tally) = self.tally(array, job, occasion) else { continue };
-                let end = if tally.failed { Occasion::Fail } else { Occasion::End };
-                letter.occasion = if occasion == Occasion::Begin { occasion } else { end };
+            let mut letter = Letter { number: 0, occasion, seconds, state: job.state, exit: job.exit, array: None };
+            let is_about_one_task = each_task || matches!(occasion, Occasion::Time | Occasion::InvalidDependency);
+            if !is_about_one_task && let Some(array) = job.array_id() {
+                let Some(tally) = self.tally_task(array, job, occasion) else { continue };
+                if occasion != Occasion::Begin {
+                    letter.occasion = if tally.failed { Occasion::Fail } else { Occasion::End };
+                }
                 letter.array = Some(tally);
             }
             if let Some(occasion) = job.wants_letter(letter.occasion) {
@@ -28,47 +33,57 @@ impl Applying<'_> {
         }
     }
 
-    /// Counts a task in; gives how the array did if that is worth a letter: for its first task that starts, and its last that ends.
-    fn tally(&mut self, array: JobId, job: &Job, occasion: Occasion) -> Option<Tally> {
-        let known = self.state.array_tallies.get(&array).copied();
-        let (new, is_worth_it) = match occasion {
-            Occasion::Begin => (known.unwrap_or_default(), known.is_none()),
-            Occasion::Requeue => return None,
-            _ => (known.unwrap_or_default().with(job), self.state.array_counts(array).open == 0),
-        };
-        if occasion != Occasion::Begin && is_worth_it {
-            self.state.array_tallies.remove(&array);
-        } else {
-            self.state.array_tallies.insert(array, new);
+    /// Adds a task to its array's tally. Returns the tally if a letter about the array is due, which is when its first
+    /// task starts and when its last task ends.
+    fn tally_task(&mut self, array: JobId, job: &Job, occasion: Occasion) -> Option<Tally> {
+        if occasion == Occasion::Requeue {
+            return None;
         }
         self.dirty.array_tallies.insert(array);
-        is_worth_it.then_some(new)
+        let known = self.state.array_tallies.get(&array).copied();
+        if occasion == Occasion::Begin {
+            let tally = known.unwrap_or_default();
+            self.state.array_tallies.insert(array, tally);
+            return known.is_none().then_some(tally);
+        }
+        let tally = known.unwrap_or_default().with(job);
+        if self.state.array_counts(array).open > 0 {
+            self.state.array_tallies.insert(array, tally);
+            return None;
+        }
+        self.state.array_tallies.remove(&array);
+        Some(tally)
     }
 
-    /// Writes to those a part of whose time is over.
-    pub(super) fn remind(&mut self) -> usize {
-        let due = self.state.derived.letters_due.iter().take_while(|(at, _)| *at <= self.now);
-        let due: Vec<JobId> = due.map(|(_, id)| *id).collect();
-        let (now, sends) = (self.now, self.state.settings.mail);
-        for id in &due {
-            self.change(*id, |job| {
+    /// Writes the letters which say that a share of a job's time limit has passed. Returns how many jobs were due.
+    pub(super) fn write_time_letters(&mut self) -> usize {
+        let now = self.now;
+        let sends_mail = self.state.settings.mail;
+        let due = due_ids(&self.state.derived.letters_due, usize::MAX, |due| due <= now);
+        for &id in &due {
+            self.change_job(id, |job| {
                 let Some((_, occasion)) = job.letter_due() else { return };
                 job.post.told = Some(occasion);
                 let since = job.run.as_ref().map_or(now, |run| run.placed);
                 let seconds = now.0.saturating_sub(since.0) / 1000;
-                if sends {
-                    let (state, exit) = (job.state, job.exit);
-                    job.post.write(Letter { number: 0, occasion, seconds, state, exit, array: None });
+                if sends_mail {
+                    job.post.write(Letter {
+                        number: 0,
+                        occasion,
+                        seconds,
+                        state: job.state,
+                        exit: job.exit,
+                        array: None,
+                    });
                 }
             });
         }
         due.len()
     }
 
-    pub(super) fn take_letters(&mut self, job: JobId, through: u32) -> Result<Outcome, Refusal> {
-        match self.change(job, |job| job.post.take(through)) {
-            None => Err(Refusal::UnknownJob),
-            Some(count) => Ok(Outcome::Done { count: count as u32 }),
-        }
+    /// Removes a job's letters up to the number `through`, and returns how many there were.
+    pub(super) fn take_letters(&mut self, id: JobId, through: u32) -> Result<u32, Refusal> {
+        let count = self.change_job(id, |job| job.post.take(through)).ok_or(Refusal::UnknownJob)?;
+        Ok(count as u32)
     }
 }

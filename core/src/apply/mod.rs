@@ -1,19 +1,36 @@
-//! How an entry changes the state: a function of the state and the entry, and of nothing else.
+//! The replicated state machine: applies log entries to the [`State`].
 //!
-//! Every change of a job goes through [`Applying::change`], which keeps the indexes and the nodes' accounts in step and marks
-//! the record for the mirror.
+//! # Method
+//!
+//! [`State::apply`] advances the log's clock and hands each command of an entry to an `Applier`, whose methods are
+//! spread over the submodules by topic. After each command, `propagate_changes` brings dependent jobs and the other
+//! components of heterogeneous jobs up to date. At the end of the entry, each changed record is mirrored once.
+//!
+//! # Invariants
+//!
+//! - The result depends only on the state and the entry, so all replicas agree.
+//! - A stored entry must replay to the same state and the same outcome in every later release. A rule therefore changes
+//!   only behind a comparison with the entry's [`version`]. The order of checks matters too, because it decides which
+//!   refusal is returned.
+//! - A refused command changes nothing, so a handler runs its checks before its first change.
+//! - Jobs are changed through `Applier::change_job`, which updates the indexes and the nodes' resources and marks the
+//!   record for the mirror. Only fields that none of these depend on may be changed through `change_job_unindexed`.
 
 mod accounting;
 mod act;
+mod admit;
 mod clock;
+mod configure;
 mod deadline;
 mod departure;
 mod depend;
 mod depot;
+mod dirty;
 mod het;
 mod home;
-mod housekeeping;
 mod license;
+mod lifecycle;
+mod liveness;
 mod machine;
 mod mail;
 mod node;
@@ -21,6 +38,7 @@ mod partition;
 mod place;
 mod preempt;
 mod readmit;
+mod record;
 mod report;
 mod reserve;
 mod shrink;
@@ -28,171 +46,186 @@ mod step;
 mod stranded;
 mod submit;
 mod suspend;
+mod tick;
 mod update;
 
 use std::collections::BTreeSet;
 
+use self::{depend::Progress, dirty::DirtyRecords};
 use crate::{
-    Command, Entry, JobId, NodeId, Outcome, Refusal, RequestId, Shared, State, TimeMs,
-    accounting::Book,
+    Command, Entry, JobId, NodeId, Outcome, Refusal, Shared, State, TimeMs,
     command::{Act, ENTRY_VERSION},
-    history::{self, AttemptEnd, Forget},
-    job::{ArrayRole, EndCause, Job, JobState},
-    mail::Standing as Heard,
-    mirror::{MirrorSink, SINGLE, Table, encode, request_key},
-    moves::Left,
+    job::{ArrayRole, Job},
+    mail::Standing,
+    mirror::MirrorSink,
+    node::Node,
     share::{Payer, Spent},
     version,
 };
 
 impl State {
-    /// Applies one entry. Every command gets an outcome; a refused one changes nothing. All changed records go to `mirror`.
+    /// Applies one entry and returns an outcome for each of its commands.
+    ///
+    /// A refused command changes nothing. All changed records are written to `mirror`.
     pub fn apply(&mut self, entry: Entry, mirror: &mut dyn MirrorSink) -> Vec<Outcome> {
         if entry.version > ENTRY_VERSION {
             let refusal = Refusal::NewerVersion { version: entry.version };
-            return entry.commands.iter().map(|_| Outcome::Refused(refusal.clone())).collect();
+            return vec![Outcome::Refused(refusal); entry.commands.len()];
         }
-        self.meta.version = self.meta.version.max(Some(entry.version).filter(|one| *one >= version::CONTROLLERS));
-        let before = self.meta.now;
+        if entry.version >= version::CONTROLLERS {
+            self.meta.version = self.meta.version.max(Some(entry.version));
+        }
+        let previous_now = self.meta.now;
         self.meta.now = self.meta.now.max(entry.stamp);
-        self.meta.steady = clock::steady(self.meta.steady, before, self.meta.now);
-        let mut applying = Applying {
+        self.meta.steady = clock::advance_steady(self.meta.steady, previous_now, self.meta.now);
+
+        let mut applier = Applier {
             now: self.meta.now,
             state: self,
             mirror,
-            dirty: Dirty::default(),
-            moved: BTreeSet::new(),
+            dirty: DirtyRecords::default(),
+            progressed_jobs: BTreeSet::new(),
             version: entry.version,
-            relieved: BTreeSet::new(),
+            users_back_under_quota: BTreeSet::new(),
             ended_attempt: None,
         };
         if entry.version >= version::CLOCK_JUMPS {
-            applying.remember_over_a_jump(before);
+            applier.keep_requests_over_jump(previous_now);
         }
-        let outcomes = entry.commands.into_iter().map(|command| applying.command(command)).collect();
-        applying.follow_preemptions();
-        applying.settle();
-        applying.flush();
+        let outcomes = entry.commands.into_iter().map(|command| applier.apply_command(command)).collect();
+        applier.advance_preemptions();
+        applier.propagate_changes();
+        applier.dirty.flush(applier.state, applier.mirror);
         outcomes
     }
 }
 
-/// Records that the entry changed.
-#[derive(Default)]
-struct Dirty {
-    jobs: BTreeSet<JobId>,
-    nodes: BTreeSet<NodeId>,
-    partitions: BTreeSet<String>,
-    requests: BTreeSet<RequestId>,
-    settings: bool,
-    machines: bool,
-    reservations: BTreeSet<String>,
-    /// Accounting before the entry, if it changed.
-    book: Option<Book>,
-    steps: BTreeSet<(JobId, u32)>,
-    step_counts: BTreeSet<JobId>,
-    array_tallies: BTreeSet<JobId>,
-    spent: BTreeSet<Payer>,
-}
-
-/// An entry being applied.
-struct Applying<'a> {
+/// The context in which one entry is applied.
+struct Applier<'a> {
     state: &'a mut State,
+    /// The log's time, which may be later than the entry's stamp.
     now: TimeMs,
     mirror: &'a mut dyn MirrorSink,
-    dirty: Dirty,
-    /// Jobs that others may have waited for and whose standing changed.
-    moved: BTreeSet<JobId>,
-    /// The entry's version.
+    dirty: DirtyRecords,
+    /// Jobs whose [`Progress`] has changed since the last call of [`Applier::propagate_changes`].
+    progressed_jobs: BTreeSet<JobId>,
+    /// The entry's version, which selects the rules.
     version: u16,
-    /// Users who may save their jobs again.
-    relieved: BTreeSet<u32>,
-    /// An attempt as its node's last report leaves it, for the change that follows.
+    /// Users whose checkpoints no longer fill their quota, so that their jobs may be saved again.
+    users_back_under_quota: BTreeSet<u32>,
+    /// The job as a node's report of its end leaves it, before a requeue clears the run. The next call of
+    /// [`Applier::change_job`] takes it for the history.
     ended_attempt: Option<Shared<Job>>,
 }
 
-impl Applying<'_> {
-    fn command(&mut self, command: Command) -> Outcome {
+impl Applier<'_> {
+    fn apply_command(&mut self, command: Command) -> Outcome {
         let result = match command {
             Command::Submit(submit) => self.submit(*submit).map(|job| Outcome::Submitted { job }),
-            Command::Act { who, act: act @ Act::CreateReservation(_) } => {
-                self.reserve(&who, &act).map(|name| Outcome::Reserved { name })
-            }
-            Command::Act { who, act } => self.act(&who, &act).map(|count| Outcome::Done { count }),
-            Command::Place(placement) => self.place(placement).map(|_| Outcome::Done { count: 1 }),
-            Command::PlaceTogether(placements) => self.place_together(placements).map(|count| Outcome::Done { count }),
-            Command::Preempt(order) => self.preempt(&order).map(|count| Outcome::Done { count }),
-            Command::Report { node, reports } => self.report(node, reports),
+            Command::Act { who, act } => match &act {
+                Act::CreateReservation(wanted) => {
+                    self.create_reservation(&who, &act, wanted).map(|name| Outcome::Reserved { name })
+                }
+                _ => self.act(&who, &act).map(done),
+            },
+            Command::Place(placement) => self.place(placement).map(|()| done(1)),
+            Command::PlaceTogether(placements) => self.place_together(placements).map(done),
+            Command::Preempt(order) => self.preempt(&order).map(done),
+            Command::Report { node, reports } => self.apply_reports(node, reports).map(done),
             Command::RegisterNode { name, inventory } => {
                 self.register_node(name, *inventory).map(|node| Outcome::Registered { node })
             }
-            Command::NodeLost { node } => self.lose_node(node, None).map(|count| Outcome::Done { count }),
-            Command::Configure { settings, partitions } => self.configure(*settings, partitions),
-            Command::ForgetHistory(records) => Ok(self.forget_history(&records)),
-            Command::Tick => Ok(self.tick()),
+            Command::NodeLost { node } => self.lose_node(node, None).map(done),
+            Command::Configure { settings, partitions } => self.configure(*settings, partitions).map(done),
+            Command::ForgetHistory(records) => Ok(done(self.forget_history(&records))),
+            Command::Tick => Ok(done(self.tick())),
             Command::CreateStep { who, new } => self.create_step(&who, *new),
-            Command::TakeLetters { job, through } => self.take_letters(job, through),
+            Command::TakeLetters { job, through } => self.take_letters(job, through).map(done),
             Command::Join { secret, name, key } => self.join(secret, &name, key).map(|role| Outcome::Joined { role }),
-            Command::TurnBack { to } => Ok(self.turn_back(to)),
-            Command::UseControllerNumber { number } => self.use_controller_number(number),
-            Command::EndLogin { owner, login } => Ok(self.end_login(owner, login)),
-            Command::SkipJobNumbers { count } => Ok(self.skip_job_numbers(count)),
+            Command::TurnBack { to } => Ok(done(self.turn_back(to))),
+            Command::UseControllerNumber { number } => self.use_controller_number(number).map(|()| done(1)),
+            Command::EndLogin { owner, login } => {
+                self.end_login(owner, login);
+                Ok(done(1))
+            }
+            Command::SkipJobNumbers { count } => Ok(done(self.skip_job_numbers(count))),
         };
-        self.settle();
+        self.propagate_changes();
         result.unwrap_or_else(Outcome::Refused)
     }
 
-    /// Changes a job, and with it the indexes and what its nodes have given.
-    fn change<T>(&mut self, id: JobId, how: impl FnOnce(&mut Job) -> T) -> Option<T> {
+    /// Changes a job and everything that follows from it: the indexes, its nodes' resources, usage, history and mail.
+    ///
+    /// Returns the result of `edit`, or `None` if the job does not exist.
+    fn change_job<T>(&mut self, id: JobId, edit: impl FnOnce(&mut Job) -> T) -> Option<T> {
         let mut job = self.state.jobs.remove(&id)?;
-        let (uid, was_full) = (job.owner.uid, self.state.is_vault_full(job.owner.uid));
+        let uid = job.owner.uid;
+        let vault_was_full = self.state.is_vault_full(uid);
         self.state.unindex_job(&job);
         if job.holds_resources() {
             self.state.free_nodes(&job);
         }
-        let before = depend::Standing::of(&job);
+        let old_progress = Progress::of(&job);
         let was_over = job.is_over();
-        let heard = Heard::of(&job, self.now);
+        let old_standing = Standing::of(&job, self.now);
+        // This is the job before the edit, if it had a run then.
         let ran = job.holds_resources().then(|| job.clone());
-        let result = how(job.make_mut());
-        // What a node reports says more.
-        if let Some(ran) = ran.as_deref().filter(|_| self.version >= version::MOVES && self.ended_attempt.is_none()) {
-            note_order(job.make_mut(), ran, self.now);
-        }
+
+        let result = edit(job.make_mut());
+
+        self.update_move(id, job.make_mut(), ran.as_deref());
         if let Some(ran) = &ran
-            && self.version >= version::DEPARTURES
-            && let Some(moved) = &mut job.make_mut().moved
-            && moved.attempt == ran.attempt
+            && !job.holds_resources()
         {
-            moved.loss = self.state.loss_of(ran);
+            self.bill_run(ran);
         }
-        if let Some(count) = self.state.step_counts.get(&id).filter(|_| job.run.is_none())
-            && let Some(moved) = &mut job.make_mut().moved
-        {
-            moved.next_step = count.next;
+        self.record_history(&job, was_over, ran.as_deref());
+        self.write_letters(&mut job, old_standing);
+        if Progress::of(&job) != old_progress {
+            self.progressed_jobs.insert(id);
         }
-        if let Some(ran) = ran.as_deref().filter(|_| !job.holds_resources()) {
-            self.pay(ran);
-        }
-        self.record(&job, was_over, ran.as_deref());
-        self.write_letters(&mut job, heard);
-        if depend::Standing::of(&job) != before {
-            self.moved.insert(id);
-        }
-        self.enter(job);
-        if was_full && !self.state.is_vault_full(uid) {
-            self.relieved.insert(uid);
+        self.insert_job(job);
+        if vault_was_full && !self.state.is_vault_full(uid) {
+            self.users_back_under_quota.insert(uid);
         }
         Some(result)
     }
 
-    /// Adds what a run has used to the records of its payers.
-    fn pay(&mut self, ran: &Job) {
+    /// Changes fields of a job on which no index and no other node depends.
+    ///
+    /// [`Applier::change_job`] visits all nodes of the job, so its cost is quadratic when each of them reports.
+    fn change_job_unindexed(&mut self, id: JobId, edit: impl FnOnce(&mut Job)) {
+        if let Some(job) = self.state.jobs.get_mut(&id) {
+            edit(job.make_mut());
+            self.dirty.jobs.insert(id);
+        }
+    }
+
+    /// Changes a node, if it exists, and marks it for the mirror.
+    fn change_node(&mut self, id: NodeId, edit: impl FnOnce(&mut Node)) {
+        if let Some(node) = self.state.nodes.get_mut(&id) {
+            edit(node.make_mut());
+            self.dirty.nodes.insert(id);
+        }
+    }
+
+    /// Makes the leader compute a node's desired document again.
+    ///
+    /// The leader finds changed nodes by comparing pointers with its last view, and `make_mut` copies a shared record.
+    fn touch_node(&mut self, id: NodeId) {
+        if let Some(node) = self.state.nodes.get_mut(&id) {
+            node.make_mut();
+        }
+    }
+
+    /// Adds the usage of a run that has ended to the records of its payers.
+    fn bill_run(&mut self, ran: &Job) {
         for (payer, open) in ran.open() {
             self.add_usage(payer, open.at(self.now));
         }
     }
 
+    /// Decays a payer's recorded usage to the present, and adds `used` to it.
     fn add_usage(&mut self, payer: Payer, used: u64) {
         if used == 0 {
             return;
@@ -203,48 +236,10 @@ impl Applying<'_> {
         self.dirty.spent.insert(payer);
     }
 
-    /// Writes the history's record where a change ended the job, or an attempt of it.
-    fn record(&mut self, job: &Job, was_over: bool, ran: Option<&Job>) {
-        let attempt = self.ended_attempt.take();
-        if job.is_over() && !was_over {
-            let counts = &mut self.state.meta.jobs;
-            let count = match job.state {
-                JobState::Completed => &mut counts.completed,
-                JobState::Cancelled => &mut counts.cancelled,
-                _ => &mut counts.failed,
-            };
-            *count += job.array.as_ref().map_or(1, tasks_of);
-            let ended = job.ended.unwrap_or(self.now);
-            let steps = self.end_steps(job, job.state);
-            return history::write(self.state, job, AttemptEnd::WithJob, ended, steps, self.mirror);
-        }
-        let (Some(ran), None) = (attempt.as_deref().or(ran), &job.run) else { return };
-        let by_request = ran.end_order.is_some_and(|order| matches!(order.cause, EndCause::Requeue { .. }));
-        let moved = job.moved.as_ref().filter(|moved| moved.attempt == ran.attempt);
-        let own = if ran.ended_by_preemption().is_some() { JobState::Preempted } else { ran.state };
-        let (end, state) = match own {
-            JobState::Preempted => (AttemptEnd::WithJob, JobState::Preempted),
-            _ if by_request || moved.is_some_and(|moved| moved.why != NODE_LOST) => {
-                (AttemptEnd::Requeued, JobState::Cancelled)
-            }
-            _ => (AttemptEnd::NodeFail, JobState::Cancelled),
-        };
-        let steps = self.end_steps(ran, state);
-        let ended = ran.ended.unwrap_or(self.now);
-        let reason_text = moved.map(|moved| moved.summary()).or_else(|| why_it_moved(job, ran, end, ended));
-        let told = Job { reason_text, state: own, ended: Some(ended), ..ran.clone() };
-        history::write(self.state, &told, end, ended, steps, self.mirror);
-    }
-
-    fn forget_history(&mut self, records: &[Forget]) -> Outcome {
-        records.iter().for_each(|record| history::forget(self.state, record, self.mirror));
-        Outcome::Done { count: u32::try_from(records.len()).unwrap_or(u32::MAX) }
-    }
-
-    /// Enters a new or changed job.
-    fn enter(&mut self, job: Shared<Job>) {
+    /// Puts a new or changed job into the state and its indexes.
+    fn insert_job(&mut self, job: Shared<Job>) {
         self.state.index_job(&job);
-        self.tell_porter(&job);
+        self.touch_porter_node(&job);
         if job.holds_resources() {
             self.state.take_nodes(&job);
         }
@@ -252,20 +247,18 @@ impl Applying<'_> {
         self.state.jobs.insert(job.id, job);
     }
 
-    /// Takes a job out of the state and lets go of its blobs.
-    fn remove(&mut self, id: JobId) -> Option<Shared<Job>> {
-        let job = self.state.jobs.remove(&id)?;
+    /// Removes a job from the state and releases its blobs.
+    fn remove_job(&mut self, id: JobId) {
+        let Some(job) = self.state.jobs.remove(&id) else { return };
         self.state.unindex_job(&job);
         if job.holds_resources() {
             self.state.free_nodes(&job);
         }
         self.dirty.jobs.insert(id);
         self.state.release_blobs(&job);
-        Some(job)
     }
 
-    /// A number for a new job.
-    fn next_job_id(&mut self) -> Result<JobId, Refusal> {
+    fn allocate_job_id(&mut self) -> Result<JobId, Refusal> {
         let id = self.state.meta.next_job.0.max(self.state.settings.first_job_id).max(1);
         if id >= self.state.settings.max_job_id {
             return Err(Refusal::NoJobIds);
@@ -274,107 +267,23 @@ impl Applying<'_> {
         Ok(JobId(id))
     }
 
-    /// Skips at most a quarter of the numbers that are left.
-    fn skip_job_numbers(&mut self, count: u32) -> Outcome {
+    /// Skips `count` job ids, but at most a quarter of those that are left. Returns how many were skipped.
+    fn skip_job_numbers(&mut self, count: u32) -> u32 {
         let next = self.state.meta.next_job.0.max(self.state.settings.first_job_id);
         let count = count.min(self.state.settings.max_job_id.saturating_sub(next) / 4);
         self.state.meta.next_job = JobId(next + count);
-        Outcome::Done { count }
-    }
-
-    /// Hands every changed record to the mirror, once.
-    fn flush(self) {
-        let Self { state, mirror, dirty, .. } = self;
-        mirror.put(Table::Meta, SINGLE, encode(&state.meta));
-        if dirty.settings {
-            mirror.put(Table::Settings, SINGLE, encode(&*state.settings));
-        }
-        if dirty.machines {
-            mirror.put(Table::Machines, SINGLE, encode(&*state.machines));
-        }
-        if let Some(before) = dirty.book {
-            accounting::mirror_changes(&before, &state.book, mirror);
-        }
-        for place in dirty.steps {
-            write(mirror, Table::Step, &crate::step::key(place.0, place.1), state.steps.get(&place));
-        }
-        for id in dirty.step_counts {
-            write(mirror, Table::StepCount, &id.key(), state.step_counts.get(&id));
-        }
-        for array in dirty.array_tallies {
-            write(mirror, Table::ArrayTally, &array.key(), state.array_tallies.get(&array));
-        }
-        for payer in dirty.spent {
-            write(mirror, Table::Spent, &encode(&payer), state.spent.get(&payer));
-        }
-        for id in dirty.jobs {
-            write(mirror, Table::Job, &id.key(), state.jobs.get(&id));
-        }
-        for id in dirty.nodes {
-            write(mirror, Table::Node, &id.key(), state.nodes.get(&id));
-        }
-        for name in dirty.partitions {
-            write(mirror, Table::Partition, name.as_bytes(), state.partitions.get(&name));
-        }
-        for name in dirty.reservations {
-            write(mirror, Table::Reservation, name.as_bytes(), state.reservations.get(&name));
-        }
-        for request in dirty.requests {
-            write(mirror, Table::Request, &request_key(request), state.requests.get(&request));
-        }
+        count
     }
 }
 
-/// Mirrors a record, or its removal.
-fn write(mirror: &mut dyn MirrorSink, table: Table, key: &[u8], value: Option<&impl minicbor::Encode<()>>) {
-    match value {
-        Some(value) => mirror.put(table, key, encode(value)),
-        None => mirror.delete(table, key),
-    }
+fn done(count: u32) -> Outcome {
+    Outcome::Done { count }
 }
 
-/// For how many tasks a record stands.
-fn tasks_of(array: &ArrayRole) -> u64 {
+/// Returns the number of tasks that one record of an array stands for.
+fn task_count(array: &ArrayRole) -> u64 {
     match array {
         ArrayRole::Waiting { tasks } => tasks.len().max(1),
         ArrayRole::Task { .. } => 1,
     }
-}
-
-/// Why a job leaves its node.
-const RETURNED: &str = "it returned to the machine from which it came";
-const SLEPT: &str = "it was idle, and slept";
-const TAKEN_BACK: &str = "its machine was taken back by the owner";
-const NODE_LOST: &str = "its node was lost";
-
-/// Notes why a job leaves its nodes, if a change from `ran` has ordered that.
-fn note_order(job: &mut Job, ran: &Job, now: TimeMs) {
-    if ran.end_order.is_some() || !(job.is_requeuing() || job.state == JobState::Pending) {
-        return;
-    }
-    let preempted = job.ended_by_preemption().map(|preemption| preemption.why());
-    let why = match job.end_order.map(|order| order.cause) {
-        Some(EndCause::Requeue { .. }) if let Some(why) = &preempted => why,
-        // As in Slurm, nothing is said to who asks for that.
-        Some(EndCause::Requeue { .. }) if job.checkpoint.is_none() => return job.moved = None,
-        Some(EndCause::Requeue { .. }) => "it was sent back with gpun restore",
-        // Another component of a heterogeneous job was the first to end.
-        _ if ran.is_departing() => TAKEN_BACK,
-        _ => NODE_LOST,
-    };
-    job.note_move(ran, Left::Unsaved, (why, ""), now);
-}
-
-/// Says of an attempt that has no [`crate::moves::Move`] why the job did not stay, and what that cost. `job` is as it waits now.
-fn why_it_moved(job: &Job, ran: &Job, end: AttemptEnd, ended: TimeMs) -> Option<String> {
-    let why = match (ran.state, end) {
-        (JobState::Preempted, _) if ran.returns => RETURNED,
-        (JobState::Preempted, _) => TAKEN_BACK,
-        (_, AttemptEnd::NodeFail) => NODE_LOST,
-        _ => return None,
-    };
-    let begun = ran.run.as_ref()?.placed;
-    let since = job.checkpoint.as_ref().map_or(begun, |saved| saved.at.max(begun));
-    let lost_s = ended.0.saturating_sub(since.0) / 1000;
-    Some(format!("{why}; {lost_s} s of its work lost"))
 }

@@ -1,15 +1,16 @@
-//! What operators say of nodes (`scontrol update node`).
+//! Applies operators' changes of nodes (`scontrol update node`).
 
-use super::Applying;
+use super::Applier;
 use crate::{
     NodeId, Refusal, Shared,
     authz::decide,
+    change::set,
     command::{Act, Identity, NodeChange, NodeSettings},
     node::{Liveness, Mark, Node, Stated},
     version,
 };
 
-impl Applying<'_> {
+impl Applier<'_> {
     pub(super) fn update_node(
         &mut self,
         who: &Identity,
@@ -19,86 +20,98 @@ impl Applying<'_> {
     ) -> Result<u32, Refusal> {
         decide(self.state, who, act, None)?;
         let id = *self.state.derived.node_names.get(name).ok_or(Refusal::UnknownNode)?;
-        let now = self.now;
-        let mark = |reason: &String| Mark { reason: reason.clone(), uid: who.uid, since: now };
         match change {
-            NodeChange::Down { reason } => self.set_down(id, mark(reason))?,
-            NodeChange::Drain { reason } => self.on_node(id, |node| node.drain = Some(mark(reason))),
-            NodeChange::Fail { reason } => self.on_node(id, |node| {
-                node.drain = Some(mark(reason));
-                node.failing = true;
-            }),
-            NodeChange::Resume
-                if self.version >= version::DEADLINES
-                    && self.state.nodes.get(&id).is_some_and(|node| is_well(node)) =>
-            {
-                return Err(Refusal::NodeState);
+            NodeChange::Down { reason } => self.set_down(id, self.new_mark(who, reason))?,
+            NodeChange::Drain { reason } => {
+                let mark = self.new_mark(who, reason);
+                self.change_node(id, |node| node.drain = Some(mark));
             }
-            NodeChange::Resume | NodeChange::Idle => self.on_node(id, |node| {
-                node.drain = None;
-                node.failing = false;
-                // A node that nobody hears stays down; one set down by hand is taken back at its next contact.
-                if node.liveness == Liveness::Down {
-                    node.down = None;
+            NodeChange::Fail { reason } => {
+                let mark = self.new_mark(who, reason);
+                self.change_node(id, |node| {
+                    node.drain = Some(mark);
+                    node.failing = true;
+                });
+            }
+            NodeChange::Resume => {
+                if self.version >= version::DEADLINES && self.state.node(id).is_some_and(|node| is_in_service(node)) {
+                    return Err(Refusal::NodeState);
                 }
-            }),
-            NodeChange::Undrain => self.on_node(id, |node| {
+                self.change_node(id, resume);
+            }
+            NodeChange::Idle => self.change_node(id, resume),
+            NodeChange::Undrain => self.change_node(id, |node| {
                 if !node.failing {
                     node.drain = None;
                 }
             }),
-            NodeChange::Reason { reason } => self.on_node(id, |node| {
-                let down = node.down.as_mut().filter(|_| node.liveness == Liveness::Down);
-                if let Some(have) = node.drain.as_mut().or(down) {
-                    *have = mark(reason);
-                }
-            }),
-            NodeChange::Set(settings) => self.set_on_node(id, settings)?,
+            NodeChange::Reason { reason } => {
+                let mark = self.new_mark(who, reason);
+                self.change_node(id, |node| replace_reason(node, mark));
+            }
+            NodeChange::Set(settings) => self.change_node_settings(id, settings)?,
         }
         Ok(1)
     }
 
-    pub(super) fn on_node(&mut self, id: NodeId, how: impl FnOnce(&mut Node)) {
-        if let Some(node) = self.state.nodes.get_mut(&id) {
-            how(node.make_mut());
-            self.dirty.nodes.insert(id);
-        }
+    fn new_mark(&self, who: &Identity, reason: &str) -> Mark {
+        Mark { reason: reason.to_owned(), uid: who.uid, since: self.now }
     }
 
-    fn set_on_node(&mut self, id: NodeId, settings: &NodeSettings) -> Result<(), Refusal> {
+    fn change_node_settings(&mut self, id: NodeId, settings: &NodeSettings) -> Result<(), Refusal> {
         let node = self.state.nodes.get(&id).ok_or(Refusal::UnknownNode)?;
         let available = settings.available_features.as_deref().unwrap_or_else(|| node.features_available());
         let active = settings.active_features.as_deref().unwrap_or(&node.inventory.features);
         if !active.iter().all(|feature| available.contains(feature)) {
             return Err(Refusal::ActiveFeatures);
         }
-        self.on_node(id, |node| {
-            node.comment = settings.comment.clone().unwrap_or_else(|| node.comment.clone());
-            node.extra = settings.extra.clone().unwrap_or_else(|| node.extra.clone());
-            let mut inventory = (*node.inventory).clone();
-            let mut stated = node.stated.clone().unwrap_or(Stated { weight: None, features: None });
-            if let Some(weight) = settings.weight {
-                stated.weight = stated.weight.or(Some(inventory.weight));
-                inventory.weight = weight;
-            }
-            // Where only what may be is said, that is what the node has.
-            if let Some(active) = settings.active_features.as_ref().or(settings.available_features.as_ref()) {
-                stated.features = stated.features.or_else(|| Some(inventory.features.clone()));
-                let available = settings.available_features.clone();
-                let available = available.unwrap_or_else(|| node.features_available().to_vec());
-                inventory.features.clone_from(active);
-                node.available_features = Some(available).filter(|available| available != active);
-            }
-            if stated.weight.is_some() || stated.features.is_some() {
-                node.stated = Some(stated);
-                node.inventory = Shared::new(inventory);
-            }
-        });
+        self.change_node(id, |node| apply_settings(node, settings));
         Ok(())
     }
 }
 
-/// True if nothing keeps a node from taking jobs.
-fn is_well(node: &Node) -> bool {
+/// Returns whether a node is up and no operator has drained it.
+fn is_in_service(node: &Node) -> bool {
     node.liveness == Liveness::Up && node.drain.is_none()
+}
+
+fn resume(node: &mut Node) {
+    node.drain = None;
+    node.failing = false;
+    // The node stays down until its next contact, and is then taken back because it has no mark.
+    if node.liveness == Liveness::Down {
+        node.down = None;
+    }
+}
+
+/// Replaces the reason why a node is drained, or else why it is down. Any other node does not change.
+fn replace_reason(node: &mut Node, mark: Mark) {
+    if node.drain.is_some() {
+        node.drain = Some(mark);
+    } else if node.down.is_some() && node.liveness == Liveness::Down {
+        node.down = Some(mark);
+    }
+}
+
+/// Applies an operator's settings. The weight and features that the node's daemon stated are kept in [`Node::stated`].
+fn apply_settings(node: &mut Node, settings: &NodeSettings) {
+    set(&mut node.comment, &settings.comment);
+    set(&mut node.extra, &settings.extra);
+    let mut inventory = (*node.inventory).clone();
+    let mut stated = node.stated.clone().unwrap_or(Stated { weight: None, features: None });
+    if let Some(weight) = settings.weight {
+        stated.weight.get_or_insert(inventory.weight);
+        inventory.weight = weight;
+    }
+    // If only the available features are given, all of them become active.
+    if let Some(active) = settings.active_features.as_ref().or(settings.available_features.as_ref()) {
+        stated.features.get_or_insert_with(|| inventory.features.clone());
+        let available = settings.available_features.as_deref().unwrap_or(node.features_available()).to_vec();
+        inventory.features.clone_from(active);
+        node.available_features = (available != *active).then_some(available);
+    }
+    if stated.weight.is_some() || stated.features.is_some() {
+        node.stated = Some(stated);
+        node.inventory = Shared::new(inventory);
+    }
 }

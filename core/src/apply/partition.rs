@@ -1,22 +1,23 @@
-//! Creating, changing and deleting a partition.
+//! Creates, changes and deletes partitions.
 
-use super::Applying;
+use super::Applier;
 use crate::{
-    MemoryMib, Refusal, State,
+    MemoryMib, Refusal, Shared, State,
     accounting::PreemptMode,
     authz::decide,
+    change::{set, set_some},
     command::{Act, Identity, PartitionChange},
     machine::is_name,
-    partition::{MemoryLimit, Partition, PartitionState},
+    partition::{MemoryLimit, Partition},
 };
 
-impl Applying<'_> {
+impl Applier<'_> {
     pub(super) fn create_partition(
         &mut self,
         who: &Identity,
         act: &Act,
         name: &str,
-        how: &PartitionChange,
+        change: &PartitionChange,
     ) -> Result<u32, Refusal> {
         decide(self.state, who, act, None)?;
         if self.state.partition(name).is_some() {
@@ -25,35 +26,25 @@ impl Applying<'_> {
         if !is_name(name) || name.eq_ignore_ascii_case("default") {
             return Err(Refusal::Invalid { what: "the partition's name".to_owned() });
         }
-        let rank = self.state.partitions().map(|one| one.rank.saturating_add(1)).max().unwrap_or(0);
+        let rank = self.state.partitions().map(|partition| partition.rank.saturating_add(1)).max().unwrap_or(0);
         let empty =
             Partition { is_default: false, no_nodes: true, by_command: true, rank, ..Partition::all_nodes(name) };
-        self.put_changed(empty, how)
+        self.change_partition(empty, change)
     }
 
     pub(super) fn delete_partition(&mut self, who: &Identity, act: &Act, name: &str) -> Result<u32, Refusal> {
         decide(self.state, who, act, None)?;
-        self.drop_partition(name).map(|()| 1)
+        self.remove_partition(name).map(|()| 1)
     }
 
-    /// Deletes the partitions that the configuration had and names no longer. One that is in use takes no more jobs.
-    pub(super) fn drop_unnamed(&mut self, named: &[Partition]) {
-        let is_gone = |one: &Partition| !one.by_command && named.iter().all(|named| named.name != one.name);
-        let gone: Vec<Partition> =
-            self.state.partitions().filter(|one| is_gone(one)).map(|one| (**one).clone()).collect();
-        for partition in gone {
-            if self.drop_partition(&partition.name).is_err() {
-                self.put_partition(Partition { state: PartitionState::Drain, ..partition });
-            }
-        }
-    }
-
-    fn drop_partition(&mut self, name: &str) -> Result<(), Refusal> {
+    /// Removes a partition, unless a reservation or a job that is not over uses it.
+    pub(super) fn remove_partition(&mut self, name: &str) -> Result<(), Refusal> {
         let state = &*self.state;
-        state.partition(name).ok_or(Refusal::UnknownPartition)?;
-        let has_jobs =
-            state.jobs().filter(|job| !job.is_over()).any(|job| state.used_by(job).any(|one| one.name == name));
-        if has_jobs || state.reservations().any(|one| one.partition.as_deref() == Some(name)) {
+        if state.partition(name).is_none() {
+            return Err(Refusal::UnknownPartition);
+        }
+        let has_jobs = state.jobs().any(|job| !job.is_over() && state.used_by(job).any(|used| used.name == name));
+        if has_jobs || state.reservations().any(|reservation| reservation.partition.as_deref() == Some(name)) {
             return Err(Refusal::RecordInUse { what: format!("partition {name}") });
         }
         self.state.partitions.remove(name);
@@ -66,86 +57,131 @@ impl Applying<'_> {
         who: &Identity,
         act: &Act,
         name: &str,
-        how: &PartitionChange,
+        change: &PartitionChange,
     ) -> Result<u32, Refusal> {
         decide(self.state, who, act, None)?;
         let partition = self.state.partition(name).ok_or(Refusal::UnknownPartition)?;
-        self.put_changed((**partition).clone(), how)
+        self.change_partition((**partition).clone(), change)
     }
 
-    fn put_changed(&mut self, mut changed: Partition, how: &PartitionChange) -> Result<u32, Refusal> {
-        if let Some(qos) = &how.qos {
-            changed.qos = Some(qos.to_lowercase()).filter(|qos| !qos.is_empty());
-            changed.qos.iter().try_for_each(|qos| self.state.book.qos_named(qos).map(drop)).ok_or(Refusal::Qos)?;
-        }
-        changed.nodes = nodes(self.state, &changed, how)?;
-        changed.no_nodes &= changed.nodes.is_empty() && how.nodes.is_none();
-        changed.state = how.state.unwrap_or(changed.state);
-        changed.max_time = how.max_time.unwrap_or(changed.max_time);
-        changed.default_time = how.default_time.or(changed.default_time);
-        changed.is_default = how.is_default.unwrap_or(changed.is_default);
-        changed.min_nodes = how.min_nodes.or(changed.min_nodes);
-        changed.max_nodes = how.max_nodes.or(changed.max_nodes).filter(|most| *most != u32::MAX);
-        changed.priority_tier = how.priority_tier.or(changed.priority_tier);
-        changed.priority_job_factor = how.priority_job_factor.or(changed.priority_job_factor);
-        changed.hidden = how.hidden.unwrap_or(changed.hidden);
-        changed.root_only = how.root_only.unwrap_or(changed.root_only);
-        changed.exclusive = how.exclusive.unwrap_or(changed.exclusive);
-        changed.no_root = how.no_root.unwrap_or(changed.no_root);
-        changed.needs_reservation = how.needs_reservation.unwrap_or(changed.needs_reservation);
-        changed.seals = how.seals.unwrap_or(changed.seals);
-        changed.for_gpus = how.for_gpus.unwrap_or(changed.for_gpus);
-        changed.checkpoint = how.checkpoint.or(changed.checkpoint);
-        changed.grace_s = how.grace_s.or(changed.grace_s);
-        changed.preempt_mode = how.preempt_mode.or(changed.preempt_mode).filter(|mode| *mode != PreemptMode::Cluster);
-        changed.billing = how.billing.clone().or(changed.billing).filter(|billing| !billing.0.is_empty());
-        let lists = [
-            (&mut changed.allow_accounts, &how.allow_accounts),
-            (&mut changed.deny_accounts, &how.deny_accounts),
-            (&mut changed.allow_qos, &how.allow_qos),
-            (&mut changed.deny_qos, &how.deny_qos),
-        ];
-        for (list, new) in lists {
-            if let Some(new) = new {
-                list.clone_from(new);
+    /// Applies a change to `partition`, and stores the result.
+    fn change_partition(&mut self, mut partition: Partition, change: &PartitionChange) -> Result<u32, Refusal> {
+        if let Some(qos) = &change.qos {
+            let qos = qos.to_lowercase();
+            if qos.is_empty() {
+                partition.qos = None;
+            } else if self.state.book.qos_named(&qos).is_some() {
+                partition.qos = Some(qos);
+            } else {
+                return Err(Refusal::Qos);
             }
         }
-        if let Some(groups) = &how.allow_groups {
-            changed.allow_groups.clone_from(groups);
+        partition.nodes = changed_nodes(self.state, &partition, change)?;
+        if !partition.nodes.is_empty() || change.nodes.is_some() {
+            partition.no_nodes = false;
         }
-        if let Some(limit) = how.max_mem {
-            changed.max_mem = Some(limit).filter(|limit| limit.memory() != MemoryMib(0));
-        }
-        if let Some(memory) = how.def_mem {
-            (changed.def_mem_per_node, changed.def_mem_per_cpu) = match memory {
-                MemoryLimit::PerNode(memory) => (Some(memory).filter(|memory| memory.0 > 0), None),
-                MemoryLimit::PerCpu(memory) => (None, Some(memory).filter(|memory| memory.0 > 0)),
-            };
-        }
-        self.put_partition(changed);
+        change_access(&mut partition, change);
+        change_limits(&mut partition, change);
+        change_scheduling(&mut partition, change);
+        self.put_partition(partition);
         Ok(1)
+    }
+
+    /// Adds or replaces a partition. If it is the default, no other partition remains so.
+    pub(super) fn put_partition(&mut self, partition: Partition) {
+        let had_qos = self.state.has_partition_qos();
+        if partition.is_default {
+            let others: Vec<String> =
+                self.state.partitions.keys().filter(|name| **name != partition.name).cloned().collect();
+            for name in others {
+                if let Some(other) = self.state.partitions.get_mut(&name)
+                    && other.is_default
+                {
+                    other.make_mut().is_default = false;
+                    self.dirty.partitions.insert(name);
+                }
+            }
+        }
+        self.dirty.partitions.insert(partition.name.clone());
+        self.state.partitions.insert(partition.name.clone(), Shared::new(partition));
+        // Jobs count against the limits of their partition's quality of service, which may have changed.
+        if had_qos || self.state.has_partition_qos() {
+            self.state.recount();
+        }
     }
 }
 
-/// The partition's nodes after a change; none for all nodes.
-fn nodes(state: &State, partition: &Partition, how: &PartitionChange) -> Result<Vec<String>, Refusal> {
-    let named = how.nodes.iter().flatten().chain(&how.nodes_add).chain(&how.nodes_remove);
-    if let Some(unknown) = named.into_iter().find(|name| state.node_named(name).is_none()) {
-        return Err(Refusal::UnknownNodeName { name: unknown.clone() });
+/// Applies the settings that say who may see and use a partition.
+fn change_access(partition: &mut Partition, change: &PartitionChange) {
+    set(&mut partition.state, &change.state);
+    set(&mut partition.is_default, &change.is_default);
+    set(&mut partition.hidden, &change.hidden);
+    set(&mut partition.root_only, &change.root_only);
+    set(&mut partition.no_root, &change.no_root);
+    set(&mut partition.needs_reservation, &change.needs_reservation);
+    set(&mut partition.allow_accounts, &change.allow_accounts);
+    set(&mut partition.deny_accounts, &change.deny_accounts);
+    set(&mut partition.allow_qos, &change.allow_qos);
+    set(&mut partition.deny_qos, &change.deny_qos);
+    set(&mut partition.allow_groups, &change.allow_groups);
+}
+
+/// Applies the limits and defaults for the time and the size of jobs.
+fn change_limits(partition: &mut Partition, change: &PartitionChange) {
+    set(&mut partition.max_time, &change.max_time);
+    set_some(&mut partition.default_time, &change.default_time);
+    set_some(&mut partition.min_nodes, &change.min_nodes);
+    set_some(&mut partition.max_nodes, &change.max_nodes);
+    partition.max_nodes.take_if(|max| *max == u32::MAX);
+    set(&mut partition.for_gpus, &change.for_gpus);
+    if let Some(limit) = change.max_mem {
+        partition.max_mem = (limit.memory() != MemoryMib(0)).then_some(limit);
     }
-    let mut nodes = how.nodes.clone().unwrap_or_else(|| partition.nodes.clone());
-    if how.nodes_add.is_empty() && how.nodes_remove.is_empty() {
+    if let Some(default) = change.def_mem {
+        partition.def_mem_per_node = None;
+        partition.def_mem_per_cpu = None;
+        match default {
+            MemoryLimit::PerNode(MemoryMib(0)) | MemoryLimit::PerCpu(MemoryMib(0)) => {}
+            MemoryLimit::PerNode(memory) => partition.def_mem_per_node = Some(memory),
+            MemoryLimit::PerCpu(memory) => partition.def_mem_per_cpu = Some(memory),
+        }
+    }
+}
+
+/// Applies the settings that say how jobs are ranked, run, preempted and billed.
+fn change_scheduling(partition: &mut Partition, change: &PartitionChange) {
+    set_some(&mut partition.priority_tier, &change.priority_tier);
+    set_some(&mut partition.priority_job_factor, &change.priority_job_factor);
+    set(&mut partition.exclusive, &change.exclusive);
+    set(&mut partition.seals, &change.seals);
+    set_some(&mut partition.checkpoint, &change.checkpoint);
+    set_some(&mut partition.grace_s, &change.grace_s);
+    set_some(&mut partition.preempt_mode, &change.preempt_mode);
+    partition.preempt_mode.take_if(|mode| *mode == PreemptMode::Cluster);
+    set_some(&mut partition.billing, &change.billing);
+    partition.billing.take_if(|billing| billing.0.is_empty());
+}
+
+/// Returns the names of a partition's nodes after a change. An empty list means all nodes, unless `no_nodes` is set.
+fn changed_nodes(state: &State, partition: &Partition, change: &PartitionChange) -> Result<Vec<String>, Refusal> {
+    for name in change.nodes.iter().flatten().chain(&change.nodes_add).chain(&change.nodes_remove) {
+        if state.node_named(name).is_none() {
+            return Err(Refusal::UnknownNodeName { name: name.clone() });
+        }
+    }
+    let mut nodes = change.nodes.as_ref().unwrap_or(&partition.nodes).clone();
+    if change.nodes_add.is_empty() && change.nodes_remove.is_empty() {
         return Ok(nodes);
     }
     if nodes.is_empty() && !partition.no_nodes {
-        // It has all of them: there is nothing to add, and what is left after some are taken away has to be named.
-        if how.nodes_remove.is_empty() {
+        // The partition has all nodes, so there is nothing to add. To remove some, the rest have to be listed.
+        if change.nodes_remove.is_empty() {
             return Ok(nodes);
         }
         nodes = state.nodes().map(|node| node.name.clone()).collect();
     }
-    let new = how.nodes_add.iter().filter(|name| !nodes.contains(name)).cloned().collect::<Vec<_>>();
-    nodes.extend(new);
-    nodes.retain(|name| !how.nodes_remove.contains(name));
+    let added: Vec<String> = change.nodes_add.iter().filter(|name| !nodes.contains(name)).cloned().collect();
+    nodes.extend(added);
+    nodes.retain(|name| !change.nodes_remove.contains(name));
     if nodes.is_empty() { Err(Refusal::NoNodesLeft) } else { Ok(nodes) }
 }

@@ -1,41 +1,47 @@
-//! Starting a job where the plan says, if that still fits.
+//! Starts jobs where the planner has placed them.
+//!
+//! A plan is made on an older view of the state. So each placement is checked again here, against the job's request,
+//! the limits and the nodes, and is refused as stale if any of them has changed. The next plan then tries again.
 
-use super::Applying;
+use super::Applier;
 use crate::{
-    IndexSet, JobId, Refusal, State,
+    JobId, NodeId, Refusal, State, TimeMs,
     command::Placement,
     depot::Undelivered,
-    job::{ArrayRole, ExitStatus, GresAlloc, Hold, Job, JobState, NodeAlloc, Reason},
+    job::{ArrayRole, ExitStatus, Hold, Job, JobState, NodeAlloc, Reason},
     layout::GPU,
     mail::Post,
     need::Need,
     node::Node,
     partition::Partition,
     run::Run,
+    share::Bill,
     spec::JobSpec,
     version,
 };
 
-impl Applying<'_> {
-    pub(super) fn place(&mut self, placement: Placement) -> Result<JobId, Refusal> {
+impl Applier<'_> {
+    pub(super) fn place(&mut self, placement: Placement) -> Result<(), Refusal> {
         if self.state.job(placement.job).is_some_and(|job| job.het.is_some()) {
-            return Err(Refusal::StalePlacement { why: "a component starts with the others".to_owned() });
+            return stale("a component starts with the others");
         }
-        self.place_one(placement)
+        self.start_job(placement)
     }
 
-    /// Starts all of these or none.
+    /// Starts all components of a heterogeneous job, or none of them. Returns their number.
     pub(super) fn place_together(&mut self, placements: Vec<Placement>) -> Result<u32, Refusal> {
         let jobs: Vec<JobId> = placements.iter().map(|placement| placement.job).collect();
-        let whole: Vec<JobId> =
-            jobs.first().into_iter().flat_map(|leader| self.state.components_of(*leader)).map(|job| job.id).collect();
-        if jobs != whole || jobs.is_empty() {
-            return Err(Refusal::StalePlacement { why: "the components changed".to_owned() });
+        let is_whole_job = match jobs.first() {
+            Some(&leader) => self.state.components_of(leader).map(|job| &job.id).eq(&jobs),
+            None => false,
+        };
+        if !is_whole_job {
+            return stale("the components changed");
         }
-        // A view costs a few pointers, so what was begun is taken back whole.
+        // A copy of the state costs a few pointers, so it is the simplest way to undo the components started so far.
         let before = self.state.clone();
         for placement in placements {
-            if let Err(refusal) = self.place_one(placement) {
+            if let Err(refusal) = self.start_job(placement) {
                 *self.state = before;
                 return Err(refusal);
             }
@@ -43,47 +49,34 @@ impl Applying<'_> {
         Ok(jobs.len() as u32)
     }
 
-    fn place_one(&mut self, placement: Placement) -> Result<JobId, Refusal> {
-        fits(self.state, &placement)?;
-        let mixes = |alloc: &NodeAlloc| self.state.node(alloc.node).is_some_and(|node| node.mixes_shards(alloc));
-        if self.version >= version::GPUS && placement.allocs.iter().any(mixes) {
-            return Err(Refusal::StalePlacement { why: "a GPU is shared out otherwise".to_owned() });
+    fn start_job(&mut self, placement: Placement) -> Result<(), Refusal> {
+        check_placement(self.state, &placement)?;
+        if self.version >= version::GPUS {
+            for alloc in &placement.allocs {
+                if self.state.node(alloc.node).is_some_and(|node| node.mixes_shards(alloc)) {
+                    return stale("a GPU is shared out otherwise");
+                }
+            }
         }
         let id = match placement.task {
             Some(task) => self.split_task(placement.job, task)?,
             None => placement.job,
         };
-        let now = self.now;
         self.state.meta.jobs.started += 1;
-        let billed = self.state.job(id).filter(|_| self.version >= version::SHARES);
-        let bill = billed.map(|job| self.state.bill(job, &placement.partition, &placement.allocs, placement.priority));
-        self.change(id, |job| {
-            job.state = JobState::Running;
-            if let Some(lower) = placement.time_limit {
-                job.full_limit = Some(std::mem::replace(&mut job.time_limit, lower));
-            }
-            job.reason = Reason::None;
-            job.reason_text = None;
-            job.attempt.0 += 1;
-            job.exit = ExitStatus::default();
-            job.end_order = None;
-            job.signals.clear();
-            job.suspension = None;
-            job.undelivered = job.spec.is_sealed().then_some(Undelivered::Due);
-            (job.saves, job.unsaved, job.post.told) = (0, None, None);
-            job.arrive(placement.allocs.first().map(|alloc| alloc.node));
-            let resumed_s = job.checkpoint.as_ref().map(|checkpoint| checkpoint.ran_s);
-            job.run = Some(Run {
-                resumed_s,
-                bill: bill.map(Box::new),
-                ..Run::new(placement.partition, placement.allocs, now)
-            });
-        });
+        let mut bill = None;
+        if self.version >= version::SHARES
+            && let Some(job) = self.state.job(id)
+        {
+            bill = Some(self.state.bill(job, &placement.partition, &placement.allocs, placement.priority));
+        }
+        let now = self.now;
+        self.change_job(id, |job| job.begin_run(placement, bill, now));
         self.resume_steps(id);
-        Ok(id)
+        Ok(())
     }
 
-    /// Gives a task of a waiting array its own record. The last one keeps the array's number and record.
+    /// Gives a task of a waiting array its own record, and returns that record's id. The last task keeps the array's id
+    /// and record.
     pub(super) fn split_task(&mut self, array: JobId, task: u32) -> Result<JobId, Refusal> {
         let waiting = self.state.jobs.get(&array).ok_or(Refusal::UnknownJob)?;
         let Some(ArrayRole::Waiting { tasks }) = &waiting.array else { return Err(Refusal::UnknownJob) };
@@ -92,34 +85,94 @@ impl Applying<'_> {
         }
         let role = ArrayRole::Task { array, task };
         if tasks.len() == 1 {
-            self.change(array, |job| job.array = Some(role));
+            self.change_job(array, |job| job.array = Some(role));
             return Ok(array);
         }
-        let mut own = waiting.clone();
-        let id = self.next_job_id()?;
-        let copies_anew = self.version >= version::DEPARTURES && own.is_chained_array();
-        self.change(array, |job| {
+        let mut task_job = waiting.clone();
+        let id = self.allocate_job_id()?;
+        let needs_new_copy = self.version >= version::DEPARTURES && task_job.is_chained_array();
+        self.change_job(array, |job| {
             if let Some(ArrayRole::Waiting { tasks }) = &mut job.array {
                 tasks.remove(task);
             }
-            if copies_anew {
+            if needs_new_copy {
                 job.forget_copy();
             }
         });
-        let record = own.make_mut();
+        let record = task_job.make_mut();
         record.id = id;
         record.array = Some(role);
         record.post = Post::default();
-        self.state.use_blobs(&own);
-        self.enter(own);
+        self.state.use_blobs(&task_job);
+        self.insert_job(task_job);
         Ok(id)
     }
 }
 
-/// Checks a placement against the present state: the plan was made on an older one.
-fn fits(state: &State, placement: &Placement) -> Result<(), Refusal> {
+impl Job {
+    /// Begins a new attempt, and clears what the previous one has left.
+    fn begin_run(&mut self, placement: Placement, bill: Option<Bill>, now: TimeMs) {
+        self.state = JobState::Running;
+        if let Some(lower_limit) = placement.time_limit {
+            self.full_limit = Some(self.time_limit);
+            self.time_limit = lower_limit;
+        }
+        self.reason = Reason::None;
+        self.reason_text = None;
+        self.attempt.0 += 1;
+        self.exit = ExitStatus::default();
+        self.end_order = None;
+        self.signals.clear();
+        self.suspension = None;
+        self.undelivered = self.spec.is_sealed().then_some(Undelivered::Due);
+        self.saves = 0;
+        self.unsaved = None;
+        self.post.told = None;
+        self.note_arrival(placement.allocs.first().map(|alloc| alloc.node));
+        self.run = Some(Run {
+            resumed_s: self.checkpoint.as_ref().map(|checkpoint| checkpoint.ran_s),
+            bill: bill.map(Box::new),
+            ..Run::new(placement.partition, placement.allocs, now)
+        });
+    }
+}
+
+fn stale<T>(why: &str) -> Result<T, Refusal> {
+    Err(Refusal::StalePlacement { why: why.to_owned() })
+}
+
+/// Checks a placement against the present state.
+fn check_placement(state: &State, placement: &Placement) -> Result<(), Refusal> {
     let job = state.job(placement.job).ok_or(Refusal::UnknownJob)?;
-    let stale = |why: &str| Err(Refusal::StalePlacement { why: why.to_owned() });
+    check_job_may_start(state, job, placement)?;
+    let Some(partition) = open_partition(state, job, &placement.partition) else {
+        return stale("the partition changed");
+    };
+    let names = placement.allocs.iter().filter_map(|alloc| state.node(alloc.node)).map(|node| node.name.clone());
+    if !state.reservations_let(job, state.now(), names) {
+        return stale("nodes are reserved");
+    }
+    let time_min = job.spec.time_min.unwrap_or(job.time_limit);
+    if placement.time_limit.is_some_and(|limit| limit < time_min || limit > job.time_limit) {
+        return stale("the time limit changed");
+    }
+    if !matches_request(state, job, partition, &placement.allocs) {
+        return stale("the request changed");
+    }
+    for (index, alloc) in placement.allocs.iter().enumerate() {
+        let node = state.node(alloc.node).ok_or(Refusal::UnknownNode)?;
+        let is_repeated = placement.allocs[..index].iter().any(|other| other.node == alloc.node);
+        let is_closed = state.machines().closed_to(job.owner.uid).contains(&node.id)
+            || state.bar(&node.inventory, job, state.now()).is_some();
+        if is_repeated || !partition.has_node(&node.name) || is_closed || !is_free_on(job, node, alloc) {
+            return stale("a node changed");
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the job is still as the planner saw it, and waits for nothing but nodes.
+fn check_job_may_start(state: &State, job: &Job, placement: &Placement) -> Result<(), Refusal> {
     if job.state != JobState::Pending || job.hold != Hold::None {
         return Err(Refusal::NotPending);
     }
@@ -147,108 +200,95 @@ fn fits(state: &State, placement: &Placement) -> Result<(), Refusal> {
     if !state.array_may_start(job) {
         return stale("the array runs as many tasks as it may");
     }
-    let account = job.spec.account.as_deref();
-    let takes = |partition: &Partition| {
-        partition.starts_jobs() && partition.takes_account(account) && partition.takes_qos(job.spec.qos.as_deref())
-    };
-    let open = state.partition(&placement.partition).is_some_and(|partition| takes(partition));
-    if !open || !state.partitions_of(job).any(|partition| partition.name == placement.partition) {
-        return stale("the partition changed");
-    }
-    let names = placement.allocs.iter().filter_map(|alloc| state.node(alloc.node)).map(|node| node.name.clone());
-    if !state.reservations_let(job, state.now(), names) {
-        return stale("nodes are reserved");
-    }
-    let least = job.spec.time_min.unwrap_or(job.time_limit);
-    if placement.time_limit.is_some_and(|limit| limit < least || limit > job.time_limit) {
-        return stale("the time limit changed");
-    }
-    if !is_what_is_wanted(state, job, placement) {
-        return stale("the request changed");
-    }
-    for (at, alloc) in placement.allocs.iter().enumerate() {
-        let node = state.node(alloc.node).ok_or(Refusal::UnknownNode)?;
-        let twice = placement.allocs[..at].iter().any(|other| other.node == alloc.node);
-        let member = state.partition(&placement.partition).is_some_and(|partition| partition.has_node(&node.name));
-        let is_closed = state.machines().closed_to(job.owner.uid).contains(&node.id)
-            || state.bar(&node.inventory, job, state.now()).is_some();
-        if twice || !member || is_closed || !fits_on(job, node, alloc) {
-            return stale("a node changed");
-        }
-    }
     Ok(())
 }
 
-/// True if the placement is what the job asks for now: it may have been changed since it was planned.
-fn is_what_is_wanted(state: &State, job: &Job, placement: &Placement) -> bool {
-    let (spec, allocs) = (&job.spec, &placement.allocs);
-    let Some(partition) = state.partition(&placement.partition) else { return false };
-    let count = allocs.len() as u32;
+/// Returns the partition with this name if it is one of the job's and would start it.
+fn open_partition<'a>(state: &'a State, job: &'a Job, name: &str) -> Option<&'a Partition> {
+    let partition = state.partitions_of(job).find(|partition| partition.name == name)?;
+    let is_open = partition.starts_jobs()
+        && partition.takes_account(job.spec.account.as_deref())
+        && partition.takes_qos(job.spec.qos.as_deref());
+    is_open.then_some(partition)
+}
+
+/// Returns whether the allocations are what the job asks for. Its request may have changed since it was planned.
+fn matches_request(state: &State, job: &Job, partition: &Partition, allocs: &[NodeAlloc]) -> bool {
+    let spec = &job.spec;
+    let node_count = allocs.len() as u32;
     let tasks: u64 = allocs.iter().map(|alloc| u64::from(alloc.tasks)).sum();
-    let (required, choice) = spec.named_nodes();
-    let names: Vec<&str> =
-        allocs.iter().filter_map(|alloc| state.node(alloc.node)).map(|node| node.name.as_str()).collect();
-    count >= spec.nodes_min()
-        && spec.nodes_max.is_none_or(|most| count <= most)
-        && partition.max_nodes.is_none_or(|most| count <= most)
+    node_count >= spec.nodes_min()
+        && spec.nodes_max.is_none_or(|max| node_count <= max)
+        && partition.max_nodes.is_none_or(|max| node_count <= max)
         && job.time_limit <= partition.max_time
         && spec.ntasks.is_none_or(|wanted| u64::from(wanted.max(1)) == tasks)
-        && spec.gres_total.iter().all(|wanted| {
-            let all = allocs.iter().map(|alloc| given(alloc, &wanted.name, wanted.kind.as_deref())).sum::<u64>();
-            all >= u64::from(wanted.count)
-        })
-        && has_common_set(state, spec, allocs)
-        && required.iter().all(|name| names.contains(&name.as_str()))
-        && (choice.is_empty() || names.iter().all(|name| choice.iter().any(|one| one == name)))
-        && allocs
-            .iter()
-            .all(|alloc| state.node(alloc.node).is_some_and(|node| is_share(state, job, partition, node, alloc)))
+        && has_total_gres(spec, allocs)
+        && share_feature_set(state, spec, allocs)
+        && matches_node_list(state, spec, allocs)
+        && allocs.iter().all(|alloc| matches_request_on_node(state, job, partition, alloc))
 }
 
-/// True if all nodes have the same list of features, where that is asked for.
-fn has_common_set(state: &State, spec: &JobSpec, allocs: &[NodeAlloc]) -> bool {
-    let has = |alloc: &NodeAlloc, set: &[String]| {
-        let node = state.node(alloc.node);
-        node.is_some_and(|node| set.iter().all(|feature| node.inventory.features.contains(feature)))
-    };
+fn has_total_gres(spec: &JobSpec, allocs: &[NodeAlloc]) -> bool {
+    spec.gres_total.iter().all(|wanted| {
+        let total: u64 = allocs.iter().map(|alloc| gres_count(alloc, &wanted.name, wanted.kind.as_deref())).sum();
+        total >= u64::from(wanted.count)
+    })
+}
+
+/// Returns whether the nodes include all that the job requires, and none outside those that it lets the planner choose.
+fn matches_node_list(state: &State, spec: &JobSpec, allocs: &[NodeAlloc]) -> bool {
+    let (required, choice) = spec.named_nodes();
+    let names: Vec<&String> = allocs.iter().filter_map(|alloc| state.node(alloc.node)).map(|node| &node.name).collect();
+    required.iter().all(|name| names.contains(&name))
+        && (choice.is_empty() || names.iter().all(|name| choice.contains(name)))
+}
+
+/// Returns whether all nodes have the same one of the job's feature sets, if the job asks for that.
+fn share_feature_set(state: &State, spec: &JobSpec, allocs: &[NodeAlloc]) -> bool {
     let mut sets = spec.common_sets().peekable();
-    sets.peek().is_none() || sets.any(|set| allocs.iter().all(|alloc| has(alloc, set)))
+    sets.peek().is_none() || sets.any(|set| allocs.iter().all(|alloc| has_features(state, alloc.node, set)))
 }
 
-/// True if what is given on one node is what the job asks for on each.
-fn is_share(state: &State, job: &Job, partition: &Partition, node: &Node, alloc: &NodeAlloc) -> bool {
+fn has_features(state: &State, node: NodeId, features: &[String]) -> bool {
+    state.node(node).is_some_and(|node| features.iter().all(|feature| node.inventory.features.contains(feature)))
+}
+
+/// Returns whether the allocation on one node is what the job asks for on each.
+fn matches_request_on_node(state: &State, job: &Job, partition: &Partition, alloc: &NodeAlloc) -> bool {
+    let Some(node) = state.node(alloc.node) else { return false };
     let spec = &job.spec;
     let cpus = alloc.cpus.len();
-    let gpus = given(alloc, GPU, None) as u32;
-    let (need, used) = (Need::of(job), node.inventory.gpus_used(&alloc.gres));
-    let shares = spec.overcommit && cpus == 0;
-    (shares || cpus >= u64::from(need.cpus_on(&node.inventory, alloc.tasks, gpus)))
+    let gpus = gres_count(alloc, GPU, None) as u32;
+    let need = Need::of(job);
+    let used_gpus = node.inventory.gpus_used(&alloc.gres);
+    let shares_cpus = spec.overcommit && cpus == 0;
+    (shares_cpus || cpus >= u64::from(need.cpus_on(&node.inventory, alloc.tasks, gpus)))
         && need.admits(&node.inventory)
-        && (0..).zip(&node.inventory.gpus).all(|(at, gpu)| !used.contains(at) || need.gpus.suits(Some(gpu)))
+        && (0..).zip(&node.inventory.gpus).all(|(index, gpu)| !used_gpus.contains(index) || need.gpus.suits(Some(gpu)))
         && alloc.tasks <= spec.layout.tasks_max(&node.inventory)
         && (!(spec.exclusive || partition.exclusive) || cpus == u64::from(node.inventory.cpus))
         && alloc.memory == state.memory_on(job, partition, node, cpus as u32, gpus)
-        && spec.ntasks_per_node.is_none_or(|most| alloc.tasks <= most)
+        && spec.ntasks_per_node.is_none_or(|max| alloc.tasks <= max)
         && !spec.exclude.contains(&node.name)
-        && spec.gres_of_node(alloc.tasks).all(|(name, kind, count)| given(alloc, name, kind) >= u64::from(count))
+        && spec.gres_of_node(alloc.tasks).all(|(name, kind, count)| gres_count(alloc, name, kind) >= u64::from(count))
 }
 
-/// How many of a generic resource an allocation has, of one type or of any.
-fn given(alloc: &NodeAlloc, name: &str, kind: Option<&str>) -> u64 {
-    let same = |gres: &&GresAlloc| gres.name == name && (kind.is_none() || gres.kind.as_deref() == kind);
-    alloc.gres.iter().filter(same).map(|gres| gres.indexes.len()).sum()
+/// Returns how many of a generic resource an allocation has. A `kind` of `None` counts all types.
+fn gres_count(alloc: &NodeAlloc, name: &str, kind: Option<&str>) -> u64 {
+    let matching =
+        alloc.gres.iter().filter(|gres| gres.name == name && (kind.is_none() || gres.kind.as_deref() == kind));
+    matching.map(|gres| gres.indexes.len()).sum()
 }
 
-fn fits_on(job: &Job, node: &Node, alloc: &NodeAlloc) -> bool {
-    let in_range = |set: &IndexSet, count: u32| set.last().is_none_or(|last| last < count);
-    let shares = job.spec.overcommit && alloc.cpus.is_empty();
+/// Returns whether the node takes jobs, and everything in the allocation exists there and is free.
+fn is_free_on(job: &Job, node: &Node, alloc: &NodeAlloc) -> bool {
     node.takes_jobs()
-        && (!alloc.cpus.is_empty() || shares)
-        && in_range(&alloc.cpus, node.inventory.cpus)
+        && (!alloc.cpus.is_empty() || job.spec.overcommit)
+        && alloc.cpus.last().is_none_or(|last| last < node.inventory.cpus)
         && node.taken.cpus.is_disjoint(&alloc.cpus)
         && alloc.memory <= node.memory_free()
         && alloc.gres.iter().all(|gres| {
-            let have = node.gres_positions(&gres.name, None);
-            have.contains_all(&gres.indexes) && node.gres_busy(&gres.name).is_disjoint(&gres.indexes)
+            let existing = node.gres_positions(&gres.name, None);
+            existing.contains_all(&gres.indexes) && node.gres_busy(&gres.name).is_disjoint(&gres.indexes)
         })
 }

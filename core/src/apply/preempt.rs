@@ -1,59 +1,71 @@
-//! Running jobs give way to a waiting one.
+//! Preempts running jobs in favour of a waiting one, and follows each preemption to its end.
 
-use super::Applying;
+use super::Applier;
 use crate::{
     JobId, Refusal, TimeMs,
     accounting::PreemptMode,
     command::Preempt,
     job::{EndCause, EndOrder, Job, JobState, Reason, SignalScope},
     moves::Left,
+    preempt::Preemption,
     run::Run,
 };
 
 const SIGTERM: i32 = 15;
 
-impl Applying<'_> {
-    /// Preempts all of the victims or none: a part of them would be of no use to the job.
+impl Applier<'_> {
+    /// Preempts all victims of an order or none, since some of them would not make enough room. Returns their number.
     pub(super) fn preempt(&mut self, order: &Preempt) -> Result<u32, Refusal> {
-        let stale = || Refusal::StalePlacement { why: "a job of the preemption changed".to_owned() };
-        let state = &*self.state;
-        let job = state.job(order.job).filter(|job| job.is_ready()).ok_or_else(stale)?;
-        let partition = state.partitions_of(job).find(|one| one.name == order.partition).ok_or_else(stale)?;
-        let how = |&(id, attempt, node)| {
-            let victim = state.job(id).filter(|victim| victim.attempt == attempt)?;
-            Some((id, state.preemption((job, partition), (victim, state.node(node)?), self.now)?))
+        let Some(victims) = self.confirm_victims(order) else {
+            return Err(Refusal::StalePlacement { why: "a job of the preemption changed".to_owned() });
         };
-        let all = order.victims.iter().map(how).collect::<Option<Vec<_>>>().ok_or_else(stale)?;
-        for (id, preemption) in &all {
-            self.change(*id, |victim| victim.preempted = Some(*preemption));
+        for &(id, preemption) in &victims {
+            self.change_job(id, |victim| victim.preempted = Some(preemption));
             match preemption.mode {
-                PreemptMode::Suspend => self.suspend(*id)?,
+                PreemptMode::Suspend => self.suspend(id)?,
+                // The node learns from its desired document that it has to save the job.
                 PreemptMode::Checkpoint => {}
-                _ if preemption.grace_s == 0 => self.end_preempted(*id),
-                // As in Slurm, the steps hear of it at once, and the script when the grace time is over.
-                _ => self.signal(*id, SIGTERM, SignalScope::Steps, None)?,
+                _ if preemption.grace_s == 0 => self.end_preempted(id),
+                // As in Slurm, the steps get a signal at once, and the script when the grace time is over.
+                _ => self.signal(id, SIGTERM, SignalScope::Steps, None)?,
             }
         }
-        Ok(all.len() as u32)
+        Ok(victims.len() as u32)
+    }
+
+    /// Returns how each victim is preempted, or `None` if the order no longer holds for the job or for any victim.
+    fn confirm_victims(&self, order: &Preempt) -> Option<Vec<(JobId, Preemption)>> {
+        let state = &*self.state;
+        let job = state.job(order.job).filter(|job| job.is_ready())?;
+        let partition = state.partitions_of(job).find(|partition| partition.name == order.partition)?;
+        let mut victims = Vec::new();
+        for &(id, attempt, node) in &order.victims {
+            let victim = state.job(id).filter(|victim| victim.attempt == attempt)?;
+            victims.push((id, state.preemption((job, partition), (victim, state.node(node)?), self.now)?));
+        }
+        Some(victims)
     }
 
     /// Ends the runs whose grace time is over, and resumes those whose CPUs are free again.
-    pub(super) fn follow_preemptions(&mut self) {
+    pub(super) fn advance_preemptions(&mut self) {
         let open: Vec<_> = self.state.preempted().filter_map(|job| Some((job.id, job.preempted?))).collect();
         for (id, preemption) in open {
             match preemption.mode {
-                // It is refused while others have its CPUs.
-                PreemptMode::Suspend if !self.state.awaits_preemptor(&preemption, self.now) => drop(self.resume(id)),
-                PreemptMode::Suspend => {}
+                PreemptMode::Suspend => {
+                    if !self.state.awaits_preemptor(&preemption, self.now) {
+                        // This is refused while other jobs have its CPUs. It is tried again after each entry.
+                        let _ = self.resume(id);
+                    }
+                }
                 _ if preemption.due() <= self.now => self.end_preempted(id),
                 _ => {}
             }
         }
     }
 
-    /// As in Slurm, a job that ends within its grace time has still been preempted.
-    pub(super) fn end_grace(&mut self, id: JobId) {
-        let mode = self.state.job(id).and_then(|job| job.open_preemption()).map(|one| one.mode);
+    /// Cuts short the grace time of a job that has ended within it. As in Slurm, the job still counts as preempted.
+    pub(super) fn end_grace_time(&mut self, id: JobId) {
+        let mode = self.state.job(id).and_then(|job| job.open_preemption()).map(|preemption| preemption.mode);
         if matches!(mode, Some(PreemptMode::Cancel | PreemptMode::Requeue)) {
             self.end_preempted(id);
         }
@@ -61,25 +73,30 @@ impl Applying<'_> {
 
     fn end_preempted(&mut self, id: JobId) {
         let now = self.now;
-        self.change(id, |job| job.give_way(now));
+        self.change_job(id, |job| job.order_end_by_preemption(now));
     }
 
-    /// True if other jobs have CPUs that a suspended one has lent.
-    pub(super) fn cpus_are_lent(&self, job: &Job) -> bool {
-        let mut allocs = job.run.iter().filter(|_| job.lends_cpus()).flat_map(Run::held);
+    /// Returns whether other jobs are using CPUs that a suspended job has lent.
+    pub(super) fn lent_cpus_are_in_use(&self, job: &Job) -> bool {
+        if !job.lends_cpus() {
+            return false;
+        }
+        let mut allocs = job.run.iter().flat_map(Run::held);
         allocs.any(|alloc| self.state.node(alloc.node).is_some_and(|node| !node.taken.cpus.is_disjoint(&alloc.cpus)))
     }
 }
 
 impl Job {
     /// Orders the end of a preempted run. A job that may not return to the queue ends for good.
-    fn give_way(&mut self, now: TimeMs) {
+    fn order_end_by_preemption(&mut self, now: TimeMs) {
         let Some(preemption) = self.preempted else { return };
-        let cause = if preemption.mode != PreemptMode::Cancel && (self.may_requeue() || self.may_resume(false)) {
+        let cause = if preemption.mode != PreemptMode::Cancel && self.may_run_again() {
             EndCause::Requeue { hold: false }
         } else {
             self.note_move(&self.clone(), Left::Unsaved, (&preemption.why(), ""), now);
-            (self.state, self.reason, self.ended) = (JobState::Preempted, Reason::None, Some(now));
+            self.state = JobState::Preempted;
+            self.reason = Reason::None;
+            self.ended = Some(now);
             EndCause::Cancelled { uid: 0 }
         };
         self.end_order = Some(EndOrder { cause, since: now });

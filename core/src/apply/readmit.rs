@@ -1,8 +1,9 @@
 //! Applies the rules of a submission to what a user does with a job later: a change, or a requeue after its end.
 //!
-//! The job is judged by [`State::admit_request`], as if it were withdrawn and submitted anew. Operators are not bound by this.
+//! The job is judged by [`State::admit_request`], as if it were withdrawn and submitted anew. Operators are not bound
+//! by this.
 
-use super::Applying;
+use super::Applier;
 use crate::{
     Refusal, State,
     accounting::usage::count_of,
@@ -12,7 +13,7 @@ use crate::{
     version,
 };
 
-impl Applying<'_> {
+impl Applier<'_> {
     /// Returns whether the changes of this caller must keep to the rules of a submission.
     pub(super) fn is_bound_by_rules(&self, who: &Identity) -> bool {
         self.version >= version::CHECKED_CHANGES && !is_operator(self.state, who)
@@ -35,8 +36,10 @@ impl State {
             return Ok(());
         }
         if changed.charge == job.charge && changed.spec.partitions == job.spec.partitions {
-            // The job is counted where it was, so a limit on jobs that was lowered meanwhile does not prevent the change.
-            return self.admit_request(&changed.owner, &changed.spec, 0).map(drop);
+            // The job is counted where it was, so a limit on jobs that was lowered meanwhile does not prevent the
+            // change.
+            self.admit_request(&changed.owner, &changed.spec, 0)?;
+            return Ok(());
         }
         let mut withdrawn = job.clone();
         if task.is_some() {
@@ -44,9 +47,11 @@ impl State {
         }
         let mut without_job = self.clone();
         without_job.discharge(&withdrawn);
-        without_job.admit_request(&changed.owner, &changed.spec, count_of(&withdrawn)).map(drop)
+        without_job.admit_request(&changed.owner, &changed.spec, count_of(&withdrawn))?;
+        Ok(())
     }
 
+    /// Decides on a user's change of a job that has started. It may neither move to another account nor get more time.
     fn admit_change_of_run(&self, job: &Job, changed: &Job) -> Result<(), Refusal> {
         if changed.charge != job.charge || changed.spec.account != job.spec.account || changed.spec.qos != job.spec.qos
         {

@@ -1,8 +1,16 @@
-//! What nodes say of their jobs.
+//! Applies what nodes report about their jobs: launches, checkpoints and ends.
+//!
+//! Each node reports its own part of a run. The first part to end decides what becomes of the job, and the other parts
+//! are ordered to end. The run is over when the last of them has reported. Reports can arrive twice or late: one about
+//! another attempt, or about a part that is already over, is dropped.
 
-use super::{Applying, NODE_LOST, RETURNED, SLEPT, TAKEN_BACK};
+use super::{
+    Applier,
+    lifecycle::RequeueMode,
+    record::{WHY_NODE_LOST, WHY_RETURNED, WHY_SLEPT, WHY_TAKEN_BACK},
+};
 use crate::{
-    JobId, NodeId, Outcome, Refusal, TimeMs,
+    JobId, NodeId, Refusal, Shared, TimeMs,
     checkpoint::{Checkpoint, RESTORES_MAX, WHY_MAX},
     command::{Ended, EndedHow, JobEvent, JobReport},
     job::{EndCause, EndOrder, ExitStatus, Hold, Job, JobState, Reason},
@@ -14,7 +22,8 @@ use crate::{
     version,
 };
 
-/// A job that its exit code requeues waits as long as in Slurm. Otherwise one that always ends so would restart without a pause.
+/// How long a job waits after its exit code has requeued it, as in Slurm. Otherwise a job that always exits with that
+/// code would restart without a pause.
 const REQUEUE_DELAY_S: u64 = 120;
 
 /// How many runs of a job may be lost to faults of their nodes, and what becomes of the job then.
@@ -27,66 +36,59 @@ pub(super) enum FaultLimit {
 }
 
 impl FaultLimit {
-    /// True if the job has reached a limit that holds it.
+    /// Returns whether the job has reached a limit that holds it.
     pub(super) fn holds(self, job: &Job) -> bool {
         matches!(self, Self::Holds(max) if job.launch_faults >= max.max(1))
     }
 }
 
-impl Applying<'_> {
-    pub(super) fn report(&mut self, node: NodeId, reports: Vec<JobReport>) -> Result<Outcome, Refusal> {
+/// The node that has reported the end of its part.
+struct ReportingNode {
+    id: NodeId,
+    name: String,
+    is_lent: bool,
+}
+
+impl Applier<'_> {
+    /// Applies a node's reports, and returns how many of them were not stale.
+    pub(super) fn apply_reports(&mut self, node: NodeId, reports: Vec<JobReport>) -> Result<u32, Refusal> {
         let mut count = 0;
         for report in reports {
             // A stale report is dropped: its node learns from the desired document that the attempt is not wanted.
-            if !self.expects(node, &report) {
+            if !self.is_current(node, &report) {
                 continue;
             }
             count += 1;
+            let id = report.job;
             match report.event {
-                JobEvent::Launching { at } => self.happened(report.job, node, PartEvent::Launching(at)),
-                JobEvent::Launched { at } => self.happened(report.job, node, PartEvent::Launched(at)),
-                JobEvent::Ended(mut ended) => {
-                    if let Some(saved) = &mut ended.checkpoint
-                        && !self.keep_steps(report.job, saved)
-                    {
-                        ended.checkpoint = None;
-                    }
-                    if let Some(reason) = ended.drain.take() {
-                        let since = self.now;
-                        // Its own drain does not take the place of somebody's.
-                        self.on_node(node, |node| {
-                            node.drain.get_or_insert(Mark { reason, uid: 0, since });
-                        });
-                    }
-                    self.note_departure(report.job, node, &ended);
-                    self.note_progress(report.job, ended.checkpoint.as_ref());
-                    self.end_by_departure(report.job, &mut ended);
-                    self.end_grace(report.job);
-                    self.requeue_by_exit(report.job, node, &ended);
-                    self.ended(report.job, node, ended);
-                }
-                JobEvent::Saved(mut saved) => {
-                    let is_ending = self.state.job(report.job).is_none_or(|job| job.end_order.is_some());
-                    if !is_ending && self.keep_steps(report.job, &mut saved) {
-                        self.note_progress(report.job, Some(&saved));
-                        self.change(report.job, |job| job.keep_checkpoint(node, &saved));
-                        if self.state.job(report.job).is_some_and(|job| self.state.is_vault_full(job.owner.uid)) {
-                            self.change_part(report.job, |job| job.unsaved = Some(quota::FULL.to_owned()));
-                        }
-                    }
-                }
-                JobEvent::NotSaved { why } => {
-                    let why = why.chars().take(WHY_MAX).collect();
-                    self.change_part(report.job, |job| (job.unsaved, job.sleep) = (Some(why), None));
-                    // Its interval changes with that, and documents are made for the nodes that changed.
-                    self.on_node(node, |_| {});
-                }
-                JobEvent::Idle => self.fall_asleep(report.job, node),
-                JobEvent::Leaving { warning_s } => self.begin_departure(report.job, warning_s),
-                JobEvent::StepEnded(ended) => self.step_ended(report.job, node, &ended),
+                JobEvent::Launching { at } => self.apply_part_event(id, node, PartEvent::Launching(at)),
+                JobEvent::Launched { at } => self.apply_part_event(id, node, PartEvent::Launched(at)),
+                JobEvent::Ended(ended) => self.apply_ended(id, node, ended),
+                JobEvent::Saved(saved) => self.apply_saved(id, node, saved),
+                JobEvent::NotSaved { why } => self.apply_not_saved(id, node, &why),
+                JobEvent::Idle => self.apply_idle(id, node),
+                JobEvent::Leaving { warning_s } => self.begin_departure(id, warning_s),
+                JobEvent::StepEnded(ended) => self.apply_step_ended(id, node, &ended),
             }
         }
-        if count == 0 { Err(Refusal::StaleReport) } else { Ok(Outcome::Done { count }) }
+        if count == 0 { Err(Refusal::StaleReport) } else { Ok(count) }
+    }
+
+    /// Returns whether a report is about the attempt that the node is running, and the node is entitled to report.
+    fn is_current(&self, node: NodeId, report: &JobReport) -> bool {
+        self.state.attempt_on(report.job, node) == Some(report.attempt)
+            && (self.nodes_report_parts() || self.is_script_node(report.job, node))
+    }
+
+    /// Returns whether each node of a job reports its own part. Before [`version::LIMITS_AND_PARTS`], only the first
+    /// node knows of the job, and reports for all.
+    pub(super) fn nodes_report_parts(&self) -> bool {
+        self.version >= version::LIMITS_AND_PARTS
+    }
+
+    /// Returns whether `node` is running the job's script.
+    pub(super) fn is_script_node(&self, id: JobId, node: NodeId) -> bool {
+        self.state.job(id).is_some_and(|job| job.holds_resources() && job.runs_script() && job.is_first_node(node))
     }
 
     pub(super) fn fault_limit(&self) -> FaultLimit {
@@ -94,263 +96,326 @@ impl Applying<'_> {
         if self.version >= version::DEPARTURES { FaultLimit::Holds(max) } else { FaultLimit::Fails(max) }
     }
 
-    /// Forgets a job's lost runs if it has a new checkpoint. A node repeats its report of the last one on each new stream.
-    fn note_progress(&mut self, id: JobId, saved: Option<&Checkpoint>) {
-        let Some(saved) = saved else { return };
-        let last = self.state.job(id).and_then(|job| job.checkpoint.as_ref());
-        if self.version >= version::DEPARTURES && last.is_none_or(|last| last.manifest != saved.manifest) {
-            self.change_part(id, |job| job.launch_faults = 0);
-        }
-    }
-
-    /// Has an idle session saved, unless somebody has come meanwhile.
-    fn fall_asleep(&mut self, id: JobId, node: NodeId) {
-        let may = self.state.job(id).is_some_and(|job| self.state.idle_s(job).is_some() && job.preempted.is_none());
-        if may && self.state.steps_of(id).next().is_none() {
-            self.change_part(id, |job| job.sleep = Some(Sleep::Falling));
-            self.on_node(node, |_| {});
-        }
-    }
-
-    /// Counts it against a node if a job that could be saved has ended there without that.
-    fn note_departure(&mut self, id: JobId, node: NodeId, ended: &Ended) {
-        let was_savable = self.state.job(id).is_some_and(|job| job.checkpoint.is_some() && job.unsaved.is_none());
-        let was_killed = ended.how == EndedHow::Released && ended.checkpoint.is_none() && was_savable;
-        if self.version >= version::SHARES && (ended.how == EndedHow::Lost || was_killed) {
-            let now = self.now;
-            self.on_node(node, |node| node.note_departure(now));
-        }
-    }
-
-    fn expects(&self, node: NodeId, report: &JobReport) -> bool {
-        self.state.attempt_on(report.job, node) == Some(report.attempt)
-            && (self.has_parts() || self.has_script(report.job, node))
-    }
-
-    /// True if each node of a job has a part of its own. Before version 10 only the first heard of the job, and spoke for all.
-    pub(super) fn has_parts(&self) -> bool {
-        self.version >= version::LIMITS_AND_PARTS
-    }
-
-    /// True if this node runs the job's script.
-    pub(super) fn has_script(&self, job: JobId, node: NodeId) -> bool {
-        let job = self.state.job(job).filter(|job| job.holds_resources() && job.runs_script());
-        job.and_then(|job| job.run.as_ref()?.script_node()) == Some(node)
-    }
-
-    fn happened(&mut self, id: JobId, node: NodeId, event: PartEvent) {
+    fn apply_part_event(&mut self, id: JobId, node: NodeId, event: PartEvent) {
         let now = self.now;
-        self.change_part(id, |job| {
+        self.change_job_unindexed(id, |job| {
             if let Some(run) = &mut job.run {
                 run.happened(node, event, now);
             }
         });
     }
 
-    /// Changes what a job says of one node, and nothing that stands in an index or concerns the others: [`Applying::change`] would
-    /// go through all nodes of the job for each of them.
-    pub(super) fn change_part(&mut self, id: JobId, how: impl FnOnce(&mut Job)) {
-        if let Some(job) = self.state.jobs.get_mut(&id) {
-            how(job.make_mut());
-            self.dirty.jobs.insert(id);
+    /// Stores a checkpoint of a job that continues to run.
+    fn apply_saved(&mut self, id: JobId, node: NodeId, mut saved: Checkpoint) {
+        let is_ending = self.state.job(id).is_none_or(|job| job.end_order.is_some());
+        if is_ending || !self.attach_steps(id, &mut saved) {
+            return;
+        }
+        self.reset_faults_on_progress(id, &saved);
+        self.change_job(id, |job| job.store_checkpoint(node, &saved));
+        if self.state.job(id).is_some_and(|job| self.state.is_vault_full(job.owner.uid)) {
+            self.change_job_unindexed(id, |job| job.unsaved = Some(quota::FULL.to_owned()));
         }
     }
 
-    /// Orders a job back into the queue if its script has ended with one of the codes that the site has set aside for that.
-    fn requeue_by_exit(&mut self, id: JobId, node: NodeId, ended: &Ended) {
-        let (settings, code) = (self.state.settings(), u32::from(ended.exit.code));
-        let (again, hold) = (settings.requeue_exit.contains(code), settings.requeue_exit_hold.contains(code));
-        let by_itself = ended.how == EndedHow::Exited && ended.exit.signal == 0 && self.has_script(id, node);
-        let may = self.state.job(id).is_some_and(|job| job.end_order.is_none() && job.may_requeue());
-        if (again || hold) && by_itself && may {
-            let begin = self.now.plus_s(REQUEUE_DELAY_S);
-            self.change(id, |job| job.spec.make_mut().begin = Some(begin));
-            let _ = self.requeue_job(id, !again, true);
+    fn apply_not_saved(&mut self, id: JobId, node: NodeId, why: &str) {
+        self.change_job_unindexed(id, |job| {
+            job.unsaved = Some(why.chars().take(WHY_MAX).collect());
+            job.sleep = None;
+        });
+        // The job's checkpoint interval changes, and the leader sends new documents only to nodes that have changed.
+        self.change_node(node, |_| {});
+    }
+
+    /// Orders an idle session to be saved, unless a step has started in it meanwhile.
+    fn apply_idle(&mut self, id: JobId, node: NodeId) {
+        let Some(job) = self.state.job(id) else { return };
+        let may_sleep = self.state.idle_s(job).is_some() && job.preempted.is_none();
+        if may_sleep && self.state.steps_of(id).next().is_none() {
+            self.change_job_unindexed(id, |job| job.sleep = Some(Sleep::Falling));
+            // The node needs a new document.
+            self.change_node(node, |_| {});
         }
     }
 
-    fn ended(&mut self, id: JobId, node: NodeId, ended: Ended) {
+    /// Resets a job's count of lost runs if `saved` is new. A node repeats its last checkpoint on each new stream.
+    fn reset_faults_on_progress(&mut self, id: JobId, saved: &Checkpoint) {
+        let last = self.state.job(id).and_then(|job| job.checkpoint.as_ref());
+        if self.version >= version::DEPARTURES && last.is_none_or(|last| last.manifest != saved.manifest) {
+            self.change_job_unindexed(id, |job| job.launch_faults = 0);
+        }
+    }
+
+    /// Applies a report that nothing of a job is left on a node.
+    fn apply_ended(&mut self, id: JobId, node: NodeId, mut ended: Ended) {
+        if let Some(saved) = &mut ended.checkpoint
+            && !self.attach_steps(id, saved)
+        {
+            ended.checkpoint = None;
+        }
+        if let Some(reason) = ended.drain.take() {
+            let since = self.now;
+            // A node that drains itself does not replace the reason of an earlier drain.
+            self.change_node(node, |node| {
+                node.drain.get_or_insert(Mark { reason, uid: 0, since });
+            });
+        }
+        self.count_abrupt_departure(id, node, &ended);
+        if let Some(saved) = &ended.checkpoint {
+            self.reset_faults_on_progress(id, saved);
+        }
+        self.attribute_end_to_departure(id, &mut ended);
+        self.end_grace_time(id);
+        self.requeue_by_exit_code(id, node, &ended);
+        self.end_part(id, node, &ended);
+    }
+
+    /// Counts a departure against a node that has lost a job, or has sent away a savable job without saving it.
+    fn count_abrupt_departure(&mut self, id: JobId, node: NodeId, ended: &Ended) {
+        let was_savable = self.state.job(id).is_some_and(|job| job.checkpoint.is_some() && job.unsaved.is_none());
+        let was_killed = ended.how == EndedHow::Released && ended.checkpoint.is_none() && was_savable;
+        if self.version >= version::SHARES && (ended.how == EndedHow::Lost || was_killed) {
+            let now = self.now;
+            self.change_node(node, |node| node.note_departure(now));
+        }
+    }
+
+    /// Orders a job back into the queue if its script has exited with a code that the site has set aside for that.
+    fn requeue_by_exit_code(&mut self, id: JobId, node: NodeId, ended: &Ended) {
+        let code = u32::from(ended.exit.code);
+        let settings = self.state.settings();
+        let mode = if settings.requeue_exit.contains(code) {
+            RequeueMode::Plain
+        } else if settings.requeue_exit_hold.contains(code) {
+            RequeueMode::SpecialExit
+        } else {
+            return;
+        };
+        let script_exited = ended.how == EndedHow::Exited && ended.exit.signal == 0 && self.is_script_node(id, node);
+        let may_requeue = self.state.job(id).is_some_and(|job| job.end_order.is_none() && job.may_requeue());
+        if script_exited && may_requeue {
+            let now = self.now;
+            self.change_job(id, |job| job.spec.make_mut().begin = Some(now.plus_s(REQUEUE_DELAY_S)));
+            self.change_job(id, |job| job.restart(now, mode));
+        }
+    }
+
+    /// Ends a job's part on a node. The first part to end decides the job's outcome, and the last one ends the run.
+    fn end_part(&mut self, id: JobId, node: NodeId, ended: &Ended) {
+        let now = self.now;
+        let ends_all_parts = !self.nodes_report_parts();
+        let Some(job) = self.state.jobs.get(&id).cloned() else { return };
+        if ended.how == EndedHow::OtherUser {
+            self.close_node_to_user(node, job.owner.uid);
+        }
+        for alloc in job.run.iter().flat_map(|run| &run.allocs) {
+            if ends_all_parts || alloc.node == node {
+                self.set_last_busy(alloc.node);
+            }
+        }
+        let has_other_parts = job.run.iter().flat_map(Run::held).any(|alloc| alloc.node != node);
+        if job.end_order.is_none() || ends_all_parts || !has_other_parts {
+            self.end_deciding_part(job, node, ended);
+            return;
+        }
+        // The end was expected and other parts are left, so only this node's resources change.
+        for alloc in job.run.iter().flat_map(Run::held).filter(|alloc| alloc.node == node) {
+            self.state.free_node(&job, alloc);
+        }
+        // Without this reference, the record is changed in place instead of being copied.
+        drop(job);
+        self.change_job_unindexed(id, |job| job.store_part_end(node, now, ended));
+    }
+
+    /// Ends the first or the last part of a run. `attempt` is a copy of the job, which becomes its record in the
+    /// history.
+    fn end_deciding_part(&mut self, mut attempt: Shared<Job>, node: NodeId, ended: &Ended) {
+        let id = attempt.id;
         let now = self.now;
         let fault_limit = self.fault_limit();
-        let speaks_for_all = !self.has_parts();
-        let Some(mut attempt) = self.state.jobs.get(&id).cloned() else { return };
-        if ended.how == EndedHow::OtherUser {
-            self.close_to(attempt.owner.uid, node);
-        }
-        let name = self.state.node(node).map(|node| node.name.clone()).unwrap_or_default();
-        let (is_lent, notes_moves) = (self.state.machines.is_lent(&name), self.version >= version::MOVES);
-        let allocs = attempt.run.iter().flat_map(|run| &run.allocs);
-        for alloc in allocs.filter(|alloc| speaks_for_all || alloc.node == node) {
-            self.touch_busy(alloc.node);
-        }
-        let (mine, others): (Vec<_>, Vec<_>) =
-            attempt.run.iter().flat_map(Run::held).partition(|alloc| alloc.node == node);
-        if attempt.end_order.is_some() && !speaks_for_all && !others.is_empty() {
-            // The end was expected, and decides nothing as long as others are left.
-            mine.into_iter().for_each(|alloc| self.state.free_node(&attempt, alloc));
-            drop(attempt);
-            return self.change_part(id, |job| job.take_end(node, now, &ended));
-        }
-        let job = attempt.make_mut();
-        job.take_end(node, now, &ended);
-        job.ended = job.ended.or(job.run.as_ref().and_then(Run::script_end));
-        if matches!(ended.how, EndedHow::Released | EndedHow::GpuUnsavable) && job.end_order.is_none() {
-            // So it stands in the history, whatever becomes of the job.
-            job.state = JobState::Preempted;
-        }
+        let ends_all_parts = !self.nodes_report_parts();
+        let notes_moves = self.version >= version::MOVES;
         let awaits_components = self.awaits_other_components(id);
+        let name = self.state.node(node).map(|node| node.name.clone()).unwrap_or_default();
+        let reporter = ReportingNode { id: node, is_lent: self.state.machines.is_lent(&name), name };
+
+        let record = attempt.make_mut();
+        record.store_part_end(node, now, ended);
+        record.ended = record.ended.or(record.run.as_ref().and_then(Run::script_end));
+        if matches!(ended.how, EndedHow::Released | EndedHow::GpuUnsavable) && record.end_order.is_none() {
+            // The history shows the attempt as preempted, whatever becomes of the job.
+            record.state = JobState::Preempted;
+        }
         self.ended_attempt = Some(attempt.clone());
-        self.change(id, |job| {
-            job.take_end(node, now, &ended);
+
+        self.change_job(id, |job| {
+            job.store_part_end(node, now, ended);
             if job.end_order.is_none() {
-                job.take_checkpoint(node, &ended);
+                job.update_checkpoint_at_end(node, ended);
                 if notes_moves {
-                    job.note_end(&attempt, (node, &name), &ended, now);
+                    job.note_reported_move(&attempt, &reporter, ended, now);
                 }
-                job.conclude((node, is_lent), now, &ended, fault_limit);
+                job.decide_outcome(&reporter, now, ended, fault_limit);
             }
-            let waits = job.has_parts_left() || (awaits_components && job.has_provisional_result());
-            if speaks_for_all || !waits {
-                job.end(now);
+            if ends_all_parts || !job.awaits_reports(awaits_components) {
+                job.end_run(now);
             }
         });
     }
 
-    fn touch_busy(&mut self, node: NodeId) {
-        let now = self.now;
-        if let Some(node) = self.state.nodes.get_mut(&node) {
-            node.make_mut().last_busy = Some(now);
+    fn set_last_busy(&mut self, id: NodeId) {
+        if let Some(node) = self.state.nodes.get_mut(&id) {
+            node.make_mut().last_busy = Some(self.now);
         }
-        self.dirty.nodes.insert(node);
+        self.dirty.nodes.insert(id);
     }
 }
 
 impl Job {
-    /// Takes over what a node says of the end of its part.
-    fn take_end(&mut self, node: NodeId, now: TimeMs, ended: &Ended) {
+    /// Marks the part on `node` as ended. The exit status of the script becomes that of the job.
+    fn store_part_end(&mut self, node: NodeId, now: TimeMs, ended: &Ended) {
         let Some(run) = &mut self.run else { return };
         let end = PartEnd { at: ended.at, exit: ended.exit, usage: ended.usage };
         run.happened(node, PartEvent::Ended(end, ended.ran_ms), now);
-        if run.script_node() == Some(node) && self.has_batch_script() {
+        if self.has_batch_script_on(node) {
             self.exit = ended.exit;
         }
     }
 
-    /// Takes over a checkpoint that a node took: the last one counts.
-    fn keep_checkpoint(&mut self, node: NodeId, new: &Checkpoint) {
+    /// Makes `new` the job's checkpoint, and keeps the previous one as the only fallback.
+    fn store_checkpoint(&mut self, node: NodeId, new: &Checkpoint) {
         if self.checkpoint.as_ref().is_some_and(|last| last.manifest == new.manifest) {
             return;
         }
-        let before_s = self.run.as_ref().and_then(|run| run.resumed_s).unwrap_or(0);
-        let ran_s = new.ran_s.saturating_add(before_s);
+        let resumed_s = self.run.as_ref().and_then(|run| run.resumed_s).unwrap_or(0);
+        let ran_s = new.ran_s.saturating_add(resumed_s);
         self.unsaved = None;
         let took_ms = new.took_ms.or(self.checkpoint.as_ref().and_then(|old| old.took_ms));
         let before = self.checkpoint.take().map(|old| Box::new(Checkpoint { before: None, ..old }));
         self.checkpoint = Some(Checkpoint { node: Some(node), ran_s, failed: 0, before, took_ms, ..new.clone() });
     }
 
-    /// Keeps the checkpoint of a part that the machine's owner ended, or counts one from which the job could not go on.
-    fn take_checkpoint(&mut self, node: NodeId, ended: &Ended) {
+    /// Stores the checkpoint of a part that was sent away, or discounts a checkpoint that could not be restored.
+    fn update_checkpoint_at_end(&mut self, node: NodeId, ended: &Ended) {
         match (&ended.checkpoint, ended.how) {
             (Some(new), EndedHow::Released | EndedHow::RestoreFailed) => {
-                self.keep_checkpoint(node, new);
-                self.leave_home(node);
+                self.store_checkpoint(node, new);
+                self.remember_home(node);
             }
-            (None, EndedHow::RestoreFailed) => {
-                self.checkpoint = self.checkpoint.take().and_then(|mut old| {
-                    old.failed += 1;
-                    if old.failed < RESTORES_MAX { Some(old) } else { old.before.map(|before| *before) }
-                });
-            }
+            (None, EndedHow::RestoreFailed) => self.count_failed_restore(),
             (None, EndedHow::FilesChanged) => self.checkpoint = None,
             (_, EndedHow::GpuUnsavable) => self.gpu_unsavable = true,
             _ => {}
         }
     }
 
-    fn is_first(&self, node: NodeId) -> bool {
+    /// Counts a failed restore, and falls back to the previous checkpoint after [`RESTORES_MAX`] of them.
+    fn count_failed_restore(&mut self) {
+        let Some(checkpoint) = &mut self.checkpoint else { return };
+        checkpoint.failed += 1;
+        if checkpoint.failed >= RESTORES_MAX {
+            self.checkpoint = checkpoint.before.take().map(|before| *before);
+        }
+    }
+
+    fn is_first_node(&self, node: NodeId) -> bool {
         self.run.as_ref().and_then(Run::script_node) == Some(node)
     }
 
-    /// What the end of a node's part means for the job.
-    fn meaning(&self, node: NodeId, how: EndedHow) -> EndedHow {
+    fn has_batch_script_on(&self, node: NodeId) -> bool {
+        self.is_first_node(node) && self.has_batch_script()
+    }
+
+    /// Returns what the end of the part on `node` means for the job as a whole.
+    fn effective_end(&self, node: NodeId, how: EndedHow) -> EndedHow {
         match how {
             // A container without a script never ends by itself: somebody killed it.
-            EndedHow::Exited | EndedHow::Ordered if !(self.is_first(node) && self.has_batch_script()) => EndedHow::Lost,
-            EndedHow::TimeLimit if !self.is_first(node) => EndedHow::Lost,
+            EndedHow::Exited | EndedHow::Ordered if !self.has_batch_script_on(node) => EndedHow::Lost,
+            EndedHow::TimeLimit if !self.is_first_node(node) => EndedHow::Lost,
             how => how,
         }
     }
 
-    /// Notes why a part ended, where that takes the job off its node.
-    fn note_end(&mut self, ran: &Self, (node, name): (NodeId, &str), ended: &Ended, now: TimeMs) {
+    /// Notes why the job has to leave its node, if the reported end is of that kind.
+    fn note_reported_move(&mut self, ran: &Self, node: &ReportingNode, ended: &Ended, now: TimeMs) {
+        let name = &node.name;
         let has_begun = ran.run.as_ref().is_some_and(|run| run.launched.is_some() || run.resumed_s.is_some());
         let left = if ended.checkpoint.is_some() { Left::Saved } else { Left::Unsaved };
-        let (left, why) = match self.meaning(node, ended.how) {
-            EndedHow::RestoreFailed => (Left::NotRestored(node), format!("it could not be restored on {name}")),
+        let (left, why) = match self.effective_end(node.id, ended.how) {
+            EndedHow::RestoreFailed => (Left::NotRestored(node.id), format!("it could not be restored on {name}")),
             EndedHow::FilesChanged => (Left::Unsaved, "its checkpoint cannot be used".to_owned()),
-            EndedHow::Released if has_begun && let Some(one) = ran.ended_by_preemption() => (left, one.why()),
-            EndedHow::Released if ran.sleep.is_some() && left == Left::Saved => (left, SLEPT.to_owned()),
-            EndedHow::Released if has_begun && ran.returns => (left, RETURNED.to_owned()),
-            EndedHow::Released if has_begun => (left, TAKEN_BACK.to_owned()),
+            EndedHow::Released if has_begun && let Some(preemption) = ran.ended_by_preemption() => {
+                (left, preemption.why())
+            }
+            EndedHow::Released if ran.sleep.is_some() && left == Left::Saved => (left, WHY_SLEPT.to_owned()),
+            EndedHow::Released if has_begun && ran.returns => (left, WHY_RETURNED.to_owned()),
+            EndedHow::Released if has_begun => (left, WHY_TAKEN_BACK.to_owned()),
             EndedHow::GpuUnsavable => (left, "an attempt to save its GPU program ended it".to_owned()),
             EndedHow::GpuFailed if has_begun => (left, format!("its GPU on {name} failed")),
-            EndedHow::Lost if has_begun => (left, NODE_LOST.to_owned()),
+            EndedHow::Lost if has_begun => (left, WHY_NODE_LOST.to_owned()),
             _ => return,
         };
         self.note_move(ran, left, (&why, ended.text.as_deref().unwrap_or_default()), now);
     }
 
-    /// True if it has a checkpoint to go on from. A client outside has heard all that the job said, so it cannot go back.
-    pub(super) fn may_resume(&self, is_latest: bool) -> bool {
-        self.checkpoint.is_some() && (self.spec.client.is_none() || is_latest)
-    }
-
-    /// Decides what becomes of a job one of whose parts ended by itself, and orders the others to end.
-    fn conclude(&mut self, (node, is_lent): (NodeId, bool), now: TimeMs, ended: &Ended, fault_limit: FaultLimit) {
-        let (how, has_script) = (self.meaning(node, ended.how), self.is_first(node) && self.has_batch_script());
+    /// Decides what becomes of a job one of whose parts has ended without an order, and orders the others to end.
+    fn decide_outcome(&mut self, node: &ReportingNode, now: TimeMs, ended: &Ended, fault_limit: FaultLimit) {
         self.reason_text.clone_from(&ended.text);
-        let (state, reason) = match how {
+        let requeue_order = EndOrder { cause: EndCause::Requeue { hold: false }, since: now };
+        let (state, reason) = match self.effective_end(node.id, ended.how) {
             EndedHow::TimeLimit => (JobState::Timeout, Reason::TimeLimit),
             EndedHow::OutOfMemory => (JobState::OutOfMemory, Reason::OutOfMemory),
             EndedHow::LaunchFailed => (JobState::Failed, Reason::LaunchFailure),
             EndedHow::Released | EndedHow::RestoreFailed | EndedHow::FilesChanged | EndedHow::GpuUnsavable => {
-                if self.may_resume(self.continues()) || self.may_requeue() {
-                    self.end_order = Some(EndOrder { cause: EndCause::Requeue { hold: false }, since: now });
+                // Even an allocation can continue from a checkpoint that holds all its work.
+                if self.may_run_again() || (self.checkpoint.is_some() && self.continues()) {
+                    self.end_order = Some(requeue_order);
                     return;
                 }
                 (JobState::Preempted, Reason::None)
             }
-            // Nothing of it has run: a client hears of a lent node only when all containers are there.
-            EndedHow::OtherUser if has_script || self.may_resume(true) || (is_lent && self.spec.client.is_some()) => {
-                self.reason = Reason::LaunchFailure;
-                self.end_order = Some(EndOrder { cause: EndCause::Requeue { hold: false }, since: now });
+            EndedHow::OtherUser => {
+                if self.is_unaffected_by_refusal(node) {
+                    self.reason = Reason::LaunchFailure;
+                    self.end_order = Some(requeue_order);
+                } else {
+                    self.order_requeue_or_fail(now);
+                }
                 return;
             }
-            EndedHow::OtherUser => return self.order_end(now, true),
-            EndedHow::Lost | EndedHow::GpuFailed => return self.count_fault(now, fault_limit),
+            EndedHow::Lost | EndedHow::GpuFailed => {
+                self.count_fault(now, fault_limit);
+                return;
+            }
             EndedHow::Exited | EndedHow::Ordered => match ended.exit {
                 ExitStatus { code: 0, signal: 0 } => (JobState::Completed, Reason::None),
                 ExitStatus { signal: 0, .. } => (JobState::Failed, Reason::NonZeroExitCode),
                 ExitStatus { signal, .. } => (JobState::Failed, Reason::RaisedSignal(signal)),
             },
         };
-        (self.state, self.reason) = (state, reason);
-        let end = match self.run.as_ref().and_then(|run| run.part_on(node)) {
-            Some(Part::Ended(end)) => end.at,
-            _ => now,
+        self.state = state;
+        self.reason = reason;
+        self.ended = match self.run.as_ref().and_then(|run| run.part_on(node.id)) {
+            Some(Part::Ended(end)) => Some(end.at),
+            _ => Some(now),
         };
-        self.ended = Some(end);
         self.end_order = Some(EndOrder { cause: EndCause::Finished, since: now });
     }
 
-    /// Ends a run that was lost to a fault of its node. The job may be what causes the fault, so it is not retried for ever.
+    /// Returns whether nothing of this attempt can have run, given that `node` has refused to start its part.
+    fn is_unaffected_by_refusal(&self, node: &ReportingNode) -> bool {
+        // A client learns of a lent node only when all containers are running.
+        self.has_batch_script_on(node.id) || self.checkpoint.is_some() || (node.is_lent && self.spec.client.is_some())
+    }
+
+    /// Ends a run that was lost to a fault of its node. The job may be the cause, so it is not retried for ever.
     fn count_fault(&mut self, now: TimeMs, limit: FaultLimit) {
         self.launch_faults += 1;
-        if let FaultLimit::Fails(max) = limit {
-            return self.order_end(now, self.launch_faults < max);
+        if matches!(limit, FaultLimit::Fails(max) if self.launch_faults >= max) {
+            self.order_node_failure(now);
+            return;
         }
-        self.order_end(now, true);
+        self.order_requeue_or_fail(now);
         if limit.holds(self) && !self.state.is_final() {
             if self.hold == Hold::None {
                 self.hold = Hold::User;
@@ -358,74 +423,6 @@ impl Job {
             let count = self.launch_faults;
             let last = self.reason_text.take().map(|text| format!("; the last time: {text}")).unwrap_or_default();
             self.reason_text = Some(format!("held after {count} node failures without a new checkpoint{last}"));
-        }
-    }
-
-    /// Orders a run to end that lost a part: the job returns to the queue if it may, and fails if not.
-    pub(super) fn order_end(&mut self, now: TimeMs, again: bool) {
-        // --no-requeue is about starting again from the beginning.
-        if !(again && (self.may_requeue() || self.may_resume(false))) {
-            (self.state, self.reason) = (JobState::NodeFail, Reason::NodeFail);
-            self.ended = Some(self.run.as_ref().and_then(Run::script_end).unwrap_or(now));
-        }
-        self.end_order = Some(EndOrder { cause: EndCause::NodeFail, since: now });
-    }
-
-    /// True while some node has still to end its part.
-    pub(crate) fn has_parts_left(&self) -> bool {
-        self.run.as_ref().is_some_and(|run| run.held().next().is_some())
-    }
-
-    /// Brings a job whose run is gone from its nodes to its next state.
-    pub(super) fn end(&mut self, now: TimeMs) {
-        match self.end_order.map(|order| order.cause) {
-            _ if self.state.is_final() => self.finish(now, self.state, self.reason),
-            Some(EndCause::Requeue { hold: true }) => self.requeue(now, Hold::User),
-            _ => self.requeue(now, Hold::None),
-        }
-    }
-
-    /// Ends the job; nothing of it is left anywhere.
-    pub(super) fn finish(&mut self, now: TimeMs, state: JobState, reason: Reason) {
-        self.state = state;
-        self.reason = reason;
-        self.ended = self.ended.or(Some(now));
-        // What a run was stopped for at its end counts no longer.
-        let suspended_ms = self.suspended_ms(now);
-        if let Some(suspension) = self.suspension.as_mut().filter(|suspension| suspension.since.is_some()) {
-            (suspension.since, suspension.total_ms) = (None, suspended_ms);
-        }
-        self.end_order = None;
-        (self.checkpoint, self.sleep) = (None, None);
-        self.signals.clear();
-        if let Some(run) = &mut self.run {
-            run.released = true;
-        }
-    }
-
-    /// Puts the job back into the queue.
-    pub(super) fn requeue(&mut self, now: TimeMs, hold: Hold) {
-        let was_refused = self.is_refused();
-        self.state = JobState::Pending;
-        self.time_limit = self.full_limit.take().unwrap_or(self.time_limit);
-        self.run = None;
-        self.ended = None;
-        self.end_order = None;
-        self.cancelled_by = None;
-        self.signals.clear();
-        (self.suspension, self.preempted) = (None, None);
-        self.exit = ExitStatus::default();
-        self.restarts += u32::from(!was_refused);
-        // One that was held while it ran stays so.
-        self.hold = if hold == Hold::None { self.hold } else { hold };
-        self.sleep = self.sleep.filter(|_| self.continues()).map(|_| Sleep::Asleep);
-        if self.sleep.is_some() && self.hold == Hold::None {
-            self.hold = Hold::User;
-        }
-        self.wait_for_gpus(now, false);
-        self.refresh_queueing(now);
-        if hold == Hold::User {
-            self.reason = Reason::RequeuedHeld;
         }
     }
 }

@@ -1,25 +1,22 @@
-//! Reservations made, changed, ended.
+//! Creates, changes, deletes and expires reservations.
 
-use super::Applying;
+use super::Applier;
 use crate::{
     Refusal, Shared, State, TimeMs,
     authz::decide,
+    change::set,
     command::{Act, Identity},
-    node::Node,
+    job::Job,
     reservation::{Flag, Reservation, ReservationChange},
 };
 
 const DAY_S: u64 = 86_400;
 
-impl Applying<'_> {
-    /// Makes a reservation; gives its name.
-    pub(super) fn reserve(&mut self, who: &Identity, act: &Act) -> Result<String, Refusal> {
-        match act {
-            Act::CreateReservation(wanted) => self.create_reservation(who, act, wanted),
-            _ => Err(Refusal::Invalid { what: "the act".to_owned() }),
-        }
-    }
+/// How far in the past a new reservation may start. A start of "now" has passed by the time it is applied.
+const START_TOLERANCE_S: u64 = 60;
 
+impl Applier<'_> {
+    /// Creates a reservation, and returns its name.
     pub(super) fn create_reservation(
         &mut self,
         who: &Identity,
@@ -27,20 +24,20 @@ impl Applying<'_> {
         wanted: &Reservation,
     ) -> Result<String, Refusal> {
         decide(self.state, who, act, None)?;
-        let mut made = Reservation { created: self.now, ..wanted.clone() };
-        if made.name.is_empty() {
-            let first = made.users.iter().chain(&made.accounts).next();
-            made.name = free_name(self.state, first.map_or("resv", String::as_str));
-        } else if self.state.reservations.contains_key(&made.name) {
+        let mut reservation = Reservation { created: self.now, ..wanted.clone() };
+        if reservation.name.is_empty() {
+            let first_holder = reservation.users.iter().chain(&reservation.accounts).next();
+            reservation.name = unused_name(self.state, first_holder.map_or("resv", String::as_str));
+        } else if self.state.reservations.contains_key(&reservation.name) {
             return Err(Refusal::ReservationName);
         }
-        if made.uids.is_empty() && made.accounts.is_empty() {
+        if reservation.uids.is_empty() && reservation.accounts.is_empty() {
             return Err(Refusal::ReservationUsers);
         }
-        check_time(&made, self.now)?;
-        choose_nodes(self.state, &mut made, self.now)?;
-        let name = made.name.clone();
-        self.put_reservation(made)?;
+        check_time(&reservation, self.now)?;
+        choose_nodes(self.state, &mut reservation, self.now)?;
+        let name = reservation.name.clone();
+        self.put_reservation(reservation);
         Ok(name)
     }
 
@@ -58,7 +55,7 @@ impl Applying<'_> {
             changed.start = start;
             changed.end = TimeMs(start.0.saturating_add(length_ms));
         }
-        changed.end = change.end.unwrap_or(changed.end);
+        set(&mut changed.end, &change.end);
         if let Some(seconds) = change.duration_s {
             changed.end = changed.start.plus_s(seconds);
         }
@@ -69,8 +66,8 @@ impl Applying<'_> {
         if let Some(users) = &change.users {
             (changed.users, changed.uids) = users.iter().cloned().unzip();
         }
-        changed.accounts = change.accounts.clone().unwrap_or(changed.accounts);
-        changed.flags = change.flags.clone().unwrap_or(changed.flags);
+        set(&mut changed.accounts, &change.accounts);
+        set(&mut changed.flags, &change.flags);
         if changed.uids.is_empty() && changed.accounts.is_empty() {
             return Err(Refusal::ReservationUsers);
         }
@@ -78,7 +75,8 @@ impl Applying<'_> {
             return Err(Refusal::ReservationTime);
         }
         check_nodes(self.state, &changed, self.now)?;
-        self.put_reservation(changed)
+        self.put_reservation(changed);
+        Ok(1)
     }
 
     pub(super) fn delete_reservation(&mut self, who: &Identity, act: &Act, name: &str) -> Result<u32, Refusal> {
@@ -86,8 +84,7 @@ impl Applying<'_> {
         if self.state.reservation(name).is_none() {
             return Err(Refusal::Reservation);
         }
-        let used = |job: &crate::job::Job| job.holds_resources() && job.spec.reservation.as_deref() == Some(name);
-        if self.state.jobs().any(|job| used(job)) {
+        if self.state.jobs().any(|job| job.holds_resources() && job.spec.reservation.as_deref() == Some(name)) {
             return Err(Refusal::ReservationBusy);
         }
         self.state.reservations.remove(name);
@@ -95,60 +92,68 @@ impl Applying<'_> {
         Ok(1)
     }
 
-    fn put_reservation(&mut self, reservation: Reservation) -> Result<u32, Refusal> {
+    fn put_reservation(&mut self, reservation: Reservation) {
         self.dirty.reservations.insert(reservation.name.clone());
         self.state.reservations.insert(reservation.name.clone(), Shared::new(reservation));
-        Ok(1)
     }
 
-    /// Takes away reservations that are over, and moves those that come again.
+    /// Removes the reservations that are over, or moves them to their next period. Returns how many were over.
     pub(super) fn end_reservations(&mut self) -> usize {
-        let over: Vec<Reservation> = self.state.reservations().filter(|one| one.end <= self.now).cloned().collect();
-        for mut one in over.iter().cloned() {
-            let period_s = match () {
-                () if one.has(Flag::Daily) => DAY_S,
-                () if one.has(Flag::Weekly) => 7 * DAY_S,
-                () => 0,
-            };
-            self.dirty.reservations.insert(one.name.clone());
-            if period_s == 0 {
-                self.state.reservations.remove(&one.name);
+        let over: Vec<Reservation> =
+            self.state.reservations().filter(|reservation| reservation.end <= self.now).cloned().collect();
+        let count = over.len();
+        for mut reservation in over {
+            let Some(period_s) = repeat_period_s(&reservation) else {
+                self.state.reservations.remove(&reservation.name);
+                self.dirty.reservations.insert(reservation.name);
                 continue;
-            }
-            let behind = self.now.0.saturating_sub(one.end.0) / (period_s * 1_000) + 1;
-            (one.start, one.end) = (one.start.plus_s(behind * period_s), one.end.plus_s(behind * period_s));
-            self.state.reservations.insert(one.name.clone(), Shared::new(one));
+            };
+            let periods = self.now.0.saturating_sub(reservation.end.0) / (period_s * 1_000) + 1;
+            reservation.start = reservation.start.plus_s(periods * period_s);
+            reservation.end = reservation.end.plus_s(periods * period_s);
+            self.put_reservation(reservation);
         }
-        over.len()
+        count
     }
 }
 
-/// `alice_1`, `alice_2` …
-fn free_name(state: &State, front: &str) -> String {
-    let taken = |name: &String| state.reservations.contains_key(name);
-    (1u32..).map(|number| format!("{front}_{number}")).find(|name| !taken(name)).unwrap_or_default()
+fn repeat_period_s(reservation: &Reservation) -> Option<u64> {
+    if reservation.has(Flag::Daily) {
+        Some(DAY_S)
+    } else if reservation.has(Flag::Weekly) {
+        Some(7 * DAY_S)
+    } else {
+        None
+    }
+}
+
+/// Returns the first of `alice_1`, `alice_2` and so on that no reservation has.
+fn unused_name(state: &State, prefix: &str) -> String {
+    let mut names = (1u32..).map(|number| format!("{prefix}_{number}"));
+    names.find(|name| !state.reservations.contains_key(name)).unwrap_or_default()
 }
 
 fn check_time(wanted: &Reservation, now: TimeMs) -> Result<(), Refusal> {
-    // A start that has just passed is "now".
-    let late = wanted.start.plus_s(60) < now && !wanted.has(Flag::Maint);
-    if wanted.end <= wanted.start || wanted.end <= now || late { Err(Refusal::ReservationTime) } else { Ok(()) }
+    let starts_in_past = wanted.start.plus_s(START_TOLERANCE_S) < now && !wanted.has(Flag::Maint);
+    if wanted.end <= wanted.start || wanted.end <= now || starts_in_past {
+        return Err(Refusal::ReservationTime);
+    }
+    Ok(())
 }
 
-/// Finds the nodes where only their number was said, and checks those that were named.
+/// Chooses the nodes of a new reservation unless it names them, and then checks them.
 fn choose_nodes(state: &State, wanted: &mut Reservation, now: TimeMs) -> Result<(), Refusal> {
     let partition = match wanted.partition.as_deref() {
         Some(name) => Some(state.partition(name).ok_or(Refusal::UnknownPartition)?),
         None => None,
     };
-    let member = |node: &&Shared<Node>| partition.is_none_or(|partition| partition.has_node(&node.name));
-    let all = || state.nodes().filter(member);
+    let candidates = state.nodes().filter(|node| partition.is_none_or(|partition| partition.has_node(&node.name)));
     if wanted.has(Flag::AllNodes) {
-        wanted.nodes = all().map(|node| node.name.clone()).collect();
+        wanted.nodes = candidates.map(|node| node.name.clone()).collect();
     } else if wanted.nodes.is_empty() {
         let count = wanted.node_count.ok_or(Refusal::ReservationNodes)? as usize;
         let mut chosen: Vec<String> = Vec::new();
-        for node in all().filter(|node| node.takes_jobs()) {
+        for node in candidates.filter(|node| node.takes_jobs()) {
             let alone = Reservation { nodes: vec![node.name.clone()], ..wanted.clone() };
             if chosen.len() < count && check_nodes(state, &alone, now).is_ok() {
                 chosen.push(node.name.clone());
@@ -164,7 +169,7 @@ fn choose_nodes(state: &State, wanted: &mut Reservation, now: TimeMs) -> Result<
     check_nodes(state, wanted, now)
 }
 
-/// The nodes are there, and neither another reservation nor a running job stands against it.
+/// Checks that the nodes exist, and that no other reservation and no running job conflicts with the reservation.
 fn check_nodes(state: &State, wanted: &Reservation, now: TimeMs) -> Result<(), Refusal> {
     if wanted.nodes.is_empty() {
         return Err(Refusal::ReservationNodes);
@@ -172,12 +177,12 @@ fn check_nodes(state: &State, wanted: &Reservation, now: TimeMs) -> Result<(), R
     if let Some(name) = wanted.nodes.iter().find(|name| state.node_named(name).is_none()) {
         return Err(Refusal::UnknownNodeName { name: name.clone() });
     }
-    let shares = |other: &Reservation| other.nodes.iter().any(|name| wanted.nodes.contains(name));
-    let lenient = |one: &Reservation| one.has(Flag::Maint) || one.has(Flag::Overlap);
-    let other = state
-        .reservations()
-        .find(|other| other.name != wanted.name && other.overlaps(wanted.start, Some(wanted.end)) && shares(other));
-    if !lenient(wanted) && other.is_some_and(|other| !lenient(other)) {
+    let first_overlapping = state.reservations().find(|other| {
+        other.name != wanted.name
+            && other.overlaps(wanted.start, Some(wanted.end))
+            && other.nodes.iter().any(|name| wanted.nodes.contains(name))
+    });
+    if !allows_overlap(wanted) && first_overlapping.is_some_and(|other| !allows_overlap(other)) {
         return Err(Refusal::ReservationOverlap);
     }
     if wanted.has(Flag::Maint) || wanted.has(Flag::IgnoreJobs) {
@@ -185,9 +190,15 @@ fn check_nodes(state: &State, wanted: &Reservation, now: TimeMs) -> Result<(), R
     }
     let nodes = wanted.nodes.iter().filter_map(|name| state.node_named(name));
     let mut jobs = nodes.flat_map(|node| &node.taken.jobs).filter_map(|id| state.job(*id));
-    let stands_against = |job: &Shared<crate::job::Job>| {
-        let own = job.spec.reservation.as_deref() == Some(wanted.name.as_str());
-        !own && job.limit_end().is_none_or(|end| end.max(now) > wanted.start)
-    };
-    if jobs.any(stands_against) { Err(Refusal::ReservationBusy) } else { Ok(()) }
+    if jobs.any(|job| runs_into(job, wanted, now)) { Err(Refusal::ReservationBusy) } else { Ok(()) }
+}
+
+fn allows_overlap(reservation: &Reservation) -> bool {
+    reservation.has(Flag::Maint) || reservation.has(Flag::Overlap)
+}
+
+/// Returns whether a job from outside a reservation may still be running when the reservation starts.
+fn runs_into(job: &Job, reservation: &Reservation, now: TimeMs) -> bool {
+    let is_inside = job.spec.reservation.as_deref() == Some(reservation.name.as_str());
+    !is_inside && job.limit_end().is_none_or(|end| end.max(now) > reservation.start)
 }

@@ -1,6 +1,9 @@
-//! Steps come and go.
+//! Creates, signals and ends the steps of running jobs.
+//!
+//! A step is in the state while it runs, and its record moves to the history when it ends. Steps that are saved in a
+//! job's checkpoint are created again when the job continues.
 
-use super::Applying;
+use super::Applier;
 use crate::{
     JobId, NodeId, Outcome, Refusal, Shared, TimeMs,
     checkpoint::{Checkpoint, STEPS_MAX},
@@ -10,25 +13,37 @@ use crate::{
     job::{ExitStatus, Job, JobState, SignalScope},
     mirror::{Table, encode},
     run::{Run, span},
-    step::{LIVE_MAX, NewStep, NoStep, Step, StepAlloc, StepCount, StepPartEnd, take_like},
+    step::{LIVE_MAX, NewStep, NoStep, Step, StepCount, StepPartEnd, take_like},
     version,
 };
 
-/// What the records of [`STEPS_KEPT`] steps may take together, in bytes. Those beyond it lose their texts: a job's records have to
-/// fit into one message.
+/// The most bytes that [`STEPS_KEPT`] step records may take together. Further records lose their texts, because all
+/// records of a job have to fit into one message.
 const RECORDS_BYTES_MAX: usize = 4 << 20;
 /// The length of a name in a record that lost its texts, in characters.
-const SHORT_NAME: usize = 32;
+const SHORT_NAME_CHARS: usize = 32;
 
-impl Applying<'_> {
-    /// Makes a step of a running job.
+const SIGKILL: i32 = 9;
+
+/// The end of a step's tasks on one node.
+struct TasksEnded {
+    node: NodeId,
+    end: StepPartEnd,
+    /// When they ended, by the node's clock.
+    at: TimeMs,
+    /// How long they ran, if the node measured it.
+    ran_ms: Option<u64>,
+}
+
+impl Applier<'_> {
+    /// Creates a step of a running job. A repeated request returns the same step.
     pub(super) fn create_step(&mut self, who: &Identity, new: NewStep) -> Result<Outcome, Refusal> {
         let job = self.state.jobs.get(&new.job).ok_or(Refusal::UnknownJob)?.clone();
         if who.uid != job.owner.uid && who.uid != 0 {
             return Err(Refusal::AccessDenied);
         }
         if let Some(step) = self.state.steps_of(new.job).find(|step| step.request == new.request) {
-            return Ok(made(step));
+            return Ok(step_made(step));
         }
         if job.state == JobState::Pending {
             return Err(Refusal::JobPending);
@@ -37,20 +52,12 @@ impl Applying<'_> {
         if !has_nodes || job.state != JobState::Running || job.end_order.is_some() {
             return Err(Refusal::AlreadyDone);
         }
-        let allocs = self.state.share_out(&job, &new.spec, self.version).map_err(|why| match why {
-            NoStep::Busy => Refusal::StepBusy,
-            NoStep::TooManyCpus => Refusal::StepCpus,
-            NoStep::TooManyNodes => Refusal::StepNodes,
-            NoStep::OtherNodes => Refusal::NodeConfigUnavailable,
-            NoStep::SeveralNodes => Refusal::StepOnSeveralNodes,
-            NoStep::Gres => Refusal::Gres,
-            NoStep::Memory => Refusal::StepMemory,
-        })?;
+        let allocs = self.state.share_out(&job, &new.spec, self.version).map_err(step_refusal)?;
         if self.version >= version::LIMITS_AND_PARTS && self.state.steps_of(new.job).count() >= LIVE_MAX {
             return Err(Refusal::StepBusy);
         }
         let number = self.step_number(&job, &new)?;
-        let mut count = self.state.step_counts.get(&new.job).copied().unwrap_or_default();
+
         let step = Step {
             record: self.state.step_record(&job, &new.spec, number, &allocs),
             number,
@@ -63,196 +70,236 @@ impl Applying<'_> {
         if self.version >= version::LIMITS_AND_PARTS {
             self.state.admit_bytes(who.uid, job.owner.uid, step.footprint())?;
         }
-        count.next = number.saturating_add(1);
-        if number.is_multiple_of(STEPS_KEPT) {
-            count.record_bytes = 0;
-        }
-        self.state.step_counts.insert(new.job, count);
-        self.dirty.step_counts.insert(new.job);
-        if let Some(leader) = together(&job).filter(|leader| *leader != new.job) {
-            let mut of_all = self.state.step_counts.get(&leader).copied().unwrap_or_default();
-            of_all.next = of_all.next.max(number.saturating_add(1));
-            self.state.step_counts.insert(leader, of_all);
-            self.dirty.step_counts.insert(leader);
-        }
+        self.count_step(&job, number);
         if job.sleep.is_some() {
-            self.change_part(new.job, |job| job.sleep = None);
+            self.change_job_unindexed(new.job, |job| job.sleep = None);
         }
-        let outcome = made(&step);
-        self.touch_steps(&step);
+        let outcome = step_made(&step);
+        self.touch_step_nodes(&step);
         self.state.add_bytes(job.owner.uid, step.footprint());
         self.put_step(new.job, step);
         Ok(outcome)
     }
 
-    /// The number of a new step. The steps of all components of a job are counted together, by the first.
+    /// Returns the number for a new step.
+    ///
+    /// The steps of a heterogeneous job are numbered together. A step that runs `beside` one of another component
+    /// shares its number.
     fn step_number(&self, job: &Job, new: &NewStep) -> Result<u32, Refusal> {
-        let next = |id: JobId| self.state.step_counts.get(&id).map_or(0, |count| count.next);
-        let own = next(job.id);
-        let Some(leader) = together(job) else { return Ok(own) };
-        let Some(beside) = new.spec.beside else { return Ok(own.max(next(leader))) };
+        let next = self.step_count(job.id).next;
+        let Some(leader) = counting_leader(job) else { return Ok(next) };
+        let Some(beside) = new.spec.beside else { return Ok(next.max(self.step_count(leader).next)) };
         let mut others = self.state.components_of(leader).filter(|other| other.id != job.id);
-        let is_live = |id: JobId| self.state.steps.get(&(id, beside)).is_some_and(|step| step.is_live());
-        let is_there = beside >= own && others.any(|other| is_live(other.id));
-        if is_there { Ok(beside) } else { Err(Refusal::Invalid { what: "the number of the other step".to_owned() }) }
+        if beside >= next && others.any(|other| self.live_step(other.id, beside).is_some()) {
+            Ok(beside)
+        } else {
+            Err(Refusal::Invalid { what: "the number of the other step".to_owned() })
+        }
     }
 
-    /// Sends a signal to one step. One that is killed counts as cancelled.
+    /// Marks a step number as used, for the job and for its leader.
+    fn count_step(&mut self, job: &Job, number: u32) {
+        let mut count = self.step_count(job.id);
+        count.next = number.saturating_add(1);
+        // From here on, new records overwrite the oldest ones in the history.
+        if number.is_multiple_of(STEPS_KEPT) {
+            count.record_bytes = 0;
+        }
+        self.put_step_count(job.id, count);
+        if let Some(leader) = counting_leader(job)
+            && leader != job.id
+        {
+            let mut leader_count = self.step_count(leader);
+            leader_count.next = leader_count.next.max(count.next);
+            self.put_step_count(leader, leader_count);
+        }
+    }
+
+    fn step_count(&self, id: JobId) -> StepCount {
+        self.state.step_counts.get(&id).copied().unwrap_or_default()
+    }
+
+    fn put_step_count(&mut self, id: JobId, count: StepCount) {
+        self.state.step_counts.insert(id, count);
+        self.dirty.step_counts.insert(id);
+    }
+
+    fn live_step(&self, id: JobId, number: u32) -> Option<&Step> {
+        let step = self.state.steps.get(&(id, number))?;
+        step.is_live().then_some(step)
+    }
+
+    /// Sends a signal to one step. A step that gets SIGKILL counts as cancelled.
     pub(super) fn signal_step(&mut self, who: &Identity, id: JobId, number: u32, signal: i32) -> Result<(), Refusal> {
-        const SIGKILL: i32 = 9;
-        let step = self.state.steps.get(&(id, number)).filter(|step| step.is_live()).ok_or(Refusal::UnknownJob)?;
+        let step = self.live_step(id, number).ok_or(Refusal::UnknownJob)?;
         if signal == SIGKILL {
-            let mut step = (**step).clone();
+            let mut step = step.clone();
             step.record.cancelled_by = Some(who.uid);
             self.put_step(id, step);
         }
         self.signal(id, signal, SignalScope::Steps, Some(number))
     }
 
-    /// What a node says of a step's end there.
-    pub(super) fn step_ended(&mut self, id: JobId, node: NodeId, ended: &StepEnded) {
-        let StepEnded { exit, usage, cancelled, oom, timed_out, .. } = *ended;
+    /// Applies a node's report that none of a step's tasks is left there.
+    pub(super) fn apply_step_ended(&mut self, id: JobId, node: NodeId, ended: &StepEnded) {
+        let StepEnded { step, at, ran_ms, exit, usage, cancelled, oom, timed_out } = *ended;
         let end = StepPartEnd { exit, usage, cancelled, oom, timed_out };
-        self.end_step_part(id, ended.step, node, end, (ended.at, ended.ran_ms));
+        self.end_step_part(id, step, TasksEnded { node, end, at, ran_ms });
     }
 
-    /// The steps of a job end on a node that was given up, while the job goes on.
-    pub(super) fn lose_steps_on(&mut self, id: JobId, node: NodeId, end: StepPartEnd) {
-        let steps: Vec<u32> = self.state.steps_of(id).filter(|step| step.is_live()).map(|step| step.number).collect();
-        steps.into_iter().for_each(|step| self.end_step_part(id, step, node, end, (self.now, None)));
+    /// Ends the parts that a job's steps have on a node which the job continues without.
+    pub(super) fn end_steps_on_node(&mut self, id: JobId, node: NodeId, end: StepPartEnd) {
+        let numbers: Vec<u32> = self.state.steps_of(id).filter(|step| step.is_live()).map(|step| step.number).collect();
+        for number in numbers {
+            self.end_step_part(id, number, TasksEnded { node, end, at: self.now, ran_ms: None });
+        }
     }
 
-    /// No task of a step is left on a node. With the last node the step ends, and an allocation that was made for it.
-    fn end_step_part(
-        &mut self,
-        id: JobId,
-        number: u32,
-        node: NodeId,
-        end: StepPartEnd,
-        (at, ran_ms): (TimeMs, Option<u64>),
-    ) {
-        let Some(step) = self.state.steps.get(&(id, number)).filter(|step| step.is_live()) else { return };
+    /// Ends a step's part on one node, and the step itself if that was the last part.
+    fn end_step_part(&mut self, id: JobId, number: u32, tasks: TasksEnded) {
+        let Some(mut step) = self.live_step(id, number).cloned() else { return };
         let Some(job) = self.state.jobs.get(&id).cloned() else { return };
-        let mut step = (**step).clone();
-        let Some(alloc) = step.allocs.iter_mut().find(|alloc| alloc.node == node && alloc.end.is_none()) else {
+        let Some(part) = step.allocs.iter_mut().find(|part| part.node == tasks.node && part.end.is_none()) else {
             return;
         };
-        alloc.end = Some(end);
-        self.touch_steps(&step);
-        let Some(end) = step.end_of_all() else { return self.put_step(id, step) };
-        let cancelled = end.cancelled || step.record.cancelled_by.is_some();
-        let state = match (cancelled, end.oom, end.exit.code, end.exit.signal) {
-            (true, ..) => JobState::Cancelled,
-            (_, true, ..) => JobState::OutOfMemory,
-            (_, _, 0, 0) => JobState::Completed,
-            _ => JobState::Failed,
+        part.end = Some(tasks.end);
+        self.touch_step_nodes(&step);
+        match step.end_of_all() {
+            Some(end) => self.end_step(&job, step, end, &tasks),
+            None => self.put_step(id, step),
+        }
+    }
+
+    /// Ends a step whose parts have all ended, and with it an allocation that `srun` made for this step alone.
+    fn end_step(&mut self, job: &Job, mut step: Step, end: StepPartEnd, last: &TasksEnded) {
+        let result = if end.cancelled || step.record.cancelled_by.is_some() {
+            JobState::Cancelled
+        } else if end.oom {
+            JobState::OutOfMemory
+        } else if end.exit == ExitStatus::default() {
+            JobState::Completed
+        } else {
+            JobState::Failed
         };
-        let (started, at) = span(step.record.started, at, self.now, ran_ms);
+        let (started, ended) = span(step.record.started, last.at, self.now, last.ran_ms);
         step.record.started = started;
-        // A job that was made for the step fails where a signal ends it; the step itself counts as cancelled.
-        let own_state = match state {
+        // A step that a signal ends counts as cancelled, although a job that was made for it fails.
+        let step_state = match result {
             _ if end.timed_out => JobState::Timeout,
             JobState::Failed if end.exit.signal > 0 && self.version >= version::SHRINKING => JobState::Cancelled,
-            state => state,
+            result => result,
         };
-        step.end(at, own_state, end.exit, end.usage);
+        step.end(ended, step_state, end.exit, end.usage);
         if self.version < version::LIMITS_AND_PARTS {
-            // It stayed until its job ended.
-            return self.put_step(id, step);
+            // Under these versions, a step stays in the state until its job ends.
+            self.put_step(job.id, step);
+            return;
         }
-        self.retire_step(&job, &step);
-        self.change_part(id, |job| {
-            let Some(run) = &mut job.run else { return };
-            let rank = |exit: ExitStatus| (exit.code, exit.signal);
-            if rank(end.exit) > rank(run.derived_exit) {
+        self.move_step_to_history(job, &step);
+        self.change_job_unindexed(job.id, |job| {
+            if let Some(run) = &mut job.run
+                && (end.exit.code, end.exit.signal) > (run.derived_exit.code, run.derived_exit.signal)
+            {
                 run.derived_exit = end.exit;
             }
         });
-        if step.ends_job.unwrap_or(number == 0)
+        if step.ends_job.unwrap_or(step.number == 0)
             && job.spec.client == Some(Client::Srun)
             && job.needs_client()
             && job.end_order.is_none()
-            // Killed for the machine's owner: the node is about to say so of the job.
-            && !(end.cancelled && self.has_to_leave(&job))
+            // If the step was killed for the machine's owner, the node is about to report that of the whole job.
+            && !(end.cancelled && self.has_to_leave(job))
         {
-            self.change(id, |job| job.end_for_client(at, state, end.exit));
+            self.change_job(job.id, |job| job.end_for_client(ended, result, end.exit));
         }
     }
 
+    /// Returns whether the owner of one of the job's nodes wants back what the job has there.
     fn has_to_leave(&self, job: &Job) -> bool {
         let mut allocs = job.run.iter().flat_map(Run::held);
         allocs.any(|alloc| self.state.nodes.get(&alloc.node).is_some_and(|node| node.is_left_by(alloc)))
     }
 
-    /// Notes the steps whose tasks are in a checkpoint. False: one has ended meanwhile, and its srun could not go on from there.
-    pub(super) fn keep_steps(&self, id: JobId, saved: &mut Checkpoint) -> bool {
-        let known = |number: &u32| {
-            let step = self.state.steps.get(&(id, *number)).filter(|step| step.is_live())?;
-            Some(Step { record: without_texts(&step.record), ..(**step).clone() })
-        };
-        let kept: Option<Vec<Step>> = saved.steps.iter().take(STEPS_MAX).map(known).collect();
-        let all = kept.filter(|kept| kept.len() == saved.steps.len());
-        all.map(|kept| saved.kept = kept).is_some()
+    /// Copies the steps whose tasks are in a checkpoint into it.
+    ///
+    /// Returns `false` if the checkpoint is unusable: it has too many steps, or one has ended meanwhile, so that its
+    /// `srun` could not continue from there.
+    pub(super) fn attach_steps(&self, id: JobId, saved: &mut Checkpoint) -> bool {
+        if saved.steps.len() > STEPS_MAX {
+            return false;
+        }
+        let mut kept = Vec::new();
+        for &number in &saved.steps {
+            let Some(step) = self.live_step(id, number) else { return false };
+            kept.push(Step { record: without_texts(&step.record), ..step.clone() });
+        }
+        saved.kept = kept;
+        true
     }
 
-    /// Lets the steps of a job's checkpoint go on where the job does: with as many CPUs, of those that it has there.
+    /// Creates the steps of a job's checkpoint again on the job's new node. Each gets as many CPUs as it had.
     pub(super) fn resume_steps(&mut self, id: JobId) {
         let Some(job) = self.state.jobs.get(&id).cloned() else { return };
-        let Some((saved, held)) = job.checkpoint.as_ref().zip(job.run.as_ref().and_then(|run| run.allocs.first()))
-        else {
-            return;
-        };
+        let Some(saved) = &job.checkpoint else { return };
+        let Some(held) = job.run.as_ref().and_then(|run| run.allocs.first()) else { return };
         let nodes: Vec<String> = self.state.node(held.node).map(|node| node.name.clone()).into_iter().collect();
-        let (mut free, mut next) = (held.cpus.clone(), job.moved.as_ref().map_or(0, |moved| moved.next_step));
+        let mut free_cpus = held.cpus.clone();
         let mut free_gres = held.gres.clone();
+        let mut next = job.moved.as_ref().map_or(0, |moved| moved.next_step);
         for step in &saved.kept {
             let mut step = step.clone();
+            let holds_gres = self.version >= version::SHRINKING && !step.overlap;
             for part in &mut step.allocs {
-                let (count, mut shared) = (part.cpus.len(), held.cpus.clone());
-                let cpus = if step.overlap { shared.take_first(count) } else { free.take_first(count) };
-                let had = part.gres.as_ref().filter(|_| self.version >= version::SHRINKING && !step.overlap);
-                let gres = had.and_then(|had| take_like(&mut free_gres, had));
-                *part = StepAlloc { node: held.node, cpus, end: None, gres, ..part.clone() };
+                let count = part.cpus.len();
+                part.node = held.node;
+                part.end = None;
+                part.cpus =
+                    if step.overlap { held.cpus.clone().take_first(count) } else { free_cpus.take_first(count) };
+                part.gres = match &part.gres {
+                    Some(old) if holds_gres => take_like(&mut free_gres, old),
+                    _ => None,
+                };
             }
-            step.record = StepRecord { started: self.now, nodes: nodes.clone(), ..step.record };
+            step.record.started = self.now;
+            step.record.nodes.clone_from(&nodes);
             next = next.max(step.number.saturating_add(1));
             self.state.add_bytes(job.owner.uid, step.footprint());
             self.put_step(id, step);
         }
         if next > 0 {
-            self.state.step_counts.insert(id, StepCount { next, record_bytes: 0 });
-            self.dirty.step_counts.insert(id);
+            self.put_step_count(id, StepCount { next, record_bytes: 0 });
         }
     }
 
-    /// The attempt ends, and so do its steps. Returns how many places their records use.
+    /// Ends the remaining steps of an attempt that has ended in `state`. Returns how many step records the attempt has
+    /// in the history.
     pub(super) fn end_steps(&mut self, job: &Job, state: JobState) -> u32 {
-        let is_new = self.version >= version::SHRINKING;
+        let counts_as_killed = self.version >= version::SHRINKING;
         let state = match state {
             JobState::Completed => JobState::Cancelled,
-            JobState::Failed | JobState::Timeout | JobState::Deadline if is_new => JobState::Cancelled,
+            JobState::Failed | JobState::Timeout | JobState::Deadline if counts_as_killed => JobState::Cancelled,
             state => state,
         };
-        let left: Vec<Shared<Step>> =
+        let remaining: Vec<Shared<Step>> =
             self.state.steps.range((job.id, 0)..=(job.id, u32::MAX)).map(|(_, step)| step.clone()).collect();
-        for mut step in left {
+        for mut step in remaining {
             if step.is_live() {
-                let mut end = if is_new { step.end_so_far() } else { StepPartEnd::default() };
-                // Tasks whose end was not reported went with their container, unless they are in a checkpoint.
-                if is_new && end.exit.signal == 0 && job.checkpoint.is_none() && state == JobState::Cancelled {
+                let mut end = if counts_as_killed { step.end_so_far() } else { StepPartEnd::default() };
+                // Tasks whose end was not reported were killed with their container, unless they are in a checkpoint.
+                if counts_as_killed && end.exit.signal == 0 && job.checkpoint.is_none() && state == JobState::Cancelled
+                {
                     end.exit = StepPartEnd::KILLED.exit;
                 }
                 step.make_mut().end(self.now, state, end.exit, end.usage);
             }
-            self.retire_step(job, &step);
+            self.move_step_to_history(job, &step);
         }
         let Some(count) = self.state.step_counts.remove(&job.id) else { return 0 };
         self.dirty.step_counts.insert(job.id);
         count.next.min(STEPS_KEPT)
     }
 
-    /// Moves a step that has ended to the history.
-    fn retire_step(&mut self, job: &Job, step: &Step) {
+    fn move_step_to_history(&mut self, job: &Job, step: &Step) {
         let mut record = encode(&step.record);
         if let Some(count) = self.state.step_counts.get_mut(&job.id) {
             let bytes = count.record_bytes as usize + record.len();
@@ -274,27 +321,34 @@ impl Applying<'_> {
         self.state.steps.insert((job, step.number), Shared::new(step));
     }
 
-    /// The documents of its nodes change.
-    fn touch_steps(&mut self, step: &Step) {
-        let nodes: Vec<NodeId> = step.allocs.iter().map(|alloc| alloc.node).collect();
-        for id in nodes {
-            if let Some(node) = self.state.nodes.get_mut(&id) {
-                // The dispatcher sees another value, and sends what follows from it.
-                let _ = node.make_mut();
-            }
+    fn touch_step_nodes(&mut self, step: &Step) {
+        for alloc in &step.allocs {
+            self.touch_node(alloc.node);
         }
     }
 }
 
-/// The first component of a job whose components run steps together.
-fn together(job: &Job) -> Option<JobId> {
+/// Returns the leader of a heterogeneous job whose components number their steps together.
+fn counting_leader(job: &Job) -> Option<JobId> {
     job.het.filter(|het| het.holds).map(|het| het.leader)
 }
 
 fn without_texts(record: &StepRecord) -> StepRecord {
-    StepRecord { name: record.name.chars().take(SHORT_NAME).collect(), submit_line: None, ..record.clone() }
+    StepRecord { name: record.name.chars().take(SHORT_NAME_CHARS).collect(), submit_line: None, ..record.clone() }
 }
 
-fn made(step: &Step) -> Outcome {
+fn step_made(step: &Step) -> Outcome {
     Outcome::StepMade { step: step.number, allocs: step.allocs.clone() }
+}
+
+fn step_refusal(why: NoStep) -> Refusal {
+    match why {
+        NoStep::Busy => Refusal::StepBusy,
+        NoStep::TooManyCpus => Refusal::StepCpus,
+        NoStep::TooManyNodes => Refusal::StepNodes,
+        NoStep::OtherNodes => Refusal::NodeConfigUnavailable,
+        NoStep::SeveralNodes => Refusal::StepOnSeveralNodes,
+        NoStep::Gres => Refusal::Gres,
+        NoStep::Memory => Refusal::StepMemory,
+    }
 }

@@ -1,28 +1,30 @@
-//! A job whose checkpoint needs GPUs that no node offers waits for a while, and then gives the checkpoint up.
+//! Handles jobs whose checkpoint needs GPUs that no node offers.
+//!
+//! Such a job waits for as long as it had run, within limits. It gives the checkpoint up if the GPUs are missing when
+//! the wait ends and were not known to be offered when it began. Otherwise it waits for another period.
 
-use super::Applying;
+use super::{Applier, tick::due_ids};
 use crate::{
-    JobId, State, TimeMs,
+    State, TimeMs,
     job::{Hold, Job, JobState},
     layout::GPU,
     need::Need,
 };
 
-/// It waits as long as it had run, within these bounds, in seconds.
-const WAIT_S: (u64, u64) = (60, 86_400);
+const WAIT_MIN_S: u64 = 60;
+const WAIT_MAX_S: u64 = 86_400;
 
-/// Most jobs that one tick looks at.
+/// The most jobs that one tick reviews.
 const DUE_MAX: usize = 1_000;
 
-impl Applying<'_> {
-    /// Looks at the jobs whose wait is over.
+impl Applier<'_> {
+    /// Reviews the jobs whose wait is over, and returns their number.
     pub(super) fn end_gpu_waits(&mut self) -> usize {
         let now = self.now;
-        let due = self.state.derived.gpu_waits.iter().take_while(|(due, _)| *due <= now);
-        let due: Vec<JobId> = due.map(|(_, id)| *id).take(DUE_MAX).collect();
+        let due = due_ids(&self.state.derived.gpu_waits, DUE_MAX, |due| due <= now);
         for id in &due {
             let is_offered = self.state.job(*id).is_some_and(|job| self.state.offers_saved_gpus(job));
-            self.change(*id, |job| match job.gpu_wait {
+            self.change_job(*id, |job| match job.gpu_wait {
                 Some((_, false)) if !is_offered => job.give_up_on_gpus(now),
                 _ => job.wait_for_gpus(now, is_offered),
             });
@@ -32,44 +34,48 @@ impl Applying<'_> {
 }
 
 impl State {
-    /// True if a node that takes jobs has the GPUs for a job's checkpoint, whether or not other jobs use them.
+    /// Returns whether a node that takes jobs has the GPUs for a job's checkpoint, even if other jobs are using them.
     pub fn offers_saved_gpus(&self, job: &Job) -> bool {
         let need = Need::of(job);
-        let least = need.gpus.saved.map_or(0, |saved| saved.count as usize);
+        let gpus_needed = need.gpus.saved.map_or(0, |saved| saved.count as usize);
         let nodes = self.partitions_of(job).flat_map(|partition| self.nodes_of(partition));
         nodes.filter(|node| node.takes_jobs() && need.admits(&node.inventory)).any(|node| {
             let withheld = node.gres_withheld(GPU);
             let offered = (0..).zip(&node.inventory.gpus).filter(|(position, _)| !withheld.contains(*position));
-            offered.filter(|(_, gpu)| need.gpus.suits(Some(gpu))).count() >= least
+            offered.filter(|(_, gpu)| need.gpus.suits(Some(gpu))).count() >= gpus_needed
         })
     }
 }
 
 impl Job {
-    /// Begins the wait, if its checkpoint needs certain GPUs.
+    /// Begins a wait if the job's checkpoint needs certain GPUs. `is_offered` says whether a node is known to have
+    /// them.
     pub(super) fn wait_for_gpus(&mut self, now: TimeMs, is_offered: bool) {
         let saved = self.checkpoint.as_ref().filter(|saved| saved.gpus.is_some());
-        self.gpu_wait = saved.map(|saved| (now.plus_s(saved.ran_s.clamp(WAIT_S.0, WAIT_S.1)), is_offered));
+        self.gpu_wait = saved.map(|saved| (now.plus_s(saved.ran_s.clamp(WAIT_MIN_S, WAIT_MAX_S)), is_offered));
     }
 
-    /// When its wait is over.
+    /// Returns when the job's wait for the GPUs of its checkpoint is over, or `None` if it is not waiting for any.
     pub fn gpu_wait_due(&self) -> Option<TimeMs> {
-        let needs = self.checkpoint.as_ref().is_some_and(|saved| saved.gpus.is_some());
-        self.gpu_wait
-            .map(|(due, _)| due)
-            .filter(|_| needs && self.state == JobState::Pending && self.hold == Hold::None)
+        let (due, _) = self.gpu_wait?;
+        let needs_gpus = self.checkpoint.as_ref().is_some_and(|saved| saved.gpus.is_some());
+        (needs_gpus && self.state == JobState::Pending && self.hold == Hold::None).then_some(due)
     }
 
+    /// Drops the checkpoint, or holds the job if it may not start from its beginning.
     fn give_up_on_gpus(&mut self, now: TimeMs) {
         const WHY: &str = "no node offers GPUs of the model and driver that its checkpoint needs";
         self.wait_for_gpus(now, false);
         if !self.may_requeue() {
             self.hold = Hold::User;
             self.reason_text = Some(WHY.to_owned());
-            return self.refresh_queueing(now);
+            self.refresh_queueing(now);
+            return;
         }
         self.checkpoint = None;
-        self.moved.iter_mut().for_each(|moved| moved.detail = WHY.to_owned());
+        if let Some(moved) = &mut self.moved {
+            moved.detail = WHY.to_owned();
+        }
         self.settle_move();
     }
 }

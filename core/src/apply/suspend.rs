@@ -1,25 +1,28 @@
-//! Suspending and resuming running jobs: the time does not count. What they have stays theirs, but for the CPUs of preempted ones.
+//! Suspends and resumes running jobs.
+//!
+//! Time spent suspended does not count against the time limit. A suspended job keeps its resources, except that a
+//! preempted one lends its CPUs to other jobs.
 
-use super::Applying;
+use super::Applier;
 use crate::{
     JobId, Refusal, TimeMs,
     job::{Job, JobState, Suspension},
 };
 
 impl Job {
-    /// How long this run has been suspended until `now`, in milliseconds.
+    /// Returns how long this run has been suspended up to `now` or its end, in milliseconds.
     pub fn suspended_ms(&self, now: TimeMs) -> u64 {
         let Some(suspension) = &self.suspension else { return 0 };
-        let open = suspension.since.map_or(0, |since| self.ended.unwrap_or(now).0.saturating_sub(since.0));
-        suspension.total_ms.saturating_add(open)
+        let current_ms = suspension.since.map_or(0, |since| self.ended.unwrap_or(now).0.saturating_sub(since.0));
+        suspension.total_ms.saturating_add(current_ms)
     }
 }
 
-impl Applying<'_> {
-    /// Stops a job. One that is stopped already stays so.
+impl Applier<'_> {
+    /// Suspends a job. A job that is already suspended does not change.
     pub(super) fn suspend(&mut self, id: JobId) -> Result<(), Refusal> {
         let now = self.now;
-        self.change(id, |job| {
+        self.change_job(id, |job| {
             if job.state == JobState::Suspended {
                 return;
             }
@@ -32,13 +35,13 @@ impl Applying<'_> {
         .ok_or(Refusal::UnknownJob)
     }
 
-    /// Lets a stopped job go on.
+    /// Resumes a suspended job, unless other jobs are using the CPUs that it has lent.
     pub(super) fn resume(&mut self, id: JobId) -> Result<(), Refusal> {
         let now = self.now;
-        if self.state.job(id).is_some_and(|job| self.cpus_are_lent(job)) {
+        if self.state.job(id).is_some_and(|job| self.lent_cpus_are_in_use(job)) {
             return Err(Refusal::RecordInUse { what: "a CPU of the preempted job".to_owned() });
         }
-        self.change(id, |job| {
+        self.change_job(id, |job| {
             job.state = JobState::Running;
             job.preempted = job.ended_by_preemption();
             let total_ms = job.suspended_ms(now);

@@ -1,23 +1,26 @@
-//! Changing a job's request (`scontrol update job`).
+//! Changes a job's request (`scontrol update job`).
+//!
+//! The change is made on a copy of the job and checked there, so a refused change leaves the job as it was.
 
 use super::{
-    Applying,
+    Applier,
+    admit::admit_resources,
     depend::admit_dependency,
-    shrink::{given_up, shrink},
-    submit::admit,
+    shrink::{nodes_given_up, shrink},
 };
 use crate::{
     JobId, Refusal, Shared, TimeLimit,
     authz::is_operator,
     bounds::check_spec,
+    change::{set, set_some},
     command::{Identity, JobChange},
     job::{Hold, Job, JobState},
-    spec::MemoryRequest,
+    spec::{JobSpec, MemoryRequest},
     step::StepPartEnd,
     version,
 };
 
-impl Applying<'_> {
+impl Applier<'_> {
     /// Returns the job as it would be after a change.
     pub(super) fn changed_job(&self, id: JobId, change: &JobChange, who: &Identity) -> Result<Shared<Job>, Refusal> {
         let hold = if is_operator(self.state, who) { Hold::Admin } else { Hold::User };
@@ -34,14 +37,14 @@ impl Applying<'_> {
         if change.name.is_some() && keeps_paths {
             changed.make_mut().first_name = Some(job.name_in_paths().into());
         }
-        changed.make_mut().take_change(change, hold);
+        changed.make_mut().apply_change(change, hold);
         if change.priority.is_some() && self.version >= version::SHARES {
             changed.make_mut().priority_is_most = hold == Hold::User;
         }
         if shrinks {
             shrink(self.state, changed.make_mut(), change)?;
         }
-        // A job from before the limits can still be changed.
+        // A job that was accepted before there were size limits can still be changed.
         if self.version >= version::LIMITS_AND_PARTS && check_spec(&job.spec).is_ok() {
             check_spec(&changed.spec)?;
         }
@@ -51,24 +54,31 @@ impl Applying<'_> {
         if change.time_min.is_some() && changed.spec.time_min.is_some_and(|least| least > changed.time_limit) {
             return Err(Refusal::TimeMin);
         }
-        let is_readmitted = self.is_bound_by_rules(who) && job.state == JobState::Pending && change.affects_admission();
-        if is_readmitted || change.account.is_some() || change.qos.is_some() || change.partitions.is_some() {
-            self.state.update_charge(changed.make_mut())?;
-        }
-        // A job that was once taken is looked at again only for what concerns its place: its nodes may be away for now.
-        if job.state == JobState::Pending && change.affects_placement() {
-            let limit = admit(self.state, &changed.owner, &changed.spec)?;
-            if change.time_limit.is_some() || (change.partitions.is_some() && changed.spec.time_limit.is_none()) {
-                changed.make_mut().time_limit = limit;
-            }
-        }
-        if let Some(asked) = &change.dependency {
-            let dependency = admit_dependency(self.state, Some(id), asked)?;
-            let job = changed.make_mut();
-            job.spec.make_mut().dependency = Some(asked.clone()).filter(|asked| !asked.conditions.is_empty());
-            job.dependency = dependency.map(Shared::new);
+        self.readmit(job, changed.make_mut(), change, who)?;
+        if let Some(requested) = &change.dependency {
+            let dependency = admit_dependency(self.state, Some(id), requested)?;
+            let changed = changed.make_mut();
+            changed.spec.make_mut().dependency = (!requested.conditions.is_empty()).then(|| requested.clone());
+            changed.dependency = dependency.map(Shared::new);
         }
         Ok(changed)
+    }
+
+    /// Repeats those checks of a submission that a change affects, and updates the charge and the time limit.
+    fn readmit(&self, job: &Job, changed: &mut Job, change: &JobChange, who: &Identity) -> Result<(), Refusal> {
+        let is_pending = job.state == JobState::Pending;
+        let counts_as_submission = self.is_bound_by_rules(who) && is_pending && change.affects_admission();
+        if counts_as_submission || change.account.is_some() || change.qos.is_some() || change.partitions.is_some() {
+            self.state.update_charge(changed)?;
+        }
+        // Other changes are not checked against the nodes, which may be away for the moment.
+        if is_pending && change.affects_placement() {
+            let limit = admit_resources(self.state, &changed.owner, &changed.spec)?;
+            if change.time_limit.is_some() || (change.partitions.is_some() && changed.spec.time_limit.is_none()) {
+                changed.time_limit = limit;
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn update_job(&mut self, id: JobId, change: &JobChange, who: &Identity) -> Result<(), Refusal> {
@@ -78,17 +88,22 @@ impl Applying<'_> {
             let record = changed.spec.footprint();
             changed.make_mut().footprint.record = record;
         }
-        let given_up = self.state.job(id).filter(|_| resizes(change)).map(|job| given_up(job, &changed));
-        self.change(id, |job| {
+        let given_up = match self.state.job(id) {
+            Some(job) if resizes(change) => nodes_given_up(job, &changed),
+            _ => Vec::new(),
+        };
+        self.change_job(id, |job| {
             job.clone_from(&changed);
             if job.state == JobState::Pending {
                 job.refresh_queueing(now);
             }
         })
         .ok_or(Refusal::UnknownJob)?;
-        given_up.into_iter().flatten().for_each(|node| self.lose_steps_on(id, node, StepPartEnd::KILLED));
+        for node in given_up {
+            self.end_steps_on_node(id, node, StepPartEnd::KILLED);
+        }
         if change.dependency.is_some() {
-            self.consider_new(id);
+            self.review_new_dependency(id);
         }
         Ok(())
     }
@@ -99,18 +114,19 @@ impl JobChange {
         needs_pending(self) || resizes(self) || self.time_limit.is_some() || self.account.is_some()
     }
 
-    /// Returns whether the change touches anything for which a submission can be refused by a partition or by accounting.
+    /// Returns whether the change touches anything for which a submission can be refused by a partition or by
+    /// accounting.
     pub(super) fn affects_admission(&self) -> bool {
         self.affects_placement() || self.qos.is_some()
     }
 }
 
-/// True for changes of a job's nodes.
+/// Returns whether a change concerns the number or the names of the job's nodes.
 fn resizes(change: &JobChange) -> bool {
     change.node_list.is_some() || change.nodes_min.is_some() || change.nodes_max.is_some()
 }
 
-/// True for other changes of what a running job already has.
+/// Returns whether a change sets a field that is fixed once the job has started, other than its nodes.
 fn needs_pending(change: &JobChange) -> bool {
     change.partitions.is_some()
         || change.exclude.is_some()
@@ -138,78 +154,23 @@ fn needs_pending(change: &JobChange) -> bool {
         || change.cpus.is_some()
 }
 
-fn set<T: Clone>(field: &mut T, new: &Option<T>) {
-    if let Some(new) = new {
-        field.clone_from(new);
-    }
-}
-
-fn set_some<T: Clone>(field: &mut Option<T>, new: &Option<T>) {
-    if new.is_some() {
-        field.clone_from(new);
-    }
-}
-
 impl Job {
-    /// Returns the name that replaces `%x` in the job's file names. A sealed job's files are written at home, so a lent machine must not be
-    /// able to choose them by renaming the job.
+    /// Returns the name that replaces `%x` in the job's file names. A sealed job's files are written at home, so a lent
+    /// machine must not be able to choose them by renaming the job.
     pub fn name_in_paths(&self) -> &str {
         self.first_name.as_deref().unwrap_or(&self.spec.name)
     }
 
-    fn take_change(&mut self, change: &JobChange, hold: Hold) {
+    /// Copies the fields of a change into the job. `hold` is the kind of hold that a priority of 0 sets.
+    fn apply_change(&mut self, change: &JobChange, hold: Hold) {
         let spec = self.spec.make_mut();
-        set(&mut spec.name, &change.name);
-        set(&mut spec.partitions, &change.partitions);
-        set(&mut spec.nice, &change.nice);
-        set(&mut spec.node_list, &change.node_list);
-        set(&mut spec.exclude, &change.exclude);
-        if let Some(features) = &change.features {
-            spec.features.clone_from(features);
-            spec.feature_sets = change.feature_sets.clone().unwrap_or_default();
-            spec.features_text.clone_from(&change.features_text);
-            spec.features_same = false;
-        }
-        set(&mut spec.contiguous, &change.contiguous);
-        set_some(&mut spec.wckey, &change.wckey);
-        set(&mut spec.work_dir, &change.work_dir);
-        set(&mut spec.licenses, &change.licenses);
-        set_some(&mut spec.comment, &change.comment);
-        set_some(&mut spec.requeue, &change.requeue);
-        set_some(&mut spec.begin, &change.begin);
-        set_some(&mut spec.nodes_min, &change.nodes_min);
-        set_some(&mut spec.nodes_max, &change.nodes_max);
-        set_some(&mut spec.ntasks, &change.ntasks);
-        set_some(&mut spec.cpus_per_task, &change.cpus_per_task);
-        set_some(&mut spec.account, &change.account);
-        set_some(&mut spec.qos, &change.qos);
-        set_some(&mut spec.std_out, &change.std_out);
-        set_some(&mut spec.std_err, &change.std_err);
-        set_some(&mut spec.deadline, &change.deadline);
-        set(&mut spec.gres, &change.gres);
-        set(&mut spec.gres_per_task, &change.gres_per_task);
-        set(&mut spec.prefer, &change.prefer);
-        set_some(&mut spec.mincpus, &change.mincpus);
-        set_some(&mut spec.tmp_disk, &change.tmp_disk);
-        set_some(&mut spec.extra, &change.extra);
-        set_some(&mut spec.admin_comment, &change.admin_comment);
-        set_some(&mut spec.oversubscribe, &change.oversubscribe);
-        set_some(&mut spec.std_in, &change.std_in);
-        set_some(&mut spec.ntasks_per_node, &change.ntasks_per_node);
-        if let Some(least) = change.time_min.filter(|_| self.state == JobState::Pending) {
-            spec.time_min = Some(least).filter(|least| *least != TimeLimit::Seconds(0));
-        }
-        if let Some(name) = &change.reservation {
-            spec.reservation = Some(name.clone()).filter(|name| !name.is_empty());
-        }
-        if let Some(cpus) = change.cpus {
-            spec.ntasks = Some(cpus.div_ceil(spec.cpus_per_task()).max(1));
-        }
-        if let Some(memory) = change.memory_per_node {
-            spec.memory = MemoryRequest::PerNode(memory);
-        }
-        if let Some(memory) = change.memory_per_cpu {
-            spec.memory = MemoryRequest::PerCpu(memory);
+        change_description(spec, change);
+        change_scheduling(spec, change);
+        change_resources(spec, change);
+        if let Some(time_min) = change.time_min
+            && self.state == JobState::Pending
+        {
+            spec.time_min = (time_min != TimeLimit::Seconds(0)).then_some(time_min);
         }
         if let Some(limit) = change.time_limit {
             spec.time_limit = Some(limit);
@@ -217,12 +178,79 @@ impl Job {
         }
         if let Some(priority) = change.priority {
             spec.priority = (priority > 0).then_some(priority);
-            // A user's wish never weakens an operator's hold; one who may raise the priority may end it.
-            let held = if self.hold == Hold::Admin { Hold::Admin } else { hold };
-            self.hold = if priority == 0 { held } else { Hold::None };
+            // A user's hold never replaces an operator's. A caller who may raise the priority may also end that hold.
+            if priority > 0 {
+                self.hold = Hold::None;
+            } else if self.hold != Hold::Admin {
+                self.hold = hold;
+            }
         }
-        if let (Some(max), Some(shape)) = (change.array_max_running, &mut self.array_shape) {
+        if let Some(max) = change.array_max_running
+            && let Some(shape) = &mut self.array_shape
+        {
             shape.max_running = (max > 0).then_some(max);
         }
     }
+}
+
+/// Changes the job's name, free texts and files.
+fn change_description(spec: &mut JobSpec, change: &JobChange) {
+    set(&mut spec.name, &change.name);
+    set_some(&mut spec.comment, &change.comment);
+    set_some(&mut spec.admin_comment, &change.admin_comment);
+    set_some(&mut spec.extra, &change.extra);
+    set_some(&mut spec.wckey, &change.wckey);
+    set(&mut spec.work_dir, &change.work_dir);
+    set_some(&mut spec.std_in, &change.std_in);
+    set_some(&mut spec.std_out, &change.std_out);
+    set_some(&mut spec.std_err, &change.std_err);
+}
+
+/// Changes when, in which partition and on whose account the job runs.
+fn change_scheduling(spec: &mut JobSpec, change: &JobChange) {
+    set(&mut spec.partitions, &change.partitions);
+    set_some(&mut spec.account, &change.account);
+    set_some(&mut spec.qos, &change.qos);
+    set(&mut spec.nice, &change.nice);
+    set_some(&mut spec.requeue, &change.requeue);
+    set_some(&mut spec.begin, &change.begin);
+    set_some(&mut spec.deadline, &change.deadline);
+    if let Some(name) = &change.reservation {
+        spec.reservation = (!name.is_empty()).then(|| name.clone());
+    }
+}
+
+/// Changes which nodes the job asks for, and what it needs on them.
+fn change_resources(spec: &mut JobSpec, change: &JobChange) {
+    set(&mut spec.node_list, &change.node_list);
+    set(&mut spec.exclude, &change.exclude);
+    set_some(&mut spec.nodes_min, &change.nodes_min);
+    set_some(&mut spec.nodes_max, &change.nodes_max);
+    set(&mut spec.contiguous, &change.contiguous);
+    if let Some(features) = &change.features {
+        spec.features.clone_from(features);
+        spec.feature_sets = change.feature_sets.clone().unwrap_or_default();
+        spec.features_text.clone_from(&change.features_text);
+        spec.features_same = false;
+    }
+    set(&mut spec.prefer, &change.prefer);
+    set_some(&mut spec.ntasks, &change.ntasks);
+    set_some(&mut spec.ntasks_per_node, &change.ntasks_per_node);
+    set_some(&mut spec.cpus_per_task, &change.cpus_per_task);
+    // This must follow the change of `cpus_per_task`, and overrides that of `ntasks`.
+    if let Some(cpus) = change.cpus {
+        spec.ntasks = Some(cpus.div_ceil(spec.cpus_per_task()).max(1));
+    }
+    set_some(&mut spec.mincpus, &change.mincpus);
+    set_some(&mut spec.oversubscribe, &change.oversubscribe);
+    if let Some(memory) = change.memory_per_node {
+        spec.memory = MemoryRequest::PerNode(memory);
+    }
+    if let Some(memory) = change.memory_per_cpu {
+        spec.memory = MemoryRequest::PerCpu(memory);
+    }
+    set_some(&mut spec.tmp_disk, &change.tmp_disk);
+    set(&mut spec.gres, &change.gres);
+    set(&mut spec.gres_per_task, &change.gres_per_task);
+    set(&mut spec.licenses, &change.licenses);
 }

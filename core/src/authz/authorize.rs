@@ -12,28 +12,29 @@ use crate::{
 /// The job, machine or account that a call reads or changes.
 #[derive(Debug, Clone, Copy)]
 pub enum Subject<'a> {
-    /// Nothing, or nothing that is known yet. A grant that depends on the subject passes, and is checked again with it.
+    /// The call has no subject, or it is not known yet. A grant that depends on the subject passes, and must be checked
+    /// again once the subject is known.
     Any,
-    /// A job, also one from the history.
+    /// A job, which may be from the history.
     Job(&'a Job),
     /// A machine, or its node.
     Machine(&'a str),
-    /// The line of an account in the fair tree, without those of its users.
+    /// An account's row in the fair-share tree, without the rows of its users.
     Account(&'a str),
     /// Something that belongs to no job, machine or lab.
     Other,
 }
 
-/// Why a call is not allowed.
+/// The reason why a call is not allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Denial {
     /// The machine that vouches for the caller has been removed from the cluster.
     RemovedMachine,
     /// No caller of this kind may make the call.
     WrongKind,
-    /// Only root may.
+    /// Only root may make the call.
     NotRoot,
-    /// Only operators may.
+    /// Only operators may make the call.
     NotOperator,
     /// The caller may make the call, but not about this subject.
     WrongSubject,
@@ -41,7 +42,8 @@ pub enum Denial {
     WrongChange,
 }
 
-/// Ends each message that denies something because of where it is asked. Commands show such a message beside Slurm's words.
+/// Ends each message that denies something because of where it is asked. Commands show such a message beside Slurm's
+/// words.
 pub const ASK_ELSEWHERE: &str = "do that where you submit jobs";
 
 impl Denial {
@@ -91,18 +93,19 @@ pub fn authorize(state: &State, caller: &Caller, call: Call, subject: Subject<'_
         Grant::Root | Grant::MachineRoot if caller.uid() != 0 => Err(Denial::NotRoot),
         Grant::Operator if !is_operator(state, caller.identity()) => Err(Denial::NotOperator),
         Grant::PlainJobHere if !has_plain_job_here(state, caller) => Err(Denial::WrongKind),
-        _ if covers(state, caller, grant, subject) => Ok(()),
+        _ if grant_covers(state, caller, grant, subject) => Ok(()),
         _ => Err(Denial::WrongSubject),
     }
 }
 
 /// Decides whether an act may be proposed to the log.
 ///
-/// The log knows the user but not the kind of caller. It decides job by job for users of the cluster, so that an act on an array is
-/// done to the tasks that allow it. All that depends on the kind is decided here.
+/// The log knows the user but not the kind of caller. It decides job by job for users of the cluster, so that an act on
+/// an array is done to the tasks that allow it. All that depends on the kind is decided here.
 pub fn authorize_act(state: &State, caller: &Caller, act: &Act) -> Result<(), Denial> {
     let call = Call::of_act(act);
     if caller.confined_to().is_none() {
+        // The user's role is checked when the entry is applied.
         return match authorize(state, caller, call, Subject::Any) {
             Err(Denial::NotRoot | Denial::NotOperator) => Ok(()),
             decided => decided,
@@ -111,14 +114,14 @@ pub fn authorize_act(state: &State, caller: &Caller, act: &Act) -> Result<(), De
     if let Act::Dismiss { name } = act {
         return authorize(state, caller, call, Subject::Machine(name));
     }
-    let meant = match act.jobs() {
-        Some(jobs) => state.jobs_meant(std::slice::from_ref(jobs)),
+    let jobs = match act.jobs() {
+        Some(reference) => state.jobs_meant(std::slice::from_ref(reference)),
         None => Vec::new(),
     };
-    if meant.is_empty() {
+    if jobs.is_empty() {
         return authorize(state, caller, call, Subject::Other);
     }
-    for job in meant {
+    for job in jobs {
         authorize(state, caller, call, Subject::Job(job))?;
         if let Act::UpdateJob { change, .. } = act
             && !is_change_for_own_node(state, job, change)
@@ -129,7 +132,8 @@ pub fn authorize_act(state: &State, caller: &Caller, act: &Act) -> Result<(), De
     Ok(())
 }
 
-fn covers(state: &State, caller: &Caller, grant: Grant, subject: Subject<'_>) -> bool {
+/// Returns whether a grant extends to this subject. The caller's role has been checked already.
+fn grant_covers(state: &State, caller: &Caller, grant: Grant, subject: Subject<'_>) -> bool {
     let is_root = caller.uid() == 0;
     match (grant, subject) {
         (Grant::Yes | Grant::Root | Grant::Operator | Grant::PlainJobHere | Grant::Ticket, _) | (_, Subject::Any) => {
@@ -156,6 +160,7 @@ fn owns(caller: &Caller, job: &Job) -> bool {
     job.owner.uid == caller.uid()
 }
 
+/// Returns whether the caller is a process of this sealed job.
 fn is_itself(caller: &Caller, job: &Job) -> bool {
     let Caller::SealedJob { job: own, .. } = caller else { return false };
     owns(caller, job) && job.spec.is_sealed() && own.is_none_or(|own| own == job.id)
@@ -185,11 +190,12 @@ fn has_plain_job_here(state: &State, caller: &Caller) -> bool {
     jobs.any(|job| owns(caller, job) && !job.spec.is_sealed())
 }
 
-/// Returns whether a lent machine or a sealed job may make this change: to a job's labels, or to give up time, priority or nodes.
+/// Returns whether a lent machine or a sealed job may make this change: to a job's labels, or to give up time, priority
+/// or nodes.
 ///
-/// The fields are listed, because the job's state does not protect the others. A job that runs now may be back in the queue when the
-/// change is applied, and its output files could then be changed. The limits are compared here, because the log would let an operator's
-/// job raise them.
+/// The fields are listed, because the job's state does not protect the others. A job that runs now may be back in the
+/// queue when the change is applied, and its output files could then be changed. The limits are compared here, because
+/// the log would let an operator's job raise them.
 fn is_change_for_own_node(state: &State, job: &Job, change: &JobChange) -> bool {
     let mut allowed = JobChange {
         comment: change.comment.clone(),

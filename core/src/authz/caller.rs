@@ -1,4 +1,5 @@
-//! The kinds of caller. A caller is made from what the kernel, a certificate or a signature says, never from a request's body.
+//! The kinds of caller. A caller is made from what the kernel, a certificate or a signature says, never from a
+//! request's body.
 
 use minicbor::{Decode, Encode};
 
@@ -10,7 +11,7 @@ pub enum Caller {
     /// A user of a controller's machine, named by its kernel.
     #[n(0)]
     User(#[n(0)] Identity),
-    /// A user of a login node. The cluster believes such a machine as it does its own kernel.
+    /// A user of a login node. The cluster trusts such a machine as it does a controller's kernel.
     #[n(1)]
     LoginNode {
         /// The user that the machine names.
@@ -20,7 +21,8 @@ pub enum Caller {
         #[n(1)]
         machine: String,
     },
-    /// A user or a plain job on a lent machine. Root there can name any user, so this counts only for what that root controls anyway.
+    /// A user or a plain job on a lent machine. Root there can name any user, so this identity counts only for what
+    /// that root controls anyway.
     #[n(2)]
     LentMachine {
         /// The user that the machine names.
@@ -39,7 +41,8 @@ pub enum Caller {
         /// The name in the certificate of the job's machine.
         #[n(1)]
         machine: String,
-        /// `None` from a node of version 20, which does not say. Each sealed job of the user on that node then counts as the caller.
+        /// A node of version 20 does not name the job. Each sealed job of the user on that node then counts as the
+        /// caller.
         #[n(2)]
         job: Option<JobId>,
     },
@@ -87,7 +90,8 @@ impl Caller {
         }
     }
 
-    /// Returns the machine to whose jobs the caller is confined. `None` means that the caller is a user of the whole cluster.
+    /// Returns the machine to whose jobs the caller is confined. `None` means that the caller is a user of the whole
+    /// cluster.
     pub fn confined_to(&self) -> Option<&str> {
         match self {
             Self::LoginNode { .. } => None,

@@ -1,7 +1,8 @@
-//! Authorization of all calls to the controller and the depot.
+//! Authorisation of all calls to the controller and the depot.
 //!
-//! Each [`Call`] has a row in the table of [`Rights`], which [`authorize`] applies to a [`Caller`] before the controller or the depot
-//! serves it. The functions of this file run when an entry of the log is applied. They add the rules that depend on a change's values.
+//! Each [`Call`] has a row in the table of [`Rights`], which [`authorize`] applies to a [`Caller`] before the
+//! controller or the depot serves it. The functions of this file run when an entry of the log is applied. They add the
+//! rules that depend on a change's values.
 
 mod authorize;
 mod caller;
@@ -20,17 +21,16 @@ use crate::{
     spec::JobSpec,
 };
 
-/// True for root, the configured operators, and users whom accounting makes operators.
+/// Returns whether a user is root, a configured operator, or an operator or administrator in accounting.
 pub fn is_operator(state: &State, who: &Identity) -> bool {
     who.uid == 0
         || state.settings().operators.contains(&who.uid)
         || state.book().admin_level(who.uid) >= AdminLevel::Operator
 }
 
-/// Decides whether `who` may do `act` to `job`; acts that concern no job take `None`.
+/// Decides whether `who` may do `act` to `job`, which is `None` for acts that concern no job.
 ///
-/// # Errors
-/// [`Refusal::AccessDenied`]; [`Refusal::JobHeld`] for a priority that would end a hold.
+/// The refusal is [`Refusal::JobHeld`] for a priority that would end a hold, and [`Refusal::AccessDenied`] otherwise.
 pub fn decide(state: &State, who: &Identity, act: &Act, job: Option<&Job>) -> Result<(), Refusal> {
     let subject = job.map_or(Subject::Other, Subject::Job);
     authorize(state, &Caller::User(who.clone()), Call::of_act(act), subject).map_err(|_| Refusal::AccessDenied)?;
@@ -40,115 +40,116 @@ pub fn decide(state: &State, who: &Identity, act: &Act, job: Option<&Job>) -> Re
     }
 }
 
-/// Decides field by field, against the job's present values, what a user may change of an own job.
+/// Decides whether a user who is not an operator may make this change to their own job.
 fn decide_own_change(state: &State, job: &Job, change: &JobChange) -> Result<(), Refusal> {
-    if wants_out_of_hold(job, change) {
+    if would_end_hold(job, change) {
         return Err(Refusal::JobHeld);
     }
-    let pending = job.state == JobState::Pending;
-    let standing = Standing { nice: job.spec.nice, priority: job.priority };
-    let allowed = reserved(change.admin_comment.is_some(), change.nice, change.priority, standing).is_none()
-        && (!pending || (change.oversubscribe.is_none() && change.ntasks_per_node.is_none()))
-        && change.end_time.is_none_or(|end| job.limit_to_end_at(end).is_none_or(|new| new <= job.time_limit))
-        && change.deadline.is_none()
-        && change.contiguous.is_none()
-        && change.time_limit.is_none_or(|limit| limit <= job.time_limit || may_grow_to(state, job, limit));
-    if allowed { Ok(()) } else { Err(Refusal::AccessDenied) }
-}
-
-/// What only operators may ask for, in a submission as in a change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reserved {
-    AdminComment,
-    Nice,
-    Priority,
-}
-
-/// What a job has already. A new job has none of either.
-#[derive(Debug, Clone, Copy, Default)]
-struct Standing {
-    nice: i32,
-    priority: u32,
-}
-
-/// Returns the first thing asked for that is reserved for operators: their comment, and whatever lets a job overtake others.
-fn reserved(admin_comment: bool, nice: Option<i32>, priority: Option<u32>, has: Standing) -> Option<Reserved> {
-    if admin_comment {
-        Some(Reserved::AdminComment)
-    } else if nice.is_some_and(|nice| nice < has.nice) {
-        Some(Reserved::Nice)
-    } else if priority.is_some_and(|priority| priority > has.priority) {
-        Some(Reserved::Priority)
-    } else {
-        None
+    if sets_operator_field(job, change) || raises_rank(job, change) || extends_time(state, job, change) {
+        return Err(Refusal::AccessDenied);
     }
+    Ok(())
 }
 
-/// Decides whether `submitter` may submit this, and removes what Slurm passes over: a user's priority has no effect, and a
-/// priority of 0 is a hold of the user's own.
+/// Returns whether a change sets a field that only operators may change.
+fn sets_operator_field(job: &Job, change: &JobChange) -> bool {
+    // For a job that has started, these two are refused later, because it is not pending.
+    let changes_packing = change.oversubscribe.is_some() || change.ntasks_per_node.is_some();
+    change.admin_comment.is_some()
+        || change.deadline.is_some()
+        || change.contiguous.is_some()
+        || (job.state == JobState::Pending && changes_packing)
+}
+
+/// Returns whether a change would let a job overtake others.
+fn raises_rank(job: &Job, change: &JobChange) -> bool {
+    change.nice.is_some_and(|nice| nice < job.spec.nice)
+        || change.priority.is_some_and(|priority| priority > job.priority)
+}
+
+/// Returns whether a change gives a job more time than its user may give it.
+fn extends_time(state: &State, job: &Job, change: &JobChange) -> bool {
+    let limit_by_end_time = change.end_time.and_then(|end| job.limit_to_end_at(end));
+    limit_by_end_time.is_some_and(|limit| limit > job.time_limit)
+        || change.time_limit.is_some_and(|limit| limit > job.time_limit && !may_grow_to(state, job, limit))
+}
+
+/// Decides whether `submitter` may submit this request, and removes what Slurm ignores: a user's priority has no
+/// effect, except that a priority of 0 is the user's own hold.
 ///
-/// Slurm lets users submit with `--contiguous`, `--deadline`, `--oversubscribe`, `--ntasks-per-node` and any time limit,
-/// although it lets only operators change these later. None of them brings a job forward.
-///
-/// # Errors
-/// [`Refusal::AccessDenied`] for a comment of operators, [`Refusal::Nice`] for a negative nice value.
+/// Only operators may set the operators' comment or a negative nice value. Slurm lets users submit with `--contiguous`,
+/// `--deadline`, `--oversubscribe`, `--ntasks-per-node` and any time limit, although it lets only operators change
+/// these later. None of them brings a job forward.
 pub fn decide_submission(state: &State, submitter: u32, spec: &mut JobSpec) -> Result<(), Refusal> {
     if is_operator(state, &Identity { uid: submitter, gid: 0 }) {
         return Ok(());
     }
-    match reserved(spec.admin_comment.is_some(), Some(spec.nice), spec.priority, Standing::default()) {
-        Some(Reserved::AdminComment) => return Err(Refusal::AccessDenied),
-        Some(Reserved::Nice) => return Err(Refusal::Nice),
-        Some(Reserved::Priority) | None => {}
+    if spec.admin_comment.is_some() {
+        return Err(Refusal::AccessDenied);
+    }
+    if spec.nice < 0 {
+        return Err(Refusal::Nice);
     }
     spec.hold |= spec.priority == Some(0);
     spec.priority = None;
     Ok(())
 }
 
-/// True where a priority would end a hold: a release does that.
-fn wants_out_of_hold(job: &Job, change: &JobChange) -> bool {
+/// Returns whether a change sets a priority that would end a hold. A user has to release the job instead.
+fn would_end_hold(job: &Job, change: &JobChange) -> bool {
     job.state == JobState::Pending && job.hold != Hold::None && change.priority.is_some_and(|priority| priority > 0)
 }
 
-/// True for a waiting job whose limit may be raised as far as a partition of it lets every job go.
+/// Returns whether a job still waits and one of its partitions allows any job this time limit.
 fn may_grow_to(state: &State, job: &Job, limit: TimeLimit) -> bool {
     job.state == JobState::Pending && state.partitions_of(job).any(|partition| limit <= partition.max_time)
 }
 
-/// True if `who` may see the script and the environment of a job.
+/// Returns whether `who` may see the script and the environment of a job.
 pub fn may_read_script(state: &State, who: &Identity, job: &Job) -> bool {
     authorize(state, &Caller::User(who.clone()), Call::InspectJob, Subject::Job(job)).is_ok()
 }
 
-/// Decides whether `who` may do a change of accounting. Operators may do everything, but raise nobody above themselves;
-/// coordinators may change what is in their accounts; users may choose among their own accounts.
+/// Decides whether `who` may make a change of accounting to `book`.
 ///
-/// # Errors
-/// [`Refusal::AccessDenied`].
+/// Operators may make any change, except to raise somebody above their own level. Coordinators may change what is in
+/// their accounts, and users may choose their default among their own accounts.
 pub fn decide_accounting(state: &State, book: &Book, who: &Identity, change: &Change) -> Result<(), Refusal> {
-    let all = who.uid == 0 || state.book().admin_level(who.uid) == AdminLevel::Administrator;
-    let operator = is_operator(state, who);
-    let coordinates = |account: &str| book.coordinates(who.uid, account);
-    let allowed = match change {
-        Change::ChangeUser { admin: Some(level), .. } => all || (operator && *level <= AdminLevel::Operator),
-        _ if operator => true,
+    let is_allowed = match change {
+        Change::ChangeUser { admin: Some(level), .. } => {
+            let is_administrator = who.uid == 0 || state.book().admin_level(who.uid) == AdminLevel::Administrator;
+            is_administrator || (is_operator(state, who) && *level <= AdminLevel::Operator)
+        }
+        _ => is_operator(state, who) || user_may_change(book, who.uid, change),
+    };
+    if is_allowed { Ok(()) } else { Err(Refusal::AccessDenied) }
+}
+
+/// Returns whether a user who is not an operator may make a change of accounting.
+fn user_may_change(book: &Book, uid: u32, change: &Change) -> bool {
+    match change {
         Change::Found | Change::AddQos { .. } | Change::ChangeQos { .. } | Change::RemoveQos { .. } => false,
-        Change::AddAccount { parent, .. } => parent.as_deref().is_some_and(coordinates),
-        Change::AddUser { .. } => book.user_of(who.uid).is_some_and(|user| !user.coordinates.is_empty()),
+        Change::AddAccount { parent, .. } => parent.as_ref().is_some_and(|parent| book.coordinates(uid, parent)),
+        Change::AddUser { .. } => book.user_of(uid).is_some_and(|user| !user.coordinates.is_empty()),
         Change::AddAssociation { place }
         | Change::ChangeAssociation { place, .. }
-        | Change::RemoveAssociation { place } => coordinates(&place.account),
-        Change::AddCoordinator { account, .. } | Change::RemoveCoordinator { account, .. } => coordinates(account),
-        Change::ChangeAccount { name, parent, .. } => coordinates(name) && parent.as_deref().is_none_or(coordinates),
+        | Change::RemoveAssociation { place } => book.coordinates(uid, &place.account),
+        Change::AddCoordinator { account, .. } | Change::RemoveCoordinator { account, .. } => {
+            book.coordinates(uid, account)
+        }
+        Change::ChangeAccount { name, parent, .. } => {
+            book.coordinates(uid, name) && parent.as_ref().is_none_or(|parent| book.coordinates(uid, parent))
+        }
         Change::ChangeUser { name, uid: _, default_account: Some(_), admin: None, default_wckey: None } => {
-            book.user_of(who.uid).is_some_and(|user| user.name == *name)
+            book.user_of(uid).is_some_and(|user| user.name == *name)
         }
         Change::ChangeUser { .. } => false,
-        Change::RemoveUser { name } => book.associations_of(name).all(|one| coordinates(&one.account)),
-        Change::RemoveAccount { name } => {
-            book.account(name).and_then(|one| one.parent.as_deref()).is_some_and(coordinates)
+        Change::RemoveUser { name } => {
+            book.associations_of(name).all(|association| book.coordinates(uid, &association.account))
         }
-    };
-    if allowed { Ok(()) } else { Err(Refusal::AccessDenied) }
+        Change::RemoveAccount { name } => {
+            let parent = book.account(name).and_then(|account| account.parent.as_ref());
+            parent.is_some_and(|parent| book.coordinates(uid, parent))
+        }
+    }
 }

@@ -1,20 +1,20 @@
 //! The table of rights: one row for each call, and one column for each kind of caller.
 //!
-//! gRPC, REST, the dashboard and the depot reach what they serve only by naming a [`Call`], and a call without a row does not compile.
-//! `docs/security.md` prints the table, and a test keeps the two equal.
+//! gRPC, REST, the dashboard and the depot reach what they serve only by naming a [`Call`], and a call without a row
+//! does not compile. `docs/security.md` prints the table, and a test keeps the two equal.
 //!
-//! The log applies the first column to each [`Act`] when it is replayed. A change of that column in a row that [`Call::of_act`] returns
-//! therefore needs a new entry version.
+//! The log applies the first column to each [`Act`] when it is replayed. A change of that column in a row that
+//! [`Call::of_act`] returns therefore needs a new entry version.
 
 use super::Caller;
 use crate::command::Act;
 
-/// For whom, or for what, a kind of caller may make a call.
+/// A cell of the table: which callers of one kind may make a call, and about which subjects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Grant {
-    /// Never.
+    /// No caller of this kind may.
     No,
-    /// Always.
+    /// Every caller of this kind may.
     Yes,
     /// Only root.
     Root,

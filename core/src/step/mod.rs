@@ -1,7 +1,8 @@
-//! Steps: what `srun` starts inside a job, each with its share of what the job has.
+//! Steps: the programs that `srun` starts inside a job, each with a share of the job's resources.
 //!
-//! A step is entered when it is asked for and leaves the state when it ends, with a record in the history: a job may have any number
-//! of steps one after the other. Its resources are the job's own: they are shared out here and never touch the nodes' books.
+//! A step enters the state when it is requested. When it ends, it moves to the history, so a job can have any number of
+//! steps one after another. A step's resources are divided out of the job's own, and never change what a node counts as
+//! taken.
 
 mod share;
 
@@ -10,51 +11,50 @@ use minicbor::{Decode, Encode};
 use crate::{
     Digest, IndexSet, JobId, MemoryMib, NodeId, RequestId, State, TimeMs,
     history::{StepId, StepRecord},
-    job::{ExitStatus, GresAlloc, Job, JobState, NodeAlloc, Usage},
+    job::{ExitStatus, GresAlloc, Job, JobState, Usage},
     spec::{GresRequest, MemoryRequest},
 };
 
 pub(crate) use share::take_like;
 pub use share::{Distribution, NoStep, ranks};
 
-/// What is asked for.
+/// The request for a step, from the options of `srun`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct StepSpec {
-    /// Its name.
     #[n(0)]
     pub name: String,
-    /// Tasks; one if not given.
+    /// `None` means one task on each node, or `ntasks_per_node` if that is set.
     #[n(1)]
     pub ntasks: Option<u32>,
-    /// CPUs of each task; one if not given.
+    /// `None` means one.
     #[n(2)]
     pub cpus_per_task: Option<u32>,
-    /// Only as many CPUs as its tasks need, instead of all that the job has on the node.
+    /// The step takes only the CPUs that its tasks need, instead of all that the job has free on the node.
     #[cbor(n(3), default)]
     pub exact: bool,
-    /// It shares CPUs with other steps.
+    /// The step may share its resources with other steps.
     #[cbor(n(4), default)]
     pub overlap: bool,
-    /// More tasks than CPUs are fine.
+    /// The step may have more tasks than CPUs.
     #[cbor(n(5), default)]
     pub overcommit: bool,
-    /// Number of nodes; all of the job's if not given.
+    /// `None` means all nodes of the job.
     #[n(6)]
     pub nodes: Option<u32>,
-    /// The command line that started it.
+    /// The command line of `srun`.
     #[n(7)]
     pub submit_line: Option<String>,
-    /// Nodes of the job that it must have.
+    /// Nodes of the job that the step must use.
     #[cbor(n(8), default, skip_if = "Vec::is_empty")]
     pub node_list: Vec<String>,
-    /// Nodes of the job that it must not have.
+    /// Nodes of the job that the step must not use.
     #[cbor(n(9), default, skip_if = "Vec::is_empty")]
     pub exclude: Vec<String>,
-    /// So many of the job's nodes are passed over.
+    /// How many of the job's first nodes are skipped.
     #[n(10)]
     pub relative: Option<u32>,
-    /// Most tasks on a node; without `ntasks`, as many on each.
+    /// The most tasks on a node. Without `ntasks`, each node gets exactly this number.
     #[n(11)]
     pub ntasks_per_node: Option<u32>,
     /// Generic resources on each node. A step that names none inherits its job's.
@@ -66,64 +66,60 @@ pub struct StepSpec {
     /// Generic resources for each task.
     #[cbor(n(14), default, skip_if = "Vec::is_empty")]
     pub gres_per_task: Vec<GresRequest>,
-    /// No generic resources.
+    /// The step gets no generic resources, instead of inheriting the job's.
     #[cbor(n(15), default)]
     pub no_gres: bool,
-    /// Memory that its tasks may take; the job's if not given.
+    /// The memory that the tasks may use. The default is all of the job's.
     #[cbor(n(16), default)]
     pub memory: MemoryRequest,
-    /// Whether a job that was made for a step ends with this one; `None`: with its first.
+    /// Whether an allocation that `srun` made ends with this step. `None` means that it ends with step 0.
     #[n(17)]
     pub ends_job: Option<bool>,
-    /// It is one program with this step of another component of its heterogeneous job, and gets the same number.
+    /// The number of a step in another component of the heterogeneous job. Both form one program and share that number.
     #[n(18)]
     pub beside: Option<u32>,
-    /// It takes more than `nodes`, up to this number, if the job has them.
+    /// The step takes more than `nodes`, up to this number, if the job has them.
     #[n(19)]
     pub nodes_max: Option<u32>,
-    /// Its own time limit, in seconds. Its srun enforces it.
+    /// The step's own time limit, in seconds. `srun` enforces it.
     #[n(20)]
     pub limit_s: Option<u64>,
 }
 
-/// A wish for a step.
+/// The command that creates a step.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct NewStep {
-    /// Of this job.
     #[n(0)]
     pub job: JobId,
-    /// The same id gives the same step for as long as the step runs.
+    /// A repeated request with this id returns the same step, for as long as that step runs.
     #[n(1)]
     pub request: RequestId,
-    /// What is asked for.
     #[n(2)]
     pub spec: StepSpec,
-    /// Digest of the secret that opens the step on its nodes.
+    /// The digest of the secret that `srun` presents to the step's nodes.
     #[n(3)]
     pub token: Digest,
 }
 
-/// What a step has on one node.
+/// The resources of a step on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct StepAlloc {
-    /// The node.
     #[n(0)]
     pub node: NodeId,
-    /// Its CPUs, of those that the job has there.
+    /// A subset of the job's CPUs on this node.
     #[n(1)]
     pub cpus: IndexSet,
-    /// Its tasks there.
     #[n(2)]
     pub tasks: u32,
-    /// How they ended, once none of them is left.
+    /// How the tasks on this node ended, once none of them is left.
     #[n(3)]
     pub end: Option<StepPartEnd>,
-    /// Generic resources that no other step has; `None`: all that the job has there, and others may have them too.
+    /// The step's own generic resources. `None` means that it shares all of the job's with other steps.
     #[n(4)]
     pub gres: Option<Vec<GresAlloc>>,
-    /// Memory that its tasks may take; `None`: the job's.
+    /// The memory that the tasks may use. `None` means the job's.
     #[n(5)]
     pub memory: Option<MemoryMib>,
 }
@@ -132,16 +128,15 @@ pub struct StepAlloc {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct StepPartEnd {
-    /// The greatest exit of its tasks there.
+    /// The highest exit status of the tasks on this node.
     #[cbor(n(0), default)]
     pub exit: ExitStatus,
-    /// What they used.
     #[cbor(n(1), default)]
     pub usage: Usage,
-    /// They were ended from outside.
+    /// The tasks were ended from outside.
     #[cbor(n(2), default)]
     pub cancelled: bool,
-    /// The kernel killed a task for want of memory.
+    /// The kernel killed a task because memory ran out.
     #[cbor(n(3), default)]
     pub oom: bool,
     /// The step reached its own time limit.
@@ -150,7 +145,7 @@ pub struct StepPartEnd {
 }
 
 impl StepPartEnd {
-    /// Of a node that was given up.
+    /// The end of a part whose node was lost.
     pub(crate) const LOST: Self = Self {
         exit: ExitStatus { code: 1, signal: 0 },
         usage: Usage { max_rss_kib: 0, user_ms: 0, system_ms: 0, gpu: None },
@@ -159,19 +154,19 @@ impl StepPartEnd {
         timed_out: false,
     };
 
-    /// On a node that the job has given up.
+    /// The end of a part on a node that the job has given up by shrinking.
     pub(crate) const KILLED: Self = Self { exit: ExitStatus { code: 0, signal: 9 }, cancelled: true, ..Self::LOST };
 
-    /// The two as one.
-    fn and(self, other: Self) -> Self {
-        let greatest = |exit: ExitStatus| (exit.signal > 0, exit.signal, exit.code);
-        let (a, b) = (self.usage, other.usage);
+    /// Combines the ends on two nodes.
+    fn merge(self, other: Self) -> Self {
+        // Any signal outranks any exit code.
+        let other_is_worse = (other.exit.signal, other.exit.code) > (self.exit.signal, self.exit.code);
         Self {
-            exit: if greatest(other.exit) > greatest(self.exit) { other.exit } else { self.exit },
+            exit: if other_is_worse { other.exit } else { self.exit },
             usage: Usage {
-                max_rss_kib: a.max_rss_kib.max(b.max_rss_kib),
-                user_ms: a.user_ms.saturating_add(b.user_ms),
-                system_ms: a.system_ms.saturating_add(b.system_ms),
+                max_rss_kib: self.usage.max_rss_kib.max(other.usage.max_rss_kib),
+                user_ms: self.usage.user_ms.saturating_add(other.usage.user_ms),
+                system_ms: self.usage.system_ms.saturating_add(other.usage.system_ms),
                 gpu: None,
             },
             cancelled: self.cancelled || other.cancelled,
@@ -185,61 +180,60 @@ impl StepPartEnd {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Step {
-    /// What accounting shows of it.
+    /// The step as `sacct` shows it.
     #[n(0)]
     pub record: StepRecord,
-    /// Its number, from 0.
+    /// Steps are numbered from 0.
     #[n(1)]
     pub number: u32,
-    /// What it has, node by node.
+    /// The step's resources on each of its nodes.
     #[n(2)]
     pub allocs: Vec<StepAlloc>,
-    /// Its CPUs are others' as well.
+    /// The step may share its resources with other steps.
     #[cbor(n(3), default)]
     pub overlap: bool,
-    /// The request that it came from.
+    /// The request that created the step.
     #[n(4)]
     pub request: RequestId,
-    /// Digest of the secret that opens it.
+    /// See [`NewStep::token`].
     #[n(5)]
     pub token: Digest,
-    /// As in [`StepSpec`].
+    /// See [`StepSpec::ends_job`].
     #[n(6)]
     pub ends_job: Option<bool>,
 }
 
-/// How far the steps of a run are counted.
+/// The counters for the steps of one run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct StepCount {
-    /// The next step's number.
     #[n(0)]
     pub next: u32,
-    /// What the records of the last steps take, in bytes; counted anew whenever the first place is used again.
+    /// The bytes that the step records take in the history. The count restarts whenever the first record is
+    /// overwritten.
     #[cbor(n(1), default)]
     pub record_bytes: u32,
 }
 
-/// Most steps of a job at the same time. One more waits, as for free CPUs.
+/// The most steps that a job may run at a time. A further step waits, as it would for free CPUs.
 pub const LIVE_MAX: usize = 4096;
 
 impl Step {
-    /// Its tasks have not ended.
+    /// Returns whether the step has not ended.
     pub fn is_live(&self) -> bool {
         self.record.ended.is_none()
     }
 
-    /// How it ended over all nodes; none while tasks are left on one.
+    /// Returns how the step ended over all nodes, or `None` while tasks are left on one.
     pub(crate) fn end_of_all(&self) -> Option<StepPartEnd> {
         self.allocs.iter().all(|alloc| alloc.end.is_some()).then(|| self.end_so_far())
     }
 
-    /// How it ended on the nodes that have reported.
+    /// Returns how the step ended on the nodes that have reported.
     pub(crate) fn end_so_far(&self) -> StepPartEnd {
-        self.allocs.iter().filter_map(|alloc| alloc.end).fold(StepPartEnd::default(), StepPartEnd::and)
+        self.allocs.iter().filter_map(|alloc| alloc.end).fold(StepPartEnd::default(), StepPartEnd::merge)
     }
 
-    /// Ends it.
     pub(crate) fn end(&mut self, at: TimeMs, state: JobState, exit: ExitStatus, usage: Usage) {
         self.record.ended = Some(at.max(self.record.started));
         self.record.state = state;
@@ -248,7 +242,7 @@ impl Step {
     }
 }
 
-/// The key of a step in the mirror: a job's steps stand together, in their order.
+/// Returns the key of a step in the mirror. A job's steps are adjacent, in the order of their numbers.
 pub fn key(job: JobId, step: u32) -> [u8; 8] {
     let mut key = [0; 8];
     key[..4].copy_from_slice(&job.key());
@@ -256,33 +250,35 @@ pub fn key(job: JobId, step: u32) -> [u8; 8] {
     key
 }
 
-/// Reads a key of the mirror.
+/// Decodes a key that [`key`] has made.
 pub fn from_key(key: &[u8]) -> Option<(JobId, u32)> {
     let (job, step) = key.split_first_chunk::<4>()?;
     Some((JobId(u32::from_be_bytes(*job)), u32::from_be_bytes(step.try_into().ok()?)))
 }
 
 impl State {
-    /// The steps of a job that have not ended, in the order of their start.
+    /// Returns the steps of a job that have not ended, in the order of their start.
     pub fn steps_of(&self, job: JobId) -> impl Iterator<Item = &Step> {
         self.steps.range((job, 0)..=(job, u32::MAX)).map(|(_, step)| &**step)
     }
 
-    /// What these steps show in accounting. Those that ended are in [`crate::mirror::Table::StepRecord`].
+    /// Returns the records of a job's running steps. Those of ended steps are in [`crate::mirror::Table::StepRecord`].
     pub fn step_records(&self, job: JobId) -> Vec<StepRecord> {
         self.steps_of(job).map(|step| step.record.clone()).collect()
     }
 
-    /// What is recorded of a new step.
+    /// Returns the record of a step that starts now.
     pub(crate) fn step_record(&self, job: &Job, spec: &StepSpec, number: u32, allocs: &[StepAlloc]) -> StepRecord {
-        let of_job = job.run.iter().flat_map(|run| &run.allocs);
-        let held: Vec<(&StepAlloc, &NodeAlloc)> =
-            of_job.filter_map(|held| Some((allocs.iter().find(|alloc| alloc.node == held.node)?, held))).collect();
+        let mut memory = MemoryMib(0);
         let mut gres: Vec<(String, u64)> = Vec::new();
-        for one in held.iter().flat_map(|(alloc, held)| alloc.gres.as_ref().unwrap_or(&held.gres)) {
-            match gres.iter_mut().find(|(name, _)| *name == one.name) {
-                Some((_, count)) => *count += one.indexes.len(),
-                None => gres.push((one.name.clone(), one.indexes.len())),
+        for job_alloc in job.run.iter().flat_map(|run| &run.allocs) {
+            let Some(alloc) = allocs.iter().find(|alloc| alloc.node == job_alloc.node) else { continue };
+            memory.0 = memory.0.saturating_add(alloc.memory.unwrap_or(job_alloc.memory).0);
+            for lot in alloc.gres.as_ref().unwrap_or(&job_alloc.gres) {
+                match gres.iter_mut().find(|(name, _)| *name == lot.name) {
+                    Some((_, count)) => *count += lot.indexes.len(),
+                    None => gres.push((lot.name.clone(), lot.indexes.len())),
+                }
             }
         }
         StepRecord {
@@ -295,9 +291,7 @@ impl State {
             nodes: allocs.iter().filter_map(|alloc| self.node(alloc.node)).map(|node| node.name.clone()).collect(),
             cpus: allocs.iter().map(|alloc| alloc.cpus.len()).sum(),
             tasks: allocs.iter().fold(0, |sum, alloc| sum.saturating_add(alloc.tasks)),
-            memory: MemoryMib(
-                held.iter().fold(0, |sum, (alloc, held)| sum.saturating_add(alloc.memory.unwrap_or(held.memory).0)),
-            ),
+            memory,
             gres,
             usage: Usage::default(),
             submit_line: spec.submit_line.clone(),

@@ -1,4 +1,13 @@
-//! How a step is laid over the nodes of its job.
+//! Divides a job's nodes and resources among its steps.
+//!
+//! A new step is laid out in four stages:
+//!
+//! 1. The job's nodes that the step may use become candidates, each with what other steps have left free on it.
+//! 2. The numbers of nodes and tasks are fixed. If the tasks would not fit even with no other step, that is an error.
+//! 3. If the step needs fewer nodes than there are candidates, those that it names and those with room are preferred.
+//! 4. The tasks are spread evenly over the nodes, and get their CPUs, generic resources and memory.
+//!
+//! [`NoStep::Busy`] means that the step may fit later, so `srun` waits. All other errors are final.
 
 use minicbor::{Decode, Encode};
 
@@ -11,44 +20,44 @@ use crate::{
     version,
 };
 
-/// Why a step can't be made.
+/// The reason why a step cannot be created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NoStep {
-    /// Not while other steps run.
+    /// Other steps are using what it needs.
     Busy,
-    /// The job has too few CPUs for it.
+    /// The job has too few CPUs for the step.
     TooManyCpus,
-    /// The job has too few nodes for it.
+    /// The job has too few nodes for the step.
     TooManyNodes,
-    /// It names nodes that the job does not have.
+    /// The step names nodes that the job does not have.
     OtherNodes,
-    /// Steps on several nodes came later.
+    /// The entry's version has no steps on several nodes.
     SeveralNodes,
-    /// The job has too few generic resources for it.
+    /// The job has too few generic resources for the step.
     Gres,
-    /// The job has too little memory for it.
+    /// The job has too little memory for the step.
     Memory,
 }
 
-/// How ranks are given to nodes.
+/// The order in which ranks are assigned to nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 pub enum Distribution {
-    /// The first ranks on the first node.
+    /// Each node gets consecutive ranks.
     #[n(0)]
     #[default]
     Block,
-    /// One after the other, node by node.
+    /// The nodes get one rank each, in turn.
     #[n(1)]
     Cyclic,
-    /// As cyclic, in groups of this size.
+    /// The nodes get this number of consecutive ranks each, in turn.
     #[n(2)]
     Plane(#[n(0)] u32),
 }
 
-/// The ranks on each node, where these numbers of tasks run.
-pub fn ranks(counts: &[u32], how: Distribution) -> Vec<Vec<u32>> {
+/// Returns the ranks on each node, given the number of tasks on each.
+pub fn ranks(counts: &[u32], distribution: Distribution) -> Vec<Vec<u32>> {
     let mut ranks: Vec<Vec<u32>> = counts.iter().map(|_| Vec::new()).collect();
-    let group = match how {
+    let group = match distribution {
         Distribution::Block => u32::MAX,
         Distribution::Cyclic => 1,
         Distribution::Plane(size) => size.max(1),
@@ -56,43 +65,48 @@ pub fn ranks(counts: &[u32], how: Distribution) -> Vec<Vec<u32>> {
     let all: u32 = counts.iter().fold(0, |sum, count| sum.saturating_add(*count));
     let mut next = 0;
     while next < all {
-        for (mine, count) in ranks.iter_mut().zip(counts) {
-            let here = group.min(*count - mine.len() as u32);
-            mine.extend(next..next + here);
+        for (node_ranks, count) in ranks.iter_mut().zip(counts) {
+            let here = group.min(*count - node_ranks.len() as u32);
+            node_ranks.extend(next..next + here);
             next += here;
         }
     }
     ranks
 }
 
-/// How many tasks each node gets: as many as its neighbours, as long as it has room. None: they do not fit.
+/// Spreads tasks evenly over nodes that have room for `rooms` tasks. Returns `None` if they do not fit.
 fn spread(rooms: &[u32], tasks: u32) -> Option<Vec<u32>> {
     let mut counts = vec![0; rooms.len()];
     let mut left = tasks;
     while left > 0 {
-        let open: Vec<usize> = (0..rooms.len()).filter(|at| counts[*at] < rooms[*at]).collect();
+        let open: Vec<usize> = (0..rooms.len()).filter(|node| counts[*node] < rooms[*node]).collect();
         let each = left.checked_div(open.len() as u32)?;
         if each == 0 {
-            open.iter().take(left as usize).for_each(|at| counts[*at] += 1);
+            // Fewer tasks than nodes are left, so the first nodes get one more.
+            for &node in open.iter().take(left as usize) {
+                counts[node] += 1;
+            }
             break;
         }
-        for at in open {
-            let more = each.min(rooms[at] - counts[at]);
-            counts[at] += more;
-            left -= more;
+        for node in open {
+            let added = each.min(rooms[node] - counts[node]);
+            counts[node] += added;
+            left -= added;
         }
     }
     Some(counts)
 }
 
-/// Takes what is asked for out of what there is. `None`: there is too little.
-fn take(have: &[GresAlloc], wanted: &[GresRequest]) -> Option<Vec<GresAlloc>> {
+/// Returns the part of `have` that satisfies `wanted`, or `None` if there is too little.
+fn take_gres(have: &[GresAlloc], wanted: &[GresRequest]) -> Option<Vec<GresAlloc>> {
     let mut left = have.to_vec();
     let mut taken = Vec::new();
-    for one in wanted {
-        let mut count = u64::from(one.count);
-        let fits = |lot: &&mut GresAlloc| lot.name == one.name && (one.kind.is_none() || one.kind == lot.kind);
-        for lot in left.iter_mut().filter(fits) {
+    for request in wanted {
+        let mut count = u64::from(request.count);
+        for lot in &mut left {
+            if lot.name != request.name || (request.kind.is_some() && request.kind != lot.kind) {
+                continue;
+            }
             let indexes = lot.indexes.take_first(count);
             count -= indexes.len();
             if !indexes.is_empty() {
@@ -106,64 +120,53 @@ fn take(have: &[GresAlloc], wanted: &[GresRequest]) -> Option<Vec<GresAlloc>> {
     Some(taken)
 }
 
-/// Asks for as much as these lots have.
-fn all_of<'a>(lots: impl IntoIterator<Item = &'a GresAlloc>) -> Vec<GresRequest> {
-    let whole = |lot: &GresAlloc| {
+/// Returns requests for exactly as much as these lots have.
+fn requests_for<'a>(lots: impl IntoIterator<Item = &'a GresAlloc>) -> Vec<GresRequest> {
+    let mut requests = Vec::new();
+    for lot in lots {
         let count = u32::try_from(lot.indexes.len()).unwrap_or(u32::MAX);
-        GresRequest { name: lot.name.clone(), kind: lot.kind.clone(), count, bare: false }
-    };
-    lots.into_iter().map(whole).collect()
+        requests.push(GresRequest { name: lot.name.clone(), kind: lot.kind.clone(), count, bare: false });
+    }
+    requests
 }
 
-/// Takes as much out of `free` as a step had on another node, of any type. `None`: there is too little.
+/// Removes from `free` as much as a step `had` on another node, of any type. Returns `None` if there is too little.
 pub(crate) fn take_like(free: &mut [GresAlloc], had: &[GresAlloc]) -> Option<Vec<GresAlloc>> {
-    let wanted: Vec<GresRequest> = all_of(had).into_iter().map(|one| GresRequest { kind: None, ..one }).collect();
-    take(free, &wanted).inspect(|taken| remove(free, taken))
+    let mut wanted = requests_for(had);
+    for request in &mut wanted {
+        request.kind = None;
+    }
+    let taken = take_gres(free, &wanted)?;
+    remove_gres(free, &taken);
+    Some(taken)
 }
 
-fn remove(free: &mut [GresAlloc], taken: &[GresAlloc]) {
-    for one in taken {
-        free.iter_mut().filter(|lot| lot.name == one.name).for_each(|lot| lot.indexes.remove_all(&one.indexes));
+fn remove_gres(free: &mut [GresAlloc], taken: &[GresAlloc]) {
+    for gres in taken {
+        for lot in free.iter_mut().filter(|lot| lot.name == gres.name) {
+            lot.indexes.remove_all(&gres.indexes);
+        }
     }
 }
 
-/// What a step that names no generic resources holds on a node: its tasks' share of those that the job has for each task, and all
-/// of the others.
-fn inherited(job: &Job, alloc: &NodeAlloc, tasks: u32) -> Vec<GresRequest> {
+/// Returns the requests with each count replaced by `count` of it.
+fn map_counts(requests: &[GresRequest], count: impl Fn(u32) -> u32) -> impl Iterator<Item = GresRequest> {
+    requests.iter().map(move |request| GresRequest { count: count(request.count), ..request.clone() })
+}
+
+/// Returns what a step that names no generic resources holds on a node. Of those that the job requested per task, it
+/// gets its tasks' share. Of the others it gets all.
+fn inherited_gres(job: &Job, alloc: &NodeAlloc, tasks: u32) -> Vec<GresRequest> {
     let per_task = &job.spec.gres_per_task;
-    let mut wanted = all_of(alloc.gres.iter().filter(|lot| per_task.iter().all(|one| one.name != lot.name)));
-    wanted.extend(per_task.iter().map(|one| GresRequest { count: one.count.saturating_mul(tasks), ..one.clone() }));
-    if take(&alloc.gres, &wanted).is_some() { wanted } else { all_of(&alloc.gres) }
+    let mut wanted =
+        requests_for(alloc.gres.iter().filter(|lot| per_task.iter().all(|request| request.name != lot.name)));
+    wanted.extend(map_counts(per_task, |each| each.saturating_mul(tasks)));
+    if take_gres(&alloc.gres, &wanted).is_some() { wanted } else { requests_for(&alloc.gres) }
 }
 
 impl StepSpec {
-    /// What it wants for itself of the `at`th of its nodes, where it has so many tasks. `None`: what the job has.
-    fn gres_on(&self, at: u32, nodes: u32, tasks: u32, version: u16) -> Option<Vec<GresRequest>> {
-        let times = |list: &[GresRequest], count: &dyn Fn(u32) -> u32| {
-            list.iter().map(|one| GresRequest { count: count(one.count), ..one.clone() }).collect::<Vec<_>>()
-        };
-        let of_total = |total: u32| total / nodes.max(1) + u32::from(at < total % nodes.max(1));
-        let all = [
-            self.gres.clone(),
-            times(&self.gres_total, &of_total),
-            times(&self.gres_per_task, &|each| each.saturating_mul(tasks)),
-        ];
-        // They hold at once, as when srun has `--gpus` from its job and says `--gpus-per-task`: the one that needs most counts.
-        // Entries before version 15 add them up.
-        let all = all.into_iter().fold(Vec::<GresRequest>::new(), |mut all, option| {
-            let earlier = if version < version::GPUS { 0 } else { all.len() };
-            for one in option {
-                match all[..earlier].iter_mut().find(|have| (&have.name, &have.kind) == (&one.name, &one.kind)) {
-                    Some(have) => have.count = have.count.max(one.count),
-                    None => all.push(one),
-                }
-            }
-            all
-        });
-        (self.no_gres || !all.is_empty()).then_some(all)
-    }
-
-    /// The memory that it wants for itself of a node where it has these CPUs and GPUs.
+    /// Returns the step's own memory in MiB on a node where it has these CPUs and GPUs. `None` means that it shares the
+    /// job's.
     fn memory_on(&self, cpus: u64, gpus: u64) -> Option<u64> {
         match self.memory {
             MemoryRequest::Default | MemoryRequest::PerNode(MemoryMib(0)) | MemoryRequest::PerCpu(MemoryMib(0)) => None,
@@ -174,150 +177,265 @@ impl StepSpec {
     }
 }
 
-fn gpus(gres: &[GresAlloc]) -> u64 {
-    gres.iter().filter(|one| one.name == GPU).map(|one| one.indexes.len()).sum()
+fn gpu_count(gres: &[GresAlloc]) -> u64 {
+    gres.iter().filter(|lot| lot.name == GPU).map(|lot| lot.indexes.len()).sum()
 }
 
-/// A node that a step may use, with what no other step has of it.
-struct Place<'a> {
+/// A node of the job that a step may use, with what other steps have left free on it.
+struct CandidateNode<'a> {
+    /// Everything that the job has on the node.
     alloc: &'a NodeAlloc,
-    free: IndexSet,
-    gres: Vec<GresAlloc>,
-    /// `None` where memory is not counted.
-    memory: Option<u64>,
-    /// The step names this node.
+    free_cpus: IndexSet,
+    free_gres: Vec<GresAlloc>,
+    /// This is `None` where memory is not counted.
+    free_mib: Option<u64>,
+    /// The step names this node in `--nodelist`.
     is_named: bool,
 }
 
-/// What a step gets on a node besides its CPUs; `None` where it has the job's.
-type Given = (Option<Vec<GresAlloc>>, Option<MemoryMib>);
+/// What a step gets on a node besides its CPUs. `None` means that it shares the job's.
+struct StepResources {
+    gres: Option<Vec<GresAlloc>>,
+    memory: Option<MemoryMib>,
+}
 
-impl Place<'_> {
-    fn give(&self, wanted: Option<&[GresRequest]>, spec: &StepSpec, cpus: u64) -> Result<Given, NoStep> {
+impl CandidateNode<'_> {
+    /// Finds the `wanted` generic resources, and the memory for a step that has `cpus` CPUs here.
+    fn find_resources(
+        &self,
+        wanted: Option<&[GresRequest]>,
+        spec: &StepSpec,
+        cpus: u64,
+    ) -> Result<StepResources, NoStep> {
         let gres = match wanted {
             None => None,
-            Some(wanted) => match take(&self.gres, wanted) {
+            Some(wanted) => match take_gres(&self.free_gres, wanted) {
                 Some(taken) => Some(taken),
-                None if take(&self.alloc.gres, wanted).is_some() => return Err(NoStep::Busy),
+                None if take_gres(&self.alloc.gres, wanted).is_some() => return Err(NoStep::Busy),
                 None => return Err(NoStep::Gres),
             },
         };
-        let memory = spec.memory_on(cpus, gpus(gres.as_ref().unwrap_or(&self.alloc.gres)));
-        match memory.zip(self.memory) {
+        let memory = spec.memory_on(cpus, gpu_count(gres.as_ref().unwrap_or(&self.alloc.gres)));
+        match memory.zip(self.free_mib) {
             Some((mib, _)) if mib > self.alloc.memory.0 => Err(NoStep::Memory),
-            Some((mib, free)) if mib > free => Err(NoStep::Busy),
-            _ => Ok((gres, memory.map(MemoryMib))),
+            Some((mib, free_mib)) if mib > free_mib => Err(NoStep::Busy),
+            _ => Ok(StepResources { gres, memory: memory.map(MemoryMib) }),
+        }
+    }
+
+    /// Removes what another step has on this node from what is free.
+    fn subtract(&mut self, other: &StepAlloc) {
+        self.free_cpus.remove_all(&other.cpus);
+        if let Some(free_mib) = &mut self.free_mib {
+            *free_mib = free_mib.saturating_sub(other.memory.unwrap_or_default().0);
+        }
+        remove_gres(&mut self.free_gres, other.gres.as_deref().unwrap_or_default());
+    }
+}
+
+/// The size of a step, with the defaults filled in.
+struct StepLayout<'a> {
+    job: &'a Job,
+    spec: &'a StepSpec,
+    /// The version of the entry that creates the step.
+    version: u16,
+    nodes: u32,
+    tasks: u32,
+    cpus_per_task: u64,
+    tasks_per_node_max: u32,
+}
+
+impl<'a> StepLayout<'a> {
+    /// Fixes the size of a step, and refuses one that would not fit even if no other step were running.
+    fn new(job: &'a Job, spec: &'a StepSpec, version: u16, candidates: &[CandidateNode<'_>]) -> Result<Self, NoStep> {
+        let available = candidates.len() as u32;
+        if spec.nodes.is_some_and(|wanted| wanted > available) || available == 0 {
+            return Err(NoStep::TooManyNodes);
+        }
+        let nodes_wanted = spec.nodes.max(spec.nodes_max).unwrap_or(available);
+        let nodes = nodes_wanted.min(available).min(spec.ntasks.unwrap_or(u32::MAX)).max(1);
+        let default_tasks = nodes.saturating_mul(spec.ntasks_per_node.unwrap_or(1));
+        let mut layout = Self {
+            job,
+            spec,
+            version,
+            nodes,
+            tasks: spec.ntasks.unwrap_or(default_tasks).max(1),
+            cpus_per_task: u64::from(spec.cpus_per_task.unwrap_or(1).max(1)),
+            tasks_per_node_max: spec.ntasks_per_node.filter(|max| *max > 0).unwrap_or(u32::MAX),
+        };
+        if layout.fits_alone(candidates) {
+            return Ok(layout);
+        }
+        // `--ntasks` takes precedence over `--ntasks-per-node`.
+        if version >= version::SHRINKING && spec.ntasks.is_some() {
+            layout.tasks_per_node_max = u32::MAX;
+            if layout.fits_alone(candidates) {
+                return Ok(layout);
+            }
+        }
+        Err(NoStep::TooManyCpus)
+    }
+
+    /// Returns whether the tasks would fit on the largest candidates if no other step were running.
+    fn fits_alone(&self, candidates: &[CandidateNode<'_>]) -> bool {
+        let mut rooms: Vec<u32> = candidates.iter().map(|node| self.room_on_cpus(node.alloc.cpus.len())).collect();
+        rooms.sort_unstable_by(|a, b| b.cmp(a));
+        rooms.truncate(self.nodes as usize);
+        spread(&rooms, self.tasks).is_some()
+    }
+
+    /// Returns how many tasks fit on `cpus` CPUs of one node.
+    fn room_on_cpus(&self, cpus: u64) -> u32 {
+        if self.spec.overcommit {
+            return self.tasks_per_node_max;
+        }
+        u32::try_from(cpus / self.cpus_per_task).unwrap_or(u32::MAX).min(self.tasks_per_node_max)
+    }
+
+    /// Returns how many tasks fit on a node beside the other steps. Even with `--overcommit`, one CPU must be free.
+    fn free_room(&self, node: &CandidateNode<'_>) -> u32 {
+        if node.free_cpus.is_empty() { 0 } else { self.room_on_cpus(node.free_cpus.len()) }
+    }
+
+    /// Keeps as many candidates as the step needs, in the job's order. Named nodes are chosen first, then nodes with
+    /// room for a full share of the tasks.
+    fn choose_nodes(&self, candidates: &mut Vec<CandidateNode<'_>>) {
+        if self.nodes as usize >= candidates.len() {
+            return;
+        }
+        let prefers_named = self.version >= version::SHRINKING;
+        candidates.sort_by_key(|node| (prefers_named && !node.is_named, !self.has_room_for_full_share(node)));
+        candidates.truncate(self.nodes as usize);
+        candidates.sort_by_key(|node| {
+            self.job.run.iter().flat_map(|run| &run.allocs).position(|alloc| alloc.node == node.alloc.node)
+        });
+    }
+
+    fn has_room_for_full_share(&self, node: &CandidateNode<'_>) -> bool {
+        let tasks = self.tasks.div_ceil(self.nodes);
+        if self.free_room(node) < tasks {
+            return false;
+        }
+        let gres = self.gres_wanted(0, node, tasks);
+        node.find_resources(gres.as_deref(), self.spec, u64::from(tasks) * self.cpus_per_task).is_ok()
+    }
+
+    /// Spreads the tasks over the chosen nodes, and allocates resources on each node that gets any.
+    fn allocate(&self, nodes: Vec<CandidateNode<'_>>) -> Result<Vec<StepAlloc>, NoStep> {
+        let rooms: Vec<u32> = nodes.iter().map(|node| self.free_room(node)).collect();
+        if rooms.contains(&0) {
+            return Err(NoStep::Busy);
+        }
+        let task_counts = spread(&rooms, self.tasks).ok_or(NoStep::Busy)?;
+        let mut allocs = Vec::new();
+        for (mut node, tasks) in nodes.into_iter().zip(task_counts) {
+            if tasks == 0 {
+                continue;
+            }
+            let cpus = if self.spec.exact {
+                let count = (u64::from(tasks) * self.cpus_per_task).clamp(1, node.alloc.cpus.len().max(1));
+                node.free_cpus.take_first(count)
+            } else {
+                std::mem::take(&mut node.free_cpus)
+            };
+            let wanted = self.gres_wanted(allocs.len() as u32, &node, tasks);
+            let StepResources { gres, memory } = node.find_resources(wanted.as_deref(), self.spec, cpus.len())?;
+            allocs.push(StepAlloc { node: node.alloc.node, cpus, tasks, end: None, gres, memory });
+        }
+        Ok(allocs)
+    }
+
+    /// Returns the generic resources that the step needs for itself on the node at `position` among its nodes, where it
+    /// has `tasks` tasks. `None` means that it shares the job's.
+    fn gres_wanted(&self, position: u32, node: &CandidateNode<'_>, tasks: u32) -> Option<Vec<GresRequest>> {
+        let spec = self.spec;
+        let mut wanted = spec.gres.clone();
+        // The first nodes get the remainder of a total that does not divide evenly.
+        let shares_of_totals =
+            map_counts(&spec.gres_total, |total| total / self.nodes + u32::from(position < total % self.nodes));
+        self.merge_gres_option(&mut wanted, shares_of_totals);
+        self.merge_gres_option(&mut wanted, map_counts(&spec.gres_per_task, |each| each.saturating_mul(tasks)));
+        if spec.no_gres || !wanted.is_empty() {
+            return Some(wanted);
+        }
+        let inherits = self.version >= version::SHRINKING && !spec.overlap && !node.alloc.gres.is_empty();
+        inherits.then(|| inherited_gres(self.job, node.alloc, tasks))
+    }
+
+    /// Adds the requests of one option to those of earlier options.
+    ///
+    /// Several options can name the same resource, as when `srun` inherits `--gpus` from its job and is given
+    /// `--gpus-per-task`. The largest request then counts. Before [`version::GPUS`], they are added up.
+    fn merge_gres_option(&self, wanted: &mut Vec<GresRequest>, option: impl Iterator<Item = GresRequest>) {
+        let earlier_count = if self.version < version::GPUS { 0 } else { wanted.len() };
+        for request in option {
+            let mut earlier = wanted[..earlier_count].iter_mut();
+            match earlier.find(|earlier| earlier.name == request.name && earlier.kind == request.kind) {
+                Some(earlier) => earlier.count = earlier.count.max(request.count),
+                None => wanted.push(request),
+            }
         }
     }
 }
 
 impl State {
-    /// What a step would get of the job's nodes. Before version 11 a step has one node.
+    /// Returns the resources that a new step of `job` gets on each of its nodes, under the rules of `version`.
     pub(crate) fn share_out(&self, job: &Job, spec: &StepSpec, version: u16) -> Result<Vec<StepAlloc>, NoStep> {
-        let first_only = version < version::ALLOCATIONS;
-        let has = job.run.as_ref().map_or(0, |run| run.allocs.len());
-        if first_only {
-            match spec.nodes.unwrap_or(has as u32) {
-                wanted if wanted as usize > has => return Err(NoStep::TooManyNodes),
-                wanted if wanted > 1 => return Err(NoStep::SeveralNodes),
-                _ => {}
+        let is_single_node = version < version::ALLOCATIONS;
+        if is_single_node {
+            let job_nodes = job.run.as_ref().map_or(0, |run| run.allocs.len());
+            let wanted = spec.nodes.map_or(job_nodes, |nodes| nodes as usize);
+            if wanted > job_nodes {
+                return Err(NoStep::TooManyNodes);
+            }
+            if wanted > 1 {
+                return Err(NoStep::SeveralNodes);
             }
         }
-        let mut places = self.places(job, spec)?;
-        if first_only {
-            places.truncate(1);
+        let mut candidates = self.candidate_nodes(job, spec)?;
+        if is_single_node {
+            candidates.truncate(1);
         }
-        let all = places.len() as u32;
-        if spec.nodes.is_some_and(|wanted| wanted > all) || all == 0 {
-            return Err(NoStep::TooManyNodes);
-        }
-        let is_new = version >= version::SHRINKING;
-        let nodes = spec.nodes.max(spec.nodes_max).unwrap_or(all).min(all).min(spec.ntasks.unwrap_or(u32::MAX)).max(1);
-        let by_default = nodes.saturating_mul(spec.ntasks_per_node.unwrap_or(1));
-        let tasks = spec.ntasks.unwrap_or(by_default).max(1);
-        let each = u64::from(spec.cpus_per_task.unwrap_or(1).max(1));
-        let room_up_to = |most: u32, cpus: u64| {
-            let room = if spec.overcommit { u32::MAX } else { u32::try_from(cpus / each).unwrap_or(u32::MAX) };
-            room.min(most)
-        };
-        // What would do if nothing else ran.
-        let fits = |most: &u32| {
-            let mut whole: Vec<u32> = places.iter().map(|place| room_up_to(*most, place.alloc.cpus.len())).collect();
-            whole.sort_unstable_by(|a, b| b.cmp(a));
-            whole.truncate(nodes as usize);
-            spread(&whole, tasks).is_some()
-        };
-        // A number of tasks goes before a number for each node.
-        let caps = [spec.ntasks_per_node.filter(|most| *most > 0).unwrap_or(u32::MAX)].into_iter();
-        let mut caps = caps.chain((is_new && spec.ntasks.is_some()).then_some(u32::MAX));
-        let most = caps.find(fits).ok_or(NoStep::TooManyCpus)?;
-        let room = |cpus: u64| room_up_to(most, cpus);
-        let gres_on = |at: u32, place: &Place<'_>, tasks: u32| {
-            let inherits = is_new && !spec.overlap && !place.alloc.gres.is_empty();
-            spec.gres_on(at, nodes, tasks, version).or_else(|| inherits.then(|| inherited(job, place.alloc, tasks)))
-        };
-        if nodes < all {
-            // The nodes that it names, then the first with room for a full share, then whatever is left in the job's order.
-            let share = tasks.div_ceil(nodes);
-            places.sort_by_key(|place| {
-                let too_few = place.free.is_empty() || room(place.free.len()) < share;
-                let given = || place.give(gres_on(0, place, share).as_deref(), spec, u64::from(share) * each);
-                (is_new && !place.is_named, too_few || given().is_err())
-            });
-            places.truncate(nodes as usize);
-            places.sort_by_key(|place| {
-                job.run.iter().flat_map(|run| &run.allocs).position(|a| a.node == place.alloc.node)
-            });
-        }
-        let rooms: Vec<u32> =
-            places.iter().map(|place| if place.free.is_empty() { 0 } else { room(place.free.len()) }).collect();
-        if rooms.contains(&0) {
-            return Err(NoStep::Busy);
-        }
-        let counts = spread(&rooms, tasks).ok_or(NoStep::Busy)?;
-        let share = |(at, (mut place, tasks)): (u32, (Place<'_>, u32))| {
-            let wanted = (u64::from(tasks) * each).clamp(1, place.alloc.cpus.len().max(1));
-            let cpus = if spec.exact { place.free.take_first(wanted) } else { std::mem::take(&mut place.free) };
-            let (gres, memory) = place.give(gres_on(at, &place, tasks).as_deref(), spec, cpus.len())?;
-            Ok(StepAlloc { node: place.alloc.node, cpus, tasks, end: None, gres, memory })
-        };
-        (0..).zip(places.into_iter().zip(counts).filter(|(_, tasks)| *tasks > 0)).map(share).collect()
+        let layout = StepLayout::new(job, spec, version, &candidates)?;
+        layout.choose_nodes(&mut candidates);
+        layout.allocate(candidates)
     }
 
-    /// The nodes that a step may use, in the job's order, with the CPUs that no other step has.
-    fn places<'a>(&self, job: &'a Job, spec: &StepSpec) -> Result<Vec<Place<'a>>, NoStep> {
+    /// Returns the nodes that a step may use, in the job's order.
+    fn candidate_nodes<'a>(&self, job: &'a Job, spec: &StepSpec) -> Result<Vec<CandidateNode<'a>>, NoStep> {
         let allocs = job.run.iter().flat_map(|run| &run.allocs);
-        let named: Vec<(&NodeAlloc, &str)> =
-            allocs.filter_map(|alloc| Some((alloc, self.node(alloc.node)?.name.as_str()))).collect();
-        if spec.node_list.iter().any(|wanted| !named.iter().any(|(_, name)| name == wanted)) {
+        let job_nodes: Vec<(&NodeAlloc, &String)> =
+            allocs.filter_map(|alloc| Some((alloc, &self.node(alloc.node)?.name))).collect();
+        if spec.node_list.iter().any(|wanted| !job_nodes.iter().any(|(_, name)| *name == wanted)) {
             return Err(NoStep::OtherNodes);
         }
-        let skip = spec.relative.unwrap_or(0) as usize;
-        let only = !spec.node_list.is_empty() && spec.nodes.is_none_or(|nodes| nodes as usize <= spec.node_list.len());
-        let may = |name: &str| {
-            !spec.exclude.iter().any(|one| one == name) && (!only || spec.node_list.iter().any(|one| one == name))
-        };
-        let mut places: Vec<Place<'a>> = Vec::new();
-        for (alloc, name) in named.into_iter().skip(skip).filter(|(_, name)| may(name)) {
-            let mut place = Place {
+        let only_named =
+            !spec.node_list.is_empty() && spec.nodes.is_none_or(|nodes| nodes as usize <= spec.node_list.len());
+        let mut candidates = Vec::new();
+        for (alloc, name) in job_nodes.into_iter().skip(spec.relative.unwrap_or(0) as usize) {
+            let is_named = spec.node_list.contains(name);
+            if spec.exclude.contains(name) || (only_named && !is_named) {
+                continue;
+            }
+            let mut candidate = CandidateNode {
                 alloc,
-                free: alloc.cpus.clone(),
-                gres: alloc.gres.clone(),
-                memory: (alloc.memory.0 > 0 || !self.settings().memory_uncounted).then_some(alloc.memory.0),
-                is_named: spec.node_list.iter().any(|one| one == name),
+                free_cpus: alloc.cpus.clone(),
+                free_gres: alloc.gres.clone(),
+                free_mib: (alloc.memory.0 > 0 || !self.settings().memory_uncounted).then_some(alloc.memory.0),
+                is_named,
             };
             if !spec.overlap {
                 let others = self.steps_of(job.id).filter(|step| step.is_live() && !step.overlap);
-                let here = others.flat_map(|step| &step.allocs).filter(|other| other.node == alloc.node);
-                here.filter(|other| other.end.is_none()).for_each(|other| {
-                    place.free.remove_all(&other.cpus);
-                    place.memory = place.memory.map(|free| free.saturating_sub(other.memory.unwrap_or_default().0));
-                    remove(&mut place.gres, other.gres.as_deref().unwrap_or_default());
-                });
+                for other in others.flat_map(|step| &step.allocs) {
+                    if other.node == alloc.node && other.end.is_none() {
+                        candidate.subtract(other);
+                    }
+                }
             }
-            places.push(place);
+            candidates.push(candidate);
         }
-        Ok(places)
+        Ok(candidates)
     }
 }
 
@@ -327,7 +445,7 @@ mod tests {
 
     #[test]
     fn nodes_get_as_many_tasks_as_their_neighbours_while_they_have_room() {
-        for (rooms, tasks, right) in [
+        for (rooms, tasks, expected) in [
             (&[4, 4][..], 3, Some(vec![2, 1])),
             (&[4, 1], 5, Some(vec![4, 1])),
             (&[1, 8, 8], 9, Some(vec![1, 4, 4])),
@@ -336,21 +454,21 @@ mod tests {
             (&[u32::MAX, u32::MAX], u32::MAX, Some(vec![2_147_483_648, 2_147_483_647])),
             (&[], 1, None),
         ] {
-            assert_eq!(spread(rooms, tasks), right, "{rooms:?} {tasks}");
+            assert_eq!(spread(rooms, tasks), expected, "{rooms:?} {tasks}");
         }
     }
 
     #[test]
     fn ranks_stand_in_order_on_each_node() {
         use Distribution::{Block, Cyclic, Plane};
-        for (counts, how, right) in [
+        for (counts, distribution, expected) in [
             (&[2, 1][..], Block, vec![vec![0, 1], vec![2]]),
             (&[2, 2], Cyclic, vec![vec![0, 2], vec![1, 3]]),
             (&[3, 1], Cyclic, vec![vec![0, 2, 3], vec![1]]),
             (&[4, 2], Plane(2), vec![vec![0, 1, 4, 5], vec![2, 3]]),
             (&[0, 2], Plane(0), vec![vec![], vec![0, 1]]),
         ] {
-            assert_eq!(ranks(counts, how), right, "{counts:?} {how:?}");
+            assert_eq!(ranks(counts, distribution), expected, "{counts:?} {distribution:?}");
         }
     }
 }

@@ -1,0 +1,132 @@
+//! Records why a job left its nodes, and writes the history of jobs and attempts that have ended.
+//!
+//! Throughout, `job` is a job after a change, and `ran` is the same job before it, when it still held resources.
+
+use super::{Applier, task_count};
+use crate::{
+    JobId, TimeMs,
+    history::{self, AttemptEnd, Forget},
+    job::{EndCause, Job, JobState},
+    moves::Left,
+    version,
+};
+
+// These texts tell a user why a job left its node. They are stored, so changing one needs a new version of entries.
+pub(super) const WHY_RETURNED: &str = "it returned to the machine from which it came";
+pub(super) const WHY_SLEPT: &str = "it was idle, and slept";
+pub(super) const WHY_TAKEN_BACK: &str = "its machine was taken back by the owner";
+pub(super) const WHY_NODE_LOST: &str = "its node was lost";
+
+impl Applier<'_> {
+    /// Updates [`Job::moved`] after a change of the job.
+    pub(super) fn update_move(&self, id: JobId, job: &mut Job, ran: Option<&Job>) {
+        if let Some(ran) = ran {
+            // If a node has reported the end, its report has supplied a more exact reason.
+            if self.version >= version::MOVES && self.ended_attempt.is_none() {
+                note_ordered_move(job, ran, self.now);
+            }
+            if self.version >= version::DEPARTURES
+                && let Some(moved) = &mut job.moved
+                && moved.attempt == ran.attempt
+            {
+                moved.loss = self.state.loss_of(ran);
+            }
+        }
+        if job.run.is_none()
+            && let Some(count) = self.state.step_counts.get(&id)
+            && let Some(moved) = &mut job.moved
+        {
+            moved.next_step = count.next;
+        }
+    }
+
+    /// Writes a record to the history if a change has ended the job or one of its attempts.
+    pub(super) fn record_history(&mut self, job: &Job, was_over: bool, ran: Option<&Job>) {
+        let reported = self.ended_attempt.take();
+        if job.is_over() && !was_over {
+            self.record_job_end(job);
+        } else if job.run.is_none()
+            && let Some(ran) = reported.as_deref().or(ran)
+        {
+            self.record_attempt_end(job, ran);
+        }
+    }
+
+    fn record_job_end(&mut self, job: &Job) {
+        let counts = &mut self.state.meta.jobs;
+        let count = match job.state {
+            JobState::Completed => &mut counts.completed,
+            JobState::Cancelled => &mut counts.cancelled,
+            _ => &mut counts.failed,
+        };
+        *count += job.array.as_ref().map_or(1, task_count);
+        let ended = job.ended.unwrap_or(self.now);
+        let steps = self.end_steps(job, job.state);
+        history::write(self.state, job, AttemptEnd::WithJob, ended, steps, self.mirror);
+    }
+
+    /// Records the last attempt of a job that has returned to the queue.
+    fn record_attempt_end(&mut self, job: &Job, ran: &Job) {
+        let was_requeued = ran.end_order.is_some_and(|order| matches!(order.cause, EndCause::Requeue { .. }));
+        let moved = job.moved.as_ref().filter(|moved| moved.attempt == ran.attempt);
+        let state = if ran.ended_by_preemption().is_some() { JobState::Preempted } else { ran.state };
+        let (end, step_state) = if state == JobState::Preempted {
+            (AttemptEnd::WithJob, JobState::Preempted)
+        } else if was_requeued || moved.is_some_and(|moved| moved.why != WHY_NODE_LOST) {
+            (AttemptEnd::Requeued, JobState::Cancelled)
+        } else {
+            (AttemptEnd::NodeFail, JobState::Cancelled)
+        };
+        let steps = self.end_steps(ran, step_state);
+        let ended = ran.ended.unwrap_or(self.now);
+        let reason_text = match moved {
+            Some(moved) => Some(moved.summary()),
+            None => describe_unnoted_move(job, ran, end, ended),
+        };
+        let attempt = Job { reason_text, state, ended: Some(ended), ..ran.clone() };
+        history::write(self.state, &attempt, end, ended, steps, self.mirror);
+    }
+
+    /// Deletes records from the history, and returns how many were named.
+    pub(super) fn forget_history(&mut self, records: &[Forget]) -> u32 {
+        for record in records {
+            history::forget(self.state, record, self.mirror);
+        }
+        u32::try_from(records.len()).unwrap_or(u32::MAX)
+    }
+}
+
+/// Notes why a job leaves its nodes, if this change is the one that sends it back to the queue.
+fn note_ordered_move(job: &mut Job, ran: &Job, now: TimeMs) {
+    if ran.end_order.is_some() || !(job.is_requeuing() || job.state == JobState::Pending) {
+        return;
+    }
+    let why_preempted = job.ended_by_preemption().map(|preemption| preemption.why());
+    let why = match job.end_order.map(|order| order.cause) {
+        Some(EndCause::Requeue { .. }) if let Some(why) = &why_preempted => why,
+        Some(EndCause::Requeue { .. }) if job.checkpoint.is_none() => {
+            // As in Slurm, a requeue that somebody asked for is not explained.
+            job.moved = None;
+            return;
+        }
+        Some(EndCause::Requeue { .. }) => "it was sent back with gpun restore",
+        // Another component of a heterogeneous job was the first to end.
+        _ if ran.is_departing() => WHY_TAKEN_BACK,
+        _ => WHY_NODE_LOST,
+    };
+    job.note_move(ran, Left::Unsaved, (why, ""), now);
+}
+
+/// Says why an attempt without a [`crate::moves::Move`] left its node, and how much work that cost.
+fn describe_unnoted_move(job: &Job, ran: &Job, end: AttemptEnd, ended: TimeMs) -> Option<String> {
+    let why = match (ran.state, end) {
+        (JobState::Preempted, _) if ran.returns => WHY_RETURNED,
+        (JobState::Preempted, _) => WHY_TAKEN_BACK,
+        (_, AttemptEnd::NodeFail) => WHY_NODE_LOST,
+        _ => return None,
+    };
+    let placed = ran.run.as_ref()?.placed;
+    let lost_since = job.checkpoint.as_ref().map_or(placed, |saved| saved.at.max(placed));
+    let lost_s = ended.0.saturating_sub(lost_since.0) / 1000;
+    Some(format!("{why}; {lost_s} s of its work lost"))
+}
