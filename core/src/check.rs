@@ -99,7 +99,7 @@ impl State {
             }
         }
         match self.step_counts.keys().find(|id| self.job_with_steps(**id).is_none()) {
-            Some(job) => Err(Broken::Job { job: *job, what: "counts steps without a run" }),
+            Some(job) => Err(Broken::Job { job: *job, what: "has a step counter but is not running" }),
             None => Ok(()),
         }
     }
@@ -120,18 +120,18 @@ impl State {
         exclusive_cpus: &mut BTreeMap<(JobId, NodeId), IndexSet>,
     ) -> Option<&'static str> {
         let Some(run) = self.job_with_steps(job).and_then(|job| job.run.as_ref()) else {
-            return Some("a step of a job that does not run");
+            return Some("has a step but is not running");
         };
         if step.number != number {
-            return Some("a step under another's number");
+            return Some("a step is stored under another number");
         }
         if self.step_counts.get(&job).is_some_and(|count| count.next <= number) {
-            return Some("a step with a number that was not given out");
+            return Some("a step has a number that was not assigned");
         }
         for alloc in step.allocs.iter().filter(|alloc| alloc.end.is_none()) {
             let job_alloc = run.allocs.iter().find(|held| held.node == alloc.node);
             if !job_alloc.is_some_and(|held| held.cpus.contains_all(&alloc.cpus)) {
-                return Some("a step has more than its job");
+                return Some("a step has resources that its job does not have");
             }
             if step.overlap || !step.is_live() {
                 continue;
@@ -201,10 +201,10 @@ fn add_disjoint(taken: &mut Taken, job: &Job, alloc: &NodeAlloc) -> Result<(), B
 /// Says what is wrong with the reservation that is stored under `name`, if anything.
 fn reservation_fault(name: &str, reservation: &Reservation) -> Option<&'static str> {
     first_broken([
-        ("stands under another name", reservation.name == name),
+        ("is stored under another name", reservation.name == name),
         ("ends before it starts", reservation.start < reservation.end),
         ("has no nodes", !reservation.nodes.is_empty()),
-        ("is for nobody", !reservation.uids.is_empty() || !reservation.accounts.is_empty()),
+        ("has no users or accounts", !reservation.uids.is_empty() || !reservation.accounts.is_empty()),
     ])
 }
 
@@ -226,37 +226,40 @@ fn check_job(state: &State, id: JobId, job: &Job) -> Result<(), Broken> {
     let held = job.hold != Hold::None;
     let pending = job.state == JobState::Pending;
     let rules = [
-        ("stands under another number", job.id == id),
-        ("has a number that was not given out", id < state.meta.next_job),
+        ("is stored under another id", job.id == id),
+        ("has an id that was not assigned", id < state.meta.next_job),
         (
-            "runs without a place",
+            "is running without resources",
             !matches!(job.state, JobState::Running | JobState::Suspended) || job.holds_resources(),
         ),
         (
-            "is suspended without a moment, or has one without",
+            "has a state that disagrees with its suspension time",
             job.state.is_final()
                 || (job.state == JobState::Suspended)
                     == job.suspension.is_some_and(|suspension| suspension.since.is_some()),
         ),
         ("runs on CPUs that it has lent", job.state != JobState::Running || !job.lends_cpus()),
-        ("waits with a place", !pending || !job.holds_resources()),
-        ("is final without an end time", job.state.is_final() == job.ended.is_some()),
-        ("is held with a priority, or open without", !pending || held == (job.priority == 0)),
+        ("is pending but holds resources", !pending || !job.holds_resources()),
+        ("has a state that disagrees with its end time", job.state.is_final() == job.ended.is_some()),
+        ("has a hold that disagrees with its priority", !pending || held == (job.priority == 0)),
         ("has a run but no attempt", job.run.is_none() || job.attempt.0 > 0),
-        ("is ordered to end without a place", job.end_order.is_none() || job.holds_resources()),
+        ("is ordered to end but holds no resources", job.end_order.is_none() || job.holds_resources()),
         (
             "has ended, and its nodes were not told",
             !job.is_completing() || job.end_order.is_some() || job.is_returning(),
         ),
-        ("has a place on no node", !job.holds_resources() || !job.has_containers() || awaits_a_node(state, job)),
-        ("runs before what it waits for", !job.holds_resources() || job.dependency.is_none()),
         (
-            "waits for others without a condition",
+            "holds resources but has no part left on any node",
+            !job.holds_resources() || !job.has_containers() || awaits_a_node(state, job),
+        ),
+        ("holds resources while it has a dependency", !job.holds_resources() || job.dependency.is_none()),
+        (
+            "has a dependency without conditions",
             job.dependency.as_ref().is_none_or(|dependency| !dependency.conditions.is_empty()),
         ),
         ("is an empty array", !matches!(&job.array, Some(ArrayRole::Waiting { tasks }) if tasks.is_empty())),
         (
-            "is a whole array with a place",
+            "is a waiting array but holds resources",
             !matches!(&job.array, Some(ArrayRole::Waiting { .. })) || !job.holds_resources(),
         ),
     ];

@@ -14,7 +14,7 @@ use crate::{
     view::{JobView, shown},
 };
 
-/// One attempt of a job.
+/// The record of one attempt of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Record {
@@ -154,7 +154,7 @@ pub enum AttemptEnd {
     NodeFail,
 }
 
-/// One step of an attempt.
+/// The record of one step of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct StepRecord {
@@ -309,7 +309,7 @@ pub struct Forget {
     /// The digests of the job's script, its environment and the long parts of its request.
     #[n(2)]
     pub uses: Vec<Digest>,
-    /// Those of `uses` that no other record refers to.
+    /// The digests in `uses` that no other record refers to.
     #[n(3)]
     pub last_uses: Vec<Digest>,
     /// The array that the job was a task of.

@@ -77,7 +77,7 @@ impl Tres {
     }
 }
 
-/// What a limit restricts.
+/// The quantity that a limit restricts.
 ///
 /// Rules that begin with `Grp` apply to all jobs of an association and those below it together, or to all jobs of a
 /// quality of service. Rules that end in `Min` are in minutes. An accruing job is one whose age raises its priority.

@@ -5,7 +5,7 @@ use minicbor::{Decode, Encode};
 use super::limit::Limits;
 use crate::id::QosId;
 
-/// What happens to a job when it is preempted.
+/// The way in which a job is preempted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(index_only)]
 pub enum PreemptMode {
@@ -64,10 +64,10 @@ pub enum QosFlag {
     /// Jobs must name a reservation.
     #[n(7)]
     RequiresReservation,
-    /// Its usage never decays.
+    /// The usage of its jobs never decays.
     #[n(8)]
     NoDecay,
-    /// Its limits are in percent of the cluster.
+    /// The limits are percentages of the cluster.
     #[n(9)]
     Relative,
     /// The usage factor counts at submission too.
@@ -95,7 +95,7 @@ pub struct Qos {
     /// The qualities of service whose jobs may be preempted by jobs of this one, sorted.
     #[cbor(n(5), default, skip_if = "Vec::is_empty")]
     pub preempt: Vec<QosId>,
-    /// What happens to its jobs when they are preempted.
+    /// The way in which its jobs are preempted.
     #[cbor(n(6), default)]
     pub preempt_mode: PreemptMode,
     /// Its jobs are not preempted until they have run for this many seconds.

@@ -51,11 +51,10 @@ impl Applier<'_> {
         let open: Vec<_> = self.state.preempted().filter_map(|job| Some((job.id, job.preempted?))).collect();
         for (id, preemption) in open {
             match preemption.mode {
+                PreemptMode::Suspend if self.state.awaits_preemptor(&preemption, self.now) => {}
                 PreemptMode::Suspend => {
-                    if !self.state.awaits_preemptor(&preemption, self.now) {
-                        // This is refused while other jobs have its CPUs. It is tried again after each entry.
-                        let _ = self.resume(id);
-                    }
+                    // This is refused while other jobs have its CPUs. It is tried again after each entry.
+                    let _ = self.resume(id);
                 }
                 _ if preemption.due() <= self.now => self.end_preempted(id),
                 _ => {}

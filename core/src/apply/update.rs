@@ -51,7 +51,7 @@ impl Applier<'_> {
         if let Some(end) = change.end_time {
             changed.make_mut().time_limit = job.limit_to_end_at(end.max(self.now)).ok_or(Refusal::NotRunning)?;
         }
-        if change.time_min.is_some() && changed.spec.time_min.is_some_and(|least| least > changed.time_limit) {
+        if change.time_min.is_some() && changed.spec.time_min.is_some_and(|time_min| time_min > changed.time_limit) {
             return Err(Refusal::TimeMin);
         }
         self.readmit(job, changed.make_mut(), change, who)?;
@@ -110,6 +110,7 @@ impl Applier<'_> {
 }
 
 impl JobChange {
+    /// Returns whether the change touches anything that decides on which nodes or in which partition the job fits.
     fn affects_placement(&self) -> bool {
         needs_pending(self) || resizes(self) || self.time_limit.is_some() || self.account.is_some()
     }

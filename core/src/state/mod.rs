@@ -44,7 +44,7 @@ pub struct QueueKey {
 pub struct ArrayCounts {
     /// Tasks that are not over, or whose files have not been delivered.
     pub open: u64,
-    /// Those of the open tasks that wait to start.
+    /// The open tasks that wait to start.
     pub pending: u64,
 }
 

@@ -176,7 +176,7 @@ impl StepPartEnd {
     }
 }
 
-/// One step of the current attempt of a job.
+/// A step of the current attempt of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Step {
