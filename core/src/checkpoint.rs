@@ -1,4 +1,6 @@
-//! Checkpoints: a job's processes as they were at one moment, kept in the vault, from which another node can let them go on.
+//! Checkpoints: snapshots of a job's processes, from which another node can continue the job.
+//!
+//! The data is in the vault. The state holds only the descriptions of a job's last two checkpoints.
 
 use minicbor::{Decode, Encode};
 
@@ -7,99 +9,100 @@ use crate::{Digest, IndexSet, NodeId, TimeMs, gpu::Saved, step::Step};
 #[doc(hidden)]
 pub use crate::former::TakenBack;
 
-/// Restores of one checkpoint that may fail before the job starts from its beginning.
+/// After this many failed restores a checkpoint is dropped. The job then uses the previous one, or starts from its
+/// beginning.
 pub const RESTORES_MAX: u32 = 2;
 
-/// Most characters of why a job could not be saved.
+/// The most characters that are kept of the reason why a job could not be saved.
 pub const WHY_MAX: usize = 256;
 
-/// Steps that a checkpoint may hold. A job with more is told to end.
+/// The most steps that a checkpoint may hold. A job with more is told to end instead.
 pub const STEPS_MAX: usize = 64;
 
-/// The last checkpoint of a job.
+/// The description of one checkpoint of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Checkpoint {
-    /// Its list of contents in the vault.
+    /// The digest of the checkpoint's list of contents in the vault.
     #[n(0)]
     pub manifest: Digest,
-    /// When it was taken, by the node's clock.
+    /// When the checkpoint was taken, by the node's clock.
     #[n(1)]
     pub at: TimeMs,
-    /// How long the job had run by then, over all nodes, in seconds.
+    /// The job's run time until then. A node reports that of its own run, and the controller adds the earlier runs.
     #[n(2)]
     pub ran_s: u64,
-    /// What it holds, in bytes.
+    /// The size of the checkpoint's contents.
     #[n(3)]
     pub bytes: u64,
-    /// Where it was taken, as the controller knows it.
+    /// The node that took the checkpoint. The controller fills this in.
     #[n(4)]
     pub node: Option<NodeId>,
-    /// Restores that failed.
+    /// The number of failed restores. See [`RESTORES_MAX`].
     #[cbor(n(5), default)]
     pub failed: u32,
-    /// The numbers of the steps whose tasks are in it.
+    /// The numbers of the steps whose tasks are in the checkpoint.
     #[cbor(n(6), default, skip_if = "Vec::is_empty")]
     pub steps: Vec<u32>,
-    /// These steps, as the controller knew them.
+    /// The controller's records of these steps.
     #[cbor(n(7), default, skip_if = "Vec::is_empty")]
     pub kept: Vec<Step>,
-    /// The one before, in case that this one is damaged.
+    /// The previous checkpoint, which is used if this one is damaged.
     #[n(8)]
     pub before: Option<Box<Checkpoint>>,
-    /// [`crate::node::Inventory::processor`] of its node: the program may use all of it.
+    /// The [`crate::node::Inventory::processor`] of that node. The saved programs may use any of these capabilities.
     #[cbor(n(9), default, skip_if = "Vec::is_empty")]
     pub processor: Vec<String>,
-    /// The GPUs that its CUDA programs need; none if it has no such program.
+    /// The GPUs that the saved CUDA programs need. `None` if there is no such program.
     #[n(10)]
     pub gpus: Option<Saved>,
-    /// How long it took until it was in the vault, in milliseconds.
+    /// The time that it took to store the checkpoint in the vault.
     #[n(11)]
     pub took_ms: Option<u64>,
 }
 
 impl Checkpoint {
-    /// That many before this one.
+    /// Returns the checkpoint that is `count` steps older than this one, if it is still kept.
     pub fn back(&self, count: u32) -> Option<&Self> {
         match count {
             0 => Some(self),
-            more => self.before.as_ref()?.back(more - 1),
+            _ => self.before.as_ref()?.back(count - 1),
         }
     }
 }
 
-/// What a job says of its checkpoints.
+/// The checkpoint options of a job or a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Wanted {
-    /// One is taken so often, in seconds; 0: at no fixed interval.
+    /// The interval between checkpoints. 0 means that there is no fixed interval.
     #[cbor(n(0), default)]
     pub every_s: u64,
-    /// None is taken: the job saves its work itself when it is told to end.
+    /// If true, no checkpoints are taken: the job saves its own work when it is told to end.
     #[cbor(n(1), default)]
     pub by_itself: bool,
-    /// Without `every_s`: whether they are taken at a computed interval. If not given, [`crate::interval`] decides.
+    /// Whether checkpoints are taken at a computed interval if `every_s` is 0. `None` lets [`crate::interval`] decide.
     #[n(2)]
     pub timed: Option<bool>,
 }
 
-/// The owner of a machine has it for himself.
+/// A node's notice that its owner has taken back the machine or some of its GPUs.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct EvictionNotice {
-    /// Since when, by the node's clock.
+    /// When the owner did so, by the node's clock.
     #[n(0)]
     pub since: TimeMs,
-    /// Until when; none: until it is lent again.
+    /// `None` means until the owner lends the machine again.
     #[n(1)]
     pub until: Option<TimeMs>,
-    /// Who said so, on that machine.
+    /// The user who gave the order, by the uid on that machine.
     #[n(2)]
     pub uid: u32,
-    /// Why.
+    /// The reason may be empty.
     #[n(3)]
     pub reason: String,
-    /// Positions of the GPUs that the owner has taken; empty: the whole machine.
+    /// The positions of the GPUs that were taken back. Empty means the whole machine.
     #[cbor(n(4), default, skip_if = "IndexSet::is_empty")]
     pub gpus: IndexSet,
 }

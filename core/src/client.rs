@@ -1,7 +1,7 @@
-//! Allocations without a script: who holds one, and what ends it.
+//! Allocations without a batch script.
 //!
-//! `srun` and `salloc` outside of a job get nodes on which containers wait for steps. Such a job lives as long as its client
-//! does: the controller cancels it when the client is gone.
+//! Outside of a job, `srun` and `salloc` get nodes on which containers wait for steps. Such a job lasts as long as its
+//! client: the controller cancels it when the client has disappeared.
 
 use minicbor::{Decode, Encode};
 
@@ -11,34 +11,34 @@ use crate::{
     unit::TimeMs,
 };
 
-/// Who holds an allocation.
+/// The kind of client that holds an allocation, which decides how the allocation ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Client {
-    /// `srun`: it ends with its first step.
+    /// The allocation ends with its first step.
     #[n(0)]
     Srun,
-    /// `salloc`: it ends when the client says so.
+    /// The allocation ends when the client finishes it.
     #[n(1)]
     Salloc,
-    /// Nobody, as after `salloc --no-shell`: it ends when somebody cancels it.
+    /// No client holds the allocation, as after `salloc --no-shell`. It lasts until it is cancelled.
     #[n(2)]
     Nobody,
 }
 
 impl Job {
-    /// True if the job lives only as long as its client.
+    /// Returns true if the job must be cancelled when its client disappears.
     pub fn needs_client(&self) -> bool {
-        // Later components live as long as the first.
+        // Later components of a heterogeneous job end with the first.
         self.runs_script() && matches!(self.spec.client, Some(Client::Srun | Client::Salloc)) && !self.state.is_final()
     }
 
-    /// True if a batch script runs on the first node.
+    /// Returns true if a batch script runs on the job's first node.
     pub fn has_batch_script(&self) -> bool {
         self.runs_script() && self.spec.client.is_none()
     }
 
-    /// Ends an allocation with the exit status of what it was made for.
+    /// Ends an allocation with the exit status of the command that its client ran.
     pub(crate) fn end_for_client(&mut self, now: TimeMs, state: JobState, exit: ExitStatus) {
         self.exit = exit;
         self.state = state;
@@ -54,7 +54,7 @@ impl Job {
 }
 
 impl State {
-    /// Allocations that live only as long as their clients, by number.
+    /// Returns the jobs for which [`Job::needs_client`] is true, in the order of their ids.
     pub fn held_by_clients(&self) -> impl Iterator<Item = &Shared<Job>> {
         self.derived.held_by_clients.iter().filter_map(|id| self.jobs.get(id))
     }

@@ -1,6 +1,6 @@
-//! What may change the state: log entries and the commands in them.
+//! Log entries and the commands in them, which are the only way to change the state.
 //!
-//! Entries are kept for ever and replayed by later versions: fields and variants are added, each with a new number, and never
+//! Later versions replay stored entries. So fields and variants are only added, each with a new number, and are never
 //! changed or reused (ADR 0002).
 
 use minicbor::{Decode, Encode};
@@ -22,41 +22,41 @@ use crate::{
     step::NewStep,
 };
 
-/// The version that this build writes into entries once all members read it ([`Command::lower_to`]). Readers take any version up to their own.
-/// [`crate::version`] says what changed with each.
+/// The newest entry version that this build can apply. [`crate::version`] lists what each version changed.
 ///
-/// Whatever an older build could not decode, or would apply otherwise, needs a new version: that is how the older build knows to stop.
+/// The leader writes it once all members can read it, and uses [`Command::lower_to`] until then. Anything that an older
+/// build could not decode, or would apply differently, needs a new version: that is how the older build knows that it
+/// must stop.
 pub const ENTRY_VERSION: u16 = crate::version::CALLERS;
 
 /// One entry of the replicated log: a batch of commands with the leader's time.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub struct Entry {
-    /// Version of the commands' meaning.
+    /// The version whose rules apply to the commands.
     #[n(0)]
     pub version: u16,
-    /// The leader's clock. `apply` never lets time run backwards.
+    /// The time by the leader's clock. A stamp that is behind the state's time does not set it back.
     #[n(1)]
     pub stamp: TimeMs,
-    /// Applied in this order; each has its own outcome.
+    /// The commands are applied in this order, and each has its own outcome.
     #[n(2)]
     pub commands: Vec<Command>,
 }
 
 impl Entry {
-    /// The version of an encoded entry, also of one whose commands this build cannot decode.
+    /// Reads the version of an encoded entry, even if this build cannot decode its commands.
     pub fn version_of(bytes: &[u8]) -> Option<u16> {
         let mut decoder = minicbor::Decoder::new(bytes);
-        decoder.array().and_then(|_| decoder.u16()).ok()
+        decoder.array().ok()?;
+        decoder.u16().ok()
     }
 }
 
-/// A caller, as the kernel or a signature told the controller; never from a request's body.
+/// The user who makes a call. It comes from the kernel or from a signature, never from the body of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Identity {
-    /// User id.
     #[n(0)]
     pub uid: u32,
-    /// Primary group id.
     #[n(1)]
     pub gid: u32,
 }
@@ -75,68 +75,65 @@ impl Default for Identity {
     }
 }
 
-/// Bytes kept by digest.
+/// A content-addressed byte string, such as a script or an environment.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Blob {
-    /// BLAKE3 of `bytes`; the proposer computed it.
+    /// The BLAKE3 digest of `bytes`, as computed by the proposer.
     #[n(0)]
     pub digest: Digest,
-    /// The bytes.
     #[cbor(n(1), with = "minicbor::bytes")]
     pub bytes: Vec<u8>,
 }
 
-/// A submission.
+/// The submission of a job, an array or a heterogeneous job.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
 #[cbor(map)]
 pub struct Submit {
-    /// Makes a repeated submission one job.
+    /// A repeated submission with the same id returns the same job.
     #[n(0)]
     pub request: RequestId,
-    /// The submitter.
     #[n(1)]
     pub owner: Owner,
-    /// What is asked for.
     #[n(2)]
     pub spec: JobSpec,
-    /// The batch script.
+    /// The digest of the batch script.
     #[n(3)]
     pub script: Digest,
-    /// The environment.
+    /// The digest of the environment.
     #[n(4)]
     pub environment: Digest,
     /// The bytes of `script`, `environment` and [`JobSpec::long`], without those that the proposer saw in the state.
     #[cbor(n(5), default, skip_if = "Vec::is_empty")]
     pub blobs: Vec<Blob>,
-    /// Further components of a heterogeneous job; `spec` is the first.
+    /// The further components of a heterogeneous job, of which `spec` is the first.
     #[cbor(n(6), default, skip_if = "Vec::is_empty")]
     pub components: Vec<JobSpec>,
-    /// Uid of the submitter, where that is not the owner: root may submit for others.
+    /// The submitter's uid if that is not the owner's. Root may submit for other users.
     #[n(7)]
     pub submitter: Option<u32>,
 }
 
 pub use crate::job_ref::JobRef;
 
-/// Start a job on these nodes, as planned on an older state.
+/// The planner's decision to start a job on certain nodes.
+///
+/// The state may have changed since the plan was made, so `apply` checks the placement again.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Placement {
-    /// The job or array.
     #[n(0)]
     pub job: JobId,
-    /// The task of an array that waits in one record.
+    /// The task to start, if `job` is the shared record of an array's waiting tasks.
     #[n(1)]
     pub task: Option<u32>,
-    /// The attempt that the plan saw; another one refuses the placement.
+    /// The job's attempt when the plan was made. The placement is refused if that has changed.
     #[n(2)]
     pub seen_attempt: Attempt,
-    /// The partition.
     #[n(3)]
     pub partition: String,
-    /// Node by node; the batch script runs on the first.
+    /// The resources on each node. The batch script runs on the first.
     #[n(4)]
     pub allocs: Vec<NodeAlloc>,
-    /// With this limit of the run time, lower than what was asked for: so it starts earlier.
+    /// A time limit below the requested one, with which the job can start earlier.
     #[n(5)]
     pub time_limit: Option<TimeLimit>,
     /// The priority that the plan computed.
@@ -144,408 +141,372 @@ pub struct Placement {
     pub priority: Option<u32>,
 }
 
-/// Let running jobs give way to a waiting one, as planned on an older state.
+/// The planner's decision to preempt running jobs for a pending one. `apply` checks it again, and preempts all or none.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Preempt {
-    /// The waiting job.
+    /// The pending job.
     #[n(0)]
     pub job: JobId,
-    /// Where it is to run.
+    /// The partition in which the pending job will run.
     #[n(1)]
     pub partition: String,
-    /// Each with the attempt that the plan saw, and the node that is needed of it.
+    /// Each victim with its attempt when the plan was made, and the node on which its resources are needed.
     #[n(2)]
     pub victims: Vec<(JobId, Attempt, NodeId)>,
 }
 
-/// What a node says of one attempt.
+/// A node's report about one attempt of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct JobReport {
-    /// The job.
     #[n(0)]
     pub job: JobId,
-    /// The attempt.
     #[n(1)]
     pub attempt: Attempt,
-    /// What happened.
     #[n(2)]
     pub event: JobEvent,
 }
 
 impl JobReport {
-    /// Brings its times from the node's clock to another that is ahead of it by so much.
+    /// Converts the report's times from the node's clock to a clock that is `ms` milliseconds ahead of it.
     pub fn set_ahead(&mut self, ms: i64) {
-        let set = |at: &mut TimeMs| at.0 = at.0.saturating_add_signed(ms);
         match &mut self.event {
-            JobEvent::Launched { at } | JobEvent::Launching { at } => set(at),
+            JobEvent::Launched { at } | JobEvent::Launching { at } => shift(at, ms),
             JobEvent::Ended(ended) => {
-                set(&mut ended.at);
-                ended.checkpoint.iter_mut().for_each(|saved| set(&mut saved.at));
+                shift(&mut ended.at, ms);
+                if let Some(checkpoint) = &mut ended.checkpoint {
+                    shift(&mut checkpoint.at, ms);
+                }
             }
-            JobEvent::StepEnded(ended) => set(&mut ended.at),
-            JobEvent::Saved(saved) => set(&mut saved.at),
+            JobEvent::StepEnded(ended) => shift(&mut ended.at, ms),
+            JobEvent::Saved(checkpoint) => shift(&mut checkpoint.at, ms),
             JobEvent::NotSaved { .. } | JobEvent::Idle | JobEvent::Leaving { .. } => {}
         }
     }
 }
 
-/// What happened to an attempt.
+fn shift(time: &mut TimeMs, ms: i64) {
+    time.0 = time.0.saturating_add_signed(ms);
+}
+
+/// An event in an attempt on one node. Its times are by that node's clock until [`JobReport::set_ahead`] converts them.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum JobEvent {
-    /// The script runs.
+    /// The container has started, and on the first node the script with it.
     #[n(0)]
     Launched {
-        /// When, by the node's clock.
         #[n(0)]
         at: TimeMs,
     },
-    /// It ended and nothing of it is left on the node.
+    /// The attempt has ended on this node, and nothing of it is left there.
     #[n(1)]
     Ended(#[n(0)] Ended),
-    /// A step ended and none of its tasks is left.
+    /// A step has ended on this node, and none of its tasks is left there.
     #[n(2)]
     StepEnded(#[n(0)] StepEnded),
-    /// The container is being made, and that takes a while.
+    /// The container is being created, and that takes a while.
     #[n(3)]
     Launching {
-        /// Since when, by the node's clock.
         #[n(0)]
         at: TimeMs,
     },
-    /// It runs on, and could go on from here.
+    /// The node has taken a checkpoint, and the job keeps running.
     #[n(4)]
     Saved(#[n(0)] Checkpoint),
-    /// It runs on, and could not be saved.
+    /// A checkpoint has failed, and the job keeps running.
     #[n(5)]
     NotSaved {
-        /// Why, for its user.
+        /// The reason, which is shown to the job's user.
         #[n(0)]
         why: String,
     },
-    /// It is a session, and has had no step and done no work for as long as [`crate::desired::DesiredJob::idle_s`] says.
+    /// A session has had no step and done no work for [`crate::desired::DesiredJob::idle_s`].
     #[n(6)]
     Idle,
-    /// This node sends away a job that has other parts. See [`crate::desired::DesiredJob::departs_after_s`].
+    /// The node is sending away a job that has other parts. See [`crate::desired::DesiredJob::departs_after_s`].
     #[n(7)]
     Leaving {
-        /// The time that this node can leave between the job's warning and SIGTERM, in seconds.
+        /// The time that this node can allow between the job's warning and SIGTERM.
         #[n(0)]
         warning_s: u64,
     },
 }
 
-/// How a step ended.
+/// A node's report of the end of a step.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct StepEnded {
-    /// Its number.
+    /// The step's number within its job.
     #[n(0)]
     pub step: u32,
-    /// When, by the node's clock.
     #[n(1)]
     pub at: TimeMs,
-    /// The greatest exit of its tasks.
+    /// The greatest exit status of the step's tasks.
     #[n(2)]
     pub exit: ExitStatus,
-    /// What its tasks used; the peak of memory is of one task.
+    /// The usage of the step's tasks. The peak of memory is that of a single task.
     #[n(3)]
     pub usage: Usage,
-    /// It was ended from outside.
+    /// Whether the step was ended from outside.
     #[cbor(n(4), default)]
     pub cancelled: bool,
-    /// The kernel killed a task for want of memory.
+    /// Whether the kernel killed a task because memory ran out.
     #[cbor(n(5), default)]
     pub oom: bool,
-    /// How long it ran, whatever the clocks did meanwhile.
+    /// The step's duration, measured so that setting a clock does not affect it.
     #[n(6)]
     pub ran_ms: Option<u64>,
-    /// It reached its own time limit.
+    /// Whether the step reached its own time limit.
     #[cbor(n(7), default)]
     pub timed_out: bool,
 }
 
-/// How an attempt ended.
+/// A node's report of the end of its part of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Ended {
-    /// When, by the node's clock.
     #[n(0)]
     pub at: TimeMs,
-    /// What made it end.
     #[n(1)]
     pub how: EndedHow,
-    /// The script's exit.
+    /// The exit status of the script.
     #[n(2)]
     pub exit: ExitStatus,
-    /// More in words.
+    /// Details for the user, which become [`crate::job::Job::reason_text`].
     #[n(3)]
     pub text: Option<String>,
-    /// What it used.
     #[n(4)]
     pub usage: Usage,
-    /// The node takes no more jobs until somebody looked at it, and why.
+    /// If set, the node drains itself with this reason until an operator resumes it.
     #[n(5)]
     pub drain: Option<String>,
-    /// From which it can go on elsewhere.
+    /// The checkpoint from which the job can continue on another node.
     #[n(6)]
     pub checkpoint: Option<Checkpoint>,
-    /// How long it ran, whatever the clocks did meanwhile.
+    /// The part's duration, measured so that setting a clock does not affect it.
     #[n(7)]
     pub ran_ms: Option<u64>,
 }
 
-/// What made an attempt end.
+/// The cause of the end of an attempt on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum EndedHow {
-    /// By itself, or by a signal that its user sent.
+    /// The script exited, or was ended by a signal that its user sent.
     #[n(0)]
     Exited,
-    /// At its time limit, by the node.
+    /// The node ended the job at its time limit.
     #[n(1)]
     TimeLimit,
-    /// By the kernel, over its memory.
+    /// The kernel killed the job because it exceeded its memory.
     #[n(2)]
     OutOfMemory,
-    /// It never started, and would not on another try: a missing image, a refused mount.
+    /// The job never started, and another try would fail too, as with a missing image or a refused mount.
     #[n(3)]
     LaunchFailed,
-    /// Lost through no fault of its own: the supervisor or the runtime died.
+    /// The job was lost through no fault of its own, because the supervisor or the runtime died.
     #[n(4)]
     Lost,
-    /// Ended because the controller wished it.
+    /// The node ended the job on the controller's order.
     #[n(5)]
     Ordered,
-    /// Ended because the machine's owner took it back.
+    /// The node sent the job away: because its owner took the machine back, or to let the job move, sleep or be
+    /// preempted.
     #[n(6)]
     Released,
-    /// It could not go on from its checkpoint.
+    /// The job could not be restored from its checkpoint.
     #[n(7)]
     RestoreFailed,
-    /// It never started: the number of its user is another person's on that node.
+    /// The job never started, because its user's uid belongs to another person on that node.
     #[n(8)]
     OtherUser,
-    /// It did not go back to its checkpoint: files that it writes to do not fit that any more, or any earlier one.
+    /// The job was not restored, because files that it writes to no longer match this checkpoint or any earlier one.
     #[n(9)]
     FilesChanged,
-    /// Ended because the GPU's driver failed to save a program of it, which is lost by that.
+    /// The GPU driver failed to save a program of the job, which destroyed that program.
     #[n(10)]
     GpuUnsavable,
-    /// Ended because one of its GPUs failed.
+    /// A GPU of the job failed.
     #[n(11)]
     GpuFailed,
 }
 
-/// A change that someone asks for.
+/// A change that a caller requests, and whose permission [`crate::authz`] checks.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub enum Act {
-    /// End jobs for good.
+    /// Cancels jobs.
     #[n(0)]
     Cancel(#[n(0)] JobRef),
-    /// Send a signal to running jobs.
+    /// Sends a signal to running jobs.
     #[n(1)]
     Signal {
-        /// Which.
         #[n(0)]
         jobs: JobRef,
-        /// Signal number.
         #[n(1)]
         signal: i32,
-        /// To whom.
         #[n(2)]
         scope: SignalScope,
     },
-    /// Keep pending jobs from starting.
+    /// Keeps pending jobs from starting.
     #[n(2)]
     Hold {
-        /// Which.
         #[n(0)]
         jobs: JobRef,
-        /// As the job's user would, though an operator does it (`uhold`).
+        /// If true, an operator's hold counts as the user's, who may then release it (`scontrol uhold`).
         #[n(1)]
         as_user: bool,
     },
-    /// Let held jobs start.
+    /// Releases held jobs.
     #[n(3)]
     Release(#[n(0)] JobRef),
-    /// Put running or ended jobs back into the queue.
+    /// Puts running or ended jobs back into the queue.
     #[n(4)]
     Requeue {
-        /// Which.
         #[n(0)]
         jobs: JobRef,
-        /// Held afterwards.
+        /// Whether the jobs are held there.
         #[n(1)]
         hold: bool,
     },
-    /// [`Act::Requeue`] with the words that `scontrol` takes before the jobs.
+    /// Requeues jobs as [`Act::Requeue`] does, with the further options of `scontrol requeue`.
     #[n(53)]
     RequeueWith {
-        /// Which.
         #[n(0)]
         jobs: JobRef,
-        /// Held afterwards.
+        /// Whether the jobs are held in the queue.
         #[n(1)]
         hold: bool,
-        /// Only those that run. The others are left alone, which is no error.
+        /// If true, only running jobs are requeued. The others are skipped without an error.
         #[n(2)]
         incomplete: bool,
-        /// Those that are held are marked with [`crate::job::Job::special_exit`].
+        /// If true, jobs that are held are marked with [`crate::job::Job::special_exit`].
         #[n(3)]
         special_exit: bool,
     },
-    /// Change jobs.
     #[n(5)]
     UpdateJob {
-        /// Which.
         #[n(0)]
         jobs: JobRef,
-        /// How.
         #[n(1)]
         change: Box<JobChange>,
     },
-    /// Change a node.
     #[n(6)]
     UpdateNode {
-        /// Its name.
         #[n(0)]
         name: String,
-        /// How.
         #[n(1)]
         change: NodeChange,
     },
-    /// Stop running jobs.
+    /// Suspends running jobs.
     #[n(8)]
     Suspend(#[n(0)] JobRef),
-    /// Let stopped jobs go on.
+    /// Resumes suspended jobs.
     #[n(9)]
     Resume(#[n(0)] JobRef),
-    /// End an allocation that a client holds: the client is done with it.
+    /// Ends an allocation whose client is done with it.
     #[n(10)]
     Finish {
-        /// Which.
         #[n(0)]
         jobs: JobRef,
-        /// The exit status of what the client ran.
+        /// The exit status of the command that the client ran.
         #[n(1)]
         exit: ExitStatus,
     },
-    /// Send a signal to the tasks of one step; SIGKILL ends it.
+    /// Sends a signal to the tasks of one step. SIGKILL ends the step.
     #[n(11)]
     SignalStep {
-        /// Of which job.
         #[n(0)]
         jobs: JobRef,
-        /// Its number.
         #[n(1)]
         step: u32,
-        /// Signal number.
         #[n(2)]
         signal: i32,
     },
-    /// Take a checkpoint of running jobs.
+    /// Takes a checkpoint of running jobs.
     #[n(12)]
     Save(#[n(0)] JobRef),
-    /// Let jobs go on from a checkpoint, and forget what they have done since.
+    /// Takes jobs back to a checkpoint, and discards their progress since then.
     #[n(13)]
     Restore {
-        /// Which.
         #[n(0)]
         jobs: JobRef,
-        /// 0: the last one; 1: the one before.
+        /// 0 selects the last checkpoint, and 1 the one before it.
         #[n(1)]
         back: u32,
     },
-    /// Change a partition.
     #[n(7)]
     UpdatePartition {
-        /// Its name.
         #[n(0)]
         name: String,
-        /// How.
         #[n(1)]
         change: Box<PartitionChange>,
     },
-    /// Make a partition that has no nodes and no limits but those that are given.
+    /// Creates a partition that has only the nodes and limits that `change` sets.
     #[n(55)]
     CreatePartition {
-        /// Its name.
         #[n(0)]
         name: String,
-        /// What it is like.
         #[n(1)]
         change: Box<PartitionChange>,
     },
-    /// Delete a partition that no job uses.
+    /// Deletes a partition that no job uses.
     #[n(56)]
     DeletePartition {
-        /// Its name.
         #[n(0)]
         name: String,
     },
-    /// Keep nodes for some users.
     #[n(20)]
     CreateReservation(#[n(0)] Box<Reservation>),
-    /// Change a reservation.
     #[n(21)]
     UpdateReservation {
-        /// Its name.
         #[n(0)]
         name: String,
-        /// How.
         #[n(1)]
         change: Box<ReservationChange>,
     },
-    /// End a reservation.
     #[n(22)]
     DeleteReservation {
-        /// Its name.
         #[n(0)]
         name: String,
     },
-    /// Let a machine in that shows this.
+    /// Creates an invitation, with which one machine can join the cluster.
     #[n(50)]
     Invite {
-        /// The digest of what it has to show.
+        /// The digest of the secret that the machine must present.
         #[n(0)]
         secret: Digest,
-        /// What it may do.
         #[n(1)]
         role: Role,
-        /// For how long this holds, in seconds.
+        /// The time until the invitation expires.
         #[n(2)]
         valid_s: u32,
     },
-    /// Take a machine in. Whoever had the name before has it no more.
+    /// Adds a machine to the cluster without an invitation. It replaces any machine of the same name.
     #[n(51)]
     Admit {
-        /// Its name.
         #[n(0)]
         name: String,
-        /// What it may do.
         #[n(1)]
         role: Role,
-        /// Its public key.
+        /// The machine's public key.
         #[n(2)]
         key: Digest,
     },
-    /// A machine does not belong to the cluster any more.
+    /// Removes a machine from the cluster.
     #[n(52)]
     Dismiss {
-        /// Its name.
         #[n(0)]
         name: String,
     },
-    /// What the depot has, or has done.
+    /// Reports an event in the depot.
     #[n(54)]
     Depot(#[n(0)] News),
-    /// Change accounts, users, associations and qualities of service: all of it or nothing.
+    /// Changes accounts, users, associations and qualities of service. Either all changes are made, or none.
     #[n(40)]
     Account(#[n(0)] Vec<accounting::Change>),
 }
 
 impl Act {
-    /// The jobs that it is about, if it is about jobs.
+    /// Returns the jobs that the act is about, or `None` if it is not about jobs.
     pub fn jobs(&self) -> Option<&JobRef> {
         match self {
             Self::Cancel(jobs)
@@ -577,135 +538,121 @@ impl Act {
     }
 }
 
-/// One change of the state.
+/// A change of the state, as it is stored in the log.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
 pub enum Command {
-    /// Accept a job.
+    /// Submits a job.
     #[n(0)]
     Submit(#[n(0)] Box<Submit>),
-    /// A user's or operator's wish.
+    /// Carries out a request of a user or an operator.
     #[n(1)]
     Act {
-        /// Who.
         #[n(0)]
         who: Identity,
-        /// What.
         #[n(1)]
         act: Act,
     },
-    /// The planner's decision.
+    /// Starts a job where the planner has decided.
     #[n(2)]
     Place(#[n(0)] Placement),
-    /// A node's reports.
+    /// Applies a node's reports about its jobs.
     #[n(3)]
     Report {
-        /// The node.
         #[n(0)]
         node: NodeId,
-        /// What it says.
         #[n(1)]
         reports: Vec<JobReport>,
     },
-    /// A node is there.
+    /// Adds a node or updates its inventory, and marks it as up.
     #[n(4)]
     RegisterNode {
-        /// Its name.
         #[n(0)]
         name: String,
-        /// What it has.
         #[n(1)]
         inventory: Box<Inventory>,
     },
-    /// A node was not heard of for too long.
+    /// Gives up a node that has been silent for too long.
     #[n(5)]
     NodeLost {
-        /// The node.
         #[n(0)]
         node: NodeId,
     },
-    /// The configuration, as the leader read it.
+    /// Applies the configuration that the leader has read.
     #[n(6)]
     Configure {
-        /// Settings.
         #[n(0)]
         settings: Box<Settings>,
-        /// Partitions to add or replace.
+        /// The partitions to add or replace.
         #[n(1)]
         partitions: Vec<Partition>,
     },
-    /// The planner's decision on jobs that start together or not at all.
+    /// Starts all components of a heterogeneous job, or none.
     #[n(8)]
     PlaceTogether(#[n(0)] Vec<Placement>),
-    /// The planner's decision that jobs give way.
+    /// Preempts the jobs that the planner has chosen.
     #[n(47)]
     Preempt(#[n(0)] Preempt),
-    /// Records of the history that are older than they shall be kept; the leader found them.
+    /// Deletes the history records that the leader has found to be past their retention time.
     #[n(40)]
     ForgetHistory(#[n(0)] Vec<Forget>),
-    /// Time passes: ended jobs leave, request ids are forgotten, begin times come.
+    /// Does the work that depends only on time: removes ended jobs, forgets request ids and lets begin times take
+    /// effect.
     #[n(7)]
     Tick,
-    /// A step of a running job.
+    /// Creates a step in a running job.
     #[n(41)]
     CreateStep {
-        /// Who.
         #[n(0)]
         who: Identity,
-        /// What.
         #[n(1)]
         new: Box<NewStep>,
     },
-    /// A machine shows an invitation.
+    /// Adds a machine that presents an invitation.
     #[n(44)]
     Join {
-        /// The digest of what it shows.
+        /// The digest of the presented secret.
         #[n(0)]
         secret: Digest,
-        /// How it wants to be called.
         #[n(1)]
         name: String,
-        /// Its public key.
+        /// The machine's public key.
         #[n(2)]
         key: Digest,
     },
-    /// The log's time is ahead of the clocks: it is set back to this.
+    /// Sets the log's time back, because it is ahead of the clocks.
     #[n(43)]
     TurnBack {
-        /// The right time.
+        /// The correct time.
         #[n(0)]
         to: TimeMs,
     },
-    /// The leader is about to send the letters of a job up to that number.
+    /// Removes letters from a job's record, which the leader then sends. See [`crate::mail`].
     #[n(42)]
     TakeLetters {
-        /// The job.
         #[n(0)]
         job: JobId,
-        /// The last number.
+        /// The number of the last letter to remove.
         #[n(1)]
         through: u32,
     },
-    /// A controller has or had this number. Refused unless it is above all that were used before.
+    /// Records a controller's number as used. It is refused unless it is above all numbers that were used before.
     #[n(45)]
     UseControllerNumber {
-        /// The number.
         #[n(0)]
         number: u64,
     },
-    /// The state came out of a backup: jobs that it does not know have had the next numbers.
+    /// Skips job ids after a restore from a backup, because jobs that the backup does not know have had them.
     #[n(46)]
     SkipJobNumbers {
-        /// How many at most.
+        /// The most ids to skip.
         #[n(0)]
         count: u32,
     },
-    /// A browser has logged out of the dashboard.
+    /// Records that a browser has logged out of the dashboard.
     #[n(48)]
     EndLogin {
-        /// Whose login it was.
         #[n(0)]
         owner: LoginOwner,
-        /// Which of the owner's.
         #[n(1)]
         login: LoginId,
     },

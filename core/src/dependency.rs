@@ -1,114 +1,116 @@
-//! What a job waits for of other jobs: conditions, and how far each has come.
+//! Dependencies between jobs (`--dependency`): their conditions, and the progress of each.
 
 use minicbor::{Decode, Encode};
 
 use crate::{JobId, TimeMs};
 
-/// What must have happened to the other job.
+/// The event in another job that a condition waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Kind {
-    /// It has started or was cancelled; a delay may follow.
+    /// The job has started or was cancelled. [`Condition::delay_min`] may add a delay.
     #[n(0)]
     After,
-    /// It has ended.
+    /// The job has ended, with any result.
     #[n(1)]
     AfterAny,
-    /// It has ended with success.
+    /// The job has ended successfully.
     #[n(2)]
     AfterOk,
-    /// It has ended without success.
+    /// The job has ended without success.
     #[n(3)]
     AfterNotOk,
-    /// The task with the same number has ended with success.
+    /// The array task with the same number has ended successfully.
     #[n(4)]
     AfterCorr,
-    /// Its burst buffer is staged out: with its end, as there is none.
+    /// The job's burst buffer is staged out. There are no burst buffers, so this is met when the job ends.
     #[n(5)]
     AfterBurstBuffer,
-    /// No earlier job of the same name and user is left, and none runs.
+    /// No earlier job with the same name and user is left, and no such job runs.
     #[n(6)]
     Singleton,
 }
 
 impl Kind {
-    /// True where a job that is not known any more can't be said to have met it.
+    /// Returns true if the condition depends on the other job's result, so that a forgotten job cannot meet it.
     pub fn needs_outcome(self) -> bool {
         matches!(self, Self::AfterOk | Self::AfterNotOk | Self::AfterCorr)
     }
 }
 
-/// One condition on one job.
+/// One condition on one other job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Condition {
-    /// What must have happened.
     #[n(0)]
     pub kind: Kind,
-    /// To which job; 0 for [`Kind::Singleton`].
+    /// The other job, or 0 for [`Kind::Singleton`].
     #[n(1)]
     pub job: JobId,
-    /// To which of its tasks; to the whole job if not given.
+    /// The task of that array. `None` means the whole job.
     #[n(2)]
     pub task: Option<u32>,
-    /// How long after that, in minutes; only [`Kind::After`] waits for it.
+    /// The delay after the event, in minutes. Only [`Kind::After`] uses it.
     #[cbor(n(3), default)]
     pub delay_min: u32,
-    /// The job is an array, all of which is meant.
+    /// Whether `job` is an array and the condition is about all its tasks.
     #[cbor(n(4), default)]
     pub whole_array: bool,
-    /// It can't be met any more.
+    /// Whether the condition can no longer be met.
     #[cbor(n(5), default)]
     pub failed: bool,
-    /// A task of the array has ended without success.
+    /// Whether a task of the array has ended without success.
     #[cbor(n(6), default)]
     pub fault_seen: bool,
-    /// Met at this time; nothing else is waited for.
+    /// The time at which the condition will be met. It is set once only the delay remains.
     #[n(7)]
     pub due: Option<TimeMs>,
 }
 
 impl Condition {
-    /// A condition on a whole job, nothing of which has happened yet.
+    /// Returns a new condition on a whole job.
     pub fn new(kind: Kind, job: JobId) -> Self {
         Self { kind, job, task: None, delay_min: 0, whole_array: false, failed: false, fault_seen: false, due: None }
     }
 }
 
-/// All that a job waits for. A list without conditions stands for none.
+/// All conditions that a job waits for. An empty list means that the job has no dependency.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Dependency {
-    /// The conditions that are not met, in order.
+    /// The conditions that are not met yet, in the order of the request.
     #[n(0)]
     pub conditions: Vec<Condition>,
-    /// One is enough.
+    /// If true, one met condition is enough. Otherwise all must be met.
     #[cbor(n(1), default)]
     pub any: bool,
 }
 
 impl Dependency {
-    /// True if it can't be met any more.
+    /// Returns true if the dependency can no longer be met.
     pub fn is_lost(&self) -> bool {
-        let mut failed = self.conditions.iter().map(|condition| condition.failed);
-        if self.any { failed.all(|failed| failed) } else { failed.any(|failed| failed) }
+        if self.any {
+            self.conditions.iter().all(|condition| condition.failed)
+        } else {
+            self.conditions.iter().any(|condition| condition.failed)
+        }
     }
 
-    /// The jobs that it waits for, each once.
+    /// Returns the ids of the jobs that the conditions name, sorted and without duplicates.
     pub fn jobs(&self) -> Vec<JobId> {
-        let mut jobs: Vec<JobId> =
-            self.conditions.iter().filter(|one| one.kind != Kind::Singleton).map(|one| one.job).collect();
+        let on_jobs = self.conditions.iter().filter(|condition| condition.kind != Kind::Singleton);
+        let mut jobs: Vec<JobId> = on_jobs.map(|condition| condition.job).collect();
         jobs.sort_unstable();
         jobs.dedup();
         jobs
     }
 
-    /// True if it waits for earlier jobs of the same name.
+    /// Returns true if the job waits for earlier jobs of the same name.
     pub fn has_singleton(&self) -> bool {
         self.conditions.iter().any(|condition| condition.kind == Kind::Singleton)
     }
 
-    /// The next time at which a condition is met without an event.
+    /// Returns the next time at which a delay ends.
     pub fn next_due(&self) -> Option<TimeMs> {
         self.conditions.iter().filter_map(|condition| condition.due).min()
     }

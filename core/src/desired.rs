@@ -1,4 +1,7 @@
-//! What each node shall run: computed from the state alone, so that a new leader needs no queue (dispatch is level, not edge).
+//! The desired document of a node: the complete list of the jobs that it must run.
+//!
+//! The node compares the list with the jobs that it has, and acts on the difference. The document is computed from the
+//! state alone, so a new leader needs no queue of unsent orders.
 
 use minicbor::{Decode, Encode};
 
@@ -7,83 +10,87 @@ use crate::{
     accounting::PreemptMode,
     checkpoint::Wanted,
     job::{EndOrder, Job, JobState, Owner, SignalOrder},
+    node::Node,
+    run::Run,
     session::Sleep,
 };
 
-/// One attempt that a node shall have.
+/// The instructions for one attempt of a job on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct DesiredJob {
-    /// The job.
     #[n(0)]
     pub job: JobId,
-    /// The attempt.
     #[n(1)]
     pub attempt: Attempt,
-    /// Limit of the run time, counted from the launch; it may change while the job runs.
+    /// The time limit, counted from the launch. It may change while the job runs.
     #[n(2)]
     pub time_limit: TimeLimit,
-    /// Given: end it, with SIGTERM first and SIGKILL after [`Desired::kill_wait_s`].
+    /// If set, the node ends the job with SIGTERM, and with SIGKILL after [`Desired::kill_wait_s`].
     #[n(3)]
     pub end: Option<EndOrder>,
-    /// Signals to send, each once, by their numbers.
+    /// The signals to send. The node sends each number once.
     #[cbor(n(4), default, skip_if = "Vec::is_empty")]
     pub signals: Vec<SignalOrder>,
-    /// Stopped: its processes are not given the CPU.
+    /// Whether the job's processes must be stopped.
     #[cbor(n(5), default, skip_if = "is_false")]
     pub suspended: bool,
-    /// Its steps here that have not ended.
+    /// The job's steps that have not ended on this node.
     #[cbor(n(6), default, skip_if = "Vec::is_empty")]
     pub steps: Vec<DesiredStep>,
-    /// How its work is kept.
+    /// The checkpoint options, with the interval filled in.
     #[cbor(n(7), default)]
     pub checkpoint: Wanted,
-    /// How many checkpoints were asked for.
+    /// The number of checkpoints that have been requested. The node takes one when the number grows.
     #[cbor(n(8), default)]
     pub saves: u32,
-    /// It is to be saved and to end, so that it can return to where it came from, or sleep. It stays if it can't be saved.
+    /// Whether the job must be saved and ended, so that it can return to its home node or sleep. If it cannot be saved,
+    /// it keeps running.
     #[cbor(n(10), default, skip_if = "is_false")]
     pub returns: bool,
-    /// Positions of its GPUs here.
+    /// The positions of the job's GPUs on this node.
     #[cbor(n(9), default, skip_if = "IndexSet::is_empty")]
     pub gpus: IndexSet,
-    /// It is preempted: it is to be saved within so many seconds and to end, as if its machine were taken back.
+    /// Set if the job is preempted by checkpoint. It must be saved and ended within this time, as if its machine were
+    /// taken back.
     #[n(11)]
     pub leaves_s: Option<u64>,
-    /// Its end was ordered by a preemption.
+    /// Whether a preemption ordered `end`.
     #[cbor(n(12), default, skip_if = "is_false")]
     pub is_preempted: bool,
-    /// It is a session: the node is to report when it has been idle for so many seconds.
+    /// Set for a session that may sleep. The node reports when it has been idle for this long.
     #[n(13)]
     pub idle_s: Option<u64>,
-    /// The job has other parts. A node that sends it away reports [`crate::command::JobEvent::Leaving`] first.
+    /// Whether the job has other parts. A node that sends it away then reports [`crate::command::JobEvent::Leaving`]
+    /// first.
     #[cbor(n(14), default, skip_if = "is_false")]
     pub relays_departure: bool,
-    /// Set if a node sends the job away: this part gets the warning now, and SIGTERM after this many seconds.
+    /// Set if a node is sending the job away. This part gets the warning at once, and SIGTERM after this time.
     #[n(15)]
     pub departs_after_s: Option<u64>,
-    /// The time limit that the job's first node keeps, in seconds. This part only sends the job's warning before it.
+    /// The time limit that the job's first node enforces. It is set on the other nodes if the job wants a warning,
+    /// which they send before this limit.
     #[n(16)]
     pub script_limit_s: Option<u64>,
 }
 
-/// A step that a node shall let its owner start.
+/// A step that the job's owner may start on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct DesiredStep {
-    /// Its number.
+    /// The step's number within its job.
     #[n(0)]
     pub step: u32,
-    /// Digest of the secret that opens it.
+    /// The digest of the secret that a client must present to start the step.
     #[n(1)]
     pub token: Digest,
-    /// Its CPUs here.
+    /// The step's CPUs on this node.
     #[n(2)]
     pub cpus: IndexSet,
-    /// Its tasks here.
+    /// The number of the step's tasks on this node.
     #[n(3)]
     pub tasks: u32,
-    /// Memory that they may take; `None`: the job's.
+    /// The memory limit of these tasks. `None` means the job's.
     #[n(4)]
     pub memory: Option<MemoryMib>,
 }
@@ -92,99 +99,108 @@ fn is_false(value: &bool) -> bool {
     !value
 }
 
-/// All that a node shall have. What a node has beyond it is to be killed and forgotten.
+/// The desired document of one node. The node kills and forgets every job that is not in it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Desired {
-    /// The state's time when this was computed, as one that was never set back.
+    /// When the document was computed, by [`State::count_of_time`], which is never set back.
     #[n(0)]
     pub as_of: TimeMs,
-    /// Between SIGTERM and SIGKILL, in seconds.
+    /// The time between SIGTERM and SIGKILL.
     #[n(1)]
     pub kill_wait_s: u64,
-    /// Attempts, by job.
+    /// The attempts, ordered by job id.
     #[cbor(n(2), default)]
     pub jobs: Vec<DesiredJob>,
-    /// A node that was not answered for so many seconds is given up, and its jobs start elsewhere; 0: never.
+    /// The time without contact after which the controller gives the node up and starts its jobs elsewhere. 0 means
+    /// never.
     #[cbor(n(3), default)]
     pub node_down_s: u64,
-    /// The users for whom it runs a porter, by their numbers.
+    /// The users for whom the node runs a porter, ordered by uid.
     #[cbor(n(4), default, skip_if = "Vec::is_empty")]
     pub porters: Vec<Owner>,
 }
 
-fn steps(state: &State, job: JobId, node: NodeId) -> Vec<DesiredStep> {
-    let live = state.steps_of(job).filter(|step| step.is_live());
-    let here = live
-        .filter_map(|step| Some((step, step.allocs.iter().find(|alloc| alloc.node == node && alloc.end.is_none())?)));
-    here.map(|(step, alloc)| DesiredStep {
-        step: step.number,
-        token: step.token,
-        cpus: alloc.cpus.clone(),
-        tasks: alloc.tasks,
-        memory: alloc.memory,
-    })
-    .collect()
-}
-
-fn gpus(state: &State, job: &Job, node: NodeId) -> IndexSet {
-    let here = job.run.iter().flat_map(|run| &run.allocs).find(|alloc| alloc.node == node);
-    here.zip(state.node(node)).map(|(alloc, node)| node.inventory.gpus_used(&alloc.gres)).unwrap_or_default()
-}
-
-/// A node counts from the launch. Time in which the job was stopped is added, and while it is none ends; what it ran before it went on
-/// from a checkpoint is taken off.
-fn limit(job: &Job) -> TimeLimit {
-    let before_s = job.run.as_ref().and_then(|run| run.resumed_s).unwrap_or(0);
-    let left = match job.time_limit {
-        TimeLimit::Seconds(seconds) => TimeLimit::Seconds(seconds.saturating_sub(before_s).max(1)),
-        infinite => infinite,
-    };
-    match (job.state, left, &job.suspension) {
-        (JobState::Suspended, ..) => TimeLimit::Infinite,
-        (_, TimeLimit::Seconds(seconds), Some(suspension)) => {
-            TimeLimit::Seconds(seconds.saturating_add(suspension.total_ms.div_ceil(1000)))
-        }
-        (_, limit, _) => limit,
-    }
-}
-
-/// The desired document of a node: its part of each job that has something there. The first node of a job runs the batch script
-/// and keeps the time limit. On the others a container is held until the job's end is ordered.
+/// Computes the desired document of `node`, with an entry for each job that holds resources there.
+///
+/// A job's first node runs the batch script and enforces the time limit. The others hold a container until the job's
+/// end is ordered.
 pub fn desired(state: &State, node: NodeId) -> Desired {
-    let held = state.node(node).map(|node| node.taken.jobs.as_slice()).unwrap_or_default();
-    let jobs = held.iter().filter_map(|id| {
-        let job = state.job(*id)?;
-        let attempt = state.attempt_on(*id, node)?;
-        let is_first = job.run.as_ref()?.script_node() == Some(node);
-        let preemption = job.ended_by_preemption();
-        let saved = preemption.filter(|one| one.mode == PreemptMode::Checkpoint && job.end_order.is_none());
-        Some(DesiredJob {
-            job: job.id,
-            attempt,
-            time_limit: if is_first { limit(job) } else { TimeLimit::Infinite },
-            end: job.end_order,
-            signals: job.signals.clone(),
-            suspended: job.state == JobState::Suspended,
-            steps: steps(state, job.id, node),
-            checkpoint: state.checkpoints_on(job, state.node(node)?),
-            saves: job.saves,
-            gpus: gpus(state, job, node),
-            leaves_s: saved.map(|one| one.grace_s),
-            is_preempted: preemption.is_some() && job.end_order.is_some(),
-            returns: job.returns || job.sleep == Some(Sleep::Falling),
-            idle_s: state.idle_s(job),
-            relays_departure: state.relays_departure(job),
-            departs_after_s: job.run.as_ref()?.departs_after_s,
-            script_limit_s: if is_first || job.spec.warn.is_none() { None } else { limit(job).seconds() },
-        })
-    });
+    let jobs = match state.node(node) {
+        Some(node) => node.taken.jobs.iter().filter_map(|id| desired_job(state, *id, node)).collect(),
+        None => Vec::new(),
+    };
     let settings = state.settings();
     Desired {
         as_of: state.count_of_time(),
         kill_wait_s: settings.kill_wait_s,
-        jobs: jobs.collect(),
+        jobs,
         node_down_s: settings.node_down_s,
         porters: state.porters(node),
     }
+}
+
+/// Returns the instructions for a job on `node`, or `None` if the node has no attempt of it to run.
+fn desired_job(state: &State, id: JobId, node: &Node) -> Option<DesiredJob> {
+    let job = state.job(id)?;
+    let attempt = state.attempt_on(id, node.id)?;
+    let run = job.run.as_ref()?;
+    let is_script_node = run.script_node() == Some(node.id);
+    let limit = limit_from_launch(job, run);
+    let preemption = job.ended_by_preemption();
+    let leaves_s = match preemption {
+        Some(preemption) if preemption.mode == PreemptMode::Checkpoint && job.end_order.is_none() => {
+            Some(preemption.grace_s)
+        }
+        _ => None,
+    };
+    Some(DesiredJob {
+        job: job.id,
+        attempt,
+        time_limit: if is_script_node { limit } else { TimeLimit::Infinite },
+        end: job.end_order,
+        signals: job.signals.clone(),
+        suspended: job.state == JobState::Suspended,
+        steps: desired_steps(state, job.id, node.id),
+        checkpoint: state.checkpoints_on(job, node),
+        saves: job.saves,
+        gpus: run.gpus_on(node),
+        leaves_s,
+        is_preempted: preemption.is_some() && job.end_order.is_some(),
+        returns: job.returns || job.sleep == Some(Sleep::Falling),
+        idle_s: state.idle_s(job),
+        relays_departure: state.relays_departure(job),
+        departs_after_s: run.departs_after_s,
+        script_limit_s: if is_script_node || job.spec.warn.is_none() { None } else { limit.seconds() },
+    })
+}
+
+/// Returns the job's live steps that have not ended on `node`.
+fn desired_steps(state: &State, job: JobId, node: NodeId) -> Vec<DesiredStep> {
+    let mut steps = Vec::new();
+    for step in state.steps_of(job).filter(|step| step.is_live()) {
+        if let Some(alloc) = step.allocs.iter().find(|alloc| alloc.node == node && alloc.end.is_none()) {
+            steps.push(DesiredStep {
+                step: step.number,
+                token: step.token,
+                cpus: alloc.cpus.clone(),
+                tasks: alloc.tasks,
+                memory: alloc.memory,
+            });
+        }
+    }
+    steps
+}
+
+/// Returns the job's time limit as a node counts it, from the launch of this run.
+///
+/// The run time before a restore is deducted, and past suspensions are added. A suspended job has no limit.
+fn limit_from_launch(job: &Job, run: &Run) -> TimeLimit {
+    let TimeLimit::Seconds(limit_s) = job.time_limit else { return TimeLimit::Infinite };
+    if job.state == JobState::Suspended {
+        return TimeLimit::Infinite;
+    }
+    let left_s = limit_s.saturating_sub(run.resumed_s.unwrap_or(0)).max(1);
+    let suspended_s = job.suspension.map_or(0, |suspension| suspension.total_ms.div_ceil(1000));
+    TimeLimit::Seconds(left_s.saturating_add(suspended_s))
 }

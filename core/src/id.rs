@@ -1,4 +1,4 @@
-//! Ids as types, so that a job's number can't stand where a node's belongs.
+//! Ids and digests. Each has a type of its own, so that a job's id cannot be passed as a node's.
 
 use std::fmt;
 
@@ -20,62 +20,66 @@ macro_rules! id {
 }
 
 id!(
-    /// A job's number, counted up from [`crate::settings::Settings::first_job_id`]; never given twice.
+    /// A job's id. Ids count up from [`crate::settings::Settings::first_job_id`] and are never reused.
     JobId(u32)
 );
 id!(
-    /// Which run of a job this is, counted from 1; 0 before the first placement. Every launch and report carries it, and a
-    /// report of an older attempt is refused.
+    /// The number of a job's run, counted from 1. It is 0 before the first placement.
+    ///
+    /// Every launch and report carries it, so that a report about an older attempt can be refused.
     Attempt(u32)
 );
 id!(
-    /// A node's number, given at its first registration and never reused.
+    /// A node's id, which is assigned at its first registration and never reused.
     NodeId(u32)
 );
 
 id!(
-    /// An association's number; never given twice.
+    /// An association's id. It is never reused.
     AssocId(u32)
 );
 id!(
-    /// A quality of service's number; never given twice.
+    /// The id of a quality of service. It is never reused.
     QosId(u32)
 );
 
 impl AssocId {
-    /// The key in ordered byte stores: big-endian, so that byte order is number order.
+    /// Returns the id as a key for the store. It is big-endian, so keys sort as ids do.
     pub fn key(self) -> [u8; 4] {
         self.0.to_be_bytes()
     }
 }
 
 impl QosId {
-    /// The key in ordered byte stores: big-endian, so that byte order is number order.
+    /// Returns the id as a key for the store. It is big-endian, so keys sort as ids do.
     pub fn key(self) -> [u8; 4] {
         self.0.to_be_bytes()
     }
 }
 
 impl JobId {
-    /// The key in ordered byte stores: big-endian, so that byte order is number order.
+    /// Returns the id as a key for the store. It is big-endian, so keys sort as ids do.
     pub fn key(self) -> [u8; 4] {
         self.0.to_be_bytes()
     }
 }
 
 impl NodeId {
-    /// The key in ordered byte stores: big-endian, so that byte order is number order.
+    /// Returns the id as a key for the store. It is big-endian, so keys sort as ids do.
     pub fn key(self) -> [u8; 4] {
         self.0.to_be_bytes()
     }
 }
 
-/// Made by the client for each submission: the same id gives the same job for an hour, however often it is sent.
+/// An id that the client chooses for each submission, so that it can retry safely.
+///
+/// A repeated id returns the same job for [`crate::settings::Settings::request_memory_s`], an hour by default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct RequestId(#[cbor(n(0), with = "minicbor::bytes")] pub [u8; 16]);
 
-/// BLAKE3 digest of a blob (a script or an environment). Equal blobs are kept once.
+/// A 32-byte hash. Blobs, such as scripts and environments, are named by their BLAKE3 digest, so equal ones are stored
+/// once.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct Digest(#[cbor(n(0), with = "minicbor::bytes")] pub [u8; 32]);
@@ -87,14 +91,14 @@ impl fmt::Debug for Digest {
 }
 
 impl Digest {
-    /// From 64 hexadecimal digits; `None`: the text is something else.
+    /// Parses 64 hexadecimal digits. Returns `None` for any other text.
     pub fn from_hex(text: &str) -> Option<Self> {
         let mut digest = [0; 32];
         if text.len() != 64 || !text.is_ascii() {
             return None;
         }
-        for (at, byte) in digest.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(text.get(at * 2..at * 2 + 2)?, 16).ok()?;
+        for (index, byte) in digest.iter_mut().enumerate() {
+            *byte = u8::from_str_radix(text.get(index * 2..index * 2 + 2)?, 16).ok()?;
         }
         Some(Self(digest))
     }

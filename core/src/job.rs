@@ -1,4 +1,17 @@
-//! Jobs: one submission, its state, its place and its runs.
+//! The record of a job, and the types of its fields.
+//!
+//! A [`Job`] combines the user's request ([`JobSpec`]) with all that has happened since its submission. Each placement
+//! on nodes begins a new attempt, which a [`Run`] describes. A job that is requeued keeps its id and loses its run.
+//!
+//! # The end of a job
+//!
+//! A job ends in up to four stages, and callers must choose the one that they mean:
+//!
+//! 1. [`JobState::is_final`]: the result is known. Processes may still be running, under an [`EndOrder`].
+//! 2. [`Job::holds_resources`] is false: every node has reported the end of its part, or is lost.
+//! 3. [`Job::is_over`]: in addition, a sealed job no longer waits for the automatic delivery of its files. The job
+//!    enters the history. From the first stage until this one it is *completing*.
+//! 4. [`Job::is_settled`]: none of its files is left in the depot. Jobs that depend on its end may start.
 
 use minicbor::{Decode, Encode};
 
@@ -17,26 +30,24 @@ use crate::{
     spec::JobSpec,
 };
 
-/// Who submitted a job, as the kernel told the controller; resolved to names once, at submission.
+/// The user who owns a job. The ids come from the kernel, and the names are resolved once, at submission.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Owner {
-    /// User id.
     #[n(0)]
     pub uid: u32,
-    /// Primary group id.
     #[n(1)]
     pub gid: u32,
-    /// Supplementary group ids.
+    /// The supplementary group ids.
     #[cbor(n(2), default)]
     pub groups: Vec<u32>,
-    /// Name of `uid`, or the number as text.
+    /// The name of `uid`, or the number as text if it has no name.
     #[cbor(n(3), default)]
     pub user: String,
-    /// Name of `gid`, or the number as text.
+    /// The name of `gid`, or the number as text if it has no name.
     #[cbor(n(4), default)]
     pub group: String,
-    /// Home folder.
+    /// The path of the user's home folder.
     #[cbor(n(5), default)]
     pub home: String,
 }
@@ -49,50 +60,47 @@ impl Default for Owner {
     }
 }
 
-/// The base state of a job. Whether it is still completing is told by [`Job::is_completing`].
+/// The base state of a job, as in Slurm. [`Job::is_completing`] and [`Job::is_configuring`] refine it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum JobState {
-    /// Waits for resources, time or release.
     #[n(0)]
     Pending,
-    /// Placed on nodes.
+    /// The job is placed on nodes. Its container may not have started yet.
     #[n(1)]
     Running,
-    /// Placed and stopped.
+    /// The job is placed on nodes, and its processes are stopped.
     #[n(2)]
     Suspended,
-    /// Ended with exit code 0.
+    /// The job ended with exit code 0.
     #[n(3)]
     Completed,
-    /// Cancelled by its user or an operator.
+    /// The job's user or an operator cancelled it.
     #[n(4)]
     Cancelled,
-    /// Ended with another exit code, a signal, or never started.
+    /// The job ended with another exit code or by a signal, or could not be launched.
     #[n(5)]
     Failed,
-    /// Reached its time limit.
+    /// The job reached its time limit.
     #[n(6)]
     Timeout,
-    /// Lost its node.
+    /// The job lost a node and was not requeued.
     #[n(7)]
     NodeFail,
-    /// Gave way to another job.
+    /// The job had to leave for another job or for the machine's owner, and was not requeued.
     #[n(8)]
     Preempted,
-    /// Its node did not come up.
     #[n(9)]
     BootFail,
-    /// Could not end by its deadline.
     #[n(10)]
     Deadline,
-    /// Used more memory than it was given.
+    /// The job used more memory than it was given.
     #[n(11)]
     OutOfMemory,
 }
 
 impl JobState {
-    /// All states, by their numbers.
+    /// All states, in the order of their numbers.
     pub const ALL: [Self; 12] = [
         Self::Pending,
         Self::Running,
@@ -108,12 +116,12 @@ impl JobState {
         Self::OutOfMemory,
     ];
 
-    /// Its number in requests and in stored records.
+    /// Returns the number that represents this state in requests and in stored records.
     pub fn number(self) -> u32 {
         self as u32
     }
 
-    /// True for the end of a job that did not do what it should.
+    /// Returns true if the job ended unsuccessfully. Cancellation and preemption are not failures.
     pub fn is_failure(self) -> bool {
         matches!(
             self,
@@ -121,532 +129,515 @@ impl JobState {
         )
     }
 
-    /// True for states that no run leaves again.
+    /// Returns true if the job has a result, and so is neither pending, running nor suspended.
     pub fn is_final(self) -> bool {
         !matches!(self, Self::Pending | Self::Running | Self::Suspended)
     }
 }
 
-/// Why a job waits or how it ended. Kept in the state only where an entry decided it; the reasons of waiting jobs come from the
-/// last plan.
+/// The reason why a job is pending, or why it ended.
+///
+/// The state holds only the reasons that a log entry decided. The others come from the last plan and appear in
+/// [`crate::view::JobView::reason`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 pub enum Reason {
-    /// Nothing to say.
     #[n(0)]
     #[default]
     None,
-    /// Jobs with a higher priority wait for the same partition.
+    /// Jobs with a higher priority are pending in the same partition.
     #[n(1)]
     Priority,
-    /// Not enough is free.
+    /// Too few resources are free.
     #[n(2)]
     Resources,
-    /// A job that this one depends on has not ended.
     #[n(3)]
     Dependency,
-    /// Held by its user.
+    /// The job has a [`Hold::User`].
     #[n(4)]
     HeldUser,
-    /// Held by an operator.
+    /// The job has a [`Hold::Admin`].
     #[n(5)]
     HeldAdmin,
-    /// Its begin time is not reached.
+    /// The job's begin time has not come.
     #[n(6)]
     BeginTime,
-    /// Its partition is down.
     #[n(7)]
     PartitionDown,
-    /// Its partition is inactive.
     #[n(8)]
     PartitionInactive,
-    /// Longer than its partition allows.
+    /// The job's time limit is longer than its partition allows.
     #[n(9)]
     PartitionTimeLimit,
-    /// More or fewer nodes than its partition allows.
+    /// The job asks for more or fewer nodes than its partition allows.
     #[n(10)]
     PartitionNodeLimit,
-    /// Nodes that it needs are down, drained or reserved.
+    /// Nodes that the job needs are down, drained or reserved.
     #[n(11)]
     ReqNodeNotAvail,
-    /// The array's own limit of running tasks.
+    /// The array already runs [`ArrayShape::max_running`] tasks.
     #[n(12)]
     ArrayTaskLimit,
     /// The container or the script could not be started.
     #[n(13)]
     LaunchFailure,
-    /// Ended with an exit code other than 0.
     #[n(14)]
     NonZeroExitCode,
-    /// Ended by this signal.
+    /// The script was ended by this signal.
     #[n(15)]
     RaisedSignal(#[n(0)] u8),
-    /// Reached its limit.
     #[n(16)]
     TimeLimit,
-    /// Used more memory than it was given.
     #[n(17)]
     OutOfMemory,
-    /// Its node was lost.
     #[n(18)]
     NodeFail,
-    /// The last run is still being cleaned up.
+    /// The previous run is still being cleaned up.
     #[n(19)]
     Cleaning,
-    /// No node of its partitions could ever run it.
+    /// No node of the job's partitions could ever run it.
     #[n(20)]
     BadConstraints,
-    /// Held after it was requeued.
+    /// The job was held when it was requeued.
     #[n(21)]
     RequeuedHeld,
-    /// All its licences are in use.
     #[n(22)]
     Licenses,
-    /// Its deadline passed.
+    /// The job missed its deadline.
     #[n(23)]
     DeadLine,
-    /// What it depends on can't happen any more.
+    /// The job's dependency can no longer be met.
     #[n(24)]
     DependencyNeverSatisfied,
-    /// Its reservation has not begun, or is too short for it.
+    /// The job's reservation has not begun, or ends too early for it.
     #[n(25)]
     Reservation,
-    /// Its reservation is gone.
     #[n(26)]
     ReservationDeleted,
-    /// A limit of its association or its quality of service.
+    /// The job would exceed a limit of its association or its quality of service.
     #[n(40)]
     Policy(#[n(0)] Policy),
-    /// Its partition is not open to its account.
+    /// The partition does not allow the job's account.
     #[n(41)]
     AccountNotAllowed,
-    /// Its partition is not open to its quality of service.
+    /// The partition does not allow the job's quality of service.
     #[n(90)]
     QosNotAllowed,
-    /// More memory than its partition allows.
+    /// The job asks for more memory than its partition allows.
     #[n(91)]
     MaxMemPerLimit,
 }
 
-/// How a script ended: its exit code, and the signal that ended it (0 if none).
+/// The exit code of a script or task, and the signal that ended it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 pub struct ExitStatus {
-    /// Exit code, 0 to 255.
     #[n(0)]
     pub code: u8,
-    /// Signal number, or 0.
+    /// The signal's number, or 0 if no signal ended the process.
     #[n(1)]
     pub signal: u8,
 }
 
-/// Who holds a job back.
+/// A hold keeps a pending job from starting. Its kind decides who may release the job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Hold {
-    /// Nobody.
     #[n(0)]
     #[default]
     None,
-    /// Its user; the user may release it.
+    /// The job's user may release the job.
     #[n(1)]
     User,
-    /// An operator; only an operator may release it.
+    /// Only an operator may release the job.
     #[n(2)]
     Admin,
 }
 
-/// The part that a record plays in a job array.
+/// The role of a job record in an array. Tasks share one record until they are placed or changed individually.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum ArrayRole {
-    /// All tasks that have not been placed, in one record, whose id is the array's id.
+    /// The shared record of all tasks that have none of their own. Its job id is the array's id.
     #[n(0)]
     Waiting {
-        /// Task numbers.
+        /// The numbers of these tasks.
         #[n(0)]
         tasks: IndexSet,
     },
-    /// One task on its own. The last one placed keeps the array's id.
+    /// The record of a single task. The last task to leave the shared record takes it over, with the array's id.
     #[n(1)]
     Task {
-        /// The array's id.
         #[n(0)]
         array: JobId,
-        /// Task number.
         #[n(1)]
         task: u32,
     },
 }
 
-/// What an array's tasks know of the whole array; the same for all of them.
+/// The task numbers of an array as it was submitted, and its limit. Every record of the array has a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct ArrayShape {
-    /// How many tasks were submitted.
+    /// The number of tasks.
     #[n(0)]
     pub count: u32,
-    /// Lowest task number.
+    /// The lowest task number.
     #[n(1)]
     pub min: u32,
-    /// Highest task number.
+    /// The highest task number.
     #[n(2)]
     pub max: u32,
-    /// Distance of task numbers.
+    /// The distance between task numbers, or 1 if they are not a single range.
     #[n(3)]
     pub step: u32,
-    /// How many may run at the same time.
+    /// The most tasks that may run at the same time. `None` means unlimited.
     #[n(4)]
     pub max_running: Option<u32>,
 }
 
-/// Generic resources given on one node.
+/// The generic resources of one name and type that a job has on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct GresAlloc {
-    /// Such as `gpu`.
+    /// The resource's name, such as `gpu`.
     #[n(0)]
     pub name: String,
-    /// The node's type of it, if it names one.
+    /// The resource's type, if the node names one.
     #[n(1)]
     pub kind: Option<String>,
-    /// Positions in the node's inventory of this name.
+    /// The positions among all of the node's resources of this name.
     #[n(2)]
     pub indexes: IndexSet,
 }
 
-/// What a job has on one node.
+/// The resources that a job has on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct NodeAlloc {
-    /// The node.
     #[n(0)]
     pub node: NodeId,
-    /// CPU numbers.
+    /// The numbers of the allocated CPUs.
     #[n(1)]
     pub cpus: IndexSet,
-    /// Memory.
     #[n(2)]
     pub memory: MemoryMib,
-    /// Tasks on this node.
+    /// The number of the job's tasks on this node.
     #[n(3)]
     pub tasks: u32,
-    /// Generic resources.
     #[cbor(n(4), default, skip_if = "Vec::is_empty")]
     pub gres: Vec<GresAlloc>,
 }
 
-/// Resources that a run used, as its node measured them.
+/// The resources that a run or a step used, as measured by its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Usage {
-    /// Peak of resident memory, in KiB.
+    /// The peak of resident memory.
     #[n(0)]
     pub max_rss_kib: u64,
-    /// CPU time in user mode, in milliseconds.
+    /// CPU time in user mode.
     #[n(1)]
     pub user_ms: u64,
-    /// CPU time in the kernel, in milliseconds.
+    /// CPU time in the kernel.
     #[n(2)]
     pub system_ms: u64,
-    /// Of GPUs that were found.
+    /// The use of GPUs. Only detected GPUs are measured, not those that are merely configured.
     #[n(3)]
     pub gpu: Option<crate::gpu::GpuUsage>,
 }
 
-/// Why what is left of a run is being ended.
+/// The reason why the remaining parts of a run must end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum EndCause {
-    /// Cancelled by this user.
+    /// The job was cancelled, or preempted without a requeue.
     #[n(0)]
     Cancelled {
-        /// Who.
+        /// The user who cancelled the job, or 0 for a preemption.
         #[n(0)]
         uid: u32,
     },
-    /// To be put back into the queue.
+    /// The job returns to the queue.
     #[n(1)]
     Requeue {
-        /// Held afterwards.
+        /// Whether the job is held there.
         #[n(0)]
         hold: bool,
     },
-    /// One of its nodes was lost. It returns to the queue unless its state is final.
+    /// A node of the job was lost. The job returns to the queue unless its state is final.
     #[n(2)]
     NodeFail,
-    /// The script has ended, or could not be started: the other nodes have nothing left to do.
+    /// The script has ended or could not be started, so the other nodes have nothing left to do.
     #[n(3)]
     Finished,
 }
 
-/// The order to end a run, and since when.
+/// The controller's order to end a run. The job's nodes receive it in their desired documents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct EndOrder {
-    /// Why.
     #[n(0)]
     pub cause: EndCause,
-    /// When it was given.
+    /// When the end was ordered. The planner expects the job's resources back `kill_wait_s` later.
     #[n(1)]
     pub since: TimeMs,
 }
 
-/// One job, array, or task of an array.
+/// The record of a job, of one array task, or of all waiting tasks of an array.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Job {
-    /// Its number.
     #[n(0)]
     pub id: JobId,
-    /// What was asked for.
     #[n(1)]
     pub spec: Shared<JobSpec>,
-    /// Who asked.
     #[n(2)]
     pub owner: Shared<Owner>,
-    /// The batch script.
+    /// The digest of the blob with the batch script.
     #[n(3)]
     pub script: Digest,
-    /// The environment, NUL-separated.
+    /// The digest of the blob with the environment, whose entries are separated by NUL.
     #[n(4)]
     pub environment: Digest,
-    /// When it was accepted.
     #[n(5)]
     pub submitted: TimeMs,
-    /// Since when it could have started.
+    /// The time from which the job may start. `None` while it is held or has an open dependency.
     #[n(6)]
     pub eligible: Option<TimeMs>,
-    /// State.
     #[n(7)]
     pub state: JobState,
-    /// Reason, where an entry decided it.
+    /// The reason as far as a log entry decided it. See [`Reason`].
     #[cbor(n(8), default)]
     pub reason: Reason,
-    /// More about the reason, in words, such as why a container did not start.
+    /// Details of the reason for the user, such as why a container did not start.
     #[n(9)]
     pub reason_text: Option<String>,
-    /// Who holds it.
     #[cbor(n(10), default)]
     pub hold: Hold,
-    /// 0 while held. Else the state has the priority that was set, or a base less `nice`; views have the computed one.
+    /// The priority that was set, or else a base value minus `nice`; 0 while the job is held. In views this field has
+    /// the computed priority instead.
     #[n(11)]
     pub priority: u32,
-    /// The current or last run's number.
+    /// The number of the current or last run.
     #[cbor(n(12), default)]
     pub attempt: Attempt,
-    /// How often it was put back into the queue.
+    /// The number of times that the job was requeued.
     #[cbor(n(13), default)]
     pub restarts: u32,
-    /// Limit of the run time, as resolved.
+    /// The time limit in force, with the partition's default filled in.
     #[n(14)]
     pub time_limit: TimeLimit,
-    /// The part in an array.
     #[n(15)]
     pub array: Option<ArrayRole>,
-    /// The array as a whole.
     #[n(16)]
     pub array_shape: Option<ArrayShape>,
-    /// The current or last run.
+    /// The current or last run. `None` while the job is pending, also after a requeue.
     #[n(17)]
     pub run: Option<Run>,
-    /// How the script ended.
+    /// The exit status of the script, or the one that the client of an allocation reported.
     #[cbor(n(18), default)]
     pub exit: ExitStatus,
-    /// When it ended.
+    /// When the job reached its final state. Its nodes may release it later.
     #[n(19)]
     pub ended: Option<TimeMs>,
-    /// Order to end the run.
+    /// Set from the order to end the run until the run's resources are released.
     #[n(20)]
     pub end_order: Option<EndOrder>,
-    /// Who cancelled it.
+    /// The uid of the user who cancelled the job.
     #[n(21)]
     pub cancelled_by: Option<u32>,
-    /// Signals sent to the run, counted up, so that a node gives each once.
+    /// The signals that were ordered for the current run.
     #[cbor(n(22), default, skip_if = "Vec::is_empty")]
     pub signals: Vec<SignalOrder>,
-    /// Runs lost to faults of their nodes since its last new checkpoint or release. See [`crate::settings::Settings::launch_faults_max`].
+    /// The number of runs that were lost to faults of their nodes since the last new checkpoint or release.
+    /// [`crate::settings::Settings::launch_faults_max`] limits it.
     #[cbor(n(23), default)]
     pub launch_faults: u32,
-    /// What it still waits for of other jobs.
+    /// The conditions that are not met yet. [`JobSpec::dependency`] keeps the request as it was made.
     #[n(24)]
     pub dependency: Option<Shared<Dependency>>,
-    /// The part in a heterogeneous job.
     #[n(25)]
     pub het: Option<HetRole>,
-    /// When this run was stopped, if ever.
+    /// `None` if the current run has never been suspended.
     #[n(26)]
     pub suspension: Option<Suspension>,
-    /// Whom it is charged to, where there are accounts.
+    /// The association and the quality of service that the job is charged to. `None` without accounting.
     #[n(40)]
     pub charge: Option<Charge>,
-    /// What it takes in memory and in the store.
+    /// The bytes that the job takes in the controller's memory and store.
     #[cbor(n(41), default, skip_if = "Footprint::is_unknown")]
     pub footprint: Footprint,
-    /// From where its next run goes on.
+    /// The checkpoint from which the next run continues.
     #[n(42)]
     pub checkpoint: Option<Checkpoint>,
-    /// How many checkpoints of this run were asked for.
+    /// The number of checkpoints that were requested during this run. The node takes one when the number grows.
     #[cbor(n(43), default)]
     pub saves: u32,
-    /// Why its run could not be saved when that was last tried.
+    /// The reason why the last attempt to save this run failed, or why the run is no longer saved.
     #[n(44)]
     pub unsaved: Option<String>,
-    /// The node to which it wants to return.
+    /// The node that evicted the job, and to which it wants to return. See [`JobSpec::prefer_home`].
     #[n(45)]
     pub home: Option<NodeId>,
-    /// It is told to save its work and to go there.
+    /// Whether the job has been told to save its work and return to `home`.
     #[cbor(n(46), default)]
     pub returns: bool,
-    /// Its mail.
+    /// The job's unsent mail.
     #[cbor(n(47), default, skip_if = "Post::is_empty")]
     pub post: Post,
-    /// The limit that it asked for, while it runs with a lower one.
+    /// The original time limit, while the job runs with a shorter one that [`JobSpec::time_min`] allowed.
     #[n(48)]
     pub full_limit: Option<TimeLimit>,
-    /// Why it last had to leave a node, and how it went on.
+    /// The last time that the job had to leave a node: why, and how it continued.
     #[n(49)]
     pub moved: Option<Box<Move>>,
-    /// Until when it waits for a node with the GPUs that its checkpoint needs, and whether one was known when the wait began.
+    /// The end of the job's wait for a node with the GPUs that its checkpoint needs, and whether such a node was known
+    /// when the wait began.
     #[n(50)]
     pub gpu_wait: Option<(TimeMs, bool)>,
-    /// The driver has lost a program of it in an attempt to save it, so that is not tried again.
+    /// Set once the GPU driver has lost a program of this job while saving it. That is not tried again.
     #[cbor(n(51), default, skip_if = "std::ops::Not::not")]
     pub gpu_unsavable: bool,
-    /// It was requeued and held for a reason that its user's tools look for. A release clears this.
+    /// Marks a job that was requeued and held in Slurm's special exit state, which users' tools look for. A release
+    /// clears it.
     #[cbor(n(52), default, skip_if = "std::ops::Not::not")]
     pub special_exit: bool,
-    /// Of a sealed job: what it wrote is still in the depot.
+    /// Set while files of a sealed job have yet to be delivered, from its placement on.
     #[n(53)]
     pub undelivered: Option<Undelivered>,
-    /// Its run gives way to another job, or did so.
+    /// The preemption that ends or suspends the run, or that ended it.
     #[n(54)]
     pub preempted: Option<Preemption>,
-    /// Its user has set the priority, which therefore only lowers the computed one.
+    /// Whether the job's user set the priority. It is then only an upper bound on the computed one.
     #[cbor(n(55), default, skip_if = "std::ops::Not::not")]
     pub priority_is_most: bool,
-    /// Of a session that is idle.
+    /// Set for an idle session that is being saved or is asleep.
     #[n(56)]
     pub sleep: Option<crate::session::Sleep>,
-    /// Of a sealed job that was renamed after a node had heard of it: its name until then. See [`Job::name_in_paths`].
+    /// The earlier name of a sealed job that was renamed after a node had received it. See [`Job::name_in_paths`].
     #[n(57)]
     pub first_name: Option<Box<str>>,
 }
 
-/// When and for how long a run was stopped.
+/// The time that a run has spent suspended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Suspension {
-    /// Since when it is stopped; not given for one that runs again.
+    /// The start of the current suspension. `None` if the job has been resumed.
     #[n(0)]
     pub since: Option<TimeMs>,
-    /// How long it was stopped before that, in milliseconds.
+    /// The total length of the suspensions that have ended.
     #[n(1)]
     pub total_ms: u64,
-    /// When it was last stopped or resumed.
+    /// When the job was last suspended or resumed.
     #[n(2)]
     pub changed: TimeMs,
-    /// How long it had run when it was last stopped, in seconds.
+    /// The job's run time when it was last suspended, without earlier suspensions.
     #[n(3)]
     pub ran_s: u64,
 }
 
-/// The part of a component in a heterogeneous job, whose components start and end together. The first is the leader: it runs the
-/// script.
+/// The role of a component in a heterogeneous job.
+///
+/// The components start and end together. The first is the leader, which runs the script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct HetRole {
-    /// The first component; those behind it have the next numbers.
+    /// The id of the first component. The others have the ids that follow it.
     #[n(0)]
     pub leader: JobId,
-    /// The place of this one, from 0.
+    /// The position of this component, counted from 0.
     #[n(1)]
     pub offset: u32,
-    /// How many there are.
+    /// The number of components.
     #[n(2)]
     pub size: u32,
-    /// The nodes of the later ones hold containers for steps. Before version 12 they were only taken and given back.
+    /// Whether the nodes of the later components hold containers for steps. In jobs from before
+    /// [`crate::version::HET_CONTAINERS`], these nodes are only allocated.
     #[cbor(n(3), default)]
     pub holds: bool,
 }
 
-/// A signal for a running job.
+/// An order to send a signal to a running job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct SignalOrder {
-    /// Counted from 1 within the run.
+    /// The position among the run's orders, counted from 1. Nodes use it to send each signal once.
     #[n(0)]
     pub number: u32,
-    /// The signal.
     #[n(1)]
     pub signal: i32,
-    /// To whom.
     #[n(2)]
     pub scope: SignalScope,
-    /// Of the steps, only this one.
+    /// Restricts the signal to this step.
     #[n(3)]
     pub step: Option<u32>,
 }
 
-/// Which processes of a job get a signal.
+/// The processes of a job that receive a signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum SignalScope {
-    /// Steps, but not the batch script (the default of `scancel --signal`).
+    /// The steps, but not the batch script (the default of `scancel --signal`).
     #[n(0)]
     Steps,
     /// The batch script only (`scancel --batch`).
     #[n(1)]
     Batch,
-    /// Everything (`scancel --full`).
+    /// All processes (`scancel --full`).
     #[n(2)]
     All,
 }
 
 impl Job {
-    /// True while the job holds resources on nodes.
+    /// Returns true while the job holds resources on nodes.
     pub fn holds_resources(&self) -> bool {
         self.run.as_ref().is_some_and(|run| !run.released)
     }
 
-    /// True once ended but not yet cleaned up by its nodes, or its files are still on their way home.
+    /// Returns true if the job has a final state, but its nodes have not released it or its files are still being
+    /// delivered.
     pub fn is_completing(&self) -> bool {
         self.state.is_final() && !self.is_over()
     }
 
-    /// True while a node takes long to make the job's container.
+    /// Returns true while a node is slow to create the job's container. See [`Part::Launching`].
     pub fn is_configuring(&self) -> bool {
         let mut parts = self.run.iter().flat_map(|run| &run.parts);
         self.state == JobState::Running && parts.any(|part| matches!(part, Part::Launching { .. }))
     }
 
-    /// True if its nodes run the batch script: all but later components of heterogeneous jobs do.
+    /// Returns false only for the later components of a heterogeneous job.
+    ///
+    /// This is also true for allocations without a script. [`Job::has_batch_script`] excludes them.
     pub fn runs_script(&self) -> bool {
         self.het.is_none_or(|het| het.offset == 0)
     }
 
-    /// True if its nodes hold containers.
+    /// Returns true if the job's nodes hold containers while it runs. See [`HetRole::holds`].
     pub fn has_containers(&self) -> bool {
         self.het.is_none_or(|het| het.offset == 0 || het.holds)
     }
 
-    /// True while nothing but resources keeps it from starting: it waits, is not held, and needs neither another job nor the depot.
+    /// Returns true if the job is pending, is not held, and waits neither for another job nor for the depot. Its begin
+    /// time and limits are not considered.
     pub fn is_ready(&self) -> bool {
         self.state == JobState::Pending && self.hold == Hold::None && self.dependency.is_none() && !self.awaits_depot()
     }
 
-    /// True while its run is ended to be put back into the queue.
+    /// Returns true while the run is being ended so that the job can return to the queue.
     pub fn is_requeuing(&self) -> bool {
         self.end_order.is_some() && !self.state.is_final()
     }
 
-    /// True while it returns to the queue because a node refused it before anything of it ran.
+    /// Returns true while the job is returning to the queue because a node refused it before any of it ran.
     pub fn is_refused(&self) -> bool {
         self.state == JobState::Running && self.reason == Reason::LaunchFailure
     }
 
-    /// True if nothing changes any more.
+    /// Returns true if the job has a final state and is no longer completing.
     pub fn is_over(&self) -> bool {
         self.state.is_final() && !self.holds_resources() && !self.is_returning()
     }
 
-    /// The association that it is charged to, where there are accounts.
+    /// Returns the association that the job is charged to, or `None` without accounting.
     pub fn association(&self) -> Option<crate::AssocId> {
         self.charge?.association
     }
 
-    /// The array's id, for arrays and their tasks.
+    /// Returns the array's id if this record is an array or one of its tasks.
     pub fn array_id(&self) -> Option<JobId> {
         match self.array {
             None => None,
@@ -655,7 +646,7 @@ impl Job {
         }
     }
 
-    /// The task number, for a task on its own.
+    /// Returns the task number if this record is a single task of an array.
     pub fn array_task(&self) -> Option<u32> {
         match self.array {
             Some(ArrayRole::Task { task, .. }) => Some(task),
@@ -663,40 +654,51 @@ impl Job {
         }
     }
 
-    /// True if a lost run may be started again.
+    /// Returns true if the job may be started again from its beginning.
     pub fn may_requeue(&self) -> bool {
-        // Nobody would be there to use a second allocation.
+        // A client would no longer be there to use a second allocation.
         self.spec.client.is_none() && self.spec.requeue.unwrap_or(true)
     }
 
-    /// After this time the job misses its deadline: one that waits could not end in time any more, one that runs is over it. None
-    /// without a deadline, and for a job that ends already.
+    /// Returns the time after which the job misses its deadline.
+    ///
+    /// For a pending job, this is the latest start that lets it end in time. Returns `None` if the job has no deadline
+    /// or is already ending.
     pub fn deadline_due(&self) -> Option<TimeMs> {
-        let deadline = self.spec.deadline.filter(|_| !self.state.is_final())?;
-        if self.state != JobState::Pending {
-            return Some(deadline).filter(|_| self.end_order.is_none());
+        let deadline = self.spec.deadline?;
+        if self.state.is_final() {
+            return None;
         }
-        // A job that would take less starts with less.
-        let least = self.spec.time_min.filter(|least| *least < self.time_limit).unwrap_or(self.time_limit);
-        let needs_ms = least.seconds().unwrap_or(0).saturating_mul(1000);
-        Some(TimeMs(deadline.0.saturating_sub(needs_ms)))
+        if self.state != JobState::Pending {
+            return if self.end_order.is_none() { Some(deadline) } else { None };
+        }
+        // A job that accepts a shorter limit can start later.
+        let shortest_limit = self.time_limit.min(self.spec.time_min.unwrap_or(TimeLimit::Infinite));
+        let needed_ms = shortest_limit.seconds().unwrap_or(0).saturating_mul(1000);
+        Some(TimeMs(deadline.0.saturating_sub(needed_ms)))
     }
 
-    /// The limit with which the run would end at this time; none for a job that does not run.
+    /// Returns the time from the run's start until `end` as a limit, or `None` unless the job is running or suspended.
     pub fn limit_to_end_at(&self, end: TimeMs) -> Option<TimeLimit> {
-        let run = self.run.as_ref().filter(|_| matches!(self.state, JobState::Running | JobState::Suspended))?;
-        let begin = run.launched.unwrap_or(run.placed);
-        Some(TimeLimit::Seconds(end.0.saturating_sub(begin.0) / 1000))
+        if !matches!(self.state, JobState::Running | JobState::Suspended) {
+            return None;
+        }
+        let run = self.run.as_ref()?;
+        Some(TimeLimit::Seconds(end.since_s(run.started())))
     }
 
-    /// When the run reaches its limit; unknown while it is suspended.
+    /// Returns when the run reaches its time limit, which does not count suspended time.
+    ///
+    /// Returns `None` if the job has no run or no limit, or is suspended. Time before a restore from a checkpoint is
+    /// not deducted; [`Job::runs_until`] does that.
     pub fn limit_end(&self) -> Option<TimeMs> {
         let run = self.run.as_ref()?;
         let suspended_ms = match self.suspension {
             Some(Suspension { since: Some(_), .. }) => return None,
-            suspension => suspension.map_or(0, |before| before.total_ms),
+            Some(Suspension { total_ms, .. }) => total_ms,
+            None => 0,
         };
-        let end = self.time_limit.end_after(run.launched.unwrap_or(run.placed))?;
+        let end = self.time_limit.end_after(run.started())?;
         Some(TimeMs(end.0.saturating_add(suspended_ms)))
     }
 }

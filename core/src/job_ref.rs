@@ -1,4 +1,4 @@
-//! Which jobs a reference means. Users write `7`, `7_3`, `7_[1-4]` and `7+1`: a job, tasks of an array, a component.
+//! References to jobs as users write them: `7` is a job, `7_3` and `7_[1-4]` are array tasks, and `7+1` is a component.
 
 use std::collections::BTreeSet;
 
@@ -9,42 +9,48 @@ use crate::{
     job::{ArrayRole, Job},
 };
 
-/// Which jobs: a number as users write it, and for arrays perhaps some of its tasks.
+/// A job id, optionally narrowed to some array tasks or to one component.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct JobRef {
-    /// A job, an array (all of its tasks), one task by its own number, or the first component of a heterogeneous job (all of them).
+    /// The id of a job or of a single task. The id of an array, or of the leader of a heterogeneous job, selects all
+    /// its tasks or components.
     #[n(0)]
     pub job: JobId,
-    /// Only these tasks of the array.
+    /// Selects only these tasks of the array.
     #[n(1)]
     pub tasks: Option<IndexSet>,
-    /// Only this component of a heterogeneous job.
+    /// Selects only this component of a heterogeneous job.
     #[n(2)]
     pub component: Option<u32>,
 }
 
 impl JobRef {
-    /// True if this record is meant, or stands for a task that is.
+    /// Returns true if the reference selects `job`, or one of the waiting tasks that share this record.
     pub fn means(&self, job: &Job) -> bool {
-        let het = job.het.filter(|het| het.leader == self.job);
-        let named = job.id == self.job || job.array_id() == Some(self.job) || het.is_some();
-        let tasks = self.tasks.as_ref().is_none_or(|wanted| match &job.array {
-            Some(ArrayRole::Task { task, .. }) => wanted.contains(*task),
-            Some(ArrayRole::Waiting { tasks }) => !tasks.is_disjoint(wanted),
+        let component = job.het.filter(|het| het.leader == self.job).map(|het| het.offset);
+        let id_matches = job.id == self.job || job.array_id() == Some(self.job) || component.is_some();
+        let component_matches = self.component.is_none() || self.component == component;
+        id_matches && self.tasks_match(job) && component_matches
+    }
+
+    fn tasks_match(&self, job: &Job) -> bool {
+        let Some(selected) = &self.tasks else { return true };
+        match &job.array {
+            Some(ArrayRole::Task { task, .. }) => selected.contains(*task),
+            Some(ArrayRole::Waiting { tasks }) => !tasks.is_disjoint(selected),
             None => false,
-        });
-        named && tasks && self.component.is_none_or(|wanted| het.is_some_and(|het| het.offset == wanted))
+        }
     }
 }
 
 impl State {
-    /// The records that references mean, each once, by number.
-    pub fn jobs_meant<'a>(&'a self, wanted: &[JobRef]) -> Vec<&'a Shared<Job>> {
+    /// Returns the records that any of the references selects, ordered by id and without duplicates.
+    pub fn jobs_meant<'a>(&'a self, references: &[JobRef]) -> Vec<&'a Shared<Job>> {
         let mut ids = BTreeSet::new();
-        for one in wanted {
-            let tasks = self.array_tasks(one.job).map(|(_, job)| job);
-            let all = self.job(one.job).into_iter().chain(tasks).chain(self.components_of(one.job));
-            ids.extend(all.filter(|job| one.means(job)).map(|job| job.id));
+        for reference in references {
+            let tasks = self.array_tasks(reference.job).map(|(_, job)| job);
+            let candidates = self.job(reference.job).into_iter().chain(tasks).chain(self.components_of(reference.job));
+            ids.extend(candidates.filter(|job| reference.means(job)).map(|job| job.id));
         }
         ids.into_iter().filter_map(|id| self.job(id)).collect()
     }

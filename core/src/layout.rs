@@ -1,4 +1,4 @@
-//! What a job asks of the insides of a node, and of generic resources beyond a number for each node.
+//! A job's requirements on sockets, cores and threads, and the totals of its CPUs and generic resources.
 
 use minicbor::{Decode, Encode};
 
@@ -7,48 +7,49 @@ use crate::{
     spec::{GresRequest, JobSpec},
 };
 
-/// Sockets, cores and threads that a node must have, and how many tasks may share them.
+/// The sockets, cores and threads that a node must have, and the most tasks that may share them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Layout {
-    /// Fewest sockets of a node.
+    /// The fewest sockets of a node.
     #[n(0)]
     pub sockets_per_node: Option<u32>,
-    /// Fewest cores of a socket.
+    /// The fewest cores of a socket.
     #[n(1)]
     pub cores_per_socket: Option<u32>,
-    /// Fewest threads of a core; no more of them are used.
+    /// The fewest threads of a core. The job uses no more threads of a core than this.
     #[n(2)]
     pub threads_per_core: Option<u32>,
-    /// Most tasks on a socket.
+    /// The most tasks on a socket.
     #[n(3)]
     pub ntasks_per_socket: Option<u32>,
-    /// Most tasks on a core.
+    /// The most tasks on a core.
     #[n(4)]
     pub ntasks_per_core: Option<u32>,
 }
 
 impl Layout {
-    /// True if nothing is asked.
+    /// Returns true if the job has no such requirement.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// True if a node is built as asked.
+    /// Returns true if `node` has enough sockets, cores and threads. A count that it does not report is taken as 1.
     pub fn fits(&self, node: &Inventory) -> bool {
-        let at_least = |wanted: Option<u32>, have: u32| wanted.is_none_or(|wanted| wanted <= have.max(1));
-        at_least(self.sockets_per_node, node.sockets)
-            && at_least(self.cores_per_socket, node.cores_per_socket)
-            && at_least(self.threads_per_core, node.threads_per_core)
+        self.sockets_per_node.unwrap_or(0) <= node.sockets.max(1)
+            && self.cores_per_socket.unwrap_or(0) <= node.cores_per_socket.max(1)
+            && self.threads_per_core.unwrap_or(0) <= node.threads_per_core.max(1)
     }
 
-    /// How many CPUs of a node one CPU of a job stands for: a core of which only some threads are used is taken whole.
+    /// Returns the number of the node's CPUs that are allocated for each CPU that the job asks for.
+    ///
+    /// This exceeds 1 if the job uses only some threads of each core, because it then takes the whole core.
     pub fn cpus_for_one(&self, node: &Inventory) -> u32 {
         let threads = node.threads_per_core.max(1);
         self.threads_per_core.map_or(1, |used| threads.div_ceil(used.clamp(1, threads)))
     }
 
-    /// Most tasks on a node.
+    /// Returns the most tasks that the job may have on `node`, or `u32::MAX` if there is no limit.
     pub fn tasks_max(&self, node: &Inventory) -> u32 {
         let sockets = node.sockets.max(1);
         let cores = sockets.saturating_mul(node.cores_per_socket.max(1));
@@ -58,42 +59,47 @@ impl Layout {
     }
 }
 
-/// The name of generic resources that options such as `--cpus-per-gpu` count.
+/// The name of the generic resource that options such as `--cpus-per-gpu` count.
 pub const GPU: &str = "gpu";
 
-/// A generic resource and how many of it: name, type and number.
+/// An amount of a generic resource: its name, its type and the count.
 pub type Counted<'a> = (&'a str, Option<&'a str>, u32);
 
-fn times<'a>(requests: &'a [GresRequest], factor: u32) -> impl Iterator<Item = Counted<'a>> {
-    requests.iter().map(move |one| (one.name.as_str(), one.kind.as_deref(), one.count.saturating_mul(factor)))
+/// Returns the requests with each count multiplied by `factor`.
+fn multiplied<'a>(requests: &'a [GresRequest], factor: u32) -> impl Iterator<Item = Counted<'a>> {
+    requests
+        .iter()
+        .map(move |request| (request.name.as_str(), request.kind.as_deref(), request.count.saturating_mul(factor)))
 }
 
 impl JobSpec {
-    /// Generic resources of one node with so many tasks, but for those of the whole job.
+    /// Returns the generic resources that a node with `tasks` tasks needs. `gres_total` is not included.
     pub fn gres_of_node(&self, tasks: u32) -> impl Iterator<Item = Counted<'_>> {
         let sockets = self.layout.sockets_per_node.unwrap_or(1);
-        times(&self.gres, 1).chain(times(&self.gres_per_socket, sockets)).chain(times(&self.gres_per_task, tasks))
+        multiplied(&self.gres, 1)
+            .chain(multiplied(&self.gres_per_socket, sockets))
+            .chain(multiplied(&self.gres_per_task, tasks))
     }
 
-    /// Generic resources of the whole job while it waits, as far as the request tells.
+    /// Returns the generic resources of the whole job, assuming that it gets its fewest nodes.
     pub fn gres_of_job(&self) -> Vec<Counted<'_>> {
         if !self.gres_total.is_empty() {
-            return times(&self.gres_total, 1).collect();
+            return multiplied(&self.gres_total, 1).collect();
         }
         let sockets = self.layout.sockets_per_node.unwrap_or(1);
         let nodes = self.nodes_min();
-        times(&self.gres, nodes)
-            .chain(times(&self.gres_per_socket, sockets.saturating_mul(nodes)))
-            .chain(times(&self.gres_per_task, self.tasks()))
+        multiplied(&self.gres, nodes)
+            .chain(multiplied(&self.gres_per_socket, sockets.saturating_mul(nodes)))
+            .chain(multiplied(&self.gres_per_task, self.tasks()))
             .collect()
     }
 
-    /// GPUs of the whole job while it waits.
+    /// Returns the number of GPUs of the whole job, assuming that it gets its fewest nodes.
     pub fn gpus_of_job(&self) -> u64 {
         self.gres_of_job().iter().filter(|(name, _, _)| *name == GPU).map(|(_, _, count)| u64::from(*count)).sum()
     }
 
-    /// CPUs of the whole job while it waits.
+    /// Returns the number of CPUs of the whole job, assuming that it gets its fewest nodes.
     pub fn cpus_of_job(&self) -> u64 {
         let by_gpus = self.cpus_per_gpu.map_or(0, |each| u64::from(each).saturating_mul(self.gpus_of_job()));
         let by_tasks = if self.overcommit {

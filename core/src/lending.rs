@@ -1,72 +1,90 @@
-//! The terms on which an owner lends a machine. The node keeps and enforces the [`Policy`]; the planner hears only its [`Terms`].
+//! The terms on which an owner lends a machine.
+//!
+//! The node keeps the owner's whole [`Policy`] and enforces it. The controller learns only the [`Terms`] and a reduced
+//! inventory, so that it places no job that the node would refuse.
 
 use minicbor::{Decode, Encode};
 
 use crate::{IndexSet, MemoryMib, State, TimeMs, job::Job, node::Inventory, version};
 
-/// Minutes in a week.
+/// The number of minutes in a week.
 pub const WEEK: u32 = 7 * 24 * 60;
 
-/// Whom a machine takes, and for how long.
+/// The owner's restrictions on whose jobs a machine takes, and for how long.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Terms {
-    /// Jobs of these users come. If this and `accounts` are empty, all do.
+    /// The names of the allowed users. If both this and `accounts` are empty, everyone is allowed.
     #[n(0)]
     pub users: Vec<String>,
-    /// So do jobs of these accounts, and of those below them.
+    /// The allowed accounts. Each includes the accounts below it.
     #[n(1)]
     pub accounts: Vec<String>,
-    /// Jobs of these never come.
+    /// The names of the users who are refused in any case.
     #[n(2)]
     pub not_users: Vec<String>,
-    /// The longest time limit.
+    /// The longest time limit of a job.
     #[n(3)]
     pub job_time_s: Option<u64>,
-    /// When the present hours end. Only a job that can be saved may run into that.
+    /// The end of the current lending hours. Only a job that can be saved may have a limit beyond it.
     #[n(4)]
     pub closes: Option<TimeMs>,
 }
 
-/// Why a machine does not take a job.
+/// The reason why an owner's terms exclude a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Bar {
-    /// Its user or its account.
+    /// The job's user or account is not allowed.
     Who,
-    /// Its time limit.
+    /// The job's time limit is too long.
     Time,
-    /// It cannot be saved, and may still run when the hours end.
+    /// The job cannot be saved, and may still be running when the lending hours end.
     Hours,
 }
 
 impl Terms {
-    /// True if a user may come; `has_account`: with one of `accounts`.
+    /// Returns true if the terms allow `user`. `has_account` says whether the job is in one of `accounts`.
     pub fn takes(&self, user: &str, has_account: bool) -> bool {
-        let is_in = |list: &[String]| list.iter().any(|one| one == user);
-        let is_open = self.users.is_empty() && self.accounts.is_empty();
-        !is_in(&self.not_users) && (is_open || is_in(&self.users) || (has_account && !self.accounts.is_empty()))
+        if self.not_users.iter().any(|name| name == user) {
+            return false;
+        }
+        let is_open_to_all = self.users.is_empty() && self.accounts.is_empty();
+        is_open_to_all || self.users.iter().any(|name| name == user) || (has_account && !self.accounts.is_empty())
+    }
+
+    fn names_account(&self, account: &str) -> bool {
+        self.accounts.iter().any(|name| name.eq_ignore_ascii_case(account))
     }
 }
 
+/// Returns true if a job that starts at `start` may still be running after `time`.
+fn may_run_past(job: &Job, start: TimeMs, time: TimeMs) -> bool {
+    job.time_limit.end_after(start).is_none_or(|end| end > time)
+}
+
 impl State {
-    /// What the owner of that machine has against a job that starts now.
+    /// Returns the reason why the terms of `node` exclude a job that starts at `now`, or `None` if they allow it.
     pub fn bar(&self, node: &Inventory, job: &Job, now: TimeMs) -> Option<Bar> {
         let terms = node.terms.as_deref()?;
-        let is_named = |name: &str| terms.accounts.iter().any(|one| one.eq_ignore_ascii_case(name));
-        let has_account = |own: &str| is_named(own) || self.book().line(own).any(|above| is_named(&above.name));
-        let end = job.time_limit.end_after(now);
-        let is_after = |moment: TimeMs| end.is_none_or(|end| end > moment);
-        if !terms.takes(&job.owner.user, job.spec.account.as_deref().is_some_and(has_account)) {
-            Some(Bar::Who)
-        } else if terms.job_time_s.is_some_and(|most| is_after(now.plus_s(most))) {
-            Some(Bar::Time)
-        } else if terms.closes.is_some_and(is_after) && !self.may_outlast_hours(node, job) {
-            Some(Bar::Hours)
-        } else {
-            None
+        if !terms.takes(&job.owner.user, self.has_allowed_account(job, terms)) {
+            return Some(Bar::Who);
         }
+        if terms.job_time_s.is_some_and(|limit_s| may_run_past(job, now, now.plus_s(limit_s))) {
+            return Some(Bar::Time);
+        }
+        if terms.closes.is_some_and(|closes| may_run_past(job, now, closes)) && !self.may_outlast_hours(node, job) {
+            return Some(Bar::Hours);
+        }
+        None
     }
 
+    /// Returns true if the terms name the job's account or one above it.
+    fn has_allowed_account(&self, job: &Job, terms: &Terms) -> bool {
+        let Some(account) = job.spec.account.as_deref() else { return false };
+        terms.names_account(account) || self.book().line(account).any(|above| terms.names_account(&above.name))
+    }
+
+    /// Returns true if the job can be saved when the lending hours end.
     fn may_outlast_hours(&self, node: &Inventory, job: &Job) -> bool {
         if self.entry_version() >= version::CHECKED_CHANGES {
             return self.why_unsavable(job, node).is_none();
@@ -77,44 +95,43 @@ impl State {
     }
 }
 
-/// All that an owner says. The default lends the whole machine, always.
+/// An owner's complete lending policy. The default lends the whole machine at all times.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Policy {
-    /// As its owner wrote it.
+    /// The policy as its owner wrote it.
     #[n(0)]
     pub text: String,
-    /// When it is lent: from and until, in minutes since Monday 00:00 of the machine's time. Empty: always.
+    /// The lending hours as `(from, until)`, in minutes since Monday 00:00 in the machine's local time. Empty means
+    /// always.
     #[n(1)]
     pub hours: Vec<(u32, u32)>,
-    /// Whom it takes.
     #[n(2)]
     pub terms: Terms,
-    /// Positions of the GPUs that are lent; none: all.
+    /// The positions of the GPUs that are lent. `None` means all.
     #[n(3)]
     pub gpus: Option<IndexSet>,
-    /// Most CPUs.
+    /// The most CPUs that are lent.
     #[n(4)]
     pub cpus: Option<u32>,
-    /// Most memory.
+    /// The most memory that is lent.
     #[n(5)]
     pub memory: Option<MemoryMib>,
-    /// The most that a job writes, and that images take.
+    /// The limit on the data that a job writes, and on the space that images take.
     #[n(6)]
     pub disk: Option<MemoryMib>,
-    /// A GPU is taken back when a process outside of the jobs computes on it.
+    /// Whether a GPU is taken back when a process outside of the jobs computes on it.
     #[n(7)]
     pub reclaims_gpu: bool,
-    /// The machine is taken back when a person works at it.
+    /// Whether the machine is taken back when a person works at it.
     #[n(8)]
     pub reclaims_login: bool,
-    /// They are lent again after so long without that.
+    /// The time without such activity after which the GPU or the machine is lent again.
     #[n(9)]
     pub quiet_s: u64,
-    /// So long after it came, a job is not sent away for that.
+    /// The time after a job's arrival during which such activity does not send it away.
     #[n(10)]
     pub promise_s: u64,
-    /// What only root may say.
     #[n(11)]
     pub opening: Opening,
     /// The account of the lab that owns the machine.
@@ -122,54 +139,63 @@ pub struct Policy {
     pub lab: Option<String>,
 }
 
-/// What sealed jobs reach of the lab.
+/// The parts of the lab's network and files that sealed jobs may reach. Only root may set them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Opening {
-    /// Not even the internet.
+    /// If true, jobs do not even reach the internet.
     #[n(0)]
     pub no_network: bool,
-    /// These IPv4 networks besides: the address, and the length of the prefix.
+    /// Further IPv4 networks that jobs may reach, each as its address and the length of its prefix.
     #[n(1)]
     pub ranges: Vec<(u32, u32)>,
-    /// Folders to read, each with the feature by which a job asks for it.
+    /// The folders that jobs may read. Each pair has the feature by which a job asks for the folder, and its path.
     #[n(2)]
     pub offers: Vec<(String, String)>,
 }
 
 impl Policy {
-    /// What the controller is told of a machine whose present hours end then.
+    /// Returns the inventory that the node reports: the part of `machine` that is lent, with the terms.
+    ///
+    /// `closes` is the end of the current lending hours.
     pub fn offered(&self, machine: &Inventory, closes: Option<TimeMs>) -> Inventory {
         let terms = Terms { closes, ..self.terms.clone() };
         let mut offered = Inventory {
             terms: (terms != Terms::default()).then(|| Box::new(terms)),
-            memory: self.memory.map_or(machine.memory, |most| most.min(machine.memory)),
-            tmp_disk: self.disk.map_or(machine.tmp_disk, |most| most.min(machine.tmp_disk)),
+            memory: self.memory.map_or(machine.memory, |limit| limit.min(machine.memory)),
+            tmp_disk: self.disk.map_or(machine.tmp_disk, |limit| limit.min(machine.tmp_disk)),
             lab: self.lab.clone(),
             ..machine.clone()
         };
-        if let Some(cpus) = self.cpus.filter(|most| (1..machine.cpus).contains(most)) {
-            let threads = Some(machine.threads_per_core).filter(|threads| cpus.is_multiple_of(*threads)).unwrap_or(1);
-            (offered.cpus, offered.sockets) = (cpus, 1);
-            (offered.cores_per_socket, offered.threads_per_core) = (cpus / threads, threads);
+        if let Some(cpus) = self.cpus
+            && (1..machine.cpus).contains(&cpus)
+        {
+            // The lent CPUs are described as one socket, with whole cores if their number allows that.
+            let threads = if cpus.is_multiple_of(machine.threads_per_core) { machine.threads_per_core } else { 1 };
+            offered.cpus = cpus;
+            offered.sockets = 1;
+            offered.cores_per_socket = cpus / threads;
+            offered.threads_per_core = threads;
         }
-        let names = self.opening.offers.iter().map(|(name, _)| name);
-        offered.features.extend(names.filter(|name| !machine.features.contains(name)).cloned());
+        for (feature, _) in &self.opening.offers {
+            if !machine.features.contains(feature) {
+                offered.features.push(feature.clone());
+            }
+        }
         offered
     }
 }
 
-/// A policy as its node keeps it.
+/// The policy that is in force on a node, with the node's records about it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct InForce {
-    /// Which.
     #[n(0)]
     pub policy: Policy,
-    /// Since when.
+    /// When the policy came into force.
     #[n(1)]
     pub since: TimeMs,
-    /// How many jobs a typed `gpun drain` has sent away within the promised time.
+    /// The number of jobs that a manual `gpun drain` has sent away within [`Policy::promise_s`].
     #[n(2)]
     pub promises_broken: u32,
 }

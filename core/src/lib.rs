@@ -1,34 +1,46 @@
-//! The truth: ids, units, jobs, nodes, partitions; `State`, `Command`, `apply`, `authz` and `check`. Pure.
+//! The cluster's replicated state and the commands that change it.
 //!
-//! Nothing here reads a clock, a file, the network, the environment or chance: time comes stamped in the entry and ids come
-//! from counters in [`State`]. Maps are ordered, numbers are whole, and a second replica that is fed the same log is equal to
-//! the byte. Slurm's texts never enter: names of states, messages and patterns live in `gpun-compat`.
+//! A [`State`] holds the jobs, nodes, partitions and accounts. The only way to change it is [`State::apply`], which
+//! takes an [`Entry`] of the Raft log and returns an [`Outcome`] for each [`Command`] in it. To learn the crate, read
+//! [`spec`], [`job`], [`run`], [`node`] and [`command`], and then [`apply`].
 //!
-//! | module | noun |
+//! # Invariants
+//!
+//! - The crate is deterministic: it uses no clock, file, network, environment, randomness, hash order or floating
+//!   point. The time is stamped into each entry, and ids come from counters in the state. So replicas that apply the
+//!   same log are equal to the byte.
+//! - Stored logs and records must stay readable and must replay to the same state. The number in `#[n(…)]` is the
+//!   stored name of a field or variant, and is never changed or reused (ADR 0002). A rule that changes gets a new
+//!   [`version`].
+//! - Slurm's notation stays out. The names of states, its messages and its patterns are in `gpun-compat`.
+//!
+//! # Modules
+//!
+//! | modules | subject |
 //! | --- | --- |
-//! | [`id`], [`unit`], [`index_set`] | ids, units, sets of numbers |
-//! | [`spec`], [`layout`], [`dependency`] | what a user asked for, of the cluster and of other jobs |
-//! | [`job`], [`run`], [`node`], [`partition`], [`settings`] | what the cluster holds |
+//! | [`id`], [`mod@unit`], [`index_set`], [`shared`] | ids, units, sets of numbers and shared values |
+//! | [`spec`], [`layout`], [`dependency`], [`need`] | a job's request, and the nodes that satisfy it |
+//! | [`job`], [`run`], [`step`], [`job_ref`] | jobs, their attempts and their steps |
+//! | [`client`], [`session`] | allocations without a script, and interactive sessions |
+//! | [`node`], [`gpu`], [`lending`] | nodes, their GPUs and their owners' terms |
+//! | [`partition`], [`reservation`], [`settings`] | the configuration of the cluster |
 //! | [`depot`] | images and workspaces of jobs |
-//! | [`client`] | allocations without a script |
-//! | [`accounting`] | accounts, users, associations, qualities of service |
-//! | [`priority`], [`share`], [`preempt`] | the site's weights, what users have used, and who gives way to whom |
-//! | [`queue`] | the index of waiting jobs |
-//! | [`savable`], [`interval`] | whether and how often a job is saved |
-//! | [`command`], [`outcome`] | what may change it, and the answers |
-//! | [`state`], [`apply`] | the whole, and how an entry changes it |
+//! | [`checkpoint`], [`savable`], [`interval`], [`quota`] | checkpoints, and whether and how often a job is saved |
+//! | [`moves`] | why a job left its node, and how much work it lost |
+//! | [`accounting`] | accounts, users, associations and qualities of service |
+//! | [`priority`], [`share`], [`preempt`] | priority weights, past usage and the rules of preemption |
+//! | [`queue`] | the index of pending jobs |
+//! | [`command`], [`outcome`], [`version`] | log entries, their results and their versions |
+//! | [`state`], [`apply`], [`check`] | the state, how an entry changes it, and its invariants |
 //! | [`authz`] | who may do what |
-//! | [`bounds`], [`footprint`] | how large a submission may be, and all jobs of a user together |
-//! | [`long`] | what of a request is kept on disk only |
-//! | [`check`] | every invariant |
-//! | [`machine`], [`logins`] | who belongs to the cluster, and who has logged out of the dashboard |
-//! | [`history`] | what is kept of ended jobs |
-//! | [`desired`] | what each node shall run |
-//! | [`stats`] | what was done so far |
+//! | [`bounds`], [`footprint`] | size limits for one submission and for all jobs of a user |
+//! | [`long`] | the parts of a request that are kept on disk only |
+//! | [`machine`], [`logins`] | the cluster's trusted machines, and logouts of the dashboard |
+//! | [`mail`] | notifications about jobs |
+//! | [`desired`] | the list of jobs that a node must run |
+//! | [`view`], [`stats`] | the records and counters that clients receive |
+//! | [`history`] | the records of ended jobs |
 //! | [`mirror`] | how records are kept on disk |
-
-#![warn(missing_docs)]
-
 pub mod accounting;
 pub mod apply;
 pub mod authz;

@@ -1,6 +1,7 @@
 //! Logins of the dashboard that were ended before they expired.
 //!
-//! A login is a signed cookie, which every leader accepts. A logout is therefore recorded in the state until that cookie has expired.
+//! A login is a signed cookie, which every leader accepts. A logout is therefore recorded in the state until that
+//! cookie has expired.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,33 +12,37 @@ use crate::TimeMs;
 /// The most logouts of one owner that are kept one by one. Beyond that, all of the owner's earlier logins end too.
 const LOGOUTS_MAX: usize = 16;
 
-/// Whose allowance of links and logouts a login uses. A lent machine can name any user, so it has one for all of them.
+/// The party whose allowance of links and logouts a login uses.
+///
+/// A lent machine can name any user, so it has one allowance for all of them.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum LoginOwner {
-    /// By user id.
+    /// A user's id.
     #[n(0)]
     User(#[n(0)] u32),
-    /// By name.
+    /// A machine's name.
     #[n(1)]
     LentMachine(#[n(0)] String),
 }
 
-/// Names one login of an owner. Logins are ordered by their expiry.
+/// Identifies one login of an owner. Logins are ordered by their expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct LoginId {
-    /// When its cookie expires.
+    /// When the login's cookie expires.
     #[n(0)]
     pub expires: TimeMs,
-    /// A random number.
+    /// A random number that distinguishes logins with the same expiry.
     #[n(1)]
     pub number: u64,
 }
 
+/// The logouts of one owner.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
-struct OwnLogouts {
+struct OwnerLogouts {
     /// This login and all before it have ended.
     #[n(0)]
     through: Option<LoginId>,
+    /// The ended logins after `through`.
     #[n(1)]
     later: BTreeSet<LoginId>,
 }
@@ -45,7 +50,7 @@ struct OwnLogouts {
 /// The logouts of all owners.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(transparent)]
-pub(crate) struct Logouts(#[n(0)] BTreeMap<LoginOwner, OwnLogouts>);
+pub(crate) struct Logouts(#[n(0)] BTreeMap<LoginOwner, OwnerLogouts>);
 
 impl Logouts {
     pub(crate) fn is_empty(&self) -> bool {

@@ -1,4 +1,4 @@
-//! Which machines belong to the cluster, besides those of its controllers, and who may bring another.
+//! The machines that belong to the cluster besides those of its controllers, and the open invitations to join it.
 
 use std::collections::BTreeMap;
 
@@ -9,37 +9,38 @@ use crate::{
     logins::{LoginId, LoginOwner, Logouts},
 };
 
-/// Longest name of a machine, in bytes.
+/// The longest name of a machine, in bytes.
 const NAME_MAX: usize = 64;
 
-/// What a machine may do.
+/// The role of a machine, which decides how far it is trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Role {
-    /// Keep the state and give orders.
+    /// The machine keeps the state and gives orders.
     #[n(0)]
     Controller,
-    /// Run jobs, and say who its users are.
+    /// The machine runs jobs, and may vouch for its users.
     #[n(1)]
     Submit,
-    /// Run jobs. It belongs to somebody else.
+    /// The machine is lent by another owner, and runs jobs.
     #[n(2)]
     Provider,
-    /// Run sealed jobs only. It belongs to somebody else, and has neither the cluster's users nor their files.
+    /// The machine is lent by another owner, and runs only sealed jobs. It has neither the cluster's users nor their
+    /// files.
     #[n(3)]
     Apart,
 }
 
 impl Role {
-    /// Those of machines that have the cluster's users.
+    /// The roles of machines that have the cluster's users. [`Role::Apart`] is not among them.
     pub const ALL: [Self; 3] = [Self::Controller, Self::Submit, Self::Provider];
 
-    /// True if the machine belongs to somebody else.
+    /// Returns true if the machine belongs to another owner.
     pub fn is_lent(self) -> bool {
         matches!(self, Self::Provider | Self::Apart)
     }
 
-    /// As people and certificates name it.
+    /// Returns the role's name in commands and certificates.
     pub fn name(self) -> &'static str {
         match self {
             Self::Controller => "controller",
@@ -49,49 +50,48 @@ impl Role {
         }
     }
 
-    /// The role of that name.
+    /// Returns the role with this [`Role::name`].
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().chain([Self::Apart]).find(|role| role.name() == name)
     }
 }
 
-/// A machine that was taken in.
+/// A machine that has been admitted to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Machine {
-    /// What it may do.
     #[n(0)]
     pub role: Role,
-    /// Its public key. Another machine under its name has another.
+    /// The machine's public key, which distinguishes it from another machine of the same name.
     #[n(1)]
     pub key: Digest,
-    /// Since when.
+    /// When the machine was admitted.
     #[n(2)]
     pub since: TimeMs,
 }
 
-/// What one machine may show to be taken in, once.
+/// An invitation, with which one machine can join the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct Invitation {
-    /// What that machine may do.
     #[n(0)]
     pub role: Role,
-    /// How long it holds.
+    /// When the invitation expires.
     #[n(1)]
     pub until: TimeMs,
 }
 
-/// The machines of the cluster.
+/// The cluster's machines and invitations, and the other records of whom it trusts.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Machines {
-    /// By name. A node has its own.
+    /// The machines by name. A node's machine has the node's name.
     #[cbor(n(0), default)]
     pub members: BTreeMap<String, Machine>,
-    /// By the digest of what has to be shown.
+    /// The invitations by the digest of their secret.
     #[cbor(n(1), default)]
     pub invited: BTreeMap<Digest, Invitation>,
-    /// By user id: the nodes on which that number is another person's, ascending. A node says so when it refuses a job, and is
-    /// tried again once it has registered anew.
+    /// For each uid, the nodes on which it belongs to another person, in ascending order.
+    ///
+    /// A node reports this when it refuses a job. It is tried again once it has registered anew.
     #[cbor(n(2), default, skip_if = "BTreeMap::is_empty")]
     pub(crate) other_users: BTreeMap<u32, Vec<NodeId>>,
     #[cbor(n(3), default, skip_if = "Logouts::is_empty")]
@@ -99,34 +99,35 @@ pub struct Machines {
 }
 
 impl Machines {
-    /// The nodes that take no job of this user, since the number is another person's there; ascending.
+    /// Returns the nodes that take no job of `uid` because it belongs to another person there, in ascending order.
     pub fn closed_to(&self, uid: u32) -> &[NodeId] {
         self.other_users.get(&uid).map_or(&[], Vec::as_slice)
     }
 
-    /// True if this login of the dashboard was ended before its time.
+    /// Returns true if this login of the dashboard was ended before its expiry.
     pub fn is_logged_out(&self, owner: &LoginOwner, login: LoginId) -> bool {
         self.logouts.contains(owner, login)
     }
 
-    /// True if the machine of this name belongs to somebody else.
+    /// Returns true if the machine with this name belongs to another owner.
     pub fn is_lent(&self, name: &str) -> bool {
-        self.members.get(name).is_some_and(|one| one.role.is_lent())
+        self.members.get(name).is_some_and(|machine| machine.role.is_lent())
     }
 
-    /// True if the machine of this name takes only sealed jobs.
+    /// Returns true if the machine with this name takes only sealed jobs.
     pub fn is_apart(&self, name: &str) -> bool {
-        self.members.get(name).is_some_and(|one| one.role == Role::Apart)
+        self.members.get(name).is_some_and(|machine| machine.role == Role::Apart)
     }
 
-    /// True if the machine that has this key was taken in under this name, and was not dismissed since.
+    /// Returns true if a machine with this name, role and key was admitted and has not been dismissed.
     pub fn has(&self, name: &str, role: Role, key: Digest) -> bool {
-        self.members.get(name).is_some_and(|one| one.role == role && one.key == key)
+        self.members.get(name).is_some_and(|machine| machine.role == role && machine.key == key)
     }
 }
 
-/// True for what a machine may be called.
+/// Returns true if `name` is a valid name for a machine.
 pub fn is_name(name: &str) -> bool {
-    let fits = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    (1..=NAME_MAX).contains(&name.len()) && name.bytes().all(fits) && !name.starts_with(['.', '-'])
+    (1..=NAME_MAX).contains(&name.len())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'))
+        && !name.starts_with(['.', '-'])
 }

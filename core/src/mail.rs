@@ -1,7 +1,7 @@
-//! Mail: what a job's user wants to be told, and what is still to be sent.
+//! Mail about jobs: the events that a user subscribes to, and the letters that have yet to be sent.
 //!
-//! An entry that changes a job writes its letters into the job's record. The leader takes them out by
-//! [`crate::Command::TakeLetters`] and sends them after that: another leader finds none that was sent.
+//! An entry that changes a job writes its letters into the job's record. The leader removes them with
+//! [`crate::Command::TakeLetters`], and sends them only after that. So no later leader sends a letter again.
 
 use minicbor::{Decode, Encode};
 
@@ -10,56 +10,54 @@ use crate::{
     job::{ExitStatus, Job, JobState, Reason},
 };
 
-/// Letters that a job has at most. A job that is requeued all day writes no more until they are sent.
+/// The most unsent letters of a job. Further ones are dropped, as for a job that is requeued over and over.
 const LETTERS_MAX: usize = 16;
 
-/// What a user may be told.
+/// An event that a user can be notified of (`--mail-type`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Occasion {
-    /// What it waits for can't happen any more.
+    /// The job's dependency can no longer be met.
     #[n(0)]
     InvalidDependency,
-    /// It started.
     #[n(1)]
     Begin,
-    /// It ended.
     #[n(2)]
     End,
-    /// It ended, and not well.
+    /// The job has ended in a state that [`JobState::is_failure`].
     #[n(3)]
     Fail,
-    /// It is in the queue again.
+    /// The job has returned to the queue.
     #[n(4)]
     Requeue,
-    /// Its files left a burst buffer. There are none.
+    /// The job's files have left a burst buffer. This never happens, because there are no burst buffers.
     #[n(5)]
     StageOut,
-    /// Half of its time is over.
+    /// The job has used 50 % of its time limit.
     #[n(6)]
     Time50,
-    /// So many hundredths are.
+    /// The job has used 80 % of its time limit.
     #[n(7)]
     Time80,
-    /// See there.
+    /// The job has used 90 % of its time limit.
     #[n(8)]
     Time90,
-    /// All of it is.
+    /// The job has reached its time limit.
     #[n(9)]
     Time,
 }
 
-/// What a job says of mail.
+/// A job's mail options.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Wanted {
-    /// When to write, sorted.
+    /// The events to report, sorted.
     #[cbor(n(0), default)]
     pub on: Vec<Occasion>,
-    /// Of each task of an array, not of the array as a whole.
+    /// Whether each task of an array is reported, instead of the array as a whole.
     #[cbor(n(1), default)]
     pub each_task: bool,
-    /// To whom; the job's owner if not given.
+    /// The recipients. `None` means the job's owner.
     #[n(2)]
     pub to: Option<String>,
 }
@@ -70,61 +68,61 @@ impl Wanted {
     }
 }
 
-/// Something to write.
+/// A notification that has yet to be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Letter {
-    /// Counted up in its job.
+    /// The position among all letters of the job, counted from 1.
     #[n(0)]
     pub number: u32,
-    /// Why.
     #[n(1)]
     pub occasion: Occasion,
-    /// How long the job had waited or run, in seconds.
+    /// The time that the job had waited or run, depending on the occasion.
     #[n(2)]
     pub seconds: u64,
-    /// The job's state then.
+    /// The job's state when the letter was written.
     #[n(3)]
     pub state: JobState,
-    /// How its script ended.
     #[n(4)]
     pub exit: ExitStatus,
-    /// It is of the whole array.
+    /// Set if the letter is about a whole array.
     #[n(5)]
     pub array: Option<Tally>,
 }
 
-/// How the tasks of an array did, as far as one letter for all of them says it.
+/// A summary of the results of an array's tasks, for the one letter about all of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Tally {
-    /// The state in which all ended so far; none: they differ, or none has ended.
+    /// The state in which all tasks so far have ended. `None` if their states differ, or if no task has ended.
     #[n(0)]
     pub state: Option<JobState>,
-    /// Some have ended.
+    /// Whether any task has ended.
     #[cbor(n(1), default)]
     pub ended: bool,
-    /// One did not end well.
+    /// Whether any task has failed.
     #[cbor(n(2), default)]
     pub failed: bool,
-    /// The least exit code.
+    /// The lowest exit code.
     #[cbor(n(3), default)]
     pub least: u32,
-    /// The greatest.
+    /// The highest exit code.
     #[cbor(n(4), default)]
     pub greatest: u32,
-    /// The greatest signal that ended one.
+    /// The highest signal that ended a task.
     #[cbor(n(5), default)]
     pub signal: u32,
 }
 
 impl Tally {
-    /// With one more task.
+    /// Returns the summary with the result of one more task.
     #[must_use]
     pub fn with(self, job: &Job) -> Self {
-        let (code, signal) = (u32::from(job.exit.code), u32::from(job.exit.signal));
+        let code = u32::from(job.exit.code);
+        let signal = u32::from(job.exit.signal);
+        let all_agree = !self.ended || self.state == Some(job.state);
         Self {
-            state: Some(job.state).filter(|state| !self.ended || self.state == Some(*state)),
+            state: all_agree.then_some(job.state),
             ended: true,
             failed: self.failed || job.state.is_failure(),
             least: if self.ended { self.least.min(code) } else { code },
@@ -134,28 +132,28 @@ impl Tally {
     }
 }
 
-/// The mail of a job.
+/// The outbox of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Post {
-    /// What is still to be sent, the oldest first.
+    /// The unsent letters, oldest first.
     #[cbor(n(0), default, skip_if = "Vec::is_empty")]
     pub letters: Vec<Letter>,
-    /// How many were ever written.
+    /// The number of letters that were ever written.
     #[cbor(n(1), default)]
     pub written: u32,
-    /// The last part of this run's time of which something was written.
+    /// The last fraction of the time limit that was reported in this run, such as [`Occasion::Time80`].
     #[n(2)]
     pub told: Option<Occasion>,
 }
 
 impl Post {
-    /// True if nothing was ever written.
+    /// Returns true if no letter was ever written.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Writes a letter.
+    /// Adds a letter with the next number, unless the outbox is full.
     pub fn write(&mut self, letter: Letter) {
         if self.letters.len() < LETTERS_MAX {
             self.written = self.written.wrapping_add(1);
@@ -163,7 +161,7 @@ impl Post {
         }
     }
 
-    /// Takes out the letters up to that number, and gives how many there were.
+    /// Removes the letters up to and including the number `through`, and returns how many there were.
     pub fn take(&mut self, through: u32) -> usize {
         let before = self.letters.len();
         self.letters.retain(|letter| letter.number > through);
@@ -171,84 +169,100 @@ impl Post {
     }
 }
 
-/// What of a job tells whether something happened of which to write.
+/// A snapshot of a job before a change, from which [`Standing::until`] finds the events to report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Standing {
     attempt: u32,
     restarts: u32,
-    over: bool,
-    stuck: bool,
+    is_over: bool,
+    has_lost_dependency: bool,
     ran_s: u64,
 }
 
 impl Standing {
-    /// As a job is.
     pub fn of(job: &Job, now: TimeMs) -> Self {
         Self {
             attempt: job.attempt.0,
             restarts: job.restarts,
-            over: job.is_over(),
-            stuck: job.reason == Reason::DependencyNeverSatisfied,
-            ran_s: job.run.as_ref().map_or(0, |run| now.0.saturating_sub(run.placed.0) / 1000),
+            is_over: job.is_over(),
+            has_lost_dependency: job.reason == Reason::DependencyNeverSatisfied,
+            ran_s: job.run.as_ref().map_or(0, |run| now.since_s(run.placed)),
         }
     }
 
-    /// What happened since, and after how many seconds of waiting or running.
+    /// Returns the events between this snapshot and the job as it is now, each with its [`Letter::seconds`].
     pub fn until(self, job: &Job, now: TimeMs) -> Vec<(Occasion, u64)> {
-        let (new, mut found) = (Self::of(job, now), Vec::new());
-        if new.attempt > self.attempt {
-            let since = job.eligible.unwrap_or(job.submitted);
-            found.push((Occasion::Begin, now.0.saturating_sub(since.0) / 1000));
+        let current = Self::of(job, now);
+        let mut events = Vec::new();
+        if current.attempt > self.attempt {
+            let waited_s = now.since_s(job.eligible.unwrap_or(job.submitted));
+            events.push((Occasion::Begin, waited_s));
         }
-        if new.restarts > self.restarts {
-            found.push((Occasion::Requeue, self.ran_s));
+        if current.restarts > self.restarts {
+            events.push((Occasion::Requeue, self.ran_s));
         }
-        if new.stuck && !self.stuck {
-            found.push((Occasion::InvalidDependency, 0));
+        if current.has_lost_dependency && !self.has_lost_dependency {
+            events.push((Occasion::InvalidDependency, 0));
         }
-        if new.over && !self.over {
+        if current.is_over && !self.is_over {
             let ended = job.ended.unwrap_or(now);
-            let ran_s = job.run.as_ref().map_or(0, |run| ended.0.saturating_sub(run.placed.0) / 1000);
+            let ran_s = job.run.as_ref().map_or(0, |run| ended.since_s(run.placed));
             if job.state == JobState::Timeout {
-                found.push((Occasion::Time, ran_s));
+                events.push((Occasion::Time, ran_s));
             }
-            found.push((if job.state.is_failure() { Occasion::Fail } else { Occasion::End }, ran_s));
+            let end = if job.state.is_failure() { Occasion::Fail } else { Occasion::End };
+            events.push((end, ran_s));
         }
-        found
+        events
     }
 }
 
 impl Job {
-    /// The occasion of a letter, if one is wanted: who wants to hear of ends hears of all.
+    /// Returns the occasion as which an event is reported, or `None` if the user has not subscribed to it.
+    ///
+    /// A user who has subscribed to ends but not to failures receives a failure as an end.
     pub fn wants_letter(&self, occasion: Occasion) -> Option<Occasion> {
         let wanted = self.spec.mail.as_ref()?;
-        match occasion {
-            Occasion::Fail if !wanted.has(Occasion::Fail) => Some(Occasion::End).filter(|end| wanted.has(*end)),
-            other => Some(other).filter(|other| wanted.has(*other)),
+        if wanted.has(occasion) {
+            Some(occasion)
+        } else if occasion == Occasion::Fail && wanted.has(Occasion::End) {
+            Some(Occasion::End)
+        } else {
+            None
         }
     }
 
-    /// When a part of its time is over of which it wants a letter, and which.
+    /// Returns the time and the occasion of a running job's next letter about a fraction of its time limit.
     pub fn letter_due(&self) -> Option<(TimeMs, Occasion)> {
         let wanted = self.spec.mail.as_ref()?;
-        let run = self.run.as_ref().filter(|_| self.state == JobState::Running && self.end_order.is_none())?;
+        if self.state != JobState::Running || self.end_order.is_some() {
+            return None;
+        }
+        let run = self.run.as_ref()?;
         let TimeLimit::Seconds(limit_s) = self.time_limit else { return None };
-        let parts = [(Occasion::Time50, 50), (Occasion::Time80, 80), (Occasion::Time90, 90)];
-        let (occasion, percent) =
-            parts.into_iter().find(|(part, _)| self.post.told.is_none_or(|told| told < *part) && wanted.has(*part))?;
-        let stopped_ms = self.suspension.map_or(0, |before| before.total_ms);
-        let after_ms = limit_s.saturating_mul(10).saturating_mul(percent).saturating_add(stopped_ms);
-        Some((TimeMs(run.placed.0.saturating_add(after_ms)), occasion))
+        let suspended_ms = self.suspension.map_or(0, |suspension| suspension.total_ms);
+        for (occasion, percent) in [(Occasion::Time50, 50), (Occasion::Time80, 80), (Occasion::Time90, 90)] {
+            let is_reported = self.post.told.is_some_and(|told| told >= occasion);
+            if wanted.has(occasion) && !is_reported {
+                let one_percent_ms = limit_s.saturating_mul(10);
+                let after_ms = one_percent_ms.saturating_mul(percent).saturating_add(suspended_ms);
+                return Some((TimeMs(run.placed.0.saturating_add(after_ms)), occasion));
+            }
+        }
+        None
     }
 }
 
-/// True for what may stand behind a mail program's options: a name, an address, or several with commas.
+/// Returns true if `text` is a comma-separated list of user names and addresses.
+///
+/// Such a list is safe as an argument of a mail program: it cannot be taken for an option or add a header.
 pub fn is_address(text: &str) -> bool {
-    let is_part = |part: &str| {
-        let fine = |byte: u8| byte.is_ascii_alphanumeric() || b"@._+-%=#~!&'*/^{}".contains(&byte);
-        part.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '_') && part.bytes().all(fine)
-    };
-    text.split(',').all(is_part)
+    text.split(',').all(is_single_address)
+}
+
+fn is_single_address(text: &str) -> bool {
+    text.starts_with(|first: char| first.is_ascii_alphanumeric() || first == '_')
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"@._+-%=#~!&'*/^{}".contains(&byte))
 }
 
 #[cfg(test)]

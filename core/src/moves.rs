@@ -1,29 +1,39 @@
-//! A job that had to leave its node: why, and what that costs it. Its owner, its output and the history all say it from here.
+//! Records why a job had to leave its node, and how much work that cost it.
+//!
+//! When an attempt ends that way, the job gets a [`Move`]. The messages to its user, the note in its output and the
+//! history are all made from that record. The job's checkpoint then decides how its next run begins:
+//!
+//! | the job's checkpoint | [`Course`] | lost work |
+//! | --- | --- | --- |
+//! | was taken when the attempt ended | `Continues` | none |
+//! | is older | `GoesBack` | the run time since the checkpoint |
+//! | does not exist | `StartsAgain` | the whole run time, but see [`Loss`] |
 
 use minicbor::{Decode, Encode};
 
-use crate::{Attempt, Digest, NodeId, State, TimeMs, job::Job};
+use crate::{Attempt, Digest, NodeId, State, TimeMs, job::Job, run::Run};
 
-/// Most characters of what a node says.
+/// The most characters of [`Move::detail`].
 const DETAIL_MAX: usize = 512;
 
-/// How a job's next run begins.
+/// The point from which a job's next run begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Course {
-    /// From its beginning.
+    /// The job starts from its beginning.
     #[n(0)]
     #[default]
     StartsAgain,
-    /// From a checkpoint after which it had run on.
+    /// The job goes back to a checkpoint, and repeats the work that it did after that.
     #[n(1)]
     GoesBack,
-    /// Where it was.
+    /// The job continues exactly where it stopped.
     #[n(2)]
     Continues,
 }
 
-/// Says how well the loss of a job that starts again is known. The cluster does not see what a program saves in its own files.
+/// Says how well the loss of a job that starts again is known. The cluster does not see what a program saves in its own
+/// files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Loss {
@@ -34,7 +44,8 @@ pub enum Loss {
     /// [`Move::lost_s`] is an upper bound.
     #[n(1)]
     AtMost,
-    /// The job has turned checkpoints off or asks for a warning, as one does that saves its work itself. No figure is reported.
+    /// The job has turned checkpoints off or asks for a warning, so it probably saves its own work. No figure is
+    /// reported.
     #[n(2)]
     Unknown,
 }
@@ -52,31 +63,30 @@ pub struct Move {
     /// The attempt that ended.
     #[n(0)]
     pub attempt: Attempt,
-    /// What happened, such as "its node was lost".
+    /// The cause in words, such as "its node was lost".
     #[n(1)]
     pub why: String,
-    /// What its node said of it; may be empty.
+    /// The node's own explanation, which may be empty.
     #[n(2)]
     pub detail: String,
-    /// How the attempt after it begins.
     #[n(3)]
     pub course: Course,
-    /// The work that is done again, in seconds.
+    /// The run time that the job must repeat.
     #[n(4)]
     pub lost_s: u64,
-    /// How far the job had come, over all nodes, in seconds.
+    /// The job's run time so far, including the runs that it continued.
     #[n(5)]
     pub ran_s: u64,
-    /// The checkpoint after which it has not run.
+    /// The manifest of the checkpoint that holds all of the job's work, if there is such a checkpoint.
     #[n(6)]
     pub latest: Option<Digest>,
-    /// Where its processes started.
+    /// The node on which the job's processes first started.
     #[n(7)]
     pub first_node: Option<NodeId>,
-    /// Where a restore has failed since it last ran.
+    /// The nodes on which a restore has failed since the job last ran.
     #[cbor(n(8), default, skip_if = "Vec::is_empty")]
     pub failed_on: Vec<NodeId>,
-    /// The number of its next step: files are named by these.
+    /// The number of the job's next step. It is kept because output files are named by step numbers.
     #[n(9)]
     pub next_step: u32,
     /// The meaning of `lost_s` if the job starts again.
@@ -85,12 +95,12 @@ pub struct Move {
 }
 
 impl Move {
-    /// What happened, with the node's words.
+    /// Returns the cause, followed by the node's explanation if there is one.
     pub fn cause(&self) -> String {
         if self.detail.is_empty() { self.why.clone() } else { format!("{}: {}", self.why, self.detail) }
     }
 
-    /// What the job does, as in "Job 7 starts again on n2"; `place` is ` on n2`, or empty.
+    /// Returns the rest of a sentence such as "Job 7 starts again on n2". `place` is ` on n2`, or empty.
     pub fn outcome(&self, place: &str) -> String {
         let lost_s = self.lost_s;
         match (self.course, self.lost_work()) {
@@ -101,7 +111,7 @@ impl Move {
         }
     }
 
-    /// The work that is lost, in words; `None` if that is not known.
+    /// Returns the lost work in words, or `None` if it is not known.
     fn lost_work(&self) -> Option<String> {
         match (self.course, self.loss) {
             (Course::StartsAgain, Loss::Unknown) => None,
@@ -110,7 +120,7 @@ impl Move {
         }
     }
 
-    /// As the history has it.
+    /// Returns the text for the history.
     pub fn summary(&self) -> String {
         let next = match self.course {
             Course::Continues => "it continues where it was",
@@ -125,14 +135,14 @@ impl Move {
     }
 }
 
-/// What an attempt did to the job's progress.
+/// The state in which an attempt left the job's progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Left {
-    /// It ran, and is in the job's last checkpoint.
+    /// All progress is in the job's last checkpoint.
     Saved,
-    /// It may have run since any checkpoint.
+    /// The job may have run since its last checkpoint.
     Unsaved,
-    /// It could not be restored on this node.
+    /// The job could not be restored on this node, and made no progress.
     NotRestored(NodeId),
 }
 
@@ -146,28 +156,36 @@ impl State {
 }
 
 impl Job {
-    /// True if it waits to be restored, or soon will.
+    /// Returns true if the job has a checkpoint, and is waiting to be restored or is leaving its node for that.
     pub fn is_moving(&self) -> bool {
         self.checkpoint.is_some() && !self.state.is_final() && (self.run.is_none() || self.end_order.is_some())
     }
 
-    /// True if its next run begins where the last one ended.
+    /// Returns true if the job's next run begins exactly where the last one ended.
     pub fn continues(&self) -> bool {
         self.moved.as_ref().is_some_and(|moved| moved.course == Course::Continues)
     }
 
-    /// Notes why the attempt that `ran` has ends. The job's checkpoints are those that it keeps.
+    /// Records why an attempt ends. `ran` is the job as it was during that attempt.
+    ///
+    /// `self` must already have the checkpoints that the job keeps.
     pub(crate) fn note_move(&mut self, ran: &Self, left: Left, (why, detail): (&str, &str), now: TimeMs) {
         let Some(run) = &ran.run else { return };
-        let before = self.moved.take().filter(|_| run.resumed_s.is_some()).unwrap_or_default();
-        let this_s = run.launched.map(|since| run.script_end().unwrap_or(now).since_s(since));
-        let this_s = this_s.map(|this_s| this_s.saturating_sub(ran.suspended_ms(now) / 1000));
+        let was_restored = run.resumed_s.is_some();
+        // A run that started from the beginning inherits nothing from the move before it.
+        let previous = match self.moved.take() {
+            Some(previous) if was_restored => *previous,
+            _ => Move::default(),
+        };
         let resumed_s = run.resumed_s.unwrap_or(0);
-        let ran_s = this_s.map_or(before.ran_s.max(resumed_s), |this_s| resumed_s.saturating_add(this_s));
+        let ran_s = match ran.run_time_s(run, now) {
+            Some(this_run_s) => resumed_s.saturating_add(this_run_s),
+            None => previous.ran_s.max(resumed_s),
+        };
         let (latest, failed_on) = match left {
-            Left::Saved => (self.checkpoint.as_ref().map(|saved| saved.manifest), Vec::new()),
+            Left::Saved => (self.checkpoint.as_ref().map(|checkpoint| checkpoint.manifest), Vec::new()),
             Left::Unsaved => (None, Vec::new()),
-            Left::NotRestored(node) => (before.latest, [before.failed_on, vec![node]].concat()),
+            Left::NotRestored(node) => (previous.latest, [previous.failed_on, vec![node]].concat()),
         };
         self.moved = Some(Box::new(Move {
             attempt: ran.attempt,
@@ -175,19 +193,25 @@ impl Job {
             detail: detail.chars().take(DETAIL_MAX).collect(),
             ran_s,
             latest,
-            first_node: if run.resumed_s.is_some() { before.first_node } else { run.script_node() },
+            first_node: if was_restored { previous.first_node } else { run.script_node() },
             failed_on,
             ..Move::default()
         }));
         self.settle_move();
     }
 
-    /// Finds how the next run begins, from the checkpoint that the job has now.
+    /// Returns the duration of the job's `run` without suspensions, or `None` if the run was never launched.
+    fn run_time_s(&self, run: &Run, now: TimeMs) -> Option<u64> {
+        let elapsed_s = run.script_end().unwrap_or(now).since_s(run.launched?);
+        Some(elapsed_s.saturating_sub(self.suspended_ms(now) / 1000))
+    }
+
+    /// Updates the course and the lost work of the last move from the job's current checkpoint.
     pub(crate) fn settle_move(&mut self) {
         let Some(moved) = &mut self.moved else { return };
         (moved.course, moved.lost_s) = match &self.checkpoint {
-            Some(saved) if Some(saved.manifest) == moved.latest => (Course::Continues, 0),
-            Some(saved) => (Course::GoesBack, moved.ran_s.saturating_sub(saved.ran_s)),
+            Some(checkpoint) if Some(checkpoint.manifest) == moved.latest => (Course::Continues, 0),
+            Some(checkpoint) => (Course::GoesBack, moved.ran_s.saturating_sub(checkpoint.ran_s)),
             None => (Course::StartsAgain, moved.ran_s),
         };
         if self.checkpoint.is_none() {

@@ -1,4 +1,5 @@
-//! What a job needs of each of its nodes: the one rule that admission, the planner and the check of a placement share.
+//! The requirements of a job on each of its nodes. Admission, the planner and the check of a placement all use this one
+//! rule.
 
 use crate::{
     gpu::GpuNeed,
@@ -9,21 +10,21 @@ use crate::{
     unit::MemoryMib,
 };
 
-/// Memory of each node.
+/// The estimated size of an unpacked image, as a multiple of its download size.
+const UNPACKED_SIZE_FACTOR: u64 = 2;
+
+/// The memory that a job takes on each node, with defaults resolved. Amounts are in MiB.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Memory {
-    /// All that the node has.
+    /// All of the node's memory.
     Whole,
-    /// In MiB.
     PerNode(u64),
-    /// For each CPU, in MiB.
     PerCpu(u64),
-    /// For each GPU, in MiB.
     PerGpu(u64),
 }
 
 impl Memory {
-    /// What is asked for, or else the partition's default.
+    /// Resolves a request, using the partition's `default` if the job names no amount.
     pub fn new(asked: MemoryRequest, default: MemoryRequest) -> Self {
         let asked = if asked == MemoryRequest::Default { default } else { asked };
         match asked {
@@ -36,14 +37,16 @@ impl Memory {
         }
     }
 
-    /// What a job takes of a node where it has this many CPUs and as few GPUs as it may. A partition's default does not count: it is
-    /// made for its nodes.
+    /// Returns the memory that a job takes on `node` with `cpus` CPUs and its fewest GPUs.
+    ///
+    /// The partition's default is ignored, because it is chosen to fit the partition's nodes.
     pub fn least(spec: &JobSpec, node: &Inventory, cpus: u32) -> MemoryMib {
-        let gpus = spec.gres_of_node(1).filter(|(name, ..)| *name == GPU).map(|(_, _, count)| count);
-        Self::new(spec.memory, MemoryRequest::Default).on(node, cpus, gpus.fold(0, u32::saturating_add))
+        let gpu_counts = spec.gres_of_node(1).filter(|(name, ..)| *name == GPU).map(|(_, _, count)| count);
+        let gpus = gpu_counts.fold(0, u32::saturating_add);
+        Self::new(spec.memory, MemoryRequest::Default).on(node, cpus, gpus)
     }
 
-    /// On a node where the job has so many CPUs and GPUs.
+    /// Returns the amount on a node where the job has `cpus` CPUs and `gpus` GPUs.
     pub fn on(self, node: &Inventory, cpus: u32, gpus: u32) -> MemoryMib {
         match self {
             Self::Whole => node.memory,
@@ -54,51 +57,46 @@ impl Memory {
     }
 }
 
-/// What every node of a job has, whatever else runs there. Jobs with equal needs fit on the same nodes.
+/// The requirements that every node of a job must meet, regardless of the other jobs there.
+///
+/// Jobs with equal needs fit on the same nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Need<'a> {
-    /// CPUs of a task.
     pub cpus_per_task: u32,
-    /// CPUs for each GPU.
+    /// 0 if the job does not ask for CPUs for each GPU.
     pub cpus_per_gpu: u32,
-    /// CPUs that the node has at least.
+    /// The fewest CPUs on each node.
     pub mincpus: u32,
-    /// Tasks share CPUs.
+    /// Whether the tasks share CPUs.
     pub overcommit: bool,
-    /// Sockets, cores and threads.
     pub layout: Layout,
-    /// Features that the node has.
     pub features: &'a [String],
-    /// Lists one of which the node has; empty if nothing was said.
+    /// The node must have all features of one of these sets. Empty means no such requirement.
     pub feature_sets: &'a [Vec<String>],
-    /// What the processor of its last checkpoint's node can: a program that goes on uses what it found when it started.
+    /// The processor capabilities of the node that took the job's last checkpoint. A restored program keeps using those
+    /// that it found when it started.
     pub processor: &'a [String],
-    /// What each of its GPUs has to be.
     pub gpus: GpuNeed<'a>,
-    /// What of the cluster's the node has to have, or do without.
     pub ground: Ground<'a>,
 }
 
-/// On what kind of machine a job can run.
+/// The kind of machine that a job needs because of its image and its workspace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Ground<'a> {
-    /// It needs a node that can seal; else one with its home.
+    /// A sealed job needs a node that can seal jobs. Any other job needs a node with its user's home.
     pub is_sealed: bool,
-    /// Only machines that are apart are looked at.
+    /// Restricts the job to machines that are apart.
     pub only_apart: bool,
-    /// Those of an image in the depot, if it has one.
+    /// The architectures of the job's image, if that is in the depot. Empty means any.
     pub architectures: Option<&'a [String]>,
-    /// What image and workspace take of the node's disk, in whole GiB.
+    /// The disk space that a sealed job's image and workspace take, rounded down.
     pub disk_gib: u64,
 }
-
-/// An image takes about so many times its size when it is unpacked.
-const UNPACKED: u64 = 2;
 
 impl<'a> Ground<'a> {
     fn new(spec: &'a JobSpec) -> Self {
         let image = spec.image.as_deref();
-        let unpacked = image.map_or(0, |image| image.bytes.saturating_mul(UNPACKED));
+        let unpacked = image.map_or(0, |image| image.bytes.saturating_mul(UNPACKED_SIZE_FACTOR));
         Self {
             is_sealed: spec.is_sealed(),
             only_apart: false,
@@ -107,29 +105,33 @@ impl<'a> Ground<'a> {
         }
     }
 
-    /// True if the node is such a machine.
+    /// Returns true if `node` is such a machine.
     pub fn admits(&self, node: &Inventory) -> bool {
-        let runs = |all: &[String]| node.has_depot && (all.is_empty() || all.contains(&node.arch));
-        (if self.is_sealed { node.seals } else { !node.apart })
+        let runs_this_kind_of_job = if self.is_sealed { node.seals } else { !node.apart };
+        runs_this_kind_of_job
             && (node.apart || !self.only_apart)
-            && self.architectures.is_none_or(runs)
+            && self.can_run_image(node)
             && self.disk_gib <= node.tmp_disk.0 >> 10
+    }
+
+    fn can_run_image(&self, node: &Inventory) -> bool {
+        let Some(architectures) = self.architectures else { return true };
+        node.has_depot && (architectures.is_empty() || architectures.contains(&node.arch))
     }
 }
 
 impl<'a> Need<'a> {
-    /// As the job needs it now.
+    /// Returns the needs of the job's request together with those of its checkpoint.
     pub fn of(job: &'a Job) -> Self {
-        let saved = job.checkpoint.as_ref();
-        let asked = Self::new(&job.spec);
-        Self {
-            processor: saved.map(|saved| saved.processor.as_slice()).unwrap_or_default(),
-            gpus: GpuNeed { saved: saved.and_then(|saved| saved.gpus.as_ref()), ..asked.gpus },
-            ..asked
+        let mut need = Self::new(&job.spec);
+        if let Some(checkpoint) = &job.checkpoint {
+            need.processor = &checkpoint.processor;
+            need.gpus.saved = checkpoint.gpus.as_ref();
         }
+        need
     }
 
-    /// As the job asks for it.
+    /// Returns the needs of a request alone.
     pub fn new(spec: &'a JobSpec) -> Self {
         Self {
             cpus_per_task: spec.cpus_per_task(),
@@ -145,31 +147,36 @@ impl<'a> Need<'a> {
         }
     }
 
-    /// True if the node is of the kind that is asked for.
+    /// Returns true if `node` meets the requirements. Its free resources are not considered.
     pub fn admits(&self, node: &Inventory) -> bool {
-        let has = |feature: &String| node.features.contains(feature);
         self.ground.admits(node)
-            && self.features.iter().all(has)
-            && (self.feature_sets.is_empty() || self.feature_sets.iter().any(|set| set.iter().all(has)))
+            && has_features(node, self.features)
+            && (self.feature_sets.is_empty() || self.feature_sets.iter().any(|set| has_features(node, set)))
             && self.layout.fits(node)
             && self.mincpus <= node.cpus
             && self.lacking(node).is_none()
             && self.gpus.admits(node)
     }
 
-    /// What its program may use of a processor and that node's cannot do.
+    /// Returns the first processor capability that the job's checkpoint may use and `node` lacks.
     pub fn lacking(&self, node: &Inventory) -> Option<&'a str> {
-        // Nodes of an earlier version do not say what they can.
-        let can = |name: &&String| node.processor.is_empty() || node.processor.binary_search(name).is_ok();
-        self.processor.iter().find(|name| !can(name)).map(String::as_str)
+        // Nodes of an earlier version do not report their capabilities.
+        if node.processor.is_empty() {
+            return None;
+        }
+        self.processor.iter().find(|name| node.processor.binary_search(name).is_err()).map(String::as_str)
     }
 
-    /// CPUs of a node for so many tasks and GPUs.
+    /// Returns the number of CPUs that the job takes on a node where it has `tasks` tasks and `gpus` GPUs.
     pub fn cpus_on(&self, node: &Inventory, tasks: u32, gpus: u32) -> u32 {
-        let by_tasks = if self.overcommit { 1 } else { tasks.max(1).saturating_mul(self.cpus_per_task) };
-        let by_need = by_tasks.max(self.cpus_per_gpu.saturating_mul(gpus));
-        by_need.saturating_mul(self.layout.cpus_for_one(node)).max(self.mincpus)
+        let for_tasks = if self.overcommit { 1 } else { tasks.max(1).saturating_mul(self.cpus_per_task) };
+        let for_gpus = self.cpus_per_gpu.saturating_mul(gpus);
+        for_tasks.max(for_gpus).saturating_mul(self.layout.cpus_for_one(node)).max(self.mincpus)
     }
+}
+
+fn has_features(node: &Inventory, features: &[String]) -> bool {
+    features.iter().all(|feature| node.features.contains(feature))
 }
 
 #[cfg(test)]
@@ -185,6 +192,10 @@ mod tests {
         }
     }
 
+    fn list(text: &str) -> Vec<String> {
+        text.split_whitespace().map(str::to_owned).collect()
+    }
+
     #[test]
     fn memory_follows_what_it_is_asked_for_by() {
         use MemoryRequest::{Default, PerCpu, PerGpu, PerNode};
@@ -198,14 +209,13 @@ mod tests {
             (PerCpu(mib(u64::MAX)), Default, u64::MAX),
             (PerGpu(mib(7)), Default, 14),
         ];
-        for (asked, default, right) in rows {
-            assert_eq!(Memory::new(asked, default).on(&node(), 4, 2), mib(right), "{asked:?} {default:?}");
+        for (asked, default, expected) in rows {
+            assert_eq!(Memory::new(asked, default).on(&node(), 4, 2), mib(expected), "{asked:?} {default:?}");
         }
     }
 
     #[test]
     fn a_node_is_of_the_kind_or_is_not() {
-        let list = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         let rows = [
             (JobSpec::default(), true),
             (JobSpec { features: list("a100 ib"), ..JobSpec::default() }, true),
@@ -215,26 +225,22 @@ mod tests {
             (JobSpec { mincpus: Some(8), ..JobSpec::default() }, true),
             (JobSpec { mincpus: Some(9), ..JobSpec::default() }, false),
         ];
-        for (spec, right) in rows {
-            assert_eq!(Need::new(&spec).admits(&node()), right, "{spec:?}");
+        for (spec, expected) in rows {
+            assert_eq!(Need::new(&spec).admits(&node()), expected, "{spec:?}");
         }
     }
 
     #[test]
     fn cpus_cover_tasks_gpus_and_the_least() {
-        let spec = |change: fn(&mut JobSpec)| {
-            let mut spec = JobSpec { cpus_per_task: Some(2), ..JobSpec::default() };
-            change(&mut spec);
-            spec
-        };
+        let spec = JobSpec { cpus_per_task: Some(2), ..JobSpec::default() };
         let rows = [
-            (spec(|_| {}), 6),
-            (spec(|spec| spec.cpus_per_gpu = Some(4)), 8),
-            (spec(|spec| spec.mincpus = Some(7)), 7),
-            (spec(|spec| spec.overcommit = true), 1),
+            (spec.clone(), 6),
+            (JobSpec { cpus_per_gpu: Some(4), ..spec.clone() }, 8),
+            (JobSpec { mincpus: Some(7), ..spec.clone() }, 7),
+            (JobSpec { overcommit: true, ..spec }, 1),
         ];
-        for (spec, right) in rows {
-            assert_eq!(Need::new(&spec).cpus_on(&node(), 3, 2), right, "{spec:?}");
+        for (spec, expected) in rows {
+            assert_eq!(Need::new(&spec).cpus_on(&node(), 3, 2), expected, "{spec:?}");
         }
     }
 }

@@ -1,4 +1,7 @@
-//! Nodes: what they have, how they are, and what is taken.
+//! The record of a node: its inventory, its state, and the resources that jobs hold on it.
+//!
+//! Generic resources are addressed by *position*. All resources of one name are numbered from 0 in the order of
+//! [`Inventory::gres`], across their types.
 
 use minicbor::{Decode, Encode};
 
@@ -11,238 +14,219 @@ use crate::{
     layout::GPU,
 };
 
-/// A kind of generic resource on a node.
+/// A node's generic resources of one name and type.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct GresInventory {
-    /// Such as `gpu`.
+    /// The resource's name, such as `gpu`.
     #[n(0)]
     pub name: String,
-    /// Such as `a100`.
+    /// The resource's type, such as `a100`.
     #[n(1)]
     pub kind: Option<String>,
-    /// How many.
     #[n(2)]
     pub count: u32,
-    /// Device files, in order; empty for resources without.
+    /// The device files, in the order of the positions. Empty for a resource without devices.
     #[cbor(n(3), default, skip_if = "Vec::is_empty")]
     pub files: Vec<String>,
 }
 
-/// What a node has, as it said when it registered.
+/// The resources and properties that a node reports when it registers.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Inventory {
-    /// CPUs that jobs may use.
+    /// The number of CPUs that jobs may use.
     #[n(0)]
     pub cpus: u32,
-    /// Boards.
     #[cbor(n(1), default)]
     pub boards: u32,
-    /// Sockets.
     #[cbor(n(2), default)]
     pub sockets: u32,
-    /// Cores of a socket.
     #[cbor(n(3), default)]
     pub cores_per_socket: u32,
-    /// Threads of a core.
     #[cbor(n(4), default)]
     pub threads_per_core: u32,
-    /// Memory that jobs may use.
+    /// The memory that jobs may use.
     #[n(5)]
     pub memory: MemoryMib,
-    /// Temporary disk, in MiB.
+    /// The temporary disk space.
     #[cbor(n(6), default)]
     pub tmp_disk: MemoryMib,
-    /// Generic resources.
     #[cbor(n(7), default)]
     pub gres: Vec<GresInventory>,
-    /// Features.
     #[cbor(n(8), default)]
     pub features: Vec<String>,
-    /// Scheduling weight; lower is used first.
+    /// The scheduling weight. Nodes with a lower weight are used first.
     #[cbor(n(9), default)]
     pub weight: u32,
-    /// Address.
     #[cbor(n(10), default)]
     pub address: String,
-    /// Host name.
     #[cbor(n(11), default)]
     pub host_name: String,
-    /// Operating system, as `uname` says.
+    /// The operating system, as `uname` reports it.
     #[cbor(n(12), default)]
     pub os: String,
-    /// Architecture.
+    /// The architecture, as `uname` reports it.
     #[cbor(n(13), default)]
     pub arch: String,
-    /// Version of its daemon.
+    /// The version of the node's daemon.
     #[cbor(n(14), default)]
     pub version: String,
-    /// When the machine started.
     #[cbor(n(15), default)]
     pub boot_time: TimeMs,
-    /// When the daemon started.
     #[cbor(n(16), default)]
     pub daemon_start: TimeMs,
-    /// Sizes stated rather than found: CPU numbers are not those of the machine.
+    /// Whether the sizes were configured instead of detected. CPU numbers are then not those of the machine.
     #[cbor(n(17), default)]
     pub stated: bool,
-    /// Its owner has it for himself.
+    /// Set while the owner has taken back the machine or some of its GPUs.
     #[n(18)]
     pub taken_back: Option<Box<EvictionNotice>>,
-    /// What programs find its processor able to do, as the kernel names it, sorted.
+    /// The processor's capabilities, as the kernel names them, sorted.
     #[cbor(n(19), default, skip_if = "Vec::is_empty")]
     pub processor: Vec<String>,
-    /// Its GPUs by their positions, where they were found; empty where they are only stated.
+    /// The detected GPUs, indexed by position. Empty if the GPUs are only configured.
     #[cbor(n(20), default, skip_if = "Vec::is_empty")]
     pub gpus: Vec<Gpu>,
-    /// Why GPUs that it may have are not among them.
+    /// The reason why `gpus` may be incomplete.
     #[n(21)]
     pub gpu_problem: Option<String>,
-    /// It takes images from the depot, and runs porters.
+    /// Whether the node fetches images from the depot and runs porters.
     #[cbor(n(22), default, skip_if = "is_false")]
     pub has_depot: bool,
-    /// It can run sealed jobs.
+    /// Whether the node can run sealed jobs.
     #[cbor(n(23), default, skip_if = "is_false")]
     pub seals: bool,
-    /// It runs no others.
+    /// Whether the node runs only sealed jobs.
     #[cbor(n(24), default, skip_if = "is_false")]
     pub apart: bool,
-    /// Whom its owner takes; none: all.
+    /// The owner's restrictions on jobs. `None` means that there are none.
     #[n(25)]
     pub terms: Option<Box<crate::lending::Terms>>,
-    /// The account of the lab that owns it, in lower case.
+    /// The account of the lab that owns the machine, in lower case.
     #[n(26)]
     pub lab: Option<String>,
 }
 
-/// How messages to a node's users begin. Slurm's daemon signs with the node's name where that is not the machine's own.
+/// Returns the prefix of a node's messages to its users.
+///
+/// As in Slurm, it includes the node's name only if that differs from the host's, not counting domains.
 pub fn signature(node: &str, host: &str) -> String {
     let is_host = host.split('.').next() == node.split('.').next();
     if is_host { "slurmstepd".to_owned() } else { format!("slurmstepd-{node}") }
 }
 
-/// How the controller sees a node.
+/// The controller's view of whether a node is reachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Liveness {
-    /// Configured, never seen.
+    /// The node is configured, but has never registered.
     #[n(0)]
     Unknown,
-    /// In contact.
+    /// The node is in contact with the controller.
     #[n(1)]
     Up,
-    /// Without contact for longer than allowed, or set down.
+    /// The node has been silent for too long, or an operator has set it down.
     #[n(2)]
     Down,
 }
 
-/// A mark that keeps new jobs away, with its reason.
+/// The reason, author and time of a node's drain or down state.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Mark {
-    /// Why.
     #[n(0)]
     pub reason: String,
-    /// Who set it.
+    /// The user who set the state.
     #[n(1)]
     pub uid: u32,
-    /// When.
     #[n(2)]
     pub since: TimeMs,
 }
 
-/// What jobs have taken of one kind of generic resource.
+/// The generic resources of one name that jobs hold on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct GresTaken {
-    /// Such as `gpu`.
+    /// The resource's name, such as `gpu`.
     #[n(0)]
     pub name: String,
-    /// Positions among the node's resources of this name.
+    /// The positions among the node's resources of this name.
     #[n(1)]
     pub indexes: IndexSet,
 }
 
-/// What jobs have taken. Derived from the jobs; never stored apart from them.
+/// The resources that jobs hold on a node. They are derived from the jobs' records and are not stored.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Taken {
-    /// CPU numbers.
+    /// The numbers of the allocated CPUs.
     pub cpus: IndexSet,
-    /// Memory.
     pub memory: MemoryMib,
-    /// Generic resources.
     pub gres: Vec<GresTaken>,
-    /// Jobs that hold something here, ascending.
+    /// The jobs that hold resources on the node, in ascending order.
     pub jobs: Vec<JobId>,
 }
 
-/// One node.
+/// The record of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Node {
-    /// Its number.
     #[n(0)]
     pub id: NodeId,
-    /// Its name.
     #[n(1)]
     pub name: String,
-    /// What it has.
     #[n(2)]
     pub inventory: Shared<Inventory>,
-    /// Contact.
     #[n(3)]
     pub liveness: Liveness,
-    /// Why it is down, where someone said so.
+    /// The reason why the node is down, if one was given.
     #[n(4)]
     pub down: Option<Mark>,
-    /// Drained: takes no new jobs.
+    /// The node's drain, which keeps new jobs away. [`Node::is_drained`] also considers the owner.
     #[n(5)]
     pub drain: Option<Mark>,
-    /// Last change of contact.
+    /// When `liveness` last changed.
     #[cbor(n(6), default)]
     pub since: TimeMs,
-    /// When a job last ended here.
+    /// When a job last ended on the node.
     #[n(7)]
     pub last_busy: Option<TimeMs>,
-    /// Not heard since it was given up for its silence.
+    /// Whether the node was given up for its silence and has not been in contact since.
     #[cbor(n(8), default)]
     pub silent: bool,
-    /// What is taken.
     #[cbor(skip)]
     pub taken: Taken,
-    /// Free text of operators.
+    /// An operator's free text.
     #[cbor(n(90), default, skip_if = "String::is_empty")]
     pub comment: String,
-    /// Free text for those who schedule by it.
+    /// Free text for external schedulers.
     #[cbor(n(91), default, skip_if = "String::is_empty")]
     pub extra: String,
-    /// Its drain says that it is about to fail.
+    /// Whether the drain marks the node as about to fail.
     #[cbor(n(92), default, skip_if = "is_false")]
     pub failing: bool,
-    /// What its daemon stated, where an operator says something else: `inventory` has the operator's word.
+    /// The daemon's own values, while `inventory` has an operator's instead.
     #[n(93)]
     pub stated: Option<Stated>,
-    /// Features that it may have, where those of `inventory` are not all.
+    /// The features that may be activated. `None` means the active ones in `inventory`.
     #[n(94)]
     pub available_features: Option<Vec<String>>,
-    /// Its machine was dismissed, and did not come back.
+    /// Whether the node's machine was dismissed from the cluster and has not registered since.
     #[cbor(n(95), default, skip_if = "is_false")]
     pub dismissed: bool,
-    /// When it last left without notice, the earliest first.
+    /// The last times that the node left without notice, oldest first. See [`crate::interval`].
     #[cbor(n(96), default, skip_if = "Vec::is_empty")]
     pub departures: Vec<TimeMs>,
-    /// Since when these are all.
+    /// The start of the period that `departures` covers.
     #[n(97)]
     pub watched_since: Option<TimeMs>,
 }
 
-/// What a node's daemon stated and an operator changed.
+/// The values that a node's daemon reported and an operator has overridden. `None` means that a value is not
+/// overridden.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Stated {
-    /// Its weight.
     #[n(0)]
     pub weight: Option<u32>,
-    /// Its features.
     #[n(1)]
     pub features: Option<Vec<String>>,
 }
@@ -252,26 +236,33 @@ fn is_false(value: &bool) -> bool {
 }
 
 impl Node {
-    /// Features that it may have.
+    /// Returns the features that may be activated, including the active ones.
     pub fn features_available(&self) -> &[String] {
         self.available_features.as_deref().unwrap_or(&self.inventory.features)
     }
 
-    /// Takes what its daemon states. An operator's word on weight and features holds until the daemon states something new.
+    /// Replaces the inventory with the one that the node's daemon has reported.
+    ///
+    /// An operator's override of the weight or the features remains until the daemon reports a new value, which is
+    /// neither its own earlier value nor the operator's.
     pub fn register(&mut self, mut inventory: Inventory) {
         if let Some(stated) = &mut self.stated {
-            let same_weight = inventory.weight == self.inventory.weight;
-            stated.weight = stated.weight.filter(|weight| same_weight || *weight == inventory.weight);
-            if stated.weight.is_some() {
+            let weight_is_current = inventory.weight == self.inventory.weight;
+            if stated.weight.is_some_and(|weight| weight_is_current || weight == inventory.weight) {
                 inventory.weight = self.inventory.weight;
+            } else {
+                stated.weight = None;
             }
-            let same = inventory.features == self.inventory.features;
-            stated.features = stated.features.take().filter(|features| same || *features == inventory.features);
-            if stated.features.is_some() {
+
+            let features_are_current = inventory.features == self.inventory.features;
+            if stated.features.as_ref().is_some_and(|features| features_are_current || *features == inventory.features)
+            {
                 inventory.features.clone_from(&self.inventory.features);
             } else {
+                stated.features = None;
                 self.available_features = None;
             }
+
             if stated.weight.is_none() && stated.features.is_none() {
                 self.stated = None;
             }
@@ -279,71 +270,96 @@ impl Node {
         self.inventory = Shared::new(inventory);
     }
 
-    /// True if a job may be placed here now.
+    /// Returns true if the node is up and not drained.
     pub fn takes_jobs(&self) -> bool {
         self.liveness == Liveness::Up && !self.is_drained()
     }
 
-    /// True if it belongs to the cluster no more. Its record stays for the jobs that were there.
+    /// Returns true if the node was dismissed and its jobs have left. Its record stays, because their records refer to
+    /// it.
     pub fn is_gone(&self) -> bool {
         self.dismissed && self.taken.jobs.is_empty()
     }
 
-    /// True if an operator keeps new jobs away, or its owner has it for himself. Neither undoes what the other said.
+    /// Returns true if the node has a drain, or its owner has taken back the whole machine. Ending one does not end the
+    /// other.
     pub fn is_drained(&self) -> bool {
         self.drain.is_some() || self.taken_back_whole().is_some()
     }
 
-    /// Why it takes no new jobs though it is up.
+    /// Returns the node's drain, or else one that describes the owner's taking back of the whole machine.
     pub fn drain_mark(&self) -> Option<Mark> {
-        let by_owner = |taken: &EvictionNotice| Mark {
-            reason: if taken.reason.is_empty() { "taken back by its owner".to_owned() } else { taken.reason.clone() },
-            uid: taken.uid,
-            since: taken.since,
-        };
-        self.drain.clone().or_else(|| self.taken_back_whole().map(by_owner))
-    }
-
-    fn taken_back_whole(&self) -> Option<&EvictionNotice> {
-        self.inventory.taken_back.as_deref().filter(|taken| taken.gpus.is_empty())
-    }
-
-    /// Positions of a generic resource that its owner has for himself, while the rest of the machine is lent.
-    pub fn gres_taken_back(&self, name: &str) -> Option<&IndexSet> {
-        let taken = self.inventory.taken_back.as_deref().filter(|_| name == GPU)?;
-        Some(&taken.gpus).filter(|gpus| !gpus.is_empty())
-    }
-
-    /// True if the owner wants back what a job has here.
-    pub fn is_left_by(&self, alloc: &NodeAlloc) -> bool {
-        let has_any = |mine: &IndexSet| !mine.is_disjoint(&self.inventory.gpus_used(&alloc.gres));
-        self.taken_back_whole().is_some() || self.gres_taken_back(GPU).is_some_and(has_any)
-    }
-
-    /// Positions of a generic resource that are not offered: GPUs that the owner has or that have a fault, and their shards.
-    pub fn gres_withheld(&self, name: &str) -> IndexSet {
-        if !matches!(name, GPU | SHARD) {
-            return IndexSet::new();
+        if let Some(drain) = &self.drain {
+            return Some(drain.clone());
         }
+        let notice = self.taken_back_whole()?;
+        let reason = if notice.reason.is_empty() { "taken back by its owner" } else { &notice.reason };
+        Some(Mark { reason: reason.to_owned(), uid: notice.uid, since: notice.since })
+    }
+
+    /// Returns the owner's notice if it is for the whole machine, and not only for some GPUs.
+    fn taken_back_whole(&self) -> Option<&EvictionNotice> {
+        self.inventory.taken_back.as_deref().filter(|notice| notice.gpus.is_empty())
+    }
+
+    /// Returns the positions that the owner has taken back while the rest of the machine stays lent. Only GPUs can be
+    /// taken back singly.
+    pub fn gres_taken_back(&self, name: &str) -> Option<&IndexSet> {
+        let notice = self.inventory.taken_back.as_deref()?;
+        if name == GPU && !notice.gpus.is_empty() { Some(&notice.gpus) } else { None }
+    }
+
+    /// Returns true if a job with `alloc` must leave, because the owner has taken back the machine or a GPU that it
+    /// uses.
+    pub fn is_left_by(&self, alloc: &NodeAlloc) -> bool {
+        if self.taken_back_whole().is_some() {
+            return true;
+        }
+        let Some(taken_back) = self.gres_taken_back(GPU) else { return false };
+        !taken_back.is_disjoint(&self.inventory.gpus_used(&alloc.gres))
+    }
+
+    /// Returns the positions that are not offered to jobs: GPUs that are faulty or taken back, and their shards.
+    pub fn gres_withheld(&self, name: &str) -> IndexSet {
+        match name {
+            GPU => self.withheld_gpus(),
+            SHARD => self.shards_of(&self.withheld_gpus()),
+            _ => IndexSet::new(),
+        }
+    }
+
+    fn withheld_gpus(&self) -> IndexSet {
         let faulty = (0..).zip(&self.inventory.gpus).filter(|(_, gpu)| gpu.fault.is_some());
         let mut gpus: IndexSet = faulty.map(|(position, _)| position).collect();
-        self.gres_taken_back(GPU).into_iter().for_each(|mine| gpus.insert_all(mine));
-        if name == GPU || gpus.is_empty() {
-            return gpus;
+        if let Some(taken_back) = self.gres_taken_back(GPU) {
+            gpus.insert_all(taken_back);
         }
-        let lots = self.inventory.lots().into_iter().filter(|lot| lot.of.name == SHARD && lot.count > 0);
-        let lots = lots.filter(|lot| lot.gpu.is_some_and(|gpu| gpus.contains(gpu)));
-        IndexSet::from_ranges(lots.filter_map(|lot| Range::new(lot.from, lot.end().saturating_sub(1), 1)))
+        gpus
     }
 
-    /// Positions of a generic resource that no job can get now.
+    /// Returns the positions of all shards of the GPUs at these positions.
+    fn shards_of(&self, gpus: &IndexSet) -> IndexSet {
+        if gpus.is_empty() {
+            return IndexSet::new();
+        }
+        let mut ranges = Vec::new();
+        for lot in self.inventory.lots() {
+            if lot.of.name == SHARD && lot.count > 0 && lot.gpu.is_some_and(|gpu| gpus.contains(gpu)) {
+                ranges.extend(Range::new(lot.from, lot.end().saturating_sub(1), 1));
+            }
+        }
+        IndexSet::from_ranges(ranges)
+    }
+
+    /// Returns the positions of a generic resource that are allocated or withheld.
     pub fn gres_busy(&self, name: &str) -> IndexSet {
         let mut busy = self.gres_taken(name);
         busy.insert_all(&self.gres_withheld(name));
         busy
     }
 
-    /// True if an allocation would have a GPU whole of which others have shards, or shards of one that another has whole.
+    /// Returns true if `alloc` has a whole GPU of which other jobs hold shards, or shards of a GPU that another job
+    /// holds whole.
     pub(crate) fn mixes_shards(&self, alloc: &NodeAlloc) -> bool {
         alloc.gres.iter().any(|gres| match gres.name.as_str() {
             GPU => !self.inventory.gpus_of_shards(&self.gres_taken(SHARD)).is_disjoint(&gres.indexes),
@@ -352,43 +368,44 @@ impl Node {
         })
     }
 
-    /// True if the node is down and its next word shall bring it back, as a registration does (`ReturnToService=2`): it was
-    /// given up for its silence, or somebody has taken back that it is down.
+    /// Returns true if the node is down, and its next message should bring it up as a registration does.
+    ///
+    /// This is Slurm's `ReturnToService=2`. It applies if the node was given up for its silence, or if an operator has
+    /// resumed it.
     pub fn wants_back(&self) -> bool {
         self.liveness == Liveness::Down && (self.silent || self.down.is_none())
     }
 
-    /// How many of a generic resource there are, of one type or of any.
+    /// Returns the number of generic resources with this name and type. A `kind` of `None` means any type.
     pub fn gres_count(&self, name: &str, kind: Option<&str>) -> u32 {
         self.gres_positions(name, kind).len() as u32
     }
 
-    /// Positions of a generic resource, of one type or of any, among all of that name, in the order of the inventory.
+    /// Returns the positions of the generic resources with this name and type. A `kind` of `None` means any type.
     pub fn gres_positions(&self, name: &str, kind: Option<&str>) -> IndexSet {
         let mut position: u32 = 0;
         let mut found = IndexSet::new();
         for gres in self.inventory.gres.iter().filter(|gres| gres.name == name) {
-            if kind.is_none_or(|kind| gres.kind.as_deref() == Some(kind)) {
-                let last = position.saturating_add(gres.count.saturating_sub(1));
-                let range = Range::new(position, last, 1).filter(|_| gres.count > 0);
-                found.insert_all(&IndexSet::from_ranges(range));
+            if gres.count > 0 && kind.is_none_or(|kind| gres.kind.as_deref() == Some(kind)) {
+                let last = position.saturating_add(gres.count - 1);
+                found.insert_all(&IndexSet::from_ranges(Range::new(position, last, 1)));
             }
             position = position.saturating_add(gres.count);
         }
         found
     }
 
-    /// Positions of a generic resource that jobs have taken.
+    /// Returns the positions of a generic resource that jobs hold.
     pub fn gres_taken(&self, name: &str) -> IndexSet {
         self.taken.gres.iter().find(|taken| taken.name == name).map(|taken| taken.indexes.clone()).unwrap_or_default()
     }
 
-    /// CPUs that nobody has.
+    /// Returns the number of CPUs that no job holds.
     pub fn cpus_free(&self) -> u32 {
         (u64::from(self.inventory.cpus).saturating_sub(self.taken.cpus.len())) as u32
     }
 
-    /// Memory that nobody has.
+    /// Returns the memory that no job holds.
     pub fn memory_free(&self) -> MemoryMib {
         MemoryMib(self.inventory.memory.0.saturating_sub(self.taken.memory.0))
     }

@@ -1,4 +1,11 @@
-//! Which job gives way to which, and how: the one rule that the planner and `apply` share.
+//! Decides whether one job may preempt another, and how. The planner and `apply` both use [`State::preemption`].
+//!
+//! The first of these rules that applies decides:
+//!
+//! 1. A job is not preempted if it is heterogeneous, runs in a reservation, or is already ending or preempted.
+//! 2. On a lab's machine, the lab's jobs preempt guests by checkpoint, and guests never preempt the lab's jobs.
+//! 3. The site's [`Rules`] compare the jobs' qualities of service or their partitions' tiers. Without such rules, no
+//!    other job is preempted.
 
 use std::collections::BTreeSet;
 
@@ -13,63 +20,66 @@ use crate::{
     version,
 };
 
-/// How long a preempted job may take to be saved unless it has a grace time, in seconds.
+/// The time that a preempted job has to be saved, unless it has a grace time.
 pub const SAVE_S: u64 = 120;
-/// After so much longer it is requeued: its node is of an earlier version, or does not answer.
+/// A job that is not saved this long after its time is requeued. Its node is of an earlier version, or does not answer.
 const SAVE_PATIENCE_S: u64 = 15;
-/// For so long the CPUs of a suspended job are left to the job that asked for them.
+/// The time for which the CPUs of a suspended job are kept for the job that preempted it.
 const HANDOVER_S: u64 = 10;
 
 /// The `what` of the [`Refusal::Invalid`] for qualities of service that would preempt each other.
 pub const PREEMPTION_LOOP: &str = "a QOS preemption loop";
 
-/// What lets one job preempt another.
+/// The property that lets one job preempt another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum By {
-    /// Its quality of service names the other's.
+    /// The preemptor's quality of service lists the victim's.
     #[n(0)]
     Qos,
-    /// Its partition has a higher tier.
+    /// The preemptor's partition has a higher tier.
     #[n(1)]
     Partition,
 }
 
-/// What a site says of preemption. A lab's jobs displace guests without it.
+/// The site's settings for preemption. A lab's jobs displace guests regardless of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Rules {
-    /// Who may.
     #[n(0)]
     pub by: By,
-    /// How, unless the quality of service or the partition says so.
+    /// The mode that applies unless the victim's quality of service or partition names one.
     #[n(1)]
     pub mode: PreemptMode,
-    /// No job is preempted before it has run so long, in seconds.
+    /// The time after its placement during which a job is not preempted, except by suspension.
     #[n(2)]
     pub exempt_s: u32,
 }
 
-/// A run gives way.
+/// The record of a run's preemption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Preemption {
-    /// To this job.
+    /// The preempting job.
     #[n(0)]
     pub to: JobId,
-    /// Cancel, requeue, suspend or checkpoint.
+    /// One of `Cancel`, `Requeue`, `Suspend` and `Checkpoint`.
     #[n(1)]
     pub mode: PreemptMode,
-    /// Since when.
     #[n(2)]
     pub since: TimeMs,
-    /// The time that it has to end or to be saved, in seconds.
+    /// The time that the run has to end or to be saved.
     #[n(3)]
     pub grace_s: u64,
 }
 
 impl Preemption {
-    /// When the run is ended; for a suspended one, when it may go on if its CPUs are free.
+    fn new(preemptor: &Job, mode: PreemptMode, grace_s: u32, now: TimeMs) -> Self {
+        let grace_s = if mode == PreemptMode::Checkpoint && grace_s == 0 { SAVE_S } else { u64::from(grace_s) };
+        Self { to: preemptor.id, mode, since: now, grace_s }
+    }
+
+    /// Returns when the run is ended by force. For a suspended run, returns when it may resume if its CPUs are free.
     pub fn due(&self) -> TimeMs {
         self.since.plus_s(match self.mode {
             PreemptMode::Suspend => HANDOVER_S,
@@ -78,26 +88,27 @@ impl Preemption {
         })
     }
 
-    /// Why the job left its node.
+    /// Returns the text for [`crate::moves::Move::why`].
     pub(crate) fn why(&self) -> String {
         format!("it was preempted by job {}", self.to)
     }
 }
 
 impl Job {
-    /// True if others may use its CPUs. As in Slurm, it keeps its memory and its GPUs.
+    /// Returns true if a preemption has suspended the job, so that others may use its CPUs. As in Slurm, it keeps its
+    /// memory and its GPUs.
     pub fn lends_cpus(&self) -> bool {
-        self.preempted.is_some_and(|one| one.mode == PreemptMode::Suspend)
+        self.preempted.is_some_and(|preemption| preemption.mode == PreemptMode::Suspend)
     }
 
-    /// Its preemption, where that ends the run.
+    /// Returns the job's preemption, unless that only suspends it.
     pub fn ended_by_preemption(&self) -> Option<Preemption> {
-        self.preempted.filter(|one| one.mode != PreemptMode::Suspend)
+        self.preempted.filter(|preemption| preemption.mode != PreemptMode::Suspend)
     }
 
-    /// Its preemption, while that has still to end or to resume it.
+    /// Returns the job's preemption while that has yet to end or to resume the run.
     pub(crate) fn open_preemption(&self) -> Option<Preemption> {
-        self.preempted.filter(|_| self.holds_resources() && self.end_order.is_none())
+        if self.holds_resources() && self.end_order.is_none() { self.preempted } else { None }
     }
 }
 
@@ -134,7 +145,10 @@ impl Book {
 }
 
 impl State {
-    /// Earlier versions accepted loops, in which jobs would take turns for ever. Nobody preempts within one.
+    /// Returns true if the first quality of service may preempt the second.
+    ///
+    /// Earlier versions accepted loops, in which jobs would preempt each other for ever. So nobody preempts within a
+    /// loop.
     fn qos_preempts(&self, preemptor: &Qos, victim: &Qos) -> bool {
         if !preemptor.preempt.contains(&victim.id) {
             return false;
@@ -145,59 +159,72 @@ impl State {
         !self.book.preemption_reaches(victim.id, preemptor.id)
     }
 
-    /// The quality of service that a job is charged to.
+    /// Returns the quality of service that a job is charged to.
     pub fn qos_of(&self, job: &Job) -> Option<&Qos> {
         self.book.qos(job.charge?.qos?).map(|qos| &**qos)
     }
 
-    /// Runs that a preemption has still to end or to resume.
+    /// Returns the jobs that a preemption has yet to end or to resume.
     pub fn preempted(&self) -> impl Iterator<Item = &Job> {
         self.derived.preempted.iter().filter_map(|(_, id)| self.job(*id)).map(|job| &**job)
     }
 
-    /// True while the job for which a run was suspended may still come for its CPUs.
+    /// Returns true while the job for which a run was suspended may still take its CPUs.
     pub fn awaits_preemptor(&self, preemption: &Preemption, now: TimeMs) -> bool {
         now < preemption.due() && self.job(preemption.to).is_some_and(|job| job.state == JobState::Pending)
     }
 
-    /// How `victim` gives way on `node` to a job of that partition; `None` if it does not.
+    /// Returns how `job`, which is to run in `partition`, would preempt `victim` on `node`, or `None` if it may not.
     pub fn preemption(
         &self,
         (job, partition): (&Job, &Partition),
         (victim, node): (&Job, &Node),
         now: TimeMs,
     ) -> Option<Preemption> {
-        let run = victim.run.as_ref().filter(|run| victim.state == JobState::Running && run.holds(node.id))?;
-        let is_fixed = victim.het.is_some() || victim.spec.reservation.is_some();
-        if is_fixed || victim.end_order.is_some() || victim.preempted.is_some() {
+        let run = victim.run.as_ref()?;
+        if victim.state != JobState::Running || !run.holds(node.id) {
             return None;
         }
-        let gives_way = |mode, grace_s: u32| {
-            let grace_s = if mode == PreemptMode::Checkpoint && grace_s == 0 { SAVE_S } else { u64::from(grace_s) };
-            Some(Preemption { to: job.id, mode, since: now, grace_s })
-        };
-        match node.inventory.lab.as_deref().map(|lab| (self.is_of_lab(job, lab), self.is_of_lab(victim, lab))) {
-            Some((true, false)) => return gives_way(PreemptMode::Checkpoint, 0),
-            Some((false, true)) => return None,
-            _ => {}
+        let is_protected = victim.het.is_some() || victim.spec.reservation.is_some();
+        if is_protected || victim.end_order.is_some() || victim.preempted.is_some() {
+            return None;
         }
-        let (rules, its_qos) = (self.settings.preempt?, self.qos_of(victim));
-        let (mode, grace_s) = match rules.by {
+        if let Some(lab) = node.inventory.lab.as_deref() {
+            match (self.is_of_lab(job, lab), self.is_of_lab(victim, lab)) {
+                (true, false) => return Some(Preemption::new(job, PreemptMode::Checkpoint, 0, now)),
+                (false, true) => return None,
+                _ => {}
+            }
+        }
+
+        let rules = self.settings.preempt?;
+        let victim_qos = self.qos_of(victim);
+        let (victim_mode, grace_s) = match rules.by {
             By::Qos => {
-                let (own, its) = self.qos_of(job).zip(its_qos)?;
-                self.qos_preempts(own, its).then_some((its.preempt_mode, its.grace_s))?
+                let victim_qos = victim_qos?;
+                if !self.qos_preempts(self.qos_of(job)?, victim_qos) {
+                    return None;
+                }
+                (victim_qos.preempt_mode, victim_qos.grace_s)
             }
             By::Partition => {
-                let its = self.partition(&run.partition).filter(|its| its.tier() < partition.tier())?;
-                (its.preempt_mode.unwrap_or_default(), its.grace_s.unwrap_or(0))
+                let victim_partition = self.partition(&run.partition)?;
+                if victim_partition.tier() >= partition.tier() {
+                    return None;
+                }
+                (victim_partition.preempt_mode.unwrap_or_default(), victim_partition.grace_s.unwrap_or(0))
             }
         };
-        let exempt_s = its_qos.and_then(|qos| qos.preempt_exempt_s).unwrap_or(rules.exempt_s);
-        match if matches!(mode, PreemptMode::Cluster | PreemptMode::Within) { rules.mode } else { mode } {
+        let mode = match victim_mode {
+            PreemptMode::Cluster | PreemptMode::Within => rules.mode,
+            mode => mode,
+        };
+        let exempt_s = victim_qos.and_then(|qos| qos.preempt_exempt_s).unwrap_or(rules.exempt_s);
+        match mode {
             PreemptMode::Cluster | PreemptMode::Within | PreemptMode::Off => None,
-            PreemptMode::Suspend | PreemptMode::Gang => gives_way(PreemptMode::Suspend, 0),
+            PreemptMode::Suspend | PreemptMode::Gang => Some(Preemption::new(job, PreemptMode::Suspend, 0, now)),
             _ if now < run.placed.plus_s(exempt_s.into()) => None,
-            mode => gives_way(mode, grace_s),
+            _ => Some(Preemption::new(job, mode, grace_s, now)),
         }
     }
 }

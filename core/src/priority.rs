@@ -1,4 +1,6 @@
-//! What a site says of the order of its queue. `gpun-sched` computes priorities from it; the state holds only what is fixed.
+//! The site's settings for the order of its queue.
+//!
+//! `gpun-sched` computes priorities from them. The state holds only these settings and the priorities that were set.
 
 use std::sync::LazyLock;
 
@@ -11,54 +13,54 @@ use crate::{
     layout::GPU,
 };
 
-/// One, in millionths. Factors and billing weights are counted in these.
+/// The fixed-point value of 1. Priority factors and billing weights are counted in millionths.
 pub const ONE: u64 = 1_000_000;
 
-/// The weights of the factors of a priority, and how usage is counted.
+/// The weight of each factor of a priority, and the settings for counting usage.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Weights {
-    /// Of the time that a job has waited.
+    /// Weighs the time that the job has waited.
     #[n(0)]
     pub age: u32,
-    /// Of the priority of its association.
+    /// Weighs the priority of the job's association.
     #[n(1)]
     pub association: u32,
-    /// Of its user's rank in the fair tree.
+    /// Weighs the user's rank in the fair tree.
     #[n(2)]
     pub fairshare: u32,
-    /// Of its part of the cluster.
+    /// Weighs the job's share of the cluster.
     #[n(3)]
     pub job_size: u32,
-    /// Of its partition's job factor.
+    /// Weighs the partition's job factor.
     #[n(4)]
     pub partition: u32,
-    /// Of the priority of its quality of service.
+    /// Weighs the priority of the job's quality of service.
     #[n(5)]
     pub qos: u32,
-    /// Of the GPU time that its lab has lent.
+    /// Weighs the GPU time that the job's lab has lent.
     #[n(6)]
     pub lent: u32,
-    /// Of its part of each resource of its partition.
+    /// Weighs the job's share of each resource of its partition.
     #[n(7)]
     pub tres: Vec<(Tres, u32)>,
-    /// Small jobs get the higher size factor.
+    /// Whether small jobs get the higher size factor.
     #[n(8)]
     pub favor_small: bool,
-    /// After so long usage counts half, in seconds; 0: it never decays.
+    /// The time after which usage counts half. 0 means that it never decays.
     #[n(9)]
     pub half_life_s: u64,
-    /// After so long a job has the whole age factor, in seconds.
+    /// The waiting time at which a job has the full age factor.
     #[n(10)]
     pub max_age_s: u64,
-    /// For partitions that have none of their own.
+    /// The billing weights for partitions that have none of their own.
     #[n(11)]
     pub billing: Billing,
 }
 
 const WEEK_S: u64 = 7 * 24 * 3600;
 
-/// Users take turns, and a GPU counts as eight CPUs.
+/// By default fair share dominates, so that users take turns, and a GPU is billed as eight CPUs.
 impl Default for Weights {
     fn default() -> Self {
         Self {
@@ -78,20 +80,20 @@ impl Default for Weights {
     }
 }
 
-/// What one of each resource adds to its user's usage, in millionths. Memory is counted in MiB.
+/// The cost of one unit of each resource in a user's usage, in millionths. The unit of memory is a MiB.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(transparent)]
 pub struct Billing(#[n(0)] pub Vec<(Tres, u64)>);
 
 impl Billing {
-    /// The weighted sum of these resources, in millionths.
+    /// Returns the weighted sum of resources in millionths. `count` returns the amount of each resource.
     pub fn of(&self, count: impl Fn(&Tres) -> u64) -> u64 {
         self.0.iter().fold(0, |sum, (tres, weight)| sum.saturating_add(count(tres).saturating_mul(*weight)))
     }
 }
 
 impl State {
-    /// The site's weights, or the default ones.
+    /// Returns the site's weights, or the default ones.
     pub fn weights(&self) -> &Weights {
         static DEFAULT: LazyLock<Weights> = LazyLock::new(Weights::default);
         self.settings.priority.as_deref().unwrap_or(&DEFAULT)
@@ -99,8 +101,13 @@ impl State {
 }
 
 impl Job {
-    /// The priority that was set for it: 0 while it is held. With [`Job::priority_is_most`] it is only an upper bound.
+    /// Returns the priority that was set for the job, or 0 while it is held. `None` means that it is computed.
+    ///
+    /// With [`Job::priority_is_most`], the value is only an upper bound.
     pub fn fixed_priority(&self) -> Option<u32> {
-        if self.hold == Hold::None { self.spec.priority.filter(|priority| *priority > 0) } else { Some(0) }
+        if self.hold != Hold::None {
+            return Some(0);
+        }
+        self.spec.priority.filter(|priority| *priority > 0)
     }
 }

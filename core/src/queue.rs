@@ -1,5 +1,11 @@
-//! Waiting jobs as the index has them. Most differ from others only in age, nice value and time limit. The planner then looks at
-//! one of a kind, and finds the rest of what it needs here, without reading a record.
+//! The index of pending jobs.
+//!
+//! Most pending jobs differ from many others only in their age, nice value and time limit. Such jobs are of one *kind*.
+//! The planner reads the record of one job of each kind, and finds what it needs of the others in their [`Waiting`]
+//! entries.
+//!
+//! A kind is the encoded request without the fields that do not affect planning. Equal kinds share one allocation, so
+//! they are compared by address. `Derived::kinds` counts the jobs of each, and drops a kind with its last job.
 
 use std::sync::Arc;
 
@@ -11,42 +17,44 @@ use crate::{
     state::{QueueKey, queue_key},
 };
 
-/// All that decides a job's priority and its place, but for what [`Waiting`] has itself; encoded.
+/// The encoding of everything that decides a job's priority and placement, except for the fields of [`Waiting`].
 pub(crate) type Kind = Arc<[u8]>;
 
-/// A waiting job.
+/// A job whose kind would be longer than this has none. That bounds the memory of the index.
+const KIND_BYTES_MAX: usize = 512;
+
+/// A pending job's entry in the index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Waiting {
-    /// Its record.
     pub job: Shared<Job>,
-    /// Equal ones are one allocation.
     kind: Option<Kind>,
-    /// Since when it could have started.
+    /// The time from which the job may start, or its submission if it is not eligible.
     pub eligible: TimeMs,
-    /// Its time limit.
     pub time_limit: TimeLimit,
-    /// Its nice value.
     pub nice: i32,
 }
 
 impl Waiting {
-    /// A number that jobs of the same kind share in this state, and that means nothing else; none if it is like no other.
+    /// Returns a number that identifies the job's kind, or `None` if the job must be planned individually.
+    ///
+    /// The number is an address. It is valid only within this state, and only for comparison.
     pub fn kind(&self) -> Option<usize> {
         self.kind.as_ref().map(|kind| kind.as_ptr().addr())
     }
 }
 
+/// Returns the job's kind, or `None` if its planning depends on more than a kind and a [`Waiting`] hold.
 fn kind_of(job: &Job) -> Option<Kind> {
     let spec = &*job.spec;
     let has_run = job.attempt.0 > 0;
-    let has_times =
+    let depends_on_time =
         spec.begin.is_some() || spec.deadline.is_some() || spec.time_min.is_some() || spec.reservation.is_some();
     let is_special = job.array.is_some() || job.het.is_some() || spec.priority.is_some() || !spec.node_list.is_empty();
-    if !job.is_ready() || has_run || has_times || is_special {
+    if !job.is_ready() || has_run || depends_on_time || is_special {
         return None;
     }
-    // What is not named here counts, so a new field can only make more kinds.
-    let asks = JobSpec {
+    // Every field that is not cleared here is part of the kind. So a new field can only split kinds, which is safe.
+    let request = JobSpec {
         name: String::new(),
         work_dir: String::new(),
         comment: None,
@@ -65,36 +73,51 @@ fn kind_of(job: &Job) -> Option<Kind> {
         nice: 0,
         ..spec.clone()
     };
-    Some(encode(&(job.owner.uid, &job.owner.user, job.charge, asks)))
-        .filter(|kind| kind.len() <= KIND_BYTES_MAX)
-        .map(Into::into)
+    let encoded = encode(&(job.owner.uid, &job.owner.user, job.charge, request));
+    if encoded.len() > KIND_BYTES_MAX {
+        return None;
+    }
+    Some(encoded.into())
 }
 
-/// A job that asks for more than this can say is like no other. That bounds the memory of the index.
-const KIND_BYTES_MAX: usize = 512;
-
 impl State {
-    /// The jobs that wait for nothing but resources and limits, by [`QueueKey`].
+    /// Returns the jobs that wait only for resources and limits, in the order of [`QueueKey`].
     pub fn ready(&self) -> impl Iterator<Item = (JobId, &Waiting)> {
         let ready = self.derived.queue.range(..QueueKey { rank: u32::MAX, job: JobId(0) });
         ready.map(|(key, waiting)| (key.job, waiting))
     }
 
+    /// Adds a pending job to the index.
     pub(crate) fn enqueue(&mut self, job: &Shared<Job>) {
-        let kind = kind_of(job).map(|new| {
-            let kind = self.derived.kinds.get_key_value(&new).map_or(new, |(known, _)| known.clone());
-            *self.derived.kinds.entry(kind.clone()).or_default() += 1;
-            kind
-        });
-        let (eligible, time_limit, nice) = (job.eligible.unwrap_or(job.submitted), job.time_limit, job.spec.nice);
-        self.derived.queue.insert(queue_key(job), Waiting { job: job.clone(), kind, eligible, time_limit, nice });
+        let waiting = Waiting {
+            job: job.clone(),
+            kind: kind_of(job).map(|kind| self.intern_kind(kind)),
+            eligible: job.eligible.unwrap_or(job.submitted),
+            time_limit: job.time_limit,
+            nice: job.spec.nice,
+        };
+        self.derived.queue.insert(queue_key(job), waiting);
     }
 
+    /// Counts one more job of this kind, and returns the allocation that all of them share.
+    fn intern_kind(&mut self, kind: Kind) -> Kind {
+        let shared = match self.derived.kinds.get_key_value(&kind) {
+            Some((known, _)) => known.clone(),
+            None => kind,
+        };
+        *self.derived.kinds.entry(shared.clone()).or_default() += 1;
+        shared
+    }
+
+    /// Removes a job from the index. The job must be unchanged since [`State::enqueue`], so that its key is the same.
     pub(crate) fn dequeue(&mut self, job: &Job) {
-        let Some(kind) = self.derived.queue.remove(&queue_key(job)).and_then(|waiting| waiting.kind) else { return };
+        let Some(waiting) = self.derived.queue.remove(&queue_key(job)) else { return };
+        let Some(kind) = waiting.kind else { return };
         match self.derived.kinds.get_mut(&kind) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => drop(self.derived.kinds.remove(&kind)),
+            _ => {
+                self.derived.kinds.remove(&kind);
+            }
         }
     }
 }

@@ -1,44 +1,51 @@
-//! What the checkpoints of a user take in the vault. Whoever has too much saves no more, except where a job has to leave its node.
+//! Limits the space that each user's checkpoints take in the vault.
+//!
+//! The jobs of a user who has reached the limit are saved only when they have to leave their nodes.
 
-use crate::{Refusal, State, authz::is_operator, checkpoint::Checkpoint, command::Identity, job::Job};
+use crate::{Refusal, State, authz::is_operator, command::Identity, job::Job};
 
-/// Said of a job that is not saved any more.
+/// The [`Job::unsaved`] of a job whose user has reached the limit. It is stored in the state, so replay depends on its
+/// wording.
 pub(crate) const FULL: &str = "its user's checkpoints take as much as they may; it is saved again when some are gone";
 
 impl Job {
-    /// What its checkpoints hold. They go when it ends.
+    /// Returns the size of the job's checkpoints. They are removed when the job is over.
     pub(crate) fn saved_bytes(&self) -> u64 {
-        let last = self.checkpoint.as_ref().filter(|_| !self.is_over());
-        let all = std::iter::successors(last, |saved: &&Checkpoint| saved.before.as_deref());
-        all.fold(0, |sum, saved| sum.saturating_add(saved.bytes))
+        if self.is_over() {
+            return 0;
+        }
+        let checkpoints = std::iter::successors(self.checkpoint.as_ref(), |checkpoint| checkpoint.before.as_deref());
+        checkpoints.map(|checkpoint| checkpoint.bytes).fold(0, u64::saturating_add)
     }
 }
 
 impl State {
-    /// What a user's jobs have in the vault, in bytes. What checkpoints share counts for each.
+    /// Returns the bytes that a user's checkpoints take. Data that several of them share counts for each.
     pub fn saved_of(&self, uid: u32) -> u64 {
         self.derived.saved_of.get(&uid).copied().unwrap_or(0)
     }
 
-    /// True if a user's checkpoints have reached their limit.
+    /// Returns true if a user's checkpoints have reached their limit.
     pub fn is_vault_full(&self, uid: u32) -> bool {
-        self.settings().user_saved_max.is_some_and(|most| self.saved_of(uid) >= most)
+        self.settings().user_saved_max.is_some_and(|limit| self.saved_of(uid) >= limit)
     }
 
-    /// Refuses a checkpoint that was asked for. Operators may.
+    /// Refuses a requested checkpoint if the job's user has reached the limit, unless the caller is an operator.
     pub(crate) fn admit_save(&self, who: &Identity, job: &Job) -> Result<(), Refusal> {
         let uid = job.owner.uid;
         if !self.is_vault_full(uid) || is_operator(self, who) {
             return Ok(());
         }
-        let (has, most) = (self.saved_of(uid) >> 20, self.settings().user_saved_max.unwrap_or(0) >> 20);
+        let used_mib = self.saved_of(uid) >> 20;
+        let limit_mib = self.settings().user_saved_max.unwrap_or(0) >> 20;
         let what = format!(
-            "the checkpoints of the user's jobs take {has} MiB, and {most} are allowed: try again when some of them have ended, or ask \
-             an operator to raise max_user_checkpoint_gib"
+            "the checkpoints of the user's jobs take {used_mib} MiB, and {limit_mib} are allowed: try again when some \
+             of them have ended, or ask an operator to raise max_user_checkpoint_gib"
         );
         Err(Refusal::UserFull { what })
     }
 
+    /// Adds a job's checkpoints to its user's total.
     pub(crate) fn add_saved(&mut self, job: &Job) {
         let bytes = job.saved_bytes();
         if bytes > 0 {
@@ -47,6 +54,7 @@ impl State {
         }
     }
 
+    /// Subtracts a job's checkpoints from its user's total.
     pub(crate) fn remove_saved(&mut self, job: &Job) {
         let uid = job.owner.uid;
         match self.saved_of(uid).saturating_sub(job.saved_bytes()) {

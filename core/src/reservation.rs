@@ -1,150 +1,138 @@
-//! Nodes that are kept for some users during some time.
+//! Reservations, which keep nodes for certain users or accounts during a period.
 
 use minicbor::{Decode, Encode};
 
 use crate::{State, TimeMs, job::Job};
 
-/// What is special about a reservation.
+/// A flag of a reservation, as in Slurm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Flag {
-    /// For maintenance: running jobs do not stand against it, and it may overlap others.
+    /// The reservation is for maintenance. Running jobs do not prevent it, and it may overlap others.
     #[n(0)]
     Maint,
-    /// Running jobs do not stand against it.
+    /// Running jobs do not prevent the reservation.
     #[n(1)]
     IgnoreJobs,
-    /// It may overlap others.
+    /// The reservation may overlap others.
     #[n(2)]
     Overlap,
-    /// Its jobs may begin before it, end after it, and use other nodes too.
+    /// Jobs of the reservation may begin before it, end after it, and use other nodes too.
     #[n(3)]
     Flex,
-    /// Again every day.
+    /// The reservation repeats every day.
     #[n(4)]
     Daily,
-    /// Again every week.
+    /// The reservation repeats every week.
     #[n(5)]
     Weekly,
-    /// The nodes were named.
+    /// The request named the nodes.
     #[n(6)]
     SpecNodes,
-    /// All nodes of the cluster or of its partition.
+    /// The reservation has all nodes of the cluster or of its partition.
     #[n(7)]
     AllNodes,
 }
 
-/// A reservation.
+/// A reservation, or the request to create one.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Reservation {
-    /// Its name.
     #[n(0)]
     pub name: String,
-    /// From then on.
     #[n(1)]
     pub start: TimeMs,
-    /// Until then.
+    /// The first moment after the reservation.
     #[n(2)]
     pub end: TimeMs,
-    /// Names of its nodes, in natural order.
+    /// The names of the nodes, in natural order.
     #[cbor(n(3), default)]
     pub nodes: Vec<String>,
-    /// Names of those who may use it.
+    /// The names of the users who may use the reservation.
     #[cbor(n(4), default)]
     pub users: Vec<String>,
-    /// The same as numbers.
+    /// The ids of these users.
     #[cbor(n(5), default)]
     pub uids: Vec<u32>,
-    /// Accounts that may use it.
+    /// The accounts that may use the reservation.
     #[cbor(n(6), default)]
     pub accounts: Vec<String>,
-    /// The partition whose nodes it has.
+    /// The partition from which the nodes come.
     #[n(7)]
     pub partition: Option<String>,
-    /// What is special about it.
     #[cbor(n(8), default)]
     pub flags: Vec<Flag>,
-    /// So many nodes are wanted, where none is named.
+    /// The number of nodes to choose if the request names none.
     #[n(9)]
     pub node_count: Option<u32>,
-    /// When it was made; that of a request means nothing.
+    /// When the reservation was created. The value in a request is ignored.
     #[cbor(n(10), default)]
     pub created: TimeMs,
 }
 
-/// What `scontrol update reservation` may change; what is not given stays.
+/// The changes of `scontrol update reservation`. Fields mean what they mean in [`Reservation`], and `None` changes
+/// nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct ReservationChange {
-    /// Start.
     #[n(0)]
     pub start: Option<TimeMs>,
-    /// End.
     #[n(1)]
     pub end: Option<TimeMs>,
-    /// Length in seconds, from the start.
+    /// The length, counted from the start.
     #[n(2)]
     pub duration_s: Option<u64>,
-    /// Nodes.
     #[n(3)]
     pub nodes: Option<Vec<String>>,
-    /// Users, as names and numbers.
+    /// The users' names and ids.
     #[n(4)]
     pub users: Option<Vec<(String, u32)>>,
-    /// Accounts.
     #[n(5)]
     pub accounts: Option<Vec<String>>,
-    /// Flags.
     #[n(6)]
     pub flags: Option<Vec<Flag>>,
 }
 
 impl Reservation {
-    /// True if it has this flag.
     pub fn has(&self, flag: Flag) -> bool {
         self.flags.contains(&flag)
     }
 
-    /// True if it holds at this time.
+    /// Returns true if `now` is within the reservation's period.
     pub fn is_active(&self, now: TimeMs) -> bool {
         self.start <= now && now < self.end
     }
 
-    /// True if any of the time from `from` to `until` is reserved; `until` none: for ever.
+    /// Returns true if the reservation overlaps the period from `from` to `until`. An `until` of `None` means for ever.
     pub fn overlaps(&self, from: TimeMs, until: Option<TimeMs>) -> bool {
         self.end > from && until.is_none_or(|until| self.start < until)
     }
 
-    /// True if a job's owner may use it.
+    /// Returns true if the reservation lists the user or the account.
     pub fn admits(&self, uid: u32, account: Option<&str>) -> bool {
-        let by_account = account.is_some_and(|account| self.accounts.iter().any(|have| have == account));
+        let by_account = account.is_some_and(|account| self.accounts.iter().any(|name| name == account));
         self.uids.contains(&uid) || by_account
     }
 }
 
 impl State {
-    /// A reservation by name.
     pub fn reservation(&self, name: &str) -> Option<&Reservation> {
         self.reservations.get(name).map(|reservation| &**reservation)
     }
 
-    /// All reservations, by name.
+    /// Returns all reservations, ordered by name.
     pub fn reservations(&self) -> impl Iterator<Item = &Reservation> {
         self.reservations.values().map(|reservation| &**reservation)
     }
 
-    /// Reservations whose nodes a job may not use if it runs from `now` to its limit.
+    /// Returns the reservations whose nodes a job may not use if it runs from `now` to its time limit.
     pub fn closed_to<'a>(&'a self, job: &'a Job, now: TimeMs) -> impl Iterator<Item = &'a Reservation> {
         let until = job.time_limit.end_after(now);
         let own = job.spec.reservation.as_deref();
-        self.reservations().filter(move |one| own != Some(one.name.as_str()) && one.overlaps(now, until))
+        self.reservations().filter(move |other| own != Some(other.name.as_str()) && other.overlaps(now, until))
     }
 
-    /// The reservation that a job shall run in; `Err` if it can't at this time.
-    ///
-    /// # Errors
-    /// See [`Unusable`].
+    /// Returns the reservation that a job names, if any, or the reason why it cannot start in it at `now`.
     pub fn own_reservation<'a>(&'a self, job: &Job, now: TimeMs) -> Result<Option<&'a Reservation>, Unusable> {
         let Some(name) = job.spec.reservation.as_deref() else { return Ok(None) };
         let reservation = self.reservation(name).ok_or(Unusable::Gone)?;
@@ -160,22 +148,27 @@ impl State {
         Ok(Some(reservation))
     }
 
-    /// True if the nodes of a placement are open to a job at this time.
-    pub(crate) fn reservations_let(&self, job: &Job, now: TimeMs, mut nodes: impl Iterator<Item = String>) -> bool {
+    /// Returns true if the reservations allow a job to start on the nodes with these names at `now`.
+    pub(crate) fn reservations_let(&self, job: &Job, now: TimeMs, nodes: impl Iterator<Item = String>) -> bool {
         let Ok(own) = self.own_reservation(job, now) else { return false };
         let closed: Vec<&Reservation> = self.closed_to(job, now).collect();
-        let inside = |node: &String| own.is_none_or(|own| own.has(Flag::Flex) || own.nodes.contains(node));
-        nodes.all(|node| inside(&node) && !closed.iter().any(|one| one.nodes.contains(&node)))
+        for node in nodes {
+            let is_outside_own = own.is_some_and(|own| !own.has(Flag::Flex) && !own.nodes.contains(&node));
+            if is_outside_own || closed.iter().any(|other| other.nodes.contains(&node)) {
+                return false;
+            }
+        }
+        true
     }
 }
 
-/// Why a job can't run in the reservation that it names.
+/// The reason why a job cannot start in the reservation that it names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unusable {
-    /// It is not there any more.
+    /// The reservation no longer exists.
     Gone,
-    /// It begins then.
+    /// The reservation does not begin until this time.
     NotYet(TimeMs),
-    /// The job may run for longer than is left of it.
+    /// The job's time limit reaches beyond the reservation's end.
     TooShort,
 }

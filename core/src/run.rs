@@ -1,121 +1,124 @@
-//! A run: one attempt of a job, with a state for each of its nodes.
+//! One attempt of a job, with a state for each of its nodes.
 //!
-//! Each node starts and ends its own part, and reports both. The first node runs the batch script; the others hold a container
-//! until the script has ended. A run is over when all its parts are.
+//! A run has one *part* on each of its nodes. Each node starts and ends its own part, and reports both. The first node
+//! runs the batch script, and the others hold a container until the script has ended. A run is over when all its parts
+//! are.
+//!
+//! Reports carry times from the node's clock, which may be wrong. They are clamped, so that nothing happens before the
+//! placement or after the log's present time.
 
 use minicbor::{Decode, Encode};
 
 use crate::{
-    NodeId, TimeMs,
+    IndexSet, NodeId, TimeMs,
     job::{ExitStatus, NodeAlloc, Usage},
+    node::Node,
 };
+
+/// If a node's times and its measured duration differ by at least this much, a clock was set in between.
+const CLOCK_JUMP_MIN_MS: u64 = 1000;
 
 /// The current or last run of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Run {
-    /// The partition that it runs in.
+    /// The name of the partition in which the job was placed.
     #[n(0)]
     pub partition: String,
-    /// What it has, node by node; the batch script runs on the first.
+    /// The resources on each node. The batch script runs on the first.
     #[n(1)]
     pub allocs: Vec<NodeAlloc>,
-    /// When it was placed.
     #[n(2)]
     pub placed: TimeMs,
-    /// When the script started.
+    /// When the first node started its container, and with it the script.
     #[n(3)]
     pub launched: Option<TimeMs>,
-    /// True once nothing of it is left on any node: all its resources are free.
+    /// Whether the run has left all its nodes, so that all its resources are free.
     #[n(4)]
     pub released: bool,
-    /// What the script's node measured.
+    /// The usage on the first node, which is known once that part has ended.
     #[cbor(n(5), default)]
     pub usage: Usage,
-    /// The greatest exit status of its steps.
+    /// The greatest exit status of the run's steps.
     #[cbor(n(7), default)]
     pub derived_exit: ExitStatus,
-    /// How far each node is, in the order of `allocs`.
+    /// The state of each node's part, in the order of `allocs`.
     #[cbor(n(6), default, skip_if = "Vec::is_empty")]
     pub parts: Vec<Part>,
-    /// How long the job had run before, if this run goes on from a checkpoint; in seconds.
+    /// The job's run time up to the checkpoint from which this run continues. `None` if it starts from the beginning.
     #[n(8)]
     pub resumed_s: Option<u64>,
-    /// What it is billed for.
+    /// `None` for runs that were placed before [`crate::version::SHARES`].
     #[n(9)]
     pub bill: Option<Box<crate::share::Bill>>,
-    /// Set once one of several nodes has sent the job away: the seconds between its warning and SIGTERM.
+    /// The time between the job's warning and SIGTERM. It is set once one of several nodes has sent the job away.
     #[n(10)]
     pub departs_after_s: Option<u64>,
 }
 
-/// How far one node is with its part of a run.
+/// The state of a run on one of its nodes.
 ///
-/// Most containers are made within milliseconds, and to say so first would cost each job an entry in the log. So a part is
-/// [`Part::Launching`] only where that takes longer, as with a large image.
+/// Most containers are created within milliseconds, and reporting that step would cost each job a log entry. So a part
+/// becomes [`Part::Launching`] only if it takes longer, as with a large image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 pub enum Part {
-    /// Resources are given, and the container does not run yet.
+    /// The resources are allocated, and the container does not run yet.
     #[n(0)]
     #[default]
     Assigned,
     /// The container runs.
     #[n(1)]
     Running {
-        /// When it started.
         #[n(0)]
         since: TimeMs,
     },
-    /// The node reported that nothing is left of it.
+    /// The node has reported that nothing of the part is left.
     #[n(2)]
     Ended(#[n(0)] PartEnd),
-    /// The node was given up. What may still run there is ended when the node is heard again.
+    /// The controller has given the node up. Anything that still runs there is ended at the next contact.
     #[n(3)]
     Lost,
-    /// The container is being made, and that takes a while.
+    /// The container is being created, and that takes a while.
     #[n(4)]
     Launching {
-        /// Since when.
         #[n(0)]
         since: TimeMs,
     },
 }
 
-/// How a part ended.
+/// The result of a part that has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct PartEnd {
-    /// When.
     #[n(0)]
     pub at: TimeMs,
-    /// Exit status of what ran there.
+    /// The exit status of the process that ran on this node.
     #[cbor(n(1), default)]
     pub exit: ExitStatus,
-    /// What it used.
     #[cbor(n(2), default)]
     pub usage: Usage,
 }
 
-/// Something that happened to a part.
+/// An event that changes the state of a [`Part`]. Its times are by the node's clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PartEvent {
-    /// The container is being made, since this time by the node's clock.
+    /// The container has been in creation since this time.
     Launching(TimeMs),
-    /// The container runs, since this time by the node's clock.
+    /// The container started at this time.
     Launched(TimeMs),
-    /// Nothing is left of it. The time is by the node's clock; then how long it ran, if the node saw that.
+    /// Nothing of the part is left. The second field is its run time in milliseconds, if the node measured it.
     Ended(PartEnd, Option<u64>),
-    /// Its node was given up.
+    /// The controller has given the node up.
     Lost,
 }
 
 impl Part {
-    /// True once nothing changes any more: the resources on that node are free.
+    /// Returns true once the part has ended or is lost. Its resources are then free.
     pub fn is_over(self) -> bool {
         matches!(self, Self::Ended(_) | Self::Lost)
     }
 
-    /// The state after an event. An event that comes too late or twice changes nothing.
+    /// Returns the state after `event`. An event that comes too late or twice changes nothing.
     #[must_use]
     pub fn after(self, event: PartEvent) -> Self {
         match (self, event) {
@@ -130,13 +133,14 @@ impl Part {
 }
 
 impl Run {
-    /// A run that was placed and of which no node has heard.
+    /// Returns a run that has just been placed, and that no node has started.
     pub fn new(partition: String, allocs: Vec<NodeAlloc>, placed: TimeMs) -> Self {
         let parts = vec![Part::Assigned; allocs.len()];
         Self { partition, allocs, placed, parts, ..Self::default() }
     }
 
-    /// Completes a record that was written before nodes had states of their own: only the first had heard of the job.
+    /// Fills in `parts` for a record from before [`crate::version::LIMITS_AND_PARTS`], when only the first node knew of
+    /// a job.
     pub(crate) fn complete(&mut self) {
         if self.parts.is_empty() && !self.released {
             self.parts = vec![Part::Assigned; self.allocs.len()];
@@ -146,17 +150,22 @@ impl Run {
         }
     }
 
-    /// CPUs over all nodes.
+    /// Returns when the script started, or the time of the placement if it has not started.
+    pub(crate) fn started(&self) -> TimeMs {
+        self.launched.unwrap_or(self.placed)
+    }
+
+    /// Returns the number of CPUs on all nodes together.
     pub fn cpus(&self) -> u64 {
         self.allocs.iter().map(|alloc| alloc.cpus.len()).sum()
     }
 
-    /// The node that runs the script.
+    /// Returns the first node, which runs the script.
     pub fn script_node(&self) -> Option<NodeId> {
         self.allocs.first().map(|alloc| alloc.node)
     }
 
-    /// When the script ended, if its node reported that.
+    /// Returns when the first node's part ended, if the node has reported that.
     pub fn script_end(&self) -> Option<TimeMs> {
         match self.parts.first() {
             Some(Part::Ended(end)) => Some(end.at),
@@ -164,47 +173,66 @@ impl Run {
         }
     }
 
-    /// How far a node is; `None` for one that the run does not have.
-    pub fn part_on(&self, node: NodeId) -> Option<Part> {
-        let at = self.allocs.iter().position(|alloc| alloc.node == node)?;
-        self.parts.get(at).copied()
+    /// Returns the index of `node` in `allocs` and `parts`.
+    fn index_of(&self, node: NodeId) -> Option<usize> {
+        self.allocs.iter().position(|alloc| alloc.node == node)
     }
 
-    /// What it still has, node by node.
+    /// Returns the positions of the GPUs that the run was given on `node`, whole or in shards.
+    pub(crate) fn gpus_on(&self, node: &Node) -> IndexSet {
+        match self.index_of(node.id) {
+            Some(index) => node.inventory.gpus_used(&self.allocs[index].gres),
+            None => IndexSet::new(),
+        }
+    }
+
+    /// Returns the state of the part on `node`, or `None` if the node is not one of the run's.
+    pub fn part_on(&self, node: NodeId) -> Option<Part> {
+        self.parts.get(self.index_of(node)?).copied()
+    }
+
+    /// Returns the allocations that the run still holds: those whose part is not over.
     pub fn held(&self) -> impl Iterator<Item = &NodeAlloc> {
         let parts = self.allocs.iter().zip(&self.parts);
         parts.filter(|(_, part)| !self.released && !part.is_over()).map(|(alloc, _)| alloc)
     }
 
-    /// True if it still has something on this node.
+    /// Returns true if the run still holds resources on `node`.
     pub fn holds(&self, node: NodeId) -> bool {
         self.held().any(|alloc| alloc.node == node)
     }
 
-    /// Applies an event to a node's part. Times lie between the placement and `now`, whatever the node's clock says.
+    /// Applies an event to the part on `node`. Its times are clamped between the placement and `now`.
     pub(crate) fn happened(&mut self, node: NodeId, event: PartEvent, now: TimeMs) {
-        let Some(at) = self.allocs.iter().position(|alloc| alloc.node == node) else { return };
-        let Some(part) = self.parts.get_mut(at) else { return };
-        let (first, last, at_first) = (self.placed, now.max(self.placed), at == 0);
-        let event = match (event, *part) {
-            (PartEvent::Launching(at), _) => PartEvent::Launching(at.clamp(first, last)),
-            (PartEvent::Launched(at), _) => PartEvent::Launched(at.clamp(first, last)),
+        let Some(index) = self.index_of(node) else { return };
+        let Some(&part) = self.parts.get(index) else { return };
+        let is_script_node = index == 0;
+        let earliest = self.placed;
+        let latest = now.max(self.placed);
+
+        let event = match (event, part) {
+            (PartEvent::Launching(at), _) => PartEvent::Launching(at.clamp(earliest, latest)),
+            (PartEvent::Launched(at), _) => PartEvent::Launched(at.clamp(earliest, latest)),
             (PartEvent::Ended(end, ran_ms), Part::Running { since }) => {
-                let (began, at) = span(since, end.at, last, ran_ms);
-                if at_first {
-                    self.placed = TimeMs(began.0.saturating_sub(since.0.saturating_sub(first.0)));
-                    self.launched = Some(began);
+                let (started, ended) = span(since, end.at, latest, ran_ms);
+                if is_script_node {
+                    // If a clock was set, the start moves. The placement moves with it.
+                    let launch_delay_ms = since.0.saturating_sub(self.placed.0);
+                    self.placed = TimeMs(started.0.saturating_sub(launch_delay_ms));
+                    self.launched = Some(started);
                 }
-                PartEvent::Ended(PartEnd { at, ..end }, ran_ms)
+                PartEvent::Ended(PartEnd { at: ended, ..end }, ran_ms)
             }
             (PartEvent::Ended(end, ran_ms), _) => {
-                PartEvent::Ended(PartEnd { at: end.at.clamp(first, last), ..end }, ran_ms)
+                PartEvent::Ended(PartEnd { at: end.at.clamp(earliest, latest), ..end }, ran_ms)
             }
             (PartEvent::Lost, _) => PartEvent::Lost,
         };
-        *part = part.after(event);
-        if at_first {
-            match *part {
+
+        let part = part.after(event);
+        self.parts[index] = part;
+        if is_script_node {
+            match part {
                 Part::Running { since } => self.launched = Some(since),
                 Part::Ended(end) => self.usage = end.usage,
                 Part::Assigned | Part::Launching { .. } | Part::Lost => {}
@@ -212,37 +240,37 @@ impl Run {
         }
     }
 
-    /// Removes a node: the run goes on without it.
+    /// Removes a node from the run, which continues without it.
     pub(crate) fn leave(&mut self, node: NodeId) {
-        if let Some(at) = self.allocs.iter().position(|alloc| alloc.node == node) {
-            self.allocs.remove(at);
-            if at < self.parts.len() {
-                self.parts.remove(at);
-            }
+        let Some(index) = self.index_of(node) else { return };
+        self.allocs.remove(index);
+        if index < self.parts.len() {
+            self.parts.remove(index);
         }
     }
 }
 
-/// When something started and ended, in the log's time, which may have been set meanwhile: from what was noted at its start, what its
-/// node's clock said at its end, the present time, and how long it ran. Whatever a node says, nothing started before it did.
+/// Returns the start and the end of a part or a step in the log's time, even if a clock was set while it ran.
+///
+/// `since` is the recorded start, `ended` is the end by the node's clock, and `ran_ms` is the duration that the node
+/// measured. If these disagree, the duration is trusted as far as possible. The result is always between `since` and
+/// `now`, whatever the node reports.
 pub(crate) fn span(since: TimeMs, ended: TimeMs, now: TimeMs, ran_ms: Option<u64>) -> (TimeMs, TimeMs) {
     let now = now.max(since);
     let ended = ended.clamp(since, now);
     let Some(ran_ms) = ran_ms else { return (since, ended) };
-    if (ended.0 - since.0).abs_diff(ran_ms) < CLOCKS_APART_MS {
+    if (ended.0 - since.0).abs_diff(ran_ms) < CLOCK_JUMP_MIN_MS {
         return (since, ended);
     }
     let ended = TimeMs(since.0.saturating_add(ran_ms)).clamp(ended, now);
-    (TimeMs(ended.0.saturating_sub(ran_ms)).max(since), ended)
+    let started = TimeMs(ended.0.saturating_sub(ran_ms)).max(since);
+    (started, ended)
 }
-
-/// From here on, a difference between times and a duration means that a clock was set.
-const CLOCKS_APART_MS: u64 = 1000;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{IndexSet, MemoryMib};
+    use crate::MemoryMib;
 
     const fn end(at: u64) -> PartEnd {
         PartEnd {
@@ -252,10 +280,20 @@ mod tests {
         }
     }
 
+    fn running(since: u64) -> Part {
+        Part::Running { since: TimeMs(since) }
+    }
+
+    fn launching(since: u64) -> Part {
+        Part::Launching { since: TimeMs(since) }
+    }
+
+    fn launched(at: u64) -> PartEvent {
+        PartEvent::Launched(TimeMs(at))
+    }
+
     #[test]
     fn every_state_and_every_event() {
-        let running = |at| Part::Running { since: TimeMs(at) };
-        let launching = |at| Part::Launching { since: TimeMs(at) };
         let events = [
             PartEvent::Launching(TimeMs(7)),
             PartEvent::Launched(TimeMs(8)),
@@ -277,7 +315,7 @@ mod tests {
     #[test]
     fn a_run_is_as_long_as_its_node_saw_whatever_the_clocks_did() {
         const HOUR: u64 = 3_600_000;
-        // What was noted at the start, the end by the node's clock, the present time, how long it ran; the start and the end.
+        // Columns: the case, the recorded start, the node's end, now, the measured duration, and the expected span.
         let rows = [
             ("all is well", 5_000, 9_000, 9_100, Some(3_990), (5_000, 9_000)),
             ("nobody saw how long", 5_000, 9_000, 9_100, None, (5_000, 9_000)),
@@ -304,11 +342,10 @@ mod tests {
         Run::new("batch".to_owned(), (1..=nodes).map(alloc).collect(), TimeMs(100))
     }
 
-    /// Events on nodes 1 and 2, and what the run has and says after each.
     #[test]
     fn a_run_has_what_its_live_parts_have() {
-        let launched = |at| PartEvent::Launched(TimeMs(at));
         let mut run = run(2);
+        // Columns: a node and its event; then the held nodes, the start, the script's end and the peak memory.
         let rows = [
             (2, launched(110), vec![1, 2], None, None, 0),
             (1, launched(50), vec![1, 2], Some(100), None, 0),

@@ -6,7 +6,7 @@ use crate::{State, gpu::SHARD, job::Job, layout::GPU, node::Inventory, spec::Job
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Unsavable {
-    /// The job or its partition says `signal` or `none`.
+    /// The checkpoint mode of the job or of its partition is `signal` or `none`.
     TurnedOff,
     /// The job has several nodes, or is heterogeneous.
     SeveralNodes,
@@ -26,7 +26,7 @@ impl JobSpec {
 impl State {
     /// Returns the first reason why a job cannot be saved on `node`.
     ///
-    /// A running job is judged by what it has. A waiting job is judged by the fewest nodes that it takes, and by every partition and
+    /// A running job is judged by what it has. A pending job is judged by its fewest nodes, and by every partition and
     /// GPU that it may get.
     pub fn why_unsavable(&self, job: &Job, node: &Inventory) -> Option<Unsavable> {
         let has_several_nodes = match &job.run {

@@ -1,4 +1,7 @@
-//! Sessions: jobs in which a person works. One that is idle is saved and leaves its node, and its user can ask for more time.
+//! Sessions, which are jobs in which a person works interactively.
+//!
+//! An idle session is put to sleep: it is saved, leaves its node and is held until its user returns. A session's user
+//! can also ask for more time, which [`State::against_limit`] checks.
 
 use minicbor::{Decode, Encode};
 
@@ -11,56 +14,56 @@ use crate::{
     version,
 };
 
-/// After so many idle seconds a session sleeps, unless the site says otherwise.
+/// The default of [`crate::settings::Settings::session_idle_s`].
 pub const IDLE_S: u64 = 2 * 3600;
 
-/// How far an idle session is.
+/// The progress of putting an idle session to sleep.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Sleep {
-    /// Its node is to save it. A new step calls that off.
+    /// The node has been told to save the session. A new step cancels that.
     #[n(0)]
     Falling,
-    /// It is saved and held. A release wakes it.
+    /// The session is saved and held. A release wakes it.
     #[n(1)]
     Asleep,
 }
 
-/// What keeps a job from having more time.
+/// The reason why a job cannot get a longer time limit.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Obstacle {
-    /// The longest limit of this partition.
+    /// This partition does not allow the limit, or accepts no submissions.
     #[n(0)]
     Partition(#[n(0)] String),
-    /// A limit of its account or its quality of service.
+    /// A limit of the job's account or quality of service would be exceeded.
     #[n(1)]
     Policy(#[n(0)] Policy),
-    /// A reservation begins on this node.
+    /// Another reservation begins on this node.
     #[n(2)]
     Reserved(#[n(0)] String),
-    /// Its own reservation ends.
+    /// The job's own reservation ends too early.
     #[n(3)]
     ReservationEnds,
-    /// The terms on which this node is lent, or its drain.
+    /// This node's lending terms do not allow it, or the node is drained or taken back.
     #[n(4)]
     Owner(#[n(0)] String),
-    /// This waiting job would start later.
+    /// This pending job would start later.
     #[n(5)]
     Waiting(#[n(0)] JobId),
 }
 
-/// Where a step is, for a client that follows it.
+/// The location of a step, for a client that follows it from node to node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Whereabouts {
-    /// In the checkpoint of a job that waits for a node.
+    /// The step is in the checkpoint of a job that is waiting for a node.
     Waits,
-    /// Its job is gone, or goes back: the step would say again what the client has heard.
+    /// The job no longer exists, or goes back, so that the step would repeat output that the client has received.
     Lost,
-    /// Among the job's live steps, if anywhere.
+    /// The step is among the job's live steps, if it still exists.
     AsListed,
 }
 
-/// Where a step of that job is.
+/// Returns the location of a step. `job` is `None` if the job no longer exists.
 pub fn whereabouts(job: Option<&Job>, step: u32) -> Whereabouts {
     let Some(job) = job else { return Whereabouts::Lost };
     let is_saved = job.checkpoint.as_ref().is_some_and(|saved| saved.steps.contains(&step));
@@ -74,12 +77,12 @@ pub fn whereabouts(job: Option<&Job>, step: u32) -> Whereabouts {
 }
 
 impl Job {
-    /// True while it is saved and waits for its user to come back.
+    /// Returns true while the session is saved and waits for its user to return.
     pub fn is_asleep(&self) -> bool {
         self.sleep == Some(Sleep::Asleep) && self.state == JobState::Pending
     }
 
-    /// When its run reaches its limit. Unlike [`Job::limit_end`] this counts what it has run on other nodes.
+    /// Returns when the run reaches its limit. Unlike [`Job::limit_end`], this counts the run time before a restore.
     pub fn runs_until(&self) -> Option<TimeMs> {
         let before_s = self.run.as_ref()?.resumed_s.unwrap_or(0);
         Some(TimeMs(self.limit_end()?.0.saturating_sub(before_s.saturating_mul(1000))))
@@ -87,13 +90,14 @@ impl Job {
 }
 
 impl State {
-    /// After how many idle seconds a job is put to sleep; none: never.
+    /// Returns the idle time after which a job is put to sleep, or `None` if it never is.
     pub fn idle_s(&self, job: &Job) -> Option<u64> {
         let is_running_session = job.spec.session && job.state == JobState::Running && job.end_order.is_none();
         let idle_s = self.settings.session_idle_s.unwrap_or(IDLE_S);
         (is_running_session && idle_s > 0 && self.may_sleep(job)).then_some(idle_s)
     }
 
+    /// Returns true if it is worth trying to save an idle session.
     fn may_sleep(&self, job: &Job) -> bool {
         if self.entry_version() < version::CHECKED_CHANGES {
             // Reports in earlier logs replay by this rule.
@@ -104,7 +108,7 @@ impl State {
         matches!(self.why_unsavable(job, &node.inventory), None | Some(Unsavable::Gpu | Unsavable::LastTryFailed))
     }
 
-    /// A copy in which a job has another limit, to plan with.
+    /// Returns a copy of the state in which a job has another time limit, for a trial plan.
     #[must_use]
     pub fn with_limit(&self, id: JobId, limit: TimeLimit) -> Self {
         let mut trial = self.clone();
@@ -114,7 +118,7 @@ impl State {
         trial
     }
 
-    /// What stands against a longer limit, apart from other jobs.
+    /// Returns the first obstacle to giving a job this longer limit. The effect on other jobs is not considered.
     pub fn against_limit(&self, job: &Job, limit: TimeLimit) -> Option<Obstacle> {
         if let Some(partition) =
             self.used_by(job).find(|partition| limit > partition.max_time || !partition.takes_submissions())
@@ -125,15 +129,20 @@ impl State {
         if let Some(policy) = self.policy_of_one(&longer) {
             return Some(Obstacle::Policy(policy));
         }
-        let (run, from, until) = (job.run.as_ref()?, job.runs_until()?, longer.runs_until());
-        let own = job.spec.reservation.as_deref().and_then(|name| self.reservation(name));
-        if own.is_some_and(|own| !own.has(Flag::Flex) && until.is_none_or(|until| until > own.end)) {
+        let run = job.run.as_ref()?;
+        let old_end = job.runs_until()?;
+        let new_end = longer.runs_until();
+        let own_name = job.spec.reservation.as_deref();
+        if let Some(own) = own_name.and_then(|name| self.reservation(name))
+            && !own.has(Flag::Flex)
+            && new_end.is_none_or(|end| end > own.end)
+        {
             return Some(Obstacle::ReservationEnds);
         }
         for alloc in run.held() {
             let Some(node) = self.node(alloc.node) else { continue };
-            let others = self.reservations().filter(|one| job.spec.reservation.as_ref() != Some(&one.name));
-            if others.filter(|one| one.overlaps(from, until)).any(|one| one.nodes.contains(&node.name)) {
+            let mut others = self.reservations().filter(|other| own_name != Some(other.name.as_str()));
+            if others.any(|other| other.overlaps(old_end, new_end) && other.nodes.contains(&node.name)) {
                 return Some(Obstacle::Reserved(node.name.clone()));
             }
             if node.is_drained() || node.is_left_by(alloc) || self.bar(&node.inventory, &longer, run.placed).is_some() {

@@ -1,99 +1,97 @@
-//! Settings of the cluster that `apply` needs; proposed from the configuration file by the leader.
+//! The cluster's settings. The leader reads them from the configuration file and proposes them, so that every replica
+//! applies entries with the same values.
 
 use minicbor::{Decode, Encode};
 
 use crate::{Digest, IndexSet, MemoryMib};
 
-/// Settings. Fields are only ever added, each with a new number.
+/// The settings that are part of the replicated state. Fields are only ever added, each with a new number.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct Settings {
-    /// The cluster's name.
     #[n(0)]
     pub cluster_name: String,
-    /// The first job's number.
     #[n(1)]
     pub first_job_id: u32,
-    /// Job numbers end here.
+    /// Job ids stay below this.
     #[n(2)]
     pub max_job_id: u32,
-    /// Most jobs at a time.
+    /// The most job records in the state at a time.
     #[n(3)]
     pub max_job_count: u32,
-    /// One more than the highest task number of an array, and the most tasks of one.
+    /// The most tasks of an array. Task numbers stay below this too.
     #[n(4)]
     pub max_array_size: u32,
-    /// How long an ended job stays in the queue's records, in seconds.
+    /// The time for which an ended job stays in the state.
     #[n(5)]
     pub min_job_age_s: u64,
-    /// Between SIGTERM and SIGKILL, in seconds.
+    /// The time between SIGTERM and SIGKILL.
     #[n(6)]
     pub kill_wait_s: u64,
-    /// A node without contact for this long is down, in seconds; 0: never.
+    /// The time without contact after which a node is down. 0 means never.
     #[n(7)]
     pub node_down_s: u64,
-    /// Memory for each CPU of a job that names none; the whole node's if not given.
+    /// The memory for each CPU of a job that asks for none. Without any default, a job gets all of a node's memory.
     #[n(8)]
     pub def_mem_per_cpu: Option<MemoryMib>,
-    /// How long request ids are remembered, in seconds.
+    /// The time for which request ids are remembered.
     #[n(9)]
     pub request_memory_s: u64,
-    /// Users, besides root, who may do everything.
+    /// The uids of the users, besides root, who may do everything.
     #[cbor(n(10), default)]
     pub operators: Vec<u32>,
     /// A job is held once this many of its runs were lost to faults of their nodes, with no new checkpoint in between.
     #[n(11)]
     pub launch_faults_max: u32,
-    /// Digest of the configuration that was last proposed: partitions that a command changed stay changed over a restart, until
-    /// the file itself changes.
+    /// The digest of the configuration that was last proposed. With it, a command's changes to partitions survive a
+    /// restart, until the file itself changes.
     #[n(12)]
     pub config_digest: Option<Digest>,
-    /// Records of ended jobs are kept for so many days; for ever if not given.
+    /// The time for which records of ended jobs are kept. `None` means for ever.
     #[n(40)]
     pub history_days: Option<u32>,
-    /// Licences, in the order of names.
+    /// The licences, ordered by name.
     #[cbor(n(13), default, skip_if = "Vec::is_empty")]
     pub licenses: Vec<License>,
-    /// What of accounting is enforced once there are accounts.
     #[cbor(n(41), default, skip_if = "Enforce::is_none")]
     pub enforce: Enforce,
-    /// Most that the jobs of one user may take in memory and in the store, in bytes. `None` means no limit.
+    /// The most bytes that one user's jobs may take in the controller's memory and store. `None` means no limit.
     #[n(42)]
     pub user_bytes_max: Option<u64>,
-    /// What the checkpoints of one user's jobs may take in the vault, in bytes. `None` means no limit.
+    /// The most bytes that one user's checkpoints may take in the vault. `None` means no limit.
     #[n(43)]
     pub user_saved_max: Option<u64>,
-    /// There is a way to send mail: letters are written.
+    /// Whether mail can be sent. Otherwise no letters are written.
     #[cbor(n(44), default)]
     pub mail: bool,
-    /// Memory on each node of a job that names none; goes before `def_mem_per_cpu`.
+    /// The memory on each node of a job that asks for none. It takes precedence over `def_mem_per_cpu`.
     #[n(45)]
     pub def_mem_per_node: Option<MemoryMib>,
-    /// For partitions that have none of their own.
+    /// The defaults for partitions that have none of their own.
     #[cbor(n(46), default, skip_if = "GpuDefaults::is_none")]
     pub for_gpus: GpuDefaults,
-    /// Jobs are placed without regard to the memory of other jobs.
+    /// Whether jobs are placed without regard to the memory of other jobs.
     #[cbor(n(47), default, skip_if = "std::ops::Not::not")]
     pub memory_uncounted: bool,
-    /// A batch script that ends with one of these codes is requeued.
+    /// A job whose batch script exits with one of these codes is requeued.
     #[cbor(n(48), default, skip_if = "IndexSet::is_empty")]
     pub requeue_exit: IndexSet,
-    /// One that ends with one of these is requeued and held.
+    /// A job whose batch script exits with one of these codes is requeued and held.
     #[cbor(n(49), default, skip_if = "IndexSet::is_empty")]
     pub requeue_exit_hold: IndexSet,
-    /// Only jobs that ask for it may be requeued.
+    /// Whether jobs may be requeued only if they ask for it.
     #[cbor(n(50), default, skip_if = "std::ops::Not::not")]
     pub no_requeue: bool,
-    /// Output files are appended to, unless a job asks otherwise.
+    /// Whether output files are appended to, unless a job asks otherwise.
     #[cbor(n(51), default, skip_if = "std::ops::Not::not")]
     pub append_output: bool,
-    /// If not given, the default ones hold.
+    /// `None` means the default weights.
     #[n(52)]
     pub priority: Option<Box<crate::priority::Weights>>,
-    /// If not given, only a lab's jobs preempt, on its machines.
+    /// `None` means that only a lab's jobs preempt, on the lab's machines.
     #[n(53)]
     pub preempt: Option<crate::preempt::Rules>,
-    /// After so many idle seconds a session sleeps; 0: never. If not given, [`crate::session::IDLE_S`].
+    /// The idle time after which a session sleeps. 0 means never, and `None` means [`crate::session::IDLE_S`].
     #[n(54)]
     pub session_idle_s: Option<u64>,
     /// `None` if a version before [`crate::version::SETTINGS_SOURCE`] recorded these settings.
@@ -113,54 +111,51 @@ pub struct SettingsSource {
     pub text: String,
 }
 
-/// What a job gets for each of its GPUs unless it asks for something else.
+/// The resources that a job gets for each of its GPUs, unless it asks for something else.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct GpuDefaults {
-    /// CPUs.
     #[n(0)]
     pub cpus: Option<u32>,
-    /// Memory.
     #[n(1)]
     pub memory: Option<MemoryMib>,
 }
 
 impl GpuDefaults {
-    /// True if there are none.
+    /// Returns true if neither default is set.
     pub fn is_none(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// What of accounting is enforced.
+/// The rules of accounting that are enforced once there are accounts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Enforce {
-    /// Jobs need an association.
+    /// Whether a job needs an association.
     #[cbor(n(0), default)]
     pub associations: bool,
-    /// Limits hold.
+    /// Whether limits apply.
     #[cbor(n(1), default)]
     pub limits: bool,
-    /// Jobs need a quality of service that their association has.
+    /// Whether a job's quality of service must be one that its association has.
     #[cbor(n(2), default)]
     pub qos: bool,
 }
 
 impl Enforce {
-    /// True if nothing is enforced.
+    /// Returns true if nothing is enforced.
     pub fn is_none(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// A licence that jobs share.
+/// A pool of licences that jobs share.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct License {
-    /// Its name.
     #[n(0)]
     pub name: String,
-    /// How many there are.
+    /// The number of licences in the pool.
     #[n(1)]
     pub total: u32,
 }

@@ -1,22 +1,21 @@
-//! A value that several views hold at once.
+//! A copy-on-write value that several copies of the state can hold at once.
 
 use std::{ops::Deref, sync::Arc};
 
 use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 
-/// A reference-counted immutable value: cloning a job or a whole state copies no text. Encoded as the value itself.
+/// A reference-counted value, so that cloning a job or a whole state copies no text. It is encoded as the value itself.
 #[derive(Debug, PartialEq, Eq, Default)]
 pub struct Shared<T>(Arc<T>);
 
 impl<T> Shared<T> {
-    /// Wraps a value.
     pub fn new(value: T) -> Self {
         Self(Arc::new(value))
     }
 }
 
 impl<T: Clone> Shared<T> {
-    /// The value for change; copied first where another view holds it too.
+    /// Returns the value for modification. It is copied first if it has another holder.
     pub fn make_mut(&mut self) -> &mut T {
         Arc::make_mut(&mut self.0)
     }
@@ -49,7 +48,7 @@ impl<'b, C, T: Decode<'b, C>> Decode<'b, C> for Shared<T> {
 }
 
 impl<T> Shared<T> {
-    /// True if both are the very same value in memory. Quick; false tells nothing about equality.
+    /// Returns true if both are the same allocation. This is cheap, but false does not mean that the values differ.
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }

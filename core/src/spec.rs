@@ -1,4 +1,6 @@
-//! What a user asked for, resolved: no text that would still need parsing, but file-name patterns and names.
+//! A job's request: the options of `sbatch`, `srun` or `salloc` as typed values.
+//!
+//! The client has parsed all of Slurm's notation. Only names and file-name patterns remain as text.
 
 use minicbor::{Decode, Encode};
 
@@ -12,74 +14,71 @@ use crate::{
     mail,
 };
 
-/// How an existing output file is opened.
+/// The way in which an existing output file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum OpenMode {
-    /// Emptied first.
     #[n(0)]
     Truncate,
-    /// Written at the end.
     #[n(1)]
     Append,
 }
 
-/// How much memory a job asked for.
+/// The amount of memory that a job asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 pub enum MemoryRequest {
-    /// Nothing said: the partition's or the cluster's default.
+    /// The partition's default applies, or else the cluster's.
     #[n(0)]
     #[default]
     Default,
-    /// On each node; 0 is all that the node has.
+    /// An amount on each node. 0 means all of the node's memory.
     #[n(1)]
     PerNode(#[n(0)] MemoryMib),
-    /// For each allocated CPU.
+    /// An amount for each allocated CPU.
     #[n(2)]
     PerCpu(#[n(0)] MemoryMib),
-    /// For each allocated GPU.
+    /// An amount for each allocated GPU.
     #[n(3)]
     PerGpu(#[n(0)] MemoryMib),
 }
 
-/// Generic resources asked for.
+/// A request for generic resources of one name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct GresRequest {
-    /// Such as `gpu`.
+    /// The resource's name, such as `gpu`.
     #[n(0)]
     pub name: String,
-    /// Such as `a100`; any type if not given.
+    /// The resource's type, such as `a100`. `None` accepts any type.
     #[n(1)]
     pub kind: Option<String>,
-    /// How many: on each node, task or socket, or of the whole job.
+    /// The number for each node, task or socket, or for the whole job, depending on the field of [`JobSpec`] that holds
+    /// the request.
     #[n(2)]
     pub count: u32,
-    /// The number was not said: it is one.
+    /// Whether the user omitted the count, which is then 1. Listings repeat the request as it was written.
     #[cbor(n(3), default, skip_if = "is_false")]
     pub bare: bool,
 }
 
-/// Licences asked for.
+/// A request for licences of one name.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct LicenseRequest {
-    /// Which.
     #[n(0)]
     pub name: String,
-    /// How many; one if not given.
+    /// `None` means one.
     #[n(1)]
     pub count: Option<u32>,
 }
 
-/// The signal that a job wants before its time is over (`sbatch --signal`).
+/// The signal that a job receives shortly before its time limit (`sbatch --signal`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct WarnSignal {
-    /// The signal's number.
     #[n(0)]
     pub signal: i32,
-    /// How long before the end of the limit, in seconds.
+    /// The time between the signal and the limit.
     #[n(1)]
     pub before_s: u32,
-    /// To the batch script only, else to everything but it.
+    /// If true, only the batch script receives the signal. Otherwise only the steps do.
     #[n(2)]
     pub batch_only: bool,
 }
@@ -87,134 +86,127 @@ pub struct WarnSignal {
 /// The tasks of a job array.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct ArrayRequest {
-    /// The task numbers.
     #[n(0)]
     pub tasks: IndexSet,
-    /// How many may run at the same time.
+    /// The most tasks that may run at the same time. `None` means unlimited.
     #[n(1)]
     pub max_running: Option<u32>,
 }
 
-/// One submission. Fields are only ever added, each with a new number.
+/// The request of one job, or of one component of a heterogeneous job.
+///
+/// Fields are only ever added, each with a new number.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct JobSpec {
-    /// The job's name.
     #[n(0)]
     #[cbor(default)]
     pub name: String,
-    /// Partitions to try, in this order; the cluster's default if empty.
+    /// The partitions to try, in this order. Empty means the cluster's default partition.
     #[cbor(n(1), default, skip_if = "Vec::is_empty")]
     pub partitions: Vec<String>,
-    /// Account to charge.
     #[n(2)]
     pub account: Option<String>,
-    /// Quality of service.
     #[n(3)]
     pub qos: Option<String>,
-    /// Free text of the user.
+    /// The user's free text.
     #[n(4)]
     pub comment: Option<String>,
-    /// Workload characterisation key.
     #[n(5)]
     pub wckey: Option<String>,
-    /// Where the job runs; an absolute path.
+    /// The absolute path of the job's working folder.
     #[cbor(n(6), default)]
     pub work_dir: String,
-    /// Standard input; a file-name pattern.
+    /// The file-name pattern for standard input.
     #[n(7)]
     pub std_in: Option<String>,
-    /// Standard output; a file-name pattern.
+    /// The file-name pattern for standard output.
     #[n(8)]
     pub std_out: Option<String>,
-    /// Standard error; a file-name pattern. Follows `std_out` if not given.
+    /// The file-name pattern for standard error. `None` means the same file as standard output.
     #[n(9)]
     pub std_err: Option<String>,
-    /// How existing output files are opened.
     #[n(10)]
     pub open_mode: Option<OpenMode>,
-    /// Limit of the run time; the partition's default if not given.
+    /// `None` means the partition's default. [`crate::job::Job::time_limit`] has the limit in force.
     #[n(11)]
     pub time_limit: Option<TimeLimit>,
-    /// The shortest limit that the job would take.
+    /// The shortest time limit that the job accepts in order to start earlier.
     #[n(12)]
     pub time_min: Option<TimeLimit>,
-    /// Not before this time.
+    /// The earliest start.
     #[n(13)]
     pub begin: Option<TimeMs>,
-    /// Given up if it can't end by this time.
+    /// The latest end. A job that cannot meet it is ended.
     #[n(14)]
     pub deadline: Option<TimeMs>,
-    /// Fewest nodes; 1 if not given.
+    /// The fewest nodes. `None` means 1.
     #[n(15)]
     pub nodes_min: Option<u32>,
-    /// Most nodes.
+    /// The most nodes.
     #[n(16)]
     pub nodes_max: Option<u32>,
-    /// Number of tasks.
     #[n(17)]
     pub ntasks: Option<u32>,
-    /// Tasks on each node.
     #[n(18)]
     pub ntasks_per_node: Option<u32>,
-    /// CPUs for each task.
     #[n(19)]
     pub cpus_per_task: Option<u32>,
-    /// Memory.
     #[cbor(n(20), default)]
     pub memory: MemoryRequest,
-    /// Smallest temporary disk of a node, in MiB.
+    /// The least temporary disk space that each node must have.
     #[n(21)]
     pub tmp_disk: Option<MemoryMib>,
-    /// Generic resources on each node.
+    /// Generic resources for each node (`--gres`).
     #[cbor(n(22), default, skip_if = "Vec::is_empty")]
     pub gres: Vec<GresRequest>,
-    /// Features that each node must have (all of them).
+    /// Each node must have all of these features.
     #[cbor(n(23), default, skip_if = "Vec::is_empty")]
     pub features: Vec<String>,
-    /// Nodes that must be among the allocated ones.
+    /// The nodes that the job must get, or among which it chooses. See [`JobSpec::named_nodes`].
     #[cbor(n(24), default, skip_if = "Vec::is_empty")]
     pub node_list: Vec<String>,
-    /// Nodes that must not be.
+    /// The nodes that the job must not get.
     #[cbor(n(25), default, skip_if = "Vec::is_empty")]
     pub exclude: Vec<String>,
-    /// Whole nodes, shared with nobody.
+    /// Whether the job gets whole nodes, which it shares with no other job.
     #[cbor(n(26), default)]
     pub exclusive: bool,
-    /// Neighbouring nodes only.
+    /// Whether the job's nodes must be consecutive.
     #[cbor(n(27), default)]
     pub contiguous: bool,
-    /// Submitted held.
+    /// Whether the job was submitted with a hold. [`crate::job::Job::hold`] has the current one.
     #[cbor(n(28), default)]
     pub hold: bool,
-    /// Lowers the priority.
+    /// The amount that is subtracted from the priority. Only operators may make it negative.
     #[cbor(n(29), default)]
     pub nice: i32,
-    /// A fixed priority.
+    /// A priority that replaces the computed one, or 0 to hold the job. See [`crate::job::Job::fixed_priority`].
     #[n(30)]
     pub priority: Option<u32>,
-    /// May be started again after a failure of its node; the cluster's default if not given.
+    /// Whether the job may be started again from its beginning, as after a node failure. `None` means the cluster's
+    /// default.
     #[n(31)]
     pub requeue: Option<bool>,
-    /// Warning before the limit.
     #[n(32)]
     pub warn: Option<WarnSignal>,
-    /// Makes the job an array.
+    /// Set if the job is an array.
     #[n(33)]
     pub array: Option<ArrayRequest>,
-    /// Container image: its name in a registry, or the path of an OCI layout or of a tarball; the site's root filesystem if not given.
+    /// The image's name in a registry, or the path of an OCI layout or a tarball. `None` means the site's root
+    /// filesystem.
     #[n(34)]
     pub container_image: Option<String>,
-    /// Extra mounts, `source:destination[:flags]`.
+    /// Extra mounts, each as `source:destination[:flags]`.
     #[cbor(n(35), default, skip_if = "Vec::is_empty")]
     pub container_mounts: Vec<String>,
-    /// Working folder inside the container.
+    /// The working folder inside the container.
     #[n(36)]
     pub container_workdir: Option<String>,
-    /// The script's path as it was given; not given for `--wrap` and standard input.
+    /// The script's path as the user wrote it. `None` for `--wrap` and for a script from standard input.
     #[n(37)]
     pub command: Option<String>,
-    /// Arguments of the script.
+    /// The script's arguments.
     #[cbor(n(38), default, skip_if = "Vec::is_empty")]
     pub args: Vec<String>,
     /// The whole command line of the submission.
@@ -223,55 +215,54 @@ pub struct JobSpec {
     /// The submitter's file mode mask.
     #[n(40)]
     pub umask: Option<u32>,
-    /// Host from which the job was submitted.
+    /// The host from which the job was submitted.
     #[n(41)]
     pub submit_host: Option<String>,
-    /// Session id of the submitting process.
+    /// The session id of the submitting process.
     #[n(42)]
     pub submit_sid: Option<u32>,
-    /// More tasks than CPUs are fine.
+    /// Whether the job's tasks may outnumber its CPUs.
     #[cbor(n(43), default)]
     pub overcommit: bool,
-    /// CPUs may be shared with other jobs that say the same.
+    /// The value of `--oversubscribe`. Listings show it, but the planner does not read it.
     #[n(44)]
     pub oversubscribe: Option<bool>,
-    /// Reservation to run in.
     #[n(45)]
     pub reservation: Option<String>,
-    /// Resource limits of the submitter: number and soft value, as `getrlimit` counts them.
+    /// The submitter's resource limits, each as the resource's number for `getrlimit` and its soft limit.
     #[cbor(n(46), default, skip_if = "Vec::is_empty")]
     pub rlimits: Vec<(u32, u64)>,
-    /// What it waits for of other jobs, as asked.
+    /// The dependency as it was requested. [`crate::job::Job::dependency`] has the conditions that are still open.
     #[n(47)]
     pub dependency: Option<Dependency>,
-    /// Ended once its dependency can't be met any more.
+    /// Whether the job is ended once its dependency can no longer be met.
     #[n(48)]
     pub kill_on_invalid_dep: Option<bool>,
-    /// Licences, for the whole job.
+    /// Licences for the whole job.
     #[cbor(n(49), default, skip_if = "Vec::is_empty")]
     pub licenses: Vec<LicenseRequest>,
-    /// Fewest CPUs of each node.
+    /// The fewest CPUs on each node.
     #[n(50)]
     pub mincpus: Option<u32>,
-    /// Goes on when it loses a node.
+    /// Whether the job continues when it loses a node.
     #[n(51)]
     pub no_kill: Option<bool>,
-    /// Over as many nodes as may be.
+    /// Whether the job is spread over as many nodes as possible.
     #[cbor(n(52), default, skip_if = "is_false")]
     pub spread: bool,
-    /// Features that nodes have if such are free (all of them).
+    /// Nodes with all of these features are used if they are free.
     #[cbor(n(53), default, skip_if = "Vec::is_empty")]
     pub prefer: Vec<String>,
-    /// Free text for those who schedule by it.
+    /// Free text for external schedulers.
     #[n(54)]
     pub extra: Option<String>,
-    /// Features of the node that runs the script; among `features`.
+    /// The features of the node that runs the script. Each must also be in `features` or `feature_sets`.
     #[cbor(n(55), default, skip_if = "Vec::is_empty")]
     pub batch_features: Vec<String>,
-    /// The insides of nodes.
+    /// The requirements on sockets, cores and threads.
     #[cbor(n(56), default, skip_if = "Layout::is_empty")]
     pub layout: Layout,
-    /// Generic resources of the whole job.
+    /// Generic resources for the whole job (`--gpus`).
     #[cbor(n(57), default, skip_if = "Vec::is_empty")]
     pub gres_total: Vec<GresRequest>,
     /// Generic resources for each task.
@@ -280,58 +271,56 @@ pub struct JobSpec {
     /// Generic resources for each socket of `layout`.
     #[cbor(n(59), default, skip_if = "Vec::is_empty")]
     pub gres_per_socket: Vec<GresRequest>,
-    /// CPUs for each GPU.
     #[n(60)]
     pub cpus_per_gpu: Option<u32>,
-    /// Tasks for each GPU.
     #[n(61)]
     pub ntasks_per_gpu: Option<u32>,
-    /// Whether devices are bound to the CPUs next to them.
+    /// The value of `--gres-flags`: true for `enforce-binding`, false for `disable-binding`. It is only shown.
     #[n(62)]
     pub gres_binding: Option<bool>,
-    /// How tasks are bound to resources.
+    /// The unparsed value of `--tres-bind`, which binds tasks to GPUs.
     #[n(63)]
     pub tres_bind: Option<String>,
-    /// Lists of features one of which each node must have, besides `features`; empty if nothing was said.
+    /// Alternative sets of features. Each node must have one whole set in addition to `features`, unless this is empty.
     #[cbor(n(64), default, skip_if = "Vec::is_empty")]
     pub feature_sets: Vec<Vec<String>>,
-    /// The features as they were asked for, where `features` does not tell it.
+    /// The constraint as the user wrote it, if `features` alone does not reproduce it.
     #[n(65)]
     pub features_text: Option<String>,
-    /// Free text of operators.
+    /// An operator's free text.
     #[n(92)]
     pub admin_comment: Option<String>,
-    /// All nodes have the same one of `feature_sets`.
+    /// Whether all nodes must have the same one of `feature_sets`.
     #[cbor(n(93), default, skip_if = "is_false")]
     pub features_same: bool,
-    /// The blob with its [`crate::long::LongParts`]; those fields are empty then. Only the controller sets it.
+    /// The digest of the blob with the request's [`crate::long::LongParts`], whose fields are then empty here. Only the
+    /// controller sets it.
     #[n(94)]
     pub long: Option<Digest>,
-    /// Who holds the allocation, instead of a script that runs in it.
+    /// Set for an allocation that a client holds, and in which no batch script runs.
     #[n(95)]
     pub client: Option<Client>,
-    /// How its work is kept while it runs.
+    /// The job's checkpoint options. `None` means those of its partition.
     #[n(96)]
     pub checkpoint: Option<Wanted>,
-    /// After an eviction it returns when the machine is lent again.
+    /// Whether an evicted job returns to its machine when that is lent again.
     #[cbor(n(97), default, skip_if = "is_false")]
     pub prefer_home: bool,
-    /// When to write to its user.
     #[n(98)]
     pub mail: Option<mail::Wanted>,
-    /// Memory that each of its GPUs has at least.
+    /// The least memory that each of the job's GPUs must have.
     #[n(99)]
     pub vram: Option<MemoryMib>,
-    /// What `container_image` stands for, unless it is a path on the job's nodes.
+    /// The image to which `container_image` was resolved. `None` if that is a path on the job's nodes.
     #[n(100)]
     pub image: Option<Box<Pinned>>,
-    /// Given: the job is sealed, and works on a copy of `work_dir`.
+    /// Set if the job is sealed, and so works on a copy of `work_dir`.
     #[n(101)]
     pub workspace: Option<Box<Workspace>>,
-    /// It is not to be sealed, whatever its partition's default is.
+    /// Whether the job must not be sealed, even in a partition that seals jobs by default.
     #[cbor(n(102), default, skip_if = "is_false")]
     pub needs_home: bool,
-    /// A person works in it: see [`crate::session`].
+    /// Whether the job is an interactive session. See [`crate::session`].
     #[cbor(n(103), default, skip_if = "is_false")]
     pub session: bool,
 }
@@ -341,34 +330,39 @@ fn is_false(value: &bool) -> bool {
 }
 
 impl JobSpec {
-    /// Fewest nodes.
+    /// Returns the fewest nodes that the job accepts, which is at least 1.
     pub fn nodes_min(&self) -> u32 {
         self.nodes_min.unwrap_or(1).max(1)
     }
 
-    /// The nodes of `node_list` that all take part, and those among which all are: a list that is longer than the job needs is a choice.
+    /// Returns `node_list` as `(required, candidates)`, of which at least one is empty.
+    ///
+    /// If the list has more nodes than the job needs, the job's nodes are chosen among them. Otherwise all are
+    /// required.
     pub fn named_nodes(&self) -> (&[String], &[String]) {
         let has_choice = self.node_list.len() as u64 > u64::from(self.nodes_min());
         if has_choice { (&[], &self.node_list) } else { (&self.node_list, &[]) }
     }
 
-    /// Number of tasks: as asked for, else what the tasks per node and the nodes make, else one a node.
+    /// Returns the number of tasks. Without `ntasks`, each of the fewest nodes counts with `ntasks_per_node`, or with
+    /// one.
     pub fn tasks(&self) -> u32 {
         self.ntasks.unwrap_or_else(|| self.nodes_min().saturating_mul(self.ntasks_per_node.unwrap_or(1))).max(1)
     }
 
-    /// The lists of features of which all nodes have the same one; none where each node is looked at for itself.
+    /// Returns the feature sets of which all nodes must have the same one. It is empty if each node may have its own.
     pub fn common_sets(&self) -> impl Iterator<Item = &Vec<String>> {
-        self.feature_sets.iter().filter(|_| self.features_same)
+        let sets = if self.features_same { self.feature_sets.as_slice() } else { &[] };
+        sets.iter()
     }
 
-    /// Fewest CPUs of a node that takes part.
+    /// Returns the fewest CPUs that the tasks on one node need. `mincpus` is not considered.
     pub fn cpus_on_one_node_min(&self) -> u32 {
         let tasks = self.ntasks_per_node.unwrap_or(1).max(1);
         if self.overcommit { 1 } else { self.cpus_per_task().saturating_mul(tasks) }
     }
 
-    /// CPUs for each task.
+    /// Returns the CPUs for each task, which is at least 1.
     pub fn cpus_per_task(&self) -> u32 {
         self.cpus_per_task.unwrap_or(1).max(1)
     }

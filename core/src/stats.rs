@@ -1,32 +1,29 @@
-//! What the cluster and its controller have done, for `sdiag` and for those who watch it.
+//! Counters of the cluster's jobs and the controller's work, for `sdiag` and for monitoring.
 
 use minicbor::{Decode, Encode};
 
 use crate::TimeMs;
 
-/// How many jobs there ever were. A task of an array is one.
+/// Running totals of jobs. Each task of an array counts as one job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct JobCounts {
-    /// Accepted.
     #[cbor(n(0), default)]
     pub submitted: u64,
-    /// Started, also again.
+    /// Counts every start, including those after a requeue.
     #[cbor(n(1), default)]
     pub started: u64,
-    /// Ended well.
     #[cbor(n(2), default)]
     pub completed: u64,
-    /// Cancelled.
     #[cbor(n(3), default)]
     pub cancelled: u64,
-    /// Ended otherwise.
+    /// Counts the jobs that ended in any other state.
     #[cbor(n(4), default)]
     pub failed: u64,
 }
 
 impl JobCounts {
-    /// Those since another count.
+    /// Returns the increase since an earlier reading.
     pub fn since(&self, before: &Self) -> Self {
         Self {
             submitted: self.submitted.saturating_sub(before.submitted),
@@ -38,70 +35,66 @@ impl JobCounts {
     }
 }
 
-/// Plans that were made, with times in microseconds.
+/// Statistics of the planner's runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Cycles {
-    /// How many.
     #[n(0)]
     pub count: u64,
-    /// What the last one took.
+    /// The duration of the last plan.
     #[n(1)]
     pub last_us: u64,
-    /// What the longest one took.
+    /// The duration of the longest plan.
     #[n(2)]
     pub max_us: u64,
-    /// What all took.
+    /// The total duration of all plans.
     #[n(3)]
     pub sum_us: u64,
-    /// How many waiting jobs they looked at.
+    /// The number of pending jobs that all plans together examined.
     #[n(4)]
     pub looked_at: u64,
-    /// How many waited at the last one.
+    /// The number of jobs that were pending at the last plan.
     #[n(5)]
     pub queue: u64,
 }
 
-/// Calls of one kind, or of one user.
+/// Statistics of the calls of one kind, or of one user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Encode, Decode)]
 pub struct Calls {
-    /// How many.
     #[n(0)]
     pub count: u64,
-    /// What all took until the answer began, in microseconds.
+    /// The total time from the calls to the beginning of their answers.
     #[n(1)]
     pub sum_us: u64,
 }
 
-/// What `sdiag` shows.
+/// The figures that `sdiag` shows.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct StatsView {
-    /// The controller's time.
+    /// The controller's current time.
     #[n(0)]
     pub now: TimeMs,
-    /// Since when the rest is counted.
+    /// The start of the period that the counters cover.
     #[n(1)]
     pub since: TimeMs,
-    /// Jobs since then.
     #[n(2)]
     pub jobs: JobCounts,
-    /// Jobs that wait.
+    /// The number of jobs that are pending now.
     #[n(3)]
     pub pending: u64,
-    /// Jobs that run.
+    /// The number of jobs that are running now.
     #[n(4)]
     pub running: u64,
-    /// Plans.
     #[n(5)]
     pub cycles: Cycles,
-    /// Calls by their names.
+    /// The calls, by the name of the method.
     #[n(6)]
     pub by_name: Vec<(String, Calls)>,
-    /// Calls by user.
+    /// The calls, by the caller's uid.
     #[n(7)]
     pub by_user: Vec<(u32, Calls)>,
-    /// Calls that are being answered.
+    /// The number of calls that are being answered now.
     #[n(8)]
     pub under_way: u32,
 }

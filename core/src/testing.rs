@@ -5,7 +5,7 @@ use crate::{
     job::{ExitStatus, Hold, Job, JobState, Reason},
 };
 
-/// A job that waits.
+/// Returns a pending job with id 1 and an empty request.
 pub fn job() -> Job {
     Job {
         id: JobId(1),

@@ -1,4 +1,5 @@
-//! What the read side shows: records with what only the whole state or the last plan knows.
+//! The records that clients receive: parts of the state, joined with values that are derived from the whole state, the
+//! last plan or the nodes' latest messages.
 
 use minicbor::{Decode, Encode};
 
@@ -11,128 +12,117 @@ use crate::{
     settings::Settings,
 };
 
-/// A job as shown.
+/// A job as clients see it.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct JobView {
-    /// The job.
     #[n(0)]
     pub job: Shared<Job>,
-    /// Names of its nodes, in the order of its allocations.
+    /// The names of the job's nodes, in the order of its allocations.
     #[cbor(n(1), default, skip_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
-    /// Why it waits (from the last plan) or how it ended.
+    /// The reason why the job is pending, from the last plan, or why it ended.
     #[n(2)]
     pub reason: Reason,
-    /// When it is expected to start, from the last plan.
+    /// The expected start, from the last plan.
     #[n(3)]
     pub start_estimate: Option<TimeMs>,
-    /// Where it is expected to start.
+    /// The nodes on which the job is expected to start.
     #[cbor(n(4), default, skip_if = "Vec::is_empty")]
     pub planned_nodes: Vec<String>,
-    /// Partitions with the default filled in.
+    /// The job's partitions, with the default filled in.
     #[cbor(n(5), default)]
     pub partitions: Vec<String>,
-    /// When the planner last looked at it.
+    /// When the planner last examined the job.
     #[n(6)]
     pub last_evaluated: Option<TimeMs>,
-    /// Memory of each node that the job will get or has, with defaults filled in.
+    /// The memory that the job has or will get on each node, with defaults filled in.
     #[cbor(n(7), default)]
     pub memory_per_node: MemoryMib,
-    /// What counts if the job asks for no memory.
+    /// The request that applies if the job asks for no memory.
     #[cbor(n(8), default)]
     pub default_memory: crate::spec::MemoryRequest,
 }
 
-/// A node as shown.
+/// A node as clients see it. The `_taken` fields replace [`Node::taken`], which is not encoded.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct NodeView {
-    /// The node.
     #[n(0)]
     pub node: Node,
-    /// CPUs that jobs have.
+    /// The number of CPUs that jobs hold.
     #[n(1)]
     pub cpus_taken: u32,
-    /// Memory that jobs have.
     #[n(2)]
     pub memory_taken: MemoryMib,
-    /// Generic resources that jobs have.
     #[cbor(n(3), default)]
     pub gres_taken: Vec<GresAlloc>,
-    /// How many jobs hold something.
+    /// The number of jobs that hold resources on the node.
     #[n(4)]
     pub jobs: u32,
-    /// How many of those are completing.
+    /// The number of those jobs that are completing.
     #[n(5)]
     pub completing: u32,
-    /// Names of its partitions.
+    /// The names of the node's partitions.
     #[cbor(n(6), default)]
     pub partitions: Vec<String>,
-    /// Last message from it; not part of the replicated state.
+    /// The time of the node's last message. It is not replicated.
     #[n(7)]
     pub last_contact: Option<TimeMs>,
-    /// Load of its CPUs, in hundredths; not part of the replicated state.
+    /// The load of the machine's CPUs. It is not replicated.
     #[n(8)]
     pub load_hundredths: Option<u32>,
-    /// Free memory of the machine; not part of the replicated state.
+    /// The machine's measured free memory. It is not replicated.
     #[n(9)]
     pub memory_unused: Option<MemoryMib>,
-    /// CPU numbers that jobs have.
+    /// The numbers of the CPUs that jobs hold.
     #[cbor(n(10), default)]
     pub cpu_numbers_taken: IndexSet,
-    /// The last plan keeps it for a waiting job.
+    /// Whether the last plan keeps the node for a pending job.
     #[cbor(n(11), default)]
     pub planned: bool,
-    /// Name of the reservation that holds it now.
+    /// The name of the reservation that has the node now.
     #[n(12)]
     pub reservation: Option<String>,
-    /// That reservation is for maintenance.
+    /// Whether that reservation is for maintenance.
     #[cbor(n(13), default)]
     pub maint: bool,
-    /// How its GPUs are used; not part of the replicated state.
+    /// The current use of the node's GPUs. It is not replicated.
     #[cbor(n(14), default, skip_if = "Vec::is_empty")]
     pub readings: Vec<crate::gpu::Reading>,
 }
 
-/// A partition as shown.
+/// A partition as clients see it, with the totals of its nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct PartitionView {
-    /// The partition.
     #[n(0)]
     pub partition: Partition,
-    /// Names of its nodes that exist.
+    /// The names of those of the partition's nodes that exist.
     #[cbor(n(1), default)]
     pub nodes: Vec<String>,
-    /// CPUs of its nodes.
     #[n(2)]
     pub cpus: u64,
-    /// Memory of its nodes.
     #[n(3)]
     pub memory: MemoryMib,
 }
 
-/// A reservation as shown.
+/// A reservation as clients see it, with the totals of its nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct ReservationView {
-    /// The reservation.
     #[n(0)]
     pub reservation: Reservation,
-    /// CPUs of its nodes.
     #[n(1)]
     pub cpus: u64,
-    /// Cores of its nodes.
     #[n(2)]
     pub cores: u64,
 }
 
-/// The cluster as shown.
+/// The cluster's settings and the controller's status, as clients see them.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct ClusterView {
-    /// Settings.
     #[n(0)]
     pub settings: Settings,
     /// The controller's version.
@@ -144,71 +134,67 @@ pub struct ClusterView {
     /// When the controller started.
     #[n(3)]
     pub started: TimeMs,
-    /// The next job's number.
+    /// The id that the next job will get.
     #[n(4)]
     pub next_job: u32,
-    /// The controller's time.
+    /// The controller's current time.
     #[n(5)]
     pub now: TimeMs,
-    /// More that the configuration says, name and value, in the order to show.
+    /// Further settings from the configuration, as names and values in the order in which they are shown.
     #[cbor(n(6), default)]
     pub more: Vec<(String, String)>,
-    /// Licences, in the order of names.
+    /// The licences, ordered by name.
     #[cbor(n(7), default)]
     pub licenses: Vec<LicenseView>,
-    /// What is kept of ended jobs.
     #[cbor(n(8), default)]
     pub history: HistoryView,
 }
 
-/// What is kept of ended jobs.
+/// The extent of the history of ended jobs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct HistoryView {
-    /// About so many bytes on the disk.
+    /// The approximate size on disk.
     #[n(0)]
     pub bytes: u64,
-    /// When the oldest of them ended.
+    /// When the oldest recorded job ended.
     #[n(1)]
     pub oldest: Option<TimeMs>,
 }
 
-/// A licence as shown.
+/// A pool of licences as clients see it.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct LicenseView {
-    /// Its name.
     #[n(0)]
     pub name: String,
-    /// How many there are.
     #[n(1)]
     pub total: u32,
-    /// How many jobs have.
+    /// The number of licences that jobs hold.
     #[n(2)]
     pub used: u32,
 }
 
-/// Why a job waits, from the code that decided.
+/// The explanation of why a job is pending (`gpun why`). It comes from the same code that plans the job.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 #[cbor(map)]
 pub struct WhyView {
-    /// The job.
     #[n(0)]
     pub job: JobView,
-    /// What stands before it, most important first.
+    /// The obstacles, the most important first.
     #[cbor(n(1), default)]
     pub causes: Vec<Cause>,
-    /// Jobs before it in the queue.
+    /// The number of jobs that are ahead of this one in the queue.
     #[n(2)]
     pub ahead: u32,
-    /// The first of them: number, user and priority.
+    /// The first of those jobs, each with its id, user and priority.
     #[cbor(n(3), default)]
     pub ahead_first: Vec<(crate::JobId, String, u32)>,
-    /// Its expected start is promised.
+    /// Whether the planner has promised the expected start.
     #[cbor(n(4), default)]
     pub is_promised: bool,
-    /// Options of `sbatch` with which it would start now: each would do by itself.
+    /// Options of `sbatch` with which the job would start now. Each is enough by itself.
     #[cbor(n(5), default)]
     pub hints: Vec<String>,
-    /// It is saved so often, in seconds; 0: not while it runs.
+    /// The time between the job's periodic checkpoints, or 0 if it gets none.
     #[cbor(n(6), default)]
     pub checkpoint_every_s: u64,
 }
@@ -230,125 +216,112 @@ impl WhyView {
     }
 }
 
-/// One thing that keeps a job from starting.
+/// One obstacle that keeps a job from starting.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Cause {
-    /// Jobs that hold what it needs, and when the last of those that must end reaches its limit.
+    /// Running jobs hold resources that the job needs.
     #[n(0)]
     WaitsFor {
-        /// The jobs, first to end first.
+        /// These jobs, ordered by their expected end.
         #[n(0)]
         jobs: Vec<crate::JobId>,
-        /// When enough is free at the latest.
+        /// The latest time at which enough is free, by the limits of these jobs.
         #[n(1)]
         until: Option<TimeMs>,
     },
-    /// Another job goes first.
+    /// Other jobs go first.
     #[n(1)]
     Behind {
-        /// The first of them.
+        /// The first of these jobs.
         #[n(0)]
         job: crate::JobId,
     },
-    /// On so many nodes something is short.
+    /// Some nodes lack a resource or are unavailable.
     #[n(2)]
     Short {
-        /// What: `cpus`, `memory`, `gres/NAME`, `feature NAME`, `size`, `whole nodes`, `drained`, `down`, `excluded`,
-        /// `kept for jobs before it`.
+        /// One of `cpus`, `memory`, `gres/NAME`, `feature NAME`, `size`, `whole nodes`, `drained`, `down`, `excluded`
+        /// and `kept for jobs before it`.
         #[n(0)]
         what: String,
-        /// On how many nodes of its partitions.
+        /// The number of affected nodes in the job's partitions.
         #[n(1)]
         nodes: u32,
-        /// Of how many.
+        /// The number of nodes that were considered.
         #[n(2)]
         of: u32,
-        /// Their names, if the job names nodes.
+        /// The names of the affected nodes, if the job names nodes.
         #[n(3)]
         names: String,
     },
-    /// A limit of its partition or array.
+    /// The job exceeds a limit of its partition or its array.
     #[n(3)]
     Limit {
-        /// Which, in words.
+        /// The limit, in words.
         #[n(0)]
         what: String,
     },
-    /// Held, until someone releases it.
+    /// The job is held until someone releases it.
     #[n(4)]
     Held {
-        /// By an operator, so that only an operator may release it.
+        /// Whether the hold is an operator's, so that only an operator may release the job.
         #[n(0)]
         by_operator: bool,
     },
-    /// Not before its begin time.
+    /// The job's begin time has not come.
     #[n(5)]
     Begin {
-        /// The time.
         #[n(0)]
         at: TimeMs,
     },
 }
 
-/// The priority of a waiting job in one of its partitions.
+/// The priority of a pending job in one of its partitions.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct PriorityView {
-    /// The job's number.
     #[n(0)]
     pub job: crate::JobId,
-    /// The partition.
     #[n(1)]
     pub partition: String,
-    /// Its user's number.
     #[n(2)]
     pub uid: u32,
-    /// Its user's name.
     #[n(3)]
     pub user: String,
-    /// Its account.
     #[n(4)]
     pub account: Option<String>,
-    /// Its quality of service.
     #[n(5)]
     pub qos: Option<String>,
-    /// The sum of the weighted factors less `nice`, and at least 1; or what was set.
+    /// The sum of the weighted factors minus `nice`, but at least 1; or the priority that was set.
     #[n(6)]
     pub priority: u32,
-    /// Its nice value.
     #[n(7)]
     pub nice: i32,
-    /// The factors; none if its priority was set.
+    /// `None` if the priority was set.
     #[n(8)]
     pub factors: Option<Factors>,
 }
 
-/// The factors of a priority before they are weighted by [`crate::priority::Weights`], each from 0 to [`crate::priority::ONE`].
+/// The factors of a priority before they are weighted by [`crate::priority::Weights`], each from 0 to
+/// [`crate::priority::ONE`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct Factors {
-    /// Age.
     #[n(0)]
     pub age: u64,
-    /// Association.
     #[n(1)]
     pub association: u64,
-    /// Fair share.
     #[n(2)]
     pub fairshare: u64,
-    /// Size.
     #[n(3)]
     pub job_size: u64,
-    /// Partition.
     #[n(4)]
     pub partition: u64,
-    /// Quality of service.
     #[n(5)]
     pub qos: u64,
-    /// What its lab has lent.
+    /// The factor for the GPU time that the job's lab has lent.
     #[n(6)]
     pub lent: u64,
-    /// One for each of [`crate::priority::Weights::tres`].
+    /// A factor for each entry of [`crate::priority::Weights::tres`].
     #[n(7)]
     pub tres: Vec<u64>,
 }
@@ -357,69 +330,73 @@ pub struct Factors {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Encode, Decode)]
 #[cbor(map)]
 pub struct ShareView {
-    /// How many accounts are above it; 0 for `root`. A user is one deeper than the account.
+    /// The number of accounts above this entry, so 0 for `root`. A user is one level below the account.
     #[n(0)]
     pub depth: u32,
-    /// The account. Users without an association are in `root`.
+    /// The account's name. Users without an association are in `root`.
     #[n(1)]
     pub account: String,
-    /// The user's name; none for the account itself.
+    /// The user's name, or `None` for the account itself.
     #[n(2)]
     pub user: Option<String>,
-    /// The number of a user without an association.
+    /// Set for a user without an association.
     #[n(3)]
     pub uid: Option<u32>,
-    /// The association.
     #[n(4)]
     pub association: Option<crate::AssocId>,
     /// The association's partition.
     #[n(5)]
     pub partition: Option<String>,
-    /// Its shares; none for `parent`.
+    /// The configured shares, or `None` if they are set to `parent`.
     #[n(6)]
     pub shares: Option<u32>,
-    /// Its part of the shares of its siblings and itself.
+    /// The entry's fraction of the shares of itself and its siblings.
     #[n(7)]
     pub normal_shares: u64,
-    /// Its usage with that of all below it, in billed units times seconds.
+    /// The usage of the entry and all below it, in billed units times seconds.
     #[n(8)]
     pub usage_s: u64,
-    /// Its part of all usage.
+    /// The entry's fraction of all usage.
     #[n(9)]
     pub normal_usage: u64,
-    /// Its part of the usage of its siblings and itself.
+    /// The entry's fraction of the usage of itself and its siblings.
     #[n(10)]
     pub effective_usage: u64,
-    /// `normal_shares` by `effective_usage`; none where that is infinite.
+    /// `normal_shares` divided by `effective_usage`, or `None` if that is infinite.
     #[n(11)]
     pub level: Option<u64>,
-    /// Of a user: the fair-share factor.
+    /// The fair-share factor. Only users have one.
     #[n(12)]
     pub fairshare: Option<u64>,
-    /// Of a lab's account: the GPU time that it has lent, with the same decay, in seconds.
+    /// For a lab's account, the GPU time that the lab has lent. It decays as usage does.
     #[n(13)]
     pub lent_s: u64,
 }
 
-/// A job as everybody may see it: without what opens its checkpoints and the steps in them, and with the priority of its start.
+/// Returns a job as every user may see it.
+///
+/// The digests of its checkpoints and the steps in them are removed, because they grant access. A job that has a run
+/// shows the priority with which it started. The record is copied only if something changes.
 pub fn shown(job: &Shared<Job>) -> Shared<Job> {
     let mut shown = job.clone();
     if let Some(at_start) = job.run.as_ref().and_then(|run| run.bill.as_ref()?.priority) {
         shown.make_mut().priority = match job.fixed_priority() {
-            Some(most) if job.priority_is_most => most.min(at_start),
+            Some(upper_bound) if job.priority_is_most => upper_bound.min(at_start),
             Some(fixed) => fixed,
             None => at_start,
         };
     }
-    if job.moved.as_ref().is_some_and(|moved| moved.latest.is_some()) {
-        shown.make_mut().moved.iter_mut().for_each(|moved| moved.latest = None);
+    if job.moved.as_ref().is_some_and(|moved| moved.latest.is_some())
+        && let Some(moved) = &mut shown.make_mut().moved
+    {
+        moved.latest = None;
     }
     if job.checkpoint.is_some() {
         let mut next = shown.make_mut().checkpoint.as_mut();
-        while let Some(saved) = next {
-            saved.manifest = Digest([0; 32]);
-            saved.kept.clear();
-            next = saved.before.as_deref_mut();
+        while let Some(checkpoint) = next {
+            checkpoint.manifest = Digest([0; 32]);
+            checkpoint.kept.clear();
+            next = checkpoint.before.as_deref_mut();
         }
     }
     shown
