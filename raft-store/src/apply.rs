@@ -1,4 +1,5 @@
-//! What the log's entries mean: the application's side, and the thin wrapper that hides its types from the rest.
+//! The trait that the application implements, and a wrapper that hides the application's types from the rest of the
+//! crate.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -9,63 +10,65 @@ use tokio::sync::watch;
 use crate::error::BoxError;
 use crate::mirror::{MirrorBatch, MirrorRead};
 
-/// What the log's entries mean. The controller implements it; this crate knows no job.
+/// The application's state machine, which defines the meaning of the log's entries.
 pub trait Apply: Send + Sync + 'static {
-    /// What the proposer of an entry gets back.
+    /// The result that the proposer of an entry receives.
     type Response: Send + Sync + 'static;
 
-    /// An immutable view of the state, cheap to make and to clone (structurally shared), published after each batch of
-    /// applied entries.
+    /// An immutable view of the state. One is published after each batch of applied entries, so it must be cheap to
+    /// create and to clone.
     type View: Clone + Send + Sync + 'static;
 
-    /// Rebuilds the state from the mirror: at the start, and after a snapshot was installed. What was in memory before
-    /// is forgotten.
+    /// Replaces the state in memory with the one in the mirror. This is called at the start, and after a snapshot is
+    /// installed.
     ///
-    /// # Errors
-    /// A record that cannot be read. The store does not open, or stops.
+    /// An error keeps the store from opening, or stops it.
     fn load(&mut self, mirror: &dyn MirrorRead) -> Result<(), BoxError>;
 
-    /// Applies the entry at `index`. It depends on nothing but the state and the entry: every member must come to the
-    /// same result. Each change of a record that [`Apply::load`] reads goes into `mirror`. An entry that no member
-    /// understands is answered as such, never with a panic: it would stop every member.
+    /// Applies the entry at `index`.
+    ///
+    /// The result must depend only on the state and the entry, so that every member reaches the same state. Each change
+    /// to a record that [`Apply::load`] reads must be written to `mirror`. An entry that no member can understand must
+    /// get a response that says so: a panic would stop every member.
     fn apply(&mut self, index: u64, entry: &[u8], mirror: &mut MirrorBatch) -> Self::Response;
 
-    /// Is asked before each entry is applied, and has to be quick.
+    /// Checks that this build can apply an entry. It is called before each entry, and must be fast.
     ///
-    /// # Errors
-    /// Other members may understand the entry, and this one does not. It stops without applying it, and meets it again at
-    /// its next start.
+    /// Return an error if other members may understand the entry and this one does not. The member then stops without
+    /// applying it, and tries it again at its next start.
     fn understands(&self, _index: u64, _entry: &[u8]) -> Result<(), BoxError> {
         Ok(())
     }
 
-    /// The latest version of entries that [`Apply::understands`] takes; the leader finds it in [`crate::Store::last_answer`].
+    /// Returns the newest version of entries that [`Apply::understands`] accepts. The leader learns it through
+    /// [`crate::Store::last_answer`].
     fn version(&self) -> u32 {
         0
     }
 
-    /// The view of the state as it is now.
+    /// Returns a view of the current state.
     fn view(&self) -> Self::View;
 }
 
-/// A view and the index of the last entry that it contains.
+/// A view of the state, with its position in the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Published<V> {
-    /// The index of the last entry that is applied; 0 when nothing is.
+    /// The index of the last entry that the view includes, or 0 if none has been applied.
     pub applied_index: u64,
-    /// The view.
     pub view: V,
 }
 
 type Response = Box<dyn Any + Send + Sync>;
 
-/// An application without its types: openraft's generic code is compiled once, in this crate.
+/// An [`Apply`] without its associated types, so that openraft's generic code is compiled once, in this crate.
 pub(crate) trait ErasedApply: Send + Sync + 'static {
     fn load(&mut self, mirror: &dyn MirrorRead) -> Result<(), BoxError>;
     fn apply(&mut self, index: u64, entry: &[u8], mirror: &mut MirrorBatch) -> Result<Response, BoxError>;
+    /// Makes the current view available to readers, and then announces its index.
     fn publish(&mut self, applied_index: u64);
 }
 
+/// An application together with the channels on which its views are published.
 pub(crate) struct Publisher<A: Apply> {
     pub app: A,
     pub published: Arc<ArcSwap<Published<A::View>>>,

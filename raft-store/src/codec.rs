@@ -1,7 +1,8 @@
-//! The encoding of openraft's small types and of entries, on disk and on the wire.
+//! The encoding of entries and of openraft's small types, on disk and on the wire.
 //!
-//! It is our own, so that an upgrade of openraft cannot change a byte on disk: two bytes (the format's version and the
-//! record's kind), then a protobuf message. Fields are added, never changed. The golden bytes in the tests keep it so.
+//! The encoding is our own, so that an upgrade of openraft cannot change a byte on disk. A record has a header of two
+//! bytes, [`FORMAT`] and its [`Kind`], followed by a protobuf message. Fields are added but never changed, which the
+//! golden bytes in the tests enforce.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,7 +16,7 @@ use crate::types;
 /// The version of the encoding below, and of the layout of the column families.
 pub(crate) const FORMAT: u8 = 1;
 
-/// What a record is.
+/// The type of a record, which is the second byte of its header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Kind {
@@ -38,7 +39,14 @@ pub(crate) enum Kind {
     SnapshotResponse = 26,
 }
 
-/// Encodes a message behind its two bytes.
+impl Kind {
+    /// Returns true if the header of `record` names this kind.
+    pub(crate) fn matches(self, record: &[u8]) -> bool {
+        record.get(1) == Some(&(self as u8))
+    }
+}
+
+/// Encodes a message with its header.
 pub(crate) fn encode(kind: Kind, message: &impl Message) -> Vec<u8> {
     let mut out = Vec::with_capacity(2 + message.encoded_len());
     out.push(FORMAT);
@@ -47,26 +55,33 @@ pub(crate) fn encode(kind: Kind, message: &impl Message) -> Vec<u8> {
     out
 }
 
-/// Decodes what [`encode`] made.
+/// Decodes a record that [`encode`] has produced for the same `kind`.
 pub(crate) fn decode<M: Message + Default>(kind: Kind, bytes: Bytes) -> io::Result<M> {
-    let body = strip(kind, bytes)?;
-    M::decode(body).map_err(|e| bad(format!("a {kind:?} record cannot be decoded: {e}")))
+    let body = strip_header(kind, bytes)?;
+    M::decode(body).map_err(|error| invalid_data(format!("a {kind:?} record cannot be decoded: {error}")))
 }
 
-/// The body of a record, after a check of its two bytes.
-pub(crate) fn strip(kind: Kind, bytes: Bytes) -> io::Result<Bytes> {
-    match (bytes.first(), bytes.get(1)) {
-        (Some(&FORMAT), Some(&k)) if k == kind as u8 => Ok(bytes.slice(2..)),
-        (Some(&FORMAT), Some(&k)) => Err(bad(format!("record of kind {k} where a {kind:?} record was expected"))),
-        (Some(&version), Some(_)) => {
-            Err(bad(format!("{kind:?} record of format {version}, this program reads format {FORMAT}")))
-        }
-        _ => Err(bad(format!("{kind:?} record of {} bytes is too short", bytes.len()))),
+/// Decodes the value of a key that may be missing.
+pub(crate) fn decode_optional<M: Message + Default>(kind: Kind, value: Option<Vec<u8>>) -> io::Result<Option<M>> {
+    value.map(|value| decode(kind, value.into())).transpose()
+}
+
+/// Checks the header of a record, and returns its body.
+fn strip_header(kind: Kind, bytes: Bytes) -> io::Result<Bytes> {
+    let Some(&[format, found_kind]) = bytes.first_chunk() else {
+        return Err(invalid_data(format!("{kind:?} record of {} bytes is too short", bytes.len())));
+    };
+    if format != FORMAT {
+        return Err(invalid_data(format!("{kind:?} record of format {format}, this program reads format {FORMAT}")));
     }
+    if found_kind != kind as u8 {
+        return Err(invalid_data(format!("record of kind {found_kind} where a {kind:?} record was expected")));
+    }
+    Ok(bytes.slice(2..))
 }
 
-/// An error about the content of stored or received bytes.
-pub(crate) fn bad(detail: impl Into<String>) -> io::Error {
+/// Returns an error for stored or received bytes whose content is wrong.
+pub(crate) fn invalid_data(detail: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, detail.into())
 }
 
@@ -98,13 +113,13 @@ pub(crate) struct VoterSet {
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Membership {
-    /// One set, or two while a change is under way.
+    /// There is one set, or two during a change of membership.
     #[prost(message, repeated, tag = "1")]
     pub voters: Vec<VoterSet>,
-    /// Every member's address, voters and learners.
+    /// The address of every voter and learner.
     #[prost(btree_map = "uint64, string", tag = "2")]
     pub addrs: BTreeMap<u64, String>,
-    /// The entry that brought this membership, if it is known.
+    /// The entry that introduced this membership, if that is known.
     #[prost(message, optional, tag = "3")]
     pub log_id: Option<LogId>,
 }
@@ -113,14 +128,14 @@ pub(crate) struct Membership {
 pub(crate) struct Entry {
     #[prost(message, optional, tag = "1")]
     pub log_id: Option<LogId>,
-    /// The application's bytes; with neither these nor a membership, the entry is a leader's blank one.
+    /// The application's bytes. An entry with neither these nor a membership is a new leader's blank entry.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub payload: Option<Bytes>,
     #[prost(message, optional, tag = "3")]
     pub membership: Option<Membership>,
 }
 
-/// Whose store this is.
+/// The member and the cluster to which a store belongs.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Identity {
     #[prost(uint64, tag = "1")]
@@ -129,7 +144,7 @@ pub(crate) struct Identity {
     pub cluster: String,
 }
 
-/// Which of the two places holds the live mirror.
+/// Names the slot that holds the live mirror. See [`crate::db`].
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Slot {
     #[prost(uint32, tag = "1")]
@@ -162,9 +177,9 @@ impl From<&LogId> for types::LogId {
 
 impl From<&types::Membership> for Membership {
     fn from(membership: &types::Membership) -> Self {
-        let set = |ids: &BTreeSet<u64>| VoterSet { node_ids: ids.iter().copied().collect() };
+        let voter_sets = membership.get_joint_config().iter();
         Self {
-            voters: membership.get_joint_config().iter().map(set).collect(),
+            voters: voter_sets.map(|ids| VoterSet { node_ids: ids.iter().copied().collect() }).collect(),
             addrs: membership.nodes().map(|(id, node)| (*id, node.addr.clone())).collect(),
             log_id: None,
         }
@@ -182,7 +197,7 @@ impl TryFrom<&Membership> for types::Membership {
         if voters.is_empty() && nodes.is_empty() {
             return Ok(Self::default());
         }
-        Self::new(voters, nodes).map_err(|e| bad(format!("a stored membership is not valid: {e}")))
+        Self::new(voters, nodes).map_err(|error| invalid_data(format!("a stored membership is not valid: {error}")))
     }
 }
 
@@ -212,14 +227,14 @@ impl From<&types::Entry> for Entry {
 }
 
 impl Entry {
-    /// The entry in openraft's form.
+    /// Converts the entry into openraft's type.
     pub(crate) fn into_raft(self) -> io::Result<types::Entry> {
-        let log_id = self.log_id.as_ref().ok_or_else(|| bad("an entry has no log id"))?.into();
+        let log_id = self.log_id.as_ref().ok_or_else(|| invalid_data("an entry has no log id"))?.into();
         let payload = match (self.payload, &self.membership) {
             (None, None) => EntryPayload::Blank,
             (Some(payload), None) => EntryPayload::Normal(types::Payload(payload)),
             (None, Some(membership)) => EntryPayload::Membership(membership.try_into()?),
-            (Some(_), Some(_)) => return Err(bad("an entry is both a membership and the application's")),
+            (Some(_), Some(_)) => return Err(invalid_data("an entry is both a membership and the application's")),
         };
         Ok(types::Entry { log_id, payload })
     }
@@ -245,7 +260,7 @@ mod tests {
         types::Membership::new(vec![BTreeSet::from([1, 2])], nodes).unwrap()
     }
 
-    /// The bytes that format 1 wrote. A change here makes every existing store unreadable.
+    /// Pins the bytes of format 1. A change here makes every existing store unreadable.
     #[test]
     fn golden_bytes() {
         let vote = types::Vote::new_committed(7, 3);

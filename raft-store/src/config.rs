@@ -1,74 +1,78 @@
-//! What a store is told at its start.
+//! The settings of a member, and their translation into openraft's.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::election::SLOW;
+use crate::election::SLOW_DISK_TIMEOUT;
 use crate::error::OpenError;
 
-/// The settings of one member. [`Config::new`] gives defaults that are right for a controller.
+/// The settings of one member. The defaults of [`Config::new`] suit a controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// Where the store keeps its files. It is made if it is missing.
+    /// The folder for the store's files. It is created if it is missing.
     pub dir: PathBuf,
-    /// This member's number. A number is never used again for another member, nor for a member whose data was wiped:
-    /// it would vote twice in one term.
+    /// This member's id. It must never be reused, not even for the same machine after its data was wiped: that member
+    /// could vote twice in one term.
     pub node_id: u64,
-    /// The cluster's name: messages from another cluster are refused.
+    /// The cluster's name. Messages from another cluster are refused.
     pub cluster: String,
-    /// How often a leader shows that it lives.
+    /// The interval between a leader's heartbeats.
     pub heartbeat: Duration,
     /// The shortest wait for a leader before an election.
     pub election_min: Duration,
-    /// The longest wait for a leader before an election. For so long after a leader has spoken, nobody else gets a vote.
+    /// The longest wait for a leader before an election. For this long after hearing a leader, a member votes for no
+    /// other.
     pub election_max: Duration,
-    /// A snapshot is marked after so many entries. It costs next to nothing: the mirror on disk is the snapshot.
+    /// The number of entries between two snapshots. A snapshot costs almost nothing, because the mirror on disk is the
+    /// snapshot.
     pub snapshot_every_entries: u64,
-    /// So many entries that a snapshot covers are kept, for followers that lag. At 100,000 entries a second and a
-    /// transfer of a few seconds, openraft's default of 1,000 would start each transfer again from the beginning.
+    /// The number of entries that are kept for lagging followers although a snapshot covers them.
+    ///
+    /// At 100,000 entries a second and with a transfer of a few seconds, openraft's default of 1,000 would make each
+    /// transfer start again.
     pub keep_entries: u64,
-    /// The log is purged in steps of at least so many entries: each step leaves a range tombstone, and many small ones
-    /// make every seek slow.
+    /// The fewest entries that are purged at once. Each purge leaves a range tombstone, and many small ones make every
+    /// seek slow.
     pub purge_step_entries: u64,
-    /// The log is cut earlier when its entries weigh more than this.
+    /// The size at which the log is purged, regardless of the number of entries.
     pub keep_log_mib: u64,
-    /// A follower that is so many entries behind gets a snapshot instead of entries.
+    /// A follower that is this many entries behind gets a snapshot instead of entries.
     pub lag_entries: u64,
-    /// The largest entry that is taken, in bytes.
+    /// The size limit of an entry.
     pub max_entry_bytes: usize,
-    /// The largest message to a peer, in bytes. The transport has to take it (gRPC's default limit is 4 MiB).
+    /// The size limit of a message to a peer. The transport must accept that size; gRPC's default limit is 4 MiB.
     pub max_message_bytes: usize,
-    /// Writes are refused while less than this is free on the disk of `dir`. RocksDB needs room for flushes and
-    /// compactions besides the log.
+    /// Ordinary proposals are refused while less than this is free on the disk of `dir`. RocksDB needs space for
+    /// flushes and compactions besides the log.
     pub min_free_mib: u64,
-    /// So much of that disk is kept by a file and given back when a write fails for lack of room: entries that free resources
-    /// are then still taken. RocksDB needs a write buffer's size to resume, a start needs two.
+    /// The disk space that a file holds in reserve. It is released when a write fails on a full disk, so that entries
+    /// that free resources are still accepted. RocksDB needs the size of one write buffer to resume, and of two to
+    /// start.
     pub reserve_mib: u64,
-    /// The memory for entries that were written a moment ago, which followers and `apply` read.
+    /// The memory for recently written entries, which followers and `apply` read.
     pub cache_mib: usize,
-    /// The memory of RocksDB's write buffers.
+    /// The memory for RocksDB's write buffers.
     pub write_buffer_mib: usize,
-    /// How long [`crate::Store::open`] waits, with a single member, for the end of the log's replay.
+    /// The longest wait for a sole voter to become the leader, when the store is opened or initialised.
     pub open_wait: Duration,
-    /// What to do with a log whose middle is damaged.
     pub on_damage: OnDamage,
-    /// The store is a copy of some member's: it becomes a cluster of one, reachable for others at this address. To be asked for
-    /// once.
+    /// Turns the store, which is a copy of some member's, into a cluster of one that others reach at this address. Set
+    /// it for one start only.
     pub adopt_at: Option<String>,
 }
 
-/// What to do when a record in the middle of the write-ahead log is damaged.
+/// The reaction to a damaged record in the middle of the write-ahead log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum OnDamage {
-    /// Refuse to open: acknowledged entries would be lost. The default.
+    /// Refuses to open the store, because acknowledged entries would be lost.
     #[default]
     Refuse,
-    /// Cut the log before the damage. Only for an operator who has no backup and accepts the loss.
+    /// Truncates the log before the damage. This is only for an operator who has no backup and accepts the loss.
     CutAndLose,
 }
 
 impl Config {
-    /// Settings for member `node_id` in `dir`, with the defaults.
+    /// Returns the default settings for the member `node_id` with its files in `dir`.
     pub fn new(dir: impl Into<PathBuf>, node_id: u64) -> Self {
         Self {
             dir: dir.into(),
@@ -94,7 +98,7 @@ impl Config {
         }
     }
 
-    /// The same settings in openraft's words.
+    /// Validates the settings and converts them for openraft.
     pub(crate) fn raft(&self) -> Result<openraft::Config, OpenError> {
         if self.max_entry_bytes >= self.max_message_bytes {
             return Err(OpenError::Config("max_entry_bytes must be below max_message_bytes".into()));
@@ -104,28 +108,29 @@ impl Config {
         }
         let config = openraft::Config {
             cluster_name: self.cluster.clone(),
-            heartbeat_interval: ms(self.heartbeat),
-            election_timeout_min: ms(SLOW.start.max(self.election_min)),
-            election_timeout_max: ms(SLOW.end.max(self.election_max)),
+            heartbeat_interval: as_millis(self.heartbeat),
+            election_timeout_min: as_millis(SLOW_DISK_TIMEOUT.start.max(self.election_min)),
+            election_timeout_max: as_millis(SLOW_DISK_TIMEOUT.end.max(self.election_max)),
             snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(self.snapshot_every_entries),
             max_in_snapshot_log_to_keep: self.keep_entries,
             purge_batch_size: self.purge_step_entries,
             replication_lag_threshold: self.lag_entries,
             max_payload_entries: 4096,
-            // The transport's own time limit for a snapshot; the stream also has one for silence.
+            // This limits a whole transfer. The receiver has a shorter limit for silence.
             install_snapshot_timeout: 600_000,
-            // Off by default in openraft: without it a member that comes back from a partition disturbs a healthy leader.
+            // Pre-vote is off by default. Without it, a member that returns from a network partition disturbs a healthy
+            // leader.
             enable_pre_vote: Some(true),
-            // A restarted leader stands for election again (at once, if it is alone): the mirror's last writes are not
-            // synced, so after a power cut it may be behind what it had already answered.
+            // A restarted leader must be elected again, which takes no time if it is alone. The mirror's last writes
+            // are not synced, so after a power cut its state may be behind the responses that it has sent.
             enable_leader_restore: Some(false),
             ..openraft::Config::default()
         };
-        config.validate().map_err(|e| OpenError::Config(e.to_string()))
+        config.validate().map_err(|error| OpenError::Config(error.to_string()))
     }
 }
 
-fn ms(duration: Duration) -> u64 {
+fn as_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 

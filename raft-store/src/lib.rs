@@ -1,45 +1,55 @@
-//! openraft over RocksDB: log, vote, mirrored state and snapshots, generic over what is applied.
+//! A replicated log with a durable state machine, built from openraft and RocksDB.
 //!
-//! An application implements [`Apply`]: it gives the entries of the log their meaning. [`Store::propose`] returns when
-//! an entry is on the disks of a majority and applied. The application's records are mirrored into the same database
-//! with the index of the last applied entry, in one write: a restart loads the mirror and replays the rest of the log.
+//! An application implements [`Apply`], which defines the meaning of the log's entries. [`Store::propose`] returns when
+//! an entry is on the disks of a majority and has been applied. The application's records are copied into the same
+//! database, where they form the *mirror*. They are written atomically with the index of the last applied entry. So a
+//! restart loads the mirror and replays the rest of the log, and a snapshot is just the mirror at one moment.
 //!
-//! No type of openraft or RocksDB is in this crate's interface.
+//! No type of openraft or RocksDB appears in this crate's interface.
 //!
-//! | file | what |
+//! | modules | subject |
 //! | --- | --- |
-//! | `handle` | [`Store`]: open, propose, read, members, shutdown |
-//! | `serve` | the receiving side of a [`Transport`] |
-//! | `election` | when a member stands for election, and when a leader has lost its majority |
-//! | `apply`, `mirror` | what the application implements and what it is given |
-//! | `log`, `writer` | openraft's log storage; the thread that syncs |
-//! | `machine`, `snapshot` | openraft's state machine; snapshots out and in |
-//! | `network` | openraft's network over a [`Transport`] |
-//! | `db`, `wal`, `marks` | the database, how its files are checked |
-//! | `space`, `reserve` | how a full disk is met |
-//! | `codec`, `types` | the encoding on disk and on the wire; openraft's types, filled in |
+//! | `handle`, `propose`, `members` | [`Store`]: opening, reads and shutdown; proposals; changes of membership |
+//! | `apply`, `mirror` | the trait that the application implements, and its access to the mirror |
+//! | `network`, `serve` | the sending and the receiving side of a [`Transport`] |
+//! | `election` | when a member starts an election, and when a leader has lost its majority |
+//! | `tasks` | background tasks that publish the role and limit the log's size |
+//! | `log`, `writer` | openraft's log storage, and the thread that syncs it |
+//! | `machine`, `snapshot` | openraft's state machine, and the transfer of snapshots |
+//! | `db` | the database and its layout |
+//! | `recovery`, `wal`, `marks` | the checks for damaged and missing files at a start |
+//! | `adopt` | making a new cluster from a backup |
+//! | `space`, `reserve` | the handling of a full disk |
+//! | `codec`, `types` | the encoding on disk and on the wire, and aliases of openraft's generic types |
 //!
-//! # Where openraft needs care
+//! # Pitfalls of openraft
 //!
-//! | trap | here |
-//! | --- | --- |
-//! | success before fsync; vote and entries reordered | one queue, one write-ahead log, callbacks after the sync (`writer`) |
-//! | one fsync an entry | all that waits goes into one synced write (`writer`) |
-//! | a snapshot builder that stalls `apply` | the mirror is the snapshot; readers use a RocksDB snapshot (`snapshot`) |
-//! | a snapshot half installed | written beside the live mirror, switched in one write (`snapshot`, `db`) |
-//! | the log purged under a follower's transfer; tombstones | thresholds of 10⁵ entries, purges in big steps, bounded seeks (`config`, `log`) |
-//! | a restarted leader that answers from an older state | it stands for election again; alone, it replays before `open` returns (`config`, `handle`) |
-//! | no pre-vote by default, or one that is always granted | on, and carried (`config`, `network`) |
-//! | a leader without a majority stays leader | its [`Role`] says otherwise, and it takes nothing (`election`, `handle`) |
-//! | timeouts too tight for slow disks | heartbeats are answered before the disk (`serve`); entries and votes get seconds (`network`, `election`) |
-//! | membership changes in parallel, ids used again | one at a time, waits for the lease (`handle`); ids: [`Config::node_id`] |
-//! | messages larger than the transport takes | cut by bytes, the rest follows (`network`) |
-//! | metrics held over an await block the core | copied out in a block (`handle`) |
-//! | any storage error is the end | a full disk is waited out (`db`, `machine`), others are the end ([`Status::failed`]) |
-//! | messages to the wrong member | each names cluster and member (`serve`) |
-//! | an upgrade that changes the format | our own encoding, golden bytes in the tests (`codec`) |
+//! Each item has a pitfall, the remedy here, and where to find it.
+//!
+//! - *A write is acknowledged before fsync, or votes and entries are reordered.* One queue feeds one write-ahead log,
+//!   and callbacks follow the sync. (`writer`)
+//! - *Each entry costs an fsync.* All queued entries share one synced write. (`writer`)
+//! - *Building a snapshot stalls `apply`.* The mirror is the snapshot, and readers use a RocksDB snapshot. (`snapshot`)
+//! - *A snapshot is half installed.* It is written beside the live mirror and activated in one write. (`snapshot`,
+//!   `db`)
+//! - *The log is purged during a follower's transfer; tombstones slow down seeks.* Thresholds are around 10⁵ entries,
+//!   purges are large, and seeks are bounded. (`config`, `log`)
+//! - *A restarted leader answers from an older state.* It must be elected again. A sole voter replays its log before
+//!   `open` returns. (`config`, `handle`)
+//! - *Pre-vote is off by default, or always granted.* It is on, and is sent to the peers. (`config`, `network`)
+//! - *A leader without a majority stays leader.* Its [`Role`] says that it does not lead, and it refuses requests.
+//!   (`election`, `propose`)
+//! - *Timeouts are too short for slow disks.* Heartbeats do not wait for the disk; entries and votes get seconds.
+//!   (`serve`, `network`, `election`)
+//! - *Membership changes overlap, or ids are reused.* Changes run one at a time and wait for the lease. Ids are never
+//!   reused. (`members`, [`Config::node_id`])
+//! - *A message exceeds the transport's limit.* It is cut by bytes, and the rest follows. (`network`)
+//! - *Metrics that are held across an await block Raft's core.* They are copied out first. (`tasks`, `election`)
+//! - *Every storage error is fatal.* Writes wait while the disk is full. Other errors set [`Status::failed`]. (`db`,
+//!   `machine`)
+//! - *A message reaches the wrong member.* Each message names its cluster and its recipient. (`serve`)
+//! - *An upgrade changes the stored format.* The encoding is our own, and tests pin its bytes. (`codec`)
 
-#![warn(missing_docs)]
 #![cfg_attr(test, allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by a panic"))]
 
 mod adopt;
@@ -53,14 +63,18 @@ mod handle;
 mod log;
 mod machine;
 mod marks;
+mod members;
 mod mirror;
 mod network;
+mod propose;
+mod recovery;
 mod reserve;
 mod serve;
 mod snapshot;
 mod space;
 #[cfg(test)]
 mod suite;
+mod tasks;
 #[cfg(test)]
 mod tests;
 mod types;

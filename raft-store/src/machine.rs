@@ -1,8 +1,9 @@
-//! openraft's state machine: entries go to the application, its changes and the applied index to the mirror.
+//! openraft's state machine. It passes committed entries to the application, and writes the resulting changes to the
+//! mirror together with the applied index.
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use futures_util::{Stream, StreamExt};
@@ -12,49 +13,51 @@ use rocksdb::WriteBatch;
 
 use crate::apply::ErasedApply;
 use crate::codec::{self, Kind};
-use crate::db::{APPLIED, Db, MEMBERSHIP, SNAPSHOT};
+use crate::db::{APPLIED, Db, Durability, MEMBERSHIP, OnFullDisk, SNAPSHOT};
 use crate::mirror::MirrorBatch;
-use crate::snapshot::{SnapshotData, Stage, pin};
-use crate::types::{C, LogId, Reply, SnapshotMeta, StoredMembership};
+use crate::snapshot::{SnapshotData, SnapshotReceiver, stream_mirror};
+use crate::types::{LogId, Reply, SnapshotMeta, StoredMembership, TypeConfig};
 
-/// Batches of at least so many entries move their thread out of the runtime's way.
-const LARGE_BATCH: usize = 64;
+/// A batch with at least this many entries takes long enough to be applied through [`blocking`].
+const LARGE_BATCH_ENTRIES: usize = 64;
 
 /// The state machine of one member.
-pub(crate) struct Machine {
+pub(crate) struct StateMachine {
     db: Arc<Db>,
     app: Box<dyn ErasedApply>,
-    stage: Arc<Stage>,
+    receiver: Arc<SnapshotReceiver>,
+    /// Set at the shutdown, to end a wait for disk space.
     stop: Arc<AtomicBool>,
     applied: Option<LogId>,
     membership: StoredMembership,
+    /// The application's changes in the current batch. It is a field so that its allocation is reused.
     changes: MirrorBatch,
 }
 
-type Item = EntryResponder<C>;
-type Answers = Vec<(ApplyResponder<C>, Reply)>;
-type Snapshot = openraft::alias::SmSnapshotOf<C, Machine>;
+/// The replies to a batch, each with the channel to its proposer.
+type PendingReplies = Vec<(ApplyResponder<TypeConfig>, Reply)>;
+type Snapshot = openraft::alias::SmSnapshotOf<TypeConfig, StateMachine>;
 
-impl Machine {
+impl StateMachine {
     /// Loads the application from the mirror.
     pub(crate) fn open(
         db: Arc<Db>,
         mut app: Box<dyn ErasedApply>,
-        stage: Arc<Stage>,
+        receiver: Arc<SnapshotReceiver>,
         stop: Arc<AtomicBool>,
     ) -> Result<Self, crate::error::BoxError> {
         let (applied, membership) = db.applied()?;
         app.load(&*db)?;
         app.publish(applied.map_or(0, |id| id.index));
-        Ok(Self { db, app, stage, stop, applied, membership, changes: MirrorBatch::new() })
+        Ok(Self { db, app, receiver, stop, applied, membership, changes: MirrorBatch::new() })
     }
 
-    /// Applies entries to the application; returns the mirror's write and the answers that may go out after it.
-    fn apply_all(&mut self, items: Vec<Item>) -> io::Result<(WriteBatch, Answers)> {
+    /// Applies entries to the application. Returns the write of the mirror, and the replies that may be sent after it.
+    fn apply_all(&mut self, entries: Vec<EntryResponder<TypeConfig>>) -> io::Result<(WriteBatch, PendingReplies)> {
         let mut batch = WriteBatch::default();
-        let mut answers = Answers::new();
+        let mut replies = PendingReplies::new();
         let mut membership_changed = false;
-        for (entry, responder) in items {
+        for (entry, responder) in entries {
             let reply = match entry.payload {
                 EntryPayload::Blank => Reply(None),
                 EntryPayload::Normal(payload) => {
@@ -69,7 +72,7 @@ impl Machine {
             };
             self.applied = Some(entry.log_id);
             if let Some(responder) = responder {
-                answers.push((responder, reply));
+                replies.push((responder, reply));
             }
         }
         let state = self.db.state()?;
@@ -82,25 +85,30 @@ impl Machine {
             let membership = codec::Membership::from(&self.membership);
             batch.put_cf(state, MEMBERSHIP, codec::encode(Kind::Membership, &membership));
         }
-        Ok((batch, answers))
+        Ok((batch, replies))
     }
 
-    /// Writes the mirror; on a full disk it waits, without holding a thread of the runtime.
-    async fn write(&self, mut batch: WriteBatch) -> io::Result<()> {
-        let (again, began) = (batch.data().to_vec(), Instant::now());
-        loop {
-            // Not synced: the log, which is, replays whatever of this a power cut takes. But it waits for a sync under way.
-            let written = blocking(|| self.db.write_once(batch, false));
-            let Err(error) = written else { break };
-            tokio::time::sleep(self.db.again_after(error, began, !self.stop.load(Ordering::Relaxed))?).await;
-            batch = WriteBatch::from_data(&again);
+    /// Writes to the mirror as [`Db::write`] does, but waits for disk space without blocking a thread of the runtime.
+    async fn write_mirror(&self, mut batch: WriteBatch) -> io::Result<()> {
+        let copy = batch.data().to_vec();
+        let first_try = Instant::now();
+        // No sync is needed: the log is synced, and replays whatever a power cut undoes. The write may still block,
+        // because it waits for a sync that is in progress.
+        while let Err(error) = blocking(|| self.db.write_once(batch, Durability::Unsynced)) {
+            tokio::time::sleep(self.db.retry_delay(error, first_try, OnFullDisk::WaitUntil(&self.stop))?).await;
+            batch = WriteBatch::from_data(&copy);
         }
-        self.db.space.set_stuck(false);
+        self.db.space.note_successful_write();
         Ok(())
+    }
+
+    fn publish_view(&mut self) {
+        self.app.publish(self.applied.map_or(0, |id| id.index));
     }
 }
 
-/// Runs a closure that may take long, without holding up the runtime's other tasks.
+/// Runs a closure that may block. On a multi-threaded runtime, the thread's other tasks move to another thread
+/// meanwhile.
 pub(crate) fn blocking<R>(run: impl FnOnce() -> R) -> R {
     match tokio::runtime::Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(tokio::runtime::RuntimeFlavor::MultiThread) => tokio::task::block_in_place(run),
@@ -108,59 +116,59 @@ pub(crate) fn blocking<R>(run: impl FnOnce() -> R) -> R {
     }
 }
 
-impl RaftStateMachine<C> for Machine {
+impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = SnapshotMarker;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
+    async fn apply<Strm>(&mut self, mut stream: Strm) -> io::Result<()>
     where
-        Strm: Stream<Item = io::Result<Item>> + Unpin + OptionalSend,
+        Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let mut items = Vec::new();
-        while let Some(item) = entries.next().await {
-            items.push(item?);
+        let mut entries = Vec::new();
+        while let Some(entry) = stream.next().await {
+            entries.push(entry?);
         }
-        if items.is_empty() {
+        if entries.is_empty() {
             return Ok(());
         }
-        let large = items.len() >= LARGE_BATCH;
-        let (batch, answers) = if large { blocking(|| self.apply_all(items)) } else { self.apply_all(items) }?;
-        self.write(batch).await?;
-        // The mirror, then the view, then the answers: whoever has an answer finds the entry in both.
-        self.app.publish(self.applied.map_or(0, |id| id.index));
-        for (responder, reply) in answers {
+        let is_large = entries.len() >= LARGE_BATCH_ENTRIES;
+        let (batch, replies) = if is_large { blocking(|| self.apply_all(entries))? } else { self.apply_all(entries)? };
+        // The order matters: a proposer that has its reply must find the entry in both the mirror and the view.
+        self.write_mirror(batch).await?;
+        self.publish_view();
+        for (responder, reply) in replies {
             responder.send(reply);
         }
         Ok(())
     }
 
-    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotMarker> {
         if self.db.space.is_full() && !force {
             return None;
         }
         Some(self.get_snapshot_builder().await)
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        Builder { db: self.db.clone(), stop: self.stop.clone() }
+    async fn get_snapshot_builder(&mut self) -> SnapshotMarker {
+        SnapshotMarker { db: self.db.clone(), stop: self.stop.clone() }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
         let staged = match snapshot {
             SnapshotData::Staged(staged) => staged,
-            SnapshotData::Stream(stream) => self.stage.clone().receive(stream).await?,
+            SnapshotData::Stream(stream) => self.receiver.clone().receive(stream).await?,
         };
         blocking(|| {
-            staged.install(meta, &|| !self.stop.load(Ordering::Relaxed))?;
+            staged.install(meta, OnFullDisk::WaitUntil(&self.stop))?;
             self.applied = meta.last_log_id;
             self.membership = meta.last_membership.clone();
             self.changes.clear();
             self.app.load(&*self.db).map_err(io::Error::other)?;
-            self.app.publish(self.applied.map_or(0, |id| id.index));
+            self.publish_view();
             Ok(())
         })
     }
@@ -170,33 +178,33 @@ impl RaftStateMachine<C> for Machine {
         if built.is_none() {
             return Ok(None);
         }
-        // What is sent is the mirror of this moment: at least as new as the snapshot that was marked.
-        let (meta, stream) = pin(self.db.clone()).await?;
+        // This sends the current mirror, which is at least as new as the snapshot that was recorded.
+        let (meta, stream) = stream_mirror(self.db.clone()).await?;
         Ok(Some(Snapshot { meta, snapshot: SnapshotData::Stream(stream) }))
     }
 }
 
-/// Builds a snapshot. The mirror on disk *is* the state at its applied index, so building one is to sync what was
-/// written and to remember that it was done; entries are applied meanwhile.
-pub(crate) struct Builder {
+/// Builds a snapshot while entries continue to be applied.
+///
+/// The mirror on disk already is the state at its applied index. So building a snapshot only syncs the mirror and
+/// records that index.
+pub(crate) struct SnapshotMarker {
     db: Arc<Db>,
     stop: Arc<AtomicBool>,
 }
 
-impl RaftSnapshotBuilder<C> for Builder {
+impl RaftSnapshotBuilder<TypeConfig> for SnapshotMarker {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let (meta, stream) = pin(self.db.clone()).await?;
-        let (db, stop) = (self.db.clone(), self.stop.clone());
-        let last = meta.last_log_id;
-        blocking(move || {
+        let (meta, stream) = stream_mirror(self.db.clone()).await?;
+        blocking(|| {
             let mut batch = WriteBatch::default();
-            if let Some(last) = last {
-                batch.put_cf(db.state()?, SNAPSHOT, codec::encode(Kind::LogId, &codec::LogId::from(&last)));
+            if let Some(last) = &meta.last_log_id {
+                batch.put_cf(self.db.state()?, SNAPSHOT, codec::encode(Kind::LogId, &codec::LogId::from(last)));
             }
-            // Synced, and with it every change of the mirror before it: after this openraft may purge the log.
-            db.write(batch, true, &|| !stop.load(Ordering::Relaxed))
+            // This also syncs all earlier changes of the mirror, so openraft may purge the log afterwards.
+            self.db.write(batch, Durability::Synced, OnFullDisk::WaitUntil(&self.stop))
         })?;
         Ok(Snapshot { meta, snapshot: SnapshotData::Stream(stream) })
     }

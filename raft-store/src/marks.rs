@@ -1,89 +1,88 @@
-//! Marks: small records in every column family, numbered without gaps, by which a lost table file shows.
+//! Detects lost table files by means of *marks*: small, consecutively numbered records in every column family.
 //!
-//! RocksDB knows which table files there are from its MANIFEST alone. If the end of a MANIFEST is lost, some files are
-//! forgotten, the logs that they replaced are long deleted, and the rest still opens. So one mark goes into all column
-//! families with each start and after some MiB of entries, in one atomic write: whatever files are lost take marks of
-//! one family or of all with them, and a later mark shows the gap.
+//! RocksDB knows its table files only from its MANIFEST. If the end of a MANIFEST is lost, RocksDB forgets some files,
+//! the logs that they replaced are long deleted, and the rest still opens.
+//!
+//! So a mark is written to all column families, atomically, at each start and after every few MiB of entries. A lost
+//! file takes marks of one family or of all with it, and a later mark reveals the gap.
 
 use std::io;
 
 use rocksdb::{ColumnFamily, IteratorMode, ReadOptions, WriteBatch};
 
-use crate::codec::bad;
+use crate::codec::invalid_data;
 use crate::db::{Db, io_error};
 
-/// A mark is due after so many bytes of entries: several for each write buffer that becomes a table file.
-pub(crate) const EVERY_BYTES: usize = 2 << 20;
-/// So many marks are kept: more than ever lie between two flushes.
+/// A mark is written after this many bytes of entries, so each write buffer that becomes a table file has several.
+pub(crate) const INTERVAL_BYTES: usize = 2 << 20;
+/// The number of marks that are kept. It exceeds the number that are ever written between two flushes.
 const KEPT: u64 = 256;
 
-/// Where the marks lie in each family: behind the indexes of the log, apart from all else.
-const META: &[u8] = b"mark";
-const LOG: &[u8] = &[0xff];
-const STATE: &[u8] = b"\0mark";
+// The prefixes of the marks' keys. They collide with no other key, and in the log they sort after all entries.
+const META_PREFIX: &[u8] = b"mark";
+const LOG_PREFIX: &[u8] = &[0xff];
+const STATE_PREFIX: &[u8] = b"\0mark";
 
-fn places(db: &Db) -> io::Result<[(&ColumnFamily, &'static [u8]); 3]> {
-    Ok([(db.meta()?, META), (db.log()?, LOG), (db.state()?, STATE)])
+fn key(prefix: &[u8], number: u64) -> Vec<u8> {
+    [prefix, &number.to_be_bytes()].concat()
 }
 
-fn key(place: &[u8], number: u64) -> Vec<u8> {
-    [place, &number.to_be_bytes()].concat()
-}
-
-/// Adds mark `number` to a write.
+/// Adds the mark `number` to `batch` for every family, and deletes the oldest mark once there are more than [`KEPT`].
 pub(crate) fn add(db: &Db, batch: &mut WriteBatch, number: u64) -> io::Result<()> {
-    for (family, place) in places(db)? {
-        batch.put_cf(family, key(place, number), b"");
-        if let Some(old) = number.checked_sub(KEPT) {
-            batch.delete_cf(family, key(place, old));
+    for (family, prefix) in [(db.meta()?, META_PREFIX), (db.log()?, LOG_PREFIX), (db.state()?, STATE_PREFIX)] {
+        batch.put_cf(family, key(prefix, number), b"");
+        if let Some(oldest) = number.checked_sub(KEPT) {
+            batch.delete_cf(family, key(prefix, oldest));
         }
     }
     Ok(())
 }
 
-/// Checks the marks of all families; returns the next number.
+/// Checks the marks of all families, and returns the number of the next mark.
 ///
-/// # Errors
-/// Marks are missing: so is whatever was in the same files.
+/// Fails with `InvalidData` if marks are missing, because everything else in the same files is missing too.
 pub(crate) fn check(db: &Db) -> io::Result<u64> {
-    let [meta, log, state] = places(db)?.map(|(family, place)| read(db, family, place));
-    let (meta, log, state) = (meta?, log?, state?);
-    if meta != log || meta != state {
-        return Err(bad(format!(
-            "the column families do not belong together, a table file is lost (marks meta {}, log {}, state {})",
-            range(&meta),
-            range(&log),
-            range(&state)
+    let marks = read(db, db.meta()?, META_PREFIX)?;
+    let log_marks = read(db, db.log()?, LOG_PREFIX)?;
+    let state_marks = read(db, db.state()?, STATE_PREFIX)?;
+    if marks != log_marks || marks != state_marks {
+        return Err(invalid_data(format!(
+            "the column families do not match, a table file is lost (marks meta {}, log {}, state {})",
+            describe(&marks),
+            describe(&log_marks),
+            describe(&state_marks)
         )));
     }
-    if let Some([a, b]) =
-        meta.windows(2).find(|pair| matches!(pair, [a, b] if a + 1 != *b)).and_then(|p| p.first_chunk())
-    {
-        return Err(bad(format!("a table file is lost (no marks between {a} and {b})")));
+    for (&mark, &next) in marks.iter().zip(marks.iter().skip(1)) {
+        if mark + 1 != next {
+            return Err(invalid_data(format!("a table file is lost (no marks between {mark} and {next})")));
+        }
     }
-    // The first marks are deleted one by one as new ones come, so all of them, or the newest ones, are there.
-    if meta.first().is_some_and(|first| *first != 0 && (meta.len() as u64) < KEPT) {
-        return Err(bad(format!("a table file is lost (marks {})", range(&meta))));
+    // Old marks are deleted one by one as new ones are added. So either the first mark exists, or the last `KEPT` do.
+    if marks.first().is_some_and(|first| *first != 0) && (marks.len() as u64) < KEPT {
+        return Err(invalid_data(format!("a table file is lost (marks {})", describe(&marks))));
     }
-    Ok(meta.last().map_or(0, |last| last + 1))
+    Ok(marks.last().map_or(0, |last| last + 1))
 }
 
-fn range(marks: &[u64]) -> String {
+fn describe(marks: &[u64]) -> String {
     match (marks.first(), marks.last()) {
         (Some(first), Some(last)) => format!("{first} to {last}, {} in all", marks.len()),
         _ => "none".into(),
     }
 }
 
-fn read(db: &Db, family: &ColumnFamily, place: &[u8]) -> io::Result<Vec<u64>> {
+/// Returns the numbers of a family's marks in ascending order.
+fn read(db: &Db, family: &ColumnFamily, prefix: &[u8]) -> io::Result<Vec<u64>> {
     let mut options = ReadOptions::default();
-    options.set_iterate_range(place.to_vec()..[place, &[0xff; 9]].concat());
-    db.raw()
-        .iterator_cf_opt(family, options, IteratorMode::Start)
-        .map(|item| {
-            let (key, _) = item.map_err(io_error)?;
-            let number = key.strip_prefix(place).and_then(|n| <[u8; 8]>::try_from(n).ok());
-            number.map(u64::from_be_bytes).ok_or_else(|| bad("a mark has no number"))
-        })
-        .collect()
+    options.set_iterate_range(prefix.to_vec()..[prefix, &[0xff; 9]].concat());
+    let mut marks = Vec::new();
+    for item in db.raw().iterator_cf_opt(family, options, IteratorMode::Start) {
+        let (key, _) = item.map_err(io_error)?;
+        let Some(Ok(number)) = key.strip_prefix(prefix).map(<[u8; 8]>::try_from) else {
+            return Err(invalid_data("a mark has no number"));
+        };
+        marks.push(u64::from_be_bytes(number));
+    }
+    Ok(marks)
 }

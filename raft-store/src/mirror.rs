@@ -1,20 +1,21 @@
-//! The mirror: the application's records on disk, as tables of keys and values, always at one applied index.
+//! The mirror: the application's records on disk, as tables of keys and values. It always reflects one applied index.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 
 use crate::error::MirrorError;
 
-/// One table's number in the mirror. The application chooses; keys of one table are adjacent on disk and sorted.
+/// The number of a table in the mirror, which the application chooses. A table's keys are adjacent on disk and sorted.
 pub type Table = u8;
 
-/// Reads the mirror.
+/// Read access to the mirror.
 pub trait MirrorRead {
-    /// The value under `key`, if there is one.
+    /// Returns the value under `key`, if there is one.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, MirrorError>;
 
-    /// Calls `each` with the keys and values between the bounds, in the keys' order, until it returns false. All of
-    /// them are seen at one moment, whatever is written meanwhile.
+    /// Calls `each` with the keys and values between the bounds, in ascending order, until it returns false.
+    ///
+    /// The scan sees the records of one moment, regardless of concurrent writes.
     fn scan(
         &self,
         table: Table,
@@ -23,7 +24,7 @@ pub trait MirrorRead {
         each: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), MirrorError>;
 
-    /// As [`MirrorRead::scan`], from the greatest key down.
+    /// Scans as [`MirrorRead::scan`] does, but in descending order.
     fn scan_back(
         &self,
         table: Table,
@@ -32,32 +33,29 @@ pub trait MirrorRead {
         each: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), MirrorError>;
 
-    /// All records of a table.
+    /// Scans a whole table in ascending order.
     fn scan_all(&self, table: Table, each: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<(), MirrorError> {
         self.scan(table, Bound::Unbounded, Bound::Unbounded, each)
     }
 }
 
-/// One change of the mirror.
+/// The insertion, replacement or deletion of one record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
-    /// The table.
     pub table: Table,
-    /// The key within the table.
     pub key: Vec<u8>,
-    /// The new value; `None` deletes the record.
+    /// The new value. `None` deletes the record.
     pub value: Option<Vec<u8>>,
 }
 
-/// The changes that applied entries make in the mirror. They reach the disk together with the applied index, in one
-/// atomic write, or not at all.
+/// The changes that applied entries make to the mirror. They reach the disk in one atomic write, together with the
+/// applied index.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MirrorBatch {
     changes: Vec<Change>,
 }
 
 impl MirrorBatch {
-    /// An empty batch.
     pub fn new() -> Self {
         Self::default()
     }
@@ -72,17 +70,15 @@ impl MirrorBatch {
         self.changes.push(Change { table, key: key.to_vec(), value: None });
     }
 
-    /// What was changed, in order.
+    /// Returns the changes in the order in which they were made.
     pub fn changes(&self) -> &[Change] {
         &self.changes
     }
 
-    /// True if nothing was changed.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
 
-    /// Forgets all changes.
     pub fn clear(&mut self) {
         self.changes.clear();
     }
@@ -95,58 +91,42 @@ pub struct MemMirror {
 }
 
 impl MemMirror {
-    /// An empty mirror.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Writes a batch, as the disk would.
+    /// Applies a batch, as a write to the disk would.
     pub fn write(&mut self, batch: &MirrorBatch) {
         for change in batch.changes() {
-            let at = (change.table, change.key.clone());
+            let key = (change.table, change.key.clone());
             match &change.value {
-                Some(value) => self.records.insert(at, value.clone()),
-                None => self.records.remove(&at),
+                Some(value) => self.records.insert(key, value.clone()),
+                None => self.records.remove(&key),
             };
         }
     }
 
-    /// The number of records in all tables.
+    /// Returns the number of records in all tables.
     pub fn len(&self) -> usize {
         self.records.len()
     }
 
-    /// True if there are no records.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
 
-    fn between(
-        &self,
-        table: Table,
-        from: Bound<&[u8]>,
-        to: Bound<&[u8]>,
-    ) -> impl DoubleEndedIterator<Item = (&[u8], &[u8])> {
-        let inside = move |key: &[u8]| {
-            let after = match from {
-                Bound::Included(low) => key >= low,
-                Bound::Excluded(low) => key > low,
-                Bound::Unbounded => true,
-            };
-            let before = match to {
-                Bound::Included(high) => key <= high,
-                Bound::Excluded(high) => key < high,
-                Bound::Unbounded => true,
-            };
-            after && before
-        };
-        self.records
-            .range((table, Vec::new())..)
-            .take_while(move |((t, _), _)| *t == table)
-            .map(|((_, key), value)| (key.as_slice(), value.as_slice()))
-            .filter(move |(key, _)| inside(key))
-            .collect::<Vec<_>>()
-            .into_iter()
+    /// Returns the keys and values of a table between the bounds, in ascending order.
+    fn between(&self, table: Table, from: Bound<&[u8]>, to: Bound<&[u8]>) -> Vec<(&[u8], &[u8])> {
+        let mut records = Vec::new();
+        for ((record_table, key), value) in self.records.range((table, Vec::new())..) {
+            if *record_table != table {
+                break;
+            }
+            if RangeBounds::<[u8]>::contains(&(from, to), key.as_slice()) {
+                records.push((key.as_slice(), value.as_slice()));
+            }
+        }
+        records
     }
 }
 
@@ -162,7 +142,11 @@ impl MirrorRead for MemMirror {
         to: Bound<&[u8]>,
         each: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), MirrorError> {
-        self.between(table, from, to).take_while(|(key, value)| each(key, value)).for_each(drop);
+        for (key, value) in self.between(table, from, to) {
+            if !each(key, value) {
+                break;
+            }
+        }
         Ok(())
     }
 
@@ -173,7 +157,11 @@ impl MirrorRead for MemMirror {
         to: Bound<&[u8]>,
         each: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), MirrorError> {
-        self.between(table, from, to).rev().take_while(|(key, value)| each(key, value)).for_each(drop);
+        for (key, value) in self.between(table, from, to).into_iter().rev() {
+            if !each(key, value) {
+                break;
+            }
+        }
         Ok(())
     }
 }

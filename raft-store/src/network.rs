@@ -1,4 +1,7 @@
-//! How members talk: opaque bytes over a [`Transport`], with openraft's messages inside.
+//! The sending side of the protocol between members, and its messages.
+//!
+//! A [`Transport`] carries opaque bytes. [`Connection`] encodes openraft's requests into them with [`codec`], and
+//! [`crate::serve`] answers them on the peer.
 
 use std::future::Future;
 use std::io;
@@ -16,13 +19,17 @@ use openraft::raft::{
 use openraft::{BasicNode, OptionalSend};
 use prost::Message;
 
-use crate::codec::{self, Kind, bad};
-use crate::election::{Contact, SLOW};
+use crate::codec::{self, Kind, invalid_data};
+use crate::election::{Contact, PeerResponse, SLOW_DISK_TIMEOUT};
 use crate::snapshot::{SnapshotData, SnapshotStream};
-use crate::types::{C, LogId, Vote};
+use crate::types::{LogId, StoredMembership, TypeConfig, Vote};
 
-/// Entries are given up when they travel more slowly than this.
+/// A message with entries times out if it is transferred more slowly than this.
 const BYTES_PER_SECOND_MIN: usize = 256 << 10;
+/// The allowance for the fields of an [`AppendRequest`] other than its entries.
+const APPEND_OVERHEAD_BYTES: usize = 256;
+/// The allowance for the tag and the length before each entry in an [`AppendRequest`].
+const ENTRY_FRAMING_BYTES: usize = 8;
 
 /// A future that a [`Transport`] returns.
 pub type TransportFuture<'a> = Pin<Box<dyn Future<Output = Result<Bytes, TransportError>> + Send + 'a>>;
@@ -30,53 +37,56 @@ pub type TransportFuture<'a> = Pin<Box<dyn Future<Output = Result<Bytes, Transpo
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Member {
-    /// Its number.
     pub node_id: u64,
-    /// Where its transport listens.
+    /// The address at which the member's transport listens.
     pub addr: String,
 }
 
-/// What a message is about. A transport may give each lane a connection of its own, so that a large message does not
-/// hold up a heartbeat.
+impl Member {
+    /// Returns the member with this id. Its address is empty if `membership` does not list it.
+    pub(crate) fn look_up(node_id: u64, membership: &StoredMembership) -> Self {
+        let addr = membership.get_node(&node_id).map(|node| node.addr.clone()).unwrap_or_default();
+        Self { node_id, addr }
+    }
+}
+
+/// The class of a message. A transport may use a separate connection for each lane, so that a large message does not
+/// delay a heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Lane {
-    /// Votes and heartbeats: small and urgent.
+    /// Votes and heartbeats, which are small and urgent.
     Control,
-    /// Entries.
     Log,
-    /// Snapshots.
     Snapshot,
 }
 
-/// Carries bytes to other members. The other side gives them to [`crate::Store::serve`] and
-/// [`crate::Store::serve_snapshot`] and sends the answer back.
+/// Carries bytes to other members. The receiving side passes them to [`crate::Store::serve`] or
+/// [`crate::Store::serve_snapshot`], and sends the response back.
 ///
-/// A transport needs no authentication of its own for correctness: every message names the cluster and the member that
-/// it is for, and others refuse it. It must not deliver a message twice, nor an answer to the wrong request.
+/// A transport need not check that it has reached the right member: every message names its cluster and its recipient,
+/// and others refuse it. It must not deliver a message twice, nor a response to the wrong request.
 pub trait Transport: Send + Sync + 'static {
-    /// Sends `request` and waits for the answer.
+    /// Sends `request` and waits for the response.
     fn call<'a>(&'a self, peer: &'a Member, lane: Lane, request: Bytes, timeout: Duration) -> TransportFuture<'a>;
 
-    /// Sends the chunks of a snapshot, in order, and waits for the answer. `timeout` is for the whole of it.
+    /// Sends the chunks of a snapshot in order, and waits for the response. `timeout` applies to the whole transfer.
     fn send_snapshot<'a>(&'a self, peer: &'a Member, chunks: SnapshotStream, timeout: Duration) -> TransportFuture<'a>;
 }
 
-/// Why a message did not get its answer.
+/// The reason why a message got no response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TransportError {
-    /// No connection: the next attempt waits a little longer each time.
+    /// There is no connection. Raft backs off before each further attempt.
     #[error("the peer cannot be reached: {0}")]
     Unreachable(String),
-    /// A connection that broke, or an answer that says the peer could not serve the request: the next attempt follows
-    /// at once.
+    /// The connection broke, or the peer could not serve the request. Raft tries again at once.
     #[error("the request failed: {0}")]
     Failed(String),
-    /// No answer in time.
     #[error("the peer did not answer in time")]
     Timeout,
 }
 
-/// The transport of a cluster of one.
+/// A transport that reaches nobody, for a cluster of one.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoTransport;
 
@@ -90,7 +100,7 @@ impl Transport for NoTransport {
     }
 }
 
-/// Who sends a message to whom.
+/// The cluster, the sender and the recipient of a request.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Envelope {
     #[prost(string, tag = "1")]
@@ -113,11 +123,12 @@ pub(crate) struct AppendRequest {
     pub commit: Option<codec::LogId>,
     #[prost(message, repeated, tag = "5")]
     pub entries: Vec<codec::Entry>,
-    /// It only asks who leads: success says nothing about the disk.
+    /// Marks a request that only confirms the leader. Its success does not mean that anything is on the peer's disk.
     #[prost(bool, tag = "6")]
     pub heartbeat: bool,
 }
 
+// The values of `AppendResponse::outcome`.
 const SUCCESS: u32 = 1;
 const PARTIAL: u32 = 2;
 const CONFLICT: u32 = 3;
@@ -127,11 +138,13 @@ const HIGHER_VOTE: u32 = 4;
 pub(crate) struct AppendResponse {
     #[prost(uint32, tag = "1")]
     pub outcome: u32,
+    /// The last accepted entry, if the outcome is `PARTIAL`.
     #[prost(message, optional, tag = "2")]
     pub partial: Option<codec::LogId>,
+    /// The peer's vote, if the outcome is `HIGHER_VOTE`.
     #[prost(message, optional, tag = "3")]
     pub higher: Option<codec::Vote>,
-    /// [`crate::Apply::version`].
+    /// The peer's [`crate::Apply::version`].
     #[prost(uint32, tag = "4")]
     pub version: u32,
 }
@@ -146,7 +159,7 @@ pub(crate) struct VoteMessage {
     pub last_log_id: Option<codec::LogId>,
     #[prost(bool, tag = "4")]
     pub leadership_transfer: bool,
-    /// Only a question whether the vote would be given.
+    /// Marks a request that only asks whether the vote would be granted.
     #[prost(bool, tag = "5")]
     pub pre_vote: bool,
 }
@@ -175,10 +188,10 @@ pub(crate) struct TransferMessage {
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct TransferAnswer {
-    /// Set if the transfer was refused because the vote had changed, to the vote now.
+    /// The peer's current vote, if it refused the transfer because that had changed.
     #[prost(message, optional, tag = "1")]
     pub vote_changed: Option<codec::Vote>,
-    /// True if it was refused because the log is not there yet.
+    /// Whether the peer refused the transfer because its log has not caught up.
     #[prost(bool, tag = "2")]
     pub not_flushed: bool,
     #[prost(message, optional, tag = "3")]
@@ -199,30 +212,30 @@ pub(crate) struct SnapshotAnswer {
     pub vote: Option<codec::Vote>,
 }
 
-/// A vote that a message must carry.
-pub(crate) fn need_vote(vote: &Option<codec::Vote>) -> io::Result<Vote> {
-    vote.as_ref().map(Vote::from).ok_or_else(|| bad("a message has no vote"))
+/// Converts a vote that a message must contain.
+pub(crate) fn required_vote(vote: &Option<codec::Vote>) -> io::Result<Vote> {
+    vote.as_ref().map(Vote::from).ok_or_else(|| invalid_data("a message has no vote"))
 }
 
-pub(crate) fn some_log_id(id: &Option<codec::LogId>) -> Option<LogId> {
+pub(crate) fn optional_log_id(id: &Option<codec::LogId>) -> Option<LogId> {
     id.as_ref().map(LogId::from)
 }
 
-impl TryFrom<AppendRequest> for AppendEntriesRequest<C> {
+impl TryFrom<AppendRequest> for AppendEntriesRequest<TypeConfig> {
     type Error = io::Error;
 
     fn try_from(message: AppendRequest) -> io::Result<Self> {
         Ok(Self {
-            vote: need_vote(&message.vote)?,
-            prev_log_id: some_log_id(&message.prev),
-            leader_commit: some_log_id(&message.commit),
+            vote: required_vote(&message.vote)?,
+            prev_log_id: optional_log_id(&message.prev),
+            leader_commit: optional_log_id(&message.commit),
             entries: message.entries.into_iter().map(codec::Entry::into_raft).collect::<io::Result<_>>()?,
         })
     }
 }
 
-impl From<&AppendEntriesResponse<C>> for AppendResponse {
-    fn from(response: &AppendEntriesResponse<C>) -> Self {
+impl From<&AppendEntriesResponse<TypeConfig>> for AppendResponse {
+    fn from(response: &AppendEntriesResponse<TypeConfig>) -> Self {
         let (outcome, partial, higher) = match response {
             AppendEntriesResponse::Success => (SUCCESS, None, None),
             AppendEntriesResponse::PartialSuccess(id) => (PARTIAL, id.as_ref().map(Into::into), None),
@@ -233,21 +246,21 @@ impl From<&AppendEntriesResponse<C>> for AppendResponse {
     }
 }
 
-impl TryFrom<&AppendResponse> for AppendEntriesResponse<C> {
+impl TryFrom<&AppendResponse> for AppendEntriesResponse<TypeConfig> {
     type Error = io::Error;
 
     fn try_from(message: &AppendResponse) -> io::Result<Self> {
         match message.outcome {
             SUCCESS => Ok(Self::Success),
-            PARTIAL => Ok(Self::PartialSuccess(some_log_id(&message.partial))),
+            PARTIAL => Ok(Self::PartialSuccess(optional_log_id(&message.partial))),
             CONFLICT => Ok(Self::Conflict),
-            HIGHER_VOTE => Ok(Self::HigherVote(need_vote(&message.higher)?)),
-            other => Err(bad(format!("outcome {other} of an append is unknown"))),
+            HIGHER_VOTE => Ok(Self::HigherVote(required_vote(&message.higher)?)),
+            other => Err(invalid_data(format!("outcome {other} of an append is unknown"))),
         }
     }
 }
 
-/// Makes a connection for each peer.
+/// openraft's factory of connections to peers.
 pub(crate) struct Network {
     pub transport: Arc<dyn Transport>,
     pub cluster: String,
@@ -269,7 +282,7 @@ impl Network {
     }
 }
 
-impl RaftNetworkFactory<C> for Network {
+impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: u64, node: &BasicNode) -> Connection {
@@ -285,7 +298,7 @@ impl RaftNetworkFactory<C> for Network {
     }
 }
 
-/// Talks to one peer.
+/// The client for one lane to one peer.
 pub(crate) struct Connection {
     transport: Arc<dyn Transport>,
     peer: Member,
@@ -296,17 +309,25 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    async fn call(&self, lane: Lane, kind: RPCTypes, request: Bytes, option: &RPCOption) -> Result<Bytes, RPCError<C>> {
+    /// Sends an encoded request with the timeout of its lane, and returns the encoded response.
+    async fn call(
+        &self,
+        lane: Lane,
+        kind: RPCTypes,
+        request: Bytes,
+        option: &RPCOption,
+    ) -> Result<Bytes, RPCError<TypeConfig>> {
         let timeout = match lane {
-            // openraft proposes the time between two heartbeats, whatever the size.
-            Lane::Log => SLOW.start + Duration::from_secs((request.len() / BYTES_PER_SECOND_MIN) as u64),
+            // openraft proposes the heartbeat interval whatever the size, which is too short for a large message or a
+            // slow disk.
+            Lane::Log => SLOW_DISK_TIMEOUT.start + Duration::from_secs((request.len() / BYTES_PER_SECOND_MIN) as u64),
             _ => option.soft_ttl(),
         };
         let answer = tokio::time::timeout(timeout, self.transport.call(&self.peer, lane, request, timeout)).await;
-        answer.unwrap_or(Err(TransportError::Timeout)).map_err(|e| self.rpc_error(kind, timeout, e))
+        answer.unwrap_or(Err(TransportError::Timeout)).map_err(|error| self.rpc_error(kind, timeout, error))
     }
 
-    fn rpc_error(&self, action: RPCTypes, timeout: Duration, error: TransportError) -> RPCError<C> {
+    fn rpc_error(&self, action: RPCTypes, timeout: Duration, error: TransportError) -> RPCError<TypeConfig> {
         match error {
             TransportError::Unreachable(_) => RPCError::Unreachable(Unreachable::new(&error)),
             TransportError::Failed(_) => RPCError::Network(NetworkError::new(&error)),
@@ -316,12 +337,12 @@ impl Connection {
         }
     }
 
-    async fn ask_vote(
+    async fn request_vote(
         &self,
-        rpc: VoteRequest<C>,
+        rpc: VoteRequest<TypeConfig>,
         pre_vote: bool,
         option: RPCOption,
-    ) -> Result<VoteResponse<C>, RPCError<C>> {
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let message = VoteMessage {
             envelope: Some(self.envelope.clone()),
             vote: Some((&rpc.vote).into()),
@@ -332,24 +353,25 @@ impl Connection {
         let request = codec::encode(Kind::VoteRequest, &message);
         let answer = self.call(Lane::Control, RPCTypes::Vote, request.into(), &option).await?;
         let answer: VoteAnswer = codec::decode(Kind::VoteResponse, answer).map_err(unreadable)?;
-        let vote = need_vote(&answer.vote).map_err(unreadable)?;
-        Ok(VoteResponse::new(vote, some_log_id(&answer.last_log_id), answer.granted))
+        let vote = required_vote(&answer.vote).map_err(unreadable)?;
+        Ok(VoteResponse::new(vote, optional_log_id(&answer.last_log_id), answer.granted))
     }
 }
 
-/// An answer that cannot be read: the peer runs another version, and trying again at once would not help.
-fn unreadable(error: io::Error) -> RPCError<C> {
+/// Converts the error of a response that cannot be decoded. The peer runs another version, so retrying at once would
+/// not help.
+fn unreadable(error: io::Error) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(&error))
 }
 
-impl RaftNetworkV2<C> for Connection {
+impl RaftNetworkV2<TypeConfig> for Connection {
     type SnapshotData = SnapshotData;
 
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<C>,
+        rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
+    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
         let total = rpc.entries.len();
         let mut message = AppendRequest {
             envelope: Some(self.envelope.clone()),
@@ -359,11 +381,12 @@ impl RaftNetworkV2<C> for Connection {
             entries: Vec::with_capacity(total),
             heartbeat: self.lane == Lane::Control && total == 0,
         };
-        // openraft counts entries, not bytes: what does not fit is left out, and said so in the answer.
-        let mut bytes = 256;
+        // openraft limits a message by its number of entries, not by bytes. Entries that do not fit are left out, and a
+        // partial success makes openraft send them next.
+        let mut bytes = APPEND_OVERHEAD_BYTES;
         for entry in &rpc.entries {
             let entry = codec::Entry::from(entry);
-            bytes += entry.encoded_len() + 8;
+            bytes += entry.encoded_len() + ENTRY_FRAMING_BYTES;
             if bytes > self.max_message_bytes && !message.entries.is_empty() {
                 break;
             }
@@ -373,51 +396,61 @@ impl RaftNetworkV2<C> for Connection {
         let request = codec::encode(Kind::AppendRequest, &message);
         let answer = self.call(self.lane, RPCTypes::AppendEntries, request.into(), &option).await?;
         let answer: AppendResponse = codec::decode(Kind::AppendResponse, answer).map_err(unreadable)?;
-        self.contact.heard().answers.insert(self.peer.node_id, (Instant::now(), answer.version));
+        let response = PeerResponse { received: Instant::now(), version: answer.version };
+        self.contact.heard().responses.insert(self.peer.node_id, response);
         let answer = AppendEntriesResponse::try_from(&answer).map_err(unreadable)?;
         if matches!(answer, AppendEntriesResponse::Success) && sent < total {
-            let last = sent.checked_sub(1).and_then(|i| rpc.entries.get(i)).map(|entry| entry.log_id);
-            return Ok(AppendEntriesResponse::PartialSuccess(last.or(rpc.prev_log_id)));
+            let last_sent = rpc.entries[..sent].last().map(|entry| entry.log_id);
+            return Ok(AppendEntriesResponse::PartialSuccess(last_sent.or(rpc.prev_log_id)));
         }
         Ok(answer)
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, RPCError<C>> {
-        self.ask_vote(rpc, false, option).await
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.request_vote(rpc, false, option).await
     }
 
-    async fn pre_vote(&mut self, rpc: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, RPCError<C>> {
-        self.ask_vote(rpc, true, option).await
+    async fn pre_vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        self.request_vote(rpc, true, option).await
     }
 
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: openraft::alias::SnapshotOf<C, SnapshotData>,
+        snapshot: openraft::alias::SnapshotOf<TypeConfig, SnapshotData>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
-    ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let SnapshotData::Stream(stream) = snapshot.snapshot else {
-            return Err(NetworkError::from_string("a snapshot that was received cannot be sent on").into());
+            return Err(NetworkError::from_string("cannot forward a received snapshot").into());
         };
         let message = SnapshotMessage { envelope: Some(self.envelope.clone()), vote: Some((&vote).into()) };
-        let stream = stream.behind(codec::encode(Kind::SnapshotRequest, &message).into());
+        let stream = stream.prepend(codec::encode(Kind::SnapshotRequest, &message).into());
         let timeout = option.soft_ttl();
         let answer = tokio::select! {
             closed = cancel => return Err(closed.into()),
             answer = tokio::time::timeout(timeout, self.transport.send_snapshot(&self.peer, stream, timeout)) => answer,
         };
-        // A snapshot that failed is not tried again at once: it costs the peer a lot.
-        let answer = answer.unwrap_or(Err(TransportError::Timeout)).map_err(|e| Unreachable::new(&e))?;
-        let answer: SnapshotAnswer = codec::decode(Kind::SnapshotResponse, answer).map_err(|e| Unreachable::new(&e))?;
-        Ok(SnapshotResponse::new(need_vote(&answer.vote).map_err(|e| Unreachable::new(&e))?))
+        // Every failure counts as unreachable, so that Raft backs off: receiving a snapshot is expensive for the peer.
+        let answer = answer.unwrap_or(Err(TransportError::Timeout)).map_err(|error| Unreachable::new(&error))?;
+        let answer: SnapshotAnswer =
+            codec::decode(Kind::SnapshotResponse, answer).map_err(|error| Unreachable::new(&error))?;
+        Ok(SnapshotResponse::new(required_vote(&answer.vote).map_err(|error| Unreachable::new(&error))?))
     }
 
     async fn transfer_leader(
         &mut self,
-        request: TransferLeaderRequest<C>,
+        request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<C>, RPCError<C>> {
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let message = TransferMessage {
             envelope: Some(self.envelope.clone()),
             from_leader: Some(request.from_leader().into()),
@@ -433,14 +466,17 @@ impl RaftNetworkV2<C> for Connection {
         }
         if answer.not_flushed {
             let expected = request.last_log_id().copied();
-            return Ok(Err(TransferLeaderError::LogNotFlushed { expected, actual: some_log_id(&answer.last_log_id) }));
+            return Ok(Err(TransferLeaderError::LogNotFlushed {
+                expected,
+                actual: optional_log_id(&answer.last_log_id),
+            }));
         }
         Ok(Ok(()))
     }
 }
 
-impl From<&TransferLeaderResponse<C>> for TransferAnswer {
-    fn from(answer: &TransferLeaderResponse<C>) -> Self {
+impl From<&TransferLeaderResponse<TypeConfig>> for TransferAnswer {
+    fn from(answer: &TransferLeaderResponse<TypeConfig>) -> Self {
         match answer {
             Ok(()) => Self::default(),
             Err(TransferLeaderError::VoteChanged { actual, .. }) => {

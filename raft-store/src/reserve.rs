@@ -1,4 +1,5 @@
-//! Room on the disk that is kept for the store: a file without content, which is shortened when the disk is full.
+//! Disk space that is held in reserve for the store: an allocated file without content, which is shortened when the
+//! disk is full.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -7,25 +8,28 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nix::fcntl::{FallocateFlags, fallocate};
 
-/// The file's name in the store's folder.
-const NAME: &str = "reserve";
+/// The name of the file in the store's folder.
+const FILE_NAME: &str = "reserve";
 
-/// The file and its length in bytes.
 #[derive(Debug)]
 pub(crate) struct Reserve {
+    /// `None` if the file could not be opened. Nothing is then held.
     file: Option<File>,
+    /// The length of the file when the reserve is full, in bytes.
     size: u64,
+    /// The current length of the file, in bytes.
     held: Mutex<u64>,
 }
 
 impl Reserve {
-    /// Opens what an earlier process kept in `dir`. It becomes at most `size` bytes long. Without the file, nothing is kept.
+    /// Opens the reserve that an earlier process has left in `dir`, or an empty one, and limits it to `size` bytes.
     pub(crate) fn open(dir: &Path, size: u64) -> Self {
-        let file = OpenOptions::new().create(true).truncate(false).write(true).open(dir.join(NAME));
-        let file = file.inspect_err(|error| tracing::warn!(%error, "no room can be kept for a full disk")).ok();
+        let file = OpenOptions::new().create(true).truncate(false).write(true).open(dir.join(FILE_NAME));
+        let file =
+            file.inspect_err(|error| tracing::warn!(%error, "cannot open the disk reserve; running without one")).ok();
         let held = file.as_ref().and_then(|file| file.metadata().ok()).map_or(0, |meta| meta.len());
         let reserve = Self { file, size, held: Mutex::new(held) };
-        reserve.give_back(held.saturating_sub(size));
+        reserve.release(held.saturating_sub(size));
         reserve
     }
 
@@ -33,43 +37,48 @@ impl Reserve {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Bytes that can still be given back.
+    /// Returns the bytes that can still be released.
     pub(crate) fn held(&self) -> u64 {
         *self.lock()
     }
 
-    /// Makes `bytes` of the disk free again, or as many as are left.
-    pub(crate) fn give_back(&self, bytes: u64) {
+    /// Releases `bytes` of disk space, or as many as are left.
+    pub(crate) fn release(&self, bytes: u64) {
         let mut held = self.lock();
         let left = held.saturating_sub(bytes);
         if left < *held
             && let Some(file) = &self.file
             && let Err(error) = file.set_len(left)
         {
-            tracing::warn!(%error, "the room that is kept for a full disk cannot be given back");
+            tracing::warn!(%error, "cannot release space from the disk reserve");
             return;
         }
         *held = left;
     }
 
-    /// Grows to its full size again, by at most `spare` bytes.
+    /// Grows the reserve towards its full size, by at most `spare` bytes.
+    ///
+    /// A file system without `fallocate` gets no reserve: writing that many zeros would cost more than it helps.
     pub(crate) fn refill(&self, spare: u64) {
         let mut held = self.lock();
         let more = self.size.saturating_sub(*held).min(spare);
-        if let Some(file) = self.file.as_ref().filter(|_| more > 0) {
-            // A file system that cannot do it has no reserve: writing as many zeros would cost more than it helps.
-            match allocate(file, *held, more) {
-                Ok(()) => *held += more,
-                // What it got before it failed is not to be lost.
-                Err(_) => drop(file.set_len(*held)),
-            }
+        let Some(file) = &self.file else { return };
+        if more == 0 {
+            return;
+        }
+        if allocate(file, *held, more).is_ok() {
+            *held += more;
+        } else {
+            // A partial allocation would take space that `held` does not count.
+            let _ = file.set_len(*held);
         }
     }
 }
 
-fn allocate(file: &File, from: u64, bytes: u64) -> io::Result<()> {
-    let number = |n: u64| i64::try_from(n).map_err(io::Error::other);
-    Ok(fallocate(file, FallocateFlags::empty(), number(from)?, number(bytes)?)?)
+fn allocate(file: &File, offset: u64, length: u64) -> io::Result<()> {
+    let offset = i64::try_from(offset).map_err(io::Error::other)?;
+    let length = i64::try_from(length).map_err(io::Error::other)?;
+    Ok(fallocate(file, FallocateFlags::empty(), offset, length)?)
 }
 
 #[cfg(test)]
@@ -81,7 +90,7 @@ mod tests {
     #[test]
     fn it_is_real_room_and_outlives_its_process() {
         let dir = tempfile::tempdir().unwrap();
-        let blocks = || std::fs::metadata(dir.path().join(NAME)).unwrap().blocks() * 512;
+        let blocks = || std::fs::metadata(dir.path().join(FILE_NAME)).unwrap().blocks() * 512;
         let reserve = Reserve::open(dir.path(), 1 << 20);
         reserve.refill(1 << 19);
         assert_eq!((reserve.held(), blocks()), (1 << 19, 1 << 19));
@@ -90,9 +99,9 @@ mod tests {
         drop(reserve);
         let reserve = Reserve::open(dir.path(), 1 << 20);
         assert_eq!(reserve.held(), 1 << 20);
-        reserve.give_back(1 << 18);
+        reserve.release(1 << 18);
         assert_eq!((reserve.held(), blocks()), (3 << 18, 3 << 18));
-        reserve.give_back(u64::MAX);
+        reserve.release(u64::MAX);
         assert_eq!((reserve.held(), blocks()), (0, 0));
         reserve.refill(u64::MAX);
         assert_eq!(Reserve::open(dir.path(), 1 << 12).held(), 1 << 12, "a smaller size holds at once");

@@ -1,4 +1,5 @@
-//! The receiving side of a transport: messages from peers.
+//! The receiving side of the protocol between members: decodes a peer's request, passes it to Raft and encodes the
+//! response.
 
 use std::io;
 use std::pin::pin;
@@ -17,91 +18,99 @@ use crate::error::ServeError;
 use crate::handle::Store;
 use crate::network::{
     AppendRequest, AppendResponse, Envelope, SnapshotAnswer, SnapshotMessage, TransferAnswer, TransferMessage,
-    VoteAnswer, VoteMessage, need_vote, some_log_id,
+    VoteAnswer, VoteMessage, optional_log_id, required_vote,
 };
 use crate::snapshot::{SnapshotData, SnapshotStream};
-use crate::types::{C, Vote};
+use crate::types::{TypeConfig, Vote};
 
-/// How long a heartbeat waits for Raft's own answer, which comes only when all earlier entries are on the disk.
+/// The time that a heartbeat waits for Raft's own response, which comes only when all earlier entries are on disk.
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(5);
 
 impl<A: Apply> Store<A> {
-    /// Answers a message that a peer sent with [`crate::Transport::call`].
+    /// Answers a message that a peer has sent with [`crate::Transport::call`].
     ///
-    /// # Errors
-    /// See [`ServeError`]. The peer's transport reports [`crate::TransportError::Failed`], or `Unreachable` for
-    /// [`ServeError::Stopped`].
+    /// The peer's transport should report [`ServeError::Stopped`] as [`crate::TransportError::Unreachable`], and any
+    /// other error as [`crate::TransportError::Failed`].
     pub async fn serve(&self, request: Bytes) -> Result<Bytes, ServeError> {
-        let kind = request.get(1).copied().unwrap_or(0);
-        match kind {
-            k if k == Kind::AppendRequest as u8 => self.serve_append(request).await,
-            k if k == Kind::VoteRequest as u8 => self.serve_vote(request).await,
-            k if k == Kind::TransferRequest as u8 => self.serve_transfer(request).await,
-            other => Err(ServeError::Misdirected(format!("a message of kind {other} is unknown"))),
+        if Kind::AppendRequest.matches(&request) {
+            self.serve_append(request).await
+        } else if Kind::VoteRequest.matches(&request) {
+            self.serve_vote(request).await
+        } else if Kind::TransferRequest.matches(&request) {
+            self.serve_transfer(request).await
+        } else {
+            let kind = request.get(1).copied().unwrap_or(0);
+            Err(ServeError::Misdirected(format!("a message of kind {kind} is unknown")))
         }
     }
 
-    /// Receives a snapshot that a peer sent with [`crate::Transport::send_snapshot`], and installs it.
-    ///
-    /// # Errors
-    /// See [`ServeError`].
+    /// Receives and installs a snapshot that a peer has sent with [`crate::Transport::send_snapshot`].
     pub async fn serve_snapshot(&self, mut chunks: SnapshotStream) -> Result<Bytes, ServeError> {
         let first = chunks.next().await.ok_or_else(|| ServeError::Snapshot("it is empty".into()))?;
-        let first = first.map_err(|e| ServeError::Snapshot(e.to_string()))?;
+        let first = first.map_err(|error| ServeError::Snapshot(error.to_string()))?;
         let message: SnapshotMessage = codec::decode(Kind::SnapshotRequest, first).map_err(misdirected)?;
-        self.check(&message.envelope)?;
-        let vote = need_vote(&message.vote).map_err(misdirected)?;
-        let staged = self.inner().stage.clone().receive(chunks).await.map_err(|e| match e.kind() {
+        self.check_recipient(&message.envelope)?;
+        let vote = required_vote(&message.vote).map_err(misdirected)?;
+        let staged = self.inner.receiver.clone().receive(chunks).await.map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => ServeError::Busy,
-            _ => ServeError::Snapshot(e.to_string()),
+            _ => ServeError::Snapshot(error.to_string()),
         })?;
-        let snapshot =
-            SnapshotOf::<C, SnapshotData> { meta: staged.meta.clone(), snapshot: SnapshotData::Staged(staged) };
-        let answer = self.inner().raft.install_full_snapshot(vote, snapshot).await.map_err(|e| fatal(&e))?;
+        let snapshot = SnapshotOf::<TypeConfig, SnapshotData> {
+            meta: staged.meta.clone(),
+            snapshot: SnapshotData::Staged(staged),
+        };
+        let answer = self.inner.raft.install_full_snapshot(vote, snapshot).await.map_err(|error| fatal(&error))?;
         Ok(codec::encode(Kind::SnapshotResponse, &SnapshotAnswer { vote: Some((&answer.vote).into()) }).into())
     }
 
     async fn serve_append(&self, request: Bytes) -> Result<Bytes, ServeError> {
         let message: AppendRequest = codec::decode(Kind::AppendRequest, request).map_err(misdirected)?;
-        self.check(&message.envelope)?;
-        let (inner, is_heartbeat) = (self.inner(), message.heartbeat && message.entries.is_empty());
-        let request = AppendEntriesRequest::<C>::try_from(message).map_err(misdirected)?;
+        self.check_recipient(&message.envelope)?;
+        let inner = &self.inner;
+        let is_heartbeat = message.heartbeat && message.entries.is_empty();
+        let request = AppendEntriesRequest::<TypeConfig>::try_from(message).map_err(misdirected)?;
         let vote = request.vote;
         if vote >= self.vote() {
             inner.contact.heard().leader = Some(Instant::now());
         }
         let mut appended = pin!(inner.raft.append_entries(request));
-        let follows = async {
+        // A slow disk must not cost the leader its majority. So a heartbeat also succeeds if this member follows its
+        // sender.
+        let follows_sender = async {
             tokio::time::sleep(HEARTBEAT_WAIT).await;
             inner.raft.with_raft_state(move |state| *state.vote_ref() == vote).await
         };
         let answer = tokio::select! {
             biased;
             answer = &mut appended => answer.map_err(raft_fatal)?,
-            Ok(true) = follows, if is_heartbeat => AppendEntriesResponse::Success,
+            Ok(true) = follows_sender, if is_heartbeat => AppendEntriesResponse::Success,
         };
         let answer = AppendResponse { version: inner.version, ..AppendResponse::from(&answer) };
         Ok(codec::encode(Kind::AppendResponse, &answer).into())
     }
 
-    /// The last vote that this member has written.
+    /// Returns the last vote that this member has written.
     fn vote(&self) -> Vote {
-        self.inner().raft.metrics().borrow_watched().vote
+        self.inner.raft.metrics().borrow_watched().vote
     }
 
     async fn serve_vote(&self, request: Bytes) -> Result<Bytes, ServeError> {
         let message: VoteMessage = codec::decode(Kind::VoteRequest, request).map_err(misdirected)?;
-        self.check(&message.envelope)?;
-        let mut request =
-            VoteRequest::<C>::new(need_vote(&message.vote).map_err(misdirected)?, some_log_id(&message.last_log_id));
+        self.check_recipient(&message.envelope)?;
+        let mut request = VoteRequest::<TypeConfig>::new(
+            required_vote(&message.vote).map_err(misdirected)?,
+            optional_log_id(&message.last_log_id),
+        );
         request.leadership_transfer = message.leadership_transfer;
-        let (raft, vote) = (&self.inner().raft, self.vote());
+        let raft = &self.inner.raft;
+        let vote = self.vote();
         if !request.leadership_transfer {
-            if self.leader_silence().is_some_and(|silence| silence < self.inner().config.election_max) {
+            // The short lease of `election` applies here, instead of openraft's long one.
+            if self.leader_silence().is_some_and(|silence| silence < self.inner.config.election_max) {
                 let refusal = VoteAnswer { vote: Some((&vote).into()), granted: false, last_log_id: None };
                 return Ok(codec::encode(Kind::VoteResponse, &refusal).into());
             }
-            end_lease(raft, vote).await.map_err(|e| fatal(&e))?;
+            end_lease(raft, vote).await.map_err(|error| fatal(&error))?;
         }
         let answer = if message.pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
         let answer = answer.map_err(raft_fatal)?;
@@ -115,18 +124,21 @@ impl<A: Apply> Store<A> {
 
     async fn serve_transfer(&self, request: Bytes) -> Result<Bytes, ServeError> {
         let message: TransferMessage = codec::decode(Kind::TransferRequest, request).map_err(misdirected)?;
-        self.check(&message.envelope)?;
-        let from = need_vote(&message.from_leader).map_err(misdirected)?;
-        let request = TransferLeaderRequest::<C>::new(from, message.to_node_id, some_log_id(&message.last_log_id));
-        let answer = self.inner().raft.handle_transfer_leader(request).await.map_err(|e| fatal(&e))?;
+        self.check_recipient(&message.envelope)?;
+        let from = required_vote(&message.from_leader).map_err(misdirected)?;
+        let request =
+            TransferLeaderRequest::<TypeConfig>::new(from, message.to_node_id, optional_log_id(&message.last_log_id));
+        let answer = self.inner.raft.handle_transfer_leader(request).await.map_err(|error| fatal(&error))?;
         Ok(codec::encode(Kind::TransferResponse, &TransferAnswer::from(&answer)).into())
     }
 
-    /// A message for someone else would be taken for our peer's: a connection that now leads to another member, a
-    /// machine that was given another's address.
-    fn check(&self, envelope: &Option<Envelope>) -> Result<(), ServeError> {
-        let config = &self.inner().config;
-        let Some(envelope) = envelope else { return Err(ServeError::Misdirected("it has no address".into())) };
+    /// Refuses a message that is meant for another member or cluster.
+    ///
+    /// That happens when an address leads to another member than before, or is given to another machine. The sender
+    /// would take this member's response for that of its peer.
+    fn check_recipient(&self, envelope: &Option<Envelope>) -> Result<(), ServeError> {
+        let config = &self.inner.config;
+        let Some(envelope) = envelope else { return Err(ServeError::Misdirected("it names no recipient".into())) };
         if envelope.cluster != config.cluster || envelope.to != config.node_id {
             return Err(ServeError::Misdirected(format!(
                 "it is for member {} of cluster {}, this is member {} of cluster {}",
@@ -141,10 +153,10 @@ fn misdirected(error: io::Error) -> ServeError {
     ServeError::Misdirected(error.to_string())
 }
 
-fn fatal(error: &Fatal<C>) -> ServeError {
+fn fatal(error: &Fatal<TypeConfig>) -> ServeError {
     ServeError::Stopped(error.to_string())
 }
 
-fn raft_fatal(error: RaftError<C>) -> ServeError {
+fn raft_fatal(error: RaftError<TypeConfig>) -> ServeError {
     ServeError::Stopped(error.to_string())
 }

@@ -1,7 +1,8 @@
 //! Watches free disk space, so that proposals are refused while the log itself can still be written.
 //!
-//! Ordinary proposals are refused first. Those that free resources go on, or a full disk could never be emptied: the log's
-//! files are allocated ahead, and when a write fails nevertheless, room is given back that was kept for that ([`Reserve`]).
+//! Ordinary proposals are refused first. Proposals that free resources are still accepted, or a full disk could never
+//! be emptied. There is space for them because the log's files are allocated ahead. If a write fails nevertheless,
+//! space is released from the [`Reserve`]. Only when that does not help are all proposals refused.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,79 +13,84 @@ use tokio::sync::watch;
 use crate::config::Config;
 use crate::reserve::Reserve;
 
-/// How old an answer of the file system may be.
-const FRESH: Duration = Duration::from_millis(20);
-/// How long writes may fail while there is room for RocksDB to resume. It looks every five seconds.
-const RESUME_MS: u64 = 20_000;
+/// The time for which a measurement of the free space is reused.
+const MEASUREMENT_TTL: Duration = Duration::from_millis(20);
+/// The time for which writes may fail although RocksDB has enough space to resume. RocksDB checks every five seconds.
+const RESUME_TIMEOUT_MS: u64 = 20_000;
 
-/// For which proposals there is room.
+/// The kinds of proposals for which there is space, ordered from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Room {
-    /// For none.
+    /// No proposal is accepted.
     None,
-    /// For those that free resources.
+    /// Only proposals that free resources are accepted.
     Reserved,
-    /// For all.
+    /// All proposals are accepted.
     Enough,
 }
 
 /// Watches the free space of the store's disk.
 #[derive(Debug)]
-pub(crate) struct Space {
+pub(crate) struct DiskSpace {
     dir: PathBuf,
     limits: Limits,
     reserve: Reserve,
+    /// The origin of the times in milliseconds below.
     started: Instant,
+    /// When [`DiskSpace::room`] last measured the free space.
     checked_ms: AtomicU64,
+    /// The free bytes at the last measurement.
     free: AtomicU64,
-    /// When a write failed for lack of room, if none has succeeded since; else 0.
-    stuck_ms: AtomicU64,
+    /// When the first of the current series of writes failed on a full disk, or 0 if the last write succeeded.
+    stuck_since_ms: AtomicU64,
     room: watch::Sender<Room>,
-    /// The disk had too little room for a start without the reserve.
+    /// Whether the disk had too little space for a start without using the reserve.
     pub began_full: bool,
 }
 
-/// Bytes that must be free.
+/// Thresholds of free space, in bytes.
 #[derive(Debug, Clone, Copy)]
 struct Limits {
-    /// For ordinary proposals.
+    /// The space below which ordinary proposals are refused.
     ordinary: u64,
-    /// For RocksDB to resume after a write that failed: the size of a write buffer, and some for the flush.
+    /// The space that RocksDB needs to resume after a failed write: one write buffer, and a margin for the flush.
     resume: u64,
 }
 
 impl Limits {
-    /// For a start with empty logs.
+    /// Returns the space that a start with empty write-ahead logs needs.
     fn start(&self) -> u64 {
         2 * self.resume
     }
 
-    /// A little more must be free to begin again than to stop, or the answer would flicker.
-    fn again(&self) -> u64 {
+    /// Returns the space at which ordinary proposals are accepted again. It is above `ordinary`, so that the decision
+    /// does not flap.
+    fn readmit(&self) -> u64 {
         self.ordinary + self.ordinary / 8
     }
 
-    /// `held` bytes are still in reserve, and writes have failed for `stuck_ms`.
+    /// Decides which proposals are accepted. `held` bytes are in the reserve, and writes have been failing for
+    /// `stuck_ms`.
     fn room(&self, before: Room, free: u64, held: u64, stuck_ms: Option<u64>) -> Room {
-        let needed = if before == Room::Enough { self.ordinary } else { self.again() };
+        let needed = if before == Room::Enough { self.ordinary } else { self.readmit() };
         match stuck_ms {
             None if free >= needed => Room::Enough,
             None => Room::Reserved,
-            Some(ms) if ms < RESUME_MS && free.saturating_add(held) >= self.resume => Room::Reserved,
+            Some(ms) if ms < RESUME_TIMEOUT_MS && free.saturating_add(held) >= self.resume => Room::Reserved,
             Some(_) => Room::None,
         }
     }
 }
 
-/// The size of RocksDB's write-ahead logs.
+/// Returns the total size of RocksDB's write-ahead logs. Files that cannot be examined count as empty.
 fn log_bytes(dir: &Path) -> u64 {
-    let files = std::fs::read_dir(dir.join("db")).into_iter().flatten().flatten();
-    let logs = files.filter(|file| file.path().extension().is_some_and(|extension| extension == "log"));
+    let Ok(files) = std::fs::read_dir(dir.join("db")) else { return 0 };
+    let logs = files.flatten().filter(|file| file.path().extension().is_some_and(|extension| extension == "log"));
     logs.filter_map(|log| Some(log.metadata().ok()?.len())).sum()
 }
 
-impl Space {
-    /// Watches the disk of the store in `config.dir`, and gives back what the reserve has if it is too full to open a store.
+impl DiskSpace {
+    /// Starts watching the disk of `config.dir`. If it is too full to open the store, releases space from the reserve.
     pub(crate) fn new(config: &Config) -> Self {
         let buffer = (config.write_buffer_mib as u64) << 20;
         let mut space = Self {
@@ -94,30 +100,30 @@ impl Space {
             started: Instant::now(),
             checked_ms: AtomicU64::new(0),
             free: AtomicU64::new(u64::MAX),
-            stuck_ms: AtomicU64::new(0),
+            stuck_since_ms: AtomicU64::new(0),
             room: watch::Sender::new(Room::Enough),
             began_full: false,
         };
-        space.look();
+        space.measure();
         space.refill();
-        // A start writes all that is only in the logs into new files, besides the log that it goes on with.
+        // A start copies everything that is only in the write-ahead logs into table files, and also begins a new log.
         let needed = space.limits.start() + log_bytes(&config.dir);
         space.began_full = space.free.load(Ordering::Relaxed) < needed;
         space.make_room(needed);
         space
     }
 
-    /// For which proposals there is room, as of a moment ago.
+    /// Returns which proposals are accepted. The measurement may be [`MEASUREMENT_TTL`] old.
     pub(crate) fn room(&self) -> Room {
         let now = self.now_ms();
-        if now.saturating_sub(self.checked_ms.load(Ordering::Relaxed)) >= FRESH.as_millis() as u64 {
+        if now.saturating_sub(self.checked_ms.load(Ordering::Relaxed)) >= MEASUREMENT_TTL.as_millis() as u64 {
             self.checked_ms.store(now, Ordering::Relaxed);
-            self.look();
+            self.measure();
         }
         *self.room.borrow()
     }
 
-    /// True if ordinary proposals are refused.
+    /// Returns true if ordinary proposals are refused.
     pub(crate) fn is_full(&self) -> bool {
         self.room() < Room::Enough
     }
@@ -126,76 +132,80 @@ impl Space {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Asks the file system.
-    fn look(&self) {
-        // A file system that does not answer is not taken for a full one: writes will show.
+    /// Measures the free space, and updates the decision.
+    fn measure(&self) {
+        // If the file system does not answer, it does not count as full. A failing write would show that.
         if let Some(free) = free_bytes(&self.dir) {
             self.free.store(free, Ordering::Relaxed);
         }
-        self.decide();
+        self.update_room();
     }
 
-    fn decide(&self) {
+    fn update_room(&self) {
         self.room.send_if_modified(|room| {
-            // Read under the channel's lock: of two that decide at once, the later one has seen all that the first has.
+            // The inputs are read under the channel's lock. So of two concurrent calls, the later one sees all that the
+            // earlier one saw.
             let free = self.free.load(Ordering::Relaxed);
-            let since = Some(self.stuck_ms.load(Ordering::SeqCst)).filter(|since| *since > 0);
-            let stuck_ms = since.map(|since| self.now_ms().saturating_sub(since));
-            let now = self.limits.room(*room, free, self.reserve.held(), stuck_ms);
-            std::mem::replace(room, now) != now
+            let stuck_ms = match self.stuck_since_ms.load(Ordering::SeqCst) {
+                0 => None,
+                since => Some(self.now_ms().saturating_sub(since)),
+            };
+            let decided = self.limits.room(*room, free, self.reserve.held(), stuck_ms);
+            std::mem::replace(room, decided) != decided
         });
     }
 
-    /// A write failed for lack of room (`true`), or succeeded (`false`).
-    pub(crate) fn set_stuck(&self, stuck: bool) {
-        if !stuck {
-            if self.stuck_ms.swap(0, Ordering::SeqCst) != 0 {
-                self.look();
-            }
-            return;
+    /// Records that a write has succeeded, which ends a series of failed ones.
+    pub(crate) fn note_successful_write(&self) {
+        if self.stuck_since_ms.swap(0, Ordering::SeqCst) != 0 {
+            self.measure();
         }
+    }
+
+    /// Records that a write has failed on a full disk, and releases the space that RocksDB needs to resume.
+    pub(crate) fn note_failed_write(&self) {
         let now = self.now_ms().max(1);
-        let _ = self.stuck_ms.compare_exchange(0, now, Ordering::SeqCst, Ordering::SeqCst);
-        self.look();
+        let _ = self.stuck_since_ms.compare_exchange(0, now, Ordering::SeqCst, Ordering::SeqCst);
+        self.measure();
         self.make_room(self.limits.resume);
     }
 
-    /// True if RocksDB cannot write what it holds in memory.
+    /// Returns true if there is too little space for RocksDB to flush its write buffers.
     pub(crate) fn is_too_small_to_flush(&self) -> bool {
-        self.look();
+        self.measure();
         self.free.load(Ordering::Relaxed) < self.limits.resume
     }
 
-    /// True if more is free than the logs and a flush need.
+    /// Returns true if more is free than the logs and a flush need.
     pub(crate) fn has_room_to_compact(&self) -> bool {
-        self.look();
+        self.measure();
         self.free.load(Ordering::Relaxed) > self.limits.start()
     }
 
-    /// Gives back as much of the reserve as it takes to have `needed` bytes free.
+    /// Releases as much of the reserve as it takes to have `needed` bytes free.
     fn make_room(&self, needed: u64) {
         let missing = needed.saturating_sub(self.free.load(Ordering::Relaxed));
         if missing > 0 && self.reserve.held() > 0 {
-            tracing::warn!(bytes = missing, "the disk of the store is full: using the room that was kept for that");
-            self.reserve.give_back(missing);
-            self.look();
+            tracing::warn!(bytes = missing, "the disk of the store is full; releasing space from the reserve");
+            self.reserve.release(missing);
+            self.measure();
         }
     }
 
-    /// Fills the reserve again with what ordinary proposals do not need.
+    /// Refills the reserve from space that ordinary proposals do not need.
     pub(crate) fn refill(&self) {
         if !self.is_full() {
             let free = self.free.load(Ordering::Relaxed);
-            self.reserve.refill(free.saturating_sub(self.limits.again()).min(free / 2));
+            self.reserve.refill(free.saturating_sub(self.limits.readmit()).min(free / 2));
         }
     }
 
-    /// What is free and what must be, in MiB.
+    /// Returns the free space, and the space at which ordinary proposals are accepted again.
     pub(crate) fn free_and_needed_mib(&self) -> (u64, u64) {
-        (self.free.load(Ordering::Relaxed) >> 20, self.limits.again() >> 20)
+        (self.free.load(Ordering::Relaxed) >> 20, self.limits.readmit() >> 20)
     }
 
-    /// Follows the answer.
+    /// Returns a channel that follows the result of [`DiskSpace::room`].
     pub(crate) fn watch(&self) -> watch::Receiver<Room> {
         self.room.subscribe()
     }
@@ -210,8 +220,8 @@ fn free_bytes(dir: &Path) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn space(dir: &Path, min_free_mib: u64) -> Space {
-        Space::new(&Config { min_free_mib, reserve_mib: 1, write_buffer_mib: 1, ..Config::new(dir, 1) })
+    fn space(dir: &Path, min_free_mib: u64) -> DiskSpace {
+        DiskSpace::new(&Config { min_free_mib, reserve_mib: 1, write_buffer_mib: 1, ..Config::new(dir, 1) })
     }
 
     #[test]
@@ -221,9 +231,9 @@ mod tests {
         assert_eq!(space(dir.path(), 1 << 40).room(), Room::Reserved);
         let space = space(dir.path(), 0);
         let watch = space.watch();
-        space.set_stuck(true);
+        space.note_failed_write();
         assert!(space.is_full() && *watch.borrow() == Room::Reserved);
-        space.set_stuck(false);
+        space.note_successful_write();
         assert!(!space.is_full() && *watch.borrow() == Room::Enough);
     }
 
@@ -241,11 +251,11 @@ mod tests {
             (Reserved, 0, 100, Some(0), Reserved),
             (Reserved, 40, 60, Some(0), Reserved),
             (Reserved, 40, 59, Some(0), Nothing),
-            (Reserved, 5_000, 100, Some(RESUME_MS), Nothing),
+            (Reserved, 5_000, 100, Some(RESUME_TIMEOUT_MS), Nothing),
             (Nothing, 5_000, 0, None, Enough),
         ];
-        for (before, free, held, stuck_ms, right) in rows {
-            assert_eq!(limits.room(before, free, held, stuck_ms), right, "{before:?} {free} {held} {stuck_ms:?}");
+        for (before, free, held, stuck_ms, expected) in rows {
+            assert_eq!(limits.room(before, free, held, stuck_ms), expected, "{before:?} {free} {held} {stuck_ms:?}");
         }
     }
 }

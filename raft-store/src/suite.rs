@@ -13,12 +13,12 @@ use crate::config::Config;
 use crate::db::Db;
 use crate::error::BoxError;
 use crate::log::LogStore;
-use crate::machine::Machine;
+use crate::machine::StateMachine;
 use crate::mirror::{MirrorBatch, MirrorRead};
-use crate::snapshot::Stage;
-use crate::types::C;
+use crate::snapshot::SnapshotReceiver;
+use crate::types::TypeConfig;
 
-/// Remembers how many entries it has seen.
+/// An application that counts the entries that it has applied.
 #[derive(Default)]
 struct Count(u64);
 
@@ -48,8 +48,8 @@ struct Builder {
     opened: mpsc::Sender<Arc<Db>>,
 }
 
-impl StoreBuilder<C, LogStore, Machine, tempfile::TempDir> for Builder {
-    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, Machine), StorageError<C>> {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Builder {
+    async fn build(&self) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
         let config = Config { min_free_mib: 0, ..Config::new(dir.path(), 1) };
         let db = Arc::new(Db::open(&config).unwrap());
@@ -57,8 +57,8 @@ impl StoreBuilder<C, LogStore, Machine, tempfile::TempDir> for Builder {
         let stop = Arc::new(AtomicBool::new(false));
         let published = Arc::new(ArcSwap::from_pointee(Published { applied_index: 0, view: 0 }));
         let app = Publisher { app: Count::default(), published, applied: watch::Sender::new(0) };
-        let stage = Stage::new(db.clone());
-        let machine = Machine::open(db.clone(), Box::new(app), stage, stop.clone()).unwrap();
+        let receiver = SnapshotReceiver::new(db.clone());
+        let machine = StateMachine::open(db.clone(), Box::new(app), receiver, stop.clone()).unwrap();
         Ok((dir, LogStore::open(db, self.cache_bytes, stop).unwrap(), machine))
     }
 }
@@ -79,7 +79,7 @@ async fn openraft_suite() {
     run_suite(32 << 20).await;
 }
 
-/// The same with every read from the disk.
+/// Runs the suite with every read coming from the disk.
 #[tokio::test(flavor = "multi_thread")]
 async fn openraft_suite_without_cache() {
     run_suite(0).await;

@@ -1,4 +1,4 @@
-//! What can only be seen from inside: how often the disk is synced, snapshots over a crash, the format's version.
+//! Tests that need the crate's internals: the number of syncs, snapshots across a crash, and the checks at a start.
 
 #[path = "../tests/common/crash.rs"]
 mod crash;
@@ -15,11 +15,11 @@ use rocksdb::statistics::Ticker;
 use self::crash::copy;
 use crate::codec::{self, Kind};
 use crate::config::Config;
-use crate::db::{APPLIED, Db, IDENTITY, MEMBERSHIP, SNAPSHOT};
+use crate::db::{APPLIED, Db, Durability, IDENTITY, MEMBERSHIP, OnFullDisk, SNAPSHOT};
 use crate::error::OpenError;
 use crate::log::LogStore;
 use crate::mirror::{MirrorBatch, MirrorRead};
-use crate::snapshot::{SnapshotStream, Stage, pin};
+use crate::snapshot::{SnapshotReceiver, SnapshotStream, stream_mirror};
 use crate::types::{Entry, LeaderId, LogId, Membership, Payload, StoredMembership};
 
 const TABLE: u8 = 9;
@@ -38,7 +38,7 @@ fn entries(from: u64, to: u64) -> Vec<Entry> {
         .collect()
 }
 
-/// Writes `count` records that hold `mark`, as applied at `index`.
+/// Writes `count` records whose bytes are all `mark`, and records `index` as applied.
 fn fill(db: &Db, count: u32, mark: u8, index: u64) {
     let mut changes = MirrorBatch::new();
     for n in 0..count {
@@ -53,7 +53,7 @@ fn fill(db: &Db, count: u32, mark: u8, index: u64) {
     batch.put_cf(db.state().unwrap(), APPLIED, &id);
     batch.put_cf(db.state().unwrap(), SNAPSHOT, &id);
     batch.put_cf(db.state().unwrap(), MEMBERSHIP, codec::encode(Kind::Membership, &membership));
-    db.write_once(batch, true).unwrap();
+    db.write_once(batch, Durability::Synced).unwrap();
 }
 
 fn contents(db: &Db) -> Vec<(Vec<u8>, u8)> {
@@ -101,7 +101,8 @@ async fn entries_that_are_appended_together_share_one_sync() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_is_installed_whole_or_not_at_all() {
-    let (leader_dir, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let leader_dir = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let leader = Arc::new(Db::open(&config(leader_dir.path())).unwrap());
     fill(&leader, 20_000, b'L', 5000);
     let db = Arc::new(Db::open(&config(dir.path())).unwrap());
@@ -109,16 +110,16 @@ async fn a_snapshot_is_installed_whole_or_not_at_all() {
     let old = contents(&db);
     let new = contents(&leader);
 
-    // A transfer that breaks leaves the old state, also over a crash, and no garbage after it.
-    let stage = Stage::new(db.clone());
-    let (meta, mut stream) = pin(leader.clone()).await.unwrap();
+    // An interrupted transfer leaves the old state, even after a crash, and the next start removes its garbage.
+    let receiver = SnapshotReceiver::new(db.clone());
+    let (meta, mut stream) = stream_mirror(leader.clone()).await.unwrap();
     let (sender, broken) = SnapshotStream::channel();
     let feed = tokio::spawn(async move {
         for _ in 0..3 {
             assert!(sender.send(stream.next().await.unwrap()).await);
         }
     });
-    let error = stage.clone().receive(broken).await.err().unwrap();
+    let error = receiver.clone().receive(broken).await.err().unwrap();
     feed.await.unwrap();
     assert_eq!(error.kind(), std::io::ErrorKind::UnexpectedEof);
     assert_eq!(contents(&db), old);
@@ -129,19 +130,20 @@ async fn a_snapshot_is_installed_whole_or_not_at_all() {
         assert_eq!(contents(db), [], "garbage of the transfer remains");
     });
 
-    // Received whole, but not yet installed: still the old state, and nobody else may receive.
-    let (_, stream) = pin(leader.clone()).await.unwrap();
-    let staged = stage.clone().receive(stream).await.unwrap();
+    // A snapshot that is received but not installed leaves the old state, and blocks other transfers.
+    let (_, stream) = stream_mirror(leader.clone()).await.unwrap();
+    let staged = receiver.clone().receive(stream).await.unwrap();
     assert_eq!(staged.meta, meta);
     assert_eq!(contents(&db), old);
     after_a_crash(dir.path(), |db| assert_eq!(contents(db), old));
-    let (_, second) = pin(leader.clone()).await.unwrap();
-    assert_eq!(stage.clone().receive(second).await.err().unwrap().kind(), std::io::ErrorKind::WouldBlock);
+    let (_, second) = stream_mirror(leader.clone()).await.unwrap();
+    assert_eq!(receiver.clone().receive(second).await.err().unwrap().kind(), std::io::ErrorKind::WouldBlock);
 
-    // Installed: the new state, also over a crash. A write-ahead log cut within the switch: the old one.
+    // After the installation the new state survives a crash. If the log is torn within that write, the old state
+    // remains.
     let log = newest_log(dir.path());
     let before = fs::metadata(&log).unwrap().len();
-    staged.install(&meta, &|| true).unwrap();
+    staged.install(&meta, OnFullDisk::Fail).unwrap();
     assert_eq!(contents(&db), new);
     assert_eq!(db.applied().unwrap().0, Some(log_id(5000)));
     after_a_crash(dir.path(), |db| {
@@ -155,29 +157,30 @@ async fn a_snapshot_is_installed_whole_or_not_at_all() {
         fs::OpenOptions::new().write(true).open(log).unwrap().set_len(before + cut * 3).unwrap();
         assert_eq!(contents(&Db::open(&config(image.path())).unwrap()), old, "cut {cut}");
     }
-    // The way back to the first slot.
+    // The next snapshot goes into the first slot again.
     fill(&leader, 10, b'M', 6000);
-    let (meta, stream) = pin(leader.clone()).await.unwrap();
-    stage.receive(stream).await.unwrap().install(&meta, &|| true).unwrap();
+    let (meta, stream) = stream_mirror(leader.clone()).await.unwrap();
+    receiver.receive(stream).await.unwrap().install(&meta, OnFullDisk::Fail).unwrap();
     assert_eq!(contents(&db), contents(&leader));
 }
 
 fn newest_log(dir: &Path) -> std::path::PathBuf {
     let files = fs::read_dir(dir.join("db")).unwrap().map(|entry| entry.unwrap().path());
-    files.filter(|path| path.extension().is_some_and(|e| e == "log")).max().unwrap()
+    files.filter(|path| path.extension().is_some_and(|error| error == "log")).max().unwrap()
 }
 
 /// A snapshot is of one moment, whatever is applied while it is read.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_is_of_one_moment() {
-    let (leader_dir, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let leader_dir = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let leader = Arc::new(Db::open(&config(leader_dir.path())).unwrap());
     fill(&leader, 30_000, b'1', 10);
-    let (meta, stream) = pin(leader.clone()).await.unwrap();
-    // The reader is held up by the full stream; meanwhile everything is written anew.
+    let (meta, stream) = stream_mirror(leader.clone()).await.unwrap();
+    // The full channel holds up the reader while all records are overwritten.
     fill(&leader, 30_000, b'2', 20);
     let db = Arc::new(Db::open(&config(dir.path())).unwrap());
-    Stage::new(db.clone()).receive(stream).await.unwrap().install(&meta, &|| true).unwrap();
+    SnapshotReceiver::new(db.clone()).receive(stream).await.unwrap().install(&meta, OnFullDisk::Fail).unwrap();
     assert_eq!(meta.last_log_id, Some(log_id(10)));
     assert!(contents(&db).iter().all(|(_, mark)| *mark == b'1'));
     assert_eq!(contents(&db).len(), 30_000);
@@ -185,18 +188,19 @@ async fn a_snapshot_is_of_one_moment() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_snapshot_is_refused() {
-    let (leader_dir, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let leader_dir = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let leader = Arc::new(Db::open(&config(leader_dir.path())).unwrap());
     fill(&leader, 20_000, b'L', 5000);
     let db = Arc::new(Db::open(&config(dir.path())).unwrap());
     for (damaged, at) in [(0, 0), (0, 1), (1, 0), (1, 1), (1, 5000), (2, 77), (3, 1)] {
-        let (_, mut stream) = pin(leader.clone()).await.unwrap();
+        let (_, mut stream) = stream_mirror(leader.clone()).await.unwrap();
         let (sender, out) = SnapshotStream::channel();
         tokio::spawn(async move {
             let mut n = 0;
             while let Some(chunk) = stream.next().await {
                 let mut chunk = chunk.unwrap().to_vec();
-                // Chunk 3 stands for all that follow.
+                // The case for chunk 3 damages all later chunks too.
                 if n.min(3) == damaged {
                     chunk[at] ^= 0x10;
                 }
@@ -206,7 +210,7 @@ async fn a_damaged_snapshot_is_refused() {
                 }
             }
         });
-        assert!(Stage::new(db.clone()).receive(out).await.is_err(), "chunk {damaged}, byte {at}");
+        assert!(SnapshotReceiver::new(db.clone()).receive(out).await.is_err(), "chunk {damaged}, byte {at}");
     }
 }
 
@@ -231,7 +235,7 @@ fn a_hole_in_the_log_is_refused() {
         let value = codec::encode(Kind::Entry, &codec::Entry::from(&entry));
         batch.put_cf(db.log().unwrap(), entry.log_id.index.to_be_bytes(), value);
     }
-    db.write_once(batch, true).unwrap();
+    db.write_once(batch, Durability::Synced).unwrap();
     drop(db);
     let error = Db::open(&config(dir.path())).err().unwrap();
     assert!(matches!(&error, OpenError::Damaged { detail, .. } if detail.contains("entry 0 is missing")), "{error}");
@@ -244,13 +248,13 @@ fn a_log_that_ends_before_the_applied_state_is_refused() {
     let mut batch = WriteBatch::default();
     let id = codec::encode(Kind::LogId, &codec::LogId::from(&log_id(4)));
     batch.put_cf(db.state().unwrap(), APPLIED, id);
-    db.write_once(batch, true).unwrap();
+    db.write_once(batch, Durability::Synced).unwrap();
     drop(db);
     let error = Db::open(&config(dir.path())).err().unwrap();
     assert!(matches!(&error, OpenError::Damaged { detail, .. } if detail.contains("were applied")), "{error}");
 }
 
-/// Two others had the entry on their disks, and this one crashed before it had.
+/// The two other members had the entry on their disks, and this one crashed before it had written it.
 #[test]
 fn beside_others_the_applied_state_may_be_ahead_of_the_log() {
     let dir = tempfile::tempdir().unwrap();
@@ -261,7 +265,7 @@ fn beside_others_the_applied_state_may_be_ahead_of_the_log() {
     let mut batch = WriteBatch::default();
     batch.put_cf(db.state().unwrap(), APPLIED, codec::encode(Kind::LogId, &codec::LogId::from(&log_id(4))));
     batch.put_cf(db.state().unwrap(), MEMBERSHIP, codec::encode(Kind::Membership, &membership));
-    db.write_once(batch, true).unwrap();
+    db.write_once(batch, Durability::Synced).unwrap();
     drop(db);
     assert!(Db::open(&config(dir.path())).is_ok());
 }

@@ -1,11 +1,11 @@
-//! openraft's types as this crate fills them in. They stay inside: nothing here is public.
+//! Aliases of openraft's generic types with this crate's parameters. None of them is part of the public interface.
 
 use std::any::Any;
 use std::fmt;
 
 use bytes::Bytes;
 
-/// The bytes of one entry.
+/// The application's bytes in an entry. Logs show only their length.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Payload(pub Bytes);
 
@@ -21,7 +21,7 @@ impl fmt::Display for Payload {
     }
 }
 
-/// The application's answer; empty for entries that are not the application's.
+/// The application's response without its type. `None` for Raft's own entries.
 #[derive(Default)]
 pub struct Reply(pub Option<Box<dyn Any + Send + Sync>>);
 
@@ -44,12 +44,11 @@ mod declared {
 
 pub(crate) use declared::TypeConfig;
 
-pub(crate) type C = TypeConfig;
-pub(crate) type Vote = openraft::alias::VoteOf<C>;
-pub(crate) type LogId = openraft::alias::LogIdOf<C>;
-pub(crate) type LeaderId = openraft::alias::LeaderIdOf<C>;
-pub(crate) type Entry = openraft::alias::EntryOf<C>;
-pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<C>;
+pub(crate) type Vote = openraft::alias::VoteOf<TypeConfig>;
+pub(crate) type LogId = openraft::alias::LogIdOf<TypeConfig>;
+pub(crate) type LeaderId = openraft::alias::LeaderIdOf<TypeConfig>;
+pub(crate) type Entry = openraft::alias::EntryOf<TypeConfig>;
+pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type Membership = openraft::Membership<u64, openraft::BasicNode>;
-pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<C>;
-pub(crate) type Raft = openraft::Raft<C, crate::machine::Machine>;
+pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, crate::machine::StateMachine>;

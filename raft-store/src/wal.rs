@@ -1,148 +1,157 @@
-//! A look at RocksDB's write-ahead logs before RocksDB itself opens them.
+//! Scans a RocksDB write-ahead log before RocksDB opens it, to tell an interrupted write from damage.
 //!
-//! RocksDB offers two useful ways to recover a log, and neither is what a store of acknowledged entries needs:
+//! None of RocksDB's recovery modes suits a store of acknowledged entries:
 //!
-//! * `AbsoluteConsistency` refuses every log that ends in the middle of a record. A power cut in the middle of a write
-//!   leaves exactly that, and nobody is hurt: the write was not acknowledged. Refusing would need a human each time.
-//! * `TolerateCorruptedTailRecords` and `PointInTime` cut the log at the first record that they cannot read. A flipped
-//!   bit in a record's length, with good records behind it, looks to them like the end: acknowledged entries vanish
-//!   and nobody hears of it.
+//! - `AbsoluteConsistency` refuses every log that ends in the middle of a record. A power cut during a write leaves
+//!   exactly that. It is harmless, because the write was not acknowledged, but each time an operator would have to step
+//!   in.
+//! - `TolerateCorruptedTailRecords` and `PointInTime` truncate the log at the first record that they cannot read. To
+//!   them, a flipped bit in a record's length looks like the end even if good records follow. Acknowledged entries
+//!   would be lost silently.
 //!
-//! So the decision is made here, and then RocksDB opens with `AbsoluteConsistency`, which refuses all that is left:
+//! So this module classifies the log, [`crate::recovery`] acts on the result, and RocksDB then opens with
+//! `AbsoluteConsistency`:
 //!
-//! * **Torn** is a last record that runs beyond the end of the file, or whose sectors were never written (zeros), with
-//!   no later record behind it. It is cut off, at the start of the batch that it belongs to.
-//! * **Damaged** is everything else: a checksum that does not match, a length that was changed, a later record behind
-//!   an unreadable one. The store does not open.
+//! - A log is **torn** if its last record runs beyond the end of the file or has sectors that were never written
+//!   (zeros), and no record follows. It is truncated at the start of that record's batch.
+//! - A log is **damaged** by any other flaw: a wrong checksum, a changed length, or a good record after an unreadable
+//!   one. The store does not open.
 //!
-//! A log that ends exactly between two records is complete as far as its own bytes can tell. For logs that RocksDB has
-//! closed, the MANIFEST knows the synced size (`track_and_verify_wals_in_manifest`) and RocksDB compares.
+//! # Limits
 //!
-//! The MANIFEST has the same format and is scanned the same way; a torn end is left to RocksDB, which drops it (the
-//! files that a lost edit would have named are then still covered by logs, or missing from the tracked ones). CURRENT
-//! is one line; RocksDB refuses to open when it names no MANIFEST.
+//! A log that ends exactly between two records looks complete. For logs that RocksDB has closed, the MANIFEST has the
+//! synced size (`track_and_verify_wals_in_manifest`), and RocksDB compares it.
 //!
-//! The format: blocks of 32 KiB; records of checksum (4 bytes, masked CRC-32C of type and data), length (2), type (1),
-//! data. A batch is one FULL record, or FIRST, MIDDLE.., LAST. A batch begins with its sequence number (8) and its
-//! number of changes (4).
+//! The MANIFEST has the same format and is scanned in the same way. Its torn end is left to RocksDB, which drops it.
+//! The files that a lost edit would have named are then either still covered by logs, or missing from the tracked ones.
+//!
+//! # Format
+//!
+//! A log consists of blocks of 32 KiB, and no record crosses the end of a block. A record has a checksum (4 bytes, the
+//! masked CRC-32C of its type and data), a length (2 bytes), a type (1 byte) and its data. A write batch is one `FULL`
+//! record, or a `FIRST`, any number of `MIDDLE` and a `LAST`. A batch begins with its sequence number (8 bytes) and its
+//! number of changes (4 bytes).
 
-const BLOCK: usize = 32 * 1024;
-const HEADER: usize = 7;
-const SECTOR: usize = 512;
-/// Fewer zeros than this at the end of the file are not taken for an unwritten sector.
-const ZEROS_THAT_COUNT: usize = 32;
+const BLOCK_BYTES: usize = 32 * 1024;
+const HEADER_BYTES: usize = 7;
+const SECTOR_BYTES: usize = 512;
+/// A shorter run of zeros at the end of the file is not taken for an unwritten sector.
+const UNWRITTEN_ZEROS_MIN: usize = 32;
 
+// The types of records.
 const ZERO: u8 = 0;
 const FULL: u8 = 1;
 const FIRST: u8 = 2;
 const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
-/// Records about the log itself: compression, timestamp sizes, the log before. They hold no change.
-const NOTES: [u8; 3] = [9, 10, 130];
+/// The types of records about the log itself: its compression, timestamp sizes and predecessor. They hold no changes.
+const METADATA_TYPES: [u8; 3] = [9, 10, 130];
 
-/// How a log ends.
+/// The way in which a log ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum End {
-    /// With a whole record.
+pub(crate) enum LogEnd {
+    /// The log ends with a complete batch.
     Whole,
-    /// In the middle of a write that was never acknowledged: to be cut to `at` bytes.
+    /// The log ends within a write that was never acknowledged, and must be truncated to `at` bytes.
     Torn { at: usize },
-    /// With a record that cannot be read, at byte `at`, though it was once written in full. It belongs to the batch
-    /// that begins at `batch`.
+    /// The record at the offset `at` was once written in full, but cannot be read. Its batch begins at the offset
+    /// `batch`.
     Damaged { at: usize, batch: usize, why: &'static str },
 }
 
-/// What a log holds.
+/// The result of scanning a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Scan {
-    pub end: End,
+pub(crate) struct LogScan {
+    pub end: LogEnd,
     /// The sequence number of the first batch.
     pub first_sequence: Option<u64>,
-    /// The sequence number that follows the last whole batch.
+    /// The sequence number that follows the last complete batch.
     pub next_sequence: Option<u64>,
 }
 
-/// Reads a whole log.
-pub(crate) fn scan(log: &[u8]) -> Scan {
-    let mut found = Scan { end: End::Whole, first_sequence: None, next_sequence: None };
+/// A batch of several records whose `LAST` record has not been read yet.
+struct PartialBatch<'a> {
+    offset: usize,
+    /// The data of the `FIRST` record, which begins with the batch's header.
+    first_data: &'a [u8],
+}
+
+/// Reads the records of a log up to its end or its first flaw.
+pub(crate) fn scan(log: &[u8]) -> LogScan {
+    let mut result = LogScan { end: LogEnd::Whole, first_sequence: None, next_sequence: None };
     let mut at = 0;
-    // Where the batch that `at` is in began, and its first bytes, while a batch in several records is read.
-    let mut open: Option<(usize, Vec<u8>)> = None;
+    let mut partial: Option<PartialBatch<'_>> = None;
     loop {
-        let block_left = BLOCK - at % BLOCK;
-        if block_left < HEADER {
-            // The rest of a block too short for a header is filled with zeros.
+        let block_left = BLOCK_BYTES - at % BLOCK_BYTES;
+        if block_left < HEADER_BYTES {
+            // The rest of a block that is too short for a header is padding.
             at = (at + block_left).min(log.len());
         }
         if at >= log.len() {
-            found.end = open.map_or(End::Whole, |(start, _)| End::Torn { at: start });
-            return found;
+            if let Some(batch) = partial {
+                result.end = LogEnd::Torn { at: batch.offset };
+            }
+            return result;
         }
-        let batch_start = open.as_ref().map_or(at, |(start, _)| *start);
-        let (kind, data) = match record(log, at) {
+        let batch_start = partial.as_ref().map_or(at, |batch| batch.offset);
+        let (kind, data) = match read_record(log, at) {
             Ok(record) => record,
-            Err(why) => {
-                found.end = judge(log, at, batch_start, why);
-                return found;
+            Err(flaw) => {
+                result.end = classify(log, at, batch_start, flaw);
+                return result;
             }
         };
-        match (kind, &mut open) {
-            (FULL, None) => found.batch(data),
-            (FIRST, None) => open = Some((at, head(data))),
+        match (kind, &partial) {
+            (FULL, None) => result.note_batch(data),
+            (FIRST, None) => partial = Some(PartialBatch { offset: at, first_data: data }),
             (MIDDLE, Some(_)) => {}
-            (LAST, Some((_, first))) => {
-                let first = std::mem::take(first);
-                found.batch(&first);
-                open = None;
+            (LAST, Some(batch)) => {
+                result.note_batch(batch.first_data);
+                partial = None;
             }
-            (kind, None) if NOTES.contains(&kind) => {}
+            (kind, None) if METADATA_TYPES.contains(&kind) => {}
             _ => {
-                found.end = End::Damaged { at, batch: batch_start, why: "the order of its records is broken" };
-                return found;
+                result.end = LogEnd::Damaged { at, batch: batch_start, why: "the order of its records is broken" };
+                return result;
             }
         }
-        at += HEADER + data.len();
+        at += HEADER_BYTES + data.len();
     }
 }
 
-impl Scan {
-    fn batch(&mut self, data: &[u8]) {
-        let (Some(sequence), Some(count)) = (data.first_chunk::<8>(), data.get(8..).and_then(|d| d.first_chunk::<4>()))
-        else {
-            return;
-        };
+impl LogScan {
+    /// Records the sequence numbers of a complete batch. It is skipped if `data` is too short for the batch's header.
+    fn note_batch(&mut self, data: &[u8]) {
+        let Some((sequence, rest)) = data.split_first_chunk::<8>() else { return };
+        let Some(count) = rest.first_chunk::<4>() else { return };
         let sequence = u64::from_le_bytes(*sequence);
         self.first_sequence.get_or_insert(sequence);
         self.next_sequence = Some(sequence.saturating_add(u64::from(u32::from_le_bytes(*count))));
     }
 }
 
-fn head(data: &[u8]) -> Vec<u8> {
-    data.get(..12.min(data.len())).unwrap_or_default().to_vec()
-}
-
-/// Why a record could not be read.
+/// The reason why a record cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Unreadable {
-    /// It runs beyond the end of the file.
+    /// The record runs beyond the end of the file.
     BeyondEnd,
-    /// It says that it runs beyond its block, which no writer writes.
+    /// The record's length runs beyond its block, which RocksDB never writes.
     BeyondBlock,
     Checksum,
 }
 
-/// The type and the data of the record at `at`, if it is good.
-fn record(log: &[u8], at: usize) -> Result<(u8, &[u8]), Unreadable> {
-    let block_left = BLOCK - at % BLOCK;
-    let Some(header) = log.get(at..).and_then(|rest| rest.first_chunk::<HEADER>()) else {
+/// Returns the type and the data of the record at the offset `at`.
+fn read_record(log: &[u8], at: usize) -> Result<(u8, &[u8]), Unreadable> {
+    let block_left = BLOCK_BYTES - at % BLOCK_BYTES;
+    let Some(header) = log.get(at..).and_then(|rest| rest.first_chunk::<HEADER_BYTES>()) else {
         return Err(Unreadable::BeyondEnd);
     };
     let [c0, c1, c2, c3, l0, l1, kind] = *header;
     let length = usize::from(u16::from_le_bytes([l0, l1]));
-    if HEADER + length > block_left {
+    if HEADER_BYTES + length > block_left {
         return Err(Unreadable::BeyondBlock);
     }
-    let Some(covered) = log.get(at + HEADER - 1..at + HEADER + length) else {
+    let Some(covered) = log.get(at + HEADER_BYTES - 1..at + HEADER_BYTES + length) else {
         return Err(Unreadable::BeyondEnd);
     };
     if kind == ZERO || unmask(u32::from_le_bytes([c0, c1, c2, c3])) != crc32c::crc32c(covered) {
@@ -151,49 +160,44 @@ fn record(log: &[u8], at: usize) -> Result<(u8, &[u8]), Unreadable> {
     Ok((kind, &covered[1..]))
 }
 
-/// RocksDB stores checksums masked, since the checksum of a checksum is a poor one.
+/// Undoes the masking of a stored checksum. RocksDB masks them, because a CRC of data that contains CRCs is weak.
 fn unmask(masked: u32) -> u32 {
     masked.wrapping_sub(0xa282_ead8).rotate_left(15)
 }
 
-/// An unreadable record: was its write cut short, or was it damaged afterwards?
-fn judge(log: &[u8], at: usize, batch_start: usize, why: Unreadable) -> End {
-    let rest = log.get(at..).unwrap_or_default();
-    if rest.iter().all(|b| *b == 0) {
-        return End::Torn { at: batch_start };
+/// Decides whether the unreadable record at `at` is an interrupted write, or was damaged after it had been written.
+fn classify(log: &[u8], at: usize, batch_start: usize, flaw: Unreadable) -> LogEnd {
+    let torn = LogEnd::Torn { at: batch_start };
+    if log.get(at..).unwrap_or_default().iter().all(|byte| *byte == 0) {
+        return torn;
     }
-    let damaged = |why| End::Damaged { at, batch: batch_start, why };
-    if batch_follows(log, at + 1) {
-        return damaged("a record cannot be read, and good records follow it");
-    }
-    if whole_but_for_its_length(log, at) {
-        return damaged("the length of the last record was changed");
-    }
-    match why {
-        Unreadable::BeyondEnd => End::Torn { at: batch_start },
-        _ if unwritten_sector(log, at) => End::Torn { at: batch_start },
-        Unreadable::BeyondBlock => damaged("a record's length is impossible"),
-        Unreadable::Checksum => damaged("a record's checksum does not match"),
-    }
+    let why = if batch_follows(log, at + 1) {
+        "a record cannot be read, and good records follow it"
+    } else if has_only_wrong_length(log, at) {
+        "the length of the last record was changed"
+    } else if flaw == Unreadable::BeyondEnd || has_unwritten_sector(log, at) {
+        return torn;
+    } else if flaw == Unreadable::BeyondBlock {
+        "a record's length is impossible"
+    } else {
+        "a record's checksum does not match"
+    };
+    LogEnd::Damaged { at, batch: batch_start, why }
 }
 
-/// True if a good record that begins a batch lies anywhere behind `from`.
+/// Returns true if a good record that begins a batch starts at any offset from `from` on.
 fn batch_follows(log: &[u8], from: usize) -> bool {
-    (from..log.len().saturating_sub(HEADER)).any(|at| {
-        let kind = log.get(at + HEADER - 1).copied().unwrap_or(ZERO);
-        (kind == FULL || kind == FIRST) && record(log, at).is_ok()
+    (from..log.len().saturating_sub(HEADER_BYTES)).any(|at| {
+        let kind = log.get(at + HEADER_BYTES - 1).copied().unwrap_or(ZERO);
+        (kind == FULL || kind == FIRST) && read_record(log, at).is_ok()
     })
 }
 
-/// True if the record's checksum matches its data under some other length.
-fn whole_but_for_its_length(log: &[u8], at: usize) -> bool {
-    let block_end = at - at % BLOCK + BLOCK;
-    let (Some(stored), Some(covered)) = (
-        log.get(at..).and_then(|rest| rest.first_chunk::<4>()),
-        log.get(at + HEADER - 1..block_end.min(log.len())).filter(|covered| !covered.is_empty()),
-    ) else {
-        return false;
-    };
+/// Returns true if the checksum of the record at `at` matches its data for some other length.
+fn has_only_wrong_length(log: &[u8], at: usize) -> bool {
+    let block_end = at - at % BLOCK_BYTES + BLOCK_BYTES;
+    let Some(stored) = log.get(at..).and_then(|rest| rest.first_chunk::<4>()) else { return false };
+    let Some(covered) = log.get(at + HEADER_BYTES - 1..block_end.min(log.len())) else { return false };
     let stored = unmask(u32::from_le_bytes(*stored));
     let mut crc = 0;
     covered.iter().any(|byte| {
@@ -202,12 +206,13 @@ fn whole_but_for_its_length(log: &[u8], at: usize) -> bool {
     })
 }
 
-/// True if a whole sector behind `at`, or the file's last piece of one, is zeros: the file grew, its data did not.
-fn unwritten_sector(log: &[u8], at: usize) -> bool {
-    let first = at.next_multiple_of(SECTOR);
-    (first..log.len()).step_by(SECTOR).any(|start| {
-        let sector = log.get(start..(start + SECTOR).min(log.len())).unwrap_or_default();
-        sector.len() >= ZEROS_THAT_COUNT && sector.iter().all(|b| *b == 0)
+/// Returns true if a sector after `at`, or the file's last partial sector, is all zeros: the file grew, but its data
+/// never reached the disk.
+fn has_unwritten_sector(log: &[u8], at: usize) -> bool {
+    let first = at.next_multiple_of(SECTOR_BYTES);
+    (first..log.len()).step_by(SECTOR_BYTES).any(|start| {
+        let sector = log.get(start..(start + SECTOR_BYTES).min(log.len())).unwrap_or_default();
+        sector.len() >= UNWRITTEN_ZEROS_MIN && sector.iter().all(|b| *b == 0)
     })
 }
 
@@ -237,12 +242,12 @@ mod tests {
         let mut left = data.as_slice();
         let mut begin = true;
         loop {
-            let block_left = BLOCK - log.len() % BLOCK;
-            if block_left < HEADER {
+            let block_left = BLOCK_BYTES - log.len() % BLOCK_BYTES;
+            if block_left < HEADER_BYTES {
                 log.extend(std::iter::repeat_n(0, block_left));
                 continue;
             }
-            let (now, later) = left.split_at(left.len().min(block_left - HEADER));
+            let (now, later) = left.split_at(left.len().min(block_left - HEADER_BYTES));
             let kind = match (begin, later.is_empty()) {
                 (true, true) => FULL,
                 (true, false) => FIRST,
@@ -264,11 +269,11 @@ mod tests {
     #[test]
     fn whole_logs() {
         let mut log = Vec::new();
-        assert_eq!(scan(&log), Scan { end: End::Whole, first_sequence: None, next_sequence: None });
+        assert_eq!(scan(&log), LogScan { end: LogEnd::Whole, first_sequence: None, next_sequence: None });
         for (sequence, count, length) in [(5, 2, 100), (7, 1, 40_000), (8, 3, 100_000), (11, 1, 0)] {
             put_batch(&mut log, sequence, count, &body(length));
         }
-        assert_eq!(scan(&log), Scan { end: End::Whole, first_sequence: Some(5), next_sequence: Some(12) });
+        assert_eq!(scan(&log), LogScan { end: LogEnd::Whole, first_sequence: Some(5), next_sequence: Some(12) });
     }
 
     #[test]
@@ -281,13 +286,13 @@ mod tests {
             put_batch(&mut log, 3, 1, &body(last));
             let step = if last > 1000 { 97 } else { 1 };
             for length in (start + 1..log.len()).step_by(step) {
-                assert_eq!(scan(&log[..length]).end, End::Torn { at: start }, "cut to {length}");
+                assert_eq!(scan(&log[..length]).end, LogEnd::Torn { at: start }, "cut to {length}");
                 // The same, with the file already grown to its full size.
                 let mut grown = log[..length].to_vec();
-                grown.resize(log.len() + 2 * SECTOR, 0);
-                assert_eq!(scan(&grown).end, End::Torn { at: start }, "zeros from {length}");
+                grown.resize(log.len() + 2 * SECTOR_BYTES, 0);
+                assert_eq!(scan(&grown).end, LogEnd::Torn { at: start }, "zeros from {length}");
             }
-            assert_eq!(scan(&log[..start]).end, End::Whole);
+            assert_eq!(scan(&log[..start]).end, LogEnd::Whole);
         }
     }
 
@@ -300,11 +305,11 @@ mod tests {
         for at in 0..log.len() {
             for bit in 0..8 {
                 log[at] ^= 1 << bit;
-                assert!(matches!(scan(&log).end, End::Damaged { .. }), "bit {bit} of byte {at}: {:?}", scan(&log));
+                assert!(matches!(scan(&log).end, LogEnd::Damaged { .. }), "bit {bit} of byte {at}: {:?}", scan(&log));
                 log[at] ^= 1 << bit;
             }
         }
-        assert_eq!(scan(&log).end, End::Whole);
+        assert_eq!(scan(&log).end, LogEnd::Whole);
     }
 
     #[test]
@@ -315,10 +320,10 @@ mod tests {
         put_batch(&mut log, 2, 1, &body(100_000));
         // The second page is missing; what follows belongs to the same batch.
         log[4096..8192].fill(0);
-        assert_eq!(scan(&log).end, End::Torn { at: start });
+        assert_eq!(scan(&log).end, LogEnd::Torn { at: start });
         // But with another batch behind it, it had been synced.
         put_batch(&mut log, 3, 1, &body(10));
-        assert!(matches!(scan(&log).end, End::Damaged { .. }));
+        assert!(matches!(scan(&log).end, LogEnd::Damaged { .. }));
     }
 
     #[test]
@@ -327,8 +332,8 @@ mod tests {
         put_batch(&mut log, 1, 1, &body(60));
         put_batch(&mut log, 2, 1, &body(100_000));
         put_batch(&mut log, 3, 1, &body(60));
-        log.drain(BLOCK + 100..BLOCK + 5000);
-        assert!(matches!(scan(&log).end, End::Damaged { .. }), "{:?}", scan(&log));
+        log.drain(BLOCK_BYTES + 100..BLOCK_BYTES + 5000);
+        assert!(matches!(scan(&log).end, LogEnd::Damaged { .. }), "{:?}", scan(&log));
     }
 
     proptest! {
@@ -343,7 +348,7 @@ mod tests {
             for (i, length) in lengths.iter().enumerate() {
                 put_batch(&mut log, i as u64, 1, &body(*length));
             }
-            prop_assert_eq!(scan(&log).end, End::Whole);
+            prop_assert_eq!(scan(&log).end, LogEnd::Whole);
         }
     }
 }

@@ -1,11 +1,13 @@
-//! The thread that writes the log: everything that openraft hands over while one write is synced goes into the next.
+//! The thread that writes the log. All requests that arrive during one synced write go into the next one.
 //!
-//! openraft's core must not wait for a disk: it sends the heartbeats. So `append` returns as soon as the entries can be
-//! read (from memory), and the callback comes when they are synced. All writes of log and vote pass through this one
-//! queue, in order, into one write-ahead log: a vote can never overtake an entry, nor an entry a vote.
+//! openraft's core sends the heartbeats, so it must not wait for a disk. `append` therefore returns as soon as the
+//! entries can be read from memory, and its callback is called when they are synced.
+//!
+//! All writes of the log and the vote pass through this one queue, in order, into one write-ahead log. So a vote can
+//! never overtake an entry, nor an entry a vote.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::mpsc;
 use std::sync::{Arc, Weak};
 
@@ -14,26 +16,26 @@ use rocksdb::WriteBatch;
 use tokio::sync::oneshot;
 
 use crate::codec::{self, Kind};
-use crate::db::{Db, PURGED, VOTE};
-use crate::log::Tail;
+use crate::db::{Db, Durability, OnFullDisk, PURGED, VOTE};
+use crate::log::LogTail;
 use crate::marks;
-use crate::types::{C, Entry, LogId, Vote};
+use crate::types::{Entry, LogId, TypeConfig, Vote};
 
-/// One synced write holds at most so many bytes of entries.
-const MAX_WRITE: usize = 8 << 20;
+/// No further request is added to a write once it has this size.
+const WRITE_BYTES_MAX: usize = 8 << 20;
 
-/// What the thread is asked to do.
-pub(crate) enum Op {
+/// A request to the writer thread.
+pub(crate) enum WriteRequest {
     Append {
         entries: Vec<Entry>,
         bytes: usize,
-        done: IOFlushed<C>,
+        done: IOFlushed<TypeConfig>,
     },
     Vote {
         vote: Vote,
         done: oneshot::Sender<io::Result<()>>,
     },
-    /// Removes the entries from `from` to `last`.
+    /// Removes the entries from `from` up to and including `last`.
     Truncate {
         from: u64,
         last: u64,
@@ -47,99 +49,105 @@ pub(crate) enum Op {
     },
 }
 
-/// Whom to tell.
-enum Done {
-    Flushed { last: u64, bytes: usize, done: IOFlushed<C> },
-    Sender(oneshot::Sender<io::Result<()>>),
+/// The party that waits for a write: openraft's callback for appended entries, or a caller's channel.
+enum Waiter {
+    Append { last_index: u64, bytes: usize, callback: IOFlushed<TypeConfig> },
+    Channel(oneshot::Sender<io::Result<()>>),
 }
 
-/// Starts the thread. It ends when the last sender is gone; `stop` ends a wait for room on a full disk.
-pub(crate) fn start(db: Arc<Db>, tail: &Arc<Tail>, stop: Arc<AtomicBool>) -> io::Result<mpsc::Sender<Op>> {
+/// Starts the thread, which ends when the last sender is dropped. Setting `stop` ends a wait for disk space.
+pub(crate) fn start(db: Arc<Db>, tail: &Arc<LogTail>, stop: Arc<AtomicBool>) -> io::Result<mpsc::Sender<WriteRequest>> {
     let (sender, queue) = mpsc::channel();
     let tail = Arc::downgrade(tail);
     std::thread::Builder::new().name("gpun-log".into()).spawn(move || run(&db, &tail, &stop, &queue))?;
     Ok(sender)
 }
 
-fn run(db: &Db, tail: &Weak<Tail>, stop: &AtomicBool, queue: &mpsc::Receiver<Op>) {
-    let mut unmarked = 0;
+fn run(db: &Db, tail: &Weak<LogTail>, stop: &AtomicBool, queue: &mpsc::Receiver<WriteRequest>) {
+    let mut bytes_since_mark = 0;
     while let Ok(first) = queue.recv() {
         let mut batch = WriteBatch::default();
-        let mut waiting = Vec::new();
-        let mut result = add(db, &mut batch, first, &mut waiting);
-        while result.is_ok() && batch.size_in_bytes() < MAX_WRITE {
-            let Ok(op) = queue.try_recv() else { break };
-            result = add(db, &mut batch, op, &mut waiting);
+        let mut waiters = Vec::new();
+        let mut result = add_request(db, &mut batch, first, &mut waiters);
+        while result.is_ok() && batch.size_in_bytes() < WRITE_BYTES_MAX {
+            let Ok(request) = queue.try_recv() else { break };
+            result = add_request(db, &mut batch, request, &mut waiters);
         }
-        unmarked += batch.size_in_bytes();
-        if unmarked >= marks::EVERY_BYTES {
-            unmarked = 0;
+        bytes_since_mark += batch.size_in_bytes();
+        if bytes_since_mark >= marks::INTERVAL_BYTES {
+            bytes_since_mark = 0;
             result = result.and_then(|()| db.add_mark(&mut batch));
         }
-        let result = result.and_then(|()| db.write(batch, true, &|| !stop.load(Ordering::Relaxed)));
-        if let Err(e) = &result {
-            tracing::error!(error = %e, "the log cannot be written");
+        let result = result.and_then(|()| db.write(batch, Durability::Synced, OnFullDisk::WaitUntil(stop)));
+        if let Err(error) = &result {
+            tracing::error!(%error, "cannot write the log");
         }
         let tail = tail.upgrade();
-        for done in waiting {
-            tell(done, &result, tail.as_deref());
+        for waiter in waiters {
+            notify(waiter, &result, tail.as_deref());
         }
     }
 }
 
-fn add(db: &Db, batch: &mut WriteBatch, op: Op, waiting: &mut Vec<Done>) -> io::Result<()> {
-    let (log, meta) = (db.log()?, db.meta()?);
-    match op {
-        Op::Append { entries, bytes, done } => {
+/// Adds the changes of a request to `batch`, and its waiter to `waiters`.
+fn add_request(db: &Db, batch: &mut WriteBatch, request: WriteRequest, waiters: &mut Vec<Waiter>) -> io::Result<()> {
+    let log = db.log()?;
+    let meta = db.meta()?;
+    match request {
+        WriteRequest::Append { entries, bytes, done } => {
             for entry in &entries {
                 let value = codec::encode(Kind::Entry, &codec::Entry::from(entry));
                 batch.put_cf(log, entry.log_id.index.to_be_bytes(), value);
             }
-            let last = entries.last().map_or(0, |entry| entry.log_id.index);
-            waiting.push(Done::Flushed { last, bytes, done });
+            let last_index = entries.last().map_or(0, |entry| entry.log_id.index);
+            waiters.push(Waiter::Append { last_index, bytes, callback: done });
         }
-        Op::Vote { vote, done } => {
+        WriteRequest::Vote { vote, done } => {
             batch.put_cf(meta, VOTE, codec::encode(Kind::Vote, &codec::Vote::from(&vote)));
-            waiting.push(Done::Sender(done));
+            waiters.push(Waiter::Channel(done));
         }
-        Op::Truncate { from, last, done } => {
+        WriteRequest::Truncate { from, last, done } => {
             if from <= last {
-                batch.delete_range_cf(log, from.to_be_bytes().as_slice(), after(last).as_slice());
+                batch.delete_range_cf(log, from.to_be_bytes().as_slice(), key_after(last).as_slice());
             }
-            waiting.push(Done::Sender(done));
+            waiters.push(Waiter::Channel(done));
         }
-        Op::Purge { first, upto, done } => {
+        WriteRequest::Purge { first, upto, done } => {
             if first <= upto.index {
-                batch.delete_range_cf(log, first.to_be_bytes().as_slice(), after(upto.index).as_slice());
+                batch.delete_range_cf(log, first.to_be_bytes().as_slice(), key_after(upto.index).as_slice());
             }
             batch.put_cf(meta, PURGED, codec::encode(Kind::LogId, &codec::LogId::from(&upto)));
-            waiting.push(Done::Sender(done));
+            waiters.push(Waiter::Channel(done));
         }
     }
     Ok(())
 }
 
-/// The end of a range that contains `index`: half-open ranges have no room for `u64::MAX + 1`, a longer key has.
-fn after(index: u64) -> Vec<u8> {
+/// Returns the exclusive end of a range of keys whose last index is `index`.
+///
+/// It appends a byte instead of adding 1, which would overflow at `u64::MAX`.
+fn key_after(index: u64) -> Vec<u8> {
     let mut key = index.to_be_bytes().to_vec();
     key.push(0);
     key
 }
 
-fn tell(done: Done, result: &io::Result<()>, tail: Option<&Tail>) {
+/// Passes the result of a write to one of its waiters.
+fn notify(waiter: Waiter, result: &io::Result<()>, tail: Option<&LogTail>) {
+    // `io::Error` cannot be cloned.
     let result = match result {
         Ok(()) => Ok(()),
-        Err(e) => Err(io::Error::new(e.kind(), e.to_string())),
+        Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
     };
-    match done {
-        Done::Flushed { last, bytes, done } => {
+    match waiter {
+        Waiter::Append { last_index, bytes, callback } => {
             if let Some(tail) = tail {
-                tail.flushed(last, bytes, result.is_ok());
+                tail.finish_append(bytes, result.is_ok().then_some(last_index));
             }
-            done.io_completed(result);
+            callback.io_completed(result);
         }
-        Done::Sender(sender) => {
-            // Nobody waits any more when Raft is shut down.
+        Waiter::Channel(sender) => {
+            // The receiver is dropped when Raft is shut down.
             let _ = sender.send(result);
         }
     }
