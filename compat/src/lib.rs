@@ -1,34 +1,36 @@
-//! Slurm as text: hostlists, times, memory, directives, options, output formats. Pure.
+//! Parses and prints Slurm's text formats: hostlists, times, memory sizes, directives, options and command output.
 //!
-//! Nothing here reads a file, the environment, a clock or the network: everything comes as arguments, and what is to be
-//! printed goes back as text. Texts that users see are Slurm 24.11's, asked from Slurm itself; where ours differs on purpose,
-//! the module says so.
+//! This crate reads no files, environment, clock or network. All input comes as arguments, and output is returned as
+//! text. The texts that users see were taken from a running Slurm 24.11. Where ours differ on purpose, the module says
+//! so.
 //!
-//! | module | what |
+//! | module | contents |
 //! | --- | --- |
 //! | [`submit`], [`step`] | `sbatch` and `salloc`; `srun`, `sattach` and `sbcast` |
-//! | [`squeue`], [`sinfo`], [`sacct`], [`sstat`], [`sdiag`], [`scancel`], [`scontrol`], [`sacctmgr`] | one command each |
+//! | [`squeue`], [`sinfo`], [`sacct`], [`sstat`], [`sdiag`] | commands that show jobs, nodes and statistics |
+//! | [`scancel`], [`scontrol`], [`sacctmgr`] | commands that change jobs, nodes and accounts |
 //! | [`sprio`], [`sshare`], [`sreport`] | priorities, shares and usage |
 //! | [`rest`] | requests and answers of `slurmrestd` |
 //! | [`slurmconf`] | `slurm.conf` and `gres.conf`, for `gpun import` |
 //! | [`cluster_keys`] | how the `gpunion.toml` of two machines differ |
-//! | [`option`] | what all option tables share: parser, help, environment, refusals |
-//! | [`mod@format`] | what all output shares: columns, templates, JSON |
+//! | [`option`] | code that all option tables share: parser, help, environment, refusals |
+//! | [`mod@format`] | code that all output shares: columns, templates, JSON |
 //! | [`names`] | states of jobs and nodes, reasons, error texts |
 //! | [`text`] | notations such as `n[001-128]`, `0-15:4%3` and `B:USR1@60` |
 //!
-//! A submission, from words to a job:
+//! A command line of `sbatch` becomes a job in four steps:
 //!
-//! 1. [`submit::sbatch::Line::parse`] cuts the command line; [`submit::sbatch::Line::peek`] finds `--wrap` and `--help`.
-//! 2. The command reads the script; [`submit::directive::extract`] checks it and takes its directives out.
-//! 3. [`submit::sbatch::resolve`] puts directives, environment and command line together: a
+//! 1. [`submit::sbatch::Line::parse`] splits the command line; [`submit::sbatch::Line::peek`] finds `--wrap` and
+//!    `--help`.
+//! 2. The command reads the script; [`submit::directive::extract`] checks it and extracts its directives.
+//! 3. [`submit::sbatch::resolve`] combines directives, environment and command line into a
 //!    [`submit::submission::Submission`] with the [`gpun_core::spec::JobSpec`] for the controller.
 //! 4. [`submit::sbatch::submitted`] or [`names::error::submission`] reports the result.
 //!
-//! A query: [`squeue::options::parse`], then the controller's views go into [`squeue::report::report`] with a
-//! [`format::Shown`]. The other commands have the same shape.
+//! A query has two steps: [`squeue::options::parse`] reads the options, and [`squeue::report::report`] formats the
+//! controller's views with a [`format::Shown`]. The other commands follow the same pattern.
 
-// Documents have more than a hundred names.
+// Some `json!` documents have more than a hundred keys, which exceeds the default limit.
 #![recursion_limit = "512"]
 
 pub mod cluster_keys;
@@ -58,5 +60,5 @@ pub mod why;
 #[doc(hidden)]
 pub use former::*;
 
-/// The Slurm whose options, output and messages are spoken.
+/// The version of Slurm whose options, output and messages this crate reproduces.
 pub const SLURM_SPOKEN: &str = "24.11.5";

@@ -1,6 +1,7 @@
-//! `scancel`: its options, and what they do to a job.
+//! The options of `scancel`, and the action that they request for a job.
 
 use gpun_core::{
+    IndexSet, JobId,
     command::{Act, JobRef},
     job::{ArrayRole, Job, JobState, SignalScope},
     view::JobView,
@@ -9,11 +10,11 @@ use gpun_core::{
 use crate::{
     names::job_state,
     option::{
-        Bad, Command, Given, Row, Show,
+        Command, Context, GivenOption, OptionError, Row, SetResult, Show, Source,
         Support::{Done, Harmless, Refused},
         Takes::{Nothing, Value},
-        list, man,
-        rows::{common, define_row},
+        ValueError, list, man,
+        rows::{common, define_row, ignore},
     },
     text::{
         jobid::{self, Selector},
@@ -21,74 +22,71 @@ use crate::{
     },
 };
 
-/// What was asked for.
+/// The options and operands of `scancel`. A filter that is empty or `None` matches all jobs.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Only jobs of these accounts; empty: all. So for the other lists.
     pub accounts: Vec<String>,
     /// Signal the batch script only.
     pub batch: bool,
-    /// Cluster; the text as given.
+    /// The value of `--clusters`, unparsed.
     pub clusters: Option<String>,
     /// Signal the batch script and all steps.
     pub full: bool,
     /// Ask before each job.
     pub interactive: bool,
-    /// Only the caller's.
+    /// Match only the caller's jobs.
     pub me: bool,
-    /// Job names.
     pub names: Vec<String>,
-    /// Nodes; expanded.
+    /// Node names, expanded from a hostlist.
     pub nodes: Vec<String>,
-    /// Partitions.
     pub partitions: Vec<String>,
-    /// No warnings.
+    /// Print no warnings.
     pub quiet: bool,
-    /// Qualities of service.
     pub qos: Vec<String>,
-    /// Signal to send; `None`: end the job.
+    /// The signal to send. `None` cancels the job.
     pub signal: Option<i32>,
     /// Base states.
     pub states: Vec<job_state::Name>,
     /// User name or id.
     pub user: Option<String>,
-    /// How often `-v` was said.
+    /// How often `-v` was given.
     pub verbose: u32,
     /// Workload characterization key.
     pub wckey: Option<String>,
-    /// The jobs named; empty: every one that the filters let through.
+    /// The jobs named as operands. If empty, all jobs that match the filters are meant.
     pub jobs: Vec<Selector>,
-    /// Print something else and do nothing.
+    /// Print this instead of cancelling.
     pub show: Option<Show>,
 }
 
 impl Options {
-    /// Whether any filter is given.
+    /// Returns true if any option restricts the jobs.
     pub fn has_filter(&self) -> bool {
         let lists = [&self.accounts, &self.names, &self.nodes, &self.partitions, &self.qos];
-        lists.iter().any(|l| !l.is_empty())
+        lists.iter().any(|list| !list.is_empty())
             || !self.states.is_empty()
             || self.user.is_some()
             || self.me
             || self.wckey.is_some()
     }
 
-    /// The states, as the controller's request has them.
+    /// Returns the state filter as numbers, for the request to the controller.
     pub fn state_numbers(&self) -> Vec<u32> {
         self.states.iter().filter_map(job_state::named).map(JobState::number).collect()
     }
 
-    /// The filters that the controller's request does not have.
+    /// Returns true if the job has not ended, and matches the filters that the request to the controller cannot
+    /// express.
     pub fn lets_through(&self, view: &JobView) -> bool {
         let spec = &view.job.spec;
-        // Jobs that named no partition are in the default one, which the view knows.
+        // The view's partitions are used because they include the default one for a job that named none.
         (self.partitions.is_empty() || self.partitions.iter().any(|name| view.partitions.contains(name)))
             && (self.qos.is_empty() || self.qos.iter().any(|qos| qos == spec.qos.as_deref().unwrap_or(DEFAULT_QOS)))
             && self.wckey.as_ref().is_none_or(|key| spec.wckey.as_ref() == Some(key))
             && !view.job.state.is_final()
     }
 
-    /// What is to be done to a job, or to a step of it.
+    /// Returns the action to request for `jobs`, or for one of their steps.
     pub fn act(&self, jobs: JobRef, step: Option<u32>) -> Act {
         let signal = self.signal.unwrap_or(SIGKILL);
         match step {
@@ -101,61 +99,70 @@ impl Options {
     }
 }
 
-/// What the quality of service of a job is called that asked for none.
+/// The quality of service of a job that did not request one.
 const DEFAULT_QOS: &str = "normal";
 
 const SIGKILL: i32 = 9;
 
-/// A reference to just this record of the queue, which was found by `refs`.
+/// Returns a reference to exactly this record of the queue, which a query for `refs` returned.
 pub fn meant(job: &Job, refs: &[JobRef]) -> JobRef {
     match &job.array {
         None => JobRef { job: job.id, tasks: None, component: None },
         Some(ArrayRole::Task { array, task }) => {
             JobRef { job: *array, tasks: Some([*task].into_iter().collect()), component: None }
         }
-        // Of the tasks that still wait in one record only those that were named, if any were.
         Some(ArrayRole::Waiting { tasks }) => {
-            let named: Vec<&JobRef> = refs.iter().filter(|one| one.job == job.id).collect();
-            let tasks = if named.iter().all(|one| one.tasks.is_some()) && !named.is_empty() {
-                let is_meant =
-                    |task: &u32| named.iter().any(|one| one.tasks.as_ref().is_some_and(|some| some.contains(*task)));
-                tasks.iter().filter(is_meant).collect()
-            } else {
-                tasks.clone()
-            };
-            JobRef { job: job.id, tasks: Some(tasks), component: None }
+            JobRef { job: job.id, tasks: Some(selected_tasks(job.id, tasks, refs)), component: None }
         }
     }
+}
+
+/// Returns those `waiting` tasks of an array that `refs` name. All are selected if `refs` name the whole array, or do
+/// not mention it.
+fn selected_tasks(array: JobId, waiting: &IndexSet, refs: &[JobRef]) -> IndexSet {
+    let mut named = Vec::new();
+    for reference in refs.iter().filter(|reference| reference.job == array) {
+        match &reference.tasks {
+            Some(tasks) => named.push(tasks),
+            None => return waiting.clone(),
+        }
+    }
+    if named.is_empty() {
+        return waiting.clone();
+    }
+    waiting.iter().filter(|task| named.iter().any(|tasks| tasks.contains(*task))).collect()
 }
 
 define_row!(Options, man::SCANCEL);
 
-fn state(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
-    let bad = |text: &str| {
-        Bad::Raw(format!("Invalid job state specified: {text}\nValid job states are PENDING, RUNNING, and SUSPENDED\n"))
-    };
-    for part in g.value.split(',') {
-        let name = job_state::find(part).map_err(|_| bad(part))?;
-        if !matches!(name.compact, "PD" | "R" | "S") {
-            return Err(bad(part));
+fn state(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
+    for part in given.value.split(',') {
+        match job_state::find(part) {
+            Ok(name) if matches!(name.compact, "PD" | "R" | "S") => options.states.push(name),
+            _ => {
+                return Err(ValueError::Raw(format!(
+                    "Invalid job state specified: {part}\nValid job states are PENDING, RUNNING, and SUSPENDED\n"
+                )));
+            }
         }
-        o.states.push(name);
     }
     Ok(())
 }
 
-fn signal_of(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
-    o.signal = Some(signal::parse(g.value).ok_or_else(|| Bad::Raw(format!("Unknown job signal: {}\n", g.value)))?);
+fn signal_number(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
+    options.signal = Some(
+        signal::parse(given.value).ok_or_else(|| ValueError::Raw(format!("Unknown job signal: {}\n", given.value)))?,
+    );
     Ok(())
 }
 
-fn nodes(o: &mut Options, g: &Given<'_>) -> Result<(), Bad> {
-    o.nodes = crate::text::hostlist::expand(g.value)
-        .map_err(|_| Bad::Plain(format!("'{}' invalid entry for --nodelist", g.value)))?;
+fn nodes(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
+    options.nodes = crate::text::hostlist::expand(given.value)
+        .map_err(|_| ValueError::Plain(format!("'{}' invalid entry for --nodelist", given.value)))?;
     Ok(())
 }
 
-/// How `scancel` reads its command line.
+/// The command-line syntax of `scancel`.
 pub const COMMAND: Command<Options> =
     Command { program: "scancel", rows: ROWS, bad_option_status: 1, options_first: false };
 
@@ -165,11 +172,11 @@ pub static ROWS: &[Row<Options>] = &[
     row("account", Some('A'), Value("names"), &["SCANCEL_ACCOUNT"], Done, |o, g| { o.accounts = list(g.value); Ok(()) }, "only jobs of this account"),
     row("batch", Some('b'), Nothing, &["SCANCEL_BATCH"], Done, |o, _| { o.batch = true; Ok(()) }, "signal the batch script only"),
     row("clusters", Some('M'), Value("names"), &["SLURM_CLUSTERS"], Done, |o, g| { o.clusters = Some(g.value.to_owned()); Ok(()) }, "cluster; only this one's own name"),
-    row("cron", Some('c'), Nothing, &["SCANCEL_CRON"], Harmless("there are no scrontab jobs"), |_, _| Ok(()), "end scrontab jobs too"),
-    row("ctld", None, Nothing, &["SCANCEL_CTLD"], Harmless("requests always go to the controller"), |_, _| Ok(()), "send the request to the controller"),
+    row("cron", Some('c'), Nothing, &["SCANCEL_CRON"], Harmless("there are no scrontab jobs"), ignore, "end scrontab jobs too"),
+    row("ctld", None, Nothing, &["SCANCEL_CTLD"], Harmless("requests always go to the controller"), ignore, "send the request to the controller"),
     row("full", Some('f'), Nothing, &["SCANCEL_FULL"], Done, |o, _| { o.full = true; Ok(()) }, "signal the batch script and all steps"),
     common!(help, None, show),
-    row("hurry", Some('H'), Nothing, &["SCANCEL_HURRY"], Harmless("there are no burst buffers to wait for"), |_, _| Ok(()), "do not stage out burst buffers"),
+    row("hurry", Some('H'), Nothing, &["SCANCEL_HURRY"], Harmless("there are no burst buffers to wait for"), ignore, "do not stage out burst buffers"),
     row("interactive", Some('i'), Nothing, &["SCANCEL_INTERACTIVE"], Done, |o, _| { o.interactive = true; Ok(()) }, "ask before each job"),
     row("jobname", None, Value("name"), &[], Done, |o, g| { o.names = list(g.value); Ok(()) }, "the same as --name"),
     row("me", None, Nothing, &[], Done, |o, _| { o.me = true; Ok(()) }, "only my own jobs"),
@@ -178,9 +185,9 @@ pub static ROWS: &[Row<Options>] = &[
     row("partition", Some('p'), Value("name"), &["SCANCEL_PARTITION"], Done, |o, g| { o.partitions = list(g.value); Ok(()) }, "only jobs in this partition"),
     row("qos", Some('q'), Value("name"), &["SCANCEL_QOS"], Done, |o, g| { o.qos = list(g.value); Ok(()) }, "only jobs of this quality of service"),
     row("quiet", Some('Q'), Nothing, &[], Done, |o, _| { o.quiet = true; Ok(()) }, "no warnings"),
-    row("reservation", Some('R'), Value("name"), &[], Refused("reservations come in a later release"), |_, _| Ok(()), "only jobs of this reservation"),
-    row("sibling", None, Value("cluster"), &[], Refused("there is one cluster"), |_, _| Ok(()), "end a sibling job on that cluster"),
-    row("signal", Some('s'), Value("signal"), &[], Done, signal_of, "send this signal instead of ending the job"),
+    row("reservation", Some('R'), Value("name"), &[], Refused("reservations come in a later release"), ignore, "only jobs of this reservation"),
+    row("sibling", None, Value("cluster"), &[], Refused("there is one cluster"), ignore, "end a sibling job on that cluster"),
+    row("signal", Some('s'), Value("signal"), &[], Done, signal_number, "send this signal instead of ending the job"),
     row("state", Some('t'), Value("name"), &["SCANCEL_STATE"], Done, state, "only PENDING, RUNNING or SUSPENDED jobs"),
     common!(usage, None, show),
     row("user", Some('u'), Value("name"), &["SCANCEL_USER"], Done, |o, g| { o.user = Some(g.value.to_owned()); Ok(()) }, "only jobs of this user"),
@@ -189,28 +196,25 @@ pub static ROWS: &[Row<Options>] = &[
     row("wckey", None, Value("key"), &["SCANCEL_WCKEY"], Done, |o, g| { o.wckey = Some(g.value.to_owned()); Ok(()) }, "only jobs with this key"),
 ];
 
-/// Reads a command line with its environment. Job ids may be joined by commas.
-///
-/// # Errors
-/// What is refused, as `scancel` prints it; also when nothing says which jobs are meant.
+/// Parses the environment and then the command line. Job ids may be joined by commas. Fails if there is neither an id
+/// nor a filter.
 pub fn parse(
     args: &[String],
     env: &dyn Fn(&str) -> Option<String>,
-    context: &crate::option::Context<'_>,
-) -> Result<Options, crate::option::OptionError> {
+    context: &Context<'_>,
+) -> Result<Options, OptionError> {
     let parsed = COMMAND.split(args)?;
-    let mut out = Options::default();
-    COMMAND.apply_env(&mut out, env, context)?;
-    COMMAND.apply(&mut out, &parsed.options, crate::option::Source::CommandLine, context)?;
-    for word in parsed.operands.iter().flat_map(|o| jobid::split(o)) {
+    let mut options = Options::default();
+    COMMAND.apply_env(&mut options, env, context)?;
+    COMMAND.apply(&mut options, &parsed.options, Source::CommandLine, context)?;
+    for word in parsed.operands.iter().flat_map(|operand| jobid::split(operand)) {
         let selector = jobid::parse_numeric(word)
-            .ok_or_else(|| crate::option::OptionError::new("scancel", &format!("Invalid job id {word}"), 1))?;
-        // A number that no job can have is an unknown job, not a mistake.
-        out.jobs.extend(selector);
+            .ok_or_else(|| OptionError::new("scancel", &format!("Invalid job id {word}"), 1))?;
+        // A number that is too large for a job id counts as an unknown job, not as a syntax error.
+        options.jobs.extend(selector);
     }
-    let nothing = parsed.operands.is_empty() && !out.has_filter() && out.show.is_none();
-    if nothing {
-        return Err(crate::option::OptionError::new("scancel", "No job identification provided", 1));
+    if parsed.operands.is_empty() && !options.has_filter() && options.show.is_none() {
+        return Err(OptionError::new("scancel", "No job identification provided", 1));
     }
-    Ok(out)
+    Ok(options)
 }

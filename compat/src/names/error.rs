@@ -1,15 +1,16 @@
-//! What users read when something is refused: Slurm's words and numbers for our refusals, in one table.
+//! Translates the controller's refusals into Slurm's error numbers and messages.
 
 use gpun_core::Refusal;
 
 use super::reason;
 
-/// A message with Slurm's number for it (as `scontrol errnumstr` takes it).
+#[doc(hidden)]
+pub use self::Operation as Doing;
+
+/// An error message of Slurm, with the number that `scontrol errnumstr` takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Message {
-    /// Slurm's error number.
     pub number: u32,
-    /// Slurm's text.
     pub text: &'static str,
 }
 
@@ -17,7 +18,7 @@ const fn message(number: u32, text: &'static str) -> Message {
     Message { number, text }
 }
 
-/// The messages in use.
+/// The messages of Slurm that gpunion uses.
 pub const ALL: &[Message] = &[
     message(2000, "Invalid partition name specified"),
     message(2001, "No partition specified or system default partition"),
@@ -81,19 +82,18 @@ pub const ALL: &[Message] = &[
 /// Printed when no controller answers.
 pub const NO_CONTROLLER: &str = "Unable to contact slurm controller (connect failure)";
 
-/// The text of a number, as `scontrol errnumstr` prints it.
+/// Returns the text for an error number, as `scontrol errnumstr` prints it.
 pub fn by_number(number: u32) -> Option<&'static str> {
-    ALL.iter().find(|m| m.number == number).map(|m| m.text)
+    ALL.iter().find(|message| message.number == number).map(|message| message.text)
 }
 
 fn text(number: u32) -> &'static str {
     by_number(number).unwrap_or("Unspecified error")
 }
 
-/// Where a refusal is shown: some read differently behind another command.
+/// The kind of request that was refused. Slurm words some refusals differently for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Doing {
-    /// A submission.
+pub enum Operation {
     Submit,
     /// `scontrol update`, `hold`, `release` and so on.
     Change,
@@ -101,16 +101,16 @@ pub enum Doing {
     Other,
 }
 
-/// What the user reads.
-pub fn of(refusal: &Refusal, doing: Doing) -> String {
+/// Returns Slurm's message for a refusal, or the refusal's own text if Slurm has no equivalent.
+pub fn of(refusal: &Refusal, doing: Operation) -> String {
     let number = match refusal {
         Refusal::UnknownJob => 2017,
         Refusal::UnknownPartition => 2000,
         Refusal::UnknownNode | Refusal::UnknownNodeName { .. } => 2018,
         // Another user's job is "Invalid user id" to scontrol and "Access/permission denied" to scancel.
-        Refusal::AccessDenied if doing == Doing::Change => 2010,
+        Refusal::AccessDenied if doing == Operation::Change => 2010,
         Refusal::AccessDenied | Refusal::PartitionAccess => 2002,
-        Refusal::AlreadyDone if doing == Doing::Change => 2084,
+        Refusal::AlreadyDone if doing == Operation::Change => 2084,
         Refusal::AlreadyDone => 2021,
         Refusal::JobPending => 2024,
         Refusal::NotPending => 2073,
@@ -118,7 +118,7 @@ pub fn of(refusal: &Refusal, doing: Doing) -> String {
         Refusal::PartitionInactive => 2070,
         Refusal::NodeConfigUnavailable => 2014,
         Refusal::NodeCount => 2006,
-        // Slurm prints this line of its own before the error; it is the one that tells something.
+        // Slurm prints this line before its general error, and it is the more informative one.
         Refusal::Memory => return "Memory specification can not be satisfied".to_owned(),
         Refusal::TimeLimit => 2051,
         Refusal::Array => 2081,
@@ -150,8 +150,8 @@ pub fn of(refusal: &Refusal, doing: Doing) -> String {
         Refusal::NodeState => 2028,
         Refusal::ActiveFeatures => 2031,
         Refusal::PartitionGroup => 2003,
-        Refusal::CpusPerNode if doing == Doing::Change => 2015,
-        // Slurm prints these lines of its own before the error.
+        Refusal::CpusPerNode if doing == Operation::Change => 2015,
+        // Slurm prints these lines, too, before its general error.
         Refusal::CpusPerNode => return "CPU count per node can not be satisfied".to_owned(),
         Refusal::Layout => return "Socket, core and/or thread specification can not be satisfied".to_owned(),
         Refusal::Prefer => 2133,
@@ -169,24 +169,25 @@ pub fn of(refusal: &Refusal, doing: Doing) -> String {
     text(number).to_owned()
 }
 
-/// What `sbatch` prints on standard error for a refusal.
+/// Returns the text that `sbatch` prints on standard error for a refusal.
 pub fn submission(refusal: &Refusal) -> String {
     allocation("sbatch", "Batch job submission failed", refusal)
 }
 
-/// What a program prints on standard error when it is refused a job; `failed` are its words for that.
+/// Returns the text that `program` prints on standard error when its job is refused. `failed` is the phrase that
+/// precedes the reason, such as `Batch job submission failed`.
 pub fn allocation(program: &str, failed: &str, refusal: &Refusal) -> String {
-    let said = of(refusal, Doing::Submit);
+    let message = of(refusal, Operation::Submit);
     match refusal {
         Refusal::Policy(policy) => {
             let limit = reason::limit(*policy);
-            format!("{program}: error: {limit}\n{program}: error: {failed}: {said}\n")
+            format!("{program}: error: {limit}\n{program}: error: {failed}: {message}\n")
         }
         Refusal::Memory | Refusal::CpusPerNode | Refusal::Layout => {
-            format!("{program}: error: {said}\n{program}: error: {failed}: {}\n", text(2014))
+            format!("{program}: error: {message}\n{program}: error: {failed}: {}\n", text(2014))
         }
-        Refusal::Gres if program == "srun" => format!("srun: error: {said}\n"),
-        _ => format!("{program}: error: {failed}: {said}\n"),
+        Refusal::Gres if program == "srun" => format!("srun: error: {message}\n"),
+        _ => format!("{program}: error: {failed}: {message}\n"),
     }
 }
 
@@ -197,17 +198,17 @@ mod tests {
     #[test]
     fn refusals_read_as_slurm_writes_them() {
         for (refusal, doing, want) in [
-            (Refusal::UnknownJob, Doing::Other, "Invalid job id specified"),
-            (Refusal::AccessDenied, Doing::Submit, "Access/permission denied"),
-            (Refusal::AccessDenied, Doing::Change, "Invalid user id"),
-            (Refusal::AlreadyDone, Doing::Change, "Job has already finished"),
-            (Refusal::AlreadyDone, Doing::Other, "Job/step already completing or completed"),
-            (Refusal::PartitionInactive, Doing::Submit, "Required partition not available (inactive or drain)"),
-            (Refusal::Array, Doing::Submit, "Invalid job array specification"),
-            (Refusal::Nice, Doing::Submit, "Invalid --nice value"),
+            (Refusal::UnknownJob, Operation::Other, "Invalid job id specified"),
+            (Refusal::AccessDenied, Operation::Submit, "Access/permission denied"),
+            (Refusal::AccessDenied, Operation::Change, "Invalid user id"),
+            (Refusal::AlreadyDone, Operation::Change, "Job has already finished"),
+            (Refusal::AlreadyDone, Operation::Other, "Job/step already completing or completed"),
+            (Refusal::PartitionInactive, Operation::Submit, "Required partition not available (inactive or drain)"),
+            (Refusal::Array, Operation::Submit, "Invalid job array specification"),
+            (Refusal::Nice, Operation::Submit, "Invalid --nice value"),
             (
                 Refusal::TooLong { what: "the script".to_owned() },
-                Doing::Submit,
+                Operation::Submit,
                 "Pathname of a file, directory or other parameter too long",
             ),
         ] {

@@ -1,13 +1,13 @@
-//! Job states, long and compact, and the filter of `squeue --states`.
+//! The long and compact names of job states, and the filter of `squeue --states`.
 
 use gpun_core::job::{Job, JobState, Reason};
 
-/// One state as Slurm names it.
+/// Slurm's names for a job state, or for a flag that it shows in place of the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Name {
-    /// `PENDING`.
+    /// The full name, such as `PENDING`.
     pub long: &'static str,
-    /// `PD`.
+    /// The abbreviation, such as `PD`.
     pub compact: &'static str,
 }
 
@@ -15,7 +15,7 @@ const fn name(long: &'static str, compact: &'static str) -> Name {
     Name { long, compact }
 }
 
-/// Every state, in the order in which `squeue` sorts the base states and lists the rest.
+/// All names: first the base states, in the order in which `squeue` sorts them, then the flags.
 pub const ALL: &[Name] = &[
     name("PENDING", "PD"),
     name("RUNNING", "R"),
@@ -48,7 +48,7 @@ const CONFIGURING: Name = name("CONFIGURING", "CF");
 const REQUEUE_HOLD: Name = name("REQUEUE_HOLD", "RH");
 const SPECIAL_EXIT: Name = name("SPECIAL_EXIT", "SE");
 
-/// The name of a base state.
+/// Returns the name of a base state.
 pub fn base(state: JobState) -> Name {
     match state {
         JobState::Pending => name("PENDING", "PD"),
@@ -66,84 +66,80 @@ pub fn base(state: JobState) -> Name {
     }
 }
 
-/// The state that has this name; `None` for the name of a flag, such as `COMPLETING`.
+/// Returns the base state with this name, or `None` for the name of a flag such as `COMPLETING`.
 pub fn named(name: &Name) -> Option<JobState> {
     JobState::ALL.into_iter().find(|state| base(*state) == *name)
 }
 
-/// The name of a job's state as it is shown: `COMPLETING` while its nodes clean up, `CONFIGURING` while they take long to start it.
+/// Returns the name that is shown for a job. It is `COMPLETING` while its nodes clean up, and `CONFIGURING` while they
+/// are slow to start it.
 pub fn of(job: &Job) -> Name {
-    match job {
-        job if job.is_completing() || job.is_requeuing() => COMPLETING,
-        job if job.is_configuring() => CONFIGURING,
-        job if job.special_exit && job.state == JobState::Pending => SPECIAL_EXIT,
-        job => base(job.state),
+    if job.is_completing() || job.is_requeuing() {
+        COMPLETING
+    } else if job.is_configuring() {
+        CONFIGURING
+    } else if job.special_exit && job.state == JobState::Pending {
+        SPECIAL_EXIT
+    } else {
+        base(job.state)
     }
 }
 
-/// Whether a job is in the state of this name, flags such as `COMPLETING` counted.
+/// Returns true if `state` names the job's base state or one of its flags, such as `COMPLETING`.
 pub fn is(job: &Job, state: Name) -> bool {
     base(job.state) == state
         || of(job) == state
         || (state == REQUEUE_HOLD && job.state == JobState::Pending && job.reason == Reason::RequeuedHeld)
 }
 
-/// Which states to show.
+/// The job states that `squeue` shows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Filter {
     /// Waiting, running, suspended and completing jobs.
     #[default]
     Active,
-    /// Every one.
     All,
-    /// These.
     Only(Vec<Name>),
 }
 
-/// A state that does not exist.
+/// A word that is not the name of a job state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("Invalid job state specified: {0}")]
 pub struct UnknownState(pub String);
 
 impl Filter {
-    /// Reads a comma-separated list of names, long or compact, in any case; `all` is every state.
-    ///
-    /// # Errors
-    /// [`UnknownState`] with the first name that is none.
+    /// Parses `all`, or a comma-separated list of long or compact names, in any case.
     pub fn parse(text: &str) -> Result<Self, UnknownState> {
         if text.eq_ignore_ascii_case("all") {
             return Ok(Self::All);
         }
-        text.split(',').filter(|p| !p.is_empty()).map(find).collect::<Result<_, _>>().map(Self::Only)
+        text.split(',').filter(|part| !part.is_empty()).map(find).collect::<Result<_, _>>().map(Self::Only)
     }
 
-    /// Whether a job is among them.
+    /// Returns true if the job is in one of the selected states.
     pub fn matches(&self, job: &Job) -> bool {
         match self {
             Self::Active => !job.is_over(),
             Self::All => true,
-            Self::Only(names) => names.iter().any(|n| is(job, *n)),
+            Self::Only(names) => names.iter().any(|name| is(job, *name)),
         }
     }
 }
 
-/// The state of this name, long or compact, in any case.
-///
-/// # Errors
-/// [`UnknownState`].
+/// Looks up a state by its long or compact name, in any case.
 pub fn find(text: &str) -> Result<Name, UnknownState> {
     ALL.iter()
-        .find(|n| n.long.eq_ignore_ascii_case(text) || n.compact.eq_ignore_ascii_case(text))
+        .find(|name| name.long.eq_ignore_ascii_case(text) || name.compact.eq_ignore_ascii_case(text))
         .copied()
         .ok_or_else(|| UnknownState(text.to_owned()))
 }
 
-/// The states' names in small letters, as messages list them.
+/// Returns all long names in lower case, separated by commas, for messages.
 pub fn list() -> String {
-    ALL.iter().map(|n| n.long.to_ascii_lowercase()).collect::<Vec<_>>().join(",")
+    ALL.iter().map(|name| name.long.to_ascii_lowercase()).collect::<Vec<_>>().join(",")
 }
 
-/// The place of a job's base state in the order of states.
+/// Returns the key by which jobs are sorted by state.
 pub fn rank(job: &Job) -> u32 {
     job.state as u32
 }
@@ -155,7 +151,7 @@ mod tests {
     #[test]
     fn filters_are_read() {
         assert_eq!(Filter::parse("all"), Ok(Filter::All));
-        assert_eq!(Filter::parse("R,pending").map(|f| matches!(f, Filter::Only(n) if n.len() == 2)), Ok(true));
+        assert_eq!(Filter::parse("R,pending").map(|f| matches!(f, Filter::Only(name) if name.len() == 2)), Ok(true));
         assert_eq!(Filter::parse("R,FOO"), Err(UnknownState("FOO".to_owned())));
         assert_eq!(
             list(),

@@ -1,4 +1,4 @@
-//! What Slurm calls things: states of jobs and nodes, reasons, errors.
+//! Slurm's names for job states, node states, reasons and errors.
 
 pub mod error;
 pub mod job_state;

@@ -1,9 +1,9 @@
-//! Node states: `idle`, `mix`, `drng`, `down*`, `IDLE+DRAIN`, and the filter of `sinfo --states`.
+//! The names of node states (`idle`, `mix`, `drng`, `down*`, `IDLE+DRAIN`), and the filter of `sinfo --states`.
 
 use gpun_core::node::{Liveness, Mark};
 use gpun_core::view::NodeView;
 
-/// The base state.
+/// A node's state without its flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Base {
     /// Configured and never seen.
@@ -18,28 +18,27 @@ pub enum Base {
     Mixed,
 }
 
-/// A node's whole state.
+/// A node's base state and its flags.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct State {
-    /// The base state.
     pub base: Base,
-    /// Takes no new jobs.
+    /// The node takes no new jobs.
     pub drain: bool,
-    /// That is because it is about to fail.
+    /// The node is drained because it is about to fail.
     pub fail: bool,
     /// Jobs are being cleaned up.
     pub completing: bool,
-    /// Does not answer.
+    /// The node does not answer.
     pub not_responding: bool,
-    /// The plan keeps it for a waiting job.
+    /// The scheduler is keeping the node free for a waiting job.
     pub planned: bool,
-    /// A reservation holds it now.
+    /// The node is in an active reservation.
     pub reserved: bool,
-    /// A reservation for maintenance holds it now.
+    /// The node is in an active reservation for maintenance.
     pub maint: bool,
 }
 
-/// A node's state; `planned` says whether the plan keeps it for a waiting job.
+/// Returns a node's state. `planned` says whether the scheduler is keeping it free for a waiting job.
 pub fn of(view: &NodeView, planned: bool) -> State {
     let node = &view.node;
     let base = match node.liveness {
@@ -64,7 +63,7 @@ pub fn of(view: &NodeView, planned: bool) -> State {
 }
 
 impl State {
-    /// `(long, compact)` without marks.
+    /// Returns the long and the compact name, without a suffix.
     fn words(self) -> (&'static str, &'static str) {
         let busy = matches!(self.base, Base::Allocated | Base::Mixed);
         match self.base {
@@ -87,9 +86,9 @@ impl State {
         }
     }
 
-    /// `$` for a node in maintenance whose word does not say so, `*` for one that does not answer, `-` for one in use
-    /// that the plan keeps.
-    fn mark(self) -> &'static str {
+    /// Returns the suffix of the name: `$` for a node in maintenance whose name does not say so, `*` for one that does
+    /// not answer, and `-` for one that is partly in use and planned for a waiting job.
+    fn suffix(self) -> &'static str {
         match self {
             Self { maint: true, drain: false, completing: false, base: Base::Idle, .. } => "",
             Self { maint: true, .. } => "$",
@@ -99,17 +98,19 @@ impl State {
         }
     }
 
-    /// As `sinfo -o %T`: `drained`, `mixed-`, `down*`.
+    /// Formats the state as `sinfo -o %T` does: `drained`, `mixed-`, `down*`.
     pub fn long(self) -> String {
-        format!("{}{}", self.words().0, self.mark())
+        let (long, _) = self.words();
+        format!("{long}{}", self.suffix())
     }
 
-    /// As `sinfo -o %t`: `drain`, `mix-`, `down*`.
+    /// Formats the state as `sinfo -o %t` does: `drain`, `mix-`, `down*`.
     pub fn compact(self) -> String {
-        format!("{}{}", self.words().1, self.mark())
+        let (_, compact) = self.words();
+        format!("{compact}{}", self.suffix())
     }
 
-    /// As `scontrol show node`: `IDLE+DRAIN`.
+    /// Formats the state as `scontrol show node` does: `IDLE+DRAIN`.
     pub fn flags(self) -> String {
         let mut out = match self.base {
             Base::Unknown => "UNKNOWN",
@@ -128,26 +129,30 @@ impl State {
             (self.not_responding, "+NOT_RESPONDING"),
             (self.planned, "+PLANNED"),
         ];
-        flags.iter().filter(|(on, _)| *on).for_each(|(_, text)| out.push_str(text));
+        for (is_set, text) in flags {
+            if is_set {
+                out.push_str(text);
+            }
+        }
         out
     }
 
-    /// As `sinfo -O statecomplete`: `idle+drain+planned`.
+    /// Formats the state as `sinfo -O statecomplete` does: `idle+drain+planned`.
     pub fn complete(self) -> String {
         self.flags().to_ascii_lowercase()
     }
 
-    /// Whether the CPUs of the node count as "other" (neither in use nor free).
+    /// Returns true if `sinfo` counts the node's CPUs as "other", that is, neither allocated nor idle.
     pub fn is_other(self) -> bool {
         matches!(self.base, Base::Down | Base::Unknown) || self.drain
     }
 
-    /// Whether jobs use it.
+    /// Returns true if jobs are running or completing on the node.
     pub fn is_busy(self) -> bool {
         matches!(self.base, Base::Allocated | Base::Mixed) || self.completing
     }
 
-    /// The place in `sinfo`'s order of states: marks weigh more than the base state.
+    /// Returns the key by which `sinfo` sorts states. The flags are its high bits, so they outweigh the base state.
     pub fn rank(self) -> u32 {
         let base = match self.base {
             Base::Unknown => 0,
@@ -156,24 +161,25 @@ impl State {
             Base::Allocated => 3,
             Base::Mixed => 5,
         };
-        let marks = [self.drain, self.completing, self.not_responding, self.planned, self.reserved, self.maint];
-        marks.iter().enumerate().fold(base, |sum, (i, on)| sum + (u32::from(*on) << (i + 4)))
+        let flags = [self.drain, self.completing, self.not_responding, self.planned, self.reserved, self.maint];
+        let flag_bits: u32 =
+            flags.into_iter().zip(4..).map(|(is_set, bit): (bool, u32)| u32::from(is_set) << bit).sum();
+        base + flag_bits
     }
 }
 
-/// What someone said about a node: the reason of its drain or its fall, or ours when it was lost.
+/// Returns the reason why a node is drained or down. If nobody gave one for a node that is down, it is
+/// `Not responding`.
 pub fn mark(view: &NodeView) -> Option<Mark> {
     let node = &view.node;
-    node.drain_mark().or_else(|| node.down.clone()).or_else(|| {
-        (node.liveness == Liveness::Down).then(|| Mark {
-            reason: "Not responding".to_owned(),
-            uid: 0,
-            since: node.since,
-        })
-    })
+    let given = node.drain_mark().or_else(|| node.down.clone());
+    if given.is_none() && node.liveness == Liveness::Down {
+        return Some(Mark { reason: "Not responding".to_owned(), uid: 0, since: node.since });
+    }
+    given
 }
 
-/// Names that `sinfo --states` takes; those that never apply here are accepted and match nothing.
+/// The names that `sinfo --states` accepts. Those of states that gpunion does not have match no node.
 const NAMES: &[&str] = &[
     "unknown",
     "down",
@@ -201,7 +207,7 @@ const NAMES: &[&str] = &[
     "reboot^",
 ];
 
-/// Other spellings of them.
+/// Other spellings, each with its entry in [`NAMES`].
 const ALIASES: &[(&str, &str)] = &[
     ("alloc", "allocated"),
     ("mix", "mixed"),
@@ -217,12 +223,12 @@ const ALIASES: &[(&str, &str)] = &[
     ("err", "?"),
 ];
 
-/// A state that does not exist.
+/// A word that is not the name of a node state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("Bad state string: \"{0}\"")]
 pub struct UnknownState(pub String);
 
-/// `sinfo --states`: any of these names, or all of them when joined by `&`.
+/// The filter of `sinfo --states`. A node must match any of its names, or all if they were joined by `&`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Filter {
     names: Vec<&'static str>,
@@ -230,14 +236,11 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Reads `idle,mix` or `drain&idle`; `all` lets everything through.
-    ///
-    /// # Errors
-    /// [`UnknownState`].
+    /// Parses a list such as `idle,mix` or `drain&idle`. `all` matches every node.
     pub fn parse(text: &str) -> Result<Self, UnknownState> {
         let all = text.contains('&');
         let mut names = Vec::new();
-        for part in text.split([',', '&']).filter(|p| !p.is_empty()) {
+        for part in text.split([',', '&']).filter(|part| !part.is_empty()) {
             if part.eq_ignore_ascii_case("all") {
                 return Ok(Self::default());
             }
@@ -246,32 +249,40 @@ impl Filter {
         Ok(Self { names, all })
     }
 
-    /// Whether a node in this state is shown.
+    /// Returns true if a node in this state is shown.
     pub fn matches(&self, state: State) -> bool {
-        match (self.names.is_empty(), self.all) {
-            (true, _) => true,
-            (false, true) => self.names.iter().all(|n| is(state, n)),
-            (false, false) => self.names.iter().any(|n| is(state, n)),
+        if self.all {
+            self.names.iter().all(|name| matches_name(state, name))
+        } else {
+            self.names.is_empty() || self.names.iter().any(|name| matches_name(state, name))
         }
     }
 }
 
+/// Returns the entry of [`NAMES`] that `text` means, in any case.
 fn find(text: &str) -> Result<&'static str, UnknownState> {
     let wanted = text.to_ascii_lowercase();
-    let alias = ALIASES.iter().find(|(a, _)| *a == wanted).map(|(_, n)| *n);
-    alias
-        .or_else(|| NAMES.iter().find(|n| **n == wanted).copied())
-        // A beginning of three letters or more is enough, as for `dra` and `allo`.
-        .or_else(|| NAMES.iter().find(|n| wanted.len() >= 3 && n.starts_with(&wanted)).copied())
-        .ok_or_else(|| UnknownState(text.to_owned()))
+    if let Some((_, name)) = ALIASES.iter().find(|(alias, _)| *alias == wanted) {
+        return Ok(name);
+    }
+    if let Some(name) = NAMES.iter().find(|name| **name == wanted) {
+        return Ok(name);
+    }
+    // A prefix of at least three letters is enough, as in `dra` and `allo`.
+    if wanted.len() >= 3
+        && let Some(name) = NAMES.iter().find(|name| name.starts_with(&wanted))
+    {
+        return Ok(name);
+    }
+    Err(UnknownState(text.to_owned()))
 }
 
-/// The names for a message.
+/// Returns the accepted names, separated by commas, for messages.
 pub fn list() -> String {
     NAMES.join(",")
 }
 
-fn is(state: State, name: &str) -> bool {
+fn matches_name(state: State, name: &str) -> bool {
     match name {
         "unknown" => state.base == Base::Unknown,
         "down" => state.base == Base::Down,

@@ -1,4 +1,4 @@
-//! Why a job waits or how it ended, as Slurm writes it.
+//! Slurm's names for the reasons why a job waits or has ended.
 
 use gpun_core::{
     accounting::{Policy, Rule, TresClass},
@@ -8,7 +8,7 @@ use gpun_core::{
 
 use crate::text::{hostlist, signal};
 
-/// All reasons that need no number, as lists name them.
+/// The reasons without parameters that lists of reasons show.
 pub const ALL: [Reason; 24] = [
     Reason::None,
     Reason::Priority,
@@ -36,7 +36,7 @@ pub const ALL: [Reason; 24] = [
     Reason::DependencyNeverSatisfied,
 ];
 
-/// The text as `squeue` shows it.
+/// Returns the name that `squeue` shows for a reason.
 pub fn text(reason: Reason) -> String {
     let plain = match reason {
         Reason::None => "None",
@@ -54,8 +54,8 @@ pub fn text(reason: Reason) -> String {
         Reason::ArrayTaskLimit => "JobArrayTaskLimit",
         Reason::LaunchFailure => "JobLaunchFailure",
         Reason::NonZeroExitCode => "NonZeroExitCode",
-        Reason::RaisedSignal(n) => {
-            return format!("RaisedSignal:{n}({})", signal::description(i32::from(n)));
+        Reason::RaisedSignal(number) => {
+            return format!("RaisedSignal:{number}({})", signal::description(i32::from(number)));
         }
         Reason::TimeLimit => "TimeLimit",
         Reason::OutOfMemory => "OutOfMemory",
@@ -76,10 +76,10 @@ pub fn text(reason: Reason) -> String {
     plain.to_owned()
 }
 
-/// A limit by the name that Slurm gives it as a reason.
+/// Returns the reason that Slurm shows for a job that is held back by a limit, such as `QOSMaxJobsPerUserLimit`.
 pub fn limit(policy: Policy) -> String {
     use Rule::*;
-    let whose = if policy.of_qos { "QOS" } else { "Assoc" };
+    let owner = if policy.of_qos { "QOS" } else { "Assoc" };
     let class = policy.tres.unwrap_or(TresClass::Other);
     let resource = match class {
         TresClass::Cpu => "Cpu",
@@ -91,45 +91,45 @@ pub fn limit(policy: Policy) -> String {
         TresClass::License => "License",
         TresClass::Other => "Unknown",
     };
-    // Of an association memory is `Mem`, of a quality of service `Memory`, but for what all have together.
-    let long = if policy.of_qos && class == TresClass::Memory { "Memory" } else { resource };
-    // The oldest of the names end in a word that the others do not have.
-    let old = if matches!(class, TresClass::Cpu | TresClass::Node) { "Limit" } else { "" };
-    let upper = if class == TresClass::Cpu { "CPU" } else { resource };
-    let only_cpu = if class == TresClass::Cpu { "Limit" } else { "" };
+    // Slurm writes `Mem` for associations and `Memory` for a QOS, except in the `Grp` limits.
+    let long_resource = if policy.of_qos && class == TresClass::Memory { "Memory" } else { resource };
+    // Only the oldest names, those for CPUs and nodes, end in `Limit`.
+    let suffix = if matches!(class, TresClass::Cpu | TresClass::Node) { "Limit" } else { "" };
+    let upper_resource = if class == TresClass::Cpu { "CPU" } else { resource };
+    let cpu_suffix = if class == TresClass::Cpu { "Limit" } else { "" };
     match policy.rule {
-        GrpJobs | GrpJobsAccrue => format!("{whose}GrpJobsLimit"),
-        GrpSubmit => format!("{whose}GrpSubmitJobsLimit"),
-        GrpWallMin => format!("{whose}GrpWallLimit"),
-        GrpTres if class == TresClass::Memory => format!("{whose}GrpMemLimit"),
-        GrpTres => format!("{whose}Grp{resource}{old}"),
-        GrpTresMin => format!("{whose}Grp{upper}Minutes{only_cpu}"),
-        GrpTresRunMin => format!("{whose}Grp{upper}RunMinutes{only_cpu}"),
-        MaxJobs | MaxJobsAccrue => format!("{whose}MaxJobsLimit"),
-        MaxSubmit => format!("{whose}MaxSubmitJobLimit"),
-        MaxWallMin => format!("{whose}MaxWallDurationPerJobLimit"),
-        MaxTres => format!("{whose}Max{long}PerJob{old}"),
-        MaxTresPerNode => format!("{whose}Max{long}PerNode"),
-        MaxTresMin => format!("{whose}Max{long}MinutesPerJob{only_cpu}"),
+        GrpJobs | GrpJobsAccrue => format!("{owner}GrpJobsLimit"),
+        GrpSubmit => format!("{owner}GrpSubmitJobsLimit"),
+        GrpWallMin => format!("{owner}GrpWallLimit"),
+        GrpTres if class == TresClass::Memory => format!("{owner}GrpMemLimit"),
+        GrpTres => format!("{owner}Grp{resource}{suffix}"),
+        GrpTresMin => format!("{owner}Grp{upper_resource}Minutes{cpu_suffix}"),
+        GrpTresRunMin => format!("{owner}Grp{upper_resource}RunMinutes{cpu_suffix}"),
+        MaxJobs | MaxJobsAccrue => format!("{owner}MaxJobsLimit"),
+        MaxSubmit => format!("{owner}MaxSubmitJobLimit"),
+        MaxWallMin => format!("{owner}MaxWallDurationPerJobLimit"),
+        MaxTres => format!("{owner}Max{long_resource}PerJob{suffix}"),
+        MaxTresPerNode => format!("{owner}Max{long_resource}PerNode"),
+        MaxTresMin => format!("{owner}Max{long_resource}MinutesPerJob{cpu_suffix}"),
         MinTres if class == TresClass::Cpu => "QOSMinCpuNotSatisfied".to_owned(),
-        MinTres => format!("QOSMin{long}"),
-        MinPriority => format!("{whose}MinPrioThreshold"),
+        MinTres => format!("QOSMin{long_resource}"),
+        MinPriority => format!("{owner}MinPrioThreshold"),
         MaxJobsPerUser | MaxJobsAccruePerUser => "QOSMaxJobsPerUserLimit".to_owned(),
         MaxSubmitPerUser => "QOSMaxSubmitJobPerUserLimit".to_owned(),
-        MaxTresPerUser | MaxTresRunMinPerUser => format!("QOSMax{long}PerUser{old}"),
+        MaxTresPerUser | MaxTresRunMinPerUser => format!("QOSMax{long_resource}PerUser{suffix}"),
         MaxJobsPerAccount | MaxJobsAccruePerAccount => "MaxJobsPerAccount".to_owned(),
         MaxSubmitPerAccount => "MaxSubmitJobsPerAccount".to_owned(),
-        MaxTresPerAccount | MaxTresRunMinPerAccount => format!("Max{long}PerAccount"),
+        MaxTresPerAccount | MaxTresRunMinPerAccount => format!("Max{long_resource}PerAccount"),
     }
 }
 
-/// A job's reason as `squeue` shows it: the nodes that are missing are named.
+/// Returns a job's reason as `squeue` shows it. For `ReqNodeNotAvail`, the job's requested nodes are listed.
 pub fn of(view: &JobView) -> String {
     if view.reason == Reason::ReqNodeNotAvail && !view.job.spec.node_list.is_empty() {
         return format!("ReqNodeNotAvail, UnavailableNodes:{}", hostlist::compress(&view.job.spec.node_list));
     }
-    let held_next = EndCause::Requeue { hold: true };
-    if view.job.end_order.is_some_and(|order| order.cause == held_next) {
+    let requeue_and_hold = EndCause::Requeue { hold: true };
+    if view.job.end_order.is_some_and(|order| order.cause == requeue_and_hold) {
         return text(Reason::RequeuedHeld);
     }
     match view.reason {
@@ -141,12 +141,15 @@ pub fn of(view: &JobView) -> String {
     }
 }
 
-/// The same as one word, for `scontrol show`: blanks become underscores.
+/// Returns a job's reason as one word, for `scontrol show`: whitespace becomes underscores.
 ///
-/// As in Slurm, a text that explains an end stands in its place.
+/// As in Slurm, a text that explains a job's death by a signal replaces the reason.
 pub fn word(view: &JobView) -> String {
-    let explained = matches!(view.reason, Reason::RaisedSignal(_)).then_some(view.job.reason_text.as_deref()).flatten();
-    explained.map_or_else(|| of(view), str::to_owned).replace(char::is_whitespace, "_")
+    let reason = match (view.reason, &view.job.reason_text) {
+        (Reason::RaisedSignal(_), Some(explanation)) => explanation.clone(),
+        _ => of(view),
+    };
+    reason.replace(char::is_whitespace, "_")
 }
 
 #[cfg(test)]

@@ -1,10 +1,17 @@
-//! Command lines as `getopt_long` of the GNU C library reads them: `-n4`, `-n 4`, `-HJ x`, `--x=y`, `--x y`, unique
-//! beginnings of long names, options between operands, `--`.
+//! Splits command lines as `getopt_long` of the GNU C library does.
+//!
+//! It understands `-n4`, `-n 4`, `-HJ x`, `--x=y`, `--x y`, unique prefixes of long names, options between operands,
+//! and `--`.
 
 use super::{Flag, Takes};
 
-/// Names that Slurm's commands still take and no longer tell of, and what they are called now.
-const FORMER: &[(&str, &str)] = &[
+#[doc(hidden)]
+pub use self::{FoundOption as Found, ParsedArgs as Parsed};
+
+type RemainingArgs<'a> = std::iter::Peekable<std::slice::Iter<'a, String>>;
+
+/// Undocumented long names that Slurm's commands still accept, each with its documented name.
+const LEGACY_NAMES: &[(&str, &str)] = &[
     ("accounts", "account"),
     ("cpu_bind", "cpu-bind"),
     ("nodes", "nodelist"),
@@ -15,159 +22,150 @@ const FORMER: &[(&str, &str)] = &[
     ("users", "user"),
 ];
 
-/// One option of a command line.
+/// An option that was found on a command line.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
-    /// Its row in the table.
+pub struct FoundOption {
+    /// The index of its row in the table.
     pub index: usize,
-    /// Its value, if one was given.
     pub value: Option<String>,
 }
 
-/// A command line cut into options and the rest.
+/// The options and the operands of a command line, each in their original order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Parsed {
-    /// The options, in order.
-    pub options: Vec<Found>,
-    /// What is no option, in order.
+pub struct ParsedArgs {
+    pub options: Vec<FoundOption>,
     pub operands: Vec<String>,
 }
 
-/// The texts of the GNU C library, without the program's name.
+/// A syntax error. The texts are those of the GNU C library, without the program's name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GetoptError {
-    /// No such long option.
     #[error("unrecognized option '{0}'")]
     Unrecognized(String),
-    /// No such letter.
     #[error("invalid option -- '{0}'")]
     InvalidLetter(char),
-    /// A letter that needs a value has none.
     #[error("option requires an argument -- '{0}'")]
     LetterNeedsValue(char),
-    /// A long option that needs a value has none.
     #[error("option '--{0}' requires an argument")]
     NeedsValue(String),
-    /// A long option that takes no value has one.
     #[error("option '--{0}' doesn't allow an argument")]
     NoValue(String),
-    /// The beginning of several long options.
+    /// The name is a prefix of several long options.
     #[error("option '{given}' is ambiguous; possibilities:{possibilities}")]
     Ambiguous {
-        /// What was given.
+        /// The prefix, with its dashes.
         given: String,
-        /// Each with a blank before it, in quotes.
+        /// The matching options, each quoted and preceded by a space.
         possibilities: String,
     },
 }
 
-/// Reads `args` against the flags. With `options_first`, the first operand ends the options.
-///
-/// # Errors
-/// [`GetoptError`] for the first thing that is wrong.
-pub fn parse(flags: &[&Flag], args: &[String], options_first: bool) -> Result<Parsed, GetoptError> {
-    let mut out = Parsed::default();
+/// Splits `args` into options and operands. With `options_first`, the first operand ends the options.
+pub fn parse(flags: &[&Flag], args: &[String], options_first: bool) -> Result<ParsedArgs, GetoptError> {
+    let mut parsed = ParsedArgs::default();
     let mut rest = args.iter().peekable();
     while let Some(arg) = rest.next() {
         if arg == "--" {
-            out.operands.extend(rest.cloned());
+            parsed.operands.extend(rest.cloned());
             break;
         }
         if let Some(long) = arg.strip_prefix("--") {
-            out.options.push(long_option(flags, arg, long, &mut rest)?);
+            parsed.options.push(parse_long_option(flags, arg, long, &mut rest)?);
         } else if arg.len() > 1 && arg.starts_with('-') {
-            letters(flags, arg.get(1..).unwrap_or(""), &mut rest, &mut out.options)?;
+            parse_short_options(flags, arg.get(1..).unwrap_or(""), &mut rest, &mut parsed.options)?;
         } else {
-            out.operands.push(arg.clone());
+            parsed.operands.push(arg.clone());
             if options_first {
-                out.operands.extend(rest.cloned());
+                parsed.operands.extend(rest.cloned());
                 break;
             }
         }
     }
-    Ok(out)
+    Ok(parsed)
 }
 
-fn long_option(
+/// Parses `arg`, which is `--` followed by `long`. Takes its value from `rest` if necessary.
+fn parse_long_option(
     flags: &[&Flag],
     arg: &str,
     long: &str,
-    rest: &mut std::iter::Peekable<std::slice::Iter<'_, String>>,
-) -> Result<Found, GetoptError> {
-    let (name, glued) = match long.split_once('=') {
-        Some((n, v)) => (n, Some(v.to_owned())),
+    rest: &mut RemainingArgs<'_>,
+) -> Result<FoundOption, GetoptError> {
+    let (name, attached) = match long.split_once('=') {
+        Some((name, value)) => (name, Some(value.to_owned())),
         None => (long, None),
     };
     let index = find_long(flags, name, arg)?;
     let flag = flags[index];
-    let value = match (flag.takes, glued) {
+    let value = match (flag.takes, attached) {
         (Takes::Nothing, Some(_)) => return Err(GetoptError::NoValue(flag.long.to_owned())),
         (Takes::Value(_), None) => {
             Some(rest.next().ok_or_else(|| GetoptError::NeedsValue(flag.long.to_owned()))?.clone())
         }
-        (Takes::Perhaps(_), None) => next_value(rest),
-        (_, glued) => glued,
+        (Takes::Perhaps(_), None) => take_optional_value(rest),
+        (_, attached) => attached,
     };
-    Ok(Found { index, value })
+    Ok(FoundOption { index, value })
 }
 
-/// The next word, if it is no option.
-fn next_value(rest: &mut std::iter::Peekable<std::slice::Iter<'_, String>>) -> Option<String> {
-    rest.next_if(|w| !w.starts_with('-')).cloned()
+/// Takes the next word, unless it is an option.
+fn take_optional_value(rest: &mut RemainingArgs<'_>) -> Option<String> {
+    rest.next_if(|word| !word.starts_with('-')).cloned()
 }
 
+/// Returns the index of the flag that `name` means: by its exact name, else by a prefix, else by a legacy name.
+/// `arg` is the whole argument, for messages.
 fn find_long(flags: &[&Flag], name: &str, arg: &str) -> Result<usize, GetoptError> {
-    if let Some(exact) = flags.iter().position(|f| f.long == name) {
+    if let Some(exact) = flags.iter().position(|flag| flag.long == name) {
         return Ok(exact);
     }
-    let mut near: Vec<usize> = flags
-        .iter()
-        .enumerate()
-        .filter(|(_, f)| !f.long.is_empty() && f.long.starts_with(name))
-        .map(|(i, _)| i)
+    let mut candidates: Vec<usize> = (0..flags.len())
+        .filter(|&index| !flags[index].long.is_empty() && flags[index].long.starts_with(name))
         .collect();
-    near.sort_by_key(|i| flags[*i].long);
-    match near.as_slice() {
-        [] => {
-            let now = FORMER.iter().filter(|(former, _)| *former == name).map(|(_, now)| *now);
-            let mut known = now.filter_map(|now| flags.iter().position(|flag| flag.long == now));
-            known.next().ok_or_else(|| GetoptError::Unrecognized(arg.to_owned()))
-        }
-        [one] => Ok(*one),
-        // Several names of one thing are no ambiguity.
-        [first, ..] if near.iter().all(|i| flags[*i].short.is_some() && flags[*i].short == flags[*first].short) => {
-            Ok(*first)
-        }
-        _ => Err(GetoptError::Ambiguous {
-            given: arg.split('=').next().unwrap_or(arg).to_owned(),
-            possibilities: near.iter().map(|i| format!(" '--{}'", flags[*i].long)).collect(),
-        }),
+    candidates.sort_by_key(|&index| flags[index].long);
+    let Some(&first) = candidates.first() else {
+        return find_legacy(flags, name).ok_or_else(|| GetoptError::Unrecognized(arg.to_owned()));
+    };
+    // Flags that share a letter are synonyms, so a prefix of them is not ambiguous.
+    let letter = flags[first].short;
+    let are_synonyms = letter.is_some() && candidates.iter().all(|&index| flags[index].short == letter);
+    if candidates.len() == 1 || are_synonyms {
+        return Ok(first);
     }
+    Err(GetoptError::Ambiguous {
+        given: arg.split('=').next().unwrap_or(arg).to_owned(),
+        possibilities: candidates.iter().map(|&index| format!(" '--{}'", flags[index].long)).collect(),
+    })
 }
 
-fn letters(
+fn find_legacy(flags: &[&Flag], name: &str) -> Option<usize> {
+    let (_, documented) = LEGACY_NAMES.iter().find(|(legacy, _)| *legacy == name)?;
+    flags.iter().position(|flag| flag.long == *documented)
+}
+
+/// Parses the letters after a single dash. The first flag that takes a value consumes the remaining letters.
+fn parse_short_options(
     flags: &[&Flag],
-    cluster: &str,
-    rest: &mut std::iter::Peekable<std::slice::Iter<'_, String>>,
-    out: &mut Vec<Found>,
+    letters: &str,
+    rest: &mut RemainingArgs<'_>,
+    options: &mut Vec<FoundOption>,
 ) -> Result<(), GetoptError> {
-    let mut chars = cluster.chars();
+    let mut chars = letters.chars();
     while let Some(letter) = chars.next() {
-        let index = flags.iter().position(|f| f.short == Some(letter)).ok_or(GetoptError::InvalidLetter(letter))?;
-        let glued = chars.as_str();
-        let value = match flags[index].takes {
+        let index =
+            flags.iter().position(|flag| flag.short == Some(letter)).ok_or(GetoptError::InvalidLetter(letter))?;
+        let takes = flags[index].takes;
+        let attached = chars.as_str();
+        let value = match takes {
             Takes::Nothing => None,
-            Takes::Optional(_) if glued.is_empty() => None,
-            Takes::Perhaps(_) if glued.is_empty() => next_value(rest),
-            Takes::Value(_) if glued.is_empty() => {
-                Some(rest.next().ok_or(GetoptError::LetterNeedsValue(letter))?.clone())
-            }
-            _ => Some(glued.to_owned()),
+            _ if !attached.is_empty() => Some(attached.to_owned()),
+            Takes::Optional(_) => None,
+            Takes::Perhaps(_) => take_optional_value(rest),
+            Takes::Value(_) => Some(rest.next().ok_or(GetoptError::LetterNeedsValue(letter))?.clone()),
         };
-        let takes = flags[index].takes != Takes::Nothing;
-        out.push(Found { index, value });
-        if takes {
-            return Ok(());
+        options.push(FoundOption { index, value });
+        if takes != Takes::Nothing {
+            break;
         }
     }
     Ok(())

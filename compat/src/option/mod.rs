@@ -1,8 +1,11 @@
-//! Option tables and the reader of command lines.
+//! Option tables, and the parser that applies them to a command line.
 //!
-//! One row a flag, in one table a command: name, letter, kind of value, environment variables, help, and whether it is
-//! done or refused with a message. Parser, help, usage, man page and completion all come from the same rows. A flag that is in
-//! no table is an error, and so is one that is refused. Commands that submit name those without effect when asked with `-v`.
+//! Each command has one table, with one [`Row`] for each flag: its name, letter, kind of value, environment variables,
+//! help text, level of [`Support`], and a setter that stores the value. The parser, `--help`, `--usage`, the manual
+//! page and shell completion are all generated from these rows.
+//!
+//! A flag that is not in the table is an error, and so is one that the table refuses. With `-v`, the commands that
+//! submit jobs also list the flags that were accepted but have no effect.
 
 pub mod getopt;
 pub mod help;
@@ -12,189 +15,182 @@ pub(crate) mod rows;
 use jiff::tz::TimeZone;
 
 #[doc(hidden)]
+pub use self::{GivenOption as Given, ValueError as Bad};
+#[doc(hidden)]
 pub use crate::former::option::*;
 
-/// Whether a flag takes a value, and what the value is called.
+/// Whether a flag takes a value. The string is the value's placeholder in `--help`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Takes {
-    /// None.
     Nothing,
-    /// Always one.
+    /// The value is required.
     Value(&'static str),
-    /// Perhaps one; only glued to the flag (`--nice=5`).
+    /// The value is optional, and must be attached to the flag (`--nice=5`).
     Optional(&'static str),
-    /// Perhaps one, glued or as the next word if that is no option (`squeue -j`, `squeue -j 17`).
+    /// The value is optional. It is attached, or is the next word unless that is an option (`squeue -j 17`).
     Perhaps(&'static str),
 }
 
-/// What stands behind a flag.
+/// How far a flag is implemented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Support {
-    /// It does what Slurm's manual says.
+    /// The flag does what Slurm's manual says.
     Done,
-    /// Accepted, and without effect on where or how a job runs. The text says why.
+    /// The flag is accepted, but does not affect where or how a job runs. The text says why.
     Harmless(&'static str),
-    /// Refused; the text says what to do instead.
+    /// The flag is an error. The text says what to do instead.
     Refused(&'static str),
 }
 
-/// One flag.
+/// The description of a command-line flag, from which its parser and its documentation are generated.
 #[derive(Debug, Clone, Copy)]
 pub struct Flag {
     /// The long name, without dashes.
     pub long: &'static str,
-    /// The letter.
     pub short: Option<char>,
-    /// Its value.
     pub takes: Takes,
-    /// Environment variables that stand for it; the first one set wins.
+    /// Environment variables that can replace the flag. The first one that is set wins.
     pub env: &'static [&'static str],
-    /// One line for `--help`.
+    /// The flag's line in `--help`.
     pub help: &'static str,
-    /// What the man page adds to `help`; may be empty.
+    /// The text that the manual page adds to `help`. May be empty.
     pub man: &'static str,
-    /// Done or refused.
     pub support: Support,
 }
 
 impl Flag {
-    /// The name for messages: `--name`.
+    /// Returns `--name`, as messages spell the flag.
     pub fn dashed(&self) -> String {
         format!("--{}", self.long)
     }
 }
 
-/// What an option's value may depend on besides itself. Nothing here is read from the system.
+/// The facts that the meaning of a value may depend on. The caller supplies them, since this crate does no I/O.
 #[derive(Debug, Clone)]
 pub struct Context<'a> {
-    /// The time, in seconds since 1970.
+    /// The current time, in seconds since 1970.
     pub now_s: i64,
-    /// The zone in which times are meant.
+    /// The zone in which dates and times of day are read.
     pub zone: &'a TimeZone,
     /// Whether the caller is the superuser.
     pub is_root: bool,
 }
 
-/// An option was refused: what goes to standard error, and the exit status.
+/// A refused command line: the text for standard error, and the exit status.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct OptionError {
-    /// The whole text with prefixes and line ends.
+    /// The complete text, with prefixes and line ends.
     pub text: String,
-    /// The exit status.
     pub status: i32,
 }
 
 impl OptionError {
-    /// `PROGRAM: error: TEXT` with this exit status.
+    /// Returns an error that prints each line of `text` as `PROGRAM: error: LINE`.
     pub fn new(program: &str, text: &str, status: i32) -> Self {
-        Self { text: text.lines().map(|l| format!("{program}: error: {l}\n")).collect(), status }
+        let text = text.lines().map(|line| format!("{program}: error: {line}\n")).collect();
+        Self { text, status }
     }
 }
 
 /// Why an option's value was refused, and which of Slurm's formats reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Bad {
-    /// The value is invalid: `Invalid --NAME specification`.
+pub enum ValueError {
+    /// Prints `Invalid --NAME specification`, and exits with [`Command::bad_option_status`].
     Value,
-    /// As [`Bad::Value`], with a line of its own before it that has no prefix.
+    /// Like [`ValueError::Value`], but first prints this line without a prefix.
     ValueAfter(String),
-    /// Another text; the usual exit status of an option error.
+    /// Prints this text after `error:`, and exits with [`Command::bad_option_status`].
     Text(String),
-    /// Another text with exit status 1.
+    /// Prints this text after `error:`, and exits with status 1.
     Plain(String),
-    /// Another text behind `fatal:` with exit status 1.
+    /// Prints this text after `fatal:`, and exits with status 1.
     Fatal(String),
-    /// The whole text, without any prefix, with exit status 1.
+    /// Prints exactly this text, and exits with status 1.
     Raw(String),
 }
 
-/// Where a value came from; later ones win.
+/// The result of a row's setter.
+pub(crate) type SetResult = Result<(), ValueError>;
+
+/// The origin of a value. Later variants override earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
-    /// A line of the script.
+    /// A directive in the batch script.
     Script,
-    /// The environment.
     Environment,
-    /// The command line.
     CommandLine,
 }
 
-/// The value of an option as the row sees it.
+/// One occurrence of an option, as its row's setter receives it.
 #[derive(Debug)]
-pub struct Given<'a> {
-    /// The value; empty where there is none.
+pub struct GivenOption<'a> {
+    /// Empty if the flag has no value.
     pub value: &'a str,
-    /// Where it came from.
     pub source: Source,
-    /// The flag.
     pub flag: &'a Flag,
-    /// The rest.
     pub context: &'a Context<'a>,
 }
 
-/// A flag and what it does to the options `T` of its command.
+/// A flag, and its effect on the options `T` of its command.
 pub struct Row<T> {
-    /// The flag.
     pub flag: Flag,
-    /// Puts the value into the options.
-    pub set: fn(&mut T, &Given<'_>) -> Result<(), Bad>,
+    /// Checks a value and stores it in the options.
+    pub set: fn(&mut T, &GivenOption<'_>) -> Result<(), ValueError>,
 }
 
-/// How a command's line is read.
+/// The syntax of a command whose options are collected in a `T`.
 pub struct Command<T: 'static> {
-    /// Its name, for messages.
+    /// The command's name, which begins its messages.
     pub program: &'static str,
-    /// Its flags.
     pub rows: &'static [Row<T>],
-    /// Exit status of an option error.
+    /// The exit status for an unknown flag and for most invalid values.
     pub bad_option_status: i32,
-    /// Options end at the first operand, as for commands that run a script with arguments.
+    /// Whether options end at the first operand, as for commands that run a script with arguments.
     pub options_first: bool,
 }
 
 impl<T> Command<T> {
-    /// The flags alone.
+    /// Returns the flags of all rows, in order.
     pub fn flags(&self) -> Vec<&'static Flag> {
-        self.rows.iter().map(|r| &r.flag).collect()
+        self.rows.iter().map(|row| &row.flag).collect()
     }
 
-    /// Cuts a command line, without the program's name, into options and operands.
-    ///
-    /// # Errors
-    /// What `getopt_long` of the GNU C library says.
-    pub fn split(&self, args: &[String]) -> Result<getopt::Parsed, OptionError> {
-        getopt::parse(&self.flags(), args, self.options_first).map_err(|e| OptionError {
-            text: format!("{0}: {e}\nTry \"{0} --help\" for more information\n", self.program),
+    /// Splits a command line, without the program's name, into options and operands. Errors are worded as by
+    /// `getopt_long` of the GNU C library.
+    pub fn split(&self, args: &[String]) -> Result<getopt::ParsedArgs, OptionError> {
+        getopt::parse(&self.flags(), args, self.options_first).map_err(|error| OptionError {
+            text: format!("{0}: {error}\nTry \"{0} --help\" for more information\n", self.program),
             status: self.bad_option_status,
         })
     }
 
-    /// Cuts a command line at each `:`: the components of a heterogeneous job. It stands behind the options, or behind the program of
-    /// each component where `has_programs`; any other belongs to the last program.
+    /// Splits a command line into the components of a heterogeneous job, which are separated by `:`.
     ///
-    /// # Errors
-    /// What `getopt_long` says.
+    /// With `has_programs`, each component has a program, and ends at the first `:` among its operands. Otherwise `:`
+    /// separates only if it follows the options directly; any other is an argument of the last program.
     pub fn components(&self, args: &[String], has_programs: bool) -> Result<Vec<Vec<String>>, OptionError> {
-        let (mut parts, mut rest) = (Vec::new(), args);
+        let mut components = Vec::new();
+        let mut rest = args;
         loop {
-            let operands = self.split(rest)?.operands.len();
-            let begin = rest.len().saturating_sub(operands);
-            let cut = rest.iter().skip(begin).position(|word| word == ":");
-            let Some(cut) = cut.filter(|cut| has_programs || *cut == 0) else {
-                parts.push(rest.to_vec());
-                return Ok(parts);
-            };
-            let (part, more) = rest.split_at(begin + cut);
-            parts.push(part.to_vec());
-            rest = more.get(1..).unwrap_or_default();
+            let operand_count = self.split(rest)?.operands.len();
+            let first_operand = rest.len().saturating_sub(operand_count);
+            match rest.iter().skip(first_operand).position(|word| word == ":") {
+                Some(offset) if has_programs || offset == 0 => {
+                    let (component, from_separator) = rest.split_at(first_operand + offset);
+                    components.push(component.to_vec());
+                    rest = from_separator.get(1..).unwrap_or_default();
+                }
+                _ => {
+                    components.push(rest.to_vec());
+                    return Ok(components);
+                }
+            }
         }
     }
 
-    /// Puts the environment's values into the options. `lookup` answers for one variable.
-    ///
-    /// # Errors
-    /// The first value that is refused.
+    /// Applies the flags' environment variables to `into`, in the order of the table. `lookup` returns the value of a
+    /// variable. Stops at the first refused value.
     pub fn apply_env(
         &self,
         into: &mut T,
@@ -209,14 +205,11 @@ impl<T> Command<T> {
         Ok(())
     }
 
-    /// Puts options into `into`, in order.
-    ///
-    /// # Errors
-    /// The first value that is refused.
+    /// Applies `options` to `into`, in order. Stops at the first refused value.
     pub fn apply(
         &self,
         into: &mut T,
-        options: &[getopt::Found],
+        options: &[getopt::FoundOption],
         source: Source,
         context: &Context<'_>,
     ) -> Result<(), OptionError> {
@@ -228,15 +221,17 @@ impl<T> Command<T> {
         Ok(())
     }
 
-    /// What `-v` prints: a line for each option without effect that was given or is in the environment.
-    pub fn without_effect(&self, given: &[getopt::Found], env: &dyn Fn(&str) -> Option<String>) -> String {
-        let line = |(index, Row { flag, .. }): (usize, &Row<T>)| {
-            let Support::Harmless(why) = flag.support else { return None };
-            let is_said =
-                given.iter().any(|found| found.index == index) || flag.env.iter().any(|name| env(name).is_some());
-            is_said.then(|| format!("{}: {} has no effect: {why}\n", self.program, flag.dashed()))
-        };
-        self.rows.iter().enumerate().filter_map(line).collect()
+    /// Returns the text that `-v` prints: a line for each option without effect that is in `given` or in the
+    /// environment.
+    pub fn without_effect(&self, given: &[getopt::FoundOption], env: &dyn Fn(&str) -> Option<String>) -> String {
+        let mut text = String::new();
+        for (index, Row { flag, .. }) in self.rows.iter().enumerate() {
+            let Support::Harmless(why) = flag.support else { continue };
+            if given.iter().any(|found| found.index == index) || flag.env.iter().any(|name| env(name).is_some()) {
+                text.push_str(&format!("{}: {} has no effect: {why}\n", self.program, flag.dashed()));
+            }
+        }
+        text
     }
 
     fn apply_row(
@@ -251,50 +246,54 @@ impl<T> Command<T> {
         if let Support::Refused(why) = flag.support {
             return Err(OptionError::new(self.program, &format!("{} is not supported: {why}", flag.dashed()), 1));
         }
-        (row.set)(into, &Given { value, source, flag, context }).map_err(|bad| self.report(flag, bad))
+        (row.set)(into, &GivenOption { value, source, flag, context }).map_err(|error| self.report(flag, error))
     }
 
-    pub(crate) fn report(&self, flag: &Flag, bad: Bad) -> OptionError {
-        let invalid = || {
-            OptionError::new(self.program, &format!("Invalid {} specification", flag.dashed()), self.bad_option_status)
-        };
-        match bad {
-            Bad::Value => invalid(),
-            Bad::ValueAfter(line) => {
-                let e = invalid();
-                OptionError { text: format!("{line}\n{}", e.text), ..e }
+    /// Formats the refusal of a value of `flag` as Slurm prints it.
+    pub(crate) fn report(&self, flag: &Flag, error: ValueError) -> OptionError {
+        match error {
+            ValueError::Value => self.invalid_specification(flag),
+            ValueError::ValueAfter(line) => {
+                let invalid = self.invalid_specification(flag);
+                OptionError { text: format!("{line}\n{}", invalid.text), ..invalid }
             }
-            Bad::Text(text) => OptionError::new(self.program, &text, self.bad_option_status),
-            Bad::Plain(text) => OptionError::new(self.program, &text, 1),
-            Bad::Raw(text) => OptionError { text, status: 1 },
-            Bad::Fatal(text) => OptionError { text: format!("{}: fatal: {text}\n", self.program), status: 1 },
+            ValueError::Text(text) => OptionError::new(self.program, &text, self.bad_option_status),
+            ValueError::Plain(text) => OptionError::new(self.program, &text, 1),
+            ValueError::Raw(text) => OptionError { text, status: 1 },
+            ValueError::Fatal(text) => OptionError { text: format!("{}: fatal: {text}\n", self.program), status: 1 },
         }
+    }
+
+    /// Formats the refusal of a combination of options. Such errors bring their own text, so no flag is named.
+    pub(crate) fn report_combination(&self, error: ValueError) -> OptionError {
+        self.report(&self.rows[0].flag, error)
+    }
+
+    fn invalid_specification(&self, flag: &Flag) -> OptionError {
+        OptionError::new(self.program, &format!("Invalid {} specification", flag.dashed()), self.bad_option_status)
     }
 }
 
-/// A request to print something instead.
+/// Information that a command prints instead of doing its work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Show {
-    /// `--help`.
     Help,
-    /// `--usage`.
     Usage,
-    /// `--version`.
     Version,
 }
 
-/// A list to print instead.
+/// A list of valid values that a command prints instead of doing its work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum List {
-    /// State names.
+    /// The names of the states.
     States,
-    /// Letters of `-o`.
+    /// The field letters of `-o`.
     Letters,
-    /// Names of `-O`.
+    /// The field names of `-O`.
     Names,
 }
 
-/// A list by commas.
+/// Splits a value at commas, and drops empty items.
 pub(super) fn list(value: &str) -> Vec<String> {
-    value.split(',').filter(|p| !p.is_empty()).map(str::to_owned).collect()
+    value.split(',').filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }

@@ -1,7 +1,21 @@
-//! Builds the rows of a command's option table.
+//! Macros and helpers that keep each row of an option table on one line.
 
-/// Defines `row(long, short, takes, env, support, set, help)` for options of that type. The manual's text of an option comes from the
-/// first table that has it.
+use super::{GivenOption, SetResult};
+
+/// The advice for a refused flag that is planned.
+pub(crate) const NOT_YET: &str = "it comes in a later release; leave it out";
+/// The advice for a refused flag that is not planned.
+pub(crate) const NO_EQUIVALENT: &str = "there is nothing like it here; leave it out";
+/// The advice for a refused container flag that only `srun` supports.
+pub(crate) const ONLY_FOR_STEPS: &str = "give it to srun, together with --container-image";
+
+/// The setter of a flag that has no effect.
+pub(crate) fn ignore<T>(_: &mut T, _: &GivenOption<'_>) -> SetResult {
+    Ok(())
+}
+
+/// Defines `row(long, short, takes, env, support, set, help)`, which builds a row for options of the given type. The
+/// option's manual text comes from the first table of texts that has it.
 macro_rules! define_row {
     ($options:ty, $texts:expr) => {
         define_row!($options, $texts, &[]);
@@ -13,7 +27,7 @@ macro_rules! define_row {
             takes: $crate::option::Takes,
             env: &'static [&'static str],
             support: $crate::option::Support,
-            set: fn(&mut $options, &$crate::option::Given<'_>) -> Result<(), $crate::option::Bad>,
+            set: fn(&mut $options, &$crate::option::GivenOption<'_>) -> Result<(), $crate::option::ValueError>,
             help: &'static str,
         ) -> $crate::option::Row<$options> {
             let man = $crate::option::man::of_either($texts, $more_texts, long);
@@ -22,7 +36,32 @@ macro_rules! define_row {
     };
 }
 
-/// A row that many commands have. Only its letter differs, and the field of the options that it sets.
+/// Defines `refused(long, short, takes, env, help, why)`, which builds the row of an unsupported flag. Needs
+/// [`define_row`].
+macro_rules! define_refused {
+    ($options:ty) => {
+        const fn refused(
+            long: &'static str,
+            short: Option<char>,
+            takes: $crate::option::Takes,
+            env: &'static [&'static str],
+            help: &'static str,
+            why: &'static str,
+        ) -> $crate::option::Row<$options> {
+            row(long, short, takes, env, $crate::option::Support::Refused(why), $crate::option::rows::ignore, help)
+        }
+    };
+}
+
+/// Adapts a setter of `sbatch` to a command that keeps its `Submission` in the field `job`.
+macro_rules! of_job {
+    ($set:path) => {
+        |options, given| $set(&mut options.job, given)
+    };
+}
+
+/// Builds a row that several commands have. The arguments are what differs between them: the flag's letter, and the
+/// field of the options that it sets. `@usual long, why, help` builds a switch without effect.
 macro_rules! common {
     (help, $short:expr, $($field:ident).+) => { common!(@show Help, "help", $short, "show this help", $($field).+) };
     (usage, $short:expr, $($field:ident).+) => { common!(@show Usage, "usage", $short, "show the options in short", $($field).+) };
@@ -40,7 +79,7 @@ macro_rules! common {
     };
     (@show $what:ident, $long:expr, $short:expr, $help:expr, $($field:ident).+) => {
         row($long, $short, $crate::option::Takes::Nothing, &[], $crate::option::Support::Done, |options, given| {
-            // The first counts, and none in a script.
+            // The first such flag wins. In a script's directives they are ignored.
             if given.source == $crate::option::Source::CommandLine {
                 options.$($field).+.get_or_insert($crate::option::Show::$what);
             }
@@ -55,4 +94,4 @@ macro_rules! common {
     };
 }
 
-pub(crate) use {common, define_row};
+pub(crate) use {common, define_refused, define_row, of_job};

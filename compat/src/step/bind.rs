@@ -1,70 +1,63 @@
-//! How the tasks of a step are bound to CPUs and GPUs.
+//! Binds the tasks of a step to CPUs (`--cpu-bind`) and GPUs (`--gpu-bind`).
 
-use crate::option::Bad;
+use crate::option::ValueError;
 
-/// `--cpu-bind`, understood.
+/// The parsed value of `--cpu-bind`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CpuBind {
-    /// Each task says on standard error what it is bound to.
+    /// Each task prints its binding on standard error.
     pub verbose: bool,
-    /// Slurm's name of the kind; empty if none was said.
+    /// Slurm's name for the type of binding. Empty if none was given.
     pub kind: String,
-    /// CPUs of one task after the other, where they are listed.
+    /// For `map_cpu` and `mask_cpu`, the CPUs of each task in turn.
     pub cpus: Vec<Vec<u32>>,
-    /// The list as it was written.
+    /// For `map_cpu` and `mask_cpu`, the list as it was written.
     pub list: String,
 }
 
-/// Most entries of a list, and the highest number in it.
-const MANY: usize = 8192;
+/// The most entries that a list may have. The numbers in it must be lower, too.
+const LIST_MAX: usize = 8192;
 
 impl CpuBind {
-    /// Reads the option's value.
-    pub(super) fn parse(value: &str) -> Result<Self, Bad> {
+    pub(super) fn parse(value: &str) -> Result<Self, ValueError> {
+        Self::parse_words(value)
+            .ok_or_else(|| ValueError::Text(format!("unrecognized --cpu-bind argument \"{value}\"")))
+    }
+
+    fn parse_words(value: &str) -> Option<Self> {
         let mut bind = Self::default();
-        let bad = || Bad::Text(format!("unrecognized --cpu-bind argument \"{value}\""));
-        // What stands behind map_cpu: or mask_cpu: goes on over commas.
         let mut rest = value;
         while !rest.is_empty() {
             let (word, after) = rest.split_once(',').unwrap_or((rest, ""));
-            let lower = word.to_ascii_lowercase();
-            let kind = match lower.as_str() {
-                "q" | "quiet" => {
-                    bind.verbose = false;
-                    rest = after;
-                    continue;
-                }
-                "v" | "verbose" => {
-                    bind.verbose = true;
-                    rest = after;
-                    continue;
-                }
-                "n" | "no" | "none" => "none",
-                "rank" => "rank",
-                "threads" | "thread" | "t" => "threads",
-                "cores" | "core" | "c" => "cores",
-                "sockets" | "socket" | "s" => "sockets",
-                "ldoms" | "ldom" | "l" => "ldoms",
-                _ => {
-                    let (kind, _) = lower.split_once([':', '=']).ok_or_else(bad)?;
-                    bind.kind = match kind {
-                        "map" | "map_cpu" | "mapcpu" => "map_cpu",
-                        "mask" | "mask_cpu" | "maskcpu" => "mask_cpu",
-                        _ => return Err(bad()),
-                    }
-                    .to_owned();
-                    bind.list = rest[kind.len() + 1..].to_owned();
-                    bind.cpus = entries(&bind.list, bind.kind == "mask_cpu").ok_or_else(bad)?;
-                    return Ok(bind);
-                }
-            };
-            bind.kind = kind.to_owned();
+            match word.to_ascii_lowercase().as_str() {
+                "q" | "quiet" => bind.verbose = false,
+                "v" | "verbose" => bind.verbose = true,
+                "n" | "no" | "none" => bind.kind = "none".to_owned(),
+                "rank" => bind.kind = "rank".to_owned(),
+                "threads" | "thread" | "t" => bind.kind = "threads".to_owned(),
+                "cores" | "core" | "c" => bind.kind = "cores".to_owned(),
+                "sockets" | "socket" | "s" => bind.kind = "sockets".to_owned(),
+                "ldoms" | "ldom" | "l" => bind.kind = "ldoms".to_owned(),
+                // A list contains commas itself, so it takes the whole rest of the value.
+                _ => return bind.with_list(rest),
+            }
             rest = after;
         }
-        Ok(bind)
+        Some(bind)
     }
 
-    /// The variables in which tasks find it, if it was said.
+    /// Completes the binding from `map_cpu:LIST` or `mask_cpu:LIST`.
+    fn with_list(self, text: &str) -> Option<Self> {
+        let (kind, list) = text.split_once([':', '='])?;
+        let (kind, format) = match kind.to_ascii_lowercase().as_str() {
+            "map" | "map_cpu" | "mapcpu" => ("map_cpu", ListFormat::Indexes),
+            "mask" | "mask_cpu" | "maskcpu" => ("mask_cpu", ListFormat::Masks),
+            _ => return None,
+        };
+        Some(Self { kind: kind.to_owned(), cpus: parse_list(list, format)?, list: list.to_owned(), ..self })
+    }
+
+    /// Returns the `SLURM_CPU_BIND*` variables for the tasks, or nothing if no binding was requested.
     pub fn variables(&self) -> Vec<(&'static str, String)> {
         if *self == Self::default() {
             return Vec::new();
@@ -80,73 +73,92 @@ impl CpuBind {
     }
 }
 
-/// `0,3*2` or `0xf,0x30`: numbers or masks, each of them perhaps several times.
-fn entries(list: &str, are_masks: bool) -> Option<Vec<Vec<u32>>> {
-    let mut all = Vec::new();
-    for entry in list.split(',') {
-        let (number, times) = entry.split_once('*').map_or(Some((entry, 1)), |(number, times)| {
-            Some((number, times.parse().ok().filter(|times| *times > 0)?))
-        })?;
-        let cpus = if are_masks { of_mask(number)? } else { vec![of_number(number)?] };
-        if times > MANY - all.len() {
-            return None;
-        }
-        all.extend(std::iter::repeat_n(cpus, times));
-    }
-    Some(all)
+/// How the entries of a binding list name their CPUs or GPUs.
+#[derive(Clone, Copy)]
+enum ListFormat {
+    /// Each entry is one number, as in `0,3`.
+    Indexes,
+    /// Each entry is a hexadecimal mask, as in `0xf,0x30`.
+    Masks,
 }
 
-fn of_number(text: &str) -> Option<u32> {
+/// Returns the numbers that each entry names. `ENTRY*N` repeats an entry. The result is never empty.
+fn parse_list(list: &str, format: ListFormat) -> Option<Vec<Vec<u32>>> {
+    let mut entries = Vec::new();
+    for entry in list.split(',') {
+        let (value, repeats) = entry.split_once('*').unwrap_or((entry, "1"));
+        let repeats: usize = repeats.parse().ok()?;
+        if repeats == 0 || repeats > LIST_MAX - entries.len() {
+            return None;
+        }
+        let numbers = match format {
+            ListFormat::Indexes => vec![parse_index(value)?],
+            ListFormat::Masks => parse_mask(value)?,
+        };
+        entries.extend(std::iter::repeat_n(numbers, repeats));
+    }
+    Some(entries)
+}
+
+fn parse_index(text: &str) -> Option<u32> {
     let number = match text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")) {
         Some(hex) => u32::from_str_radix(hex, 16).ok()?,
         None => text.parse().ok()?,
     };
-    ((number as usize) < MANY).then_some(number)
+    ((number as usize) < LIST_MAX).then_some(number)
 }
 
-/// The bits that are set in a hexadecimal number of any length.
-fn of_mask(text: &str) -> Option<Vec<u32>> {
+/// Returns the positions of the bits that are set in a hexadecimal mask, or `None` if there are none.
+fn parse_mask(text: &str) -> Option<Vec<u32>> {
     let digits = text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")).unwrap_or(text);
-    if digits.is_empty() || digits.len() > MANY / 4 {
+    if digits.is_empty() || digits.len() > LIST_MAX / 4 {
         return None;
     }
     let mut cpus = Vec::new();
-    for (place, digit) in (0..).zip(digits.chars().rev()) {
+    for (position, digit) in (0..).zip(digits.chars().rev()) {
         let digit = digit.to_digit(16)?;
-        cpus.extend((0..4).filter(|bit| digit >> bit & 1 == 1).map(|bit| place * 4 + bit));
+        cpus.extend((0..4).filter(|bit| digit >> bit & 1 == 1).map(|bit| position * 4 + bit));
     }
     (!cpus.is_empty()).then_some(cpus)
 }
 
-/// The GPUs, of those that a step has on a node, that its `local`th of `tasks` there sees. `bind` is what `--gpu-bind` or
-/// `--tres-bind` said; `each` is the number of GPUs for a task, if one was asked for.
+/// Returns the GPUs that one task may see, out of the `visible` ones that its step has on the node.
+///
+/// `bind` is the value of `--gpu-bind` or `--tres-bind`. `each` is the number of GPUs requested per task, or 0. `local`
+/// is the task's index on its node. A task sees all GPUs if the binding is unknown or cannot be applied.
 pub fn gpus_of_task(visible: &[u32], bind: Option<&str>, each: u32, local: usize) -> Vec<u32> {
-    let all = || visible.to_vec();
-    let said = bind.map(|bind| bind.strip_prefix("gres/gpu:").unwrap_or(bind)).map(|bind| {
-        let bind = bind.strip_prefix("verbose,").or_else(|| bind.strip_prefix("v,")).unwrap_or(bind);
-        bind.split_once(':').unwrap_or((bind, ""))
-    });
-    let share = |each: usize| {
-        let own: Vec<u32> = visible.iter().copied().skip(local.saturating_mul(each)).take(each).collect();
-        if own.is_empty() { all() } else { own }
-    };
-    match said {
-        Some(("per_task", count)) => share(count.parse().unwrap_or(1)),
-        Some(("single", tasks)) => {
-            let group = local / tasks.parse::<usize>().unwrap_or(1).max(1);
-            visible.get(group % visible.len().max(1)).map_or_else(all, |gpu| vec![*gpu])
+    let bound = match bind.map(split_gpu_bind) {
+        Some(("per_task", count)) => consecutive_gpus(visible, count.parse().unwrap_or(1), local),
+        Some(("single", tasks_per_gpu)) => {
+            let group = local / tasks_per_gpu.parse::<usize>().unwrap_or(1).max(1);
+            visible.get(group % visible.len().max(1)).map(|gpu| vec![*gpu])
         }
-        Some(("map_gpu" | "map", list)) => match entries(list, false) {
-            Some(list) => list[local % list.len()].iter().filter_map(|at| visible.get(*at as usize).copied()).collect(),
-            None => all(),
-        },
-        Some(("mask_gpu" | "mask", list)) => match entries(list, true) {
-            Some(list) => list[local % list.len()].iter().filter_map(|at| visible.get(*at as usize).copied()).collect(),
-            None => all(),
-        },
-        None if each > 0 => share(each as usize),
-        _ => all(),
-    }
+        Some(("map_gpu" | "map", list)) => listed_gpus(visible, list, ListFormat::Indexes, local),
+        Some(("mask_gpu" | "mask", list)) => listed_gpus(visible, list, ListFormat::Masks, local),
+        None if each > 0 => consecutive_gpus(visible, each as usize, local),
+        _ => None,
+    };
+    bound.unwrap_or_else(|| visible.to_vec())
+}
+
+/// Splits `[gres/gpu:][verbose,]TYPE[:ARGUMENT]` into its type and its argument.
+fn split_gpu_bind(bind: &str) -> (&str, &str) {
+    let bind = bind.strip_prefix("gres/gpu:").unwrap_or(bind);
+    let bind = bind.strip_prefix("verbose,").or_else(|| bind.strip_prefix("v,")).unwrap_or(bind);
+    bind.split_once(':').unwrap_or((bind, ""))
+}
+
+/// Returns the share of task `local` if each task takes the next `count` GPUs, or `None` if none are left for it.
+fn consecutive_gpus(visible: &[u32], count: usize, local: usize) -> Option<Vec<u32>> {
+    let share: Vec<u32> = visible.iter().copied().skip(local.saturating_mul(count)).take(count).collect();
+    (!share.is_empty()).then_some(share)
+}
+
+/// Returns the GPUs that a list assigns to task `local`. The list wraps around if there are more tasks than entries.
+fn listed_gpus(visible: &[u32], list: &str, format: ListFormat, local: usize) -> Option<Vec<u32>> {
+    let entries = parse_list(list, format)?;
+    let indexes = &entries[local % entries.len()];
+    Some(indexes.iter().filter_map(|index| visible.get(*index as usize).copied()).collect())
 }
 
 #[cfg(test)]

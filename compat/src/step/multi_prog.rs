@@ -1,97 +1,99 @@
-//! The file of `srun --multi-prog`: which task runs what.
+//! Parses the file of `srun --multi-prog`, which assigns a program to each task.
 //!
-//! Source: srun(1), MULTIPLE PROGRAM CONFIGURATION. A line is a list of tasks (`0`, `1-3`, `5,7`, or `*` for all that are in no
-//! other line), the program and its arguments. In these, `%t` is the task's number and `%o` its place in its list.
+//! The format is that of srun(1), MULTIPLE PROGRAM CONFIGURATION. Each line has a list of tasks, a program and its
+//! arguments. The list is `0`, `1-3` or `5,7`, or `*` for all tasks that no other line names. In the program and its
+//! arguments, `%t` is the task's number and `%o` its offset in the list.
 
-/// A fault in the file, with its line.
+#[doc(hidden)]
+pub use self::MultiProgError as Fault;
+
+/// The most tasks that a list may name. Task numbers must be lower, too.
+const TASKS_MAX: u32 = 1 << 20;
+
+/// An error in the file. The `usize` is the number of the line, counted from 1.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Fault {
-    /// Not a list of tasks.
+pub enum MultiProgError {
     #[error("line {0}: `{1}` is not a list of tasks")]
     Tasks(usize, String),
-    /// No program.
-    #[error("line {0}: there is no program behind the tasks")]
+    #[error("line {0}: there is no program after the tasks")]
     NoProgram(usize),
-    /// A task in two lines.
-    #[error("line {0}: task {1} has a program already")]
+    #[error("line {0}: task {1} already has a program")]
     Twice(usize, u32),
-    /// A task in no line.
     #[error("no program is given for task {0}")]
     Missing(u32),
-    /// A quote without an end.
     #[error("line {0}: a quote is not closed")]
     Quote(usize),
 }
 
-/// The command of each of `count` tasks.
-///
-/// # Errors
-/// [`Fault`].
-pub fn parse(text: &str, count: u32) -> Result<Vec<Vec<String>>, Fault> {
-    let mut commands: Vec<Option<Vec<String>>> = vec![None; count as usize];
-    let mut others: Option<Vec<String>> = None;
-    for (line, at) in joined(text).into_iter().zip(1..) {
-        let words = words(&line, at)?;
+/// Returns the command of each of the step's `count` tasks.
+pub fn parse(text: &str, count: u32) -> Result<Vec<Vec<String>>, MultiProgError> {
+    let mut listed: Vec<Option<Vec<String>>> = vec![None; count as usize];
+    let mut wildcard: Option<Vec<String>> = None;
+    for (line, line_number) in logical_lines(text).into_iter().zip(1..) {
+        let words = split_words(&line, line_number)?;
         let Some((list, command)) = words.split_first() else { continue };
         if command.is_empty() {
-            return Err(Fault::NoProgram(at));
+            return Err(MultiProgError::NoProgram(line_number));
         }
         if list == "*" {
-            others.get_or_insert_with(|| command.to_vec());
+            wildcard.get_or_insert_with(|| command.to_vec());
             continue;
         }
-        for (task, place) in tasks(list).ok_or_else(|| Fault::Tasks(at, list.clone()))?.into_iter().zip(0..) {
-            // Tasks beyond those that there are stand for a greater step: they are passed over.
-            let Some(slot) = commands.get_mut(task as usize) else { continue };
+        let tasks = parse_task_list(list).ok_or_else(|| MultiProgError::Tasks(line_number, list.clone()))?;
+        for (task, offset) in tasks.into_iter().zip(0..) {
+            // The file may have been written for a larger step, so surplus tasks are skipped.
+            let Some(slot) = listed.get_mut(task as usize) else { continue };
             if slot.is_some() {
-                return Err(Fault::Twice(at, task));
+                return Err(MultiProgError::Twice(line_number, task));
             }
-            *slot = Some(filled(command, task, place));
+            *slot = Some(substitute(command, task, offset));
         }
     }
-    let mut place = 0;
-    let with_others = commands.into_iter().zip(0..).map(|(command, task)| {
-        command.map_or_else(
-            || {
-                let command = others.as_ref().ok_or(Fault::Missing(task))?;
-                place += 1;
-                Ok(filled(command, task, place - 1))
-            },
-            Ok,
-        )
-    });
-    with_others.collect()
+
+    let mut commands = Vec::new();
+    let mut wildcard_offset = 0;
+    for (command, task) in listed.into_iter().zip(0..) {
+        if let Some(command) = command {
+            commands.push(command);
+        } else {
+            let command = wildcard.as_ref().ok_or(MultiProgError::Missing(task))?;
+            commands.push(substitute(command, task, wildcard_offset));
+            wildcard_offset += 1;
+        }
+    }
+    Ok(commands)
 }
 
-/// Lines without comments, a backslash at the end joining the next.
-fn joined(text: &str) -> Vec<String> {
+/// Returns the lines of `text`, with comments blanked and each line that ends in a backslash joined to the next.
+fn logical_lines(text: &str) -> Vec<String> {
     let mut lines = Vec::new();
-    let mut open = String::new();
+    let mut continued = String::new();
     for line in text.lines() {
         let line = line.trim();
-        if open.is_empty() && line.starts_with('#') {
+        if continued.is_empty() && line.starts_with('#') {
             lines.push(String::new());
             continue;
         }
         match line.strip_suffix('\\') {
-            Some(more) => open.push_str(&format!("{more} ")),
-            None => lines.push(std::mem::take(&mut open) + line),
+            Some(more) => continued.push_str(&format!("{more} ")),
+            None => lines.push(std::mem::take(&mut continued) + line),
         }
     }
-    if !open.is_empty() {
-        lines.push(open);
+    if !continued.is_empty() {
+        lines.push(continued);
     }
     lines
 }
 
-fn words(line: &str, at: usize) -> Result<Vec<String>, Fault> {
+/// Splits a line at whitespace outside quotes. Outside quotes, a backslash escapes the next character.
+fn split_words(line: &str, line_number: usize) -> Result<Vec<String>, MultiProgError> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     let mut quote = None;
     let mut chars = line.chars();
     while let Some(c) = chars.next() {
         match (c, quote) {
-            (c, Some(q)) if c == q => quote = None,
+            (c, Some(open)) if c == open => quote = None,
             (c, Some(_)) => word.get_or_insert_default().push(c),
             ('"' | '\'', None) => {
                 quote = Some(c);
@@ -103,28 +105,29 @@ fn words(line: &str, at: usize) -> Result<Vec<String>, Fault> {
         }
     }
     if quote.is_some() {
-        return Err(Fault::Quote(at));
+        return Err(MultiProgError::Quote(line_number));
     }
     words.extend(word);
     Ok(words)
 }
 
-fn tasks(list: &str) -> Option<Vec<u32>> {
-    const TASKS_MAX: u32 = 1 << 20;
-    let mut all = Vec::new();
+fn parse_task_list(list: &str) -> Option<Vec<u32>> {
+    let mut tasks = Vec::new();
     for part in list.split(',') {
-        let (from, to) = part.split_once('-').unwrap_or((part, part));
-        let (from, to): (u32, u32) = (from.parse().ok()?, to.parse().ok()?);
-        if from > to || to >= TASKS_MAX || all.len() as u32 + (to - from) >= TASKS_MAX {
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        let first: u32 = first.parse().ok()?;
+        let last: u32 = last.parse().ok()?;
+        if first > last || last >= TASKS_MAX || tasks.len() as u32 + (last - first) >= TASKS_MAX {
             return None;
         }
-        all.extend(from..=to);
+        tasks.extend(first..=last);
     }
-    Some(all)
+    Some(tasks)
 }
 
-fn filled(command: &[String], task: u32, place: u32) -> Vec<String> {
-    command.iter().map(|word| word.replace("%t", &task.to_string()).replace("%o", &place.to_string())).collect()
+/// Replaces `%t` and `%o` in a command.
+fn substitute(command: &[String], task: u32, offset: u32) -> Vec<String> {
+    command.iter().map(|word| word.replace("%t", &task.to_string()).replace("%o", &offset.to_string())).collect()
 }
 
 #[cfg(test)]
@@ -152,9 +155,9 @@ mod tests {
     #[test]
     fn faults_name_their_line() {
         let rows = [
-            ("0 a\n0 b\n", 1, "line 2: task 0 has a program already"),
+            ("0 a\n0 b\n", 1, "line 2: task 0 already has a program"),
             ("0 a\n", 2, "no program is given for task 1"),
-            ("0\n", 1, "line 1: there is no program behind the tasks"),
+            ("0\n", 1, "line 1: there is no program after the tasks"),
             ("1-0 a\n", 1, "line 1: `1-0` is not a list of tasks"),
             ("x a\n", 1, "line 1: `x` is not a list of tasks"),
             ("0 'a\n", 1, "line 1: a quote is not closed"),

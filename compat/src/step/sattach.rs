@@ -1,87 +1,87 @@
-//! `sattach`: options.
+//! The options of `sattach`, which connects to the input and output of a running step.
 
 use gpun_core::job_ref::JobRef;
 
 use crate::option::{
-    Bad, Command, OptionError, Row, Show,
+    Command, Context, OptionError, Row, Show, Source,
     Support::{Done, Harmless},
     Takes::{Nothing, Value},
-    man,
-    rows::{common, define_row},
+    ValueError, man,
+    rows::{common, define_row, ignore},
 };
 use crate::text::jobid;
 
-/// What was asked for.
+/// The options and the operand of `sattach`.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Lines carry their task's number.
+    /// Begin each line of output with its task's number.
     pub label: bool,
-    /// Say only where the tasks are.
+    /// Only print which tasks run on which node.
     pub layout: bool,
-    /// The first task has a terminal, which is shown here.
+    /// Attach to the terminal of the first task.
     pub pty: bool,
-    /// Only this task's standard output is shown; `none`: no task's.
+    /// The number of the only task whose standard output is shown, or `none`. `None` means all tasks.
     pub output: Option<String>,
-    /// The same for standard error.
+    /// Like `output`, for standard error.
     pub error: Option<String>,
-    /// Print something else and do nothing.
+    /// Print this instead of attaching.
     pub show: Option<Show>,
-    /// The job.
     pub job: u32,
-    /// The task of an array or the component that is meant by `job`.
+    /// Set if `job` names an array task or a component, whose own id only the controller knows.
     pub job_part: Option<JobRef>,
-    /// The step.
     pub step: u32,
 }
 
 define_row!(Options, man::SATTACH);
 
-/// How `sattach` reads its command line.
+/// The command-line syntax of `sattach`.
 pub const COMMAND: Command<Options> =
     Command { program: "sattach", rows: ROWS, bad_option_status: 1, options_first: false };
 
-fn task(value: &str) -> Result<Option<String>, Bad> {
+fn parse_task_filter(value: &str) -> Result<Option<String>, ValueError> {
     match value {
         "all" => Ok(None),
         "none" => Ok(Some("none".to_owned())),
-        number => number.parse::<u32>().map(|number| Some(number.to_string())).map_err(|_| Bad::Value),
+        number => number.parse::<u32>().map(|number| Some(number.to_string())).map_err(|_| ValueError::Value),
     }
 }
 
 /// The options, sorted by name.
 #[rustfmt::skip]
 pub static ROWS: &[Row<Options>] = &[
-    row("error-filter", None, Value("task"), &[], Done, |o, g| { o.error = task(g.value)?; Ok(()) }, "show only this task's standard error; or none"),
+    row("error-filter", None, Value("task"), &[], Done, |o, g| { o.error = parse_task_filter(g.value)?; Ok(()) }, "show only this task's standard error; or none"),
     common!(help, Some('h'), show),
-    row("input-filter", None, Value("task"), &[], Harmless("keys go to the terminal of --pty"), |_, _| Ok(()), "the task that reads what is typed"),
+    row("input-filter", None, Value("task"), &[], Harmless("keys go to the terminal of --pty"), ignore, "the task that reads what is typed"),
     row("label", Some('l'), Nothing, &[], Done, |o, _| { o.label = true; Ok(()) }, "begin every line of output with the number of its task"),
     row("layout", None, Nothing, &[], Done, |o, _| { o.layout = true; Ok(()) }, "show which tasks are on which node, and end"),
-    row("output-filter", None, Value("task"), &[], Done, |o, g| { o.output = task(g.value)?; Ok(()) }, "show only this task's standard output; or none"),
+    row("output-filter", None, Value("task"), &[], Done, |o, g| { o.output = parse_task_filter(g.value)?; Ok(()) }, "show only this task's standard output; or none"),
     row("pty", None, Nothing, &[], Done, |o, _| { o.pty = true; Ok(()) }, "take over the keys and the window of a step's terminal"),
-    row("quiet", Some('Q'), Nothing, &[], Harmless("only errors are printed"), |_, _| Ok(()), "say less"),
+    row("quiet", Some('Q'), Nothing, &[], Harmless("only errors are printed"), ignore, "say less"),
     common!(usage, Some('u'), show),
-    row("verbose", Some('v'), Nothing, &[], Harmless("what goes wrong is always told"), |_, _| Ok(()), "say more"),
+    row("verbose", Some('v'), Nothing, &[], Harmless("what goes wrong is always told"), ignore, "say more"),
     common!(version, show),
 ];
 
-/// Reads a command line.
-///
-/// # Errors
-/// What is refused, as `sattach` prints it.
-pub fn parse(args: &[String], context: &crate::option::Context<'_>) -> Result<Options, OptionError> {
-    const USAGE: &str = "Usage: sattach [options] <jobid.stepid>\n";
+/// Parses a command line, whose only operand is `JOB.STEP`.
+pub fn parse(args: &[String], context: &Context<'_>) -> Result<Options, OptionError> {
     let parsed = COMMAND.split(args)?;
-    let mut out = Options::default();
-    COMMAND.apply(&mut out, &parsed.options, crate::option::Source::CommandLine, context)?;
-    if out.show.is_some() {
-        return Ok(out);
+    let mut options = Options::default();
+    COMMAND.apply(&mut options, &parsed.options, Source::CommandLine, context)?;
+    if options.show.is_some() {
+        return Ok(options);
     }
-    let refuse = |what: &str| Err(OptionError { text: format!("sattach: error: {what}\n{USAGE}"), status: 1 });
-    let [step] = parsed.operands.as_slice() else { return refuse("too many parameters") };
-    let numbers = jobid::parse_one(step).and_then(|named| Some((named.step.as_ref()?.parse().ok()?, named)));
-    let Some((step, named)) = numbers else { return refuse("Failed to parse stepid from command line options") };
-    (out.job, out.job_part, out.step) = (named.job, named.part(), step);
-    Ok(out)
+    let [operand] = parsed.operands.as_slice() else { return Err(usage_error("too many parameters")) };
+    if let Some(selector) = jobid::parse_one(operand)
+        && let Some(step) = &selector.step
+        && let Ok(step) = step.parse()
+    {
+        return Ok(Options { job: selector.job, job_part: selector.part(), step, ..options });
+    }
+    Err(usage_error("Failed to parse stepid from command line options"))
+}
+
+fn usage_error(reason: &str) -> OptionError {
+    OptionError { text: format!("sattach: error: {reason}\nUsage: sattach [options] <jobid.stepid>\n"), status: 1 }
 }
 
 #[cfg(test)]
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn lines_are_read_as_slurm_reads_them() {
-        let context = crate::option::Context { now_s: 0, zone: &TimeZone::UTC, is_root: false };
+        let context = Context { now_s: 0, zone: &TimeZone::UTC, is_root: false };
         let read = |line: &str| {
             let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
             parse(&args, &context).map(|o| (o.job, o.step, o.label, o.output)).map_err(|error| error.text)

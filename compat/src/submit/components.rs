@@ -1,20 +1,28 @@
-//! Options that hold for all components of a heterogeneous job.
+//! Options that apply to all components of a heterogeneous job.
 
 use gpun_core::spec::JobSpec;
 
-/// What keeps one component from starting keeps all, wherever it was said. Account and quality of service are those of the first
-/// where a component names none.
-pub fn share(all: Vec<&mut JobSpec>) {
-    let [first, _, ..] = all.as_slice() else { return };
-    let (account, qos) = (first.account.clone(), first.qos.clone());
-    let hold = all.iter().any(|one| one.hold);
-    let begin = all.iter().filter_map(|one| one.begin).max();
-    let dependency = all.iter().find_map(|one| one.dependency.clone());
-    for one in all {
-        (one.hold, one.begin) = (hold, begin);
-        one.dependency.clone_from(&dependency);
-        one.account = one.account.take().or_else(|| account.clone());
-        one.qos = one.qos.take().or_else(|| qos.clone());
+/// Copies the shared options between the components of a job.
+///
+/// The components start together, so a hold, the latest begin time and the first dependency apply to all of them.
+/// A component without an account or a quality of service takes that of the first.
+pub fn share(components: Vec<&mut JobSpec>) {
+    let [first, _, ..] = components.as_slice() else { return };
+    let account = first.account.clone();
+    let qos = first.qos.clone();
+    let hold = components.iter().any(|spec| spec.hold);
+    let begin = components.iter().filter_map(|spec| spec.begin).max();
+    let dependency = components.iter().find_map(|spec| spec.dependency.clone());
+    for spec in components {
+        spec.hold = hold;
+        spec.begin = begin;
+        spec.dependency.clone_from(&dependency);
+        if spec.account.is_none() {
+            spec.account.clone_from(&account);
+        }
+        if spec.qos.is_none() {
+            spec.qos.clone_from(&qos);
+        }
     }
 }
 

@@ -1,18 +1,18 @@
-//! `#SBATCH` lines: what a batch script says about its own submission.
+//! Extracts the `#SBATCH` directives from a batch script.
 //!
-//! All directives together make one argument list, read as a command line would be. They stand before the first line that is
-//! neither blank nor a comment; a `#` outside quotes ends a directive; quotes may be single or double and a backslash
-//! takes the next character as it is, inside quotes too. `#PBS` and `#BSUB` lines are translated for the options that have
-//! an equivalent; they win over `#SBATCH`.
+//! Directives come before the first line that is neither blank nor a comment. Together they form one argument list,
+//! which is then parsed like a command line. Within a directive, a `#` outside quotes begins a comment, quotes may be
+//! single or double, and a backslash escapes the next character, even inside quotes.
+//!
+//! `#PBS` and `#BSUB` lines are translated into options of `sbatch` where there is an equivalent. They override
+//! `#SBATCH` lines.
 
-/// A script was refused before anything was sent. The texts are Slurm's, without the `sbatch: error: ` that stands before
-/// each line of them.
+/// Why a script was refused before it was submitted. The texts are Slurm's, without the `sbatch: error: ` that precedes
+/// each of their lines.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ScriptError {
-    /// No byte in it.
     #[error("Batch script is empty!")]
     Empty,
-    /// Nothing but blanks and line ends.
     #[error("Batch script contains only whitespace!")]
     Blank,
     /// The first line does not begin with `#!`.
@@ -20,10 +20,8 @@ pub enum ScriptError {
         "This does not look like a batch script.  The first\nline must start with #! followed by the path to an interpreter.\nFor instance: #!/bin/sh"
     )]
     NoInterpreter,
-    /// CR LF at a line's end.
     #[error("Batch script contains DOS line breaks (\\r\\n)\ninstead of expected UNIX line breaks (\\n).")]
     DosLineBreaks,
-    /// A NUL byte.
     #[error("The Slurm controller does not allow scripts that\ncontain a NULL character '\\0'.")]
     Nul,
     /// A quote is opened and never closed. Printed as `sbatch: fatal:`.
@@ -31,66 +29,62 @@ pub enum ScriptError {
     Unmatched {
         /// The script's name, as given.
         file: String,
-        /// The line, from 1.
+        /// The line's number, counted from 1.
         line: usize,
-        /// The quote.
         quote: char,
-        /// The line from where the word begins.
+        /// The rest of the line, from the word with the quote.
         rest: String,
     },
-    /// A colon on its own, which only separates components on a command line. Printed as `sbatch: fatal:`.
+    /// A lone colon, which may separate components only on a command line. Printed as `sbatch: fatal:`.
     #[error("{file}: line {line}: Unexpected `:` in [{rest}]")]
     Colon {
         /// The script's name, as given.
         file: String,
-        /// The line, from 1.
+        /// The line's number, counted from 1.
         line: usize,
-        /// The line from where the colon stands.
+        /// The rest of the line, from the colon.
         rest: String,
     },
     /// A line of another batch system that has no translation.
     #[error("line {line}: {text} has no equivalent here: write a #SBATCH line, or use --ignore-pbs")]
     Foreign {
-        /// The line, from 1.
+        /// The line's number, counted from 1.
         line: usize,
-        /// What was not understood.
+        /// The option or resource that has no translation.
         text: String,
     },
 }
 
 impl ScriptError {
-    /// The whole text for standard error, each line with its prefix.
+    /// Returns the text for standard error, with a prefix on each line.
     pub fn report(&self, program: &str) -> String {
         let level = match self {
             Self::Unmatched { .. } | Self::Colon { .. } => "fatal",
             _ => "error",
         };
-        self.to_string().lines().map(|l| format!("{program}: {level}: {l}\n")).collect()
+        self.to_string().lines().map(|line| format!("{program}: {level}: {line}\n")).collect()
     }
 
-    /// The exit status.
+    /// Returns the exit status of `sbatch` for this error.
     pub fn status(&self) -> i32 {
         1
     }
 }
 
-/// What a script says of itself.
+/// The arguments that a script's directives contain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Directives {
     /// The arguments of all `#SBATCH` lines, in order, up to the first `#SBATCH hetjob`.
     pub args: Vec<String>,
-    /// The same for each further component.
+    /// The arguments of each further component of a heterogeneous job.
     pub further: Vec<Vec<String>>,
-    /// A component was begun by its old name.
+    /// Whether a component was begun with the deprecated `#SBATCH packjob`.
     pub old_separator: bool,
-    /// Arguments in `sbatch`'s words made of `#PBS` and `#BSUB` lines; they are read after `args`.
+    /// The `#PBS` and `#BSUB` lines, translated into arguments of `sbatch`. They are applied after `args`.
     pub foreign: Vec<String>,
 }
 
-/// Whether these bytes can be a batch script at all.
-///
-/// # Errors
-/// [`ScriptError`] for an empty or blank script, one without an interpreter line, with DOS line breaks or NUL bytes.
+/// Checks that a script is not blank, begins with `#!`, and contains neither DOS line breaks nor NUL bytes.
 pub fn check(script: &[u8]) -> Result<(), ScriptError> {
     if script.is_empty() {
         return Err(ScriptError::Empty);
@@ -101,7 +95,7 @@ pub fn check(script: &[u8]) -> Result<(), ScriptError> {
     if !script.starts_with(b"#!") {
         return Err(ScriptError::NoInterpreter);
     }
-    if script.windows(2).any(|w| w == b"\r\n") {
+    if script.windows(2).any(|pair| pair == b"\r\n") {
         return Err(ScriptError::DosLineBreaks);
     }
     if script.contains(&0) {
@@ -110,195 +104,236 @@ pub fn check(script: &[u8]) -> Result<(), ScriptError> {
     Ok(())
 }
 
-/// Checks a script and takes its directives out. `file` is the script's name for messages; bytes that are no UTF-8 are
-/// replaced in directives. With `ignore_pbs`, lines of other batch systems stay comments.
+/// Checks a script and returns its directives.
 ///
-/// # Errors
-/// [`ScriptError`].
+/// `file` is the script's name, for messages. Invalid UTF-8 in directives is replaced. With `ignore_pbs`, `#PBS` and
+/// `#BSUB` lines are treated as comments.
 pub fn extract(script: &[u8], file: &str, ignore_pbs: bool) -> Result<Directives, ScriptError> {
     check(script)?;
-    let mut found = Directives::default();
-    for (i, line) in script.split(|b| *b == b'\n').enumerate().skip(1) {
-        let text = line.trim_ascii_start();
-        if text.is_empty() {
+    let mut directives = Directives::default();
+    for (index, line) in script.split(|byte| *byte == b'\n').enumerate().skip(1) {
+        let trimmed = line.trim_ascii_start();
+        if trimmed.is_empty() {
             continue;
         }
-        if !text.starts_with(b"#") {
+        if !trimmed.starts_with(b"#") {
             break;
         }
-        let place = Place { file, line: i + 1 };
-        // What Slurm does not have stands in lines of our own, which it passes over.
+        let location = ScriptLocation { file, line: index + 1 };
+        // `#GPUN` lines hold options that Slurm lacks. Slurm takes them for comments, so the script runs there too.
         if let Some(rest) = line.strip_prefix(b"#SBATCH").or_else(|| line.strip_prefix(b"#GPUN")) {
-            let words = words(&String::from_utf8_lossy(rest), &place)?;
-            if let Some(separator @ ("hetjob" | "packjob")) = words.first().map(String::as_str) {
-                found.old_separator |= separator == "packjob";
-                found.further.push(Vec::new());
-                continue;
-            }
-            found.further.last_mut().unwrap_or(&mut found.args).extend(words);
-        } else if let Some(rest) = line.strip_prefix(b"#PBS").filter(|_| !ignore_pbs) {
-            let words = words(&String::from_utf8_lossy(rest), &place)?;
-            translate(&words, PBS, &place, &mut found.foreign)?;
-        } else if let Some(rest) = line.strip_prefix(b"#BSUB").filter(|_| !ignore_pbs) {
-            let words = words(&String::from_utf8_lossy(rest), &place)?;
-            translate(&words, BSUB, &place, &mut found.foreign)?;
+            directives.push(split_words(&String::from_utf8_lossy(rest), &location)?);
+        } else if !ignore_pbs && let Some((rest, table)) = strip_foreign_prefix(line) {
+            let words = split_words(&String::from_utf8_lossy(rest), &location)?;
+            translate(&words, table, &location, &mut directives.foreign)?;
         }
     }
-    Ok(found)
+    Ok(directives)
 }
 
-struct Place<'a> {
+impl Directives {
+    /// Adds the words of one directive to the current component, or begins a new component.
+    fn push(&mut self, words: Vec<String>) {
+        if let Some(separator @ ("hetjob" | "packjob")) = words.first().map(String::as_str) {
+            self.old_separator |= separator == "packjob";
+            self.further.push(Vec::new());
+        } else {
+            self.further.last_mut().unwrap_or(&mut self.args).extend(words);
+        }
+    }
+}
+
+/// Returns the rest of a `#PBS` or `#BSUB` line, and the table that translates it.
+fn strip_foreign_prefix(line: &[u8]) -> Option<(&[u8], TranslationTable)> {
+    match line.strip_prefix(b"#PBS") {
+        Some(rest) => Some((rest, PBS)),
+        None => Some((line.strip_prefix(b"#BSUB")?, BSUB)),
+    }
+}
+
+/// The line of a script that an error refers to.
+struct ScriptLocation<'a> {
     file: &'a str,
     line: usize,
 }
 
-/// Cuts one directive into words.
-fn words(text: &str, place: &Place<'_>) -> Result<Vec<String>, ScriptError> {
-    let mut out = Vec::new();
+/// Splits one directive into words.
+fn split_words(text: &str, location: &ScriptLocation<'_>) -> Result<Vec<String>, ScriptError> {
+    let ScriptLocation { file, line } = *location;
+    let mut words = Vec::new();
+    // Slurm's messages quote the rest of the line including the whitespace before the word.
     let mut rest = text;
     loop {
-        let blanks = rest.len() - rest.trim_start_matches([' ', '\t', '\r', '\u{b}', '\u{c}']).len();
-        let body = rest.get(blanks..).unwrap_or("");
-        if body.is_empty() || body.starts_with('#') {
-            return Ok(out);
+        let trimmed = rest.trim_start_matches([' ', '\t', '\r', '\u{b}', '\u{c}']);
+        if trimmed.is_empty() || trimmed.starts_with('#') {
+            return Ok(words);
         }
-        let (word, used, quoted) = word(body, rest, place)?;
-        if word == ":" && !quoted {
-            return Err(ScriptError::Colon { file: place.file.to_owned(), line: place.line, rest: rest.to_owned() });
+        let word = read_word(trimmed).map_err(|quote| ScriptError::Unmatched {
+            file: file.to_owned(),
+            line,
+            quote,
+            rest: rest.to_owned(),
+        })?;
+        if word.text == ":" && !word.is_quoted {
+            return Err(ScriptError::Colon { file: file.to_owned(), line, rest: rest.to_owned() });
         }
-        // An empty word, such as `""`, is as if it were not there.
-        if !word.is_empty() {
-            out.push(word);
+        // An empty word, such as `""`, is dropped.
+        if !word.text.is_empty() {
+            words.push(word.text);
         }
-        rest = body.get(used..).unwrap_or("");
+        rest = trimmed.get(word.source_len..).unwrap_or("");
     }
 }
 
-/// One word, how many bytes of `body` it took, and whether quotes or backslashes were in it.
-fn word(body: &str, rest: &str, place: &Place<'_>) -> Result<(String, usize, bool), ScriptError> {
-    let mut word = String::new();
-    let (mut quote, mut quoted) = (None, false);
-    let mut chars = body.char_indices();
-    while let Some((at, c)) = chars.next() {
-        match (c, quote) {
+struct DirectiveWord {
+    /// The word without its quotes and backslashes.
+    text: String,
+    /// How many bytes of the directive it occupies.
+    source_len: usize,
+    /// Whether it contained a quote or a backslash.
+    is_quoted: bool,
+}
+
+/// Reads the word at the start of `source`. The error is a quote that is never closed.
+fn read_word(source: &str) -> Result<DirectiveWord, char> {
+    let mut word = DirectiveWord { text: String::new(), source_len: source.len(), is_quoted: false };
+    let mut open_quote = None;
+    let mut chars = source.char_indices();
+    while let Some((offset, c)) = chars.next() {
+        match (c, open_quote) {
             ('\\', _) => {
-                quoted = true;
-                word.extend(chars.next().map(|(_, next)| next));
+                word.is_quoted = true;
+                if let Some((_, escaped)) = chars.next() {
+                    word.text.push(escaped);
+                }
             }
             ('"' | '\'', None) => {
-                quoted = true;
-                quote = Some(c);
+                word.is_quoted = true;
+                open_quote = Some(c);
             }
-            (c, Some(q)) if c == q => quote = None,
-            ('#', None) => return Ok((word, at, quoted)),
-            (c, None) if c.is_ascii_whitespace() => return Ok((word, at, quoted)),
-            (c, _) => word.push(c),
+            (c, Some(quote)) if c == quote => open_quote = None,
+            (c, None) if c == '#' || c.is_ascii_whitespace() => {
+                word.source_len = offset;
+                break;
+            }
+            (c, _) => word.text.push(c),
         }
     }
-    match quote {
-        None => Ok((word, body.len(), quoted)),
-        Some(quote) => {
-            Err(ScriptError::Unmatched { file: place.file.to_owned(), line: place.line, quote, rest: rest.to_owned() })
-        }
+    match open_quote {
+        None => Ok(word),
+        Some(quote) => Err(quote),
     }
 }
 
-/// How an option of another batch system is said here.
+/// How an option of another batch system becomes an option of `sbatch`.
 #[derive(Clone, Copy)]
-enum Meaning {
-    /// The same value under this option.
-    As(&'static str),
-    /// A flag without a value here and there.
+enum Translation {
+    /// The value is passed unchanged to this option.
+    Renamed(&'static str),
+    /// The option takes no value, and becomes this flag.
     Flag(&'static str),
-    /// Has a value there and no meaning here.
-    Nothing,
-    /// A flag there, without meaning here.
-    NothingFlag,
-    /// `#PBS -l name=value,...`.
+    /// The option and its value are dropped.
+    IgnoredValue,
+    /// The option takes no value, and is dropped.
+    IgnoredFlag,
+    /// The value is the resource list of `#PBS -l name=value,...`.
     Resources,
-    /// Hours and minutes.
+    /// The value is a time limit of the form `[hours:]minutes`.
     HoursMinutes,
 }
 
-type Table = &'static [(&'static str, Meaning)];
+impl Translation {
+    fn takes_value(self) -> bool {
+        !matches!(self, Self::Flag(_) | Self::IgnoredFlag)
+    }
+}
 
-const PBS: Table = &[
-    ("-N", Meaning::As("--job-name")),
-    ("-A", Meaning::As("--account")),
-    ("-q", Meaning::As("--partition")),
-    ("-o", Meaning::As("--output")),
-    ("-e", Meaning::As("--error")),
-    ("-p", Meaning::As("--priority")),
-    ("-a", Meaning::As("--begin")),
-    ("-J", Meaning::As("--array")),
-    ("-t", Meaning::As("--array")),
-    ("-l", Meaning::Resources),
-    ("-h", Meaning::Flag("--hold")),
-    ("-j", Meaning::Nothing),
-    ("-S", Meaning::Nothing),
-    ("-V", Meaning::NothingFlag),
+type TranslationTable = &'static [(&'static str, Translation)];
+
+const PBS: TranslationTable = &[
+    ("-N", Translation::Renamed("--job-name")),
+    ("-A", Translation::Renamed("--account")),
+    ("-q", Translation::Renamed("--partition")),
+    ("-o", Translation::Renamed("--output")),
+    ("-e", Translation::Renamed("--error")),
+    ("-p", Translation::Renamed("--priority")),
+    ("-a", Translation::Renamed("--begin")),
+    ("-J", Translation::Renamed("--array")),
+    ("-t", Translation::Renamed("--array")),
+    ("-l", Translation::Resources),
+    ("-h", Translation::Flag("--hold")),
+    ("-j", Translation::IgnoredValue),
+    ("-S", Translation::IgnoredValue),
+    ("-V", Translation::IgnoredFlag),
 ];
 
-const BSUB: Table = &[
-    ("-J", Meaning::As("--job-name")),
-    ("-q", Meaning::As("--partition")),
-    ("-P", Meaning::As("--account")),
-    ("-o", Meaning::As("--output")),
-    ("-e", Meaning::As("--error")),
-    ("-i", Meaning::As("--input")),
-    ("-n", Meaning::As("--ntasks")),
-    ("-W", Meaning::HoursMinutes),
-    ("-x", Meaning::Flag("--exclusive")),
-    ("-H", Meaning::Flag("--hold")),
+const BSUB: TranslationTable = &[
+    ("-J", Translation::Renamed("--job-name")),
+    ("-q", Translation::Renamed("--partition")),
+    ("-P", Translation::Renamed("--account")),
+    ("-o", Translation::Renamed("--output")),
+    ("-e", Translation::Renamed("--error")),
+    ("-i", Translation::Renamed("--input")),
+    ("-n", Translation::Renamed("--ntasks")),
+    ("-W", Translation::HoursMinutes),
+    ("-x", Translation::Flag("--exclusive")),
+    ("-H", Translation::Flag("--hold")),
 ];
 
-fn translate(words: &[String], table: Table, place: &Place<'_>, out: &mut Vec<String>) -> Result<(), ScriptError> {
-    let foreign = |text: &str| ScriptError::Foreign { line: place.line, text: text.to_owned() };
+/// Appends the arguments of `sbatch` that are equivalent to `words`.
+fn translate(
+    words: &[String],
+    table: TranslationTable,
+    location: &ScriptLocation<'_>,
+    args: &mut Vec<String>,
+) -> Result<(), ScriptError> {
     let mut words = words.iter();
     while let Some(word) = words.next() {
-        let (_, meaning) = table
+        let (flag, translation) = table
             .iter()
-            .find(|(flag, m)| {
-                word == flag || (word.starts_with(flag) && !matches!(m, Meaning::Flag(_) | Meaning::NothingFlag))
-            })
-            .ok_or_else(|| foreign(word))?;
-        let mut value = || match word.get(2..) {
-            Some(glued) if !glued.is_empty() => Ok(glued.to_owned()),
-            _ => words.next().cloned().ok_or_else(|| foreign(word)),
-        };
-        match meaning {
-            Meaning::As(long) => out.push(format!("{long}={}", value()?)),
-            Meaning::Flag(long) => out.push((*long).to_owned()),
-            Meaning::Nothing => drop(value()?),
-            Meaning::NothingFlag => {}
-            Meaning::HoursMinutes => {
-                let text = value()?;
-                // Two fields are hours and minutes there; with seconds behind them they are so here too.
-                let seconds = if text.contains(':') { ":00" } else { "" };
-                out.push(format!("--time={text}{seconds}"));
+            .find(|(flag, translation)| word == flag || (translation.takes_value() && word.starts_with(flag)))
+            .ok_or_else(|| untranslatable(word, location))?;
+        let mut value = word.strip_prefix(flag).unwrap_or_default();
+        if value.is_empty() && translation.takes_value() {
+            value = words.next().ok_or_else(|| untranslatable(word, location))?;
+        }
+        match translation {
+            Translation::Renamed(long) => args.push(format!("{long}={value}")),
+            Translation::Flag(long) => args.push((*long).to_owned()),
+            Translation::IgnoredValue | Translation::IgnoredFlag => {}
+            Translation::HoursMinutes => {
+                // `--time` would read two fields as minutes and seconds, so a third is added.
+                let seconds = if value.contains(':') { ":00" } else { "" };
+                args.push(format!("--time={value}{seconds}"));
             }
-            Meaning::Resources => pbs_resources(&value()?, out).map_err(|part| foreign(&part))?,
+            Translation::Resources => {
+                translate_pbs_resources(value, args).map_err(|part| untranslatable(&part, location))?;
+            }
         }
     }
     Ok(())
 }
 
-/// `nodes=2:ppn=4,walltime=1:00:00,mem=1gb`.
-fn pbs_resources(text: &str, out: &mut Vec<String>) -> Result<(), String> {
-    for part in text.split(',').filter(|p| !p.is_empty()) {
+fn untranslatable(text: &str, location: &ScriptLocation<'_>) -> ScriptError {
+    ScriptError::Foreign { line: location.line, text: text.to_owned() }
+}
+
+/// Translates a list such as `nodes=2:ppn=4,walltime=1:00:00,mem=1gb`. The error is the part that has no equivalent.
+fn translate_pbs_resources(text: &str, args: &mut Vec<String>) -> Result<(), String> {
+    for part in text.split(',').filter(|part| !part.is_empty()) {
         let (name, value) = part.split_once('=').ok_or_else(|| part.to_owned())?;
         match name {
-            "walltime" | "cput" => out.push(format!("--time={value}")),
-            "mem" => out.push(format!("--mem={value}")),
-            "ncpus" => out.push(format!("--cpus-per-task={value}")),
-            "file" => out.push(format!("--tmp={value}")),
+            "walltime" | "cput" => args.push(format!("--time={value}")),
+            "mem" => args.push(format!("--mem={value}")),
+            "ncpus" => args.push(format!("--cpus-per-task={value}")),
+            "file" => args.push(format!("--tmp={value}")),
             "nodes" | "select" => {
                 let mut pieces = value.split(':');
-                out.push(format!("--nodes={}", pieces.next().unwrap_or("")));
+                args.push(format!("--nodes={}", pieces.next().unwrap_or("")));
                 for piece in pieces {
                     match piece.split_once('=') {
-                        Some(("ppn" | "mpiprocs", n)) => out.push(format!("--ntasks-per-node={n}")),
-                        Some(("mem", m)) => out.push(format!("--mem={m}")),
+                        Some(("ppn" | "mpiprocs", tasks)) => args.push(format!("--ntasks-per-node={tasks}")),
+                        Some(("mem", size)) => args.push(format!("--mem={size}")),
                         _ => return Err(piece.to_owned()),
                     }
                 }

@@ -1,9 +1,9 @@
-//! The environment of a batch script: what the user sent, and Slurm's variables for the allocation. Pure.
+//! Builds the environment of a batch script from the submitter's variables and Slurm's variables for the allocation.
 //!
-//! Source: `sbatch`(1), "OUTPUT ENVIRONMENT VARIABLES"; forms as Slurm 24.11 writes them.
+//! The variables are those of `sbatch`(1), "OUTPUT ENVIRONMENT VARIABLES", formatted as Slurm 24.11 does.
 
 use gpun_core::{
-    MemoryMib,
+    MemoryMib, TimeMs,
     gpu::{Gpu, SHARD},
     job::{Job, NodeAlloc},
     layout::GPU,
@@ -11,35 +11,37 @@ use gpun_core::{
     partition::Partition,
     run::Run,
     settings::Settings,
-    spec::MemoryRequest,
+    spec::{JobSpec, MemoryRequest},
 };
 
 use crate::text::{count::condensed, hostlist::compress, masks};
 
-/// A place of the run: the node and what the job has there.
-pub type Place<'a> = (&'a Node, &'a NodeAlloc);
+#[doc(hidden)]
+pub use self::{AllocatedNode as Place, AllocationFacts as Facts};
 
-/// What the environment is made from.
-pub struct Facts<'a> {
-    /// The job.
+/// A node of a run, and the job's share of it.
+pub type AllocatedNode<'a> = (&'a Node, &'a NodeAlloc);
+
+/// The records from which a job's variables are computed.
+pub struct AllocationFacts<'a> {
     pub job: &'a Job,
-    /// Its current run.
+    /// The job's current run.
     pub run: &'a Run,
     /// Nodes with their allocations; the batch script runs on the first.
-    pub places: &'a [Place<'a>],
+    pub places: &'a [AllocatedNode<'a>],
     /// The run's partition.
     pub partition: Option<&'a Partition>,
-    /// Settings of the cluster.
     pub settings: &'a Settings,
-    /// All components of a heterogeneous job, the leader first; none for any other job.
-    pub components: &'a [Facts<'a>],
+    /// All components of a heterogeneous job, the leader first. Empty for any other job.
+    pub components: &'a [AllocationFacts<'a>],
     /// The cluster's folder on the node, so that commands inside the job find the controller.
     pub cluster_dir: &'a str,
 }
 
-/// Variables that describe an allocation: those of the submitter's own allocation are dropped before ours are added.
-const ALLOCATION: &[&str] = &[
-    // `SLURM_CONF` stands for it.
+/// Prefixes of the variables that describe an allocation. They are removed from the submitter's environment, since a
+/// job that is submitted from inside another job must not inherit them.
+const ALLOCATION_PREFIXES: &[&str] = &[
+    // Inside a job, `SLURM_CONF` takes the place of this variable.
     "GPUN_DIR",
     "SLURM_ARRAY_",
     "SLURM_CLUSTER_NAME",
@@ -70,48 +72,56 @@ const ALLOCATION: &[&str] = &[
     "SLURM_CPUS_PER_TASK",
 ];
 
-/// Ours stand in only where the submitter's environment has none. With `--chdir` the job does not start where it was submitted
-/// from: sbatch says where that was.
-const SUBMITTERS: &[&str] = &["HOME", "LOGNAME", "USER", "TMPDIR", "SLURM_SUBMIT_DIR"];
+/// Variables that are set only if the submitter's environment lacks them. `SLURM_SUBMIT_DIR` is among them because with
+/// `--chdir` only `sbatch` knows where the job was submitted from.
+const SUBMITTER_OVERRIDES: &[&str] = &["HOME", "LOGNAME", "USER", "TMPDIR", "SLURM_SUBMIT_DIR"];
 
-fn sent(user: &[u8], name: &str) -> bool {
-    user.split(|byte| *byte == 0)
-        .any(|entry| entry.strip_prefix(name.as_bytes()).is_some_and(|rest| rest.starts_with(b"=")))
-}
-
-/// The whole environment as `NAME=value`, the user's own first.
-pub fn environment(facts: &Facts<'_>, user: &[u8]) -> Vec<Vec<u8>> {
-    let mut ours: Vec<(String, String)> =
+/// Returns the script's environment as `NAME=value` entries, the submitter's first. `user` holds the submitter's
+/// entries, separated by NUL bytes.
+pub fn environment(facts: &AllocationFacts<'_>, user: &[u8]) -> Vec<Vec<u8>> {
+    let mut generated: Vec<(String, String)> =
         slurm_variables(facts).into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-    ours.extend(component_variables(facts.components));
-    ours.retain(|(name, _)| !SUBMITTERS.contains(&name.as_str()) || !sent(user, name));
-    let name = |entry: &[u8]| entry.iter().position(|byte| *byte == b'=').map(|at| entry[..at].to_vec());
-    let replaced = |entry: &[u8]| match name(entry) {
-        Some(name) => {
-            ours.iter().any(|(ours, _)| ours.as_bytes() == name)
-                || ALLOCATION.iter().any(|prefix| name.starts_with(prefix.as_bytes()))
+    generated.extend(component_variables(facts.components));
+    generated.retain(|(name, _)| !(SUBMITTER_OVERRIDES.contains(&name.as_str()) && contains_variable(user, name)));
+
+    let mut entries = Vec::new();
+    for entry in user.split(|byte| *byte == 0) {
+        let Some(name) = variable_name(entry) else { continue };
+        let is_replaced = generated.iter().any(|(generated_name, _)| generated_name.as_bytes() == name)
+            || ALLOCATION_PREFIXES.iter().any(|prefix| name.starts_with(prefix.as_bytes()));
+        if !is_replaced {
+            entries.push(add_commands_to_path(entry.to_vec(), facts.cluster_dir));
         }
-        None => true,
-    };
-    let user = user.split(|byte| *byte == 0).filter(|entry| !entry.is_empty() && !replaced(entry)).map(<[u8]>::to_vec);
-    let user = user.map(|entry| with_commands(entry, facts.cluster_dir));
-    user.chain(ours.iter().map(|(name, value)| format!("{name}={value}").into_bytes())).collect()
+    }
+    entries.extend(generated.iter().map(|(name, value)| format!("{name}={value}").into_bytes()));
+    entries
 }
 
-/// `PATH` with the cluster's own commands at its end, unless they are in it: scripts call `srun`, `scontrol` and others.
-fn with_commands(mut entry: Vec<u8>, cluster_dir: &str) -> Vec<u8> {
+/// Returns the name in a `NAME=value` entry, or `None` if the entry has no `=`.
+fn variable_name(entry: &[u8]) -> Option<&[u8]> {
+    let end = entry.iter().position(|byte| *byte == b'=')?;
+    Some(&entry[..end])
+}
+
+fn contains_variable(entries: &[u8], name: &str) -> bool {
+    entries.split(|byte| *byte == 0).any(|entry| variable_name(entry) == Some(name.as_bytes()))
+}
+
+/// Appends the folder of the cluster's commands if `entry` is `PATH` and lacks it, so that scripts can call `srun`,
+/// `scontrol` and the others.
+fn add_commands_to_path(mut entry: Vec<u8>, cluster_dir: &str) -> Vec<u8> {
     let commands = format!("{cluster_dir}/bin");
     if let Some(folders) = entry.strip_prefix(b"PATH=")
         && !folders.split(|byte| *byte == b':').any(|folder| folder == commands.as_bytes())
     {
-        let gap = if folders.is_empty() { "" } else { ":" };
-        entry.extend_from_slice(format!("{gap}{commands}").as_bytes());
+        let separator = if folders.is_empty() { "" } else { ":" };
+        entry.extend_from_slice(format!("{separator}{commands}").as_bytes());
     }
     entry
 }
 
-/// What a heterogeneous job is told of each component.
-const OF_COMPONENT: &[&str] = &[
+/// The variables that a heterogeneous job receives for each of its components.
+const COMPONENT_VARIABLES: &[&str] = &[
     "SLURM_CPUS_PER_TASK",
     "SLURM_JOB_ACCOUNT",
     "SLURM_JOB_CPUS_PER_NODE",
@@ -129,47 +139,64 @@ const OF_COMPONENT: &[&str] = &[
     "SLURM_TASKS_PER_NODE",
 ];
 
-/// `SLURM_HET_SIZE`, and `NAME_HET_GROUP_n` for each component, also by their old names.
-fn component_variables(components: &[Facts<'_>]) -> Vec<(String, String)> {
+/// Returns `SLURM_HET_SIZE` and each component's `NAME_HET_GROUP_n`, and the same under Slurm's older `PACK` names.
+fn component_variables(components: &[AllocationFacts<'_>]) -> Vec<(String, String)> {
     if components.is_empty() {
         return Vec::new();
     }
     let size = components.len().to_string();
-    let mut out = vec![("SLURM_HET_SIZE".to_owned(), size.clone()), ("SLURM_PACK_SIZE".to_owned(), size)];
-    for (at, component) in components.iter().enumerate() {
-        let of_it = slurm_variables(component).into_iter().filter(|(name, _)| OF_COMPONENT.contains(name));
-        for (name, value) in of_it {
-            out.push((format!("{name}_HET_GROUP_{at}"), value.clone()));
-            out.push((format!("{name}_PACK_GROUP_{at}"), value));
+    let mut variables = vec![("SLURM_HET_SIZE".to_owned(), size.clone()), ("SLURM_PACK_SIZE".to_owned(), size)];
+    for (index, component) in components.iter().enumerate() {
+        for (name, value) in slurm_variables(component) {
+            if COMPONENT_VARIABLES.contains(&name) {
+                variables.push((format!("{name}_HET_GROUP_{index}"), value.clone()));
+                variables.push((format!("{name}_PACK_GROUP_{index}"), value));
+            }
         }
     }
-    out
+    variables
 }
 
-fn slurm_variables(facts: &Facts<'_>) -> Vec<(&'static str, String)> {
-    let Facts { job, run, places, settings, .. } = facts;
+/// Returns all variables that describe one allocation.
+fn slurm_variables(facts: &AllocationFacts<'_>) -> Vec<(&'static str, String)> {
+    let mut variables = basic_variables(facts);
+    variables.extend(optional_variables(facts));
+    variables.extend(memory_variable(facts));
+    variables.extend(array_variables(facts.job));
+    variables.extend(gpu_variables(facts.places));
+    variables
+}
+
+/// Returns the node's entry in `SLURM_TASKS_PER_NODE`.
+fn tasks_on_node(spec: &JobSpec, alloc: &NodeAlloc) -> u32 {
+    // A job that has whole nodes and no task count may run as many tasks as fit.
+    let fills_node = spec.exclusive && spec.ntasks.is_none() && spec.ntasks_per_node.is_none();
+    let tasks = if fills_node { alloc.cpus.len() as u32 / spec.cpus_per_task() } else { alloc.tasks };
+    tasks.max(1)
+}
+
+fn start_time(run: &Run) -> TimeMs {
+    run.launched.unwrap_or(run.placed)
+}
+
+/// Returns the variables that every job has.
+fn basic_variables(facts: &AllocationFacts<'_>) -> Vec<(&'static str, String)> {
+    let AllocationFacts { job, run, places, settings, .. } = facts;
     let spec = &job.spec;
     let names: Vec<&str> = places.iter().map(|(node, _)| node.name.as_str()).collect();
-    let first = names.first().copied().unwrap_or_default();
-    let list = compress(names.iter().copied());
+    let first_node = names.first().copied().unwrap_or_default();
+    let node_list = compress(names.iter().copied());
     let cpus: Vec<u32> = places.iter().map(|(_, alloc)| alloc.cpus.len() as u32).collect();
-    // Who has whole nodes and says nothing of tasks may run as many as there is room for.
-    let fills = spec.exclusive && spec.ntasks.is_none() && spec.ntasks_per_node.is_none();
-    let tasks = places.iter().map(|(_, alloc)| match alloc.cpus.len() as u32 / spec.cpus_per_task() {
-        room if fills => room.max(1),
-        _ => alloc.tasks.max(1),
-    });
-    let tasks: Vec<u32> = tasks.collect();
-    let start = run.launched.unwrap_or(run.placed);
+    let tasks: Vec<u32> = places.iter().map(|(_, alloc)| tasks_on_node(spec, alloc)).collect();
     let id = job.id.to_string();
-    let mut out: Vec<(&'static str, String)> = vec![
+    vec![
         ("ENVIRONMENT", "BATCH".into()),
         ("HOME", job.owner.home.clone()),
-        ("HOSTNAME", first.into()),
+        ("HOSTNAME", first_node.into()),
         ("LOGNAME", job.owner.user.clone()),
         ("USER", job.owner.user.clone()),
         ("TMPDIR", "/tmp".into()),
-        ("SLURMD_NODENAME", first.into()),
+        ("SLURMD_NODENAME", first_node.into()),
         ("SLURM_CLUSTER_NAME", settings.cluster_name.clone()),
         ("SLURM_CONF", format!("{}/slurm.conf", facts.cluster_dir)),
         ("SLURM_CPUS_ON_NODE", cpus.first().copied().unwrap_or(0).to_string()),
@@ -179,51 +206,68 @@ fn slurm_variables(facts: &Facts<'_>) -> Vec<(&'static str, String)> {
         ("SLURM_JOB_GID", job.owner.gid.to_string()),
         ("SLURM_JOB_ID", id),
         ("SLURM_JOB_NAME", spec.name.clone()),
-        ("SLURM_JOB_NODELIST", list.clone()),
+        ("SLURM_JOB_NODELIST", node_list.clone()),
         ("SLURM_JOB_NUM_NODES", places.len().to_string()),
         ("SLURM_JOB_PARTITION", run.partition.clone()),
-        ("SLURM_JOB_START_TIME", start.as_s().to_string()),
+        ("SLURM_JOB_START_TIME", start_time(run).as_s().to_string()),
         ("SLURM_JOB_UID", job.owner.uid.to_string()),
         ("SLURM_JOB_USER", job.owner.user.clone()),
         ("SLURM_LOCALID", "0".into()),
         ("SLURM_NNODES", places.len().to_string()),
         ("SLURM_NODEID", "0".into()),
-        ("SLURM_NODELIST", list),
+        ("SLURM_NODELIST", node_list),
         ("SLURM_OOM_KILL_STEP", "0".into()),
         ("SLURM_PRIO_PROCESS", "0".into()),
         ("SLURM_PROCID", "0".into()),
         ("SLURM_SUBMIT_DIR", spec.work_dir.clone()),
         ("SLURM_TASKS_PER_NODE", condensed(&tasks)),
-        ("SLURM_TOPOLOGY_ADDR", first.into()),
+        ("SLURM_TOPOLOGY_ADDR", first_node.into()),
         ("SLURM_TOPOLOGY_ADDR_PATTERN", "node".into()),
+    ]
+}
+
+/// Returns the variables whose values the job may lack.
+fn optional_variables(facts: &AllocationFacts<'_>) -> Vec<(&'static str, String)> {
+    let job = facts.job;
+    let spec = &job.spec;
+    let end = job.time_limit.end_after(start_time(facts.run));
+    let ntasks = if spec.ntasks.is_none() && spec.ntasks_per_node.is_some() { Some(spec.tasks()) } else { spec.ntasks };
+    let variables = [
+        ("SLURM_JOB_ACCOUNT", spec.account.clone()),
+        ("SLURM_JOB_QOS", Some(spec.qos.clone().unwrap_or_else(|| "normal".to_owned()))),
+        ("SLURM_NTASKS_PER_GPU", spec.ntasks_per_gpu.map(|tasks| tasks.to_string())),
+        ("SLURM_JOB_RESERVATION", spec.reservation.clone()),
+        ("SLURM_SUBMIT_HOST", spec.submit_host.clone()),
+        ("SLURM_JOB_END_TIME", end.map(|end| end.as_s().to_string())),
+        ("SLURM_NTASKS", ntasks.map(|tasks| tasks.to_string())),
+        ("SLURM_NPROCS", ntasks.map(|tasks| tasks.to_string())),
+        ("SLURM_NTASKS_PER_NODE", spec.ntasks_per_node.map(|tasks| tasks.to_string())),
+        ("SLURM_CPUS_PER_TASK", spec.cpus_per_task.map(|cpus| cpus.to_string())),
+        ("SLURM_TRES_BIND", spec.tres_bind.clone()),
+        ("SLURM_RESTART_COUNT", (job.restarts > 0).then(|| job.restarts.to_string())),
     ];
-    let mut some = |name, value: Option<String>| out.extend(value.map(|value| (name, value)));
-    some("SLURM_JOB_ACCOUNT", spec.account.clone());
-    some("SLURM_JOB_QOS", Some(spec.qos.clone().unwrap_or_else(|| "normal".to_owned())));
-    some("SLURM_NTASKS_PER_GPU", spec.ntasks_per_gpu.map(|tasks| tasks.to_string()));
-    some("SLURM_JOB_RESERVATION", spec.reservation.clone());
-    some("SLURM_SUBMIT_HOST", spec.submit_host.clone());
-    some("SLURM_JOB_END_TIME", job.time_limit.end_after(start).map(|end| end.as_s().to_string()));
-    let ntasks = spec.ntasks.or(spec.ntasks_per_node.map(|_| spec.tasks())).map(|tasks| tasks.to_string());
-    some("SLURM_NTASKS", ntasks.clone());
-    some("SLURM_NPROCS", ntasks);
-    some("SLURM_NTASKS_PER_NODE", spec.ntasks_per_node.map(|tasks| tasks.to_string()));
-    some("SLURM_CPUS_PER_TASK", spec.cpus_per_task.map(|cpus| cpus.to_string()));
-    some("SLURM_TRES_BIND", spec.tres_bind.clone());
-    some("SLURM_RESTART_COUNT", (job.restarts > 0).then(|| job.restarts.to_string()));
-    let default = facts.partition.map(|partition| partition.default_memory(settings));
-    let default = default.or(settings.def_mem_per_cpu.map(MemoryRequest::PerCpu));
-    // All of a node is not told, unless it was asked for.
-    let default = default.filter(|default| *default != MemoryRequest::PerNode(MemoryMib(0)));
-    match default.filter(|_| spec.memory == MemoryRequest::Default).unwrap_or(spec.memory) {
-        MemoryRequest::PerNode(memory) => some("SLURM_MEM_PER_NODE", Some(memory.0.to_string())),
-        MemoryRequest::PerCpu(memory) => some("SLURM_MEM_PER_CPU", Some(memory.0.to_string())),
-        MemoryRequest::PerGpu(memory) => some("SLURM_MEM_PER_GPU", Some(memory.0.to_string())),
-        MemoryRequest::Default => {}
+    variables.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+}
+
+/// Returns the `SLURM_MEM_PER_*` variable for the job's memory request, or for the default if it made none.
+fn memory_variable(facts: &AllocationFacts<'_>) -> Option<(&'static str, String)> {
+    let mut request = facts.job.spec.memory;
+    if request == MemoryRequest::Default {
+        request = match facts.partition {
+            Some(partition) => partition.default_memory(facts.settings),
+            None => MemoryRequest::PerCpu(facts.settings.def_mem_per_cpu?),
+        };
+        // A node's whole memory is reported only if the job asked for it.
+        if request == MemoryRequest::PerNode(MemoryMib(0)) {
+            return None;
+        }
     }
-    out.extend(array_variables(job));
-    out.extend(gpu_variables(places));
-    out
+    match request {
+        MemoryRequest::PerNode(memory) => Some(("SLURM_MEM_PER_NODE", memory.0.to_string())),
+        MemoryRequest::PerCpu(memory) => Some(("SLURM_MEM_PER_CPU", memory.0.to_string())),
+        MemoryRequest::PerGpu(memory) => Some(("SLURM_MEM_PER_GPU", memory.0.to_string())),
+        MemoryRequest::Default => None,
+    }
 }
 
 fn array_variables(job: &Job) -> Vec<(&'static str, String)> {
@@ -240,27 +284,38 @@ fn array_variables(job: &Job) -> Vec<(&'static str, String)> {
     ]
 }
 
-/// Variables of the first node's GPUs. Programs see only their own devices, counted from 0; `SLURM_JOB_GPUS` has the node's
-/// numbers.
-fn gpu_variables(places: &[Place<'_>]) -> Vec<(&'static str, String)> {
+/// Returns the variables for the GPUs of the first node.
+///
+/// Programs see only the job's own devices, numbered from 0. `SLURM_JOB_GPUS` has their numbers on the node.
+fn gpu_variables(places: &[AllocatedNode<'_>]) -> Vec<(&'static str, String)> {
     let Some((node, alloc)) = places.first() else { return Vec::new() };
     let (positions, gpus) = gpus_of(node, alloc);
-    let mut out = masks::variables(&masks::of_job(&gpus), &(0..gpus.len() as u32).collect::<Vec<_>>());
-    for (resource, variable) in [(GPU, "SLURM_GPUS_ON_NODE"), (SHARD, "SLURM_SHARDS_ON_NODE")] {
+    let all_visible: Vec<u32> = (0..gpus.len() as u32).collect();
+    let mut variables = masks::variables(&masks::of_job(&gpus), &all_visible);
+    for (resource, name) in [(GPU, "SLURM_GPUS_ON_NODE"), (SHARD, "SLURM_SHARDS_ON_NODE")] {
         let count: u64 = alloc.gres.iter().filter(|gres| gres.name == resource).map(|gres| gres.indexes.len()).sum();
-        out.extend((count > 0).then(|| (variable, count.to_string())));
+        if count > 0 {
+            variables.push((name, count.to_string()));
+        }
     }
-    let numbers: Vec<String> = positions.iter().map(u32::to_string).collect();
-    out.extend((!numbers.is_empty()).then(|| ("SLURM_JOB_GPUS", numbers.join(","))));
-    // CUDA would put the fastest first.
-    let is_mixed = |(node, alloc): &Place<'_>| {
-        gpus_of(node, alloc).1.windows(2).any(|pair| pair[0].map(|gpu| &gpu.model) != pair[1].map(|gpu| &gpu.model))
-    };
-    out.extend(places.iter().any(is_mixed).then(|| ("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned())));
-    out
+    if !positions.is_empty() {
+        let numbers: Vec<String> = positions.iter().map(u32::to_string).collect();
+        variables.push(("SLURM_JOB_GPUS", numbers.join(",")));
+    }
+    // By default CUDA numbers the fastest GPU first, which would differ from our order.
+    if places.iter().any(|(node, alloc)| has_mixed_gpu_models(node, alloc)) {
+        variables.push(("CUDA_DEVICE_ORDER", "PCI_BUS_ID".to_owned()));
+    }
+    variables
 }
 
-/// The positions of the GPUs that a job has on a node, whole or in part, and what is known of each.
+fn has_mixed_gpu_models(node: &Node, alloc: &NodeAlloc) -> bool {
+    let (_, gpus) = gpus_of(node, alloc);
+    gpus.windows(2).any(|pair| pair[0].map(|gpu| &gpu.model) != pair[1].map(|gpu| &gpu.model))
+}
+
+/// Returns the positions of the GPUs that a job uses on a node, whole or as shards, and the inventory's record of each,
+/// if there is one.
 pub fn gpus_of<'a>(node: &'a Node, alloc: &NodeAlloc) -> (Vec<u32>, Vec<Option<&'a Gpu>>) {
     let used = node.inventory.gpus_used(&alloc.gres);
     used.iter().map(|position| (position, node.inventory.gpus.get(position as usize))).unzip()
@@ -325,9 +380,9 @@ mod tests {
     fn lines(job: &Job, user: &[u8]) -> Vec<String> {
         let run = job.run.as_ref().unwrap();
         let nodes: Vec<Node> = run.allocs.iter().map(|alloc| node(alloc.node.0)).collect();
-        let places: Vec<Place<'_>> = nodes.iter().zip(&run.allocs).collect();
+        let places: Vec<AllocatedNode<'_>> = nodes.iter().zip(&run.allocs).collect();
         let settings = Settings::default();
-        let facts = Facts {
+        let facts = AllocationFacts {
             job,
             run,
             places: &places,
@@ -412,7 +467,7 @@ mod tests {
         let node = node(1);
         let places = [(&node, &run.allocs[0])];
         let settings = Settings::default();
-        let facts = Facts {
+        let facts = AllocationFacts {
             job: &job,
             run,
             places: &places,
@@ -465,16 +520,16 @@ mod tests {
         let places = [&leader, &other].map(|job| {
             let allocs = &job.run.as_ref().unwrap().allocs;
             let of = |alloc: &NodeAlloc| nodes.iter().find(|node| node.id == alloc.node).unwrap();
-            allocs.iter().map(|alloc| (of(alloc), alloc)).collect::<Vec<Place<'_>>>()
+            allocs.iter().map(|alloc| (of(alloc), alloc)).collect::<Vec<AllocatedNode<'_>>>()
         });
         fn facts<'a>(
             job: &'a Job,
-            places: &'a [Place<'a>],
+            places: &'a [AllocatedNode<'a>],
             settings: &'a Settings,
-            components: &'a [Facts<'a>],
-        ) -> Facts<'a> {
+            components: &'a [AllocationFacts<'a>],
+        ) -> AllocationFacts<'a> {
             let run = job.run.as_ref().unwrap();
-            Facts { job, run, places, partition: None, settings, components, cluster_dir: "/c" }
+            AllocationFacts { job, run, places, partition: None, settings, components, cluster_dir: "/c" }
         }
         let components = [facts(&leader, &places[0], &settings, &[]), facts(&other, &places[1], &settings, &[])];
         let lines = environment(&facts(&leader, &places[0], &settings, &components), b"SLURM_HET_SIZE=9\0");

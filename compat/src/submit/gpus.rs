@@ -1,4 +1,4 @@
-//! Options that count GPUs over the job, its tasks or sockets, and CPUs, memory and tasks by GPUs.
+//! Setters for the options that request GPUs or depend on their number, and the checks between those options.
 
 use gpun_core::{
     MemoryMib,
@@ -7,155 +7,172 @@ use gpun_core::{
     spec::{GresRequest, JobSpec, MemoryRequest},
 };
 
-use super::submission::{Set, Submission, number, text};
+use super::submission::{MemoryOption, Submission, parse_memory, positive_number, set_node_count};
 use crate::{
-    option::{Bad, Given},
-    text::{gres, memory},
+    option::{GivenOption, SetResult, ValueError},
+    text::gres,
 };
 
-const INVALID: &str = "Invalid generic resource (gres) specification";
+const INVALID_GRES: &str = "Invalid generic resource (gres) specification";
 
-pub(super) fn requests(parsed: Result<Vec<gres::Gres>, gres::GresError>) -> Result<Vec<GresRequest>, Bad> {
-    let parsed = parsed.map_err(|e| Bad::Plain(e.to_string()))?;
-    let one = |g: gres::Gres| -> Result<GresRequest, Bad> {
-        let count = u32::try_from(g.count).map_err(|_| Bad::Plain(INVALID.to_owned()))?;
-        Ok(GresRequest { name: g.name, kind: g.kind, count, bare: g.bare })
-    };
-    parsed.into_iter().map(one).collect()
+fn to_requests(parsed: Result<Vec<gres::Gres>, gres::GresError>) -> Result<Vec<GresRequest>, ValueError> {
+    let mut requests = Vec::new();
+    for gres in parsed.map_err(|error| ValueError::Plain(error.to_string()))? {
+        let count = u32::try_from(gres.count).map_err(|_| ValueError::Plain(INVALID_GRES.to_owned()))?;
+        requests.push(GresRequest { name: gres.name, kind: gres.kind, count, bare: gres.bare });
+    }
+    Ok(requests)
 }
 
-fn gpu_requests(g: &Given<'_>) -> Result<Vec<GresRequest>, Bad> {
-    requests(gres::parse_of(GPU, g.value))
+fn parse_gpu_requests(given: &GivenOption<'_>) -> Result<Vec<GresRequest>, ValueError> {
+    to_requests(gres::parse_of(GPU, given.value))
 }
 
-pub(crate) fn gres(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.gres = requests(gres::parse(g.value))?;
+pub(crate) fn gres(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.gres = to_requests(gres::parse(given.value))?;
     Ok(())
 }
 
-pub(crate) fn gpus_per_node(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.gres = gpu_requests(g)?;
-    o.tell("SLURM_GPUS_PER_NODE", g.value);
+pub(crate) fn gpus_per_node(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.gres = parse_gpu_requests(given)?;
+    submission.set_variable("SLURM_GPUS_PER_NODE", given.value);
     Ok(())
 }
 
-pub(crate) fn gpus(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.gres_total = gpu_requests(g)?;
-    o.tell("SLURM_GPUS", g.value);
+pub(crate) fn gpus(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.gres_total = parse_gpu_requests(given)?;
+    submission.set_variable("SLURM_GPUS", given.value);
     Ok(())
 }
 
-pub(crate) fn gpus_per_socket(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.gres_per_socket = gpu_requests(g)?;
-    o.tell("SLURM_GPUS_PER_SOCKET", g.value);
+pub(crate) fn gpus_per_socket(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.gres_per_socket = parse_gpu_requests(given)?;
+    submission.set_variable("SLURM_GPUS_PER_SOCKET", given.value);
     Ok(())
 }
 
-pub(crate) fn gpus_per_task(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.gres_per_task = gpu_requests(g)?;
+pub(crate) fn gpus_per_task(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.gres_per_task = parse_gpu_requests(given)?;
     Ok(())
 }
 
-pub(crate) fn ntasks_per_gpu(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.ntasks_per_gpu = number(g)?;
-    o.tell("SLURM_NTASKS_PER_GPU", g.value);
+pub(crate) fn ntasks_per_gpu(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.ntasks_per_gpu = Some(positive_number(given)?);
+    submission.set_variable("SLURM_NTASKS_PER_GPU", given.value);
     Ok(())
 }
 
-pub(crate) fn cpus_per_gpu(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.cpus_per_gpu = number(g)?;
-    o.tell("SLURM_CPUS_PER_GPU", g.value);
+pub(crate) fn cpus_per_gpu(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.cpus_per_gpu = Some(positive_number(given)?);
+    submission.set_variable("SLURM_CPUS_PER_GPU", given.value);
     Ok(())
 }
 
-pub(crate) fn mem_per_gpu(o: &mut Submission, g: &Given<'_>) -> Set {
-    let mib = memory::parse_mib(g.value).map_err(|_| Bad::Value)?;
-    o.set_memory(2, g, MemoryRequest::PerGpu(MemoryMib(mib)));
+pub(crate) fn mem_per_gpu(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.set_memory(MemoryOption::MemPerGpu, given.source, MemoryRequest::PerGpu(parse_memory(given)?));
     Ok(())
 }
 
-pub(crate) fn vram(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.vram = Some(MemoryMib(memory::parse_mib(g.value).ok().filter(|mib| *mib > 0).ok_or(Bad::Value)?));
+pub(crate) fn vram(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    let size = parse_memory(given)?;
+    if size == MemoryMib(0) {
+        return Err(ValueError::Value);
+    }
+    submission.spec.vram = Some(size);
     Ok(())
 }
 
-/// `cpu=2,gres/gpu=1`: CPUs and generic resources of each task.
-pub(crate) fn tres_per_task(o: &mut Submission, g: &Given<'_>) -> Set {
-    let bad = || Bad::Plain("Invalid Trackable RESource (TRES) specification".to_owned());
+/// Sets the CPUs and generic resources of each task from a list such as `cpu=2,gres/gpu=1`.
+pub(crate) fn tres_per_task(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
     let mut per_task = Vec::new();
-    for part in text(g).unwrap_or_default().split(',').filter(|part| !part.is_empty()) {
+    for part in given.value.split(',').filter(|part| !part.is_empty()) {
         if part.starts_with("gres/") {
-            per_task.extend(requests(gres::parse(part))?);
+            per_task.extend(to_requests(gres::parse(part))?);
             continue;
         }
         match part.split_once(['=', ':']) {
             Some(("cpu", count)) => {
-                o.spec.cpus_per_task = Some(count.parse().ok().filter(|n| *n > 0).ok_or_else(bad)?);
+                let cpus = count.parse().ok().filter(|cpus| *cpus > 0).ok_or_else(invalid_tres)?;
+                submission.spec.cpus_per_task = Some(cpus);
             }
             Some(("mem" | "license" | "bb", _)) => {
                 let text = format!("--tres-per-task={part} is not supported: name cpu and gres/NAME only");
-                return Err(Bad::Plain(text));
+                return Err(ValueError::Plain(text));
             }
-            _ => return Err(bad()),
+            _ => return Err(invalid_tres()),
         }
     }
-    o.spec.gres_per_task = per_task;
+    submission.spec.gres_per_task = per_task;
     Ok(())
 }
 
-fn gpus_in(list: &[GresRequest]) -> u32 {
-    list.iter().filter(|one| one.name == GPU).fold(0, |sum, one| sum.saturating_add(one.count))
+fn invalid_tres() -> ValueError {
+    ValueError::Plain("Invalid Trackable RESource (TRES) specification".to_owned())
 }
 
-fn asks_for(spec: &JobSpec, name: &str) -> bool {
-    let asks = [&spec.gres, &spec.gres_total, &spec.gres_per_task, &spec.gres_per_socket];
-    asks.into_iter().flatten().any(|one| one.name == name)
+fn count_gpus(list: &[GresRequest]) -> u32 {
+    list.iter().filter(|request| request.name == GPU).fold(0, |sum, request| sum.saturating_add(request.count))
 }
 
-fn refuse(first: &str) -> Bad {
-    Bad::Plain(format!("{first}\n{INVALID}"))
+fn requests_resource(spec: &JobSpec, name: &str) -> bool {
+    let lists = [&spec.gres, &spec.gres_total, &spec.gres_per_task, &spec.gres_per_socket];
+    lists.into_iter().flatten().any(|request| request.name == name)
 }
 
-/// Checks that hold only for the whole, and fills in tasks, nodes and GPUs that follow from each other.
-pub(super) fn finish(spec: &mut JobSpec, nodes_given: bool) -> Result<(), Bad> {
-    if spec.vram.is_some() && !asks_for(spec, GPU) && !asks_for(spec, SHARD) && spec.ntasks_per_gpu.is_none() {
+/// Returns Slurm's two-line error: `explanation`, then the general text.
+fn invalid_gres(explanation: &str) -> ValueError {
+    ValueError::Plain(format!("{explanation}\n{INVALID_GRES}"))
+}
+
+/// Checks the GPU options against each other, and derives the counts of tasks, nodes and GPUs that were left out.
+/// `nodes_given` says whether `--nodes` was given.
+pub(super) fn finish(spec: &mut JobSpec, nodes_given: bool) -> Result<(), ValueError> {
+    // `--vram` on its own implies one GPU.
+    if spec.vram.is_some()
+        && !requests_resource(spec, GPU)
+        && !requests_resource(spec, SHARD)
+        && spec.ntasks_per_gpu.is_none()
+    {
         spec.gres.push(GresRequest { name: GPU.to_owned(), kind: None, count: 1, bare: false });
     }
-    let total = gpus_in(&spec.gres_total);
-    if !spec.gres_total.is_empty() && spec.nodes_min.is_some_and(|nodes| nodes_given && total < nodes) {
-        return Err(refuse("Failed to validate job spec, --gpus < -N"));
+    let total_gpus = count_gpus(&spec.gres_total);
+    if !spec.gres_total.is_empty() && nodes_given && spec.nodes_min.is_some_and(|nodes| total_gpus < nodes) {
+        return Err(invalid_gres("Failed to validate job spec, --gpus < -N"));
     }
     if !spec.gres_per_socket.is_empty() && spec.layout.sockets_per_node.is_none() {
-        return Err(refuse("--gpus-per-socket option requires --sockets-per-node specification"));
+        return Err(invalid_gres("--gpus-per-socket option requires --sockets-per-node specification"));
     }
-    finish_per_task(spec, total)?;
-    finish_per_gpu(spec, total)?;
-    let per_node = gpus_in(&spec.gres);
-    if per_node > 0 && total > 0 && !nodes_given && total.is_multiple_of(per_node) {
-        (spec.nodes_min, spec.nodes_max) = (Some(total / per_node), Some(total / per_node));
+    finish_gpus_per_task(spec, total_gpus)?;
+    finish_tasks_per_gpu(spec, total_gpus)?;
+    let per_node = count_gpus(&spec.gres);
+    if per_node > 0 && total_gpus > 0 && !nodes_given && total_gpus.is_multiple_of(per_node) {
+        set_node_count(spec, total_gpus / per_node);
     }
-    let any = asks_for(spec, GPU);
-    if let (Some(each), false) = (spec.cpus_per_gpu, any) {
-        return Err(refuse(&format!("Requested cpus_per_tres=gres/gpu:{each} but did not request any GPU.")));
+    if requests_resource(spec, GPU) {
+        return Ok(());
     }
-    if let (MemoryRequest::PerGpu(MemoryMib(each)), false) = (spec.memory, any) {
-        return Err(refuse(&format!("Requested mem_per_tres=gres/gpu:{each} but did not request any GPU.")));
+    if let Some(each) = spec.cpus_per_gpu {
+        return Err(invalid_gres(&format!("Requested cpus_per_tres=gres/gpu:{each} but did not request any GPU.")));
+    }
+    if let MemoryRequest::PerGpu(MemoryMib(each)) = spec.memory {
+        return Err(invalid_gres(&format!("Requested mem_per_tres=gres/gpu:{each} but did not request any GPU.")));
     }
     Ok(())
 }
 
-fn finish_per_task(spec: &mut JobSpec, total: u32) -> Result<(), Bad> {
-    let each = gpus_in(&spec.gres_per_task);
+/// Derives the number of tasks and the GPU binding from `--gpus-per-task`.
+fn finish_gpus_per_task(spec: &mut JobSpec, total_gpus: u32) -> Result<(), ValueError> {
+    let each = count_gpus(&spec.gres_per_task);
     if spec.gres_per_task.is_empty() {
         return Ok(());
     }
     if spec.ntasks.is_none() {
-        if total == 0 || each == 0 {
-            return Err(refuse(
+        if total_gpus == 0 || each == 0 {
+            return Err(invalid_gres(
                 "Failed to validate job spec. --gpus-per-task or --tres-per-task used without either --gpus or -n/--ntasks is not allowed.",
             ));
         }
-        spec.ntasks = Some((total / each).max(1));
+        spec.ntasks = Some((total_gpus / each).max(1));
     }
     if each > 0 && spec.tres_bind.is_none() {
         spec.tres_bind = Some(format!("gres/gpu:per_task:{each}"));
@@ -163,12 +180,13 @@ fn finish_per_task(spec: &mut JobSpec, total: u32) -> Result<(), Bad> {
     Ok(())
 }
 
-fn finish_per_gpu(spec: &mut JobSpec, total: u32) -> Result<(), Bad> {
+/// Derives the GPU binding from `--ntasks-per-gpu`, and either the tasks from the GPUs or the GPUs from the tasks.
+fn finish_tasks_per_gpu(spec: &mut JobSpec, total_gpus: u32) -> Result<(), ValueError> {
     let Some(each) = spec.ntasks_per_gpu else { return Ok(()) };
     spec.tres_bind.get_or_insert_with(|| format!("gres/gpu:single:{each}"));
-    let gpus = if total > 0 { total } else { gpus_in(&spec.gres).saturating_mul(spec.nodes_min()) };
+    let gpus = if total_gpus > 0 { total_gpus } else { count_gpus(&spec.gres).saturating_mul(spec.nodes_min()) };
     match (gpus, spec.ntasks) {
-        (0, None) => Err(refuse(
+        (0, None) => Err(invalid_gres(
             "gres_job_state_validate: --ntasks-per-tres needs either a GRES GPU specification or a node/ntask specification",
         )),
         (0, Some(tasks)) => {

@@ -1,4 +1,6 @@
-//! Which part of a request no node has: Slurm's refusal says only that the configuration is not available.
+//! Explains which part of a refused request no node can satisfy.
+//!
+//! Slurm's refusal says only that the node configuration is not available, so the commands add this as a hint.
 
 use std::collections::BTreeSet;
 
@@ -6,76 +8,115 @@ use gpun_core::need::{Memory, Need};
 use gpun_core::node::Node;
 use gpun_core::spec::JobSpec;
 
-/// Most things of a kind that are listed.
+/// The most features or generic resources that a hint lists.
 const LISTED_MAX: usize = 8;
 
-/// What is missing, and what there is; none if every part can be had for itself.
+/// Describes the first requirement of `spec` that `nodes` cannot meet, and what they offer instead. Returns `None` if
+/// each requirement can be met on its own.
 pub fn lacking(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
-    let greatest = |of: fn(&Node) -> u64| nodes.iter().map(|node| of(node)).max().unwrap_or(0);
-    let features = || spec.features.iter().chain(spec.feature_sets.iter().flatten());
-    if let Some(feature) = features().find(|one| !nodes.iter().any(|node| node.inventory.features.contains(one))) {
-        let there = list(nodes.iter().flat_map(|node| node.inventory.features.iter().cloned()));
-        return Some(format!("no node has the feature {feature}; {there}"));
-    }
-    let of_node = spec.gres_of_node(1).map(|(name, kind, count)| (name, kind, count, true));
-    let of_job = spec.gres_total.iter().map(|one| (one.name.as_str(), one.kind.as_deref(), one.count, false));
-    for (name, kind, count, on_one) in of_node.chain(of_job) {
-        let counts = || nodes.iter().map(|node| u64::from(node.gres_count(name, kind)));
-        let most = if on_one { counts().max().unwrap_or(0) } else { counts().sum() };
-        if most < u64::from(count) {
-            let kind = kind.map_or_else(String::new, |kind| format!(":{kind}"));
-            let who = if on_one { "no node has" } else { "all nodes together have not" };
-            let all = nodes.iter().flat_map(|node| &node.inventory.gres).filter(|gres| gres.name == name);
-            let there = list(all.map(|gres| {
-                let kind = gres.kind.as_deref().map_or_else(String::new, |kind| format!(":{kind}"));
-                format!("{name}{kind}:{}", gres.count)
-            }));
-            return Some(format!("{who} {name}{kind}:{count}; {there}"));
+    missing_feature(spec, nodes)
+        .or_else(|| missing_gres(spec, nodes))
+        .or_else(|| missing_gpu_memory(spec, nodes))
+        .or_else(|| missing_cpus_per_node(spec, nodes))
+        .or_else(|| missing_memory(spec, nodes))
+        .or_else(|| missing_nodes(spec, nodes))
+        .or_else(|| missing_total_cpus(spec, nodes))
+}
+
+fn missing_feature(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
+    let mut requested = spec.features.iter().chain(spec.feature_sets.iter().flatten());
+    let missing = requested.find(|feature| !nodes.iter().any(|node| node.inventory.features.contains(feature)))?;
+    let available = list_available(nodes.iter().flat_map(|node| node.inventory.features.iter().cloned()));
+    Some(format!("no node has the feature {missing}; {available}"))
+}
+
+fn missing_gres(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
+    for (name, kind, count) in spec.gres_of_node(1) {
+        let largest = nodes.iter().map(|node| node.gres_count(name, kind)).max().unwrap_or(0);
+        if largest < count {
+            return Some(format!("no node has {}; {}", gres_text(name, kind, count), available_gres(name, nodes)));
         }
     }
-    if let Some(asked) = spec.vram.filter(|_| !nodes.iter().any(|node| Need::new(spec).gpus.admits(&node.inventory))) {
-        let sizes = nodes.iter().flat_map(|node| &node.inventory.gpus).filter_map(|gpu| gpu.memory);
-        let most =
-            sizes.max().map_or_else(|| "none tells its size".to_owned(), |most| format!("the most is {}M", most.0));
-        return Some(format!("no GPU has {}M of memory; {most}", asked.0));
-    }
-    let cpus = u64::from(spec.cpus_on_one_node_min().max(spec.mincpus.unwrap_or(0)));
-    let most = greatest(|node| u64::from(node.inventory.cpus));
-    if cpus > most {
-        return Some(format!("no node has {cpus} CPUs; the largest has {most}"));
-    }
-    let needs = |node: &Node| {
-        let cpus = if spec.exclusive { node.inventory.cpus } else { spec.cpus_on_one_node_min() };
-        Memory::least(spec, &node.inventory, cpus).0
-    };
-    if !nodes.is_empty() && nodes.iter().all(|node| needs(node) > node.inventory.memory.0) {
-        let least = nodes.iter().map(|node| needs(node)).min().unwrap_or(0);
-        return Some(format!(
-            "no node has {least}M of memory; the most is {}M",
-            greatest(|node| node.inventory.memory.0)
-        ));
-    }
-    let count = nodes.len() as u64;
-    if u64::from(spec.nodes_min()) > count {
-        let there = if count == 1 { "is only one node".to_owned() } else { format!("are only {count} nodes") };
-        return Some(format!("there {there} for it, not {}", spec.nodes_min()));
-    }
-    let wanted = u64::from(spec.tasks()) * u64::from(spec.cpus_per_task());
-    let all: u64 = nodes.iter().map(|node| u64::from(node.inventory.cpus)).sum();
-    if wanted > all && !spec.overcommit {
-        return Some(format!("all nodes together have {all} CPUs, not {wanted}"));
+    for request in &spec.gres_total {
+        let name = request.name.as_str();
+        let kind = request.kind.as_deref();
+        let total: u64 = nodes.iter().map(|node| u64::from(node.gres_count(name, kind))).sum();
+        if total < u64::from(request.count) {
+            let requested = gres_text(name, kind, request.count);
+            return Some(format!("all nodes together do not have {requested}; {}", available_gres(name, nodes)));
+        }
     }
     None
 }
 
-fn list(names: impl Iterator<Item = String>) -> String {
-    let names: BTreeSet<String> = names.collect();
-    match names.len() {
-        0 => "there are none".to_owned(),
-        count => {
-            let shown: Vec<String> = names.into_iter().take(LISTED_MAX).collect();
-            let more = if count > LISTED_MAX { " and others" } else { "" };
-            format!("there are {}{more}", shown.join(", "))
-        }
+fn available_gres(name: &str, nodes: &[&Node]) -> String {
+    let offered = nodes.iter().flat_map(|node| &node.inventory.gres).filter(|gres| gres.name == name);
+    list_available(offered.map(|gres| gres_text(name, gres.kind.as_deref(), gres.count)))
+}
+
+fn gres_text(name: &str, kind: Option<&str>, count: u32) -> String {
+    match kind {
+        Some(kind) => format!("{name}:{kind}:{count}"),
+        None => format!("{name}:{count}"),
     }
+}
+
+fn missing_gpu_memory(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
+    let requested = spec.vram?;
+    if nodes.iter().any(|node| Need::new(spec).gpus.admits(&node.inventory)) {
+        return None;
+    }
+    let sizes = nodes.iter().flat_map(|node| &node.inventory.gpus).filter_map(|gpu| gpu.memory);
+    let available = match sizes.max() {
+        Some(largest) => format!("the most is {}M", largest.0),
+        None => "none reports its size".to_owned(),
+    };
+    Some(format!("no GPU has {}M of memory; {available}", requested.0))
+}
+
+fn missing_cpus_per_node(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
+    let requested = spec.cpus_on_one_node_min().max(spec.mincpus.unwrap_or(0));
+    let largest = nodes.iter().map(|node| node.inventory.cpus).max().unwrap_or(0);
+    (requested > largest).then(|| format!("no node has {requested} CPUs; the largest has {largest}"))
+}
+
+fn missing_memory(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
+    if nodes.iter().any(|node| memory_needed_mib(spec, node) <= node.inventory.memory.0) {
+        return None;
+    }
+    let needed = nodes.iter().map(|node| memory_needed_mib(spec, node)).min()?;
+    let largest = nodes.iter().map(|node| node.inventory.memory.0).max()?;
+    Some(format!("no node has {needed}M of memory; the most is {largest}M"))
+}
+
+/// Returns the least memory that the job would need on `node`.
+fn memory_needed_mib(spec: &JobSpec, node: &Node) -> u64 {
+    let cpus = if spec.exclusive { node.inventory.cpus } else { spec.cpus_on_one_node_min() };
+    Memory::least(spec, &node.inventory, cpus).0
+}
+
+fn missing_nodes(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
+    let requested = spec.nodes_min();
+    match nodes.len() as u64 {
+        count if count >= u64::from(requested) => None,
+        1 => Some(format!("there is only one node for it, not {requested}")),
+        count => Some(format!("there are only {count} nodes for it, not {requested}")),
+    }
+}
+
+fn missing_total_cpus(spec: &JobSpec, nodes: &[&Node]) -> Option<String> {
+    let requested = u64::from(spec.tasks()) * u64::from(spec.cpus_per_task());
+    let total: u64 = nodes.iter().map(|node| u64::from(node.inventory.cpus)).sum();
+    (requested > total && !spec.overcommit).then(|| format!("all nodes together have {total} CPUs, not {requested}"))
+}
+
+/// Returns `there are a, b`, sorted and without duplicates.
+fn list_available(names: impl Iterator<Item = String>) -> String {
+    let names: BTreeSet<String> = names.collect();
+    if names.is_empty() {
+        return "there are none".to_owned();
+    }
+    let more = if names.len() > LISTED_MAX { " and others" } else { "" };
+    let listed: Vec<String> = names.into_iter().take(LISTED_MAX).collect();
+    format!("there are {}{more}", listed.join(", "))
 }

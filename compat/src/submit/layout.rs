@@ -1,197 +1,217 @@
-//! Options on the insides of nodes: sockets, cores and threads, how tasks are laid over them, and binding.
+//! Setters for the options that describe the inside of nodes: sockets, cores and threads, the distribution of tasks
+//! over them, and binding.
 
-use super::submission::{Set, Submission, list, number, text};
-use crate::option::{Bad, Given};
+use super::submission::{Submission, non_empty, positive_number, submission_failed};
+use crate::{
+    option::{GivenOption, SetResult, ValueError, list},
+    text::constraint::is_feature_char,
+};
 
-pub(crate) fn mincpus(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.mincpus = number(g)?;
+pub(crate) fn mincpus(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.mincpus = Some(positive_number(given)?);
     Ok(())
 }
 
-pub(crate) fn no_kill(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.no_kill = Some(match g.value.to_ascii_lowercase().as_str() {
+pub(crate) fn no_kill(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.no_kill = Some(match given.value.to_ascii_lowercase().as_str() {
         "" => true,
         "off" | "no" => false,
-        _ => return Err(Bad::Value),
+        _ => return Err(ValueError::Value),
     });
     Ok(())
 }
 
-/// Slurm takes the number only where `AllowSpecResourcesUsage` is set, and says so where it is not.
-pub(super) fn core_spec(o: &mut Submission, g: &Given<'_>) -> Set {
-    number(g)?;
+/// Checks the number and ignores it with a message, as Slurm does unless `AllowSpecResourcesUsage` is set.
+pub(super) fn core_spec(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    positive_number(given)?;
     let text = "Ignoring -S since it's not allowed by configuration (AllowSpecResourcesUsage = No)";
-    o.ignored = vec![text.to_owned()];
+    submission.ignored = vec![text.to_owned()];
     Ok(())
 }
 
-pub(crate) fn spread_job(o: &mut Submission, _: &Given<'_>) -> Set {
-    o.spec.spread = true;
+pub(crate) fn spread_job(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+    submission.spec.spread = true;
     Ok(())
 }
 
-pub(crate) fn extra(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.extra = text(g);
+pub(crate) fn extra(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.extra = non_empty(given);
     Ok(())
 }
 
-pub(crate) fn prefer(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.prefer = features(g.value, "Batch job submission failed: Invalid preferred feature specification")?;
+pub(crate) fn prefer(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.prefer =
+        parse_features(given.value).ok_or_else(|| submission_failed("Invalid preferred feature specification"))?;
     Ok(())
 }
 
-pub(super) fn batch(o: &mut Submission, g: &Given<'_>) -> Set {
-    let bad = "Batch job submission failed: Job --batch option is invalid or not a subset of --constraint";
-    o.spec.batch_features = features(g.value, bad)?;
+pub(super) fn batch(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.batch_features = parse_features(given.value)
+        .ok_or_else(|| submission_failed("Job --batch option is invalid or not a subset of --constraint"))?;
     Ok(())
 }
 
-/// Features that are all wanted; more than that is not offered here.
-fn features(value: &str, bad: &str) -> Result<Vec<String>, Bad> {
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.' | '/' | '=' | ':' | '+');
-    let all = value.replace('&', ",");
-    let names = list(&all);
-    if names.iter().any(|name| !name.chars().all(plain)) { Err(Bad::Plain(bad.to_owned())) } else { Ok(names) }
+/// Parses feature names joined by `&` or `,`. The other operators of `--constraint` are not supported here.
+fn parse_features(value: &str) -> Option<Vec<String>> {
+    let names = list(&value.replace('&', ","));
+    names.iter().all(|name| name.chars().all(is_feature_char)).then_some(names)
 }
 
-pub(super) fn hint(o: &mut Submission, g: &Given<'_>) -> Set {
-    let layout = &mut o.spec.layout;
-    match g.value {
+pub(super) fn hint(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    let layout = &mut submission.spec.layout;
+    match given.value {
         "nomultithread" | "compute_bound" => layout.threads_per_core = Some(1),
-        "memory_bound" => (layout.cores_per_socket, layout.threads_per_core) = (Some(1), Some(1)),
+        "memory_bound" => {
+            layout.cores_per_socket = Some(1);
+            layout.threads_per_core = Some(1);
+        }
         "multithread" => layout.threads_per_core = None,
         other => {
-            return Err(Bad::Plain(format!("unrecognized --hint argument \"{other}\", see --hint=help")));
+            return Err(ValueError::Plain(format!("unrecognized --hint argument \"{other}\", see --hint=help")));
         }
     }
-    o.tell("SLURM_HINT", g.value);
+    submission.set_variable("SLURM_HINT", given.value);
     Ok(())
 }
 
-pub(crate) fn sockets_per_node(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.layout.sockets_per_node = number(g)?;
+pub(crate) fn sockets_per_node(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.layout.sockets_per_node = Some(positive_number(given)?);
     Ok(())
 }
 
-pub(crate) fn cores_per_socket(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.layout.cores_per_socket = number(g)?;
+pub(crate) fn cores_per_socket(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.layout.cores_per_socket = Some(positive_number(given)?);
     Ok(())
 }
 
-pub(crate) fn threads_per_core(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.layout.threads_per_core = number(g)?;
+pub(crate) fn threads_per_core(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.layout.threads_per_core = Some(positive_number(given)?);
     Ok(())
 }
 
-/// `-B sockets[:cores[:threads]]`, each a number or `*`.
-pub(crate) fn extra_node_info(o: &mut Submission, g: &Given<'_>) -> Set {
-    let one = |text: &str| match text {
-        "" | "*" => Ok(None),
-        digits => digits.parse::<u32>().ok().filter(|n| *n > 0).map(Some).ok_or(Bad::Value),
-    };
-    let parts = g.value.split(':').map(one).collect::<Result<Vec<_>, _>>()?;
-    let part = |at: usize| parts.get(at).copied().flatten();
-    if parts.len() > 3 {
-        return Err(Bad::Value);
+/// Parses `-B sockets[:cores[:threads]]`, where each field is a positive number or `*` for any.
+pub(crate) fn extra_node_info(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    let mut fields = given.value.split(':');
+    let sockets = parse_node_info_field(fields.next())?;
+    let cores = parse_node_info_field(fields.next())?;
+    let threads = parse_node_info_field(fields.next())?;
+    if fields.next().is_some() {
+        return Err(ValueError::Value);
     }
-    let layout = &mut o.spec.layout;
-    (layout.sockets_per_node, layout.cores_per_socket, layout.threads_per_core) = (part(0), part(1), part(2));
-    o.node_info_given = true;
+    let layout = &mut submission.spec.layout;
+    layout.sockets_per_node = sockets;
+    layout.cores_per_socket = cores;
+    layout.threads_per_core = threads;
+    submission.node_info_given = true;
     Ok(())
 }
 
-pub(crate) fn ntasks_per_socket(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.layout.ntasks_per_socket = number(g)?;
-    o.tell("SLURM_NTASKS_PER_SOCKET", g.value);
+fn parse_node_info_field(field: Option<&str>) -> Result<Option<u32>, ValueError> {
+    match field {
+        None | Some("" | "*") => Ok(None),
+        Some(digits) => match digits.parse() {
+            Ok(count) if count > 0 => Ok(Some(count)),
+            _ => Err(ValueError::Value),
+        },
+    }
+}
+
+pub(crate) fn ntasks_per_socket(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.layout.ntasks_per_socket = Some(positive_number(given)?);
+    submission.set_variable("SLURM_NTASKS_PER_SOCKET", given.value);
     Ok(())
 }
 
-pub(crate) fn ntasks_per_core(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.layout.ntasks_per_core = number(g)?;
-    o.tell("SLURM_NTASKS_PER_CORE", g.value);
+pub(crate) fn ntasks_per_core(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.layout.ntasks_per_core = Some(positive_number(given)?);
+    submission.set_variable("SLURM_NTASKS_PER_CORE", given.value);
     Ok(())
 }
 
-/// `block|cyclic|plane=N[:block|cyclic|fcyclic[:…]][,Pack|NoPack]`: told to the job's steps. As with Slurm, it changes nothing in
-/// what a batch job is given.
-pub(crate) fn distribution(o: &mut Submission, g: &Given<'_>) -> Set {
-    let lower = g.value.to_ascii_lowercase();
+/// Parses `block|cyclic|plane=N[:block|cyclic|fcyclic[:…]][,Pack|NoPack]`, and passes it to the job's steps through the
+/// environment. As in Slurm, it does not change a batch job's allocation.
+pub(crate) fn distribution(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    let lower = given.value.to_ascii_lowercase();
     let mut words = lower.split(',');
     let levels: Vec<&str> = words.next().unwrap_or_default().split(':').collect();
-    let packs = words.all(|word| matches!(word, "pack" | "nopack"));
-    let inner = levels.iter().skip(1).all(|level| matches!(*level, "*" | "block" | "cyclic" | "fcyclic"));
-    if !packs || !inner || levels.len() > 3 {
-        return Err(Bad::Value);
+    let is_packing_valid = words.all(|word| matches!(word, "pack" | "nopack"));
+    let are_inner_levels_valid =
+        levels.iter().skip(1).all(|level| matches!(*level, "*" | "block" | "cyclic" | "fcyclic"));
+    if !is_packing_valid || !are_inner_levels_valid || levels.len() > 3 {
+        return Err(ValueError::Value);
     }
     let first = levels.first().copied().unwrap_or_default();
     match (first, first.split_once('=')) {
-        ("*" | "block" | "cyclic", _) => o.tell("SLURM_DISTRIBUTION", &lower),
-        ("arbitrary", _) if o.spec.node_list.is_empty() => {
+        ("*" | "block" | "cyclic", _) => submission.set_variable("SLURM_DISTRIBUTION", &lower),
+        ("arbitrary", _) if submission.spec.node_list.is_empty() => {
             let text =
                 "With Arbitrary distribution you need to specify a nodelist or hostfile with the -w option".to_owned();
-            return Err(Bad::Plain(text));
+            return Err(ValueError::Plain(text));
         }
         ("arbitrary", _) => {
             let text = "--distribution=arbitrary is not supported yet: use block, cyclic or plane=N".to_owned();
-            return Err(Bad::Plain(text));
+            return Err(ValueError::Plain(text));
         }
         (_, Some(("plane", size))) => {
-            let size = size.parse::<u32>().ok().filter(|size| *size > 0).ok_or(Bad::Value)?;
-            o.tell("SLURM_DIST_PLANESIZE", &size.to_string());
-            o.tell("SLURM_DISTRIBUTION", "plane");
+            let size = size.parse::<u32>().ok().filter(|size| *size > 0).ok_or(ValueError::Value)?;
+            submission.set_variable("SLURM_DIST_PLANESIZE", &size.to_string());
+            submission.set_variable("SLURM_DISTRIBUTION", "plane");
         }
-        _ => return Err(Bad::Value),
+        _ => return Err(ValueError::Value),
     }
     Ok(())
 }
 
-/// `[quiet|verbose,]none|rank|local|map_mem:…|mask_mem:…[,sort|nosort|prefer]`: told to the job's steps.
-pub(super) fn mem_bind(o: &mut Submission, g: &Given<'_>) -> Set {
-    let (mut verbose, mut chosen) = (false, None);
-    // A list behind map_mem or mask_mem goes on over commas.
-    let mut list = String::new();
-    for word in g.value.split(',') {
+/// Parses `[quiet|verbose,]none|rank|local|map_mem:…|mask_mem:…[,sort|nosort|prefer]`, and passes it to the job's steps
+/// through the environment.
+pub(super) fn mem_bind(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    let mut verbose = false;
+    let mut binding = None;
+    // The list after `map_mem:` or `mask_mem:` contains commas itself. Its further items are collected here, after a
+    // space that marks the list as open.
+    let mut further_items = String::new();
+    for word in given.value.split(',') {
         let lower = word.to_ascii_lowercase();
-        let number = !word.is_empty() && word.trim_start_matches("0x").bytes().all(|byte| byte.is_ascii_hexdigit());
+        let is_number = !word.is_empty() && word.trim_start_matches("0x").bytes().all(|byte| byte.is_ascii_hexdigit());
         match lower.as_str() {
             "q" | "quiet" => verbose = false,
             "v" | "verbose" => verbose = true,
             "sort" | "nosort" | "p" | "prefer" => {}
-            "none" | "no" | "rank" | "local" => chosen = Some(lower),
+            "none" | "no" | "rank" | "local" => binding = Some(lower),
             _ if lower.starts_with("map_mem:") || lower.starts_with("mask_mem:") => {
-                chosen = Some(lower);
-                list.push(' ');
+                binding = Some(lower);
+                further_items.push(' ');
             }
-            _ if number && !list.is_empty() => list.push_str(&format!(",{lower}")),
-            _ => return Err(Bad::Text(format!("unrecognized --mem-bind argument \"{}\"", g.value))),
+            _ if is_number && !further_items.is_empty() => further_items.push_str(&format!(",{lower}")),
+            _ => return Err(ValueError::Text(format!("unrecognized --mem-bind argument \"{}\"", given.value))),
         }
     }
-    o.tell("SLURM_MEM_BIND_VERBOSE", if verbose { "verbose" } else { "quiet" });
-    if let Some(chosen) = chosen {
-        let before = if verbose { "verbose," } else { "" };
-        o.tell("SLURM_MEM_BIND", &format!("{before}{chosen}{}", list.trim_start()));
+    submission.set_variable("SLURM_MEM_BIND_VERBOSE", if verbose { "verbose" } else { "quiet" });
+    if let Some(binding) = binding {
+        let prefix = if verbose { "verbose," } else { "" };
+        submission.set_variable("SLURM_MEM_BIND", &format!("{prefix}{binding}{}", further_items.trim_start()));
     }
     Ok(())
 }
 
-pub(crate) fn gres_flags(o: &mut Submission, g: &Given<'_>) -> Set {
-    for word in g.value.split(',') {
+pub(crate) fn gres_flags(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    for word in given.value.split(',') {
         match word.to_ascii_lowercase().as_str() {
-            "enforce-binding" => o.spec.gres_binding = Some(true),
-            "disable-binding" => o.spec.gres_binding = Some(false),
+            "enforce-binding" => submission.spec.gres_binding = Some(true),
+            "disable-binding" => submission.spec.gres_binding = Some(false),
             "allow-task-sharing" | "multiple-tasks-per-sharing" | "one-task-per-sharing" => {}
-            _ => return Err(Bad::Text(format!("Invalid --gres-flags specification: {}", g.value))),
+            _ => return Err(ValueError::Text(format!("Invalid --gres-flags specification: {}", given.value))),
         }
     }
     Ok(())
 }
 
-pub(crate) fn gpu_bind(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.tres_bind = text(g).map(|bind| format!("gres/gpu:{bind}"));
+pub(crate) fn gpu_bind(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.tres_bind = non_empty(given).map(|bind| format!("gres/gpu:{bind}"));
     Ok(())
 }
 
-pub(crate) fn tres_bind(o: &mut Submission, g: &Given<'_>) -> Set {
-    o.spec.tres_bind = text(g);
+pub(crate) fn tres_bind(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+    submission.spec.tres_bind = non_empty(given);
     Ok(())
 }

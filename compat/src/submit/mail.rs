@@ -1,4 +1,4 @@
-//! Mail as Slurm writes it: the types of `--mail-type`, subjects, and the variables of its mail program.
+//! Slurm's mail notifications: the types of `--mail-type`, the subject lines, and the variables for the mail program.
 
 use gpun_core::{
     job::{ExitStatus, Job, JobState},
@@ -8,7 +8,7 @@ use thiserror::Error;
 
 use crate::{names::job_state, text::time};
 
-/// Slurm's words, in its order.
+/// The names of the mail types, in the order in which Slurm prints them.
 const TYPES: [(&str, Occasion); 10] = [
     ("INVALID_DEPEND", Occasion::InvalidDependency),
     ("BEGIN", Occasion::Begin),
@@ -22,49 +22,52 @@ const TYPES: [(&str, Occasion); 10] = [
     ("TIME_LIMIT", Occasion::Time),
 ];
 
-/// What `ALL` stands for: all that do not tell of time.
-const ALL: usize = 6;
+/// The number of types at the start of [`TYPES`] that `ALL` selects: all except those about the time limit.
+const TYPES_IN_ALL: usize = 6;
 
 const ARRAY_TASKS: &str = "ARRAY_TASKS";
 
-/// No list of types.
+/// The list contains an unknown mail type.
 #[derive(Debug, Error, PartialEq, Eq)]
 #[error("Invalid --mail-type specification")]
 pub struct MailTypeError;
 
-/// Reads a list of types. `NONE` among them means none at all.
-///
-/// # Errors
-/// One is unknown.
+/// Parses a comma-separated list of mail types, in any case. `NONE` anywhere in the list overrides the others.
 pub fn parse(text: &str) -> Result<Wanted, MailTypeError> {
-    let (mut wanted, mut is_none) = (Wanted::default(), false);
+    let mut wanted = Wanted::default();
+    let mut has_none = false;
     for word in text.split(',').filter(|word| !word.is_empty()) {
-        let is = |name: &str| name.eq_ignore_ascii_case(word);
-        if is("NONE") {
-            is_none = true;
-        } else if is("ALL") {
-            wanted.on.extend(TYPES.iter().take(ALL).map(|(_, occasion)| *occasion));
-        } else if is(ARRAY_TASKS) {
-            wanted.each_task = true;
-        } else {
-            let (_, occasion) = TYPES.iter().find(|(name, _)| is(name)).ok_or(MailTypeError)?;
-            wanted.on.push(*occasion);
+        match word.to_ascii_uppercase().as_str() {
+            "NONE" => has_none = true,
+            "ALL" => wanted.on.extend(TYPES.iter().take(TYPES_IN_ALL).map(|(_, occasion)| *occasion)),
+            ARRAY_TASKS => wanted.each_task = true,
+            word => {
+                let (_, occasion) = TYPES.iter().find(|(name, _)| *name == word).ok_or(MailTypeError)?;
+                wanted.on.push(*occasion);
+            }
         }
     }
     wanted.on.sort_unstable();
     wanted.on.dedup();
-    Ok(if is_none { Wanted::default() } else { wanted })
+    Ok(if has_none { Wanted::default() } else { wanted })
 }
 
-/// The types as `scontrol` shows them.
+/// Formats the mail types as `scontrol` shows them.
 pub fn show(wanted: &Wanted) -> String {
-    let array = wanted.each_task.then_some(ARRAY_TASKS);
-    let on = TYPES.iter().filter(|(_, occasion)| wanted.on.contains(occasion)).map(|(name, _)| *name);
-    array.into_iter().chain(on).collect::<Vec<_>>().join(",")
+    let mut names = Vec::new();
+    if wanted.each_task {
+        names.push(ARRAY_TASKS);
+    }
+    for (name, occasion) in TYPES {
+        if wanted.on.contains(&occasion) {
+            names.push(name);
+        }
+    }
+    names.join(",")
 }
 
-/// What happened, in a word or some.
-fn happened(occasion: Occasion) -> &'static str {
+/// Returns Slurm's words for an occasion, as used in subjects and in `SLURM_JOB_MAIL_TYPE`.
+fn event_text(occasion: Occasion) -> &'static str {
     match occasion {
         Occasion::InvalidDependency => "Invalid dependency",
         Occasion::Begin => "Began",
@@ -79,49 +82,50 @@ fn happened(occasion: Occasion) -> &'static str {
     }
 }
 
-/// The subject of a letter.
+/// Returns the subject line of a notification.
 pub fn subject(job: &Job, letter: &Letter) -> String {
-    let (id, name) = (job.id, &job.spec.name);
-    let what = happened(letter.occasion);
+    let id = job.id;
+    let name = &job.spec.name;
+    let event = event_text(letter.occasion);
     if let (Some(array), Some(tally)) = (job.array_id(), letter.array) {
         let state = tally.state.map_or("Mixed", |state| job_state::base(state).long);
-        let how = match (letter.occasion, tally.signal) {
+        let details = match (letter.occasion, tally.signal) {
             (Occasion::Begin, _) => String::new(),
             (_, 0) => format!(", {state}, ExitCode [{}-{}]", tally.least, tally.greatest),
             (_, signal) => format!(", {state}, MaxSignal [{signal}]"),
         };
-        return format!("Slurm Array Summary Job_id={array}_* ({array}) Name={name} {what}{how}");
+        return format!("Slurm Array Summary Job_id={array}_* ({array}) Name={name} {event}{details}");
     }
-    let who = match (job.array_id(), job.array_task()) {
+    let job_label = match (job.array_id(), job.array_task()) {
         (Some(array), Some(task)) => format!("Slurm Array Task Job_id={array}_{task} ({id})"),
         _ => format!("Slurm Job_id={id}"),
     };
-    let took = time::long(letter.seconds);
-    let how = match letter.occasion {
+    let duration = time::long(letter.seconds);
+    let details = match letter.occasion {
         Occasion::InvalidDependency | Occasion::StageOut => String::new(),
-        Occasion::Begin => format!(", Queued time {took}"),
-        Occasion::End | Occasion::Fail => format!(", Run time {took}, {}", ended(letter.state, letter.exit)),
-        _ => format!(", Run time {took}"),
+        Occasion::Begin => format!(", Queued time {duration}"),
+        Occasion::End | Occasion::Fail => format!(", Run time {duration}, {}", outcome_text(letter.state, letter.exit)),
+        _ => format!(", Run time {duration}"),
     };
-    format!("{who} Name={name} {what}{how}")
+    format!("{job_label} Name={name} {event}{details}")
 }
 
-fn ended(state: JobState, exit: ExitStatus) -> String {
+fn outcome_text(state: JobState, exit: ExitStatus) -> String {
     let state = job_state::base(state).long;
     if exit.signal == 0 { format!("{state}, ExitCode {}", exit.code) } else { state.to_owned() }
 }
 
-/// Variables for a program that sends the letter, as Slurm gives them to its own.
+/// Returns the environment of the program that sends a notification, as Slurm sets it for its `MailProg`.
 pub fn variables(job: &Job, letter: &Letter, cluster: &str, nodes: &str) -> Vec<(&'static str, String)> {
-    let took = time::long(letter.seconds);
+    let duration = time::long(letter.seconds);
     let is_end = matches!(letter.occasion, Occasion::End | Occasion::Fail);
-    let mut all = vec![
+    let mut variables = vec![
         ("SLURM_CLUSTER_NAME", cluster.to_owned()),
         ("SLURM_JOBID", job.id.to_string()),
         ("SLURM_JOB_ID", job.id.to_string()),
         ("SLURM_JOB_GID", job.owner.gid.to_string()),
         ("SLURM_JOB_GROUP", job.owner.group.clone()),
-        ("SLURM_JOB_MAIL_TYPE", happened(letter.occasion).to_owned()),
+        ("SLURM_JOB_MAIL_TYPE", event_text(letter.occasion).to_owned()),
         ("SLURM_JOB_NAME", job.spec.name.clone()),
         ("SLURM_JOB_NODELIST", nodes.to_owned()),
         ("SLURM_JOB_RESTART_COUNT", job.restarts.to_string()),
@@ -130,20 +134,27 @@ pub fn variables(job: &Job, letter: &Letter, cluster: &str, nodes: &str) -> Vec<
         ("SLURM_JOB_USER", job.owner.user.clone()),
         ("SLURM_JOB_WORK_DIR", job.spec.work_dir.clone()),
     ];
-    all.extend(job.spec.account.clone().map(|account| ("SLURM_JOB_ACCOUNT", account)));
-    all.extend(job.run.as_ref().map(|run| ("SLURM_JOB_PARTITION", run.partition.clone())));
-    if let Some(array) = job.array_id() {
-        all.push(("SLURM_ARRAY_JOB_ID", array.to_string()));
-        all.extend(job.array_task().map(|task| ("SLURM_ARRAY_TASK_ID", task.to_string())));
+    if let Some(account) = &job.spec.account {
+        variables.push(("SLURM_JOB_ACCOUNT", account.clone()));
     }
-    all.push((if letter.occasion == Occasion::Begin { "SLURM_JOB_QUEUED_TIME" } else { "SLURM_JOB_RUN_TIME" }, took));
+    if let Some(run) = &job.run {
+        variables.push(("SLURM_JOB_PARTITION", run.partition.clone()));
+    }
+    if let Some(array) = job.array_id() {
+        variables.push(("SLURM_ARRAY_JOB_ID", array.to_string()));
+        if let Some(task) = job.array_task() {
+            variables.push(("SLURM_ARRAY_TASK_ID", task.to_string()));
+        }
+    }
+    let duration_name = if letter.occasion == Occasion::Begin { "SLURM_JOB_QUEUED_TIME" } else { "SLURM_JOB_RUN_TIME" };
+    variables.push((duration_name, duration));
     if is_end {
         let ExitStatus { code, signal } = letter.exit;
-        // As wait(2) gives it.
-        all.push(("SLURM_JOB_EXIT_CODE", (u32::from(code) << 8 | u32::from(signal)).to_string()));
-        all.push(("SLURM_JOB_EXIT_CODE2", format!("{code}:{signal}")));
+        // The exit status is encoded as wait(2) returns it.
+        variables.push(("SLURM_JOB_EXIT_CODE", (u32::from(code) << 8 | u32::from(signal)).to_string()));
+        variables.push(("SLURM_JOB_EXIT_CODE2", format!("{code}:{signal}")));
     }
-    all
+    variables
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! From the options and directives of `sbatch` and `salloc` to a job and its environment.
+//! Turns the options and directives of `sbatch` and `salloc` into a job, and builds the job's environment.
 
 pub mod components;
 pub mod directive;

@@ -1,4 +1,5 @@
-//! `salloc`: every option of Slurm 24.11, and how they become an allocation.
+//! The option table of `salloc`, with every option of Slurm 24.11, and the parser that turns them into a request for an
+//! allocation.
 
 use super::{
     gpus, layout,
@@ -6,73 +7,47 @@ use super::{
 };
 use crate::{
     option::{
-        Bad, Command, Context, Given, OptionError, Row, Source,
-        Support::{Done, Harmless, Refused},
-        Takes::{self, Nothing, Optional, Value},
-        getopt, man,
-        rows::{common, define_row},
+        Command, Context, GivenOption, OptionError, Row, SetResult, Source,
+        Support::{Done, Harmless},
+        Takes::{Nothing, Optional, Value},
+        ValueError, man,
+        rows::{NO_EQUIVALENT, NOT_YET, ONLY_FOR_STEPS, common, define_refused, define_row, ignore, of_job},
     },
     text::signal,
 };
 
-/// What `salloc` is asked for.
+/// The options of `salloc`.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// What is the same as for a job.
+    /// The options that `salloc` shares with `sbatch`.
     pub job: Submission,
-    /// Ring the terminal's bell; where nothing is said, after a long wait.
+    /// Whether to ring the terminal's bell when the allocation is granted. `None` rings it only after a long wait.
     pub bell: Option<bool>,
-    /// Leave when the allocation is there.
+    /// Exit as soon as the allocation is granted.
     pub no_shell: bool,
-    /// The signal for the command when the allocation ends before it.
+    /// The signal to send to the command if the allocation ends first.
     pub kill_command: Option<i32>,
-    /// Give up if it cannot start within so many seconds.
+    /// Give up if the allocation is not granted within this many seconds.
     pub immediate_s: Option<u64>,
 }
 
-type Set = Result<(), Bad>;
-
 define_row!(Options, man::ALLOCATION, man::SUBMISSION);
+define_refused!(Options);
 
-const fn refused(
-    long: &'static str,
-    short: Option<char>,
-    takes: Takes,
-    env: &'static [&'static str],
-    help: &'static str,
-    why: &'static str,
-) -> Row<Options> {
-    row(long, short, takes, env, Refused(why), nothing, help)
-}
-
-fn nothing(_: &mut Options, _: &Given<'_>) -> Set {
+fn immediate(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
+    options.immediate_s =
+        Some(if given.value.is_empty() { 1 } else { given.value.parse().map_err(|_| ValueError::Value)? });
     Ok(())
 }
 
-/// An option that means for an allocation what it means for a job.
-macro_rules! of_job {
-    ($set:path) => {
-        |o, g| $set(&mut o.job, g)
-    };
-}
-
-const LATER: &str = "it comes in a later release; leave it out";
-const OF_STEP: &str = "give it to srun, together with --container-image";
-const NEVER: &str = "there is nothing like it here; leave it out";
-
-fn immediate(o: &mut Options, g: &Given<'_>) -> Set {
-    o.immediate_s = Some(if g.value.is_empty() { 1 } else { g.value.parse().map_err(|_| Bad::Value)? });
-    Ok(())
-}
-
-fn kill_command(o: &mut Options, g: &Given<'_>) -> Set {
+fn kill_command(options: &mut Options, given: &GivenOption<'_>) -> SetResult {
     const SIGTERM: i32 = 15;
-    let signal = if g.value.is_empty() { Some(SIGTERM) } else { signal::parse(g.value) };
-    o.kill_command = Some(signal.ok_or(Bad::Value)?);
+    let signal = if given.value.is_empty() { Some(SIGTERM) } else { signal::parse(given.value) };
+    options.kill_command = Some(signal.ok_or(ValueError::Value)?);
     Ok(())
 }
 
-/// How `salloc` reads its command line.
+/// The command-line syntax of `salloc`.
 pub const COMMAND: Command<Options> =
     Command { program: "salloc", rows: ROWS, bad_option_status: 255, options_first: true };
 
@@ -80,39 +55,39 @@ pub const COMMAND: Command<Options> =
 #[rustfmt::skip]
 pub static ROWS: &[Row<Options>] = &[
     row("account", Some('A'), Value("name"), &["SALLOC_ACCOUNT"], Done, of_job!(set::account), "account to charge"),
-    row("acctg-freq", None, Value("freq"), &["SALLOC_ACCTG_FREQ"], Harmless("usage is always measured by the kernel"), of_job!(set::nothing), "how often usage is sampled"),
-    row("bb", None, Value("spec"), &[], Harmless("there are no burst buffers"), of_job!(set::nothing), "burst buffer"),
-    row("bbf", None, Value("file"), &[], Harmless("there are no burst buffers"), of_job!(set::nothing), "burst buffer, from a file"),
+    row("acctg-freq", None, Value("freq"), &["SALLOC_ACCTG_FREQ"], Harmless("usage is always measured by the kernel"), ignore, "how often usage is sampled"),
+    row("bb", None, Value("spec"), &[], Harmless("there are no burst buffers"), ignore, "burst buffer"),
+    row("bbf", None, Value("file"), &[], Harmless("there are no burst buffers"), ignore, "burst buffer, from a file"),
     row("begin", Some('b'), Value("time"), &[], Done, of_job!(set::begin), "do not start before this time (16:00, tomorrow, now+2hours, 2030-01-02T03:04)"),
     row("bell", None, Nothing, &["SALLOC_BELL"], Done, |o, _| { o.bell = Some(true); Ok(()) }, "ring the terminal's bell when the allocation is granted"),
     row("chdir", Some('D'), Value("directory"), &[], Done, of_job!(set::chdir), "run the script in this folder"),
     row("checkpoint", None, Value("how"), &[], Done, of_job!(set::checkpoint), "none: the job is not saved when its machine is taken back, and may use io_uring"),
-    row("cluster-constraint", None, Value("list"), &["SALLOC_CLUSTER_CONSTRAINT"], Harmless("there is one cluster"), of_job!(set::nothing), "features of the cluster to submit to"),
+    row("cluster-constraint", None, Value("list"), &["SALLOC_CLUSTER_CONSTRAINT"], Harmless("there is one cluster"), ignore, "features of the cluster to submit to"),
     row("clusters", Some('M'), Value("names"), &["SALLOC_CLUSTERS", "SLURM_CLUSTERS"], Done, of_job!(set::clusters), "cluster to submit to; only this one's own name"),
     row("comment", None, Value("text"), &[], Done, of_job!(set::comment), "free text, shown by squeue and scontrol"),
     row("constraint", Some('C'), Value("features"), &["SALLOC_CONSTRAINT"], Done, of_job!(set::constraint), "features that every node must have, joined by & and |"),
     refused("container", None, Value("path"), &["SALLOC_CONTAINER"], "OCI bundle to run in", "use --container-image with an OCI layout or a tarball"),
     common!(entrypoint),
     common!(entrypoint_log),
-    refused("container-env", None, Value("names"), &[], "variables to take from the caller instead of the image", OF_STEP),
+    refused("container-env", None, Value("names"), &[], "variables to take from the caller instead of the image", ONLY_FOR_STEPS),
     refused("container-id", None, Value("id"), &["SALLOC_CONTAINER_ID"], "id of the container", "the name is made of the job's id; leave it out"),
     row("container-image", None, Value("image"), &["SALLOC_CONTAINER_IMAGE"], Done, of_job!(set::container_image), "image to run in: its name in a registry, an OCI layout or a tarball"),
     refused("container-mount-home", None, Nothing, &[], "mount the user's home in the container", "name it in --container-mounts"),
     row("container-mounts", None, Value("list"), &["SALLOC_CONTAINER_MOUNTS"], Done, of_job!(set::container_mounts), "what to mount in the container, SOURCE:TARGET[:ro], comma separated"),
-    refused("container-name", None, Value("name"), &[], "name of a container to keep", OF_STEP),
-    refused("container-readonly", None, Nothing, &[], "files of the container can't be changed", OF_STEP),
-    refused("container-remap-root", None, Nothing, &[], "be root inside the container", OF_STEP),
-    refused("container-save", None, Value("path"), &[], "save the container as an image", LATER),
+    refused("container-name", None, Value("name"), &[], "name of a container to keep", ONLY_FOR_STEPS),
+    refused("container-readonly", None, Nothing, &[], "files of the container can't be changed", ONLY_FOR_STEPS),
+    refused("container-remap-root", None, Nothing, &[], "be root inside the container", ONLY_FOR_STEPS),
+    refused("container-save", None, Value("path"), &[], "save the container as an image", NOT_YET),
     row("container-workdir", None, Value("directory"), &["SALLOC_CONTAINER_WORKDIR"], Done, of_job!(set::container_workdir), "folder inside the container to start in"),
     common!(@usual "container-writable", "containers are writable", "let the job change the image's files"),
     row("contiguous", None, Nothing, &[], Done, of_job!(set::contiguous), "neighbouring nodes only"),
     row("core-spec", Some('S'), Value("cores"), &["SALLOC_CORE_SPEC"], Done, of_job!(layout::core_spec), "cores kept for the system: ignored with a message, as AllowSpecResourcesUsage is not offered"),
     row("cores-per-socket", None, Value("n"), &[], Done, of_job!(layout::cores_per_socket), "least cores of a socket"),
-    row("cpu-freq", None, Value("spec"), &["SLURM_CPU_FREQ_REQ"], Harmless("frequencies are left alone"), of_job!(set::nothing), "CPU frequency"),
+    row("cpu-freq", None, Value("spec"), &["SLURM_CPU_FREQ_REQ"], Harmless("frequencies are left alone"), ignore, "CPU frequency"),
     row("cpus-per-gpu", None, Value("n"), &["SALLOC_CPUS_PER_GPU"], Done, of_job!(gpus::cpus_per_gpu), "CPUs for each GPU"),
     row("cpus-per-task", Some('c'), Value("n"), &[], Done, of_job!(set::cpus_per_task), "CPUs for each task"),
     row("deadline", None, Value("time"), &[], Done, of_job!(set::deadline), "give the job up if it cannot end by this time"),
-    row("delay-boot", None, Value("minutes"), &["SALLOC_DELAY_BOOT"], Harmless("nodes are not booted for a job"), of_job!(set::nothing), "how long to wait for nodes with the features"),
+    row("delay-boot", None, Value("minutes"), &["SALLOC_DELAY_BOOT"], Harmless("nodes are not booted for a job"), ignore, "how long to wait for nodes with the features"),
     row("dependency", Some('d'), Value("list"), &[], Done, of_job!(set::dependency), "wait for other jobs: after, afterany, afterok, afternotok or aftercorr:ID[_TASK][:ID...], singleton; joined by , for all or ? for any"),
     row("distribution", Some('m'), Value("method"), &["SALLOC_DISTRIBUTION"], Done, of_job!(layout::distribution), "how tasks are laid over nodes"),
     row("exclude", Some('x'), Value("nodes"), &[], Done, of_job!(set::exclude), "nodes that are not to be used"),
@@ -120,7 +95,7 @@ pub static ROWS: &[Row<Options>] = &[
     row("extra", None, Value("text"), &[], Done, of_job!(layout::extra), "free text for scheduling plugins"),
     row("extra-node-info", Some('B'), Value("s[:c[:t]]"), &[], Done, of_job!(layout::extra_node_info), "least sockets, cores and threads of a node"),
     row("gpu-bind", None, Value("type"), &["SALLOC_GPU_BIND"], Done, of_job!(layout::gpu_bind), "how tasks are bound to GPUs"),
-    row("gpu-freq", None, Value("spec"), &["SALLOC_GPU_FREQ"], Harmless("frequencies are left alone"), of_job!(set::nothing), "GPU frequency"),
+    row("gpu-freq", None, Value("spec"), &["SALLOC_GPU_FREQ"], Harmless("frequencies are left alone"), ignore, "GPU frequency"),
     row("gpus", Some('G'), Value("[type:]n"), &["SALLOC_GPUS"], Done, of_job!(gpus::gpus), "GPUs for the whole job"),
     row("gpus-per-node", None, Value("[type:]n"), &["SALLOC_GPUS_PER_NODE"], Done, of_job!(gpus::gpus_per_node), "GPUs on each node"),
     row("gpus-per-socket", None, Value("[type:]n"), &[], Done, of_job!(gpus::gpus_per_socket), "GPUs for each socket"),
@@ -136,13 +111,13 @@ pub static ROWS: &[Row<Options>] = &[
     row("licenses", Some('L'), Value("names"), &[], Done, of_job!(set::licenses), "licences that the job needs, NAME[:COUNT], comma separated"),
     row("mail-type", None, Value("events"), &[], Done, of_job!(set::mail_type), "when to send mail: BEGIN, END, FAIL, REQUEUE, ALL, TIME_LIMIT_80 and others"),
     row("mail-user", None, Value("address"), &[], Done, of_job!(set::mail_user), "whom to send mail; yourself if not given"),
-    row("mcs-label", None, Value("label"), &[], Harmless("there are no security labels"), of_job!(set::nothing), "security label"),
+    row("mcs-label", None, Value("label"), &[], Harmless("there are no security labels"), ignore, "security label"),
     row("mem", None, Value("size"), &["SALLOC_MEM_PER_NODE"], Done, of_job!(set::mem), "memory on each node, with K, M, G or T; 0 is all of it"),
     row("mem-bind", None, Value("type"), &["SALLOC_MEM_BIND"], Done, of_job!(layout::mem_bind), "how tasks are bound to memory"),
     row("mem-per-cpu", None, Value("size"), &["SALLOC_MEM_PER_CPU"], Done, of_job!(set::mem_per_cpu), "memory for each CPU"),
     row("mem-per-gpu", None, Value("size"), &["SALLOC_MEM_PER_GPU"], Done, of_job!(gpus::mem_per_gpu), "memory for each GPU"),
     row("mincpus", None, Value("n"), &[], Done, of_job!(layout::mincpus), "least CPUs of a node"),
-    row("network", None, Value("spec"), &["SALLOC_NETWORK"], Harmless("all of the network may be used"), of_job!(set::nothing), "network to use"),
+    row("network", None, Value("spec"), &["SALLOC_NETWORK"], Harmless("all of the network may be used"), ignore, "network to use"),
     row("nice", None, Optional("value"), &[], Done, of_job!(set::nice), "lower the priority by this (default 100)"),
     row("no-bell", None, Nothing, &["SALLOC_NO_BELL"], Done, |o, _| { o.bell = Some(false); Ok(()) }, "never ring the terminal's bell"),
     common!(no_entrypoint),
@@ -158,24 +133,24 @@ pub static ROWS: &[Row<Options>] = &[
     row("ntasks-per-gpu", None, Value("n"), &[], Done, of_job!(gpus::ntasks_per_gpu), "tasks for each GPU"),
     row("ntasks-per-node", None, Value("n"), &[], Done, of_job!(set::ntasks_per_node), "tasks on each node"),
     row("ntasks-per-socket", None, Value("n"), &[], Done, of_job!(layout::ntasks_per_socket), "most tasks on a socket"),
-    refused("oom-kill-step", None, Optional("0|1"), &["SALLOC_OOM_KILL_STEP"], "end the whole step when one task is out of memory", LATER),
+    refused("oom-kill-step", None, Optional("0|1"), &["SALLOC_OOM_KILL_STEP"], "end the whole step when one task is out of memory", NOT_YET),
     row("overcommit", Some('O'), Nothing, &["SALLOC_OVERCOMMIT"], Done, of_job!(set::overcommit), "more tasks than CPUs are fine"),
     row("oversubscribe", Some('s'), Nothing, &[], Harmless("a job always has its CPUs to itself"), of_job!(set::oversubscribe), "CPUs may be shared with jobs that say the same"),
     row("partition", Some('p'), Value("names"), &["SALLOC_PARTITION"], Done, of_job!(set::partition), "partition to run in; the first of several that can"),
     row("prefer", None, Value("features"), &[], Done, of_job!(layout::prefer), "features that nodes should have; others are used where none is free"),
     row("priority", None, Value("value"), &[], Done, of_job!(set::priority), "a fixed priority, for operators; or TOP"),
-    row("profile", None, Value("type"), &["SALLOC_PROFILE"], Harmless("no profile is recorded"), of_job!(set::nothing), "record a profile"),
+    row("profile", None, Value("type"), &["SALLOC_PROFILE"], Harmless("no profile is recorded"), ignore, "record a profile"),
     row("qos", Some('q'), Value("name"), &["SALLOC_QOS"], Done, of_job!(set::qos), "quality of service"),
     row("quiet", Some('Q'), Nothing, &[], Done, of_job!(set::quiet), "print nothing but errors"),
-    refused("reboot", None, Nothing, &[], "reboot the nodes first", NEVER),
+    refused("reboot", None, Nothing, &[], "reboot the nodes first", NO_EQUIVALENT),
     row("reservation", None, Value("name"), &["SALLOC_RESERVATION"], Done, of_job!(set::reservation), "reservation to run in"),
-    refused("resv-ports", None, Optional("n"), &[], "reserve ports", NEVER),
-    row("segment", None, Value("n"), &[], Harmless("nodes have no topology"), of_job!(set::nothing), "nodes of one block of the topology"),
+    refused("resv-ports", None, Optional("n"), &[], "reserve ports", NO_EQUIVALENT),
+    row("segment", None, Value("n"), &[], Harmless("nodes have no topology"), ignore, "nodes of one block of the topology"),
     row("signal", None, Value("[B:]sig[@seconds]"), &["SALLOC_SIGNAL"], Done, of_job!(set::signal), "send a signal before the time is over (default 60 seconds)"),
     row("sockets-per-node", None, Value("n"), &[], Done, of_job!(layout::sockets_per_node), "least sockets of a node"),
     row("spread-job", None, Nothing, &["SALLOC_SPREAD_JOB"], Done, of_job!(layout::spread_job), "use as many nodes as possible"),
-    row("stepmgr", None, Nothing, &[], Harmless("steps are always managed on the nodes"), of_job!(set::nothing), "manage steps on the first node"),
-    row("switches", None, Value("n[@time]"), &["SALLOC_REQ_SWITCH"], Harmless("nodes have no topology"), of_job!(set::nothing), "most switches between the nodes"),
+    row("stepmgr", None, Nothing, &[], Harmless("steps are always managed on the nodes"), ignore, "manage steps on the first node"),
+    row("switches", None, Value("n[@time]"), &["SALLOC_REQ_SWITCH"], Harmless("nodes have no topology"), ignore, "most switches between the nodes"),
     row("test-only", None, Nothing, &[], Done, of_job!(set::test_only), "say whether the job would be accepted, and submit nothing"),
     row("thread-spec", None, Value("n"), &["SALLOC_THREAD_SPEC"], Done, of_job!(layout::core_spec), "threads kept for the system: ignored with a message, like --core-spec"),
     row("threads-per-core", None, Value("n"), &["SALLOC_THREADS_PER_CORE"], Done, of_job!(layout::threads_per_core), "least threads of a core; no more are used"),
@@ -185,41 +160,37 @@ pub static ROWS: &[Row<Options>] = &[
     row("tres-bind", None, Value("spec"), &["SALLOC_TRES_BIND"], Done, of_job!(layout::tres_bind), "how tasks are bound to resources"),
     row("tres-per-task", None, Value("list"), &["SALLOC_TRES_PER_TASK"], Done, of_job!(gpus::tres_per_task), "resources for each task"),
     common!(usage, None, job.show),
-    row("use-min-nodes", None, Nothing, &["SALLOC_USE_MIN_NODES"], Harmless("the fewest nodes that fit are always preferred"), nothing, "prefer fewer nodes"),
+    row("use-min-nodes", None, Nothing, &["SALLOC_USE_MIN_NODES"], Harmless("the fewest nodes that fit are always preferred"), ignore, "prefer fewer nodes"),
     row("verbose", Some('v'), Nothing, &["SALLOC_DEBUG"], Done, of_job!(set::verbose), "say more; may be repeated"),
     common!(version, job.show),
     row("vram", None, Value("size"), &[], Done, of_job!(gpus::vram), "memory that each GPU has at least; the smallest such are taken"),
-    row("wait-all-nodes", None, Value("0|1"), &["SALLOC_WAIT_ALL_NODES"], Harmless("a job always starts when all its nodes are ready"), of_job!(set::nothing), "start when all nodes are ready"),
+    row("wait-all-nodes", None, Value("0|1"), &["SALLOC_WAIT_ALL_NODES"], Harmless("a job always starts when all its nodes are ready"), ignore, "start when all nodes are ready"),
     row("wckey", None, Value("key"), &["SALLOC_WCKEY"], Done, of_job!(set::wckey), "workload characterization key"),
-    refused("x11", None, Optional("all|first|last"), &[], "forward X11", NEVER),
+    refused("x11", None, Optional("all|first|last"), &[], "forward X11", NO_EQUIVALENT),
 ];
 
-/// A command line of `salloc`, understood.
+/// A parsed command line of `salloc`.
 #[derive(Debug, Clone)]
 pub struct Line {
-    /// The options.
     pub options: Options,
-    /// The command and its arguments; a shell if there is none.
+    /// The command and its arguments. If empty, a shell is run.
     pub operands: Vec<String>,
-    /// For standard error, complete with prefix and line end; empty if there is nothing to say.
+    /// Text for standard error, with prefixes and line ends. May be empty.
     pub warning: String,
 }
 
-/// Puts environment and command line together.
-///
-/// # Errors
-/// The first thing that is refused, as `salloc` prints it.
+/// Parses the environment and then the command line, which overrides it.
 pub fn parse(
     args: &[String],
     env: &dyn Fn(&str) -> Option<String>,
     context: &Context<'_>,
 ) -> Result<Line, OptionError> {
-    let parsed: getopt::Parsed = COMMAND.split(args)?;
+    let parsed = COMMAND.split(args)?;
     let mut options = Options::default();
     COMMAND.apply_env(&mut options, env, context)?;
     COMMAND.apply(&mut options, &parsed.options, Source::CommandLine, context)?;
-    let warning = options.job.finish().map_err(|bad| COMMAND.report(&COMMAND.rows[0].flag, bad))?;
-    let mut warning = warning.map(|text| format!("{}: warning: {text}\n", COMMAND.program)).unwrap_or_default();
+    let adjustment = options.job.finish().map_err(|error| COMMAND.report_combination(error))?;
+    let mut warning = adjustment.map(|text| format!("{}: warning: {text}\n", COMMAND.program)).unwrap_or_default();
     if options.job.verbose > 0 {
         warning.push_str(&COMMAND.without_effect(&parsed.options, env));
     }
@@ -247,9 +218,9 @@ mod tests {
         let args: Vec<String> = ["-N2", "-n3", "-K", "--gres=gpu:1", "-J", "x", "bash", "-l"].map(String::from).into();
         let env = |name: &str| (name == "SALLOC_PARTITION").then(|| "gpu".to_owned());
         let line = parse(&args, &env, &Context { now_s: 0, zone: &TimeZone::UTC, is_root: false }).unwrap();
-        let (o, spec) = (&line.options, &line.options.job.spec);
+        let spec = &line.options.job.spec;
         assert_eq!(
-            (spec.nodes_min, spec.ntasks, spec.name.as_str(), o.kill_command),
+            (spec.nodes_min, spec.ntasks, spec.name.as_str(), line.options.kill_command),
             (Some(2), Some(3), "x", Some(15))
         );
         assert_eq!(

@@ -1,4 +1,5 @@
-//! `sbatch`: every option of Slurm 24.11, and how they become a job.
+//! The option table of `sbatch`, with every option of Slurm 24.11, and the code that combines a script's directives,
+//! the environment and the command line into a job.
 
 use super::{
     components,
@@ -8,30 +9,16 @@ use super::{
 };
 use crate::option::{
     Command, Context, OptionError, Row, Source,
-    Support::{Done, Harmless, Refused},
-    Takes::{self, Nothing, Optional, Value},
+    Support::{Done, Harmless},
+    Takes::{Nothing, Optional, Value},
     getopt, man,
-    rows::{common, define_row},
+    rows::{NO_EQUIVALENT, NOT_YET, ONLY_FOR_STEPS, common, define_refused, define_row, ignore},
 };
 
 define_row!(Submission, man::SUBMISSION);
+define_refused!(Submission);
 
-const fn refused(
-    long: &'static str,
-    short: Option<char>,
-    takes: Takes,
-    env: &'static [&'static str],
-    help: &'static str,
-    why: &'static str,
-) -> Row<Submission> {
-    row(long, short, takes, env, Refused(why), set::nothing, help)
-}
-
-const LATER: &str = "it comes in a later release; leave it out";
-const OF_STEP: &str = "give it to srun, together with --container-image";
-const NEVER: &str = "there is nothing like it here; leave it out";
-
-/// How `sbatch` reads its command line.
+/// The command-line syntax of `sbatch`.
 pub const COMMAND: Command<Submission> =
     Command { program: "sbatch", rows: ROWS, bad_option_status: 255, options_first: true };
 
@@ -39,40 +26,40 @@ pub const COMMAND: Command<Submission> =
 #[rustfmt::skip]
 pub static ROWS: &[Row<Submission>] = &[
     row("account", Some('A'), Value("name"), &["SBATCH_ACCOUNT"], Done, set::account, "account to charge"),
-    row("acctg-freq", None, Value("freq"), &["SBATCH_ACCTG_FREQ"], Harmless("usage is always measured by the kernel"), set::nothing, "how often usage is sampled"),
+    row("acctg-freq", None, Value("freq"), &["SBATCH_ACCTG_FREQ"], Harmless("usage is always measured by the kernel"), ignore, "how often usage is sampled"),
     row("array", Some('a'), Value("indexes"), &["SBATCH_ARRAY_INX"], Done, set::array, "make an array of these task numbers, such as 0-15:4%2"),
     row("batch", None, Value("features"), &["SBATCH_BATCH"], Harmless("the script always runs on the job's first node"), layout::batch, "features of the node that runs the script, among those of --constraint"),
-    row("bb", None, Value("spec"), &[], Harmless("there are no burst buffers"), set::nothing, "burst buffer"),
-    row("bbf", None, Value("file"), &[], Harmless("there are no burst buffers"), set::nothing, "burst buffer, from a file"),
+    row("bb", None, Value("spec"), &[], Harmless("there are no burst buffers"), ignore, "burst buffer"),
+    row("bbf", None, Value("file"), &[], Harmless("there are no burst buffers"), ignore, "burst buffer, from a file"),
     row("begin", Some('b'), Value("time"), &[], Done, set::begin, "do not start before this time (16:00, tomorrow, now+2hours, 2030-01-02T03:04)"),
     row("chdir", Some('D'), Value("directory"), &[], Done, set::chdir, "run the script in this folder"),
     row("checkpoint", None, Value("how"), &["SBATCH_CHECKPOINT"], Done, set::checkpoint, "how running work is kept: auto, signal, or every=TIME, every=auto or every=never for periodic checkpoints"),
-    row("cluster-constraint", None, Value("list"), &["SBATCH_CLUSTER_CONSTRAINT"], Harmless("there is one cluster"), set::nothing, "features of the cluster to submit to"),
+    row("cluster-constraint", None, Value("list"), &["SBATCH_CLUSTER_CONSTRAINT"], Harmless("there is one cluster"), ignore, "features of the cluster to submit to"),
     row("clusters", Some('M'), Value("names"), &["SBATCH_CLUSTERS", "SLURM_CLUSTERS"], Done, set::clusters, "cluster to submit to; only this one's own name"),
     row("comment", None, Value("text"), &[], Done, set::comment, "free text, shown by squeue and scontrol"),
     row("constraint", Some('C'), Value("features"), &["SBATCH_CONSTRAINT"], Done, set::constraint, "features that every node must have, joined by & and |"),
     refused("container", None, Value("path"), &["SBATCH_CONTAINER"], "OCI bundle to run in", "use --container-image with an OCI layout or a tarball"),
     common!(entrypoint),
     common!(entrypoint_log),
-    refused("container-env", None, Value("names"), &[], "variables to take from the caller instead of the image", OF_STEP),
+    refused("container-env", None, Value("names"), &[], "variables to take from the caller instead of the image", ONLY_FOR_STEPS),
     refused("container-id", None, Value("id"), &["SBATCH_CONTAINER_ID"], "id of the container", "the name is made of the job's id; leave it out"),
     row("container-image", None, Value("image"), &["SBATCH_CONTAINER_IMAGE"], Done, set::container_image, "image to run in: its name in a registry, an OCI layout or a tarball"),
     refused("container-mount-home", None, Nothing, &[], "mount the user's home in the container", "name it in --container-mounts"),
     row("container-mounts", None, Value("list"), &["SBATCH_CONTAINER_MOUNTS"], Done, set::container_mounts, "what to mount in the container, SOURCE:TARGET[:ro], comma separated"),
-    refused("container-name", None, Value("name"), &[], "name of a container to keep", OF_STEP),
-    refused("container-readonly", None, Nothing, &[], "files of the container can't be changed", OF_STEP),
-    refused("container-remap-root", None, Nothing, &[], "be root inside the container", OF_STEP),
-    refused("container-save", None, Value("path"), &[], "save the container as an image", LATER),
+    refused("container-name", None, Value("name"), &[], "name of a container to keep", ONLY_FOR_STEPS),
+    refused("container-readonly", None, Nothing, &[], "files of the container can't be changed", ONLY_FOR_STEPS),
+    refused("container-remap-root", None, Nothing, &[], "be root inside the container", ONLY_FOR_STEPS),
+    refused("container-save", None, Value("path"), &[], "save the container as an image", NOT_YET),
     row("container-workdir", None, Value("directory"), &["SBATCH_CONTAINER_WORKDIR"], Done, set::container_workdir, "folder inside the container to start in"),
     common!(@usual "container-writable", "containers are writable", "let the job change the image's files"),
     row("contiguous", None, Nothing, &[], Done, set::contiguous, "neighbouring nodes only"),
     row("core-spec", Some('S'), Value("cores"), &["SBATCH_CORE_SPEC"], Done, layout::core_spec, "cores kept for the system: ignored with a message, as AllowSpecResourcesUsage is not offered"),
     row("cores-per-socket", None, Value("n"), &[], Done, layout::cores_per_socket, "least cores of a socket"),
-    row("cpu-freq", None, Value("spec"), &["SLURM_CPU_FREQ_REQ"], Harmless("frequencies are left alone"), set::nothing, "CPU frequency"),
+    row("cpu-freq", None, Value("spec"), &["SLURM_CPU_FREQ_REQ"], Harmless("frequencies are left alone"), ignore, "CPU frequency"),
     row("cpus-per-gpu", None, Value("n"), &["SBATCH_CPUS_PER_GPU"], Done, gpus::cpus_per_gpu, "CPUs for each GPU"),
     row("cpus-per-task", Some('c'), Value("n"), &[], Done, set::cpus_per_task, "CPUs for each task"),
     row("deadline", None, Value("time"), &[], Done, set::deadline, "give the job up if it cannot end by this time"),
-    row("delay-boot", None, Value("minutes"), &["SBATCH_DELAY_BOOT"], Harmless("nodes are not booted for a job"), set::nothing, "how long to wait for nodes with the features"),
+    row("delay-boot", None, Value("minutes"), &["SBATCH_DELAY_BOOT"], Harmless("nodes are not booted for a job"), ignore, "how long to wait for nodes with the features"),
     row("dependency", Some('d'), Value("list"), &[], Done, set::dependency, "wait for other jobs: after, afterany, afterok, afternotok or aftercorr:ID[_TASK][:ID...], singleton; joined by , for all or ? for any"),
     row("distribution", Some('m'), Value("method"), &["SBATCH_DISTRIBUTION"], Done, layout::distribution, "how tasks are laid over nodes"),
     row("error", Some('e'), Value("file"), &["SBATCH_ERROR"], Done, set::error, "file for standard error; follows --output if not given"),
@@ -85,7 +72,7 @@ pub static ROWS: &[Row<Submission>] = &[
     row("get-user-env", None, Optional("timeout"), &["SBATCH_GET_USER_ENV"], Done, set::get_user_env, "take the environment of a login, read at the submission"),
     row("gid", None, Value("group"), &[], Done, set::gid, "group to run as, for root"),
     row("gpu-bind", None, Value("type"), &["SBATCH_GPU_BIND"], Done, layout::gpu_bind, "how tasks are bound to GPUs"),
-    row("gpu-freq", None, Value("spec"), &["SBATCH_GPU_FREQ"], Harmless("frequencies are left alone"), set::nothing, "GPU frequency"),
+    row("gpu-freq", None, Value("spec"), &["SBATCH_GPU_FREQ"], Harmless("frequencies are left alone"), ignore, "GPU frequency"),
     row("gpus", Some('G'), Value("[type:]n"), &["SBATCH_GPUS"], Done, gpus::gpus, "GPUs for the whole job"),
     row("gpus-per-node", None, Value("[type:]n"), &["SBATCH_GPUS_PER_NODE"], Done, gpus::gpus_per_node, "GPUs on each node"),
     row("gpus-per-socket", None, Value("[type:]n"), &[], Done, gpus::gpus_per_socket, "GPUs for each socket"),
@@ -102,13 +89,13 @@ pub static ROWS: &[Row<Submission>] = &[
     row("licenses", Some('L'), Value("names"), &[], Done, set::licenses, "licences that the job needs, NAME[:COUNT], comma separated"),
     row("mail-type", None, Value("events"), &[], Done, set::mail_type, "when to send mail: BEGIN, END, FAIL, REQUEUE, ALL, TIME_LIMIT_80 and others"),
     row("mail-user", None, Value("address"), &[], Done, set::mail_user, "whom to send mail; yourself if not given"),
-    row("mcs-label", None, Value("label"), &[], Harmless("there are no security labels"), set::nothing, "security label"),
+    row("mcs-label", None, Value("label"), &[], Harmless("there are no security labels"), ignore, "security label"),
     row("mem", None, Value("size"), &["SBATCH_MEM_PER_NODE"], Done, set::mem, "memory on each node, with K, M, G or T; 0 is all of it"),
     row("mem-bind", None, Value("type"), &["SBATCH_MEM_BIND"], Done, layout::mem_bind, "how tasks are bound to memory"),
     row("mem-per-cpu", None, Value("size"), &["SBATCH_MEM_PER_CPU"], Done, set::mem_per_cpu, "memory for each CPU"),
     row("mem-per-gpu", None, Value("size"), &["SBATCH_MEM_PER_GPU"], Done, gpus::mem_per_gpu, "memory for each GPU"),
     row("mincpus", None, Value("n"), &[], Done, layout::mincpus, "least CPUs of a node"),
-    row("network", None, Value("spec"), &["SBATCH_NETWORK"], Harmless("all of the network may be used"), set::nothing, "network to use"),
+    row("network", None, Value("spec"), &["SBATCH_NETWORK"], Harmless("all of the network may be used"), ignore, "network to use"),
     row("nice", None, Optional("value"), &[], Done, set::nice, "lower the priority by this (default 100)"),
     common!(no_entrypoint),
     common!(@usual "no-container-mount-home", "the home is mounted only by --container-mounts", "do not mount the user's home in the container"),
@@ -123,7 +110,7 @@ pub static ROWS: &[Row<Submission>] = &[
     row("ntasks-per-gpu", None, Value("n"), &[], Done, gpus::ntasks_per_gpu, "tasks for each GPU"),
     row("ntasks-per-node", None, Value("n"), &[], Done, set::ntasks_per_node, "tasks on each node"),
     row("ntasks-per-socket", None, Value("n"), &[], Done, layout::ntasks_per_socket, "most tasks on a socket"),
-    refused("oom-kill-step", None, Optional("0|1"), &["SBATCH_OOM_KILL_STEP"], "end the whole step when one task is out of memory", LATER),
+    refused("oom-kill-step", None, Optional("0|1"), &["SBATCH_OOM_KILL_STEP"], "end the whole step when one task is out of memory", NOT_YET),
     row("open-mode", None, Value("append|truncate"), &["SBATCH_OPEN_MODE"], Done, set::open_mode, "how output files that exist are opened"),
     row("output", Some('o'), Value("file"), &["SBATCH_OUTPUT"], Done, set::output, "file for standard output; slurm-%j.out if not given"),
     row("overcommit", Some('O'), Nothing, &["SBATCH_OVERCOMMIT"], Done, set::overcommit, "more tasks than CPUs are fine"),
@@ -133,20 +120,20 @@ pub static ROWS: &[Row<Submission>] = &[
     row("prefer", None, Value("features"), &[], Done, layout::prefer, "features that nodes should have; others are used where none is free"),
     row("prefer-home", None, Nothing, &[], Done, set::prefer_home, "after an eviction, return when the machine is lent again"),
     row("priority", None, Value("value"), &[], Done, set::priority, "a fixed priority, for operators; or TOP"),
-    row("profile", None, Value("type"), &["SBATCH_PROFILE"], Harmless("no profile is recorded"), set::nothing, "record a profile"),
-    row("propagate", None, Optional("limits"), &[], Harmless("the submitter's resource limits are always carried over"), set::nothing, "carry the resource limits over"),
+    row("profile", None, Value("type"), &["SBATCH_PROFILE"], Harmless("no profile is recorded"), ignore, "record a profile"),
+    row("propagate", None, Optional("limits"), &[], Harmless("the submitter's resource limits are always carried over"), ignore, "carry the resource limits over"),
     row("qos", Some('q'), Value("name"), &["SBATCH_QOS"], Done, set::qos, "quality of service"),
     row("quiet", Some('Q'), Nothing, &[], Done, set::quiet, "print nothing but errors"),
-    refused("reboot", None, Nothing, &[], "reboot the nodes first", NEVER),
+    refused("reboot", None, Nothing, &[], "reboot the nodes first", NO_EQUIVALENT),
     row("requeue", None, Nothing, &["SBATCH_REQUEUE"], Done, set::requeue, "put the job back into the queue if its node is lost"),
     row("reservation", None, Value("name"), &["SBATCH_RESERVATION"], Done, set::reservation, "reservation to run in"),
-    refused("resv-ports", None, Optional("n"), &[], "reserve ports", NEVER),
-    row("segment", None, Value("n"), &[], Harmless("nodes have no topology"), set::nothing, "nodes of one block of the topology"),
+    refused("resv-ports", None, Optional("n"), &[], "reserve ports", NO_EQUIVALENT),
+    row("segment", None, Value("n"), &[], Harmless("nodes have no topology"), ignore, "nodes of one block of the topology"),
     row("signal", None, Value("[B:]sig[@seconds]"), &["SBATCH_SIGNAL"], Done, set::signal, "send a signal before the time is over (default 60 seconds)"),
     row("sockets-per-node", None, Value("n"), &[], Done, layout::sockets_per_node, "least sockets of a node"),
     row("spread-job", None, Nothing, &["SBATCH_SPREAD_JOB"], Done, layout::spread_job, "use as many nodes as possible"),
-    row("stepmgr", None, Nothing, &[], Harmless("steps are always managed on the nodes"), set::nothing, "manage steps on the first node"),
-    row("switches", None, Value("n[@time]"), &["SBATCH_REQ_SWITCH"], Harmless("nodes have no topology"), set::nothing, "most switches between the nodes"),
+    row("stepmgr", None, Nothing, &[], Harmless("steps are always managed on the nodes"), ignore, "manage steps on the first node"),
+    row("switches", None, Value("n[@time]"), &["SBATCH_REQ_SWITCH"], Harmless("nodes have no topology"), ignore, "most switches between the nodes"),
     row("tasks-per-node", None, Value("n"), &[], Done, set::ntasks_per_node, "the same as --ntasks-per-node"),
     row("test-only", None, Nothing, &[], Done, set::test_only, "say whether the job would be accepted, and submit nothing"),
     row("thread-spec", None, Value("n"), &["SBATCH_THREAD_SPEC"], Done, layout::core_spec, "threads kept for the system: ignored with a message, like --core-spec"),
@@ -158,36 +145,36 @@ pub static ROWS: &[Row<Submission>] = &[
     row("tres-per-task", None, Value("list"), &["SBATCH_TRES_PER_TASK"], Done, gpus::tres_per_task, "resources for each task"),
     row("uid", None, Value("user"), &[], Done, set::uid, "user to run as, for root"),
     common!(usage, None, show),
-    row("use-min-nodes", None, Nothing, &["SBATCH_USE_MIN_NODES"], Harmless("the fewest nodes that fit are always preferred"), set::nothing, "prefer fewer nodes"),
+    row("use-min-nodes", None, Nothing, &["SBATCH_USE_MIN_NODES"], Harmless("the fewest nodes that fit are always preferred"), ignore, "prefer fewer nodes"),
     row("verbose", Some('v'), Nothing, &["SBATCH_DEBUG"], Done, set::verbose, "say more; may be repeated"),
     common!(version, show),
     row("vram", None, Value("size"), &[], Done, gpus::vram, "memory that each GPU has at least; the smallest such are taken"),
     row("wait", Some('W'), Nothing, &["SBATCH_WAIT"], Done, set::wait, "return when the job has ended, with its exit code"),
-    row("wait-all-nodes", None, Value("0|1"), &["SBATCH_WAIT_ALL_NODES"], Harmless("a job always starts when all its nodes are ready"), set::nothing, "start when all nodes are ready"),
+    row("wait-all-nodes", None, Value("0|1"), &["SBATCH_WAIT_ALL_NODES"], Harmless("a job always starts when all its nodes are ready"), ignore, "start when all nodes are ready"),
     row("wckey", None, Value("key"), &["SBATCH_WCKEY"], Done, set::wckey, "workload characterization key"),
     row("workspace", None, Value("sync|shared"), &["SBATCH_WORKSPACE"], Done, set::workspace, "sync: work on a copy of this folder, so that any lab can run the job"),
     row("wrap", None, Value("command"), &[], Done, set::wrap, "run this command instead of a script"),
 ];
 
-/// A command line of `sbatch`, cut but not yet understood.
+/// A command line of `sbatch` that has been split into options and operands. The values are not checked yet.
 #[derive(Debug, Clone)]
 pub struct Line {
-    /// The options of each component; one list where there is no `:`.
-    components: Vec<Vec<getopt::Found>>,
+    /// The options of each component. A line without `:` has one component.
+    components: Vec<Vec<getopt::FoundOption>>,
     /// The script's file, if one is named.
     pub script: Option<String>,
     /// The script's arguments.
     pub args: Vec<String>,
 }
 
-/// What separates components on a command line.
-const SEPARATOR: &str = ":";
+/// Separates the components of a heterogeneous job on a command line.
+const COMPONENT_SEPARATOR: &str = ":";
 
-/// Most components of one job.
+/// The most components that a job may have.
 const COMPONENTS_MAX: usize = 128;
 
-/// Options that are said once for all components: those behind take them from those before.
-const FOR_ALL: &[&str] = &[
+/// Options that a component inherits from the components before it.
+const INHERITED_OPTIONS: &[&str] = &[
     "account",
     "begin",
     "chdir",
@@ -225,19 +212,22 @@ const FOR_ALL: &[&str] = &[
     "wrap",
 ];
 
-/// The options of one component with what it takes from those before.
-fn inherited(components: &[Vec<getopt::Found>], at: usize) -> Vec<getopt::Found> {
-    let for_all = |found: &&getopt::Found| ROWS.get(found.index).is_some_and(|row| FOR_ALL.contains(&row.flag.long));
-    let before = components.iter().take(at).flatten().filter(for_all);
-    // A script with more components than the command line has goes on with what is said for all.
-    before.chain(components.get(at).into_iter().flatten()).cloned().collect()
+/// Returns the options that component `index` inherits, followed by its own.
+///
+/// The script and the command line may have different numbers of components. A component beyond the end of
+/// `components` has only inherited options.
+fn options_of_component(components: &[Vec<getopt::FoundOption>], index: usize) -> Vec<getopt::FoundOption> {
+    let inherited = components.iter().take(index).flatten().filter(|option| is_inherited(option));
+    let own = components.get(index).into_iter().flatten();
+    inherited.chain(own).cloned().collect()
+}
+
+fn is_inherited(option: &getopt::FoundOption) -> bool {
+    ROWS.get(option.index).is_some_and(|row| INHERITED_OPTIONS.contains(&row.flag.long))
 }
 
 impl Line {
-    /// Cuts a command line, without the program's name.
-    ///
-    /// # Errors
-    /// What `getopt_long` says, with exit status 255; and more components than a job may have.
+    /// Splits a command line, without the program's name. Fails on a syntax error or too many components.
     pub fn parse(args: &[String]) -> Result<Self, OptionError> {
         let mut components = Vec::new();
         let mut rest = args.to_vec();
@@ -246,7 +236,7 @@ impl Line {
             components.push(parsed.options);
             let mut operands = parsed.operands.into_iter();
             let script = operands.next();
-            if script.as_deref() != Some(SEPARATOR) {
+            if script.as_deref() != Some(COMPONENT_SEPARATOR) {
                 return Ok(Self { components, script, args: operands.collect() });
             }
             if components.len() >= COMPONENTS_MAX {
@@ -257,96 +247,98 @@ impl Line {
         }
     }
 
-    /// What must be known before the script is read: `--help`, `--wrap`, `--ignore-pbs` and so on.
-    ///
-    /// # Errors
-    /// A value that is refused; and script arguments beside `--wrap`.
+    /// Applies the command line alone, to find the options that are needed before the script is read, such as `--help`,
+    /// `--wrap` and `--ignore-pbs`. Fails on a refused value, or if there are operands beside `--wrap`.
     pub fn peek(&self, context: &Context<'_>) -> Result<Submission, OptionError> {
-        let mut seen = Submission::default();
+        let mut submission = Submission::default();
         let last = self.components.len().saturating_sub(1);
-        COMMAND.apply(&mut seen, &inherited(&self.components, last), Source::CommandLine, context)?;
-        if seen.wrap.is_some() && self.script.is_some() {
+        COMMAND.apply(&mut submission, &options_of_component(&self.components, last), Source::CommandLine, context)?;
+        if submission.wrap.is_some() && self.script.is_some() {
             return Err(OptionError::new(COMMAND.program, "Script arguments not permitted with --wrap option", 1));
         }
-        Ok(seen)
+        Ok(submission)
     }
 }
 
-/// What came of a submission's three sources.
+/// The result of combining a script's directives, the environment and the command line.
 #[derive(Debug, Clone)]
 pub struct Resolved {
-    /// The submission, or the first component of it.
+    /// The job, or the first component of a heterogeneous job.
     pub submission: Submission,
     /// Further components of a heterogeneous job.
     pub components: Vec<Submission>,
-    /// For standard error, complete with prefix and line end; empty if there is nothing to say.
+    /// Text for standard error, with prefixes and line ends. May be empty.
     pub warning: String,
 }
 
-/// Puts directives, environment and command line together; later ones win.
-///
-/// # Errors
-/// The first thing that is refused, as `sbatch` prints it.
+/// Applies the directives, then the environment, then the command line, so that later ones override earlier ones.
 pub fn resolve(
     line: &Line,
     directives: &Directives,
     env: &dyn Fn(&str) -> Option<String>,
     context: &Context<'_>,
 ) -> Result<Resolved, OptionError> {
-    let texts = std::iter::once(&directives.args).chain(&directives.further);
-    let scripts = texts.map(|args| directive_options(args)).collect::<Result<Vec<_>, _>>()?;
+    let mut script_components = vec![parse_directives(&directives.args)?];
+    for args in &directives.further {
+        script_components.push(parse_directives(args)?);
+    }
     let foreign = COMMAND.split(&directives.foreign)?;
     let mut warning = String::new();
     if directives.old_separator {
         let text = "The \"packjob\" component separator is deprecated. Please use \"hetjob\" instead.";
         warning.push_str(&format!("{}: warning: {text}\n", COMMAND.program));
     }
-    let count = scripts.len().max(line.components.len());
-    let mut all = Vec::with_capacity(count);
-    for at in 0..count {
-        let mut out = Submission::default();
-        COMMAND.apply(&mut out, &inherited(&scripts, at), Source::Script, context)?;
-        COMMAND.apply(&mut out, &foreign.options, Source::Script, context)?;
-        COMMAND.apply_env(&mut out, env, context)?;
-        COMMAND.apply(&mut out, &inherited(&line.components, at), Source::CommandLine, context)?;
-        let said = out.finish().map_err(|bad| COMMAND.report(&COMMAND.rows[0].flag, bad))?;
-        warning.extend(out.ignored.drain(..).map(|text| format!("{}: error: {text}\n", COMMAND.program)));
-        warning.extend(said.map(|text| format!("{}: warning: {text}\n", COMMAND.program)));
-        all.push(out);
+
+    let count = script_components.len().max(line.components.len());
+    let mut submissions = Vec::with_capacity(count);
+    for index in 0..count {
+        let mut submission = Submission::default();
+        COMMAND.apply(&mut submission, &options_of_component(&script_components, index), Source::Script, context)?;
+        COMMAND.apply(&mut submission, &foreign.options, Source::Script, context)?;
+        COMMAND.apply_env(&mut submission, env, context)?;
+        COMMAND.apply(&mut submission, &options_of_component(&line.components, index), Source::CommandLine, context)?;
+        let adjustment = submission.finish().map_err(|error| COMMAND.report_combination(error))?;
+        for text in submission.ignored.drain(..) {
+            warning.push_str(&format!("{}: error: {text}\n", COMMAND.program));
+        }
+        if let Some(text) = adjustment {
+            warning.push_str(&format!("{}: warning: {text}\n", COMMAND.program));
+        }
+        submissions.push(submission);
     }
-    if all.iter().any(|one| one.verbose > 0) {
-        let given: Vec<_> = scripts.iter().chain(&line.components).flatten().chain(&foreign.options).cloned().collect();
+
+    if submissions.iter().any(|submission| submission.verbose > 0) {
+        let native = script_components.iter().chain(&line.components).flatten();
+        let given: Vec<_> = native.chain(&foreign.options).cloned().collect();
         warning.push_str(&COMMAND.without_effect(&given, env));
     }
-    components::share(all.iter_mut().map(|one| &mut one.spec).collect());
-    let submission = all.remove(0);
-    Ok(Resolved { submission, components: all, warning })
+    components::share(submissions.iter_mut().map(|submission| &mut submission.spec).collect());
+    let submission = submissions.remove(0);
+    Ok(Resolved { submission, components: submissions, warning })
 }
 
-fn directive_options(args: &[String]) -> Result<Vec<getopt::Found>, OptionError> {
+/// Parses the directives of one component. Unlike a command line, they must not contain operands.
+fn parse_directives(args: &[String]) -> Result<Vec<getopt::FoundOption>, OptionError> {
     let parsed = COMMAND.split(args)?;
-    match parsed.operands.first() {
-        Some(stray) => {
-            let text = format!("Invalid directive found in batch script: {stray}");
-            Err(OptionError::new(COMMAND.program, &text, COMMAND.bad_option_status))
-        }
-        None => Ok(parsed.options),
+    if let Some(operand) = parsed.operands.first() {
+        let text = format!("Invalid directive found in batch script: {operand}");
+        return Err(OptionError::new(COMMAND.program, &text, COMMAND.bad_option_status));
     }
+    Ok(parsed.options)
 }
 
-/// A script's error as an option error, for one way of reporting.
 impl From<ScriptError> for OptionError {
-    fn from(e: ScriptError) -> Self {
-        Self { text: e.report(COMMAND.program), status: e.status() }
+    fn from(error: ScriptError) -> Self {
+        Self { text: error.report(COMMAND.program), status: error.status() }
     }
 }
 
-/// The script that `--wrap` stands for.
+/// Returns the script that runs the command of `--wrap`.
 pub fn wrapped(command: &str) -> String {
     format!("#!/bin/sh\n# This script was created by sbatch --wrap.\n\n{command}\n")
 }
 
-/// What `sbatch` prints on standard output: `Submitted batch job 7`, or `7;cluster` with `--parsable`.
+/// Returns the confirmation for standard output: `Submitted batch job 7`, or `7;cluster` with `--parsable`.
 pub fn submitted(job: u32, submission: &Submission) -> String {
     match (submission.parsable, &submission.clusters) {
         (true, None) => format!("{job}\n"),
@@ -366,11 +358,12 @@ mod tests {
     use jiff::tz::TimeZone;
 
     use super::*;
-    use crate::submit::directive;
+    use crate::{option::Support::Refused, submit::directive};
 
     const NOW_S: i64 = 1_796_100_370;
 
-    /// `VAR=x ... sbatch args`, split at blanks; `_` stands for a blank inside a word.
+    /// Resolves a line of the form `VAR=x ... sbatch args`. It is split at spaces; `_` stands for a space within a
+    /// word.
     fn run(line: &str, script: &str) -> Result<Resolved, (i32, String)> {
         let words: Vec<String> = line.split(' ').filter(|w| !w.is_empty()).map(|w| w.replace('_', " ")).collect();
         let at = words.iter().position(|w| w == "sbatch").unwrap();
@@ -380,14 +373,14 @@ mod tests {
             .map(|(k, v)| (k.replace(' ', "_"), v.to_owned()))
             .collect();
         let context = Context { now_s: NOW_S, zone: &TimeZone::UTC, is_root: false };
-        let go = || {
+        let parse_and_resolve = || {
             let line = Line::parse(&words[at + 1..])?;
             let peek = line.peek(&context)?;
             let body = peek.wrap.as_deref().map_or_else(|| format!("#!/bin/sh\n{script}"), wrapped);
             let directives = directive::extract(body.as_bytes(), "job.sh", peek.ignore_pbs)?;
             resolve(&line, &directives, &|name| env.get(name).cloned(), &context)
         };
-        go().map_err(|e: OptionError| (e.status, e.text))
+        parse_and_resolve().map_err(|e: OptionError| (e.status, e.text))
     }
 
     fn spec(line: &str, script: &str) -> gpun_core::spec::JobSpec {

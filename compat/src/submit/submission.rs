@@ -1,4 +1,7 @@
-//! What `sbatch` was asked for, resolved from the command line, the environment and the script.
+//! A request for a job, and the setters that fill it in.
+//!
+//! The option tables of `sbatch`, `salloc` and `srun` call one setter for each option that they find. Afterwards
+//! `Submission::finish` checks the options against each other, and derives the values that were left out.
 
 use gpun_core::{
     MemoryMib, TimeLimit, TimeMs,
@@ -9,7 +12,7 @@ use gpun_core::{
 
 use super::{gpus, mail};
 use crate::{
-    option::{Bad, Given, Show, Source},
+    option::{GivenOption, SetResult, Show, Source, ValueError, list},
     text::{
         array, checkpoint, constraint, count, dependency,
         hostlist::{Hostlist, HostlistError},
@@ -18,12 +21,12 @@ use crate::{
     },
 };
 
-/// Which variables of the caller's environment a job gets (`--export`).
+/// Which variables of the caller's environment a job receives (`--export`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Export {
-    /// All, and these set besides.
+    /// All variables, plus these assignments.
     All(Vec<(String, String)>),
-    /// Only these names and the `SLURM_*` variables, and these set besides; the rest is a login's environment.
+    /// Only the named variables and `SLURM_*`, plus these assignments. The rest comes from a fresh login.
     Only(Vec<String>, Vec<(String, String)>),
 }
 
@@ -34,49 +37,62 @@ impl Default for Export {
 }
 
 impl Export {
-    /// Reads `ALL`, `NONE`, `NIL`, `A,B=1,ALL`; a value may hold commas inside quotes.
+    /// Parses a value such as `ALL`, `NONE`, `NIL` or `A,B=1,ALL`. Quotes protect commas in a value.
     pub fn parse(text: &str) -> Self {
-        let (mut all, mut names, mut set) = (false, Vec::new(), Vec::new());
+        let mut exports_all = false;
+        let mut names = Vec::new();
+        let mut assignments = Vec::new();
         for part in split_quoted(text) {
             match part.split_once('=') {
-                Some((name, value)) => set.push((name.to_owned(), value.to_owned())),
-                None if part.eq_ignore_ascii_case("ALL") => all = true,
+                Some((name, value)) => assignments.push((name.to_owned(), value.to_owned())),
+                None if part.eq_ignore_ascii_case("ALL") => exports_all = true,
                 None if part.eq_ignore_ascii_case("NONE") || part.eq_ignore_ascii_case("NIL") || part.is_empty() => {}
                 None => names.push(part),
             }
         }
-        if all { Self::All(set) } else { Self::Only(names, set) }
+        if exports_all { Self::All(assignments) } else { Self::Only(names, assignments) }
     }
 
-    /// The job's environment, made of the caller's: NAME=VALUE as bytes, so that what is no UTF-8 passes through.
+    /// Returns the job's environment, given the caller's. Names and values are bytes, so that invalid UTF-8 passes
+    /// through.
     pub fn apply(&self, caller: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let (names, set) = match self {
-            Self::All(set) => (None, set),
-            Self::Only(names, set) => (Some(names), set),
-        };
-        let wanted = |name: &[u8]| {
-            names.is_none_or(|n| n.iter().any(|w| w.as_bytes() == name) || name.starts_with(b"SLURM_"))
-                && !set.iter().any(|(s, _)| s.as_bytes() == name)
-        };
-        let mut out: Vec<_> = caller.into_iter().filter(|(name, _)| wanted(name)).collect();
-        out.extend(set.iter().map(|(n, v)| (n.clone().into_bytes(), v.clone().into_bytes())));
-        out
+        let mut environment: Vec<_> = caller.into_iter().filter(|(name, _)| self.inherits(name)).collect();
+        for (name, value) in self.assignments() {
+            environment.push((name.clone().into_bytes(), value.clone().into_bytes()));
+        }
+        environment
     }
 
-    /// Whether the rest of the environment is that of a fresh login.
+    /// Returns true if the job receives the caller's value of this variable.
+    fn inherits(&self, name: &[u8]) -> bool {
+        if self.assignments().iter().any(|(assigned, _)| assigned.as_bytes() == name) {
+            return false;
+        }
+        match self {
+            Self::All(_) => true,
+            Self::Only(names, _) => name.starts_with(b"SLURM_") || names.iter().any(|listed| listed.as_bytes() == name),
+        }
+    }
+
+    fn assignments(&self) -> &[(String, String)] {
+        let (Self::All(assignments) | Self::Only(_, assignments)) = self;
+        assignments
+    }
+
+    /// Returns true if the variables that are not exported must come from a fresh login.
     pub fn needs_login(&self) -> bool {
         matches!(self, Self::Only(..))
     }
 }
 
-/// Cuts at commas outside single and double quotes; the quotes go away.
+/// Splits `text` at commas outside single and double quotes, and removes the quotes.
 fn split_quoted(text: &str) -> Vec<String> {
     let mut parts = vec![String::new()];
     let mut quote = None;
     for c in text.chars() {
         match (c, quote) {
             ('"' | '\'', None) => quote = Some(c),
-            (c, Some(q)) if c == q => quote = None,
+            (c, Some(open)) if c == open => quote = None,
             (',', None) => parts.push(String::new()),
             (c, _) => {
                 if let Some(last) = parts.last_mut() {
@@ -88,551 +104,655 @@ fn split_quoted(text: &str) -> Vec<String> {
     parts
 }
 
-/// Everything that a submission says. Made by [`super::sbatch::resolve`].
+/// The three mutually exclusive options that request memory.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum MemoryOption {
+    Mem,
+    MemPerCpu,
+    MemPerGpu,
+}
+
+/// A job as it was requested, and how the command reports on it. See [`super::sbatch::resolve`].
 #[derive(Debug, Clone, Default)]
 pub struct Submission {
-    /// What the controller gets. Host names are expanded, times are resolved; what only the caller's process knows
-    /// (`command`, `args`, `submit_line`, `umask`, `submit_host`, `rlimits`) is filled in by the command.
+    /// The request for the controller, with host names expanded and times resolved. The command fills in what only its
+    /// process knows: `command`, `args`, `submit_line`, `umask`, `submit_host` and `rlimits`.
     pub spec: JobSpec,
-    /// The text behind `--wrap`.
+    /// The value of `--wrap`.
     pub wrap: Option<String>,
-    /// Print the id and nothing else.
+    /// Print only the job's id.
     pub parsable: bool,
-    /// Wait for the end and give the job's exit code.
+    /// Wait for the job to end, and exit with its exit code.
     pub wait: bool,
-    /// No messages but errors.
+    /// Print only errors.
     pub quiet: bool,
-    /// How often `--verbose` was said.
+    /// How often `--verbose` was given.
     pub verbose: u32,
-    /// Clusters to submit to; the text as given.
+    /// The value of `--clusters`, unparsed.
     pub clusters: Option<String>,
-    /// Variables for the job.
     pub export: Export,
-    /// The text behind `--export`, as the job sees it in `SLURM_EXPORT_ENV`; `None` where nothing or only `ALL` was said.
+    /// The value of `--export`, which the job sees in `SLURM_EXPORT_ENV`. `None` if it is absent, empty or just `ALL`.
     pub export_text: Option<String>,
-    /// Variables that tell the job which options were given: name and value.
+    /// Names and values of the variables that tell the job which options were given.
     pub told: Vec<(&'static str, String)>,
-    /// The file or descriptor behind `--export-file`.
+    /// The file name or descriptor number given to `--export-file`.
     pub export_file: Option<String>,
-    /// The environment of a login is read, for at most so many seconds (`--get-user-env`).
+    /// With `--get-user-env`, the timeout for reading a login's environment, in seconds.
     pub user_env_s: Option<u64>,
-    /// The file behind `--nodefile`.
+    /// The file given to `--nodefile`.
     pub nodefile: Option<String>,
-    /// User to run as, for the superuser (`--uid`): name or number.
+    /// The name or number of the user to run as (`--uid`). Only root may set it.
     pub run_as: Option<String>,
-    /// Group to run as, for the superuser (`--gid`): name or number.
+    /// The name or number of the group to run as (`--gid`). Only root may set it.
     pub run_as_group: Option<String>,
-    /// Only say whether the job would be accepted.
+    /// Only report whether the job would be accepted.
     pub test_only: bool,
-    /// Lines of other batch systems stay comments.
+    /// Treat `#PBS` and `#BSUB` lines as comments.
     pub ignore_pbs: bool,
-    /// Show help, usage or the version and do nothing else.
+    /// Print this instead of submitting.
     pub show: Option<Show>,
-    /// Where the value of each memory option came from.
-    memory_from: [Option<Source>; 3],
+    /// The source of each [`MemoryOption`] that was given, indexed by the option.
+    memory_sources: [Option<Source>; 3],
     nodes_given: bool,
+    /// Whether `--extra-node-info` was given.
     pub(super) node_info_given: bool,
-    /// What is ignored, in words for standard error.
+    /// Messages about ignored options, for standard error.
     pub(super) ignored: Vec<String>,
     ntasks_given: bool,
 }
 
 impl Submission {
-    /// Checks that hold only for the whole, and fills in what follows from it. A warning may come back, for standard error.
-    pub(crate) fn finish(&mut self) -> Result<Option<String>, Bad> {
-        let from: Vec<Source> = self.memory_from.into_iter().flatten().collect();
-        if from.len() > 1 {
-            let from_env = from.iter().all(|source| *source == Source::Environment);
-            return Err(Bad::Fatal(if from_env {
-                "SLURM_MEM_PER_CPU, SLURM_MEM_PER_GPU, and SLURM_MEM_PER_NODE are mutually exclusive.".to_owned()
-            } else {
-                "--mem, --mem-per-cpu, and --mem-per-gpu are mutually exclusive.".to_owned()
-            }));
-        }
+    /// Checks the options against each other, and derives the counts of nodes, tasks and GPUs that were left out. May
+    /// return a warning for standard error.
+    pub(crate) fn finish(&mut self) -> Result<Option<String>, ValueError> {
+        self.check_memory_options()?;
         let spec = &mut self.spec;
         spec.mail.take_if(|mail| mail.on.is_empty());
         if !self.nodes_given && !spec.node_list.is_empty() {
-            take_listed(spec);
+            fit_nodes_to_list(spec);
         }
         if self.node_info_given && spec.ntasks.is_none() {
             let Layout { sockets_per_node, cores_per_socket, threads_per_core, .. } = spec.layout;
-            let parts = [sockets_per_node, cores_per_socket, threads_per_core, Some(spec.nodes_min())];
-            spec.ntasks = Some(parts.into_iter().flatten().fold(1, u32::saturating_mul));
+            let factors = [sockets_per_node, cores_per_socket, threads_per_core, Some(spec.nodes_min())];
+            spec.ntasks = Some(factors.into_iter().flatten().fold(1, u32::saturating_mul));
         }
         gpus::finish(spec, self.nodes_given)?;
         if let Some(threads) = spec.layout.threads_per_core {
             self.told.push(("SLURM_THREADS_PER_CORE", threads.to_string()));
         }
-        let spec = &mut self.spec;
-        if !self.nodes_given
-            && spec.nodes_min.is_none()
-            && let (Some(tasks), Some(each)) = (spec.ntasks, spec.ntasks_per_node.filter(|n| *n > 0))
-        {
-            spec.nodes_min = Some(tasks.div_ceil(each));
+        if !self.nodes_given && spec.nodes_min.is_none() {
+            spec.nodes_min = nodes_needed_by_tasks(spec);
         }
         Ok(self.fit_nodes_to_tasks())
     }
 
-    /// More nodes than tasks make no sense: Slurm lowers the nodes and says so.
+    fn check_memory_options(&self) -> Result<(), ValueError> {
+        let sources: Vec<Source> = self.memory_sources.into_iter().flatten().collect();
+        if sources.len() <= 1 {
+            return Ok(());
+        }
+        let text = if sources.iter().all(|source| *source == Source::Environment) {
+            "SLURM_MEM_PER_CPU, SLURM_MEM_PER_GPU, and SLURM_MEM_PER_NODE are mutually exclusive."
+        } else {
+            "--mem, --mem-per-cpu, and --mem-per-gpu are mutually exclusive."
+        };
+        Err(ValueError::Fatal(text.to_owned()))
+    }
+
+    /// Lowers the node counts to `--ntasks`, as Slurm does. Returns Slurm's warning if the minimum was lowered.
     fn fit_nodes_to_tasks(&mut self) -> Option<String> {
+        if !self.ntasks_given {
+            return None;
+        }
         let spec = &mut self.spec;
-        let tasks = spec.ntasks.filter(|_| self.ntasks_given)?;
+        let tasks = spec.ntasks?;
         if spec.nodes_max.is_some_and(|max| max > tasks) && spec.nodes_min() <= tasks {
             spec.nodes_max = Some(tasks);
         }
-        let nodes = spec.nodes_min.filter(|n| *n > tasks)?;
-        (spec.nodes_min, spec.nodes_max) = (Some(tasks), Some(tasks));
+        let nodes = spec.nodes_min.filter(|nodes| *nodes > tasks)?;
+        set_node_count(spec, tasks);
         Some(format!("can't run {tasks} processes on {nodes} nodes, setting nnodes to {tasks}"))
     }
 
-    /// Tells the job of an option; the last value counts.
-    pub(super) fn tell(&mut self, name: &'static str, value: &str) {
-        self.told.retain(|(have, _)| *have != name);
+    /// Sets a variable that tells the job about an option, replacing any earlier value.
+    pub(super) fn set_variable(&mut self, name: &'static str, value: &str) {
+        self.told.retain(|(existing, _)| *existing != name);
         self.told.push((name, value.to_owned()));
     }
 
-    /// Takes the nodes that a file names, as `--nodelist` would.
+    /// Requests the nodes that were read from `--nodefile`, as `--nodelist` would.
     pub fn use_nodes(&mut self, nodes: Vec<String>) {
-        let spec = &mut self.spec;
-        spec.node_list = nodes;
+        self.spec.node_list = nodes;
         if !self.nodes_given {
-            take_listed(spec);
+            fit_nodes_to_list(&mut self.spec);
         }
     }
 
-    pub(super) fn set_memory(&mut self, index: usize, given: &Given<'_>, request: MemoryRequest) {
-        // The command line and the script are one level here: together they conflict. The environment gives way to the
-        // command line and wins over the script.
-        let level = |s: Source| s == Source::Environment;
-        for (other, from) in self.memory_from.iter_mut().enumerate() {
-            if other != index && from.is_some_and(|s| level(s) != level(given.source)) {
-                *from = None;
-            }
+    /// Stores a memory request, and records its source so that [`Self::finish`] can detect conflicts.
+    ///
+    /// Sources are applied in the order script, environment, command line. The environment overrides a different memory
+    /// option of the script, and the command line overrides one of the environment. The script and the command line
+    /// count as one level, so their options conflict.
+    pub(super) fn set_memory(&mut self, option: MemoryOption, source: Source, request: MemoryRequest) {
+        let is_from_environment = source == Source::Environment;
+        for earlier in &mut self.memory_sources {
+            earlier.take_if(|earlier| (*earlier == Source::Environment) != is_from_environment);
         }
-        if let Some(from) = self.memory_from.get_mut(index) {
-            *from = Some(given.source);
-        }
+        self.memory_sources[option as usize] = Some(source);
         self.spec.memory = request;
     }
 }
 
-/// As many nodes as are listed, and more if the tasks need them.
-fn take_listed(spec: &mut JobSpec) {
+/// Requests as many nodes as are listed, or more if the tasks need them.
+fn fit_nodes_to_list(spec: &mut JobSpec) {
     let listed = u32::try_from(spec.node_list.len()).unwrap_or(u32::MAX);
-    let each = spec.ntasks_per_node.filter(|each| *each > 0);
-    let needed = spec.ntasks.zip(each).map_or(0, |(tasks, each)| tasks.div_ceil(each));
-    (spec.nodes_min, spec.nodes_max) = (Some(listed.max(needed)), Some(listed.max(needed)));
+    let needed = nodes_needed_by_tasks(spec).unwrap_or(0);
+    set_node_count(spec, listed.max(needed));
 }
 
-pub(super) type Set = Result<(), Bad>;
-
-pub(super) fn text(given: &Given<'_>) -> Option<String> {
-    Some(given.value.to_owned()).filter(|v| !v.is_empty())
+/// Returns the number of nodes that follows from `--ntasks` and `--ntasks-per-node`, if both are set.
+fn nodes_needed_by_tasks(spec: &JobSpec) -> Option<u32> {
+    let per_node = spec.ntasks_per_node.filter(|tasks| *tasks > 0)?;
+    Some(spec.ntasks?.div_ceil(per_node))
 }
 
-/// A positive number for the option's own name.
-pub(super) fn number(given: &Given<'_>) -> Result<Option<u32>, Bad> {
-    count::positive(given.value, &given.flag.dashed()).map(Some).map_err(|e| Bad::Plain(e.to_string()))
+/// Requests exactly `count` nodes.
+pub(super) fn set_node_count(spec: &mut JobSpec, count: u32) {
+    spec.nodes_min = Some(count);
+    spec.nodes_max = Some(count);
 }
 
-pub(crate) fn list(value: &str) -> Vec<String> {
-    value.split(',').filter(|p| !p.is_empty()).map(str::to_owned).collect()
+/// Returns the option's value, or `None` if it is empty.
+pub(crate) fn non_empty(given: &GivenOption<'_>) -> Option<String> {
+    (!given.value.is_empty()).then(|| given.value.to_owned())
 }
 
-fn moment_ms(given: &Given<'_>) -> Result<TimeMs, Bad> {
+/// Parses the option's value as a positive number. The error names the option.
+pub(super) fn positive_number(given: &GivenOption<'_>) -> Result<u32, ValueError> {
+    count::positive(given.value, &given.flag.dashed()).map_err(|error| ValueError::Plain(error.to_string()))
+}
+
+pub(super) fn parse_memory(given: &GivenOption<'_>) -> Result<MemoryMib, ValueError> {
+    memory::parse_mib(given.value).map(MemoryMib).map_err(|_| ValueError::Value)
+}
+
+/// Reports an error that Slurm detects only in its controller, in the words that its `sbatch` then prints.
+pub(super) fn submission_failed(reason: impl std::fmt::Display) -> ValueError {
+    ValueError::Plain(format!("Batch job submission failed: {reason}"))
+}
+
+fn parse_moment(given: &GivenOption<'_>) -> Result<TimeMs, ValueError> {
     if given.value.is_empty() {
-        return Err(Bad::Value);
+        return Err(ValueError::Value);
     }
-    let at = moment::parse(given.value, given.context.now_s, given.context.zone)
-        .map_err(|e| Bad::ValueAfter(e.to_string()))?;
-    Ok(TimeMs(u64::try_from(at).unwrap_or(0).saturating_mul(1000)))
+    let seconds = moment::parse(given.value, given.context.now_s, given.context.zone)
+        .map_err(|error| ValueError::ValueAfter(error.to_string()))?;
+    Ok(TimeMs(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000)))
 }
 
-pub(super) fn time_limit(given: &Given<'_>) -> Result<TimeLimit, Bad> {
+fn parse_time_limit(given: &GivenOption<'_>) -> Result<TimeLimit, ValueError> {
     match Limit::parse_zero_infinite(given.value) {
-        Ok(Limit::Seconds(s)) => Ok(TimeLimit::Seconds(s)),
+        Ok(Limit::Seconds(seconds)) => Ok(TimeLimit::Seconds(seconds)),
         Ok(Limit::Infinite) => Ok(TimeLimit::Infinite),
-        Err(_) => Err(Bad::Value),
+        Err(_) => Err(ValueError::Value),
     }
 }
 
-fn hosts(value: &str) -> Result<Vec<String>, HostlistError> {
-    let mut list = Hostlist::parse(value)?;
-    list.sort_unique();
-    Ok(list.iter().collect())
+/// Expands a hostlist into sorted names without duplicates.
+fn parse_hosts(value: &str) -> Result<Vec<String>, HostlistError> {
+    let mut hosts = Hostlist::parse(value)?;
+    hosts.sort_unique();
+    Ok(hosts.iter().collect())
 }
 
-/// How long a login may take where nothing is said, in seconds.
-const USER_ENV_S: u64 = 120;
+/// Returns the path for `--input`, `--output` or `--error`, where `none` means `/dev/null`.
+fn stream_path(value: &str) -> String {
+    if value.eq_ignore_ascii_case("none") { "/dev/null".to_owned() } else { value.to_owned() }
+}
 
-/// The functions of the rows, one an option.
+/// The timeout of `--get-user-env` if the option has no value.
+const DEFAULT_LOGIN_TIMEOUT_S: u64 = 120;
+
+/// The value of a bare `--nice`.
+const DEFAULT_NICE: i32 = 100;
+
+/// The largest magnitude of `--nice` that Slurm accepts.
+const NICE_MAX: i64 = 2_147_483_645;
+
+/// The value of `--priority=TOP`. A numeric priority must be lower.
+const TOP_PRIORITY: u32 = u32::MAX - 1;
+
+/// The setters of the option tables, each named after its option.
 pub(crate) mod set {
     use super::*;
 
-    pub fn nothing(_: &mut Submission, _: &Given<'_>) -> Set {
-        Ok(())
-    }
-    pub fn account(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.account = text(g);
-        Ok(())
-    }
-    pub fn array(o: &mut Submission, g: &Given<'_>) -> Set {
-        if g.value.is_empty() {
-            o.spec.array = None;
-            return Ok(());
-        }
-        let a = array::parse(g.value).map_err(|e| Bad::Plain(format!("Batch job submission failed: {e}")))?;
-        o.spec.array = Some(ArrayRequest { tasks: a.tasks, max_running: a.max_running });
-        Ok(())
-    }
-    pub fn begin(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.begin = Some(moment_ms(g)?);
-        Ok(())
-    }
-    pub fn deadline(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.deadline = Some(moment_ms(g)?);
-        Ok(())
-    }
-    pub fn dependency(o: &mut Submission, g: &Given<'_>) -> Set {
-        let refused = |e: dependency::DependencyError| Bad::Plain(format!("Batch job submission failed: {e}"));
-        o.spec.dependency = if g.value.is_empty() { None } else { Some(dependency::parse(g.value).map_err(refused)?) };
-        Ok(())
-    }
-    pub fn export_file(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.export_file = text(g);
-        Ok(())
-    }
-    pub fn get_user_env(o: &mut Submission, g: &Given<'_>) -> Set {
-        // A mode may follow the time: `20S` and `20L` are 20 seconds.
-        let digits = g.value.trim_end_matches(['s', 'S', 'l', 'L']);
-        let seconds = if digits.is_empty() { Some(USER_ENV_S) } else { digits.parse().ok().filter(|s| *s > 0) };
-        o.user_env_s = Some(seconds.ok_or(Bad::Value)?);
-        Ok(())
-    }
-    pub fn nodefile(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.nodefile = text(g);
-        Ok(())
-    }
-    pub fn uid(o: &mut Submission, g: &Given<'_>) -> Set {
-        if !g.context.is_root {
-            return Err(Bad::Text("--uid only permitted by root user".to_owned()));
-        }
-        o.run_as = text(g);
-        Ok(())
-    }
-    pub fn gid(o: &mut Submission, g: &Given<'_>) -> Set {
-        if !g.context.is_root {
-            return Err(Bad::Text("--gid only permitted by root user".to_owned()));
-        }
-        o.run_as_group = text(g);
-        Ok(())
-    }
-    pub fn licenses(o: &mut Submission, g: &Given<'_>) -> Set {
-        let refused = |e: license::LicenseError| Bad::Plain(format!("Batch job submission failed: {e}"));
-        o.spec.licenses = license::parse(g.value).map_err(refused)?;
-        Ok(())
-    }
-    pub fn kill_on_invalid_dep(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.kill_on_invalid_dep = Some(match g.value.to_ascii_lowercase().as_str() {
-            "yes" => true,
-            "no" => false,
-            _ => return Err(Bad::Value),
-        });
-        Ok(())
-    }
-    pub fn chdir(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.work_dir = g.value.to_owned();
-        Ok(())
-    }
-    pub fn clusters(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.clusters = text(g);
-        Ok(())
-    }
-    pub fn reservation(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.reservation = text(g);
-        Ok(())
-    }
-    pub fn comment(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.comment = text(g);
-        Ok(())
-    }
-    pub fn constraint(o: &mut Submission, g: &Given<'_>) -> Set {
-        let asked = constraint::parse(g.value).map_err(|e| Bad::Plain(e.to_string()))?;
-        (o.spec.features, o.spec.feature_sets, o.spec.features_text) = (asked.all, asked.any, asked.text);
-        o.spec.features_same = asked.same;
-        Ok(())
-    }
-    pub fn workspace(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.needs_home = match g.value.to_ascii_lowercase().as_str() {
-            "sync" => false,
-            "shared" => true,
-            _ => return Err(Bad::Plain(format!("--workspace={}: it is `sync` or `shared`", g.value))),
-        };
-        o.spec.workspace = (!o.spec.needs_home).then(Box::default);
-        Ok(())
-    }
-    pub fn prefer_home(o: &mut Submission, _: &Given<'_>) -> Set {
-        o.spec.prefer_home = true;
+    pub fn account(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.account = non_empty(given);
         Ok(())
     }
 
-    pub fn mail_type(o: &mut Submission, g: &Given<'_>) -> Set {
-        let new = mail::parse(g.value).map_err(|_| Bad::Value)?;
-        let to = o.spec.mail.take().and_then(|mail| mail.to);
-        o.spec.mail = Some(Wanted { to, ..new });
-        Ok(())
-    }
-    pub fn mail_user(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.mail.get_or_insert_default().to = text(g);
-        Ok(())
-    }
-    pub fn checkpoint(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.checkpoint = Some(checkpoint::parse(g.value).map_err(|error| Bad::Plain(error.to_string()))?);
-        Ok(())
-    }
-    pub fn container_image(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.container_image = text(g);
-        Ok(())
-    }
-    pub fn container_mounts(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.container_mounts = list(g.value);
-        Ok(())
-    }
-    pub fn container_workdir(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.container_workdir = text(g);
-        Ok(())
-    }
-    pub fn contiguous(o: &mut Submission, _: &Given<'_>) -> Set {
-        o.spec.contiguous = true;
-        Ok(())
-    }
-    pub fn cpus_per_task(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.cpus_per_task = number(g)?;
-        Ok(())
-    }
-    pub fn error(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.std_err = file(g.value);
-        Ok(())
-    }
-    pub fn output(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.std_out = file(g.value);
-        Ok(())
-    }
-    pub fn input(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.std_in = file(g.value);
-        Ok(())
-    }
-    /// `none` is `/dev/null`.
-    fn file(value: &str) -> Option<String> {
-        Some(if value.eq_ignore_ascii_case("none") { "/dev/null".to_owned() } else { value.to_owned() })
-    }
-    pub fn exclude(o: &mut Submission, g: &Given<'_>) -> Set {
-        let refused = |_| Bad::Plain("Batch job submission failed: Invalid node name specified".to_owned());
-        o.spec.exclude = hosts(g.value).map_err(refused)?;
-        Ok(())
-    }
-    pub fn nodelist(o: &mut Submission, g: &Given<'_>) -> Set {
-        if g.value.contains('/') {
-            return Err(Bad::Plain(format!(
-                "--nodelist={}: node lists from files are not supported yet: write the names",
-                g.value
-            )));
-        }
-        o.spec.node_list = hosts(g.value).map_err(|_| Bad::Fatal("Invalid node list specified".to_owned()))?;
-        Ok(())
-    }
-    pub fn exclusive(o: &mut Submission, g: &Given<'_>) -> Set {
-        match g.value.to_ascii_lowercase().as_str() {
-            "" | "exclusive" => o.spec.exclusive = true,
-            "user" | "mcs" | "topo" => {
-                let text = format!("--exclusive={} is not supported yet: use --exclusive for whole nodes", g.value);
-                return Err(Bad::Plain(text));
-            }
-            _ => return Err(Bad::Value),
-        }
-        Ok(())
-    }
-    pub fn export(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.export = Export::parse(g.value);
-        o.export_text = text(g).filter(|t| !t.eq_ignore_ascii_case("ALL"));
-        Ok(())
-    }
-    pub fn test_only(o: &mut Submission, _: &Given<'_>) -> Set {
-        o.test_only = true;
-        Ok(())
-    }
-    pub fn hold(o: &mut Submission, _: &Given<'_>) -> Set {
-        o.spec.hold = true;
-        Ok(())
-    }
-    pub fn ignore_pbs(o: &mut Submission, _: &Given<'_>) -> Set {
-        o.ignore_pbs = true;
-        Ok(())
-    }
-    pub fn job_name(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.name = g.value.to_owned();
-        Ok(())
-    }
-    pub fn mem(o: &mut Submission, g: &Given<'_>) -> Set {
-        let mib = memory::parse_mib(g.value).map_err(|_| Bad::Value)?;
-        o.set_memory(0, g, MemoryRequest::PerNode(MemoryMib(mib)));
-        Ok(())
-    }
-    pub fn mem_per_cpu(o: &mut Submission, g: &Given<'_>) -> Set {
-        let mib = memory::parse_mib(g.value).map_err(|_| Bad::Value)?;
-        // No memory for each CPU is all memory of the node, as for --mem=0.
-        let request = match mib {
-            0 => MemoryRequest::PerNode(MemoryMib(0)),
-            m => MemoryRequest::PerCpu(MemoryMib(m)),
-        };
-        o.set_memory(1, g, request);
-        Ok(())
-    }
-    pub fn nice(o: &mut Submission, g: &Given<'_>) -> Set {
-        const MOST: i64 = 2_147_483_645;
-        if g.value.is_empty() {
-            o.spec.nice = 100;
+    pub fn array(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        if given.value.is_empty() {
+            submission.spec.array = None;
             return Ok(());
         }
-        let out = || Bad::Text(format!("Invalid --nice value, out of range (+/- {MOST})"));
-        let number: i64 = match g.value.parse() {
-            Ok(n) => n,
-            Err(_) if g.value.trim_start_matches(['-', '+']).bytes().all(|b| b.is_ascii_digit()) => return Err(out()),
-            Err(_) => return Err(Bad::Value),
+        let array::ArraySpec { tasks, max_running } = array::parse(given.value).map_err(submission_failed)?;
+        submission.spec.array = Some(ArrayRequest { tasks, max_running });
+        Ok(())
+    }
+
+    pub fn begin(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.begin = Some(parse_moment(given)?);
+        Ok(())
+    }
+
+    pub fn deadline(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.deadline = Some(parse_moment(given)?);
+        Ok(())
+    }
+
+    pub fn dependency(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.dependency = if given.value.is_empty() {
+            None
+        } else {
+            Some(dependency::parse(given.value).map_err(submission_failed)?)
         };
-        if number.abs() > MOST {
-            return Err(out());
+        Ok(())
+    }
+
+    pub fn export_file(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.export_file = non_empty(given);
+        Ok(())
+    }
+
+    pub fn get_user_env(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        // Slurm allows a mode letter after the timeout: `20S` and `20L` both mean 20 seconds.
+        let digits = given.value.trim_end_matches(['s', 'S', 'l', 'L']);
+        let seconds = if digits.is_empty() {
+            Some(DEFAULT_LOGIN_TIMEOUT_S)
+        } else {
+            digits.parse().ok().filter(|seconds| *seconds > 0)
+        };
+        submission.user_env_s = Some(seconds.ok_or(ValueError::Value)?);
+        Ok(())
+    }
+
+    pub fn nodefile(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.nodefile = non_empty(given);
+        Ok(())
+    }
+
+    pub fn uid(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        if !given.context.is_root {
+            return Err(ValueError::Text("--uid only permitted by root user".to_owned()));
         }
-        if number < 0 && !g.context.is_root {
-            return Err(Bad::Plain("Batch job submission failed: Invalid --nice value".to_owned()));
+        submission.run_as = non_empty(given);
+        Ok(())
+    }
+
+    pub fn gid(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        if !given.context.is_root {
+            return Err(ValueError::Text("--gid only permitted by root user".to_owned()));
         }
-        o.spec.nice = i32::try_from(number).map_err(|_| out())?;
+        submission.run_as_group = non_empty(given);
         Ok(())
     }
-    pub fn nodes(o: &mut Submission, g: &Given<'_>) -> Set {
-        let range = count::nodes(g.value).map_err(|e| Bad::Text(e.to_string()))?;
-        if range.max == 0 {
-            return Err(Bad::Text(format!("\"{}\" is not a valid node count", g.value)));
-        }
-        (o.spec.nodes_min, o.spec.nodes_max) = (Some(range.min), Some(range.max));
-        o.nodes_given = true;
+
+    pub fn licenses(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.licenses = license::parse(given.value).map_err(submission_failed)?;
         Ok(())
     }
-    pub fn ntasks(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.ntasks = number(g)?;
-        o.ntasks_given = true;
-        Ok(())
-    }
-    pub fn ntasks_per_node(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.ntasks_per_node = number(g)?;
-        Ok(())
-    }
-    pub fn open_mode(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.open_mode = Some(match g.value.chars().next() {
-            Some('a' | 'A') if "append".starts_with(&g.value.to_ascii_lowercase()) => OpenMode::Append,
-            Some('t' | 'T') if "truncate".starts_with(&g.value.to_ascii_lowercase()) => OpenMode::Truncate,
-            _ => return Err(Bad::Value),
+
+    pub fn kill_on_invalid_dep(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.kill_on_invalid_dep = Some(match given.value.to_ascii_lowercase().as_str() {
+            "yes" => true,
+            "no" => false,
+            _ => return Err(ValueError::Value),
         });
         Ok(())
     }
-    pub fn overcommit(o: &mut Submission, _: &Given<'_>) -> Set {
-        o.spec.overcommit = true;
+
+    pub fn chdir(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.work_dir = given.value.to_owned();
         Ok(())
     }
-    pub fn oversubscribe(o: &mut Submission, _: &Given<'_>) -> Set {
-        o.spec.oversubscribe = Some(true);
+
+    pub fn clusters(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.clusters = non_empty(given);
         Ok(())
     }
-    pub fn parsable(o: &mut Submission, _: &Given<'_>) -> Set {
-        o.parsable = true;
+
+    pub fn reservation(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.reservation = non_empty(given);
         Ok(())
     }
-    pub fn partition(o: &mut Submission, g: &Given<'_>) -> Set {
-        let names = list(g.value);
+
+    pub fn comment(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.comment = non_empty(given);
+        Ok(())
+    }
+
+    pub fn constraint(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        let parsed = constraint::parse(given.value).map_err(|error| ValueError::Plain(error.to_string()))?;
+        let spec = &mut submission.spec;
+        spec.features = parsed.all;
+        spec.feature_sets = parsed.any;
+        spec.features_text = parsed.text;
+        spec.features_same = parsed.same;
+        Ok(())
+    }
+    pub fn workspace(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.needs_home = match given.value.to_ascii_lowercase().as_str() {
+            "sync" => false,
+            "shared" => true,
+            _ => return Err(ValueError::Plain(format!("--workspace={}: it is `sync` or `shared`", given.value))),
+        };
+        submission.spec.workspace = (!submission.spec.needs_home).then(Box::default);
+        Ok(())
+    }
+
+    pub fn prefer_home(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+        submission.spec.prefer_home = true;
+        Ok(())
+    }
+
+    pub fn mail_type(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        let wanted = mail::parse(given.value).map_err(|_| ValueError::Value)?;
+        let to = submission.spec.mail.take().and_then(|mail| mail.to);
+        submission.spec.mail = Some(Wanted { to, ..wanted });
+        Ok(())
+    }
+
+    pub fn mail_user(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.mail.get_or_insert_default().to = non_empty(given);
+        Ok(())
+    }
+
+    pub fn checkpoint(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.checkpoint =
+            Some(checkpoint::parse(given.value).map_err(|error| ValueError::Plain(error.to_string()))?);
+        Ok(())
+    }
+
+    pub fn container_image(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.container_image = non_empty(given);
+        Ok(())
+    }
+
+    pub fn container_mounts(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.container_mounts = list(given.value);
+        Ok(())
+    }
+
+    pub fn container_workdir(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.container_workdir = non_empty(given);
+        Ok(())
+    }
+
+    pub fn contiguous(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+        submission.spec.contiguous = true;
+        Ok(())
+    }
+
+    pub fn cpus_per_task(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.cpus_per_task = Some(positive_number(given)?);
+        Ok(())
+    }
+
+    pub fn error(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.std_err = Some(stream_path(given.value));
+        Ok(())
+    }
+
+    pub fn output(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.std_out = Some(stream_path(given.value));
+        Ok(())
+    }
+
+    pub fn input(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.std_in = Some(stream_path(given.value));
+        Ok(())
+    }
+
+    pub fn exclude(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.exclude =
+            parse_hosts(given.value).map_err(|_| submission_failed("Invalid node name specified"))?;
+        Ok(())
+    }
+
+    pub fn nodelist(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        if given.value.contains('/') {
+            return Err(ValueError::Plain(format!(
+                "--nodelist={}: node lists from files are not supported yet: write the names",
+                given.value
+            )));
+        }
+        submission.spec.node_list =
+            parse_hosts(given.value).map_err(|_| ValueError::Fatal("Invalid node list specified".to_owned()))?;
+        Ok(())
+    }
+
+    pub fn exclusive(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        match given.value.to_ascii_lowercase().as_str() {
+            "" | "exclusive" => submission.spec.exclusive = true,
+            "user" | "mcs" | "topo" => {
+                let text = format!("--exclusive={} is not supported yet: use --exclusive for whole nodes", given.value);
+                return Err(ValueError::Plain(text));
+            }
+            _ => return Err(ValueError::Value),
+        }
+        Ok(())
+    }
+
+    pub fn export(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.export = Export::parse(given.value);
+        submission.export_text = non_empty(given).filter(|text| !text.eq_ignore_ascii_case("ALL"));
+        Ok(())
+    }
+
+    pub fn test_only(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+        submission.test_only = true;
+        Ok(())
+    }
+
+    pub fn hold(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+        submission.spec.hold = true;
+        Ok(())
+    }
+
+    pub fn ignore_pbs(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+        submission.ignore_pbs = true;
+        Ok(())
+    }
+
+    pub fn job_name(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.name = given.value.to_owned();
+        Ok(())
+    }
+
+    pub fn mem(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.set_memory(MemoryOption::Mem, given.source, MemoryRequest::PerNode(parse_memory(given)?));
+        Ok(())
+    }
+
+    pub fn mem_per_cpu(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        let request = match parse_memory(given)? {
+            // Like `--mem=0`, `--mem-per-cpu=0` requests all memory of the node.
+            MemoryMib(0) => MemoryRequest::PerNode(MemoryMib(0)),
+            size => MemoryRequest::PerCpu(size),
+        };
+        submission.set_memory(MemoryOption::MemPerCpu, given.source, request);
+        Ok(())
+    }
+
+    pub fn nice(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        if given.value.is_empty() {
+            submission.spec.nice = DEFAULT_NICE;
+            return Ok(());
+        }
+        let nice: i64 = match given.value.parse() {
+            Ok(nice) => nice,
+            Err(_) if given.value.trim_start_matches(['-', '+']).bytes().all(|byte| byte.is_ascii_digit()) => {
+                return Err(nice_out_of_range());
+            }
+            Err(_) => return Err(ValueError::Value),
+        };
+        if nice.abs() > NICE_MAX {
+            return Err(nice_out_of_range());
+        }
+        if nice < 0 && !given.context.is_root {
+            return Err(submission_failed("Invalid --nice value"));
+        }
+        submission.spec.nice = i32::try_from(nice).map_err(|_| nice_out_of_range())?;
+        Ok(())
+    }
+
+    fn nice_out_of_range() -> ValueError {
+        ValueError::Text(format!("Invalid --nice value, out of range (+/- {NICE_MAX})"))
+    }
+    pub fn nodes(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        let range = count::nodes(given.value).map_err(|error| ValueError::Text(error.to_string()))?;
+        if range.max == 0 {
+            return Err(ValueError::Text(format!("\"{}\" is not a valid node count", given.value)));
+        }
+        submission.spec.nodes_min = Some(range.min);
+        submission.spec.nodes_max = Some(range.max);
+        submission.nodes_given = true;
+        Ok(())
+    }
+
+    pub fn ntasks(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.ntasks = Some(positive_number(given)?);
+        submission.ntasks_given = true;
+        Ok(())
+    }
+
+    pub fn ntasks_per_node(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.ntasks_per_node = Some(positive_number(given)?);
+        Ok(())
+    }
+
+    pub fn open_mode(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.open_mode = Some(match given.value.chars().next() {
+            Some('a' | 'A') if "append".starts_with(&given.value.to_ascii_lowercase()) => OpenMode::Append,
+            Some('t' | 'T') if "truncate".starts_with(&given.value.to_ascii_lowercase()) => OpenMode::Truncate,
+            _ => return Err(ValueError::Value),
+        });
+        Ok(())
+    }
+
+    pub fn overcommit(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+        submission.spec.overcommit = true;
+        Ok(())
+    }
+
+    pub fn oversubscribe(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+        submission.spec.oversubscribe = Some(true);
+        Ok(())
+    }
+
+    pub fn parsable(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+        submission.parsable = true;
+        Ok(())
+    }
+
+    pub fn partition(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        let names = list(given.value);
         if names.is_empty() {
-            return Err(Bad::Plain(
+            return Err(ValueError::Plain(
                 "invalid partition specified: (null)\nBatch job submission failed: Invalid partition name specified"
                     .to_owned(),
             ));
         }
-        o.spec.partitions = names;
+        submission.spec.partitions = names;
         Ok(())
     }
-    pub fn priority(o: &mut Submission, g: &Given<'_>) -> Set {
-        if g.value.eq_ignore_ascii_case("TOP") {
-            o.spec.priority = Some(u32::MAX - 1);
+
+    pub fn priority(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        if given.value.eq_ignore_ascii_case("TOP") {
+            submission.spec.priority = Some(TOP_PRIORITY);
             return Ok(());
         }
-        let number: i64 = match g.value.parse() {
-            Ok(n) => n,
-            Err(_) if !g.value.is_empty() && g.value.bytes().all(|b| b.is_ascii_digit()) => i64::MAX,
-            Err(_) => return Err(Bad::Value),
+        let number: i64 = match given.value.parse() {
+            Ok(number) => number,
+            Err(_) if count::is_digits(given.value) => i64::MAX,
+            Err(_) => return Err(ValueError::Value),
         };
         if number < 0 {
-            return Err(Bad::Text("Priority must be >= 0".to_owned()));
+            return Err(ValueError::Text("Priority must be >= 0".to_owned()));
         }
-        let number = u32::try_from(number).ok().filter(|n| *n < u32::MAX - 1);
-        let number = number.ok_or_else(|| Bad::Text("Priority must be < 4294967294".to_owned()))?;
-        // As with Slurm's command, 0 says nothing: `--hold` holds.
-        o.spec.priority = Some(number).filter(|number| *number > 0);
+        submission.spec.priority = match u32::try_from(number) {
+            // As in Slurm, 0 means no priority. It does not hold the job; `--hold` does.
+            Ok(0) => None,
+            Ok(priority) if priority < TOP_PRIORITY => Some(priority),
+            _ => return Err(ValueError::Text(format!("Priority must be < {TOP_PRIORITY}"))),
+        };
         Ok(())
     }
-    pub fn qos(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.qos = text(g);
+    pub fn qos(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.qos = non_empty(given);
         Ok(())
     }
-    pub fn quiet(o: &mut Submission, _: &Given<'_>) -> Set {
-        o.quiet = true;
+
+    pub fn quiet(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+        submission.quiet = true;
         Ok(())
     }
-    pub fn requeue(o: &mut Submission, _: &Given<'_>) -> Set {
-        o.spec.requeue = Some(true);
+
+    pub fn requeue(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+        submission.spec.requeue = Some(true);
         Ok(())
     }
-    pub fn no_requeue(o: &mut Submission, _: &Given<'_>) -> Set {
-        o.spec.requeue = Some(false);
+
+    pub fn no_requeue(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+        submission.spec.requeue = Some(false);
         Ok(())
     }
-    pub fn signal(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.warn = Some(signal::parse_warning(g.value).ok_or(Bad::Value)?);
+
+    pub fn signal(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.warn = Some(signal::parse_warning(given.value).ok_or(ValueError::Value)?);
         Ok(())
     }
-    pub fn time(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.time_limit = Some(time_limit(g)?);
+
+    pub fn time(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.time_limit = Some(parse_time_limit(given)?);
         Ok(())
     }
-    pub fn time_min(o: &mut Submission, g: &Given<'_>) -> Set {
-        match Limit::parse(g.value) {
-            Ok(Limit::Seconds(s)) if s > 0 => o.spec.time_min = Some(TimeLimit::Seconds(s)),
+
+    pub fn time_min(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        match Limit::parse(given.value) {
+            Ok(Limit::Seconds(seconds)) if seconds > 0 => submission.spec.time_min = Some(TimeLimit::Seconds(seconds)),
             Ok(_) => {
-                let text =
-                    "Batch job submission failed: Invalid time-min specification (exceeds job's time or other limits)";
-                return Err(Bad::Plain(text.to_owned()));
+                return Err(submission_failed("Invalid time-min specification (exceeds job's time or other limits)"));
             }
-            Err(_) => return Err(Bad::Value),
+            Err(_) => return Err(ValueError::Value),
         }
         Ok(())
     }
-    pub fn tmp(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.tmp_disk = Some(MemoryMib(memory::parse_mib(g.value).map_err(|_| Bad::Value)?));
+    pub fn tmp(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.tmp_disk = Some(parse_memory(given)?);
         Ok(())
     }
-    pub fn verbose(o: &mut Submission, _: &Given<'_>) -> Set {
-        o.verbose = o.verbose.saturating_add(1);
+
+    pub fn verbose(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+        submission.verbose = submission.verbose.saturating_add(1);
         Ok(())
     }
-    pub fn wait(o: &mut Submission, _: &Given<'_>) -> Set {
-        o.wait = true;
+
+    pub fn wait(submission: &mut Submission, _: &GivenOption<'_>) -> SetResult {
+        submission.wait = true;
         Ok(())
     }
-    pub fn wckey(o: &mut Submission, g: &Given<'_>) -> Set {
-        o.spec.wckey = text(g);
+
+    pub fn wckey(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        submission.spec.wckey = non_empty(given);
         Ok(())
     }
-    pub fn wrap(o: &mut Submission, g: &Given<'_>) -> Set {
-        // Slurm takes no heed of --wrap inside a script.
-        if g.source == Source::CommandLine {
-            o.wrap = Some(g.value.to_owned());
+
+    pub fn wrap(submission: &mut Submission, given: &GivenOption<'_>) -> SetResult {
+        // Slurm ignores `--wrap` in a script's directives.
+        if given.source == Source::CommandLine {
+            submission.wrap = Some(given.value.to_owned());
         }
         Ok(())
     }

@@ -5,97 +5,105 @@ use std::fmt::Write as _;
 use gpun_core::IndexSet;
 use gpun_core::index_set::Range;
 
+use super::count::parse_digits;
+
 /// The highest task number that may be written; the cluster's own limit is checked at submission.
 pub const MAX_TASK: u32 = 4_000_001;
 
 /// How much of a task list `squeue` prints before `...`, unless `SLURM_BITSTR_LEN` says otherwise.
 pub const DEFAULT_SHOWN_LEN: usize = 64;
 
-/// The text describes no array. Slurm finds this in the controller, so its text is an error of the submission.
+/// The text is not a valid array. Slurm detects this in its controller, so it is reported as a failed submission.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("Invalid job array specification")]
 pub struct ArrayError;
 
-/// The tasks that were asked for, and how many may run at once.
+/// The parsed value of `--array`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ArraySpec {
-    /// Task numbers.
     pub tasks: IndexSet,
-    /// How many may run at the same time; `None`: all.
+    /// How many tasks may run at the same time. `None` means unlimited.
     pub max_running: Option<u32>,
 }
 
-/// Numbers in ranges with steps, all of them together: such ranges may cross each other, and are then spelled out.
+/// The most numbers that stepped ranges may contain together. Overlapping ones are expanded number by number, so this
+/// bounds memory.
 const STEPPED_MAX: u64 = 4 * (MAX_TASK as u64 + 1);
 
-/// Reads `0-3`, `1,3,5`, `0-15:4`, `[1-7]%2` and so on. `%0` and a bare `%` mean no limit.
+/// Parses `0-3`, `1,3,5`, `0-15:4`, `[1-7]%2` and the like. `%0` and a bare `%` mean no limit.
 ///
-/// # Errors
-/// [`ArrayError`] for falling ranges, steps of 0 or without a range, anything that is no number, and for task numbers
-/// above [`MAX_TASK`]. Also for ranges with steps that name more than four times as many numbers together.
+/// Refuses descending ranges, a step that is 0 or has no range, and numbers above [`MAX_TASK`]. Also refuses stepped
+/// ranges that together name more than four times that many numbers.
 pub fn parse(text: &str) -> Result<ArraySpec, ArrayError> {
-    let (list, throttle) = match text.split_once('%') {
-        Some((l, t)) => (l, number_or_nothing(t)?),
-        None => (text, None),
-    };
-    let list = list.strip_prefix('[').and_then(|l| l.strip_suffix(']')).unwrap_or(list);
+    let (list, throttle) = text.split_once('%').unwrap_or((text, ""));
+    let throttle = if throttle.is_empty() { 0 } else { parse_number(throttle)? };
+    let list = list.strip_prefix('[').and_then(|list| list.strip_suffix(']')).unwrap_or(list);
     let mut ranges = Vec::new();
-    for part in list.split(',').filter(|p| !p.is_empty()) {
-        ranges.push(range(part)?);
+    for part in list.split(',').filter(|part| !part.is_empty()) {
+        ranges.push(parse_range(part)?);
     }
-    let stepped = ranges.iter().filter(|range| range.step > 1).map(|range| range.count());
-    if ranges.is_empty() || stepped.sum::<u64>() > STEPPED_MAX {
+    let stepped_count: u64 = ranges.iter().filter(|range| range.step > 1).map(|range| range.count()).sum();
+    if ranges.is_empty() || stepped_count > STEPPED_MAX {
         return Err(ArrayError);
     }
-    Ok(ArraySpec { tasks: IndexSet::from_ranges(ranges), max_running: throttle.filter(|n| *n > 0) })
+    Ok(ArraySpec { tasks: IndexSet::from_ranges(ranges), max_running: (throttle > 0).then_some(throttle) })
 }
 
-fn number_or_nothing(text: &str) -> Result<Option<u32>, ArrayError> {
-    if text.is_empty() { Ok(None) } else { number(text).map(Some) }
+/// Parses the `[1-4,9]` of a job id, where a `%` limit is not allowed.
+pub(super) fn parse_bracketed_tasks(text: &str) -> Option<IndexSet> {
+    let list = text.strip_prefix('[')?.strip_suffix(']')?;
+    if list.contains('%') {
+        return None;
+    }
+    Some(parse(list).ok()?.tasks)
 }
 
-fn number(text: &str) -> Result<u32, ArrayError> {
-    let plain = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-    let n: u32 = if plain { text.parse().map_err(|_| ArrayError)? } else { return Err(ArrayError) };
-    if n <= MAX_TASK { Ok(n) } else { Err(ArrayError) }
+fn parse_number(text: &str) -> Result<u32, ArrayError> {
+    parse_digits(text).filter(|number| *number <= MAX_TASK).ok_or(ArrayError)
 }
 
-fn range(part: &str) -> Result<Range, ArrayError> {
+fn parse_range(part: &str) -> Result<Range, ArrayError> {
     let (span, step) = match part.split_once(':') {
-        Some((span, step)) if span.contains('-') => (span, number(step)?),
+        Some((span, step)) if span.contains('-') => (span, parse_number(step)?),
         Some(_) => return Err(ArrayError),
         None => (part, 1),
     };
-    let (lo, hi) = span.split_once('-').unwrap_or((span, span));
-    Range::new(number(lo)?, number(hi)?, step).ok_or(ArrayError)
+    let (first, last) = span.split_once('-').unwrap_or((span, span));
+    Range::new(parse_number(first)?, parse_number(last)?, step).ok_or(ArrayError)
 }
 
-/// A longer list of evenly spaced numbers is printed as `first-last:step`.
+/// Evenly spaced numbers are printed as `first-last:step` if their list would be longer than this many bytes.
 const LISTED_LEN: usize = 14;
 
-/// A set as Slurm prints it: runs of neighbours as `a-b`, everything else one by one (`0,4,8`, `1-3,7`), but a long row
+/// Formats a set as Slurm does: consecutive numbers as `a-b`, others one by one (`0,4,8`, `1-3,7`), and a long series
 /// of evenly spaced numbers as `0-900:2`.
 pub fn show(tasks: &IndexSet) -> String {
-    match even(tasks) {
-        Some(r) if show_up_to(tasks, LISTED_LEN).len() > LISTED_LEN => format!("{}-{}:{}", r.first, r.last, r.step),
-        _ => show_up_to(tasks, usize::MAX),
+    if let Some(range) = as_stepped_range(tasks)
+        && show_up_to(tasks, LISTED_LEN).len() > LISTED_LEN
+    {
+        return format!("{}-{}:{}", range.first, range.last, range.step);
     }
+    show_up_to(tasks, usize::MAX)
 }
 
-/// The whole set as one range with a step above 1.
-fn even(tasks: &IndexSet) -> Option<Range> {
+/// Returns the set as one range, if its numbers are evenly spaced by a step above 1.
+fn as_stepped_range(tasks: &IndexSet) -> Option<Range> {
     let mut numbers = tasks.iter();
-    let (first, second) = (numbers.next()?, numbers.next()?);
+    let first = numbers.next()?;
+    let second = numbers.next()?;
     let step = second - first;
     let last = tasks.last()?;
-    let evenly = step > 1 && (u64::from((last - first) / step) + 1) == tasks.len() && {
-        let rest = numbers.zip(std::iter::successors(second.checked_add(step), |n| n.checked_add(step)));
-        rest.into_iter().all(|(have, want)| have == want)
-    };
-    if evenly { Range::new(first, last, step) } else { None }
+    if step <= 1 || u64::from((last - first) / step) + 1 != tasks.len() {
+        return None;
+    }
+    let expected = std::iter::successors(second.checked_add(step), |number| number.checked_add(step));
+    if numbers.zip(expected).any(|(number, expected)| number != expected) {
+        return None;
+    }
+    Range::new(first, last, step)
 }
 
-/// How many bytes of a task list are shown: the meaning of `SLURM_BITSTR_LEN`. 0: all.
+/// Returns how many bytes of a task list are shown, given the value of `SLURM_BITSTR_LEN`. 0 means all.
 pub fn shown_len(env: Option<&str>) -> usize {
     match env {
         None => DEFAULT_SHOWN_LEN,
@@ -104,7 +112,7 @@ pub fn shown_len(env: Option<&str>) -> usize {
     }
 }
 
-/// As [`show`], cut to less than `len` bytes, the last of them `...`; 0: never cut.
+/// Like [`show`], but shortens the text to fewer than `len` bytes, ending in `...`. A `len` of 0 means no limit.
 pub fn show_short(tasks: &IndexSet, len: usize) -> String {
     let full = show(tasks);
     if len == 0 || full.len() < len {
@@ -115,46 +123,55 @@ pub fn show_short(tasks: &IndexSet, len: usize) -> String {
     format!("{}{}", full.get(..keep).unwrap_or(""), "...".get(..dots).unwrap_or(""))
 }
 
-/// Prints until `enough` bytes are there; never walks a million tasks to print sixty characters.
+/// Formats a set without steps, and stops once the text is longer than `enough` bytes. This avoids walking a million
+/// tasks to print sixty characters.
 fn show_up_to(tasks: &IndexSet, enough: usize) -> String {
-    let mut out = String::new();
-    let mut run: Option<(u32, u32)> = None;
-    for r in tasks.ranges() {
-        let dense = r.step == 1 || r.first == r.last;
-        let singles = (r.first..=r.last).step_by(r.step.max(1) as usize);
-        if dense {
-            extend(&mut out, &mut run, r.first, r.last);
+    let mut writer = RunWriter::default();
+    for range in tasks.ranges() {
+        if range.step == 1 || range.first == range.last {
+            writer.push(range.first, range.last);
         } else {
-            for n in singles {
-                extend(&mut out, &mut run, n, n);
-                if out.len() > enough {
-                    return out;
+            for number in (range.first..=range.last).step_by(range.step.max(1) as usize) {
+                writer.push(number, number);
+                if writer.text.len() > enough {
+                    break;
                 }
             }
         }
-        if out.len() > enough {
-            return out;
+        if writer.text.len() > enough {
+            return writer.text;
         }
     }
-    flush(&mut out, run);
-    out
+    writer.flush();
+    writer.text
 }
 
-fn extend(out: &mut String, run: &mut Option<(u32, u32)>, first: u32, last: u32) {
-    match run {
-        Some((_, end)) if end.checked_add(1) == Some(first) => *end = last,
-        _ => {
-            flush(out, *run);
-            *run = Some((first, last));
+/// Writes ascending numbers as a list such as `1-3,7`, merging consecutive ones into runs.
+#[derive(Default)]
+struct RunWriter {
+    text: String,
+    /// The first and last number of the run that is not written yet, because it may still grow.
+    pending: Option<(u32, u32)>,
+}
+
+impl RunWriter {
+    fn push(&mut self, first: u32, last: u32) {
+        match &mut self.pending {
+            Some((_, end)) if end.checked_add(1) == Some(first) => *end = last,
+            _ => {
+                self.flush();
+                self.pending = Some((first, last));
+            }
         }
     }
-}
 
-fn flush(out: &mut String, run: Option<(u32, u32)>) {
-    let Some((first, last)) = run else { return };
-    let comma = if out.is_empty() { "" } else { "," };
-    // Writing to a String cannot fail.
-    let _ = if first == last { write!(out, "{comma}{first}") } else { write!(out, "{comma}{first}-{last}") };
+    fn flush(&mut self) {
+        let Some((first, last)) = self.pending.take() else { return };
+        let text = &mut self.text;
+        let comma = if text.is_empty() { "" } else { "," };
+        // Writing to a String cannot fail.
+        let _ = if first == last { write!(text, "{comma}{first}") } else { write!(text, "{comma}{first}-{last}") };
+    }
 }
 
 #[cfg(test)]

@@ -1,40 +1,42 @@
-//! What a job or a partition says of checkpoints: `auto`, `signal`, `every=30m`.
+//! The checkpoint setting of a job or a partition: `auto`, `signal`, `every=30m`.
 
 use gpun_core::checkpoint::Wanted;
 
 use super::time;
 
-/// It can't be read.
+/// A word that is not a valid checkpoint setting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not auto, signal, every=auto, every=never or every=TIME such as every=30m")]
 pub struct BadCheckpoint(pub String);
 
-/// Reads it: words with commas between.
-///
-/// # Errors
-/// [`BadCheckpoint`], with the word that is none.
+/// Parses a comma-separated list of settings. Later words override earlier ones.
 pub fn parse(text: &str) -> Result<Wanted, BadCheckpoint> {
     let mut wanted = Wanted::default();
     for word in text.split(',') {
-        match (word, word.strip_prefix("every=").and_then(time::span)) {
-            ("every=auto", _) => (wanted.every_s, wanted.timed) = (0, Some(true)),
-            ("every=never", _) => (wanted.every_s, wanted.timed) = (0, Some(false)),
-            (_, Some(every_s)) => wanted.every_s = every_s,
-            ("auto" | "criu", _) => wanted.by_itself = false,
-            ("signal" | "none", _) => wanted.by_itself = true,
-            _ => return Err(BadCheckpoint(word.to_owned())),
+        match word {
+            "auto" | "criu" => wanted.by_itself = false,
+            "signal" | "none" => wanted.by_itself = true,
+            "every=auto" | "every=never" => {
+                wanted.every_s = 0;
+                wanted.timed = Some(word == "every=auto");
+            }
+            _ => {
+                let interval = word.strip_prefix("every=").and_then(time::span);
+                wanted.every_s = interval.ok_or_else(|| BadCheckpoint(word.to_owned()))?;
+            }
         }
     }
     Ok(wanted)
 }
 
-/// Writes it.
+/// Formats a setting as one word that [`parse`] accepts.
 pub fn show(wanted: Wanted) -> String {
-    match (wanted.by_itself, wanted.every_s, wanted.timed) {
-        (true, ..) => "signal".to_owned(),
-        (_, 0, None) => "auto".to_owned(),
-        (_, 0, Some(timed)) => format!("every={}", if timed { "auto" } else { "never" }),
-        (_, every_s, _) => format!("every={every_s}s"),
+    match wanted {
+        Wanted { by_itself: true, .. } => "signal".to_owned(),
+        Wanted { every_s: 0, timed: None, .. } => "auto".to_owned(),
+        Wanted { every_s: 0, timed: Some(true), .. } => "every=auto".to_owned(),
+        Wanted { every_s: 0, timed: Some(false), .. } => "every=never".to_owned(),
+        Wanted { every_s, .. } => format!("every={every_s}s"),
     }
 }
 

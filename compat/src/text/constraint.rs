@@ -1,119 +1,132 @@
-//! `--constraint`: features joined by `&` (or `,`) and `|`, read from left to right, with one level of parentheses.
+//! Parses `--constraint`: features joined by `&` (or `,`) and `|`.
+//!
+//! Operators apply from left to right, without precedence, and one level of parentheses is allowed. The expression is
+//! multiplied out into a list of alternatives, each a list of features that a node must all have. Brackets, as in
+//! `[a|b]`, require all nodes of the job to satisfy the same alternative.
 
-/// The text is no constraint.
+/// Why a constraint was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConstraintError {
-    /// Nothing that can be read.
+    /// The syntax is wrong, or the expression has too many alternatives.
     #[error("Batch job submission failed: Invalid feature specification")]
     Invalid,
-    /// Numbers of nodes with a feature.
+    /// The constraint counts nodes with a feature, as in `a*2`.
     #[error("--constraint with counts is not supported yet: join features by & and |, with parentheses or brackets")]
     Unsupported,
 }
 
-/// What a node must have.
+/// The features that each node of a job must have.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Constraint {
-    /// All of these.
+    /// The required features, if the expression has no alternatives.
     pub all: Vec<String>,
-    /// And all of one of these lists; empty if nothing was said.
+    /// The alternatives, if there are several. A node must have all features of one of them.
     pub any: Vec<Vec<String>>,
-    /// All nodes have the same one of `any`.
+    /// Whether all nodes must satisfy the same alternative.
     pub same: bool,
-    /// As it was written, where `all` does not tell it.
+    /// The expression with `&` for `,`, if it has alternatives. Otherwise `all` describes it.
     pub text: Option<String>,
 }
 
-/// Most alternatives that an expression may come to.
+/// The most alternatives that an expression may expand to.
 const ALTERNATIVES_MAX: usize = 64;
 
 type Alternatives = Vec<Vec<String>>;
 
-/// Reads a constraint.
-///
-/// # Errors
-/// [`ConstraintError`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Nesting {
+    TopLevel,
+    InParentheses,
+}
+
+/// Parses the value of `--constraint`.
 pub fn parse(text: &str) -> Result<Constraint, ConstraintError> {
     if text.contains('*') {
         return Err(ConstraintError::Unsupported);
     }
-    let shown = text.replace(',', "&");
-    let same = shown.contains(['[', ']']);
-    let any = if same { bracketed(&shown)? } else { expression(&shown, true)? };
+    let normalized = text.replace(',', "&");
+    let same = normalized.contains(['[', ']']);
+    let any = if same { parse_bracketed(&normalized)? } else { parse_expression(&normalized, Nesting::TopLevel)? };
     match any.as_slice() {
         [all] => Ok(Constraint { all: all.clone(), any: Vec::new(), same: false, text: None }),
-        _ => Ok(Constraint { all: Vec::new(), any, same, text: Some(shown) }),
+        _ => Ok(Constraint { all: Vec::new(), any, same, text: Some(normalized) }),
     }
 }
 
-/// `[a|b]`, `c&[a|b]`: what stands outside the brackets is for every node, one of what stands inside for all of them.
-fn bracketed(text: &str) -> Result<Alternatives, ConstraintError> {
+/// Returns true if `c` may appear in the name of a feature.
+pub(crate) fn is_feature_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.' | '/' | '=' | ':' | '+')
+}
+
+/// Parses `[a|b]` or `c&[a|b]&d`. The features outside the brackets are added to each alternative inside.
+fn parse_bracketed(text: &str) -> Result<Alternatives, ConstraintError> {
     let (before, rest) = text.split_once('[').ok_or(ConstraintError::Invalid)?;
-    let (inside, behind) = rest.split_once(']').ok_or(ConstraintError::Invalid)?;
-    let before = match before.strip_suffix('&') {
-        None if before.is_empty() => None,
-        None => return Err(ConstraintError::Invalid),
-        Some(before) => Some(before),
-    };
-    let behind = match behind.strip_prefix('&') {
-        None if behind.is_empty() => None,
-        None => return Err(ConstraintError::Invalid),
-        Some(behind) => Some(behind),
-    };
-    let mut sum = expression(inside, true)?;
-    for outside in before.into_iter().chain(behind) {
-        let all = expression(outside, true)?;
-        // Alternatives of single nodes besides would be two kinds of choice.
-        if all.len() != 1 {
-            return Err(ConstraintError::Invalid);
-        }
-        sum = join(all, '&', sum)?;
+    let (inside, after) = rest.split_once(']').ok_or(ConstraintError::Invalid)?;
+    let mut alternatives = parse_expression(inside, Nesting::TopLevel)?;
+    if !before.is_empty() {
+        alternatives = both(parse_outside_brackets(before.strip_suffix('&'))?, alternatives)?;
     }
-    Ok(sum)
+    if !after.is_empty() {
+        alternatives = both(parse_outside_brackets(after.strip_prefix('&'))?, alternatives)?;
+    }
+    Ok(alternatives)
 }
 
-fn expression(text: &str, outer: bool) -> Result<Alternatives, ConstraintError> {
-    let mut sum: Alternatives = vec![Vec::new()];
-    let mut joint = '&';
-    let mut rest = text;
-    loop {
-        let (term, behind) = term(rest, outer)?;
-        sum = join(sum, joint, term)?;
-        let Some(next) = behind.chars().next() else { return Ok(sum) };
-        if !matches!(next, '&' | '|') {
-            return Err(ConstraintError::Invalid);
-        }
-        joint = next;
-        rest = behind.get(1..).unwrap_or_default();
-    }
+/// Parses the text before or after the brackets, which is `None` if no `&` joins it to them.
+fn parse_outside_brackets(text: Option<&str>) -> Result<Alternatives, ConstraintError> {
+    let alternatives = parse_expression(text.ok_or(ConstraintError::Invalid)?, Nesting::TopLevel)?;
+    // Alternatives here would be chosen for each node and those in the brackets for the whole job. A `Constraint`
+    // cannot express both kinds of choice.
+    if alternatives.len() == 1 { Ok(alternatives) } else { Err(ConstraintError::Invalid) }
 }
 
-/// A name or something in parentheses, and what stands behind it.
-fn term(text: &str, outer: bool) -> Result<(Alternatives, &str), ConstraintError> {
-    if let Some(inner) = text.strip_prefix('(').filter(|_| outer) {
-        let (inner, behind) = inner.split_once(')').ok_or(ConstraintError::Invalid)?;
-        return Ok((expression(inner, false)?, behind));
+fn parse_expression(text: &str, nesting: Nesting) -> Result<Alternatives, ConstraintError> {
+    let (mut alternatives, mut rest) = parse_term(text, nesting)?;
+    while !rest.is_empty() {
+        let operand = rest.strip_prefix(['&', '|']).ok_or(ConstraintError::Invalid)?;
+        let (term, after) = parse_term(operand, nesting)?;
+        alternatives = if rest.starts_with('&') { both(alternatives, term)? } else { either(alternatives, term)? };
+        rest = after;
     }
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.' | '/' | '=' | ':' | '+');
-    let end = text.find(|c: char| !plain(c)).unwrap_or(text.len());
-    let (name, behind) = text.split_at(end);
-    if name.is_empty() { Err(ConstraintError::Invalid) } else { Ok((vec![vec![name.to_owned()]], behind)) }
+    Ok(alternatives)
 }
 
-fn join(left: Alternatives, joint: char, right: Alternatives) -> Result<Alternatives, ConstraintError> {
-    let count = if joint == '|' { left.len() + right.len() } else { left.len() * right.len() };
-    if count > ALTERNATIVES_MAX {
+/// Parses a feature or a parenthesized expression at the start of `text`. Also returns the text after it.
+fn parse_term(text: &str, nesting: Nesting) -> Result<(Alternatives, &str), ConstraintError> {
+    if nesting == Nesting::TopLevel
+        && let Some(inner) = text.strip_prefix('(')
+    {
+        let (inner, after) = inner.split_once(')').ok_or(ConstraintError::Invalid)?;
+        return Ok((parse_expression(inner, Nesting::InParentheses)?, after));
+    }
+    let end = text.find(|c| !is_feature_char(c)).unwrap_or(text.len());
+    let (name, after) = text.split_at(end);
+    if name.is_empty() { Err(ConstraintError::Invalid) } else { Ok((vec![vec![name.to_owned()]], after)) }
+}
+
+/// Evaluates `left|right`.
+fn either(mut left: Alternatives, right: Alternatives) -> Result<Alternatives, ConstraintError> {
+    if left.len() + right.len() > ALTERNATIVES_MAX {
         return Err(ConstraintError::Invalid);
     }
-    if joint == '|' {
-        return Ok(left.into_iter().chain(right).collect());
+    left.extend(right);
+    Ok(left)
+}
+
+/// Evaluates `left&right`, by combining each alternative on the left with each on the right.
+fn both(left: Alternatives, right: Alternatives) -> Result<Alternatives, ConstraintError> {
+    if left.len() * right.len() > ALTERNATIVES_MAX {
+        return Err(ConstraintError::Invalid);
     }
-    let both = |a: &Vec<String>, b: &Vec<String>| {
-        let mut all = a.clone();
-        all.extend(b.iter().filter(|name| !a.contains(name)).cloned());
-        all
-    };
-    Ok(left.iter().flat_map(|a| right.iter().map(move |b| both(a, b))).collect())
+    let mut product = Vec::new();
+    for left_features in &left {
+        for right_features in &right {
+            let mut features = left_features.clone();
+            features.extend(right_features.iter().filter(|name| !left_features.contains(name)).cloned());
+            product.push(features);
+        }
+    }
+    Ok(product)
 }
 
 #[cfg(test)]

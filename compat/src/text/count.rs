@@ -1,106 +1,101 @@
-//! Counts as options give them: plain numbers, `-N 1-4`, `2k`, and the condensed lists of the environment (`2(x3),1`).
+//! Counts in options (plain numbers, `-N 1-4`, `2k`), and the condensed lists of the environment (`2(x3),1`).
 
-use std::fmt::Write as _;
+use std::{fmt::Write as _, str::FromStr};
 
-/// A count was refused. The text is Slurm's.
+/// The largest count that an option accepts.
+const COUNT_MAX: u32 = i32::MAX as u32;
+
+/// The most counts that [`uncondensed`] returns.
+const UNCONDENSED_MAX: usize = 1 << 20;
+
+/// Why a count was refused. The texts are Slurm's, except for `NodeSizes`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CountError {
-    /// No number, or zero where at least one is needed.
+    /// The text is not a number, or is zero.
     #[error("Invalid numeric value \"{text}\" for {option}.")]
     Invalid {
-        /// What was given.
         text: String,
-        /// For which option, with its dashes.
+        /// The option's name, with its dashes.
         option: String,
     },
-    /// A number that does not fit.
     #[error("Numeric argument ({text}) too large for {option}.")]
     TooLarge {
-        /// What was given.
         text: String,
-        /// For which option, with its dashes.
+        /// The option's name, with its dashes.
         option: String,
     },
-    /// No number of nodes.
     #[error("\"{0}\" is not a valid node count")]
     NoNodeCount(String),
-    /// The range of nodes is upside down.
     #[error("Maximum node count {max} is less than minimum node count {min}")]
-    NodesReversed {
-        /// The lower end.
-        min: i64,
-        /// The upper end.
-        max: i64,
-    },
-    /// A list of sizes that is no single range.
+    NodesReversed { min: i64, max: i64 },
+    /// The text lists several allowed sizes, such as `1,2,4`.
     #[error("Node count \"{0}\" lists single sizes, which is not supported: write one number or min-max")]
     NodeSizes(String),
 }
 
-/// Reads a positive number for an option.
-///
-/// # Errors
-/// [`CountError::Invalid`] or [`CountError::TooLarge`], naming `option`.
-pub fn positive(text: &str, option: &str) -> Result<u32, CountError> {
-    let digits = text.strip_prefix('+').unwrap_or(text);
-    let plain = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
-    let significant = digits.trim_start_matches('0');
-    if !plain || significant.is_empty() {
-        return Err(CountError::Invalid { text: text.to_owned(), option: option.to_owned() });
-    }
-    significant
-        .parse::<u32>()
-        .ok()
-        .filter(|n| *n <= i32::MAX as u32)
-        .ok_or_else(|| CountError::TooLarge { text: text.to_owned(), option: option.to_owned() })
+/// Returns true if `text` consists of one or more ASCII digits.
+pub(crate) fn is_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// How many nodes a job wants.
+/// Parses a decimal number. Unlike `str::parse`, it refuses a sign.
+pub(crate) fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
+    if is_digits(text) { text.parse().ok() } else { None }
+}
+
+/// Parses a positive number. `option` is the name that an error shows.
+pub fn positive(text: &str, option: &str) -> Result<u32, CountError> {
+    let digits = text.strip_prefix('+').unwrap_or(text);
+    match digits.parse::<u32>() {
+        number if !is_digits(digits) || number == Ok(0) => {
+            Err(CountError::Invalid { text: text.to_owned(), option: option.to_owned() })
+        }
+        Ok(number) if number <= COUNT_MAX => Ok(number),
+        _ => Err(CountError::TooLarge { text: text.to_owned(), option: option.to_owned() }),
+    }
+}
+
+/// The number of nodes that a job accepts. Both ends are inclusive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeRange {
-    /// At least.
     pub min: u32,
-    /// At most.
     pub max: u32,
 }
 
-/// Reads `-N`: `4`, `1-4`, `-4` (one to four), with `k` or `m` for 1024 and its square.
-///
-/// # Errors
-/// [`CountError`] with Slurm's text.
+/// Parses the value of `-N`: `4`, `1-4`, or `-4` for one to four. The suffixes `k` and `m` multiply by 1024 and 1024².
 pub fn nodes(text: &str) -> Result<NodeRange, CountError> {
     if text.contains([',', ':']) {
         return Err(CountError::NodeSizes(text.to_owned()));
     }
-    let number = |t: &str| node_number(t).ok_or_else(|| CountError::NoNodeCount(t.to_owned()));
-    match text.split_once('-') {
-        None => number(text).map(|n| NodeRange { min: n, max: n }),
-        Some((lo, hi)) => {
-            let min = if lo.is_empty() { 1 } else { number(lo)? };
-            // Slurm reads the missing upper end as -1.
-            let max = if hi.is_empty() { -1 } else { i64::from(number(hi)?) };
-            match u32::try_from(max) {
-                Ok(max) if max >= min => Ok(NodeRange { min, max }),
-                _ => Err(CountError::NodesReversed { min: i64::from(min), max }),
-            }
-        }
-    }
-}
-
-fn node_number(text: &str) -> Option<u32> {
-    let text = text.strip_prefix('+').unwrap_or(text);
-    let (digits, factor) = match text.as_bytes().last()? {
-        b'k' | b'K' => (text.get(..text.len() - 1)?, 1024),
-        b'm' | b'M' => (text.get(..text.len() - 1)?, 1024 * 1024),
-        _ => (text, 1),
+    let Some((min, max)) = text.split_once('-') else {
+        let count = parse_node_count(text)?;
+        return Ok(NodeRange { min: count, max: count });
     };
-    if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return None;
+    let min = if min.is_empty() { 1 } else { parse_node_count(min)? };
+    // Slurm reads a missing upper end as -1.
+    let max = if max.is_empty() { -1 } else { i64::from(parse_node_count(max)?) };
+    match u32::try_from(max) {
+        Ok(max) if max >= min => Ok(NodeRange { min, max }),
+        _ => Err(CountError::NodesReversed { min: i64::from(min), max }),
     }
-    digits.parse::<u32>().ok()?.checked_mul(factor).filter(|n| *n <= i32::MAX as u32)
 }
 
-/// `2(x3),1` for 2, 2, 2, 1: `SLURM_TASKS_PER_NODE`, `SLURM_JOB_CPUS_PER_NODE`.
+fn parse_node_count(text: &str) -> Result<u32, CountError> {
+    let unsigned = text.strip_prefix('+').unwrap_or(text);
+    let (digits, factor) = if let Some(digits) = unsigned.strip_suffix(['k', 'K']) {
+        (digits, 1024)
+    } else if let Some(digits) = unsigned.strip_suffix(['m', 'M']) {
+        (digits, 1024 * 1024)
+    } else {
+        (unsigned, 1)
+    };
+    match parse_digits::<u32>(digits).and_then(|number| number.checked_mul(factor)) {
+        Some(count) if count <= COUNT_MAX => Ok(count),
+        _ => Err(CountError::NoNodeCount(text.to_owned())),
+    }
+}
+
+/// Formats 2, 2, 2, 1 as `2(x3),1`, the form of `SLURM_TASKS_PER_NODE` and `SLURM_JOB_CPUS_PER_NODE`.
 pub fn condensed(counts: &[u32]) -> String {
     let mut out = String::new();
     for group in counts.chunk_by(|a, b| a == b) {
@@ -115,24 +110,33 @@ pub fn condensed(counts: &[u32]) -> String {
     out
 }
 
-/// Reads what [`condensed`] writes, up to the first thing that is none.
+/// Parses the output of [`condensed`]. Stops at the first malformed group.
 pub fn uncondensed(text: &str) -> Vec<u32> {
-    let group = |group: &str| {
-        let (count, times) =
-            group.split_once("(x").map_or((group, Some("1")), |(n, times)| (n, times.strip_suffix(')')));
-        Some((count.parse::<u32>().ok()?, times?.parse::<usize>().ok()?))
-    };
-    const MOST: usize = 1 << 20;
-    text.split(',').map_while(group).flat_map(|(count, times)| std::iter::repeat_n(count, times)).take(MOST).collect()
+    let groups = text.split(',').map_while(parse_condensed_group);
+    groups.flat_map(|(count, repeats)| std::iter::repeat_n(count, repeats)).take(UNCONDENSED_MAX).collect()
 }
 
-/// Reads exit codes such as `1-9,18`.
+/// Parses `2` or `2(x3)` into the count and how often it repeats.
+fn parse_condensed_group(group: &str) -> Option<(u32, usize)> {
+    match group.split_once("(x") {
+        Some((count, repeats)) => Some((count.parse().ok()?, repeats.strip_suffix(')')?.parse().ok()?)),
+        None => Some((group.parse().ok()?, 1)),
+    }
+}
+
+/// Parses a list of exit codes such as `1-9,18`.
 pub fn exit_codes(text: &str) -> Option<gpun_core::IndexSet> {
     let mut codes = gpun_core::IndexSet::new();
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
-        let (first, last): (u8, u8) = (first.trim().parse().ok()?, last.trim().parse().ok()?);
-        (first <= last).then(|| (first..=last).for_each(|code| codes.insert(code.into())))?;
+        let first: u8 = first.trim().parse().ok()?;
+        let last: u8 = last.trim().parse().ok()?;
+        if first > last {
+            return None;
+        }
+        for code in first..=last {
+            codes.insert(code.into());
+        }
     }
     Some(codes)
 }

@@ -5,15 +5,15 @@ use gpun_core::{
     dependency::{Condition, Dependency, Kind},
 };
 
-use super::array;
+use super::{array, count::parse_digits, jobid::split_outside_brackets};
 
-/// The text describes no dependency. Slurm finds this in the controller, so its text is an error of the submission.
+/// Why a dependency was refused. Slurm detects this in its controller, so it is reported as a failed submission.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DependencyError {
-    /// Nothing that can be read.
+    /// The syntax is wrong, or there are too many conditions.
     #[error("Job dependency problem")]
     Invalid,
-    /// A type that is not offered.
+    /// The type is `expand`, which is not implemented.
     #[error("Requested operation not supported on this system")]
     Unsupported,
 }
@@ -28,10 +28,10 @@ const KINDS: &[(&str, Kind)] = &[
     ("singleton", Kind::Singleton),
 ];
 
-/// Most conditions of one job: what a list of tasks stands for counts one by one.
+/// The most conditions that a job may have. Each task in a list counts as one.
 const CONDITIONS_MAX: usize = 10_000;
 
-fn write(condition: &Condition, out: &mut String) {
+fn write_condition(condition: &Condition, out: &mut String) {
     out.push_str(KINDS.iter().find(|(_, kind)| *kind == condition.kind).map_or("", |(name, _)| name));
     if condition.kind == Kind::Singleton {
         return;
@@ -47,103 +47,94 @@ fn write(condition: &Condition, out: &mut String) {
     }
 }
 
-fn join(dependency: &Dependency, mut one: impl FnMut(&Condition, &mut String)) -> String {
+fn join_conditions(dependency: &Dependency, mut write_one: impl FnMut(&Condition, &mut String)) -> String {
     let mut out = String::new();
     for condition in &dependency.conditions {
         if !out.is_empty() {
             out.push(if dependency.any { '?' } else { ',' });
         }
-        one(condition, &mut out);
+        write_one(condition, &mut out);
     }
     out
 }
 
-/// As it was asked for.
+/// Formats a dependency as `--dependency` takes it.
 pub fn text(dependency: &Dependency) -> String {
-    join(dependency, write)
+    join_conditions(dependency, write_condition)
 }
 
-/// With how far each condition is: `afterok:7(unfulfilled),afterany:8_*(failed)`.
+/// Formats a dependency with the status of each condition: `afterok:7(unfulfilled),afterany:8_*(failed)`.
 pub fn show(dependency: &Dependency) -> String {
-    join(dependency, |condition, out| {
-        write(condition, out);
+    join_conditions(dependency, |condition, out| {
+        write_condition(condition, out);
         out.push_str(if condition.failed { "(failed)" } else { "(unfulfilled)" });
     })
 }
 
-/// Reads a dependency. A bare number is `afterany`.
-///
-/// # Errors
-/// [`DependencyError`].
+/// Parses the value of `--dependency`. A bare job id means `afterany`.
 pub fn parse(text: &str) -> Result<Dependency, DependencyError> {
+    // Slurm accepts a mixture of `,` and `?`, and then treats all of them as `?`.
     let any = text.contains('?');
     let mut conditions = Vec::new();
-    // Slurm accepts a mixture of the two and then takes every one for "any".
-    let mut inside = false;
-    let joint = |c: char| {
-        match c {
-            '[' => inside = true,
-            ']' => inside = false,
-            _ => {}
-        }
-        !inside && matches!(c, ',' | '?')
-    };
-    for part in text.split(joint) {
-        group(part, &mut conditions)?;
+    for group in split_outside_brackets(text, &[',', '?']) {
+        parse_group(group, &mut conditions)?;
     }
     Ok(Dependency { conditions, any })
 }
 
-fn group(part: &str, out: &mut Vec<Condition>) -> Result<(), DependencyError> {
-    let (word, jobs) = match part.split_once(':') {
-        Some((w, j)) => (w, Some(j)),
-        None if part.starts_with(|c: char| c.is_ascii_digit()) => ("afterany", Some(part)),
-        None => (part, None),
+/// Appends the conditions of `TYPE:JOB[:JOB...]`, `JOB` or `singleton`.
+fn parse_group(group: &str, conditions: &mut Vec<Condition>) -> Result<(), DependencyError> {
+    let (type_name, jobs) = match group.split_once(':') {
+        Some((type_name, jobs)) => (type_name, Some(jobs)),
+        None if group.starts_with(|c: char| c.is_ascii_digit()) => ("afterany", Some(group)),
+        None => (group, None),
     };
-    if word == "expand" {
+    if type_name == "expand" {
         return Err(DependencyError::Unsupported);
     }
-    let kind = KINDS.iter().find(|(n, _)| *n == word).map(|(_, k)| *k).ok_or(DependencyError::Invalid)?;
+    let &(_, kind) = KINDS.iter().find(|(name, _)| *name == type_name).ok_or(DependencyError::Invalid)?;
     match (kind, jobs) {
-        (Kind::Singleton, None) => {
-            out.push(Condition::new(kind, JobId(0)));
-            Ok(())
+        (Kind::Singleton, None) => conditions.push(Condition::new(kind, JobId(0))),
+        (Kind::Singleton, Some(_)) | (_, None) => return Err(DependencyError::Invalid),
+        (_, Some(jobs)) => {
+            for job in jobs.split(':') {
+                parse_job(kind, job, conditions)?;
+            }
         }
-        (Kind::Singleton, Some(_)) | (_, None) => Err(DependencyError::Invalid),
-        (_, Some(jobs)) => jobs.split(':').try_for_each(|job| conditions(kind, job, out)),
     }
+    Ok(())
 }
 
-/// One job, or one condition for each task of a list.
-fn conditions(kind: Kind, text: &str, out: &mut Vec<Condition>) -> Result<(), DependencyError> {
-    let number = |t: &str| {
-        let plain = !t.is_empty() && t.bytes().all(|b| b.is_ascii_digit());
-        if plain { t.parse::<u32>().map_err(|_| DependencyError::Invalid) } else { Err(DependencyError::Invalid) }
+/// Appends the condition for `ID[_TASKS][+MINUTES]`, or one for each task if `TASKS` is a list.
+fn parse_job(kind: Kind, text: &str, conditions: &mut Vec<Condition>) -> Result<(), DependencyError> {
+    let (id, delay) = text.split_once('+').unwrap_or((text, "0"));
+    let delay_min = parse_number(delay)?;
+    let (job, tasks) = match id.split_once('_') {
+        Some((job, tasks)) => (job, Some(tasks)),
+        None => (id, None),
     };
-    let (id, delay) = text.split_once('+').map_or((text, None), |(i, d)| (i, Some(d)));
-    let delay_min = delay.map_or(Ok(0), number)?;
-    let (job, tasks) = id.split_once('_').map_or((id, None), |(job, tasks)| (job, Some(tasks)));
-    let job = JobId(number(job)?);
+    let job = JobId(parse_number(job)?);
     if job.0 == 0 {
         return Err(DependencyError::Invalid);
     }
-    let one = Condition { delay_min, ..Condition::new(kind, job) };
+    let condition = Condition { delay_min, ..Condition::new(kind, job) };
     match tasks {
-        None => out.push(one),
-        Some("*") => out.push(Condition { whole_array: true, ..one }),
-        Some(list) => match list.strip_prefix('[').map(|list| list.strip_suffix(']')) {
-            None => out.push(Condition { task: Some(number(list)?), ..one }),
-            Some(list) => {
-                let list = list.filter(|list| !list.contains('%')).and_then(|list| array::parse(list).ok());
-                let tasks = list.ok_or(DependencyError::Invalid)?.tasks;
-                if tasks.len() > CONDITIONS_MAX as u64 {
-                    return Err(DependencyError::Invalid);
-                }
-                out.extend(tasks.iter().map(|task| Condition { task: Some(task), ..one }));
+        None => conditions.push(condition),
+        Some("*") => conditions.push(Condition { whole_array: true, ..condition }),
+        Some(list) if list.starts_with('[') => {
+            let tasks = array::parse_bracketed_tasks(list).ok_or(DependencyError::Invalid)?;
+            if tasks.len() > CONDITIONS_MAX as u64 {
+                return Err(DependencyError::Invalid);
             }
-        },
+            conditions.extend(tasks.iter().map(|task| Condition { task: Some(task), ..condition }));
+        }
+        Some(task) => conditions.push(Condition { task: Some(parse_number(task)?), ..condition }),
     }
-    if out.len() > CONDITIONS_MAX { Err(DependencyError::Invalid) } else { Ok(()) }
+    if conditions.len() > CONDITIONS_MAX { Err(DependencyError::Invalid) } else { Ok(()) }
+}
+
+fn parse_number(text: &str) -> Result<u32, DependencyError> {
+    parse_digits(text).ok_or(DependencyError::Invalid)
 }
 
 #[cfg(test)]

@@ -1,83 +1,81 @@
 //! Generic resources: `gpu`, `gpu:2`, `gpu:a100:4`, `gres/gpu=1`, and how they are printed.
 
-/// One kind of resource with a count.
+/// A generic resource with its count.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gres {
-    /// Such as `gpu`.
+    /// The resource, such as `gpu`.
     pub name: String,
-    /// Such as `a100`.
+    /// The type, such as `a100`.
     pub kind: Option<String>,
-    /// How many.
     pub count: u64,
-    /// The number was not said.
+    /// Whether the count was left out, and so defaulted to 1.
     pub bare: bool,
 }
 
-/// The text is no list of generic resources. The texts are Slurm's.
+/// Why a list of generic resources was refused. The texts are Slurm's, and the field holds the refused item.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GresError {
-    /// A part that cannot be read.
+    /// The name, the type or the count is malformed.
     #[error("Invalid generic resource (gres) specification")]
     Invalid(String),
-    /// Too many colons.
+    /// The item has too many colons.
     #[error("Invalid Trackable RESource (TRES) specification")]
     Shape(String),
 }
 
-/// Reads a comma-separated list of `[gres/]name[[:type]:count]`; the count may end in k, m, g, t or p and is 1 when not
-/// given. `none` is an empty list.
+/// Parses a comma-separated list of `[gres/]name[[:type]:count]`. `none` is the empty list.
 ///
-/// # Errors
-/// [`GresError`]. Slurm takes a count that is no number for a type; so does this, if it begins with a letter.
+/// The count defaults to 1, and may end in k, m, g, t or p. Slurm takes a count that is not a number for a type; so
+/// does this function, if it begins with a letter.
 pub fn parse(text: &str) -> Result<Vec<Gres>, GresError> {
     if text.is_empty() || text.eq_ignore_ascii_case("none") {
         return Ok(Vec::new());
     }
-    text.split(',').map(|part| one(part.strip_prefix("gres/").unwrap_or(part))).collect()
+    text.split(',').map(|part| parse_item(part.strip_prefix("gres/").unwrap_or(part))).collect()
 }
 
-/// Reads `[type:]count` lists, as `--gpus-per-node` has them, as resources of this name.
-///
-/// # Errors
-/// As [`parse`].
+/// Parses a list of `[type:]count`, as in `--gpus-per-node`, into resources called `name`.
 pub fn parse_of(name: &str, text: &str) -> Result<Vec<Gres>, GresError> {
-    text.split(',').filter(|p| !p.is_empty()).map(|part| one(&format!("{name}:{part}"))).collect()
+    text.split(',').filter(|part| !part.is_empty()).map(|part| parse_item(&format!("{name}:{part}"))).collect()
 }
 
-fn one(part: &str) -> Result<Gres, GresError> {
-    let bad = || GresError::Invalid(part.to_owned());
-    let (head, equals) = match part.split_once('=') {
-        Some((h, c)) => (h, Some(c)),
-        None => (part, None),
+fn parse_item(item: &str) -> Result<Gres, GresError> {
+    let (head, count_after_equals) = match item.split_once('=') {
+        Some((head, count)) => (head, Some(count)),
+        None => (item, None),
     };
-    let words: Vec<&str> = head.split(':').collect();
-    let (name, kind, number) = match (words.as_slice(), equals) {
-        ([n], eq) => (*n, None, eq),
-        ([n, k], Some(eq)) => (*n, Some(*k), Some(eq)),
-        ([n, x], None) if x.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') => (*n, Some(*x), None),
-        // A MIG profile, such as `1g.5gb`.
-        ([n, x], None) if x.contains("g.") => (*n, Some(*x), None),
-        ([n, c], None) => (*n, None, Some(*c)),
-        ([n, k, c], None) => (*n, Some(*k), Some(*c)),
-        _ => return Err(GresError::Shape(part.to_owned())),
+    let fields: Vec<&str> = head.split(':').collect();
+    let (name, kind, count_text) = match (fields.as_slice(), count_after_equals) {
+        (&[name], count) => (name, None, count),
+        (&[name, kind], Some(count)) => (name, Some(kind), Some(count)),
+        (&[name, kind], None) if looks_like_type(kind) => (name, Some(kind), None),
+        (&[name, count], None) => (name, None, Some(count)),
+        (&[name, kind, count], None) => (name, Some(kind), Some(count)),
+        _ => return Err(GresError::Shape(item.to_owned())),
     };
-    let named = |w: &str| {
-        let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');
-        !w.is_empty() && w.chars().all(plain)
-    };
-    if !named(name) || !name.starts_with(|c: char| c.is_ascii_alphabetic()) || kind.is_some_and(|k| !named(k)) {
-        return Err(bad());
+    if !is_name(name) || !name.starts_with(|c: char| c.is_ascii_alphabetic()) || !kind.is_none_or(is_name) {
+        return Err(GresError::Invalid(item.to_owned()));
     }
-    let count = match number {
+    let count = match count_text {
+        Some(text) => parse_count(text).ok_or_else(|| GresError::Invalid(item.to_owned()))?,
         None => 1,
-        Some(c) => count(c).ok_or_else(bad)?,
     };
-    Ok(Gres { name: name.to_owned(), kind: kind.map(str::to_owned), count, bare: number.is_none() })
+    Ok(Gres { name: name.to_owned(), kind: kind.map(str::to_owned), count, bare: count_text.is_none() })
 }
 
-fn count(text: &str) -> Option<u64> {
+/// Returns true if the second field of `name:field` is a type, not a count.
+fn looks_like_type(field: &str) -> bool {
+    // MIG profiles, such as `1g.5gb`, are types that begin with a digit.
+    field.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_') || field.contains("g.")
+}
+
+fn is_name(text: &str) -> bool {
+    !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.'))
+}
+
+fn parse_count(text: &str) -> Option<u64> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (n, unit) = text.split_at(digits);
+    let (number, unit) = text.split_at(digits);
     let shift = match unit.to_ascii_lowercase().as_str() {
         "" => 0,
         "k" => 10,
@@ -87,12 +85,12 @@ fn count(text: &str) -> Option<u64> {
         "p" => 50,
         _ => return None,
     };
-    let n: u64 = n.parse().ok()?;
-    n.checked_mul(1u64 << shift)
+    let number: u64 = number.parse().ok()?;
+    number.checked_mul(1u64 << shift)
 }
 
 impl std::fmt::Display for Gres {
-    /// `gpu:a100:4`, `gpu:4`, or `gpu` where no number was said.
+    /// Prints `gpu:a100:4` or `gpu:4`, or just `gpu` if the count was left out.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.name)?;
         if let Some(kind) = &self.kind {
@@ -102,7 +100,7 @@ impl std::fmt::Display for Gres {
     }
 }
 
-/// `gpu:a100:4,fpga:1`; `(null)` when there is none.
+/// Formats a list as `gpu:a100:4,fpga:1`, or as `(null)` if it is empty.
 pub fn show(list: &[Gres]) -> String {
     if list.is_empty() {
         return "(null)".to_owned();

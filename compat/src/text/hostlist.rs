@@ -1,11 +1,12 @@
 //! Hostlists: `n[001-128,200],gpu-[1-2]-ib[0-3]` and back.
 //!
 //! A list keeps its hosts in the order given, duplicates included, as Slurm does; [`Hostlist::sort`] orders them.
-//! Everything is held as ranges, so a list of a hundred thousand hosts costs a few words.
+//! Hosts are stored as ranges, so a list of a hundred thousand consecutive hosts takes only a few words of memory.
 
-use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::fmt;
+
+use super::count::parse_digits;
 
 /// The most hosts that one bracket may name (Slurm's own limit).
 pub const MAX_RANGE_HOSTS: u64 = 65_536;
@@ -13,8 +14,12 @@ pub const MAX_RANGE_HOSTS: u64 = 65_536;
 /// The most hosts that one list may name.
 pub const MAX_HOSTS: u64 = 262_144;
 
-/// The longest name with brackets, in bytes without what stands in them: a name in DNS is no longer. Each host has it anew.
+/// The most bytes that a name with brackets may have outside them, as for a name in DNS. This bounds memory, since the
+/// text is repeated for each host.
 const MAX_NAME: usize = 255;
+
+/// The most digits that a host's number may have, so that it fits into a `u64`.
+const MAX_DIGITS: usize = 18;
 
 /// The most brackets that one name may have.
 const MAX_BRACKETS: usize = 16;
@@ -22,7 +27,7 @@ const MAX_BRACKETS: usize = 16;
 /// Why a hostlist was refused. The text is Slurm's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HostlistError {
-    /// A bracket holds something that is no number or no rising range.
+    /// A bracket holds something other than a number or an ascending range.
     #[error("Invalid range: `{0}'")]
     InvalidRange(String),
     /// A bracket names more than [`MAX_RANGE_HOSTS`].
@@ -34,71 +39,91 @@ pub enum HostlistError {
     /// A bracket is opened and never closed.
     #[error("Unclosed bracket in hostlist: `{0}'")]
     Unclosed(String),
-    /// A name with more than [`MAX_BRACKETS`] brackets, or longer than [`MAX_NAME`] beside them.
+    /// A name with_span more than [`MAX_BRACKETS`] brackets, or longer than [`MAX_NAME`] beside them.
     #[error("Name too long in hostlist: more than {MAX_NAME} characters or {MAX_BRACKETS} brackets")]
     NameTooLong,
 }
 
 /// Hosts with one prefix and consecutive numbers, or one host without a number.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Range {
+struct HostRange {
     prefix: String,
-    /// First and last number and the padded width; `None`: the prefix is the whole name.
+    /// The hosts' numbers. `None` means that the prefix is the whole name.
     span: Option<Span>,
 }
 
-impl Range {
-    fn with(&self, span: Span) -> Self {
+impl HostRange {
+    fn host_count(&self) -> u64 {
+        self.span.map_or(1, Span::len)
+    }
+
+    fn contains(&self, name: &str) -> bool {
+        let Some(Span { first, last, width }) = self.span else { return self.prefix == name };
+        let Some(digits) = name.strip_prefix(self.prefix.as_str()) else { return false };
+        let Ok(number) = digits.parse::<u64>() else { return false };
+        (first..=last).contains(&number) && digits == format!("{number:0width$}")
+    }
+
+    fn names(&self) -> impl Iterator<Item = String> + '_ {
+        let numbers = self.span.map_or(0..=0, |span| span.first..=span.last);
+        numbers.map(|number| match self.span {
+            Some(Span { width, .. }) => format!("{}{number:0width$}", self.prefix),
+            None => self.prefix.clone(),
+        })
+    }
+
+    fn with_span(&self, span: Span) -> Self {
         Self { prefix: self.prefix.clone(), span: Some(span) }
     }
 }
 
+/// An inclusive range of host numbers, each padded with zeros to `width` digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Span {
-    lo: u64,
-    hi: u64,
+    first: u64,
+    last: u64,
     width: usize,
 }
 
 impl Span {
     fn len(self) -> u64 {
-        self.hi - self.lo + 1
+        self.last - self.first + 1
     }
 
-    /// Whether `next` continues this span with the same way of writing its numbers.
-    fn joins(self, next: Span) -> bool {
-        self.hi.checked_add(1) == Some(next.lo) && width_fits(self, next)
+    /// Returns true if `next` follows this span directly and writes its numbers in the same way.
+    fn is_continued_by(self, next: Span) -> bool {
+        self.last.checked_add(1) == Some(next.first) && width_fits(self, next)
     }
 }
 
-/// Whether the second span's numbers are written the same with the first one's width: `9` and `10`, `099` and `100`.
+/// Returns true if the numbers of `b` look the same when padded to the width of `a`, as for `9` and `10`, or `099` and
+/// `100`.
 fn width_fits(a: Span, b: Span) -> bool {
-    a.width == b.width || (a.width.max(digits(b.lo)) == b.width.max(digits(b.lo)) && digits(b.hi) == digits(b.lo))
+    a.width == b.width
+        || (a.width.max(digit_count(b.first)) == b.width.max(digit_count(b.first))
+            && digit_count(b.last) == digit_count(b.first))
 }
 
-fn digits(n: u64) -> usize {
-    n.checked_ilog10().unwrap_or(0) as usize + 1
+fn digit_count(number: u64) -> usize {
+    number.checked_ilog10().unwrap_or(0) as usize + 1
 }
 
 /// A list of host names, in order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Hostlist {
-    ranges: Vec<Range>,
+    ranges: Vec<HostRange>,
 }
 
 impl Hostlist {
-    /// Reads a hostlist. Names are separated by commas or blanks outside brackets; zero padding is kept; several
-    /// brackets multiply (`a[1-2]b[3-4]`). An empty text is an empty list.
-    ///
-    /// # Errors
-    /// [`HostlistError`] for falling, non-numeric, unclosed and over-large ranges.
+    /// Parses a hostlist. Names are separated by commas or whitespace outside brackets. Zero padding is kept, and
+    /// several brackets multiply (`a[1-2]b[3-4]`). An empty text is an empty list.
     pub fn parse(text: &str) -> Result<Self, HostlistError> {
         let mut list = Self::default();
         let mut total = 0u64;
-        for token in tokens(text) {
+        for token in split_tokens(text) {
             check_size(token)?;
             for range in parse_token(token)? {
-                total = total.saturating_add(range.span.map_or(1, Span::len));
+                total = total.saturating_add(range.host_count());
                 if total > MAX_HOSTS {
                     return Err(HostlistError::TooManyHosts);
                 }
@@ -108,7 +133,7 @@ impl Hostlist {
         Ok(list)
     }
 
-    /// A list of plain names; brackets in a name have no meaning here.
+    /// Builds a list from plain names. Brackets in them have no special meaning.
     pub fn from_names<I, S>(names: I) -> Self
     where
         I: IntoIterator<Item = S>,
@@ -121,79 +146,77 @@ impl Hostlist {
         list
     }
 
-    /// Adds one plain name at the end.
+    /// Appends one plain name.
     pub fn push(&mut self, name: &str) {
         self.push_range(split_name(name));
     }
 
-    fn push_range(&mut self, range: Range) {
+    /// Appends a range, merging it into the last one if it continues that.
+    fn push_range(&mut self, range: HostRange) {
         if let (Some(last), Some(new)) = (self.ranges.last_mut(), range.span)
             && last.prefix == range.prefix
             && let Some(old) = &mut last.span
-            && old.joins(new)
+            && old.is_continued_by(new)
         {
-            old.hi = new.hi;
+            old.last = new.last;
             return;
         }
         self.ranges.push(range);
     }
 
-    /// How many hosts the list names, duplicates counted.
+    /// Returns the number of hosts, counting duplicates.
     pub fn len(&self) -> u64 {
-        self.ranges.iter().map(|r| r.span.map_or(1, Span::len)).sum()
+        self.ranges.iter().map(HostRange::host_count).sum()
     }
 
-    /// Whether the list names no host.
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
-    /// The names, one by one, in order.
+    /// Returns the host names, in order.
     pub fn iter(&self) -> impl Iterator<Item = String> + '_ {
-        self.ranges.iter().flat_map(|r| {
-            let (lo, hi, width) = r.span.map_or((0, 0, None), |s| (s.lo, s.hi, Some(s.width)));
-            (lo..=hi).map(move |n| match width {
-                Some(w) => format!("{}{:0w$}", r.prefix, n),
-                None => r.prefix.clone(),
-            })
-        })
+        self.ranges.iter().flat_map(HostRange::names)
     }
 
-    /// Orders the hosts by prefix, number and width; duplicates stay.
+    /// Sorts the hosts by prefix, padding and number. Duplicates are kept.
     pub fn sort(&mut self) {
-        // (prefix, width) pairs in which some number is really padded: `100` beside `099` belongs to the padded ones.
-        let padded: BTreeSet<(String, usize)> = self
-            .ranges
-            .iter()
-            .filter_map(|r| r.span.filter(|s| s.width > digits(s.lo)).map(|s| (r.prefix.clone(), s.width)))
-            .collect();
-        let family = |r: &Range, s: Span| match padded.contains(&(r.prefix.clone(), s.width)) {
-            true => s.width,
-            false => 0,
-        };
-        let mut singles: Vec<(usize, Range)> = Vec::new();
-        for r in &self.ranges {
-            match r.span {
-                Some(s) => {
-                    let f = family(r, s);
-                    singles.extend((s.lo..=s.hi).map(|n| (f, r.with(Span { lo: n, hi: n, width: s.width }))));
-                }
-                None => singles.push((0, r.clone())),
+        // A number counts as padded if any number with its prefix and width has a leading zero, so that `100` sorts
+        // next to `099`.
+        let mut padded = BTreeSet::new();
+        for range in &self.ranges {
+            if let Some(span) = range.span
+                && span.width > digit_count(span.first)
+            {
+                padded.insert((range.prefix.as_str(), span.width));
             }
         }
-        singles.sort_by(compare);
+        let mut hosts = Vec::new();
+        for range in &self.ranges {
+            let Some(span) = range.span else {
+                hosts.push(SortableHost { padding: 0, host: range.clone() });
+                continue;
+            };
+            let padding = if padded.contains(&(range.prefix.as_str(), span.width)) { span.width } else { 0 };
+            for number in span.first..=span.last {
+                hosts.push(SortableHost {
+                    padding,
+                    host: range.with_span(Span { first: number, last: number, ..span }),
+                });
+            }
+        }
+        hosts.sort_by(|a, b| a.sort_key().cmp(&b.sort_key()));
         self.ranges.clear();
-        for (_, r) in singles {
-            self.push_range(r);
+        for sorted in hosts {
+            self.push_range(sorted.host);
         }
     }
 
-    /// Orders the hosts and drops duplicates.
+    /// Sorts the hosts and removes duplicates.
     pub fn sort_unique(&mut self) {
         self.sort();
         let mut names: Vec<String> = self.iter().collect();
         let before = names.len();
-        // The same name may stand among the padded ones and among the others: `n[215,00-300]` has two of 215.
+        // Duplicates need not be adjacent: `n[215,00-300]` has `n215` among both the unpadded and the padded numbers.
         let mut seen = BTreeSet::new();
         names.retain(|name| seen.insert(name.clone()));
         if names.len() < before {
@@ -201,48 +224,42 @@ impl Hostlist {
         }
     }
 
-    /// Whether the list names this host.
+    /// Returns true if the list names this host.
     pub fn contains(&self, name: &str) -> bool {
-        self.ranges.iter().any(|r| match r.span {
-            None => r.prefix == name,
-            Some(s) => name.strip_prefix(r.prefix.as_str()).is_some_and(|tail| {
-                let w = s.width;
-                tail.parse::<u64>().is_ok_and(|n| (s.lo..=s.hi).contains(&n) && tail == format!("{n:0w$}"))
-            }),
-        })
+        self.ranges.iter().any(|range| range.contains(name))
     }
 }
 
 impl fmt::Display for Hostlist {
-    /// The ranged form: neighbours with the same prefix share one pair of brackets, in the list's order.
+    /// Prints the ranged form, in the list's order. Neighbours with the same prefix share one pair of brackets.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut first = true;
+        let mut is_first = true;
         for group in self.ranges.chunk_by(|a, b| a.prefix == b.prefix && a.span.is_some() && b.span.is_some()) {
-            if !first {
+            if !is_first {
                 f.write_str(",")?;
             }
-            first = false;
+            is_first = false;
             write_group(f, group)?;
         }
         Ok(())
     }
 }
 
-fn write_group(f: &mut fmt::Formatter<'_>, group: &[Range]) -> fmt::Result {
+fn write_group(f: &mut fmt::Formatter<'_>, group: &[HostRange]) -> fmt::Result {
     let Some(head) = group.first() else { return Ok(()) };
     f.write_str(&head.prefix)?;
-    let bare = group.len() == 1 && head.span.is_none_or(|s| s.lo == s.hi);
+    let bare = group.len() == 1 && head.span.is_none_or(|span| span.first == span.last);
     if !bare {
         f.write_str("[")?;
     }
-    for (i, span) in group.iter().filter_map(|r| r.span).enumerate() {
-        let w = span.width;
+    for (i, span) in group.iter().filter_map(|range| range.span).enumerate() {
+        let width = span.width;
         if i > 0 {
             f.write_str(",")?;
         }
-        write!(f, "{:0w$}", span.lo)?;
-        if span.hi > span.lo {
-            write!(f, "-{:0w$}", span.hi)?;
+        write!(f, "{:0width$}", span.first)?;
+        if span.last > span.first {
+            write!(f, "-{:0width$}", span.last)?;
         }
     }
     if !bare {
@@ -251,18 +268,22 @@ fn write_group(f: &mut fmt::Formatter<'_>, group: &[Range]) -> fmt::Result {
     Ok(())
 }
 
-/// The order of a sorted list: prefix, then unpadded numbers before padded ones by width, then number.
-fn compare(a: &(usize, Range), b: &(usize, Range)) -> Ordering {
-    a.1.prefix.cmp(&b.1.prefix).then_with(|| match (a.1.span, b.1.span) {
-        (None, None) => Ordering::Equal,
-        (None, Some(_)) => Ordering::Less,
-        (Some(_), None) => Ordering::Greater,
-        (Some(x), Some(y)) => a.0.cmp(&b.0).then(x.lo.cmp(&y.lo)),
-    })
+/// A single host, prepared for [`Hostlist::sort`].
+struct SortableHost {
+    /// The width to which its number is padded, or 0 if it is not padded.
+    padding: usize,
+    host: HostRange,
 }
 
-/// The parts of a list: separated by commas and blanks that stand outside brackets.
-fn tokens(text: &str) -> impl Iterator<Item = &str> {
+impl SortableHost {
+    /// Within a prefix, the bare name sorts first, then unpadded numbers, then padded ones by their width.
+    fn sort_key(&self) -> (&str, Option<(usize, u64)>) {
+        (&self.host.prefix, self.host.span.map(|span| (self.padding, span.first)))
+    }
+}
+
+/// Splits a list at commas and whitespace outside brackets.
+fn split_tokens(text: &str) -> impl Iterator<Item = &str> {
     let mut depth = 0u32;
     text.split(move |c: char| {
         match c {
@@ -272,66 +293,70 @@ fn tokens(text: &str) -> impl Iterator<Item = &str> {
         }
         depth == 0 && (c == ',' || c.is_ascii_whitespace())
     })
-    .filter(|t| !t.is_empty())
+    .filter(|token| !token.is_empty())
 }
 
-fn split_name(name: &str) -> Range {
-    let digits = name.bytes().rev().take_while(u8::is_ascii_digit).count().min(18);
+/// Splits a plain name into its prefix and its trailing number.
+fn split_name(name: &str) -> HostRange {
+    let digits = name.bytes().rev().take_while(u8::is_ascii_digit).count().min(MAX_DIGITS);
     let (prefix, tail) = name.split_at(name.len() - digits);
     match tail.parse::<u64>() {
-        Ok(n) => Range { prefix: prefix.to_owned(), span: Some(Span { lo: n, hi: n, width: digits }) },
-        Err(_) => Range { prefix: name.to_owned(), span: None },
+        Ok(number) => {
+            HostRange { prefix: prefix.to_owned(), span: Some(Span { first: number, last: number, width: digits }) }
+        }
+        Err(_) => HostRange { prefix: name.to_owned(), span: None },
     }
 }
 
-/// A name that stands for many must be short, since it is repeated for each, bracket by bracket.
+/// Refuses a name with brackets that is too long, since expanding it copies the text for each host and each bracket.
 fn check_size(token: &str) -> Result<(), HostlistError> {
-    if !token.contains('[') {
-        return Ok(());
+    let Some((head, rest)) = token.split_once('[') else { return Ok(()) };
+    let mut brackets = 0;
+    let mut len_outside = head.len();
+    for part in rest.split('[') {
+        brackets += 1;
+        len_outside += part.split_once(']').map_or(part, |(_, outside)| outside).len();
     }
-    // The last part is what follows the last bracket; a bracket without an end is another's to refuse.
-    let parts = || token.split('[').map(|part| part.split_once(']').map_or(part, |(_, outside)| outside));
-    let first = token.split('[').next().map_or(0, str::len);
-    let outside = first + parts().skip(1).map(str::len).sum::<usize>();
-    let long = outside > MAX_NAME && token.contains(']');
-    if long || parts().count() > MAX_BRACKETS + 1 { Err(HostlistError::NameTooLong) } else { Ok(()) }
+    // If no bracket is closed, the length is not checked, so that `parse_token` reports the unclosed bracket.
+    let is_too_long = len_outside > MAX_NAME && token.contains(']');
+    if is_too_long || brackets > MAX_BRACKETS { Err(HostlistError::NameTooLong) } else { Ok(()) }
 }
 
-fn parse_token(token: &str) -> Result<Vec<Range>, HostlistError> {
+fn parse_token(token: &str) -> Result<Vec<HostRange>, HostlistError> {
     let Some((head, rest)) = token.split_once('[') else { return Ok(vec![split_name(token)]) };
     let Some((inner, tail)) = rest.split_once(']') else {
         return Err(HostlistError::Unclosed(token.to_owned()));
     };
     let spans = parse_spans(inner)?;
     if tail.is_empty() {
-        return Ok(spans.into_iter().map(|s| Range { prefix: head.to_owned(), span: Some(s) }).collect());
+        return Ok(spans.into_iter().map(|span| HostRange { prefix: head.to_owned(), span: Some(span) }).collect());
     }
     let tails = parse_token(tail)?;
-    let tail_hosts: u64 = tails.iter().map(|r| r.span.map_or(1, Span::len)).sum();
-    let hosts = spans.iter().map(|s| s.len()).sum::<u64>().saturating_mul(tail_hosts);
+    let tail_hosts: u64 = tails.iter().map(HostRange::host_count).sum();
+    let hosts = spans.iter().map(|span| span.len()).sum::<u64>().saturating_mul(tail_hosts);
     if hosts > MAX_HOSTS {
         return Err(HostlistError::TooManyHosts);
     }
-    Ok(product(head, &spans, &tails))
+    Ok(cross_product(head, &spans, &tails))
 }
 
-/// Every number of the first bracket before every range of the rest.
-fn product(head: &str, spans: &[Span], tails: &[Range]) -> Vec<Range> {
-    let mut out = Vec::new();
+/// Combines each number of the first bracket with each range in the rest of the name.
+fn cross_product(head: &str, spans: &[Span], tails: &[HostRange]) -> Vec<HostRange> {
+    let mut ranges = Vec::new();
     for span in spans {
-        let w = span.width;
-        for n in span.lo..=span.hi {
-            for t in tails {
-                let prefix = format!("{head}{n:0w$}{}", t.prefix);
-                match t.span {
-                    // `tux[1-2][3-4]`: the number in front becomes part of the prefix, so the digits stay apart.
-                    Some(s) => out.push(Range { prefix, span: Some(s) }),
-                    None => out.push(split_name(&prefix)),
+        let width = span.width;
+        for number in span.first..=span.last {
+            for tail in tails {
+                let prefix = format!("{head}{number:0width$}{}", tail.prefix);
+                match tail.span {
+                    // In `tux[1-2][3-4]` the first number joins the prefix, which keeps it apart from the second.
+                    Some(span) => ranges.push(HostRange { prefix, span: Some(span) }),
+                    None => ranges.push(split_name(&prefix)),
                 }
             }
         }
     }
-    out
+    ranges
 }
 
 fn parse_spans(inner: &str) -> Result<Vec<Span>, HostlistError> {
@@ -349,31 +374,28 @@ fn parse_spans(inner: &str) -> Result<Vec<Span>, HostlistError> {
 }
 
 fn parse_span(part: &str) -> Result<Span, HostlistError> {
-    let bad = || HostlistError::InvalidRange(part.to_owned());
-    let number = |t: &str| {
-        let plain = !t.is_empty() && t.len() <= 18 && t.bytes().all(|b| b.is_ascii_digit());
-        if plain { t.parse::<u64>().map_err(|_| bad()) } else { Err(bad()) }
-    };
-    let (lo_text, hi_text) = part.split_once('-').unwrap_or((part, part));
-    let (lo, hi) = (number(lo_text)?, number(hi_text)?);
-    if hi < lo {
-        return Err(bad());
+    let (first_text, last_text) = part.split_once('-').unwrap_or((part, part));
+    match (parse_host_number(first_text), parse_host_number(last_text)) {
+        (Some(first), Some(last)) if first <= last => {
+            if last - first >= MAX_RANGE_HOSTS {
+                return Err(HostlistError::RangeTooLarge(part.to_owned()));
+            }
+            Ok(Span { first, last, width: first_text.len() })
+        }
+        _ => Err(HostlistError::InvalidRange(part.to_owned())),
     }
-    if hi - lo >= MAX_RANGE_HOSTS {
-        return Err(HostlistError::RangeTooLarge(part.to_owned()));
-    }
-    Ok(Span { lo, hi, width: lo_text.len() })
 }
 
-/// The names in `text`, one by one.
-///
-/// # Errors
-/// As [`Hostlist::parse`].
+fn parse_host_number(text: &str) -> Option<u64> {
+    if text.len() <= MAX_DIGITS { parse_digits(text) } else { None }
+}
+
+/// Returns the host names in a hostlist, in order.
 pub fn expand(text: &str) -> Result<Vec<String>, HostlistError> {
     Ok(Hostlist::parse(text)?.iter().collect())
 }
 
-/// The sorted, ranged form of plain names without duplicates, as node lists are shown.
+/// Formats plain names as node lists are shown: sorted, in ranges and without duplicates.
 pub fn compress<I, S>(names: I) -> String
 where
     I: IntoIterator<Item = S>,
@@ -384,7 +406,7 @@ where
     list.to_string()
 }
 
-/// Which form `scontrol show` is asked for.
+/// The form in which `scontrol show` prints a hostlist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
     /// `hostnames`: one name a line.
@@ -395,18 +417,15 @@ pub enum Form {
     Sorted,
 }
 
-/// What `scontrol show hostnames|hostlist|hostlistsorted TEXT` prints: standard output, or what goes to standard error
-/// with exit status 1.
-///
-/// # Errors
-/// The text for standard error, complete with line ends.
+/// Returns the output of `scontrol show hostnames|hostlist|hostlistsorted TEXT`. The error is the complete text for
+/// standard error, and goes with exit status 1.
 pub fn show(form: Form, text: &str) -> Result<String, String> {
-    let mut list = Hostlist::parse(text).map_err(|e| match e {
+    let mut list = Hostlist::parse(text).map_err(|error| match error {
         HostlistError::Unclosed(_) => format!("Invalid hostlist: {text}\n"),
         other => format!("scontrol: error: _parse_single_range: {other}\nInvalid hostlist: {text}\n"),
     })?;
     Ok(match form {
-        Form::Names => list.iter().map(|n| n + "\n").collect(),
+        Form::Names => list.iter().map(|name| name + "\n").collect(),
         Form::List => format!("{list}\n"),
         Form::Sorted => {
             list.sort();
@@ -539,7 +558,8 @@ mod tests {
 
     #[test]
     fn names_that_would_be_repeated_without_measure_are_refused() {
-        let (long, short) = ("x".repeat(MAX_NAME), "x".repeat(MAX_NAME - 1));
+        let long = "x".repeat(MAX_NAME);
+        let short = "x".repeat(MAX_NAME - 1);
         for (text, want) in [
             ("a[1]".repeat(MAX_BRACKETS), Ok(1)),
             ("a[1]".repeat(MAX_BRACKETS + 1), Err(HostlistError::NameTooLong)),

@@ -6,12 +6,12 @@ use gpun_core::{
     job::{ArrayRole, Job},
 };
 
-use super::array;
+use super::{array, count::is_digits};
 
 /// A job, an array, some of its tasks, or a step of one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Selector {
-    /// The number in front.
+    /// The id of the job, the array or the heterogeneous job.
     pub job: u32,
     /// Only these tasks of the array.
     pub tasks: Option<IndexSet>,
@@ -22,18 +22,18 @@ pub struct Selector {
 }
 
 impl Selector {
-    /// For the controller, without the step.
+    /// Returns the reference that the controller takes, which omits the step.
     pub fn reference(&self) -> JobRef {
         JobRef { job: JobId(self.job), tasks: self.tasks.clone(), component: self.component }
     }
 
-    /// The same, if it means a task of an array or a component, whose own number only the controller knows.
+    /// Returns the reference if it names array tasks or a later component, whose own ids only the controller knows.
     pub fn part(&self) -> Option<JobRef> {
         (self.tasks.is_some() || self.component.is_some_and(|offset| offset > 0)).then(|| self.reference())
     }
 }
 
-/// Without its component and its step.
+/// Prints the job and its tasks, without the component and the step.
 impl std::fmt::Display for Selector {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.tasks {
@@ -44,7 +44,7 @@ impl std::fmt::Display for Selector {
     }
 }
 
-/// A job as users write it: `17`, `17_3`, `17_[4-9]`.
+/// Formats a job's id as users write it: `17`, `17_3`, `17_[4-9]`.
 pub fn shown_id(job: &Job) -> String {
     match &job.array {
         None => job.id.to_string(),
@@ -55,67 +55,57 @@ pub fn shown_id(job: &Job) -> String {
     }
 }
 
-/// Reads one id; `None` where it is none, 0, or larger than any.
+/// Parses one id. Returns `None` if it is malformed, 0 or too large.
 pub fn parse(text: &str) -> Option<Selector> {
     parse_numeric(text).flatten()
 }
 
-/// Reads the id of a single job, where several tasks of an array make no sense.
+/// Like [`parse`], but refuses a list of several array tasks.
 pub fn parse_one(text: &str) -> Option<Selector> {
-    parse(text).filter(|one| one.tasks.as_ref().is_none_or(|tasks| tasks.len() == 1))
+    parse(text).filter(|selector| selector.tasks.as_ref().is_none_or(|tasks| tasks.len() == 1))
 }
 
-/// Reads one id; the inner `None` is a number that no job can have.
+/// Parses one id. Returns `None` if it is malformed or 0, and `Some(None)` if its number is too large for a job id.
 pub fn parse_numeric(text: &str) -> Option<Option<Selector>> {
     let (id, step) = match text.split_once('.') {
-        Some((id, step)) => (id, Some(step)),
+        Some((id, step)) if is_digits(step) || matches!(step, "batch" | "extern" | "interactive") => (id, Some(step)),
+        Some(_) => return None,
         None => (text, None),
     };
-    let named = |s: &str| matches!(s, "batch" | "extern" | "interactive");
-    if step.is_some_and(|s| s.is_empty() || !(named(s) || s.bytes().all(|b| b.is_ascii_digit()))) {
-        return None;
-    }
     let (id, component) = match id.split_once('+') {
-        Some((id, component)) if !component.is_empty() && component.bytes().all(|b| b.is_ascii_digit()) => {
-            (id, Some(component.parse().ok()?))
-        }
+        Some((id, component)) if is_digits(component) => (id, Some(component.parse().ok()?)),
         Some(_) => return None,
         None => (id, None),
     };
     let (job, tasks) = match id.split_once('_') {
         Some((job, "*")) => (job, None),
-        Some((job, list)) => (job, Some(tasks(list)?)),
+        Some((job, task)) if is_digits(task) => (job, Some(array::parse(task).ok()?.tasks)),
+        Some((job, list)) => (job, Some(array::parse_bracketed_tasks(list)?)),
         None => (id, None),
     };
-    if job.is_empty() || !job.bytes().all(|b| b.is_ascii_digit()) || job.bytes().all(|b| b == b'0') {
+    if !is_digits(job) || job.bytes().all(|byte| byte == b'0') {
         return None;
     }
-    Some(job.parse().ok().map(|job| Selector { job, tasks, component, step: step.map(str::to_owned) }))
+    let Ok(job) = job.parse() else { return Some(None) };
+    Some(Some(Selector { job, tasks, component, step: step.map(str::to_owned) }))
 }
 
-fn tasks(list: &str) -> Option<IndexSet> {
-    let bracketed = list.strip_prefix('[').map(|l| l.strip_suffix(']'));
-    match bracketed {
-        Some(inner) => inner.filter(|i| !i.contains('%')).and_then(|i| array::parse(i).ok()).map(|a| a.tasks),
-        None if !list.is_empty() && list.bytes().all(|b| b.is_ascii_digit()) => {
-            array::parse(list).ok().map(|a| a.tasks)
-        }
-        None => None,
-    }
-}
-
-/// Cuts at commas outside brackets.
+/// Splits a list of ids at commas outside brackets, and drops empty items.
 pub fn split(text: &str) -> impl Iterator<Item = &str> {
-    let mut inside = false;
+    split_outside_brackets(text, &[',']).filter(|id| !id.is_empty())
+}
+
+/// Splits `text` at those `separators` that are not inside a task list such as `[1,3]`.
+pub(super) fn split_outside_brackets<'a>(text: &'a str, separators: &'static [char]) -> impl Iterator<Item = &'a str> {
+    let mut in_brackets = false;
     text.split(move |c: char| {
         match c {
-            '[' => inside = true,
-            ']' => inside = false,
+            '[' => in_brackets = true,
+            ']' => in_brackets = false,
             _ => {}
         }
-        c == ',' && !inside
+        !in_brackets && separators.contains(&c)
     })
-    .filter(|p| !p.is_empty())
 }
 
 #[cfg(test)]

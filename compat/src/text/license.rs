@@ -1,53 +1,56 @@
-//! Licences: `matlab:2,ansys` of a job, `matlab:10,ansys:2` of the configuration.
+//! Lists of licences, as a job requests them (`matlab:2,ansys`) and as a cluster offers them (`matlab:10,ansys:2`).
 
 use gpun_core::settings::License;
 use gpun_core::spec::LicenseRequest;
 
-/// The text names no licences. Slurm finds this in the controller, so its text is an error of the submission.
+use super::count::parse_digits;
+
+/// The text is not a valid list of licences. Slurm detects this in its controller, so it is reported as a failed
+/// submission.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("Invalid license specification")]
 pub struct LicenseError;
 
-/// Reads what a job asks for: names, each perhaps with a number behind `:` or `=`, parted by `,` or `;`.
-///
-/// # Errors
-/// [`LicenseError`].
+/// Parses a job's request: names separated by `,` or `;`, each with an optional count after `:` or `=`.
 pub fn parse(text: &str) -> Result<Vec<LicenseRequest>, LicenseError> {
-    text.split([',', ';']).filter(|part| !part.is_empty()).map(one).collect()
+    text.split([',', ';']).filter(|item| !item.is_empty()).map(parse_item).collect()
 }
 
-fn one(part: &str) -> Result<LicenseRequest, LicenseError> {
-    let (name, count) = part.split_once([':', '=']).map_or((part, None), |(name, count)| (name, Some(count)));
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.' | '@' | '+' | '/');
-    if name.is_empty() || !name.chars().all(plain) {
+fn parse_item(item: &str) -> Result<LicenseRequest, LicenseError> {
+    let (name, count) = match item.split_once([':', '=']) {
+        Some((name, count)) => (name, Some(parse_digits(count).ok_or(LicenseError)?)),
+        None => (item, None),
+    };
+    if name.is_empty() || !name.chars().all(is_name_char) {
         return Err(LicenseError);
     }
-    let number = |text: &str| {
-        let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        if digits { text.parse::<u32>().map_err(|_| LicenseError) } else { Err(LicenseError) }
-    };
-    Ok(LicenseRequest { name: name.to_owned(), count: count.map(number).transpose()? })
+    Ok(LicenseRequest { name: name.to_owned(), count })
 }
 
-/// As it was asked for: `matlab:2,ansys`.
+fn is_name_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.' | '@' | '+' | '/')
+}
+
+/// Formats a job's request as `matlab:2,ansys`.
 pub fn text(licenses: &[LicenseRequest]) -> String {
-    let one = |license: &LicenseRequest| match license.count {
+    licenses.iter().map(show_item).collect::<Vec<_>>().join(",")
+}
+
+fn show_item(license: &LicenseRequest) -> String {
+    match license.count {
         Some(count) => format!("{}:{count}", license.name),
         None => license.name.clone(),
-    };
-    licenses.iter().map(one).collect::<Vec<_>>().join(",")
+    }
 }
 
-/// Reads what a cluster has, in order of names; without a number there is one. A name that stands twice counts once, with the sum.
-///
-/// # Errors
-/// [`LicenseError`].
+/// Parses the licences of a cluster, and sorts them by name. A missing count means 1. The counts of a repeated name are
+/// added up.
 pub fn parse_totals(text: &str) -> Result<Vec<License>, LicenseError> {
     let mut totals: Vec<License> = Vec::new();
     for LicenseRequest { name, count } in parse(text)? {
         let count = count.unwrap_or(1);
-        match totals.iter_mut().find(|have| have.name == name) {
-            Some(have) => have.total = have.total.checked_add(count).ok_or(LicenseError)?,
+        match totals.iter_mut().find(|license| license.name == name) {
+            Some(license) => license.total = license.total.checked_add(count).ok_or(LicenseError)?,
             None => totals.push(License { name, total: count }),
         }
     }

@@ -1,36 +1,49 @@
-//! The variables by which programs learn which GPUs they have.
+//! The environment variables that tell programs which GPUs they may use.
 
 use gpun_core::gpu::{Gpu, Vendor};
 
-/// NVIDIA's, OpenCL's, AMD's and Intel's.
+/// The variables of NVIDIA, OpenCL, AMD and Intel, in this order.
 pub const ALL: [&str; 4] = ["CUDA_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK"];
 
-/// For each GPU of a job on a node, what stands for it in which variable. Programs count the GPUs that they can open from 0. A GPU
-/// that was found is in its maker's variable alone, since AMD's runtime applies one after the other; any other is in all, as in Slurm.
+/// Returns, for each of a job's GPUs on a node, the variables that list it and its value in each.
+///
+/// Programs number the GPUs that they can open from 0. A GPU that the node detected is listed only in its vendor's
+/// variable, because AMD's runtime applies several of the variables one after another. Any other GPU is listed in all
+/// of them, as in Slurm.
 pub fn of_job(gpus: &[Option<&Gpu>]) -> Vec<Vec<(&'static str, String)>> {
     let [cuda, _, rocr, _] = ALL;
-    let (mut nvidia, mut amd) = (0.., 0..);
-    let entries = gpus.iter().enumerate().map(|(nth, gpu)| {
+    let mut nvidia_count = 0_u32;
+    let mut amd_count = 0_u32;
+    let mut entries = Vec::with_capacity(gpus.len());
+    for (index, gpu) in gpus.iter().enumerate() {
         let Some(gpu) = gpu.filter(|gpu| !gpu.is_named) else {
-            return ALL.map(|name| (name, nth.to_string())).to_vec();
+            entries.push(ALL.map(|name| (name, index.to_string())).to_vec());
+            continue;
         };
-        let (name, number): (_, Option<u32>) =
-            if gpu.vendor == Vendor::Amd { (rocr, amd.next()) } else { (cuda, nvidia.next()) };
-        vec![(name, if gpu.is_mig { gpu.uuid.clone() } else { number.unwrap_or(0).to_string() })]
-    });
-    entries.collect()
+        let (name, count) = if gpu.vendor == Vendor::Amd { (rocr, &mut amd_count) } else { (cuda, &mut nvidia_count) };
+        let value = if gpu.is_mig { gpu.uuid.clone() } else { count.to_string() };
+        *count += 1;
+        entries.push(vec![(name, value)]);
+    }
+    entries
 }
 
-/// The variables for those of a job's GPUs that `seen` names by their places in [`of_job`].
+/// Returns the variables for a process that sees only some of a job's GPUs. `seen` holds their indexes in the result
+/// of [`of_job`].
+///
+/// A variable that lists any GPU of the job is always set. If it is empty, it hides all GPUs of its vendor.
 pub fn variables<S: AsRef<str>>(of_job: &[Vec<(S, String)>], seen: &[u32]) -> Vec<(&'static str, String)> {
-    let entries = |name: &'static str, gpu: usize| {
-        of_job.get(gpu).into_iter().flatten().filter(move |(have, _)| have.as_ref() == name)
-    };
-    let used = ALL.into_iter().filter(|name| (0..of_job.len()).any(|gpu| entries(name, gpu).next().is_some()));
-    let list = |name| {
-        seen.iter().flat_map(|gpu| entries(name, *gpu as usize)).map(|(_, value)| value.as_str()).collect::<Vec<_>>()
-    };
-    used.map(|name| (name, list(name).join(","))).collect()
+    let mut variables = Vec::new();
+    for name in ALL {
+        if !of_job.iter().flatten().any(|(variable, _)| variable.as_ref() == name) {
+            continue;
+        }
+        let entries = seen.iter().filter_map(|index| of_job.get(*index as usize)).flatten();
+        let values: Vec<&str> =
+            entries.filter(|(variable, _)| variable.as_ref() == name).map(|(_, value)| value.as_str()).collect();
+        variables.push((name, values.join(",")));
+    }
+    variables
 }
 
 #[cfg(test)]

@@ -3,53 +3,57 @@
 /// The largest size that may be asked for, in mebibytes (1 EiB).
 pub const MAX_MIB: u64 = 1 << 40;
 
-/// The text is no memory size.
+/// The text is not a valid memory size.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a memory size: write a number with K, M, G or T behind it (M is meant without)")]
 pub struct MemoryError(pub String);
 
-/// Reads a size into mebibytes. The unit is one of K, M, G, T in any case, a `B` may follow it, none means mebibytes;
-/// parts of a mebibyte round up. Zero is zero: "all memory of the node" is the caller's reading of it.
+/// Parses a size into mebibytes, rounding up. Refuses more than [`MAX_MIB`].
 ///
-/// # Errors
-/// [`MemoryError`] for anything else and for more than [`MAX_MIB`].
+/// The unit is K, M, G or T in any case, optionally followed by `B`, and defaults to M. Zero is returned as zero; the
+/// caller decides whether that means all memory of a node.
 pub fn parse_mib(text: &str) -> Result<u64, MemoryError> {
-    let bad = || MemoryError(text.to_owned());
+    match to_mib(text) {
+        Some(mib) if mib <= MAX_MIB => Ok(mib),
+        _ => Err(MemoryError(text.to_owned())),
+    }
+}
+
+fn to_mib(text: &str) -> Option<u64> {
     // Slurm reads `-0` as 0.
-    let word = if text == "-0" { "0" } else { text };
-    let digits = word.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = word.split_at(digits);
-    if digits == 0 || digits > 18 {
-        return Err(bad());
+    if text == "-0" {
+        return Some(0);
     }
-    let n: u64 = number.parse().map_err(|_| bad())?;
-    let mib = match unit.to_ascii_uppercase().as_str() {
-        "K" | "KB" => Some(n.div_ceil(1024)),
-        "" | "M" | "MB" => Some(n),
-        "G" | "GB" => n.checked_mul(1024),
-        "T" | "TB" => n.checked_mul(1024 * 1024),
+    let (digits, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
+    if digits.len() > 18 {
+        return None;
+    }
+    let number: u64 = digits.parse().ok()?;
+    match unit.to_ascii_uppercase().as_str() {
+        "K" | "KB" => Some(number.div_ceil(1024)),
+        "" | "M" | "MB" => Some(number),
+        "G" | "GB" => number.checked_mul(1024),
+        "T" | "TB" => number.checked_mul(1024 * 1024),
         _ => None,
-    };
-    mib.filter(|m| *m <= MAX_MIB).ok_or_else(bad)
+    }
 }
 
-/// The size with the largest unit that leaves no rest: `16G`, `16000M`, `1T`, `0`. As TRES strings and
-/// `scontrol show job` print it.
+/// Formats a size with the largest unit that divides it, as in TRES strings and `scontrol show job`: `16G`, `16000M`,
+/// `1T`, `0`.
 pub fn exact(mib: u64) -> String {
-    match mib {
-        0 => "0".to_owned(),
-        m => exact_units(m, b'M'),
+    if mib == 0 {
+        return "0".to_owned();
     }
-}
-
-fn exact_units(mut n: u64, unit: u8) -> String {
-    const UNITS: &[u8] = b"KMGTPE";
-    let mut at = UNITS.iter().position(|u| *u == unit).unwrap_or(0);
-    while n >= 1024 && n.is_multiple_of(1024) && at + 1 < UNITS.len() {
-        n /= 1024;
-        at += 1;
+    let mut number = mib;
+    let mut unit = 'M';
+    for larger_unit in ['G', 'T', 'P', 'E'] {
+        if !number.is_multiple_of(1024) {
+            break;
+        }
+        number /= 1024;
+        unit = larger_unit;
     }
-    format!("{n}{}", char::from(UNITS.get(at).copied().unwrap_or(b'M')))
+    format!("{number}{unit}")
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Slurm's notations, one a file: host lists, times, sizes, job ids and the like.
+//! Parsers and printers for Slurm's notations, one in each module: hostlists, times, sizes, job ids and others.
 
 pub mod array;
 pub mod checkpoint;

@@ -1,119 +1,101 @@
-//! Points in time: what `--begin` and `--deadline` accept, and how times are printed.
+//! Points in time: the syntax of `--begin` and `--deadline`, and the formats in which times are printed.
 //!
-//! Nothing here reads a clock: the caller says what time it is and in which zone.
+//! The caller supplies the current time and the time zone.
 
 use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan};
 
-/// The text is no point in time.
+/// The text is not a valid point in time.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("Invalid time specification (pos={pos}): {text}")]
 pub struct MomentError {
-    /// Where reading stopped, in bytes from the start.
+    /// The byte offset at which parsing failed, as Slurm reports it.
     pub pos: usize,
-    /// The whole text.
     pub text: String,
 }
 
-/// Reads a point in time, in whole seconds since 1970.
+/// Parses a point in time into whole seconds since 1970.
 ///
 /// Accepted: `now[+-]COUNT[seconds|minutes|hours|days|weeks]`, `utsSECONDS`, and in any order a time of day
 /// (`HH:MM[:SS] [AM|PM]`, `midnight`, `noon`, `elevenses`, `fika`, `teatime`) and a date (`YYYY-MM-DD`, `MMDD[YY]`,
 /// `MM/DD[/YY]`, `MM.DD[.YY]`, `today`, `tomorrow`), joined by a blank, `T` or `-`. A time of day that is past today is
 /// tomorrow's; a date without a year that is past is next year's.
-///
-/// # Errors
-/// [`MomentError`] with the place where the text stops making sense.
 pub fn parse(text: &str, now_s: i64, zone: &TimeZone) -> Result<i64, MomentError> {
-    read(text, now_s, zone, resolve)
+    parse_with(text, now_s, zone, resolve_future)
 }
 
-/// As [`parse`], for questions about the past: a time of day is today's and a date without a year is this year's.
-///
-/// # Errors
-/// As [`parse`].
+/// Like [`parse`], for queries about the past: a time of day is today's, and a date without a year is this year's.
 pub fn parse_past(text: &str, now_s: i64, zone: &TimeZone) -> Result<i64, MomentError> {
-    read(text, now_s, zone, resolve_past)
+    parse_with(text, now_s, zone, resolve_past)
 }
 
-type Resolve = fn(Option<Day>, Option<Time>, DateTime) -> Option<DateTime>;
+/// Fills in the parts of a moment that were left out, given the current local time.
+type Resolver = fn(Option<DaySpec>, Option<Time>, DateTime) -> Option<DateTime>;
 
-fn read(text: &str, now_s: i64, zone: &TimeZone, resolve: Resolve) -> Result<i64, MomentError> {
-    let mut reader = Reader { text, pos: 0 };
-    let fail = |pos| MomentError { pos, text: text.to_owned() };
-    if let Some(answer) = reader.relative(now_s).map_err(fail)? {
-        return Ok(answer);
-    }
-    let today = timestamp(now_s).to_zoned_datetime(zone.clone()).datetime();
-    let (mut day, mut clock) = (None, None);
-    reader.skip_joints();
-    while !reader.rest().is_empty() {
-        let at = reader.pos;
-        match reader.part().map_err(fail)? {
-            Part::Day(d) if day.is_none() => day = Some(d),
-            Part::Clock(c) if clock.is_none() => clock = Some(c),
-            _ => return Err(fail(at)),
-        }
-        reader.skip_joints();
-    }
-    if day.is_none() && clock.is_none() {
-        return Err(fail(0));
-    }
-    resolve(day, clock, today)
-        .and_then(|dt| dt.to_zoned_datetime(zone.clone()).ok())
-        .map(|z| z.timestamp().as_second())
-        .ok_or_else(|| fail(0))
+fn parse_with(text: &str, now_s: i64, zone: &TimeZone, resolve: Resolver) -> Result<i64, MomentError> {
+    let mut parser = MomentParser { text, pos: 0 };
+    parser.parse_moment(now_s, zone, resolve).map_err(|pos| MomentError { pos, text: text.to_owned() })
 }
 
 fn timestamp(seconds: i64) -> Timestamp {
     Timestamp::from_second(seconds).unwrap_or(Timestamp::UNIX_EPOCH)
 }
 
+/// A day as the user wrote it.
 #[derive(Debug, Clone, Copy)]
-enum Day {
+enum DaySpec {
     Today,
     Tomorrow,
-    /// Year (if said), month, day of month. The day may lie behind the month's end.
-    Date(Option<i16>, i8, i8),
+    /// A calendar date. The day may lie beyond the end of the month.
+    Date {
+        year: Option<i16>,
+        month: i8,
+        day: i8,
+    },
 }
 
-enum Part {
-    Day(Day),
+enum MomentPart {
+    Day(DaySpec),
     Clock(Time),
 }
 
-fn resolve(day: Option<Day>, clock: Option<Time>, now: DateTime) -> Option<DateTime> {
+/// Chooses the next moment that matches: a time that has passed is tomorrow's, a date that has passed next year's.
+fn resolve_future(day: Option<DaySpec>, clock: Option<Time>, now: DateTime) -> Option<DateTime> {
     let time = clock.unwrap_or(Time::midnight());
     let date = match day {
         None if time <= now.time() => now.date().tomorrow().ok()?,
-        None | Some(Day::Today) => now.date(),
-        Some(Day::Tomorrow) => now.date().tomorrow().ok()?,
-        Some(Day::Date(Some(y), m, d)) => date(y, m, d)?,
-        Some(Day::Date(None, m, d)) => {
-            let this_year = date(now.year(), m, d)?;
-            if this_year.to_datetime(time) < now { date(now.year() + 1, m, d)? } else { this_year }
+        None | Some(DaySpec::Today) => now.date(),
+        Some(DaySpec::Tomorrow) => now.date().tomorrow().ok()?,
+        Some(DaySpec::Date { year: Some(year), month, day }) => overflowing_date(year, month, day)?,
+        Some(DaySpec::Date { year: None, month, day }) => {
+            let this_year = overflowing_date(now.year(), month, day)?;
+            if this_year.to_datetime(time) < now { overflowing_date(now.year() + 1, month, day)? } else { this_year }
         }
     };
     Some(date.to_datetime(time))
 }
 
-fn resolve_past(day: Option<Day>, clock: Option<Time>, now: DateTime) -> Option<DateTime> {
-    let today = Day::Date(Some(now.year()), now.month(), now.day());
+/// Takes a missing day or year from `now`, even if the result has passed.
+fn resolve_past(day: Option<DaySpec>, clock: Option<Time>, now: DateTime) -> Option<DateTime> {
     let day = match day {
-        None => today,
-        Some(Day::Date(None, month, day)) => Day::Date(Some(now.year()), month, day),
+        None => DaySpec::Today,
+        Some(DaySpec::Date { year: None, month, day }) => DaySpec::Date { year: Some(now.year()), month, day },
         Some(day) => day,
     };
-    resolve(Some(day), clock, now)
+    resolve_future(Some(day), clock, now)
 }
 
-/// A date whose day may overflow into the next month, as 30 February does.
-fn date(year: i16, month: i8, day: i8) -> Option<Date> {
+/// Returns a date, letting the day overflow into the next month: 30 February is a day in March.
+fn overflowing_date(year: i16, month: i8, day: i8) -> Option<Date> {
     Date::new(year, month, 1).ok()?.checked_add(i64::from(day - 1).days()).ok()
 }
 
-struct Reader<'a> {
+/// The value for [`MomentError::pos`]. It follows Slurm, so it is not always the offset of the wrong character.
+type ErrorOffset = usize;
+
+/// A cursor over the text of a moment.
+struct MomentParser<'a> {
     text: &'a str,
     pos: usize,
 }
@@ -132,47 +114,75 @@ const UNITS: &[(&str, i64)] = &[
     ("week", 604_800),
 ];
 
-impl<'a> Reader<'a> {
+impl<'a> MomentParser<'a> {
     fn rest(&self) -> &'a str {
         self.text.get(self.pos..).unwrap_or("")
     }
 
-    fn skip_blanks(&mut self) {
+    fn skip_whitespace(&mut self) {
         self.pos += self.rest().bytes().take_while(u8::is_ascii_whitespace).count();
     }
 
-    /// What may stand between date and time.
-    fn skip_joints(&mut self) {
-        self.pos += self.rest().bytes().take_while(|b| b.is_ascii_whitespace() || matches!(b, b'T' | b'-')).count();
+    /// Skips the characters that may separate a date from a time.
+    fn skip_separators(&mut self) {
+        self.pos +=
+            self.rest().bytes().take_while(|byte| byte.is_ascii_whitespace() || matches!(byte, b'T' | b'-')).count();
     }
 
-    fn word(&mut self, word: &str) -> bool {
-        let found = self.rest().get(..word.len()).is_some_and(|t| t.eq_ignore_ascii_case(word));
+    /// Consumes `word`, in any case, if the rest begins with it.
+    fn eat_word(&mut self, word: &str) -> bool {
+        let found = self.rest().get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word));
         if found {
             self.pos += word.len();
         }
         found
     }
 
-    fn digits(&mut self, most: usize) -> Option<(i64, usize)> {
-        let len = self.rest().bytes().take_while(u8::is_ascii_digit).count().min(most);
-        let n = self.rest().get(..len)?.parse().ok()?;
+    /// Consumes at most `max_len` digits. Returns their value and how many there were.
+    fn eat_digits(&mut self, max_len: usize) -> Option<(i64, usize)> {
+        let len = self.rest().bytes().take_while(u8::is_ascii_digit).count().min(max_len);
+        let number = self.rest().get(..len)?.parse().ok()?;
         self.pos += len;
-        Some((n, len))
+        Some((number, len))
     }
 
-    /// `now`, `now+5minutes` and `uts1900000000`.
-    fn relative(&mut self, now_s: i64) -> Result<Option<i64>, usize> {
-        self.skip_blanks();
-        let at = self.pos;
-        if self.word("uts") {
-            let (n, _) = self.digits(11).ok_or(at)?;
-            return self.end(n).map(Some);
+    fn parse_moment(&mut self, now_s: i64, zone: &TimeZone, resolve: Resolver) -> Result<i64, ErrorOffset> {
+        if let Some(seconds) = self.parse_relative(now_s)? {
+            return Ok(seconds);
         }
-        if !self.word("now") {
+        let mut day = None;
+        let mut clock = None;
+        self.skip_separators();
+        while !self.rest().is_empty() {
+            let start = self.pos;
+            match self.parse_part()? {
+                MomentPart::Day(parsed) if day.is_none() => day = Some(parsed),
+                MomentPart::Clock(parsed) if clock.is_none() => clock = Some(parsed),
+                _ => return Err(start),
+            }
+            self.skip_separators();
+        }
+        if day.is_none() && clock.is_none() {
+            return Err(0);
+        }
+        let now = timestamp(now_s).to_zoned_datetime(zone.clone()).datetime();
+        let Some(local) = resolve(day, clock, now) else { return Err(0) };
+        let Ok(zoned) = local.to_zoned_datetime(zone.clone()) else { return Err(0) };
+        Ok(zoned.timestamp().as_second())
+    }
+
+    /// Parses `now`, `now+5minutes` or `uts1900000000`. Returns `None` if the text has none of these forms.
+    fn parse_relative(&mut self, now_s: i64) -> Result<Option<i64>, ErrorOffset> {
+        self.skip_whitespace();
+        let at = self.pos;
+        if self.eat_word("uts") {
+            let (number, _) = self.eat_digits(11).ok_or(at)?;
+            return self.expect_end(number).map(Some);
+        }
+        if !self.eat_word("now") {
             return Ok(None);
         }
-        self.skip_blanks();
+        self.skip_whitespace();
         let sign_at = self.pos;
         let sign = match self.rest().bytes().next() {
             None => return Ok(Some(now_s)),
@@ -181,50 +191,58 @@ impl<'a> Reader<'a> {
             Some(_) => return Err(sign_at),
         };
         self.pos += 1;
-        self.skip_blanks();
-        let (count, _) = self.digits(10).ok_or(sign_at)?;
+        self.skip_whitespace();
+        let (count, _) = self.eat_digits(10).ok_or(sign_at)?;
         let count_at = self.pos - 1;
-        self.skip_blanks();
+        self.skip_whitespace();
         let unit = if self.rest().is_empty() {
             1
         } else {
-            UNITS.iter().find(|(name, _)| self.word(name)).map(|(_, s)| *s).ok_or(count_at)?
+            UNITS.iter().find(|(name, _)| self.eat_word(name)).map(|(_, seconds)| *seconds).ok_or(count_at)?
         };
-        self.end(now_s.saturating_add(sign * count.saturating_mul(unit))).map(Some)
+        self.expect_end(now_s.saturating_add(sign * count.saturating_mul(unit))).map(Some)
     }
 
-    fn end(&mut self, value: i64) -> Result<i64, usize> {
-        self.skip_blanks();
+    /// Returns `value` if only whitespace is left.
+    fn expect_end(&mut self, value: i64) -> Result<i64, ErrorOffset> {
+        self.skip_whitespace();
         if self.rest().is_empty() { Ok(value) } else { Err(self.pos) }
     }
 
-    fn part(&mut self) -> Result<Part, usize> {
-        if self.word("today") {
-            return Ok(Part::Day(Day::Today));
+    /// Parses one day or one time of day.
+    fn parse_part(&mut self) -> Result<MomentPart, ErrorOffset> {
+        if self.eat_word("today") {
+            return Ok(MomentPart::Day(DaySpec::Today));
         }
-        if self.word("tomorrow") {
-            return Ok(Part::Day(Day::Tomorrow));
+        if self.eat_word("tomorrow") {
+            return Ok(MomentPart::Day(DaySpec::Tomorrow));
         }
-        if let Some((_, hour)) = CLOCK_WORDS.iter().find(|(name, _)| self.word(name)) {
-            return Ok(Part::Clock(clock(i64::from(*hour), 0, 0).ok_or(self.pos)?));
+        if let Some((_, hour)) = CLOCK_WORDS.iter().find(|(name, _)| self.eat_word(name)) {
+            return Ok(MomentPart::Clock(time_of_day(i64::from(*hour), 0, 0).ok_or(self.pos)?));
         }
         let start = self.pos;
-        let (first, len) = self.digits(11).ok_or(start)?;
+        let (first, len) = self.eat_digits(11).ok_or(start)?;
         match (self.rest().bytes().next(), len) {
-            (Some(b':'), 1 | 2) => self.clock_behind(first, start).map(Part::Clock),
-            (Some(b'-'), 4) => self.iso_date(first).map(Part::Day),
-            (Some(sep @ (b'/' | b'.')), 1 | 2) => self.month_day(first, sep, start).map(Part::Day),
-            (_, 4) => self.packed_date(first / 100, first % 100, None, start),
-            (_, 6) => self.packed_date(first / 10_000, first / 100 % 100, Some(first % 100), start),
+            (Some(b':'), 1 | 2) => self.parse_clock(first, start).map(MomentPart::Clock),
+            (Some(b'-'), 4) => self.parse_iso_date(first).map(MomentPart::Day),
+            (Some(separator @ (b'/' | b'.')), 1 | 2) => {
+                self.parse_month_day(first, separator, start).map(MomentPart::Day)
+            }
+            // `MMDD` and `MMDDYY` have no separators.
+            (_, 4) => month_day_year(first / 100, first % 100, None).map(MomentPart::Day).ok_or(start),
+            (_, 6) => month_day_year(first / 10_000, first / 100 % 100, Some(2000 + first % 100))
+                .map(MomentPart::Day)
+                .ok_or(start),
             (_, 1 | 2) => Err(self.pos),
             _ => Err(start),
         }
     }
 
-    fn clock_behind(&mut self, hour: i64, start: usize) -> Result<Time, usize> {
+    /// Parses `:MM[:SS] [AM|PM]` after the hour, which began at offset `start`.
+    fn parse_clock(&mut self, hour: i64, start: usize) -> Result<Time, ErrorOffset> {
         self.pos += 1;
         let minute_at = self.pos;
-        let (minute, _) = self.digits(2).ok_or(minute_at)?;
+        let (minute, _) = self.eat_digits(2).ok_or(minute_at)?;
         if minute > 59 {
             return Err(minute_at);
         }
@@ -232,109 +250,101 @@ impl<'a> Reader<'a> {
         if self.rest().starts_with(':') {
             self.pos += 1;
             let at = self.pos;
-            second = self.digits(2).filter(|(s, _)| *s < 60).ok_or(at)?.0;
+            second = self.eat_digits(2).filter(|(second, _)| *second < 60).ok_or(at)?.0;
         }
         if !self.rest().is_empty() && !self.rest().starts_with([' ', '-', 'T', 'a', 'A', 'p', 'P', '\t']) {
             return Err(self.pos);
         }
         let before = self.pos;
-        self.skip_blanks();
-        let half_at = self.pos;
-        let half = if self.word("am") {
+        self.skip_whitespace();
+        let meridiem_at = self.pos;
+        let meridiem_hours = if self.eat_word("am") {
             Some(0)
-        } else if self.word("pm") {
+        } else if self.eat_word("pm") {
             Some(12)
         } else {
             self.pos = before;
             None
         };
-        let hour = match half {
+        let hour = match meridiem_hours {
             None => hour,
-            Some(_) if hour > 12 || hour == 0 => return Err(half_at),
-            Some(h) => hour % 12 + h,
+            Some(_) if hour > 12 || hour == 0 => return Err(meridiem_at),
+            Some(added) => hour % 12 + added,
         };
-        clock(hour, minute, second).ok_or(start)
+        time_of_day(hour, minute, second).ok_or(start)
     }
 
-    fn iso_date(&mut self, year: i64) -> Result<Day, usize> {
+    /// Parses `-MM-DD` after a year of four digits.
+    fn parse_iso_date(&mut self, year: i64) -> Result<DaySpec, ErrorOffset> {
         let start = self.pos - 4;
-        let mut two = || -> Result<i8, usize> {
-            self.pos += 1;
-            let at = self.pos;
-            let (n, len) = self.digits(2).ok_or(start)?;
-            if len == 2 { i8::try_from(n).map_err(|_| at) } else { Err(start) }
-        };
-        let month = two()?;
-        if !(1..=12).contains(&month) {
-            return Err(self.pos - 2);
-        }
+        let month = self.parse_iso_field(12, start)?;
         if !self.rest().starts_with('-') {
             return Err(self.pos);
         }
-        let mut two = || -> Result<i8, usize> {
-            self.pos += 1;
-            let at = self.pos;
-            let (n, len) = self.digits(2).ok_or(start)?;
-            if len == 2 { i8::try_from(n).map_err(|_| at) } else { Err(start) }
-        };
-        let day = two()?;
-        if !(1..=31).contains(&day) {
-            return Err(self.pos - 2);
-        }
-        let joint = self.rest().bytes().next();
-        if joint.is_some_and(|b| !b.is_ascii_whitespace() && b != b'T' && b != b'-') {
+        let day = self.parse_iso_field(31, start)?;
+        let next = self.rest().bytes().next();
+        if next.is_some_and(|byte| !byte.is_ascii_whitespace() && byte != b'T' && byte != b'-') {
             return Err(self.pos);
         }
-        Ok(Day::Date(Some(i16::try_from(year).map_err(|_| start)?), month, day))
+        month_day_year(month, day, Some(year)).ok_or(start)
     }
 
-    fn month_day(&mut self, month: i64, sep: u8, start: usize) -> Result<Day, usize> {
+    /// Skips a dash, and parses two digits with a value from 1 to `max`. `start` is the offset of the date.
+    fn parse_iso_field(&mut self, max: i64, start: usize) -> Result<i64, ErrorOffset> {
         self.pos += 1;
-        let (day, _) = self.digits(2).ok_or(self.pos)?;
+        let field_at = self.pos;
+        match self.eat_digits(2) {
+            Some((number, 2)) if (1..=max).contains(&number) => Ok(number),
+            Some((_, 2)) => Err(field_at),
+            _ => Err(start),
+        }
+    }
+
+    /// Parses `/DD[/YY]` or `.DD[.YY]` after the month, which began at offset `start`. The year may have four digits.
+    fn parse_month_day(&mut self, month: i64, separator: u8, start: usize) -> Result<DaySpec, ErrorOffset> {
+        self.pos += 1;
+        let (day, _) = self.eat_digits(2).ok_or(self.pos)?;
         let mut year = None;
-        if self.rest().as_bytes().first() == Some(&sep) {
+        if self.rest().as_bytes().first() == Some(&separator) {
             self.pos += 1;
-            let (y, len) = self.digits(4).ok_or(self.pos)?;
-            year = Some(if len <= 2 { 2000 + y } else { y });
+            let (number, len) = self.eat_digits(4).ok_or(self.pos)?;
+            year = Some(if len <= 2 { 2000 + number } else { number });
         }
         month_day_year(month, day, year).ok_or(start)
     }
-
-    fn packed_date(&mut self, month: i64, day: i64, year: Option<i64>, start: usize) -> Result<Part, usize> {
-        month_day_year(month, day, year.map(|y| 2000 + y)).map(Part::Day).ok_or(start)
-    }
 }
 
-fn month_day_year(month: i64, day: i64, year: Option<i64>) -> Option<Day> {
+fn month_day_year(month: i64, day: i64, year: Option<i64>) -> Option<DaySpec> {
     if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
         return None;
     }
     let year = match year {
-        Some(y) => Some(i16::try_from(y).ok()?),
+        Some(year) => Some(i16::try_from(year).ok()?),
         None => None,
     };
-    Some(Day::Date(year, i8::try_from(month).ok()?, i8::try_from(day).ok()?))
+    Some(DaySpec::Date { year, month: i8::try_from(month).ok()?, day: i8::try_from(day).ok()? })
 }
 
-fn clock(hour: i64, minute: i64, second: i64) -> Option<Time> {
-    let part = |n: i64| i8::try_from(n).ok();
-    Time::new(part(hour)?, part(minute)?, part(second)?, 0).ok()
+fn time_of_day(hour: i64, minute: i64, second: i64) -> Option<Time> {
+    Time::new(hour.try_into().ok()?, minute.try_into().ok()?, second.try_into().ok()?, 0).ok()
 }
 
-/// How times are printed: the meaning of `SLURM_TIME_FORMAT`.
+const STANDARD_PATTERN: &str = "%Y-%m-%dT%H:%M:%S";
+
+/// The format in which times are printed, as chosen by `SLURM_TIME_FORMAT`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Style {
     /// `2026-12-01T04:04:44`.
     #[default]
     Standard,
-    /// Near times by their distance: `04:04:44`, `Tomr 04:04`, `Mon 04:04`, `1 Dec 04:04`, `2026-12-01`.
+    /// Shorter for times near the present: `04:04:44`, `Tomr 04:04`, `Mon 04:04`, `1 Dec 04:04`, `1 Dec 2027`.
     Relative,
     /// A `strftime` pattern.
     Pattern(String),
 }
 
 impl Style {
-    /// From the value of `SLURM_TIME_FORMAT`.
+    /// Returns the style for a value of `SLURM_TIME_FORMAT`.
     pub fn from_env(value: Option<&str>) -> Self {
         match value {
             None | Some("" | "standard") => Self::Standard,
@@ -344,18 +354,19 @@ impl Style {
     }
 }
 
-/// Prints a point in time; `now_s` matters to [`Style::Relative`] only.
+/// Formats a point in time. Only [`Style::Relative`] uses `now_s`. An invalid pattern yields the standard format.
 pub fn show(seconds: i64, now_s: i64, zone: &TimeZone, style: &Style) -> String {
     let at = timestamp(seconds).to_zoned_datetime(zone.clone());
-    let standard = || at.strftime("%Y-%m-%dT%H:%M:%S").to_string();
     match style {
-        Style::Standard => standard(),
-        Style::Relative => relative(&at.datetime(), &timestamp(now_s).to_zoned_datetime(zone.clone()).datetime()),
-        Style::Pattern(p) => jiff::fmt::strtime::format(p, &at).unwrap_or_else(|_| standard()),
+        Style::Standard => at.strftime(STANDARD_PATTERN).to_string(),
+        Style::Relative => show_relative(&at.datetime(), &timestamp(now_s).to_zoned_datetime(zone.clone()).datetime()),
+        Style::Pattern(pattern) => {
+            jiff::fmt::strtime::format(pattern, &at).unwrap_or_else(|_| at.strftime(STANDARD_PATTERN).to_string())
+        }
     }
 }
 
-fn relative(at: &DateTime, now: &DateTime) -> String {
+fn show_relative(at: &DateTime, now: &DateTime) -> String {
     let days = (at.date() - now.date()).get_days();
     let pattern = match days {
         0 => "%H:%M:%S",
@@ -368,7 +379,7 @@ fn relative(at: &DateTime, now: &DateTime) -> String {
     at.strftime(pattern).to_string()
 }
 
-/// The date line above long listings: `Tue Dec 01 04:04:52 2026`.
+/// Formats the date line above long listings: `Tue Dec 01 04:04:52 2026`.
 pub fn headline(seconds: i64, zone: &TimeZone) -> String {
     timestamp(seconds).to_zoned_datetime(zone.clone()).strftime("%a %b %d %H:%M:%S %Y").to_string()
 }

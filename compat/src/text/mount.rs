@@ -1,18 +1,18 @@
-//! `--container-mounts`, one entry: `SOURCE:TARGET[:FLAGS]`.
+//! Parses one entry of `--container-mounts`: `SOURCE:TARGET[:FLAGS]`.
 
-/// What is mounted where.
+/// A bind mount into a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount<'a> {
-    /// On the node.
+    /// The path on the node.
     pub source: &'a str,
-    /// In the container; the same path if it was not given.
+    /// The path in the container. It defaults to `source`.
     pub target: &'a str,
-    /// The flags name `ro`.
+    /// Whether the flags contain `ro`.
     pub read_only: bool,
 }
 
 impl<'a> Mount<'a> {
-    /// Reads an entry.
+    /// Parses an entry. Unknown flags are ignored.
     pub fn parse(text: &'a str) -> Self {
         let mut parts = text.split(':');
         let source = parts.next().unwrap_or_default();

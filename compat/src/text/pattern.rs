@@ -1,13 +1,13 @@
-//! File-name patterns: `slurm-%A_%3a.out` and what stands in for each letter.
+//! Expands file name patterns such as `slurm-%A_%3a.out`.
 
-/// What the letters of a pattern mean. Absent values leave the letter as Slurm does.
+/// The values that replace the letters of a pattern.
 #[derive(Debug, Clone, Default)]
 pub struct Values<'a> {
     /// `%j`: the job's own id.
     pub job: u32,
-    /// `%A`: the array's id; the job's own where it is no array.
+    /// `%A`: the array's id. `None` prints the job's own id.
     pub array_job: Option<u32>,
-    /// `%a`: the task's number.
+    /// `%a`: the number of the array task. `None` prints 4294967294, as in Slurm.
     pub array_task: Option<u32>,
     /// `%x`: the job's name.
     pub name: &'a str,
@@ -23,13 +23,13 @@ pub struct Values<'a> {
     pub step: &'a str,
 }
 
-/// What Slurm writes for the task number of a job that has none.
+/// The number that Slurm prints for `%a` outside an array.
 const NO_TASK: u32 = 0xffff_fffe;
-/// The widest padding.
+/// The most digits to which a number is padded.
 const MAX_WIDTH: usize = 10;
-/// The standard output of a job that names none.
+/// The default pattern for a job's standard output.
 pub const DEFAULT: &str = "slurm-%j.out";
-/// The standard output of an array that names none.
+/// The default pattern for an array task's standard output.
 pub const DEFAULT_ARRAY: &str = "slurm-%A_%a.out";
 
 impl Values<'_> {
@@ -59,14 +59,16 @@ impl Values<'_> {
     }
 }
 
-/// The file's name. `%3a` pads numbers with zeros (at most to 10 digits), `%%` is a percent sign, unknown letters stay, and
-/// one backslash anywhere turns every replacement off and disappears (`\\` leaves one).
+/// Returns the file name for a pattern.
+///
+/// `%3a` pads a number with zeros, to at most 10 digits. `%%` is a percent sign, and unknown letters are kept. A
+/// backslash anywhere turns all replacements off and is removed; `\\` leaves one.
 pub fn expand(pattern: &str, values: &Values<'_>) -> String {
     if pattern.contains('\\') {
         return unescape(pattern);
     }
-    walk(pattern, |width, letter| match (values.number(letter), values.text(letter)) {
-        (Some(n), _) => Some(padded(n, width)),
+    replace_letters(pattern, |width, letter| match (values.number(letter), values.text(letter)) {
+        (Some(number), _) => Some(zero_pad(number, width)),
         (None, Some(text)) => Some(text),
         // Slurm drops the percent sign of an unknown letter when a width was given.
         (None, None) if !width.is_empty() => Some(format!("{width}{letter}")),
@@ -74,18 +76,19 @@ pub fn expand(pattern: &str, values: &Values<'_>) -> String {
     })
 }
 
-/// The name as `scontrol show job` and `squeue` print it before the job runs: only what the submission decides is filled in.
+/// Returns the name as `scontrol show job` and `squeue` print it before the job runs. Only the values that are known at
+/// submission are filled in.
 pub fn expand_shown(pattern: &str, values: &Values<'_>) -> String {
-    walk(pattern, |width, letter| match letter {
-        'j' | 'A' | 'a' | 'b' => values.number(letter).map(|n| padded(n, width)),
+    replace_letters(pattern, |width, letter| match letter {
+        'j' | 'A' | 'a' | 'b' => values.number(letter).map(|number| zero_pad(number, width)),
         'x' | 'u' => values.text(letter),
         _ => None,
     })
 }
 
-fn padded(n: u32, width: &str) -> String {
+fn zero_pad(number: u32, width: &str) -> String {
     let width = width.parse::<usize>().unwrap_or(0).min(MAX_WIDTH);
-    format!("{n:0width$}")
+    format!("{number:0width$}")
 }
 
 fn unescape(pattern: &str) -> String {
@@ -101,28 +104,28 @@ fn unescape(pattern: &str) -> String {
     out
 }
 
-/// Replaces each `%[width]letter` by what `replace` says; `None` leaves it as it is.
-fn walk(pattern: &str, replace: impl Fn(&str, char) -> Option<String>) -> String {
+/// Replaces each `%[width]letter` with the result of `replace(width, letter)`, or keeps it if that is `None`.
+fn replace_letters(pattern: &str, replace: impl Fn(&str, char) -> Option<String>) -> String {
     let mut out = String::with_capacity(pattern.len() + 16);
     let mut rest = pattern;
-    while let Some(at) = rest.find('%') {
-        let (before, from) = rest.split_at(at);
+    while let Some(percent_at) = rest.find('%') {
+        let (before, from_percent) = rest.split_at(percent_at);
         out.push_str(before);
-        let tail = from.get(1..).unwrap_or("");
-        let digits = tail.bytes().take_while(u8::is_ascii_digit).count();
-        let (width, behind) = tail.split_at(digits);
-        match behind.chars().next() {
+        let after_percent = from_percent.get(1..).unwrap_or("");
+        let digits = after_percent.bytes().take_while(u8::is_ascii_digit).count();
+        let (width, after_width) = after_percent.split_at(digits);
+        match after_width.chars().next() {
             Some('%') if width.is_empty() => {
                 out.push('%');
-                rest = behind.get(1..).unwrap_or("");
+                rest = after_width.get(1..).unwrap_or("");
             }
             Some(letter) => {
                 let used = 1 + digits + letter.len_utf8();
                 match replace(width, letter) {
                     Some(text) => out.push_str(&text),
-                    None => out.push_str(from.get(..used).unwrap_or("")),
+                    None => out.push_str(from_percent.get(..used).unwrap_or("")),
                 }
-                rest = from.get(used..).unwrap_or("");
+                rest = from_percent.get(used..).unwrap_or("");
             }
             None => {
                 out.push_str(if width.is_empty() { "%" } else { width });

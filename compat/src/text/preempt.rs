@@ -1,8 +1,8 @@
-//! How a job gives way: `REQUEUE`, `SUSPEND,GANG`, `checkpoint`.
+//! The names of the preemption modes, such as `REQUEUE`, `SUSPEND,GANG` and `checkpoint`.
 
 use gpun_core::accounting::PreemptMode;
 
-/// It can't be read.
+/// The text is not a valid preemption mode.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not checkpoint, requeue, cancel, suspend or off")]
 pub struct BadMode(pub String);
@@ -15,17 +15,14 @@ const MODES: [(&str, PreemptMode); 5] = [
     ("CHECKPOINT", PreemptMode::Checkpoint),
 ];
 
-/// Reads a mode. Slurm needs `GANG` beside `SUSPEND`; it is passed over.
-///
-/// # Errors
-/// [`BadMode`].
+/// Parses a mode, in any case. `GANG`, which Slurm requires beside `SUSPEND`, is ignored.
 pub fn parse(text: &str) -> Result<PreemptMode, BadMode> {
     let words: Vec<&str> = text.split(',').map(str::trim).filter(|word| !word.eq_ignore_ascii_case("gang")).collect();
     let mode = MODES.iter().find(|(name, _)| matches!(words[..], [word] if word.eq_ignore_ascii_case(name)));
     mode.map(|(_, mode)| *mode).ok_or_else(|| BadMode(text.to_owned()))
 }
 
-/// As `scontrol` and `sinfo` show it.
+/// Returns the name that `scontrol` and `sinfo` show. `None` is shown as `OFF`.
 pub fn show(mode: Option<PreemptMode>) -> &'static str {
-    MODES.iter().find(|(_, one)| Some(*one) == mode).map_or("OFF", |(name, _)| name)
+    MODES.iter().find(|(_, named)| Some(*named) == mode).map_or("OFF", |(name, _)| name)
 }

@@ -1,17 +1,17 @@
-//! Text that others wrote, made safe to print: a name can neither forge a line nor move the cursor.
+//! Escapes untrusted text for printing, so that a name can neither forge a line nor move the cursor.
 //!
-//! Control characters are spelled as JSON spells them: `\n`, `\t`, `\r`, `\u001b`. So are line separators and the characters
-//! that turn the direction of text around, which would show a line in another order than it has. Everything else stays as it
-//! is, a backslash too. Only text for people goes this way: JSON, scripts and jobs get what was written.
+//! Control characters are escaped as in JSON: `\n`, `\t`, `\r`, `\u001b`. So are line separators, and the bidirectional
+//! controls that would display a line in a different order. Everything else is kept, even a backslash. Only output for
+//! people is escaped; JSON, scripts and jobs receive the original text.
 
 use std::borrow::Cow;
 
-/// Spells out what would not stay in its place on a line.
+/// Escapes all characters that could disturb a line of output.
 pub fn printable(text: &str) -> Cow<'_, str> {
     escaped(text, is_unsafe)
 }
 
-/// Like [`printable`], for text of several lines: line ends and tabs stay.
+/// Like [`printable`], but keeps line feeds and tabs.
 pub fn printable_lines(text: &str) -> Cow<'_, str> {
     escaped(text, |c| is_unsafe(c) && !matches!(c, '\n' | '\t'))
 }

@@ -1,23 +1,30 @@
-//! Text files as editors on different systems save them.
+//! Decodes text files in the encodings that editors on different systems use.
 
-/// Reads UTF-8, UTF-16 behind its byte order mark, and Latin-1 wherever bytes are not UTF-8. The result has no mark, and all its
-/// lines end in a line feed alone.
+/// Decodes UTF-16 if `bytes` begin with its byte order mark, and UTF-8 otherwise. Bytes that are not valid UTF-8 are
+/// read as Latin-1. The result has no byte order marks, and its lines end in a line feed alone.
 pub fn decode(bytes: &[u8]) -> String {
-    let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
     let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
-        _ => {
-            let chunks = bytes.utf8_chunks();
-            chunks
-                .flat_map(|chunk| chunk.valid().chars().chain(chunk.invalid().iter().copied().map(char::from)))
-                .collect()
-        }
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
+        _ => decode_utf8_or_latin1(bytes),
     };
-    // Files that were joined have marks in the middle.
+    // Concatenated files have byte order marks in the middle.
     text.replace('\u{feff}', "").replace("\r\n", "\n").replace('\r', "\n")
+}
+
+fn decode_utf16(bytes: &[u8], to_unit: fn([u8; 2]) -> u16) -> String {
+    let (pairs, _odd_byte) = bytes.as_chunks();
+    let units: Vec<u16> = pairs.iter().copied().map(to_unit).collect();
+    String::from_utf16_lossy(&units)
+}
+
+fn decode_utf8_or_latin1(bytes: &[u8]) -> String {
+    let mut text = String::new();
+    for chunk in bytes.utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().iter().copied().map(char::from));
+    }
+    text
 }
 
 #[cfg(test)]

@@ -2,6 +2,8 @@
 
 use gpun_core::spec::WarnSignal;
 
+use super::count::{is_digits, parse_digits};
+
 /// Names and numbers on Linux.
 const NAMES: &[(&str, i32)] = &[
     ("HUP", 1),
@@ -40,25 +42,28 @@ const NAMES: &[(&str, i32)] = &[
 /// The highest signal number.
 pub const MAX: i32 = 64;
 
-/// How long before the end of the limit a job is warned, when it does not say, in seconds.
+/// How many seconds before its time limit a job is signalled if `--signal` names no time.
 pub const DEFAULT_BEFORE_S: u32 = 60;
 
-/// Reads a signal: a number from 1 to [`MAX`], or a name with or without `SIG`, in any case.
+/// Parses a number from 1 to [`MAX`], or a signal's name with or without `SIG`, in any case.
 pub fn parse(text: &str) -> Option<i32> {
-    if !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit()) {
-        return text.parse().ok().filter(|n| (1..=MAX).contains(n));
+    if is_digits(text) {
+        return text.parse().ok().filter(|number| (1..=MAX).contains(number));
     }
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
-    NAMES.iter().find(|(n, _)| *n == name).map(|(_, number)| *number)
+    NAMES.iter().find(|(known, _)| *known == name).map(|(_, number)| *number)
 }
 
-/// The name without `SIG`, or the number as text.
+/// Returns the signal's name without `SIG`, or its number if it has no name.
 pub fn name(number: i32) -> String {
-    NAMES.iter().find(|(_, n)| *n == number).map_or_else(|| number.to_string(), |(name, _)| (*name).to_owned())
+    match NAMES.iter().find(|(_, known)| *known == number) {
+        Some((name, _)) => (*name).to_owned(),
+        None => number.to_string(),
+    }
 }
 
-/// What the C library calls the signal, as in `RaisedSignal:9(Killed)`.
+/// Returns the C library's description of a signal, as in `RaisedSignal:9(Killed)`.
 pub fn description(number: i32) -> String {
     let text = match number {
         1 => "Hangup",
@@ -98,19 +103,19 @@ pub fn description(number: i32) -> String {
     text.to_owned()
 }
 
-/// Reads `--signal`. The `R` (also at the start of an overlapping reservation) has no meaning without reservations and
-/// is accepted.
+/// Parses the value of `--signal`. The flag `R`, with which Slurm also signals at the start of an overlapping
+/// reservation, is accepted and ignored.
 pub fn parse_warning(text: &str) -> Option<WarnSignal> {
     let (flags, rest) = text.split_once(':').unwrap_or(("", text));
-    if !flags.bytes().all(|b| matches!(b.to_ascii_uppercase(), b'B' | b'R')) {
+    if !flags.bytes().all(|flag| matches!(flag.to_ascii_uppercase(), b'B' | b'R')) {
         return None;
     }
     let (signal, before) = match rest.split_once('@') {
         None => (rest, DEFAULT_BEFORE_S),
-        Some((s, "")) => (s, 0),
-        Some((s, t)) => (s, t.parse::<u16>().ok().filter(|_| t.bytes().all(|b| b.is_ascii_digit()))?.into()),
+        Some((signal, "")) => (signal, 0),
+        Some((signal, seconds)) => (signal, parse_digits::<u16>(seconds)?.into()),
     };
-    let batch_only = flags.bytes().any(|b| b.eq_ignore_ascii_case(&b'B'));
+    let batch_only = flags.bytes().any(|flag| flag.eq_ignore_ascii_case(&b'B'));
     Some(WarnSignal { signal: parse(signal)?, before_s: before, batch_only })
 }
 

@@ -2,9 +2,11 @@
 //!
 //! A limit is kept in whole seconds, exactly as asked: `-t 0:30` is 30 seconds and is enforced as 30 seconds. Slurm
 //! stores minutes and rounds up, so wherever a limit is *shown* it is rounded up to the minute ([`Limit::shown`]).
-//! Negative lengths but `-1`, and lengths beyond [`MAX_LIMIT_S`], wrap around in Slurm; here they are refused.
+//! Negative lengths other than `-1`, and lengths beyond [`MAX_LIMIT_S`], wrap around in Slurm; here they are refused.
 
 use std::fmt;
+
+use super::count::parse_digits;
 
 /// The longest limit that may be asked for: 100 years, in seconds. Anything longer is a mistake, not a limit.
 pub const MAX_LIMIT_S: u64 = 100 * 366 * 86_400;
@@ -12,13 +14,11 @@ pub const MAX_LIMIT_S: u64 = 100 * 366 * 86_400;
 /// A length of time that may have no end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Limit {
-    /// So many seconds.
     Seconds(u64),
-    /// No limit.
     Infinite,
 }
 
-/// The text is no length of time in Slurm's grammar.
+/// The text is not a valid time limit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "`{0}` is not a time limit: write minutes, minutes:seconds, hours:minutes:seconds, days-hours[:minutes[:seconds]] or UNLIMITED"
@@ -26,27 +26,20 @@ pub enum Limit {
 pub struct LimitError(pub String);
 
 impl Limit {
-    /// Reads `minutes`, `minutes:seconds`, `hours:minutes:seconds`, `days-hours`, `days-hours:minutes`,
+    /// Parses `minutes`, `minutes:seconds`, `hours:minutes:seconds`, `days-hours`, `days-hours:minutes`,
     /// `days-hours:minutes:seconds`, `INFINITE`, `UNLIMITED` or `-1`, in any case. Fields may exceed their usual range
-    /// (`100:00:00` is 100 hours).
-    ///
-    /// # Errors
-    /// [`LimitError`] for anything else, and for more than [`MAX_LIMIT_S`].
+    /// (`100:00:00` is 100 hours). Refuses more than [`MAX_LIMIT_S`].
     pub fn parse(text: &str) -> Result<Self, LimitError> {
-        let word = text;
-        if word == "-1" || word.eq_ignore_ascii_case("infinite") || word.eq_ignore_ascii_case("unlimited") {
+        if text == "-1" || text.eq_ignore_ascii_case("infinite") || text.eq_ignore_ascii_case("unlimited") {
             return Ok(Self::Infinite);
         }
-        match limit_seconds(word) {
-            Some(s) if s <= MAX_LIMIT_S => Ok(Self::Seconds(s)),
+        match parse_limit_seconds(text) {
+            Some(seconds) if seconds <= MAX_LIMIT_S => Ok(Self::Seconds(seconds)),
             _ => Err(LimitError(text.to_owned())),
         }
     }
 
-    /// As [`Limit::parse`], and zero means "no limit", as for `sbatch --time=0`.
-    ///
-    /// # Errors
-    /// As [`Limit::parse`].
+    /// Like [`Limit::parse`], but zero means no limit, as in `sbatch --time=0`.
     pub fn parse_zero_infinite(text: &str) -> Result<Self, LimitError> {
         Ok(match Self::parse(text)? {
             Self::Seconds(0) => Self::Infinite,
@@ -54,34 +47,34 @@ impl Limit {
         })
     }
 
-    /// The seconds, or `None` for no limit.
+    /// Returns the seconds, or `None` if there is no limit.
     pub fn seconds(self) -> Option<u64> {
         match self {
-            Self::Seconds(s) => Some(s),
+            Self::Seconds(seconds) => Some(seconds),
             Self::Infinite => None,
         }
     }
 
-    /// The limit as it is shown: rounded up to whole minutes, in seconds.
+    /// Rounds the limit up to whole minutes, as it is displayed.
     pub fn shown(self) -> Self {
         match self {
-            Self::Seconds(s) => Self::Seconds(s.div_ceil(60) * 60),
+            Self::Seconds(seconds) => Self::Seconds(seconds.div_ceil(60) * 60),
             Self::Infinite => Self::Infinite,
         }
     }
 
-    /// `D-HH:MM:SS` or `UNLIMITED`, rounded up to the minute: as `scontrol show` prints limits.
+    /// Formats the limit as `scontrol show` does: `[D-]HH:MM:SS` rounded up to the minute, or `UNLIMITED`.
     pub fn long(self) -> String {
         match self.shown() {
-            Self::Seconds(s) => long(s),
+            Self::Seconds(seconds) => long(seconds),
             Self::Infinite => "UNLIMITED".to_owned(),
         }
     }
 
-    /// `D-H:MM:SS` or `UNLIMITED`, rounded up to the minute: as `squeue` prints limits.
+    /// Formats the limit as `squeue` does: `[[D-]H:]M:SS` rounded up to the minute, or `UNLIMITED`.
     pub fn short(self) -> String {
         match self.shown() {
-            Self::Seconds(s) => short(s),
+            Self::Seconds(seconds) => short(seconds),
             Self::Infinite => "UNLIMITED".to_owned(),
         }
     }
@@ -93,25 +86,24 @@ impl fmt::Display for Limit {
     }
 }
 
-fn field(text: &str) -> Option<u64> {
-    let plain = !text.is_empty() && text.len() <= 12 && text.bytes().all(|b| b.is_ascii_digit());
-    if plain { text.parse().ok() } else { None }
+fn parse_field(text: &str) -> Option<u64> {
+    if text.len() <= 12 { parse_digits(text) } else { None }
 }
 
-fn limit_seconds(text: &str) -> Option<u64> {
+fn parse_limit_seconds(text: &str) -> Option<u64> {
     let (days, rest) = match text.split_once('-') {
-        Some((d, r)) => (Some(field(d)?), r),
+        Some((days, rest)) => (Some(parse_field(days)?), rest),
         None => (None, text),
     };
-    // `1-` is one day: the hours may be left out behind the dash.
+    // `1-` is one day: the hours may be left out after the dash.
     let rest = if days.is_some() && rest.is_empty() { "0" } else { rest };
-    let parts: Vec<u64> = rest.split(':').map(field).collect::<Option<_>>()?;
+    let parts: Vec<u64> = rest.split(':').map(parse_field).collect::<Option<_>>()?;
     let (hours, minutes, seconds) = match (days.is_some(), parts.as_slice()) {
-        (true, [h]) => (*h, 0, 0),
-        (true, [h, m]) => (*h, *m, 0),
-        (false, [m]) => (0, *m, 0),
-        (false, [m, s]) => (0, *m, *s),
-        (_, [h, m, s]) => (*h, *m, *s),
+        (true, [hours]) => (*hours, 0, 0),
+        (true, [hours, minutes]) => (*hours, *minutes, 0),
+        (false, [minutes]) => (0, *minutes, 0),
+        (false, [minutes, seconds]) => (0, *minutes, *seconds),
+        (_, [hours, minutes, seconds]) => (*hours, *minutes, *seconds),
         _ => return None,
     };
     let total = u128::from(days.unwrap_or(0)) * 86_400
@@ -121,32 +113,46 @@ fn limit_seconds(text: &str) -> Option<u64> {
     u64::try_from(total).ok()
 }
 
-/// A length of time as our own options take it, such as `90`, `30s`, `5m`, `2h` or `1d`, in seconds.
+/// Parses a positive duration of gpunion's own options into seconds: `90`, `30s`, `5m`, `2h` or `1d`.
 pub fn span(text: &str) -> Option<u64> {
-    let units = [("s", 1), ("m", 60), ("h", 3600), ("d", 86_400)];
-    let unit = units.iter().find_map(|(unit, long)| Some((text.strip_suffix(unit)?, *long)));
-    let (number, unit) = unit.unwrap_or((text, 1));
-    number.parse::<u64>().ok()?.checked_mul(unit).filter(|seconds| *seconds > 0)
+    let unit_s = match text.chars().last()? {
+        'm' => 60,
+        'h' => 3_600,
+        'd' => 86_400,
+        _ => 1,
+    };
+    let number: u64 = text.strip_suffix(['s', 'm', 'h', 'd']).unwrap_or(text).parse().ok()?;
+    number.checked_mul(unit_s).filter(|seconds| *seconds > 0)
 }
 
-/// `[D-]HH:MM:SS`, as `scontrol` prints a length in seconds.
+/// Formats a duration as `scontrol` does: `[D-]HH:MM:SS`.
 pub fn long(seconds: u64) -> String {
-    let (d, h, m, s) = split(seconds);
-    if d > 0 { format!("{d}-{h:02}:{m:02}:{s:02}") } else { format!("{h:02}:{m:02}:{s:02}") }
-}
-
-/// `M:SS`, `H:MM:SS` or `D-HH:MM:SS`, as `squeue` prints a length in seconds.
-pub fn short(seconds: u64) -> String {
-    let (d, h, m, s) = split(seconds);
-    match (d, h) {
-        (0, 0) => format!("{m}:{s:02}"),
-        (0, _) => format!("{h}:{m:02}:{s:02}"),
-        _ => format!("{d}-{h:02}:{m:02}:{s:02}"),
+    match DurationParts::new(seconds) {
+        DurationParts { days: 0, hours, minutes, seconds } => format!("{hours:02}:{minutes:02}:{seconds:02}"),
+        DurationParts { days, hours, minutes, seconds } => format!("{days}-{hours:02}:{minutes:02}:{seconds:02}"),
     }
 }
 
-fn split(seconds: u64) -> (u64, u64, u64, u64) {
-    (seconds / 86_400, seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60)
+/// Formats a duration as `squeue` does: `M:SS`, `H:MM:SS` or `D-HH:MM:SS`.
+pub fn short(seconds: u64) -> String {
+    match DurationParts::new(seconds) {
+        DurationParts { days: 0, hours: 0, minutes, seconds } => format!("{minutes}:{seconds:02}"),
+        DurationParts { days: 0, hours, minutes, seconds } => format!("{hours}:{minutes:02}:{seconds:02}"),
+        _ => long(seconds),
+    }
+}
+
+struct DurationParts {
+    days: u64,
+    hours: u64,
+    minutes: u64,
+    seconds: u64,
+}
+
+impl DurationParts {
+    fn new(total_s: u64) -> Self {
+        Self { days: total_s / 86_400, hours: total_s / 3_600 % 24, minutes: total_s / 60 % 60, seconds: total_s % 60 }
+    }
 }
 
 #[cfg(test)]
@@ -165,20 +171,20 @@ mod tests {
 
     #[test]
     fn limits_are_read_as_slurm_reads_them() {
-        let s = |n| Some(Limit::Seconds(n));
+        let seconds = |count| Some(Limit::Seconds(count));
         for (text, want) in [
-            ("4:00", s(240)),
-            ("0:30", s(30)),
-            ("2-12", s(216_000)),
-            ("7", s(420)),
-            ("0:59:01", s(3_541)),
-            ("2-3:4", s(2 * 86_400 + 3 * 3_600 + 240)),
-            ("1-0", s(86_400)),
-            ("1-2:3:4", s(86_400 + 7_384)),
-            ("100:00:00", s(360_000)),
-            ("0", s(0)),
-            ("00:00:00", s(0)),
-            ("1:99", s(159)),
+            ("4:00", seconds(240)),
+            ("0:30", seconds(30)),
+            ("2-12", seconds(216_000)),
+            ("7", seconds(420)),
+            ("0:59:01", seconds(3_541)),
+            ("2-3:4", seconds(2 * 86_400 + 3 * 3_600 + 240)),
+            ("1-0", seconds(86_400)),
+            ("1-2:3:4", seconds(86_400 + 7_384)),
+            ("100:00:00", seconds(360_000)),
+            ("0", seconds(0)),
+            ("00:00:00", seconds(0)),
+            ("1:99", seconds(159)),
             ("infinite", Some(Limit::Infinite)),
             ("UNLIMITED", Some(Limit::Infinite)),
             ("-1", Some(Limit::Infinite)),
@@ -187,7 +193,7 @@ mod tests {
             ("banana", None),
             ("", None),
             ("-5", None),
-            ("1-", s(86_400)),
+            ("1-", seconds(86_400)),
             ("-", None),
             (":", None),
             ("1:", None),

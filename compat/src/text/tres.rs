@@ -1,24 +1,21 @@
 //! Trackable resources: `cpu=2,mem=400M,node=2,billing=2,gres/gpu=2`.
 
-use super::memory;
+use super::{count::parse_digits, memory};
 
-/// What a job, node or partition counts, for printing.
+/// The resources of a job, node or partition, collected for printing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tres {
-    /// CPUs.
     pub cpus: u64,
-    /// Memory, in mebibytes.
     pub memory_mib: u64,
-    /// Nodes; left out where 0.
     pub nodes: u64,
-    /// Billing weight; left out where `None`.
+    /// The billing weight. Unlike the counts, it is printed even if it is 0.
     pub billing: Option<u64>,
-    /// Generic resources by name, without types, in order.
+    /// The count of each generic resource, without types, in the order of printing.
     pub gres: Vec<(String, u64)>,
 }
 
 impl Tres {
-    /// The comma-separated form; empty where nothing is counted. Slurm leaves out what is 0.
+    /// Formats the resources as a comma-separated list. Counts of 0 are left out, as in Slurm, so it may be empty.
     pub fn show(&self) -> String {
         let mut parts = Vec::new();
         if self.cpus > 0 {
@@ -33,59 +30,62 @@ impl Tres {
         if let Some(billing) = self.billing {
             parts.push(format!("billing={billing}"));
         }
-        parts.extend(self.gres.iter().filter(|(_, n)| *n > 0).map(|(name, n)| format!("gres/{name}={n}")));
+        for (name, count) in &self.gres {
+            if *count > 0 {
+                parts.push(format!("gres/{name}={count}"));
+            }
+        }
         parts.join(",")
     }
 
     /// Adds to the count of a generic resource.
     pub fn add_gres(&mut self, name: &str, count: u64) {
-        match self.gres.iter_mut().find(|(n, _)| n == name) {
+        match self.gres.iter_mut().find(|(existing, _)| existing == name) {
             Some((_, total)) => *total = total.saturating_add(count),
             None => self.gres.push((name.to_owned(), count)),
         }
     }
 }
 
-/// One `name=value` of a TRES list.
+/// A `name=value` pair in a TRES list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Item {
-    /// Such as `cpu` or `gres/gpu:a100`.
+    /// The resource, such as `cpu` or `gres/gpu:a100`.
     pub name: String,
-    /// The count; memory in mebibytes.
+    /// The count, or mebibytes for memory.
     pub value: u64,
 }
 
-/// The text is no TRES list.
+/// The item of a TRES list that is not valid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("Invalid Trackable RESource (TRES) specification")]
 pub struct TresError(pub String);
 
-/// Reads `name=value,...`; `mem` takes units; `gres/` names may use a colon for the equals sign.
-///
-/// # Errors
-/// [`TresError`] naming the part.
+/// Parses `name=value,...`. Memory may have a unit. After `gres/` and `license/` names, `:` may replace `=`.
 pub fn parse(text: &str) -> Result<Vec<Item>, TresError> {
-    text.split(',').filter(|p| !p.is_empty()).map(item).collect()
+    let parts = text.split(',').filter(|part| !part.is_empty());
+    parts.map(|part| parse_item(part).ok_or_else(|| TresError(part.to_owned()))).collect()
 }
 
-fn item(part: &str) -> Result<Item, TresError> {
-    let bad = || TresError(part.to_owned());
+fn parse_item(part: &str) -> Option<Item> {
     let (name, value) = match part.split_once('=') {
         Some(pair) => pair,
-        None if part.starts_with("gres/") || part.starts_with("license/") => part.rsplit_once(':').ok_or_else(bad)?,
-        None => return Err(bad()),
+        None if part.starts_with("gres/") || part.starts_with("license/") => part.rsplit_once(':')?,
+        None => return None,
     };
-    let known = matches!(name, "cpu" | "mem" | "node" | "billing" | "energy" | "pages" | "vmem")
-        || ["gres/", "license/", "fs/", "bb/", "ic/"].iter().any(|p| name.len() > p.len() && name.starts_with(p));
-    if !known {
-        return Err(bad());
-    }
     let value = match name {
-        "mem" | "vmem" => memory::parse_mib(value).map_err(|_| bad())?,
-        _ if value.bytes().all(|b| b.is_ascii_digit()) => value.parse().map_err(|_| bad())?,
-        _ => return Err(bad()),
+        "mem" | "vmem" => memory::parse_mib(value).ok()?,
+        _ if is_counted_resource(name) => parse_digits(value)?,
+        _ => return None,
     };
-    Ok(Item { name: name.to_owned(), value })
+    Some(Item { name: name.to_owned(), value })
+}
+
+fn is_counted_resource(name: &str) -> bool {
+    match name.split_once('/') {
+        Some((class, rest)) => matches!(class, "gres" | "license" | "fs" | "bb" | "ic") && !rest.is_empty(),
+        None => matches!(name, "cpu" | "node" | "billing" | "energy" | "pages"),
+    }
 }
 
 #[cfg(test)]

@@ -1,32 +1,36 @@
-//! Weights of resources: `CPU=1000,GRES/gpu=3000` in a priority, `CPU=1.0,Mem=0.25G` in a bill.
+//! Weights of resources, as in `PriorityWeightTRES` (`CPU=1000,GRES/gpu=3000`) and `TRESBillingWeights`
+//! (`CPU=1.0,Mem=0.25G`).
 
 use gpun_core::{
     accounting::Tres,
     priority::{Billing, ONE},
 };
 
-/// It can't be read.
+/// The item of a list of weights that is not valid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "`{0}` is not RESOURCE=WEIGHT, such as cpu=1 or gres/gpu=8; resources are cpu, mem, node, gres/NAME and license/NAME"
 )]
 pub struct BadWeight(pub String);
 
-fn resource(name: &str) -> Option<Tres> {
+fn parse_resource(name: &str) -> Option<Tres> {
     let (class, rest) = name.split_once('/').unwrap_or((name, ""));
-    let (own, kind) = rest.split_once(':').map_or((rest, None), |(own, kind)| (own, Some(kind.to_owned())));
-    match (class.to_ascii_lowercase().as_str(), own) {
+    let (resource, kind) = match rest.split_once(':') {
+        Some((resource, kind)) => (resource, Some(kind.to_owned())),
+        None => (rest, None),
+    };
+    match (class.to_ascii_lowercase().as_str(), resource) {
         ("cpu", "") => Some(Tres::Cpu),
         ("mem", "") => Some(Tres::Memory),
         ("node", "") => Some(Tres::Node),
         (_, "") => None,
-        ("gres", _) => Some(Tres::Gres { name: own.to_lowercase(), kind }),
+        ("gres", _) => Some(Tres::Gres { name: resource.to_lowercase(), kind }),
         ("license", _) => Some(Tres::License(rest.to_owned())),
         _ => None,
     }
 }
 
-/// A resource's name, as Slurm's documentation writes it in weights.
+/// Returns a resource's name as Slurm's documentation writes it in weights.
 pub fn name(tres: &Tres) -> String {
     match tres {
         Tres::Cpu => "CPU".to_owned(),
@@ -38,54 +42,67 @@ pub fn name(tres: &Tres) -> String {
     }
 }
 
-fn each<T>(text: &str, weight: impl Fn(&Tres, &str) -> Option<T>) -> Result<Vec<(Tres, T)>, BadWeight> {
-    let one = |part: &str| {
-        let (name, value) = part.split_once('=')?;
-        let tres = resource(name.trim())?;
-        weight(&tres, value.trim()).map(|weight| (tres, weight))
-    };
-    let parts = text.split(',').filter(|part| !part.trim().is_empty());
-    parts.map(|part| one(part).ok_or_else(|| BadWeight(part.to_owned()))).collect()
+/// Parses a list of `RESOURCE=WEIGHT`, using `parse_weight` for each weight.
+fn parse_list<T>(text: &str, parse_weight: impl Fn(&Tres, &str) -> Option<T>) -> Result<Vec<(Tres, T)>, BadWeight> {
+    let mut weights = Vec::new();
+    for part in text.split(',').filter(|part| !part.trim().is_empty()) {
+        if let Some((name, value)) = part.split_once('=')
+            && let Some(tres) = parse_resource(name.trim())
+            && let Some(weight) = parse_weight(&tres, value.trim())
+        {
+            weights.push((tres, weight));
+        } else {
+            return Err(BadWeight(part.to_owned()));
+        }
+    }
+    Ok(weights)
 }
 
-/// Reads whole weights, as `PriorityWeightTRES` has them.
-///
-/// # Errors
-/// [`BadWeight`], with the part that is none.
+/// Parses the integer weights of `PriorityWeightTRES`.
 pub fn parse(text: &str) -> Result<Vec<(Tres, u32)>, BadWeight> {
-    each(text, |_, value| value.parse().ok())
+    parse_list(text, |_, value| value.parse().ok())
 }
 
-/// Writes them.
+/// Formats the weights of `PriorityWeightTRES`.
 pub fn show(weights: &[(Tres, u32)]) -> String {
     weights.iter().map(|(tres, weight)| format!("{}={weight}", name(tres))).collect::<Vec<_>>().join(",")
 }
 
-/// Reads `TRESBillingWeights`. A weight of memory is for each MiB, unless a unit follows.
-///
-/// # Errors
-/// [`BadWeight`], with the part that is none.
+/// Parses `TRESBillingWeights`. The weight of memory is per MiB, unless a unit follows it.
 pub fn parse_billing(text: &str) -> Result<Billing, BadWeight> {
-    let weight = |tres: &Tres, value: &str| {
-        let number = value.trim_end_matches(char::is_alphabetic);
-        let each = match value[number.len()..].to_ascii_uppercase().as_str() {
-            "" => 1.0,
-            unit if *tres == Tres::Memory => 1024_f64.powi("KMGTP".find(unit).filter(|_| unit.len() == 1)? as i32 - 1),
-            _ => return None,
-        };
-        let weight = number.parse::<f64>().ok().filter(|weight| (0.0..=1e6).contains(weight))?;
-        Some((weight / each * ONE as f64).round() as u64)
-    };
-    each(text, weight).map(Billing)
+    parse_list(text, parse_billing_weight).map(Billing)
 }
 
-/// Writes them, memory for each GiB.
-pub fn show_billing(billing: &Billing) -> String {
-    let one = |(tres, weight): &(Tres, u64)| match *weight as f64 / ONE as f64 {
-        each if *tres == Tres::Memory => format!("Mem={}G", (each * 1_024_000.0).round() / 1000.0),
-        each => format!("{}={each}", name(tres)),
+/// Returns a weight as a fixed-point number, in which [`ONE`] stands for 1.
+fn parse_billing_weight(tres: &Tres, value: &str) -> Option<u64> {
+    let number = value.trim_end_matches(char::is_alphabetic);
+    let unit = value[number.len()..].to_ascii_uppercase();
+    let mib_per_unit = match unit.as_str() {
+        "" => 1.0,
+        _ if *tres != Tres::Memory => return None,
+        "K" => 1.0 / 1024.0,
+        "M" => 1.0,
+        "G" => 1024.0,
+        "T" => 1024.0 * 1024.0,
+        "P" => 1024.0 * 1024.0 * 1024.0,
+        _ => return None,
     };
-    billing.0.iter().map(one).collect::<Vec<_>>().join(",")
+    let weight = number.parse::<f64>().ok().filter(|weight| (0.0..=1e6).contains(weight))?;
+    Some((weight / mib_per_unit * ONE as f64).round() as u64)
+}
+
+/// Formats `TRESBillingWeights`. The weight of memory is shown per GiB, with three decimals at most.
+pub fn show_billing(billing: &Billing) -> String {
+    let mut parts = Vec::new();
+    for (tres, fixed_point) in &billing.0 {
+        let weight = *fixed_point as f64 / ONE as f64;
+        if *tres == Tres::Memory {
+            parts.push(format!("Mem={}G", (weight * 1_024_000.0).round() / 1000.0));
+        } else {
+            parts.push(format!("{}={weight}", name(tres)));
+        }
+    }
+    parts.join(",")
 }
 
 #[cfg(test)]

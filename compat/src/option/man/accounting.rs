@@ -1,8 +1,7 @@
-//! Words on the options of what shows and changes accounting.
+//! Manual texts for the options of `sacct` and `sacctmgr`.
 
 use super::Texts;
 
-/// Of `sacct`.
 #[rustfmt::skip]
 pub const SACCT: Texts = &[
     ("accounts", "With commas between. Default: all."),
@@ -53,7 +52,6 @@ pub const SACCT: Texts = &[
     ("yaml", "The same as `--json`, in lines."),
 ];
 
-/// Of `sacctmgr`.
 #[rustfmt::skip]
 pub const SACCTMGR: Texts = &[
     ("associations", "With `show`. Default: users and accounts alone."),

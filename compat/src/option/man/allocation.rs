@@ -1,8 +1,8 @@
-//! Words on the options of an allocation.
+//! Manual texts for the options of `salloc`.
 
 use super::Texts;
 
-/// Of `salloc`, where it differs from `sbatch`.
+/// The texts of `salloc` that differ from those of `sbatch`.
 #[rustfmt::skip]
 pub const ALLOCATION: Texts = &[
     ("bell", "Default: it rings after a wait of more than ten seconds."),

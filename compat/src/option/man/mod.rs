@@ -1,7 +1,8 @@
-//! What manual pages say of an option beyond its line for `--help`: how its value is written, what holds without it, and
-//! what it has to do with others. In our own words. `word` in backquotes becomes bold, an empty line begins a paragraph.
+//! The texts that manual pages add to an option's line in `--help`: the syntax of its value, its default, and how it
+//! interacts with other options.
 //!
-//! The texts stand apart from the tables so that those stay one row a flag; [`of`] puts them together when the tables are compiled.
+//! The texts are our own. A `word` in backquotes is printed in bold, and an empty line begins a paragraph. They are
+//! kept apart from the option tables so that each row stays on one line; [`of`] looks them up at compile time.
 
 mod accounting;
 mod allocation;
@@ -17,14 +18,14 @@ pub use share::{SPRIO, SREPORT, SSHARE};
 pub use step::{SATTACH, SBCAST, SSTAT, STEP};
 pub use submission::SUBMISSION;
 
-/// Long names of options with their texts.
+/// Pairs of an option's long name and its manual text.
 pub type Texts = &'static [(&'static str, &'static str)];
 
-/// The text of an option; empty where there is none.
+/// Returns the text of the option `long`, or an empty string if it has none.
 pub const fn of(texts: Texts, long: &str) -> &'static str {
     let mut rest = texts;
     while let [(name, text), more @ ..] = rest {
-        if is_same(name.as_bytes(), long.as_bytes()) {
+        if bytes_equal(name.as_bytes(), long.as_bytes()) {
             return text;
         }
         rest = more;
@@ -32,16 +33,17 @@ pub const fn of(texts: Texts, long: &str) -> &'static str {
     ""
 }
 
-/// The text of the first table, or of the second where that has none.
+/// Returns the option's text from `first`, or else from `second`.
 pub const fn of_either(first: Texts, second: Texts, long: &str) -> &'static str {
     let text = of(first, long);
     if text.is_empty() { of(second, long) } else { text }
 }
 
-const fn is_same(a: &[u8], b: &[u8]) -> bool {
+/// Compares two slices, since `==` on slices is not available in a `const fn`.
+const fn bytes_equal(a: &[u8], b: &[u8]) -> bool {
     match (a, b) {
         ([], []) => true,
-        ([x, a @ ..], [y, b @ ..]) => *x == *y && is_same(a, b),
+        ([x, a @ ..], [y, b @ ..]) => *x == *y && bytes_equal(a, b),
         _ => false,
     }
 }
@@ -56,8 +58,8 @@ mod tests {
         submit::{salloc, sbatch},
     };
 
-    /// What needs no more words than its line for `--help`.
-    const PLAIN: &[&str] = &["help", "usage", "version", "verbose"];
+    /// Options for which the line in `--help` is enough.
+    const SELF_EXPLANATORY: &[&str] = &["help", "usage", "version", "verbose"];
 
     #[test]
     fn every_option_has_words_and_every_word_an_option() {
@@ -78,7 +80,7 @@ mod tests {
             ("sreport", sreport::options::COMMAND.flags(), SREPORT),
             ("sstat", sstat::options::COMMAND.flags(), SSTAT),
         ] {
-            let needs_words = |flag: &&&Flag| flag.support == Support::Done && !PLAIN.contains(&flag.long);
+            let needs_words = |flag: &&&Flag| flag.support == Support::Done && !SELF_EXPLANATORY.contains(&flag.long);
             let without: Vec<_> = flags.iter().filter(needs_words).filter(|flag| flag.man.is_empty()).collect();
             assert!(without.is_empty(), "{program}: no words in compat/src/option/man for {without:?}");
             for (name, text) in texts {

@@ -1,8 +1,7 @@
-//! Words on the options of what shows and ends jobs and nodes.
+//! Manual texts for the options of `squeue`, `sinfo`, `scancel`, `scontrol` and `sdiag`.
 
 use super::Texts;
 
-/// Of `squeue`.
 #[rustfmt::skip]
 pub const SQUEUE: Texts = &[
     ("Format", "A width cuts and pads, 20 if not said; `.` writes to the right; the suffix is put behind. `--helpFormat` and FIELDS below \
@@ -41,7 +40,6 @@ pub const SQUEUE: Texts = &[
     ("yaml", "The same as `--json`, in lines."),
 ];
 
-/// Of `sinfo`.
 #[rustfmt::skip]
 pub const SINFO: Texts = &[
     ("Format", "A width cuts and pads, 20 if not said; `.` writes to the right; the suffix is put behind. `--helpFormat` and FIELDS below \
@@ -74,7 +72,6 @@ pub const SINFO: Texts = &[
     ("yaml", "The same as `--json`, in lines."),
 ];
 
-/// Of `scancel`.
 #[rustfmt::skip]
 pub const SCANCEL: Texts = &[
     ("account", "With commas between. Default: all."),
@@ -95,7 +92,6 @@ pub const SCANCEL: Texts = &[
     ("wckey", "Default: all."),
 ];
 
-/// Of `scontrol`.
 #[rustfmt::skip]
 pub const SCONTROL: Texts = &[
     ("all", "Default: hidden partitions are left out."),
@@ -108,7 +104,6 @@ pub const SCONTROL: Texts = &[
     ("yaml", "The same as `--json`, in lines."),
 ];
 
-/// Of `sdiag`.
 #[rustfmt::skip]
 pub const SDIAG: Texts = &[
     ("cluster", "Only the cluster's own name means anything."),

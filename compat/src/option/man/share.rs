@@ -1,10 +1,9 @@
-//! Words on the options of the commands that show priorities, shares and usage.
+//! Manual texts for the options of `sprio`, `sreport` and `sshare`.
 
 use super::Texts;
 
 const ONE_CLUSTER: &str = "Any other name is an error, as there is one cluster.";
 
-/// Of `sprio`.
 #[rustfmt::skip]
 pub const SPRIO: Texts = &[
     ("clusters", ONE_CLUSTER),
@@ -20,7 +19,6 @@ pub const SPRIO: Texts = &[
     ("weights", "One line with the weights of gpunion.toml(5) is printed instead of the jobs."),
 ];
 
-/// Of `sreport`.
 #[rustfmt::skip]
 pub const SREPORT: Texts = &[
     ("cluster", ONE_CLUSTER),
@@ -32,7 +30,6 @@ pub const SREPORT: Texts = &[
         the first. `SizesByAccount` takes only one. Default: `cpu`."),
 ];
 
-/// Of `sshare`.
 #[rustfmt::skip]
 pub const SSHARE: Texts = &[
     ("Users", "Default: the lines of accounts too."),

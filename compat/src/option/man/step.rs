@@ -1,8 +1,8 @@
-//! Words on the options of a step.
+//! Manual texts for the options of `srun`, `sattach`, `sstat` and `sbcast`.
 
 use super::Texts;
 
-/// Of `srun`.
+/// The texts of `srun` that differ from those of `sbatch`.
 #[rustfmt::skip]
 pub const STEP: Texts = &[
     ("bcast", "Without a path the copy is `slurm_bcast_JOB.0` in the working folder. It stays there, and replaces a file of that name."),
@@ -79,7 +79,6 @@ pub const STEP: Texts = &[
     ("wait", "They get SIGTERM, and SIGKILL 30 seconds later. Default: each task ends by itself."),
 ];
 
-/// Of `sattach`.
 #[rustfmt::skip]
 pub const SATTACH: Texts = &[
     ("error-filter", "`all`: every task's, as without it."),
@@ -89,7 +88,6 @@ pub const SATTACH: Texts = &[
     ("pty", "The window's size is this one's from then on, and Ctrl-C goes to the task. For a step of `srun --pty`."),
 ];
 
-/// Of `sstat`.
 #[rustfmt::skip]
 pub const SSTAT: Texts = &[
     ("allsteps", "Default: the lowest numbered step that runs, which leaves out the batch script; `JOB.batch` names it."),
@@ -103,7 +101,6 @@ pub const SSTAT: Texts = &[
     ("pidformat", "As the node counts them, not as the job does."),
 ];
 
-/// Of `sbcast`.
 #[rustfmt::skip]
 pub const SBCAST: Texts = &[
     ("force", "Without it such a file is an error, and stays as it is."),

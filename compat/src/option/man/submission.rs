@@ -1,8 +1,8 @@
-//! Words on the options that describe a job.
+//! Manual texts for the options that describe a job.
 
 use super::Texts;
 
-/// Of `sbatch`, and of what `srun` and `salloc` share with it.
+/// The texts of `sbatch`. `srun` and `salloc` use them for options that have no text of their own.
 #[rustfmt::skip]
 pub const SUBMISSION: Texts = &[
     ("account", "Default: the user's default account, where there are accounts. With `enforce` of gpunion.toml(5) the user has to belong to it."),
