@@ -240,7 +240,7 @@ pub struct Config {
     /// Most commands in one log entry.
     pub log_batch_max: usize,
     /// Nodes are told to show themselves this often.
-    pub beat: Duration,
+    pub heartbeat_interval: Duration,
     /// How mail is sent; none: it is not.
     pub mailer: Option<Mailer>,
     /// Of the depot, where this controller keeps it.
@@ -316,7 +316,7 @@ impl Config {
             rest: rest::Rest::of(&file.controller)?,
             min_free_disk_mib: file.controller.min_free_disk_mib.unwrap_or(256),
             log_batch_max: file.controller.log_batch_max.unwrap_or(1024).max(1),
-            beat: Duration::from_secs(5),
+            heartbeat_interval: Duration::from_secs(5),
             mailer,
             depot: file.depot,
         })

@@ -1,4 +1,8 @@
-//! The cluster's key as this controller has it, and its replacement.
+//! This controller's copy of the cluster's key, and the protocol that replaces the key on all controllers.
+//!
+//! A replacement has two steps ([`Authority::steps_to_new_key`]), and every member takes the first before any takes the
+//! second. In the first, members learn the new key. In the second, they begin to sign with it. So they can reach each
+//! other wherever a replacement is interrupted.
 
 use std::{
     io,
@@ -23,29 +27,28 @@ use tokio::{
 
 use crate::network::peers::{read_message, write_message};
 
-/// How long a controller may take to keep a key.
-const TAKE_WAIT: Duration = Duration::from_secs(20);
-/// Connections of controllers outlive a change of the key by this much: the call that asks for it may be among them.
-const GRACE: Duration = Duration::from_secs(2);
+/// How long a controller may take to store a key.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long connections from controllers outlive a change of the key. The call that asked for it may be among them.
+const OLD_KEY_GRACE: Duration = Duration::from_secs(2);
 
-/// The key, and this controller's certificate by it.
+/// The cluster's key, and this controller's certificate that is signed with it.
 pub struct Keys {
-    cluster: PathBuf,
+    cluster_dir: PathBuf,
+    /// The name in this controller's certificate, which is its number.
     name: String,
     authority: ArcSwap<Authority>,
-    /// What this controller shows to others.
+    /// The TLS identity with which this controller dials and accepts. It follows each change of the key.
     pub tls: Tls,
-    /// Held by the one change at a time.
-    changing: Mutex<()>,
+    /// Held during a replacement, so that only one runs at a time.
+    replacing: Mutex<()>,
 }
 
 impl Keys {
-    /// Reads the key; it is made at the cluster's first start.
-    ///
-    /// # Errors
-    /// It can't be read or made, or is lost.
+    /// Reads the key, or creates it at the cluster's first start. Refuses to create one in place of a lost key.
     pub fn open(cluster: &Path, number: u64) -> anyhow::Result<Self> {
-        let (path, public) = (cluster.join(CLUSTER_KEY_FILE), cluster.join(CLUSTER_PUBLIC_FILE));
+        let path = cluster.join(CLUSTER_KEY_FILE);
+        let public = cluster.join(CLUSTER_PUBLIC_FILE);
         anyhow::ensure!(
             path.exists() || !public.exists(),
             "{} is gone, and a new key would lock all other machines out: copy it from another controller's machine or from a \
@@ -58,60 +61,66 @@ impl Keys {
         let name = number.to_string();
         let tls = authority.controller(&name).context("cannot make the controller's certificate")?;
         let authority = ArcSwap::from_pointee(authority);
-        Ok(Self { cluster: cluster.to_owned(), name, authority, tls, changing: Mutex::default() })
+        Ok(Self { cluster_dir: cluster.to_owned(), name, authority, tls, replacing: Mutex::default() })
     }
 
-    /// The key as it is now.
+    /// Returns the current key.
     pub fn authority(&self) -> Arc<Authority> {
         self.authority.load_full()
     }
 
-    /// Ends when a controller's connection that is made now has to be closed: its certificate may count no more.
+    /// Returns a future that completes shortly after the key's next change. A controller's connection that is accepted
+    /// now must be closed then, because its certificate may no longer be valid.
     pub fn outdated(&self) -> impl Future<Output = ()> + Send + use<> {
         let replaced = self.tls.replaced();
         async move {
             replaced.await;
-            sleep(GRACE).await;
+            sleep(OLD_KEY_GRACE).await;
         }
     }
 
-    /// Gives all `members`, this one among them, a new key.
+    /// Replaces the key on all `members`, which must include this one.
     ///
     /// # Errors
-    /// One has not taken it. All still speak with each other, and the next call goes on from there.
+    /// If a member does not take the key, all can still reach each other. Calling this again continues from there.
     pub async fn replace(&self, members: &[Member]) -> anyhow::Result<()> {
-        let _one_at_a_time = self.changing.lock().await;
+        let _replacing = self.replacing.lock().await;
         for step in self.authority().steps_to_new_key()? {
             for member in members {
-                let hand_over = async {
-                    let mut stream = dial(&member.addr, &self.tls, &Errand::Keys).await?;
-                    write_message(&mut stream, step.to_text().as_bytes()).await?;
-                    let problem = read_message(&mut stream).await?;
-                    anyhow::ensure!(problem.is_empty(), "{}", String::from_utf8_lossy(&problem));
-                    Ok(())
+                let result = match timeout(HAND_OVER_TIMEOUT, self.hand_over(member, &step)).await {
+                    Ok(result) => result,
+                    Err(elapsed) => Err(elapsed.into()),
                 };
-                let taken = timeout(TAKE_WAIT, hand_over).await.unwrap_or_else(|late| Err(late.into()));
-                taken.with_context(|| format!("controller {} has not taken the new key", member.node_id))?;
+                result.with_context(|| format!("controller {} has not taken the new key", member.node_id))?;
             }
         }
         Ok(())
     }
 
-    /// Takes what another controller hands over, and answers with what went wrong, if anything.
-    ///
-    /// # Errors
-    /// The connection broke.
-    pub async fn take(&self, mut stream: Far) -> io::Result<()> {
-        let text = read_message(&mut stream).await?;
-        let kept = block_in_place(|| self.keep(&String::from_utf8_lossy(&text)));
-        write_message(&mut stream, kept.err().map(|error| error.to_string()).unwrap_or_default().as_bytes()).await
+    async fn hand_over(&self, member: &Member, authority: &Authority) -> anyhow::Result<()> {
+        let mut stream = dial(&member.addr, &self.tls, &Errand::Keys).await?;
+        write_message(&mut stream, authority.to_text().as_bytes()).await?;
+        let problem = read_message(&mut stream).await?;
+        anyhow::ensure!(problem.is_empty(), "{}", String::from_utf8_lossy(&problem));
+        Ok(())
     }
 
-    fn keep(&self, text: &str) -> io::Result<()> {
+    /// Installs the key that a controller hands over. The answer is empty on success, and otherwise the error's text.
+    pub async fn receive(&self, mut stream: Far) -> io::Result<()> {
+        let text = read_message(&mut stream).await?;
+        let problem = match block_in_place(|| self.install(&String::from_utf8_lossy(&text))) {
+            Ok(()) => String::new(),
+            Err(error) => error.to_string(),
+        };
+        write_message(&mut stream, problem.as_bytes()).await
+    }
+
+    /// Writes a key to disk, and only then begins to use it.
+    fn install(&self, text: &str) -> io::Result<()> {
         let authority = Authority::parse(text)?;
         let tls = authority.controller(&self.name)?;
-        authority.write(&self.cluster.join(CLUSTER_KEY_FILE))?;
-        authority.public().write(&self.cluster.join(CLUSTER_PUBLIC_FILE))?;
+        authority.write(&self.cluster_dir.join(CLUSTER_KEY_FILE))?;
+        authority.public().write(&self.cluster_dir.join(CLUSTER_PUBLIC_FILE))?;
         self.authority.store(Arc::new(authority));
         self.tls.replace(&tls);
         Ok(())

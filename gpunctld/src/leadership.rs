@@ -1,5 +1,27 @@
-//! What runs while this member leads: the loop that decides, the servers of users and nodes, and the tasks that go with them. It
-//! begins with nothing but the state, so a new leader and a restarted one are the same.
+//! Starts the leader's work when this member is elected, and stops it when the member loses the lead.
+//!
+//! # Method
+//!
+//! The election itself is Raft's, in `gpun_raft_store`. This module only follows the [`Role`] that the store publishes.
+//! At the start of a term it records this machine's configuration and address, starts the event loop ([`Shell`]) and
+//! the background tasks, and starts the servers for users, nodes and HTTP. These servers have no sockets. The listeners
+//! run on every member, and hand connections over through the channels in [`LeaderServices`].
+//!
+//! # Invariants
+//!
+//! A term begins with nothing but the replicated state. The plan, the nodes' health and the log's clock are all made
+//! anew, so a new leader behaves exactly like a restarted one (ADR 0008).
+//!
+//! [`LeaderServices`] are published last, so no client is served before the configuration has been proposed. When the
+//! lead is lost they are withdrawn first, so that new connections wait for the next leader.
+//!
+//! # Limits
+//!
+//! A member learns late that it no longer leads, and the servers of a term get [`STOP_TIMEOUT`] to finish their calls.
+//! They can therefore overlap with the next term, here or on another member. The state is safe all the same, because it
+//! changes only through the log, which takes no entry from a member without a majority.
+//!
+//! If the event loop panics, it is not restarted. The whole controller exits with an error.
 
 use std::{
     path::Path,
@@ -8,7 +30,10 @@ use std::{
 };
 
 use anyhow::Context;
-use gpun_core::{Command, Outcome, Refusal, settings::Settings};
+use gpun_core::{
+    Command, Outcome, Refusal,
+    settings::{Settings, SettingsSource},
+};
 use gpun_proto::{
     MESSAGE_MAX_BYTES,
     meter::Metered,
@@ -23,7 +48,7 @@ use tokio::{
     task::{JoinHandle, JoinSet},
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Server;
+use tonic::transport::{Server, server::Router};
 
 use crate::{
     api::{
@@ -43,40 +68,34 @@ use crate::{
         volatile::{About, Volatile},
     },
     log::{app::App, propose::Proposer},
-    network::{join::Admission, listeners::LeaderServices, nodes::Link, relay::RelayService},
+    network::{join::Admission, listeners::LeaderServices, nodes::NodeService, relay::RelayService},
     users::Users,
 };
 
-/// How long an end waits for calls under way.
-const STOP_WAIT: Duration = Duration::from_secs(5);
-/// How long the log may refuse the configuration.
-const CONFIGURE_WAIT: Duration = Duration::from_secs(30);
-/// How long the other members may take to say their versions.
-const VERSIONS_WAIT: Duration = Duration::from_secs(2);
-/// Between two tries.
-const PAUSE: Duration = Duration::from_millis(20);
-/// Calls of one client at a time. `scancel` and `scontrol` have up to a hundred under way.
+/// How long the end of a term waits for calls under way.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a new leader keeps trying to record the configuration while the log returns errors.
+const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a new leader waits for the other members to say which version of entries they read.
+const VERSIONS_TIMEOUT: Duration = Duration::from_secs(2);
+const CONFIGURE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// Most concurrent calls on a client's connection. `scancel` and `scontrol` have up to a hundred under way.
 const CLIENT_CALLS_MAX: u32 = 128;
-/// Calls of one node at a time: it has one.
+/// Most concurrent calls on a node's connection. A node needs one.
 const NODE_CALLS_MAX: u32 = 4;
-/// Largest headers of a request, in bytes.
 const HEADERS_MAX_BYTES: u32 = 16 << 10;
 
-/// Everything that is needed to serve as leader.
+/// The parts of a controller that outlast its terms as leader, and from which each term is started.
 pub struct Leadership {
-    /// The log and the state.
     pub store: Store<App>,
-    /// `gpunion.toml`.
     pub config: Config,
-    /// The cluster's own key.
     pub keys: Arc<Keys>,
-    /// This controller, as the others know it.
+    /// This controller's number and address in the Raft group.
     pub member: Member,
-    /// This controller, as it is shown.
     pub about: About,
-    /// Of connections.
+    /// The limits on the number of connections.
     pub limits: gpun_proto::admission::Limits,
-    /// Tells the listeners where to send connections while this member leads.
+    /// Tells the listeners where to send connections. It holds `None` while this member does not lead.
     pub services: watch::Sender<Option<LeaderServices>>,
 }
 
@@ -84,28 +103,30 @@ impl Leadership {
     /// Serves as leader whenever this member is elected, until `stopping` is set.
     ///
     /// # Errors
-    /// This process can't go on, and has to be started again.
+    /// After an error the process cannot continue, and must be restarted.
     pub async fn run(&self, mut stopping: watch::Receiver<bool>) -> anyhow::Result<()> {
         let mut role = self.store.watch_role();
         loop {
             tokio::select! {
-                // A store that has failed says so elsewhere.
-                led = role.wait_for(|role| role.is_leader) => if led.is_err() { return std::future::pending().await },
-                () = is_true(&mut stopping) => return Ok(()),
+                elected = role.wait_for(|role| role.is_leader) => if elected.is_err() {
+                    // The store has failed. `serve` notices that too, and reports the reason.
+                    return std::future::pending().await;
+                },
+                () = wait_until_set(&mut stopping) => return Ok(()),
             }
-            let Some(mut tasks) = self.start(&mut role).await? else { continue };
+            let Some(mut term) = self.start_term(&mut role).await? else { continue };
             tokio::select! {
                 _ = role.wait_for(|role| !role.is_leader) => {
                     tracing::warn!("this controller leads no more");
                     self.services.send_replace(None);
-                    // Its calls may take some time to end, and the next term may come sooner.
-                    tokio::spawn(tasks.end());
+                    // The term's calls may take some time to end, and the next term must not wait for them.
+                    tokio::spawn(term.end());
                 }
-                () = is_true(&mut stopping) => {
-                    tasks.end().await;
+                () = wait_until_set(&mut stopping) => {
+                    term.end().await;
                     return Ok(());
                 }
-                ended = &mut tasks.leader => {
+                ended = &mut term.event_loop => {
                     let why = ended.err().map(|error| error.to_string()).unwrap_or_default();
                     anyhow::bail!("the controller's loop ended, and with it the controller: start it again: {why}")
                 }
@@ -113,53 +134,65 @@ impl Leadership {
         }
     }
 
-    /// Starts all that a leader does; `None` if another leads already.
-    async fn start(&self, role: &mut watch::Receiver<Role>) -> anyhow::Result<Option<LeaderTasks>> {
-        let Self { store, config, keys, about, .. } = self;
-        let proposer = Proposer::start(store.clone(), config.log_batch_max);
+    /// Starts all of the leader's work. Returns `None` if the lead is lost before the configuration is recorded.
+    async fn start_term(&self, role: &mut watch::Receiver<Role>) -> anyhow::Result<Option<Term>> {
+        let proposer = Proposer::start(self.store.clone(), self.config.log_batch_max);
         tokio::select! {
-            configured = configure(store, &proposer, config, Path::new(&about.cluster_dir)) => configured?,
+            recorded = self.record_configuration(&proposer) => recorded?,
             _ = role.wait_for(|role| !role.is_leader) => return Ok(None),
         }
-        let is_known = store.status().members.iter().any(|one| one.member == self.member);
-        if !is_known && let Err(error) = store.move_member(&self.member).await {
-            tracing::warn!(%error, "the cluster does not know this controller's address yet");
-        }
+        self.record_own_address().await;
+
         let volatile = Arc::new(Volatile::default());
         let (events, inbox) = mpsc::channel(EVENTS_MAX);
         let shell = Shell::new(
-            store.clone(),
+            self.store.clone(),
             proposer.clone(),
             volatile.clone(),
             events.clone(),
-            about.cluster_dir.clone(),
-            config.mailer.clone().map(Mailer::start),
+            self.about.cluster_dir.clone(),
+            self.config.mailer.clone().map(Mailer::start),
         );
-        let leader = tokio::spawn(shell.run(inbox));
-        let mut tasks = JoinSet::new();
-        tasks.spawn(tick(store.clone(), events.clone()));
-        volatile.stats.reset(&store.view().view);
-        if let Some(address) = config.metrics_address {
-            tasks.spawn(metrics::serve(address, store.clone(), volatile.clone()));
+        let (stop, _) = watch::channel(false);
+        let mut term =
+            Term { stop, event_loop: tokio::spawn(shell.run(inbox)), tasks: JoinSet::new(), servers: JoinSet::new() };
+        term.tasks.spawn(send_ticks(self.store.clone(), events.clone()));
+        volatile.stats.reset(&self.store.view().view);
+        if let Some(address) = self.config.metrics_address {
+            term.tasks.spawn(metrics::serve(address, self.store.clone(), volatile.clone()));
         }
-        tasks.spawn(retention::keep(store.clone(), proposer.clone()));
+        term.tasks.spawn(retention::run(self.store.clone(), proposer.clone()));
 
-        let (stop, stopping) = watch::channel(false);
-        let link = Link {
+        let services = self.start_servers(&mut term, proposer, volatile, events);
+        self.services.send_replace(Some(services));
+        tracing::info!(jobs = self.store.view().view.job_count(), "this controller leads");
+        Ok(Some(term))
+    }
+
+    /// Starts the servers for HTTP, users and nodes, and returns the means to hand them connections.
+    fn start_servers(
+        &self,
+        term: &mut Term,
+        proposer: Proposer,
+        volatile: Arc<Volatile>,
+        events: mpsc::Sender<Event>,
+    ) -> LeaderServices {
+        let Self { store, config, keys, about, .. } = self;
+        let node_service = NodeService {
             events: events.clone(),
             store: store.clone(),
             proposer: proposer.clone(),
             cluster_name: config.settings.cluster_name.clone(),
-            beat: config.beat,
+            heartbeat_interval: config.heartbeat_interval,
             keys: keys.clone(),
-            sessions: Arc::new(AtomicU64::new(0)),
+            last_stream_id: AtomicU64::new(0),
         };
         let admission = Arc::new(Admission {
             store: store.clone(),
             proposer: proposer.clone(),
             keys: keys.clone(),
             cluster_name: config.settings.cluster_name.clone(),
-            settings: config.shared.clone(),
+            shared_config: config.shared.clone(),
         });
         let service = Service {
             store: store.clone(),
@@ -170,125 +203,166 @@ impl Leadership {
             listings: Listings::default(),
             about: about.clone(),
             access: Access::new(config.rest.clone()),
-            holds: Holds::new(events.clone(), stopping.clone()),
+            holds: Holds::new(events.clone(), term.stop.subscribe()),
             events: events.clone(),
         };
         let service = Grpc(GuardedService::new(service));
-        let (http, visitors) = mpsc::channel(1);
-        tasks.spawn(http::serve(service.0.clone(), visitors, self.limits));
-        let web = WebServer::new(service.clone());
-        let (members, queue) = (MembersServer::new(service.clone()), QueueServer::new(service.clone()));
-        let lists = ListsServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES);
-        let rpc = ControllerServer::new(service)
-            .max_decoding_message_size(MESSAGE_MAX_BYTES)
-            .max_encoding_message_size(MESSAGE_MAX_BYTES);
-        let link = NodeLinkServer::new(link)
-            .max_decoding_message_size(MESSAGE_MAX_BYTES)
-            .max_encoding_message_size(MESSAGE_MAX_BYTES);
-        let ((users, callers), (nodes, dialling)) = (mpsc::channel(1), mpsc::channel(1));
-        let mut servers = JoinSet::new();
-        let shutdown = stopped(stopping.clone());
-        let rpc = Metered::new(rpc, volatile);
-        let serving = server(CLIENT_CALLS_MAX)
-            .add_service(rpc.beside(lists))
-            .add_service(rpc.beside(members))
-            .add_service(rpc.beside(web))
-            .add_service(rpc.beside(queue))
-            .add_service(rpc);
-        servers.spawn(serving.serve_with_incoming_shutdown(ReceiverStream::new(callers), shutdown));
-        let serving = server(NODE_CALLS_MAX).add_service(link);
-        servers.spawn(serving.serve_with_incoming_shutdown(ReceiverStream::new(dialling), stopped(stopping)));
+
+        let (http, http_connections) = mpsc::channel(1);
+        term.tasks.spawn(http::serve(service.0.clone(), http_connections, self.limits));
+
+        let (users, user_connections) = mpsc::channel(1);
+        let router = user_router(service, volatile);
+        term.servers.spawn(router.serve_with_incoming_shutdown(ReceiverStream::new(user_connections), term.stopped()));
+
+        let (nodes, node_connections) = mpsc::channel(1);
+        let router = node_router(node_service);
+        term.servers.spawn(router.serve_with_incoming_shutdown(ReceiverStream::new(node_connections), term.stopped()));
+
         let relays = Arc::new(RelayService { store: store.clone(), events });
-        self.services.send_replace(Some(LeaderServices { users, nodes, http, relays, admission }));
-        tracing::info!(jobs = store.view().view.job_count(), "this controller leads");
-        Ok(Some(LeaderTasks { stop, leader, tasks, servers }))
+        LeaderServices { users, nodes, http, relays, admission }
+    }
+
+    /// Tells the Raft group this controller's address, if it knows another.
+    async fn record_own_address(&self) {
+        let is_known = self.store.status().members.iter().any(|status| status.member == self.member);
+        if !is_known && let Err(error) = self.store.move_member(&self.member).await {
+            tracing::warn!(%error, "cannot record this controller's address; the cluster keeps the old one");
+        }
+    }
+
+    /// Proposes this machine's `gpunion.toml` if it should replace the cluster's settings (see [`offer`]).
+    async fn record_configuration(&self, proposer: &Proposer) -> anyhow::Result<()> {
+        let cluster_dir = Path::new(&self.about.cluster_dir);
+        let started = tokio::time::Instant::now();
+        loop {
+            let Some(change) = self.configuration_change(cluster_dir) else { return Ok(()) };
+            match proposer.propose(change.command).await {
+                // The state had a later revision than the one that was read, so the comparison is made again.
+                Ok(Outcome::Refused(Refusal::RecordExists { .. })) => {}
+                // The other members may not have said their versions yet.
+                Ok(Outcome::Refused(Refusal::Upgrading)) if started.elapsed() < VERSIONS_TIMEOUT => {}
+                Ok(Outcome::Refused(refusal @ Refusal::Upgrading)) => {
+                    tracing::warn!(%refusal, "gpunion.toml takes effect after the upgrade");
+                    return Ok(());
+                }
+                Ok(Outcome::Refused(refusal)) => anyhow::bail!("the configuration is refused: {refusal}"),
+                Ok(_) => {
+                    if let Some(base) = &change.new_base {
+                        offer::set_base(cluster_dir, base);
+                    }
+                    return Ok(());
+                }
+                // A controller that cannot write still answers questions. The settings follow when the disk has room.
+                Err(error @ ProposeError::DiskFull { .. }) => {
+                    tracing::warn!(%error, "cannot record the configuration; serving with the cluster's settings");
+                    return Ok(());
+                }
+                Err(error) if started.elapsed() > CONFIGURE_TIMEOUT => {
+                    return Err(error).context("cannot record the configuration");
+                }
+                Err(_) => {}
+            }
+            tokio::time::sleep(CONFIGURE_RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Returns the change that this leader should make to the cluster's settings, if any.
+    fn configuration_change(&self, cluster_dir: &Path) -> Option<ConfigurationChange> {
+        let config = &self.config;
+        let current = self.store.view().view.settings().clone();
+        if matches!(config.status(cluster_dir, &current), FileStatus::Changed | FileStatus::Touched) {
+            let source = config.source_after(&current);
+            let settings = Box::new(Settings { source: Some(source.clone()), ..config.settings.clone() });
+            let command = Command::Configure { settings, partitions: config.partitions.clone() };
+            return Some(ConfigurationChange { command, new_base: Some(source) });
+        }
+        // The cluster keeps its settings, except for whether mail can be sent, which depends on the leader's machine.
+        if current.mail == config.settings.mail {
+            return None;
+        }
+        let mut settings = Box::new(Settings { mail: config.settings.mail, ..current });
+        if let Some(source) = &mut settings.source {
+            source.revision = source.revision.saturating_add(1);
+        }
+        Some(ConfigurationChange { command: Command::Configure { settings, partitions: Vec::new() }, new_base: None })
     }
 }
 
-/// What runs during one term as leader.
-struct LeaderTasks {
+struct ConfigurationChange {
+    command: Command,
+    /// The base of this machine's file once the command is applied. `None` if the command does not come from the file.
+    new_base: Option<SettingsSource>,
+}
+
+/// The tasks of one term as leader.
+struct Term {
+    /// Set when the term ends.
     stop: watch::Sender<bool>,
-    leader: JoinHandle<()>,
+    event_loop: JoinHandle<()>,
+    /// The tasks that are aborted when the term ends.
     tasks: JoinSet<()>,
+    /// The gRPC servers, which may finish their calls when the term ends.
     servers: JoinSet<Result<(), tonic::transport::Error>>,
 }
 
-impl LeaderTasks {
+impl Term {
+    /// Returns a future that completes when the term ends.
+    fn stopped(&self) -> impl Future<Output = ()> + use<> {
+        let mut stopping = self.stop.subscribe();
+        async move { wait_until_set(&mut stopping).await }
+    }
+
+    /// Stops all tasks. Calls that are still under way after [`STOP_TIMEOUT`] are cut off.
     async fn end(mut self) {
         self.stop.send_replace(true);
-        // Streams of nodes never end by themselves: the loop drops them, and with it the last sender of documents.
-        self.leader.abort();
+        // Nodes' streams never end by themselves. Aborting the loop drops their last senders, which ends them.
+        self.event_loop.abort();
         self.tasks.shutdown().await;
-        let ended = async {
-            while let Some(server) = self.servers.join_next().await {
-                if let Ok(Err(error)) = server {
-                    tracing::warn!(%error, "a listener ended badly");
-                }
-            }
-        };
-        // What is left then is cut off.
-        let _ = tokio::time::timeout(STOP_WAIT, ended).await;
+        let _ = tokio::time::timeout(STOP_TIMEOUT, self.join_servers()).await;
     }
-}
 
-/// A server on which one connection cannot ask for more than it needs.
-fn server(calls_max: u32) -> Server {
-    Server::builder().max_concurrent_streams(calls_max).http2_max_header_list_size(HEADERS_MAX_BYTES)
-}
-
-/// Proposes the file if it counts, and otherwise keeps the cluster's settings.
-async fn configure(store: &Store<App>, proposer: &Proposer, config: &Config, dir: &Path) -> anyhow::Result<()> {
-    let begun = tokio::time::Instant::now();
-    loop {
-        let present = store.view().view.settings().clone();
-        let (settings, partitions, base) = match config.status(dir, &present) {
-            FileStatus::Changed | FileStatus::Touched => {
-                let source = Some(config.source_after(&present));
-                (Settings { source: source.clone(), ..config.settings.clone() }, config.partitions.clone(), source)
+    async fn join_servers(&mut self) {
+        while let Some(joined) = self.servers.join_next().await {
+            if let Ok(Err(error)) = joined {
+                tracing::warn!(%error, "a server stopped with an error");
             }
-            _ if present.mail == config.settings.mail => return Ok(()),
-            // Whether mail can be sent depends on the leader's machine.
-            _ => {
-                let mut settings = Settings { mail: config.settings.mail, ..present };
-                if let Some(source) = &mut settings.source {
-                    source.revision = source.revision.saturating_add(1);
-                }
-                (settings, Vec::new(), None)
-            }
-        };
-        match proposer.propose(Command::Configure { settings: Box::new(settings), partitions }).await {
-            // The state had a later revision than was read.
-            Ok(Outcome::Refused(Refusal::RecordExists { .. })) => tokio::time::sleep(PAUSE).await,
-            // The others may not have said their versions yet.
-            Ok(Outcome::Refused(Refusal::Upgrading)) if begun.elapsed() < VERSIONS_WAIT => {
-                tokio::time::sleep(PAUSE).await
-            }
-            Ok(Outcome::Refused(refusal @ Refusal::Upgrading)) => {
-                tracing::warn!(%refusal, "gpunion.toml takes effect after the upgrade");
-                return Ok(());
-            }
-            Ok(Outcome::Refused(refusal)) => anyhow::bail!("the configuration is refused: {refusal}"),
-            Ok(_) => {
-                if let Some(base) = &base {
-                    offer::set_base(dir, base);
-                }
-                return Ok(());
-            }
-            // A controller that can't write still answers questions; the settings follow when the disk has room.
-            Err(error @ ProposeError::DiskFull { .. }) => {
-                tracing::warn!(%error, "the configuration is not recorded");
-                return Ok(());
-            }
-            Err(error) if begun.elapsed() > CONFIGURE_WAIT => {
-                return Err(error).context("cannot record the configuration");
-            }
-            Err(_) => tokio::time::sleep(PAUSE).await,
         }
     }
 }
 
-/// Turns applied entries and seconds into events.
-async fn tick(store: Store<App>, events: mpsc::Sender<Event>) {
+/// Returns the gRPC services for users. They share one meter, which counts their calls in `volatile`.
+fn user_router(service: Grpc, volatile: Arc<Volatile>) -> Router {
+    let web = WebServer::new(service.clone());
+    let members = MembersServer::new(service.clone());
+    let queue = QueueServer::new(service.clone());
+    let lists = ListsServer::new(service.clone()).max_decoding_message_size(MESSAGE_MAX_BYTES);
+    let controller = ControllerServer::new(service)
+        .max_decoding_message_size(MESSAGE_MAX_BYTES)
+        .max_encoding_message_size(MESSAGE_MAX_BYTES);
+    let controller = Metered::new(controller, volatile);
+    limited_server(CLIENT_CALLS_MAX)
+        .add_service(controller.beside(lists))
+        .add_service(controller.beside(members))
+        .add_service(controller.beside(web))
+        .add_service(controller.beside(queue))
+        .add_service(controller)
+}
+
+fn node_router(service: NodeService) -> Router {
+    let service = NodeLinkServer::new(service)
+        .max_decoding_message_size(MESSAGE_MAX_BYTES)
+        .max_encoding_message_size(MESSAGE_MAX_BYTES);
+    limited_server(NODE_CALLS_MAX).add_service(service)
+}
+
+/// Returns a server that limits the concurrent calls and the size of headers on each connection.
+fn limited_server(calls_max: u32) -> Server {
+    Server::builder().max_concurrent_streams(calls_max).http2_max_header_list_size(HEADERS_MAX_BYTES)
+}
+
+/// Sends the event loop an event each second, and whenever entries have been applied.
+async fn send_ticks(store: Store<App>, events: mpsc::Sender<Event>) {
     let mut applied = store.watch_applied();
     let mut seconds = tokio::time::interval(Duration::from_secs(1));
     loop {
@@ -305,10 +379,7 @@ async fn tick(store: Store<App>, events: mpsc::Sender<Event>) {
     }
 }
 
-async fn is_true(flag: &mut watch::Receiver<bool>) {
-    let _ = flag.wait_for(|flag| *flag).await;
-}
-
-async fn stopped(mut stopping: watch::Receiver<bool>) {
-    is_true(&mut stopping).await;
+/// Waits until the flag is true or its sender is dropped.
+async fn wait_until_set(flag: &mut watch::Receiver<bool>) {
+    let _ = flag.wait_for(|is_set| *is_set).await;
 }

@@ -1,8 +1,9 @@
-//! The controller daemon: rpc, propose, plan, dispatch, read side.
+//! The controller daemon. It keeps the cluster's state, answers clients, plans, and tells nodes what to run.
 //!
-//! [`network`] runs on every member, [`leadership`] starts [`leader`] and [`api`] on the one that is elected. One loop
-//! ([`leader::shell`]) carries out what [`gpun_control`] decides. Nothing changes the cluster's state but an applied entry of
-//! the [`log`]. One member keeps the [`depot`].
+//! [`serve`] starts the process. [`network`] and [`standing`] run on every member of the Raft group, and [`leadership`]
+//! starts [`leader`] and [`api`] on the one that is elected. There, one loop ([`leader::shell`]) carries out what
+//! [`gpun_control`] decides. Only an applied entry of the [`log`] changes the cluster's state. One member keeps the
+//! [`depot`].
 
 mod api;
 mod config;
@@ -26,8 +27,8 @@ use anyhow::Context;
 use clap::Parser;
 use gpun_proto::admission::raise_file_limit;
 
-/// As the kernel counts it: less is more.
-const PRIORITY: i32 = -10;
+/// The daemon's nice value. A lower value means a higher priority.
+const NICE_VALUE: i32 = -10;
 
 /// The controller of a gpunion cluster.
 ///
@@ -53,10 +54,10 @@ struct Args {
     log_json: bool,
 }
 
-/// The usual soft limit of open files, which holds where it can't be raised.
-const FILES_AT_LEAST: u64 = 1024;
+/// The usual soft limit of open files, which is assumed if the limit cannot be raised.
+const DEFAULT_OPEN_FILES_MAX: u64 = 1024;
 
-/// It keeps records of one size together, so a listing reads the queue in order instead of all over the heap.
+/// mimalloc keeps records of one size together, so a listing reads the queue in order instead of all over the heap.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -66,15 +67,15 @@ fn main() -> ExitCode {
         return check_config(&args.dir);
     }
     gpun_proto::log::start(args.log_json);
-    // On a machine that also runs jobs it waits for its turn behind none of them. The mail programs that it starts run as it does.
-    if let Err(error) = rustix::process::setpriority_process(None, PRIORITY) {
-        tracing::info!(%error, "no higher priority");
+    // On a machine that also runs jobs, the controller must not wait behind them. Mail programs inherit the priority.
+    if let Err(error) = rustix::process::setpriority_process(None, NICE_VALUE) {
+        tracing::info!(%error, "cannot raise the priority; running at the normal one");
     }
-    let files = raise_file_limit().unwrap_or_else(|error| {
+    let open_files_max = raise_file_limit().unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot raise the limit of open files");
-        FILES_AT_LEAST
+        DEFAULT_OPEN_FILES_MAX
     });
-    match run(&args, files) {
+    match run(&args, open_files_max) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error),
     }
@@ -82,26 +83,32 @@ fn main() -> ExitCode {
 
 fn check_config(dir: &Path) -> ExitCode {
     let Err(error) = config::Config::read(dir) else { return ExitCode::SUCCESS };
-    // The exit status tells even if nobody reads this.
+    // The exit status reports the failure even if stderr is closed.
     let _ = writeln!(std::io::stderr(), "{error:#}");
     ExitCode::FAILURE
 }
 
-/// Ends at once: work that hangs on a broken disk, and the closing of the store, would keep the process.
+/// Logs the error and exits at once. Closing the store, or work that hangs on a broken disk, could keep the process
+/// alive.
 #[allow(unsafe_code)] // `process::exit` runs RocksDB's static destructors under its running threads, which then crash.
 fn fail(error: &anyhow::Error) -> ! {
     // Commands show the log's last line as the reason, so no other thread may write after it.
-    let _log = std::io::stderr().lock();
+    let _stderr = std::io::stderr().lock();
     tracing::error!("{error:#}");
-    // SAFETY: it takes a number and does not return.
+    // SAFETY: `_exit` takes a plain number and does not return.
     unsafe { nix::libc::_exit(1) }
 }
 
-fn run(args: &Args, files: u64) -> anyhow::Result<()> {
+fn run(args: &Args, open_files_max: u64) -> anyhow::Result<()> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().context("cannot start the runtime")?;
-    let start = serve::Start { cluster: &args.dir, number: args.number, files, cut_damaged_log: args.cut_damaged_log };
-    let result = runtime.block_on(serve::run(&start));
+    let options = serve::StartOptions {
+        cluster: &args.dir,
+        number: args.number,
+        open_files_max,
+        cut_damaged_log: args.cut_damaged_log,
+    };
+    let result = runtime.block_on(serve::run(&options));
     if result.is_err() {
         runtime.shutdown_background();
     }

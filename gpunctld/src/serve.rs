@@ -1,4 +1,6 @@
-//! Start, listening, and a graceful stop.
+//! The life of the controller's process: it opens the store, starts the listeners, waits, and shuts down in order.
+//!
+//! Errors from here are the last thing that an operator sees of the process, so each says what to do next.
 
 use std::{
     fs, io,
@@ -11,14 +13,17 @@ use std::{
 use anyhow::Context;
 use gpun_core::Command;
 use gpun_proto::{
-    CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET, file,
+    CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET,
+    caller::UserSocket,
+    file,
     folders::{self, LINK_FILE, RESTORED_FILE, controller_dir, has_several_controllers, is_joining, started_mark},
     host_name,
+    http::TlsAcceptor,
     sockets::SocketsLock,
     step::RELAY_SOCKET,
     trust::Tls,
 };
-use gpun_raft_store::{Member, OpenError, Store};
+use gpun_raft_store::{Member, OpenError, ProposeError, Store};
 use tokio::{
     net::UnixListener,
     signal::unix::{SignalKind, signal},
@@ -36,252 +41,329 @@ use crate::{
         app::App,
         propose::{Proposer, clock_now},
     },
-    network::{http, listeners::Listeners, peers::Wire, ports},
+    network::{http, listeners::Listeners, peers::RaftTransport, ports},
     standing,
 };
 
-/// The file with the controller's process id, below the cluster's folder.
+/// The file with the controller's process id, in the controller's folder.
 const PID_FILE: &str = "ctl.pid";
-/// How often an idle controller looks whether its disk still takes writes.
-const DISK_CHECK: Duration = Duration::from_secs(5);
-/// So many jobs may have been submitted after a backup, and one more for each second since, up to a month.
+/// How often the controller checks whether its disk still takes writes. An idle one would not notice otherwise.
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// A restore skips this many job numbers, and one more for each second of the backup's age, up to a month.
 const JOBS_AFTER_BACKUP: u64 = 100_000;
 const MONTH_S: u64 = 30 * 86_400;
 
-/// Runs a controller of a cluster until SIGTERM or SIGINT. This process may open `files` files.
-///
-/// # Errors
-/// It can't start, in words that say what to do; or it can't go on, and has to be started again.
-pub async fn run(start: &Start<'_>) -> anyhow::Result<()> {
-    let app = App::default();
-    let too_old = app.too_old.clone();
-    let is_first = controller_dir(start.cluster, start.number) == start.cluster;
-    let number = if is_first { folders::first_controller(start.cluster) } else { Some(start.number) };
-    let number = number.with_context(|| {
-        format!("no controller lives in {}: `gpun up` starts what this machine has", start.cluster.display())
-    })?;
-    serve(&Start { number, ..*start }, app)
-        .await
-        .map_err(|error| too_old.get().map_or(error, |why| anyhow::anyhow!("{why}")))
+/// The Unix sockets in the controller's folder, in the order in which they are opened.
+const USER_SOCKETS: [(UserSocket, &str); 4] = [
+    (UserSocket::Depot, DEPOT_SOCKET),
+    (UserSocket::Rest, REST_SOCKET),
+    (UserSocket::Calls, CONTROLLER_SOCKET),
+    (UserSocket::Relay, RELAY_SOCKET),
+];
+
+/// Says which controller to run, and how.
+pub struct StartOptions<'a> {
+    /// The cluster's folder.
+    pub cluster: &'a Path,
+    /// The controller's number. [`run`] takes 1 for the machine's first controller, whatever its real number is.
+    pub number: u64,
+    pub open_files_max: u64,
+    /// If the log is damaged, continue with the entries before the damage and lose the rest.
+    pub cut_damaged_log: bool,
 }
 
-async fn serve(start: &Start<'_>, app: App) -> anyhow::Result<()> {
-    let (started, cluster) = (clock_now(), start.cluster);
+/// Runs a controller until it gets SIGTERM or SIGINT, or is removed from the cluster.
+pub async fn run(options: &StartOptions<'_>) -> anyhow::Result<()> {
+    let app = App::default();
+    let too_old = app.too_old.clone();
+    let is_first = controller_dir(options.cluster, options.number) == options.cluster;
+    let number = if is_first { folders::first_controller(options.cluster) } else { Some(options.number) };
+    let number = number.with_context(|| {
+        format!("no controller lives in {}: `gpun up` starts what this machine has", options.cluster.display())
+    })?;
+    let Err(error) = serve(&StartOptions { number, ..*options }, app).await else { return Ok(()) };
+    match too_old.get() {
+        // The store's error would blame the storage for an entry that this version cannot read.
+        Some(why) => anyhow::bail!("{why}"),
+        None => Err(error),
+    }
+}
+
+async fn serve(options: &StartOptions<'_>, app: App) -> anyhow::Result<()> {
+    let started = clock_now();
+    let StartOptions { cluster, number, .. } = *options;
     let config = Config::read(cluster)?;
-    let tls =
-        config.rest.tls.as_ref().map(|(certificate, key)| gpun_proto::http::acceptor(certificate, key)).transpose()?;
-    config.rest.jwt_key.as_deref().map(crate::api::access::read_key).transpose()?;
-    let dir = &controller_dir(cluster, start.number);
+    let rest_tls = load_rest_keys(&config)?;
+    let dir = &controller_dir(cluster, number);
     fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
-    let _lock = lock(dir)?;
-    refuse_if_emptied(start, dir)?;
-    let keys = Arc::new(Keys::open(cluster, start.number)?);
-    let link = ports::listen(cluster, start.number, config.link_address).await?;
-    let link_address = link.local_addr()?.to_string();
-    let store = open(start, app, dir, (&config, &keys.tls), &link_address).await?;
-    let members = store.members().await.map_err(|error| failed(&store, start, &error.to_string()))?;
-    let known = members.iter().find(|one| one.node_id == start.number);
-    if let Some(known) = known.filter(|known| members.len() > 1 && known.addr != link_address) {
-        anyhow::bail!(
-            "the other controllers know this one at {}, not at {link_address}. If another program listens there, stop it. To move \
-             this controller: `gpun controller replace {}`",
-            known.addr,
-            start.number
-        );
-    }
-    config.adopt_former_digest(cluster);
-    if is_joining(cluster, start.number) {
-        // Others are told of a cluster by one that is in it, and its settings with it.
-        if !folders::peers(cluster).is_empty() {
-            config.take_as_base(cluster);
-        }
-    } else if dir == cluster && members.is_empty() {
-        store.initialize_single(&link_address).await.context("cannot set up the consensus group")?;
-    }
+    let _lock = lock_folder(dir)?;
+    refuse_if_emptied(options, dir)?;
+    let keys = Arc::new(Keys::open(cluster, number)?);
+    let link_listener = ports::listen(cluster, number, config.link_address).await?;
+    let link_address = link_listener.local_addr()?.to_string();
+    let store = open_store(options, app, dir, &config, &keys.tls, &link_address).await?;
+    prepare_membership(options, &store, dir, &config, &link_address).await?;
     if config.mailer.is_none() {
         tracing::warn!(
             "jobs' mail is not sent: there is no sendmail here; [mail] in gpunion.toml can name another way"
         );
     }
+
     let cluster_dir = fs::canonicalize(cluster)?.to_string_lossy().into_owned();
     let about = About { host: host_name(), started, cluster_dir, more: Arc::default() };
-    let (services, leads) = watch::channel(None);
-    let member = Member { node_id: start.number, addr: link_address.clone() };
-    let keep_free = config.min_free_disk_mib.saturating_mul(2 << 20);
-    let depot = Depot::new(store.clone(), cluster, member.clone(), config.depot.clone(), keep_free);
-    let listeners = Listeners::new(start.number, keys.clone(), store.clone(), leads, depot.clone(), start.files);
-    let leadership =
-        Leadership { store: store.clone(), config, keys, member, about, limits: listeners.limits, services };
+    let (services, watch_services) = watch::channel(None);
+    let member = Member { node_id: number, addr: link_address.clone() };
+    // The depot stops at twice the log's minimum of free space, so that it cannot block the log.
+    let keep_free_bytes = config.min_free_disk_mib.saturating_mul(2 << 20);
+    let depot = Depot::new(store.clone(), cluster, member.clone(), config.depot.clone(), keep_free_bytes);
+    let listeners =
+        Listeners::new(number, keys.clone(), store.clone(), watch_services, depot.clone(), options.open_files_max);
+    let leadership = Leadership { store, config, keys, member, about, limits: listeners.limits, services };
 
-    // Before the socket: whoever finds it answering finds the address and the process too.
+    // These files come before the sockets, so that a command which finds a socket answering finds them too.
     file::replace(&dir.join(LINK_FILE), format!("{link_address}\n").as_bytes(), 0o644)?;
     file::replace_unsynced(&dir.join(PID_FILE), format!("{}\n", std::process::id()).as_bytes(), 0o644)?;
-    let mut listening = JoinSet::new();
-    listening.spawn(listeners.clone().network(link));
-    listening.spawn(depot.run());
-    listening.spawn(listeners.clone().depot(listen_local(dir, DEPOT_SOCKET)?));
-    listening.spawn(listeners.clone().rest(listen_local(dir, REST_SOCKET)?));
+    let mut tasks = JoinSet::new();
+    tasks.spawn(listeners.clone().accept_machines(link_listener));
+    tasks.spawn(depot.run());
     if let Some(address) = leadership.config.rest.address {
-        listening.spawn(http::serve(listeners.clone(), address, tls));
+        tasks.spawn(http::serve(listeners.clone(), address, rest_tls));
     }
-    listening.spawn(listeners.clone().calls(listen_local(dir, CONTROLLER_SOCKET)?));
-    listening.spawn(listeners.relays(listen_local(dir, RELAY_SOCKET)?));
+    for (socket, name) in USER_SOCKETS {
+        tasks.spawn(listeners.clone().accept_users(listen_local(dir, name)?, socket));
+    }
     tracing::info!(dir = %dir.display(), nodes = link_address, "the controller serves");
 
+    serve_until_stopped(options, &leadership, tasks, dir).await
+}
+
+/// Takes part in the cluster until there is a reason to stop, and then shuts down. `tasks` are the listeners.
+async fn serve_until_stopped(
+    options: &StartOptions<'_>,
+    leadership: &Leadership,
+    mut tasks: JoinSet<()>,
+    dir: &Path,
+) -> anyhow::Result<()> {
+    let StartOptions { cluster, number, .. } = *options;
+    let store = &leadership.store;
     let (stop, stopping) = watch::channel(false);
-    let mut turns = std::pin::pin!(leadership.run(stopping));
+    let mut leading = std::pin::pin!(leadership.run(stopping));
     let is_removed = tokio::select! {
-        stop = wait_for_stop() => stop.map(|()| false)?,
-        why = failure(&store) => return Err(failed(&store, start, &why)),
-        ended = &mut turns => ended.map(|()| false).map_err(|error| match store.status().failed {
-            Some(why) => failed(&store, start, &why),
-            None => error,
-        })?,
-        () = standing::removal(&store, cluster, start.number) => true,
-        never = standing::keep_peers(&store, cluster, start.number) => match never {},
-        never = standing::hand_over_settings(&leadership, cluster) => match never {},
+        signalled = wait_for_signal() => {
+            signalled?;
+            false
+        }
+        why = wait_for_store_failure(store) => return Err(store_failure(store, options, &why)),
+        ended = &mut leading => match (ended, store.status().failed) {
+            (Ok(()), _) => false,
+            (Err(_), Some(why)) => return Err(store_failure(store, options, &why)),
+            (Err(error), None) => return Err(error),
+        },
+        () = standing::wait_for_removal(store, cluster, number) => true,
+        never = standing::track_peers(store, cluster, number) => match never {},
+        never = standing::hand_over_settings(leadership, cluster) => match never {},
     };
     tracing::info!(is_removed, "stopping; jobs run on");
-    // Once the listeners are closed, these names may be those of a node's daemon that stands in.
-    for name in [CONTROLLER_SOCKET, RELAY_SOCKET, DEPOT_SOCKET, REST_SOCKET] {
+    // The files go first: once the listeners are closed, a node's daemon that stands in may take these names.
+    for (_, name) in USER_SOCKETS {
         let _ = fs::remove_file(dir.join(name));
     }
-    listening.shutdown().await;
+    tasks.shutdown().await;
     stop.send_replace(true);
-    turns.await?;
+    leading.await?;
     store.shutdown().await;
     let _ = fs::remove_file(dir.join(PID_FILE));
     if is_removed {
-        folders::retire_controller(cluster, start.number).context("cannot put away what this controller had")?;
+        folders::retire_controller(cluster, number).context("cannot put away what this controller had")?;
     }
     tracing::info!("stopped");
     Ok(())
 }
 
-/// Which controller is to run, and how.
-pub struct Start<'a> {
-    /// The cluster's folder.
-    pub cluster: &'a Path,
-    /// The controller's number.
-    pub number: u64,
-    /// How many files this process may open.
-    pub files: u64,
-    /// Go on with what stands before a damaged place of the log.
-    pub cut_damaged_log: bool,
+/// Returns the TLS acceptor for `rest_address`, if one is configured. Also reads the key that signs tokens, so that a
+/// bad file is reported at the start.
+fn load_rest_keys(config: &Config) -> anyhow::Result<Option<TlsAcceptor>> {
+    let acceptor = match &config.rest.tls {
+        Some((certificate, key)) => Some(gpun_proto::http::acceptor(certificate, key)?),
+        None => None,
+    };
+    if let Some(path) = &config.rest.jwt_key {
+        crate::api::access::read_key(path)?;
+    }
+    Ok(acceptor)
 }
 
-async fn open(
-    start: &Start<'_>,
+/// Opens the store in `dir`, and finishes a restore from a backup if one is under way.
+async fn open_store(
+    options: &StartOptions<'_>,
     app: App,
     dir: &Path,
-    (config, tls): (&Config, &Tls),
+    config: &Config,
+    tls: &Tls,
     link_address: &str,
 ) -> anyhow::Result<Store<App>> {
-    let state = dir.join("state");
-    let restored = state.join(RESTORED_FILE);
-    // Everybody's scripts and environments are in it. An earlier version left it open.
-    fs::create_dir_all(&state).and_then(|()| fs::set_permissions(&state, fs::Permissions::from_mode(0o700)))?;
-    let mut store_config = gpun_raft_store::Config::new(state, start.number);
+    let state_dir = dir.join("state");
+    let restored_mark = state_dir.join(RESTORED_FILE);
+    fs::create_dir_all(&state_dir)?;
+    // The folder holds everybody's scripts and environments. An earlier version left it readable.
+    fs::set_permissions(&state_dir, fs::Permissions::from_mode(0o700))?;
+
+    let mut store_config = gpun_raft_store::Config::new(state_dir, options.number);
     store_config.cluster = config.settings.cluster_name.clone();
     store_config.min_free_mib = config.min_free_disk_mib;
-    if start.cut_damaged_log {
+    if options.cut_damaged_log {
         store_config.on_damage = gpun_raft_store::OnDamage::CutAndLose;
     }
-    store_config.adopt_at = restored.exists().then(|| link_address.to_owned());
+    store_config.adopt_at = restored_mark.exists().then(|| link_address.to_owned());
     // A campus writes a few hundred entries of a kilobyte a second; the store's defaults are for a hundred times that.
-    (store_config.cache_mib, store_config.write_buffer_mib) = (8, 16);
-    let opened = Store::open(store_config, app, Arc::new(Wire::new(tls.clone()))).await;
-    let store = opened.map_err(|error| anyhow::anyhow!("cannot open the state: {error}{}", hint(&error, start)))?;
-    if dir != start.cluster {
-        let mark = started_mark(start.cluster, start.number);
+    store_config.cache_mib = 8;
+    store_config.write_buffer_mib = 16;
+    let store = match Store::open(store_config, app, Arc::new(RaftTransport::new(tls.clone()))).await {
+        Ok(store) => store,
+        Err(error) => anyhow::bail!("cannot open the state: {error}{}", open_error_advice(&error, options)),
+    };
+
+    if dir != options.cluster {
+        let mark = started_mark(options.cluster, options.number);
         fs::write(&mark, "").with_context(|| format!("cannot write {}", mark.display()))?;
     }
-    if restored.exists() {
-        // Nodes, output files and people know jobs that the backup does not.
-        let age_s = clock_now().since_s(store.view().view.now());
-        let skip = Command::SkipJobNumbers { count: (JOBS_AFTER_BACKUP + age_s.min(MONTH_S)) as u32 };
-        Proposer::start(store.clone(), 1).propose(skip).await.context("cannot begin with the backup")?;
-        fs::remove_file(&restored).with_context(|| format!("cannot remove {}", restored.display()))?;
+    if restored_mark.exists() {
+        skip_job_numbers(&store).await.context("cannot begin with the backup")?;
+        fs::remove_file(&restored_mark).with_context(|| format!("cannot remove {}", restored_mark.display()))?;
     }
     Ok(store)
 }
 
-/// Refuses to start one of several controllers that has lost its state. It has forgotten its votes and what it acknowledged, and
-/// the first one would elect itself, alone, while it replays the cluster's first entries.
-fn refuse_if_emptied(start: &Start<'_>, dir: &Path) -> anyhow::Result<()> {
+/// Skips the job numbers that may have been used since a backup. Nodes, output files and people still know those jobs.
+async fn skip_job_numbers(store: &Store<App>) -> Result<(), ProposeError> {
+    let age_s = clock_now().since_s(store.view().view.now());
+    let count = (JOBS_AFTER_BACKUP + age_s.min(MONTH_S)) as u32;
+    Proposer::start(store.clone(), 1).propose(Command::SkipJobNumbers { count }).await?;
+    Ok(())
+}
+
+/// Checks that the other members know this one at its address, and founds the Raft group at a cluster's first start.
+async fn prepare_membership(
+    options: &StartOptions<'_>,
+    store: &Store<App>,
+    dir: &Path,
+    config: &Config,
+    link_address: &str,
+) -> anyhow::Result<()> {
+    let StartOptions { cluster, number, .. } = *options;
+    let members = store.members().await.map_err(|error| store_failure(store, options, &error.to_string()))?;
+    if members.len() > 1
+        && let Some(own) = members.iter().find(|member| member.node_id == number)
+        && own.addr != link_address
+    {
+        anyhow::bail!(
+            "the other controllers know this one at {}, not at {link_address}. If another program listens there, stop \
+             it. To move this controller: `gpun controller replace {number}`",
+            own.addr
+        );
+    }
+    config.adopt_former_digest(cluster);
+    if is_joining(cluster, number) {
+        // A machine that joins from outside has received its file from the cluster, so the file holds no change.
+        if !folders::peers(cluster).is_empty() {
+            config.take_as_base(cluster);
+        }
+    } else if dir == cluster && members.is_empty() {
+        store.initialize_single(link_address).await.context("cannot set up the consensus group")?;
+    }
+    Ok(())
+}
+
+/// Refuses to start one of several controllers that has lost its state.
+///
+/// Such a controller has forgotten its votes and the entries that it acknowledged. The first controller would also
+/// elect itself, alone, while it replays the cluster's first entries.
+fn refuse_if_emptied(options: &StartOptions<'_>, dir: &Path) -> anyhow::Result<()> {
     let has_state = fs::read_dir(dir.join("state/db")).is_ok_and(|mut files| files.next().is_some());
-    let was_member = !is_joining(start.cluster, start.number)
-        && match dir == start.cluster {
-            true => has_several_controllers(start.cluster),
-            false => dir.join(LINK_FILE).exists() || started_mark(start.cluster, start.number).exists(),
-        };
     anyhow::ensure!(
-        has_state || !was_member,
-        "controller {} has lost its state, and must not start empty beside the others. If the disk of {} is not mounted, mount it{}",
-        start.number,
+        has_state || !was_one_of_several(options, dir),
+        "controller {} has lost its state, and must not start empty beside the others. If the disk of {} is not \
+         mounted, mount it{}",
+        options.number,
         dir.join("state").display(),
-        replacement(start)
+        recovery_advice(options)
     );
     Ok(())
 }
 
-/// What to do about a state that is lost or damaged.
-fn replacement(start: &Start<'_>) -> String {
-    if has_several_controllers(start.cluster) {
-        return format!(
-            ". To replace it with a copy of what the others know: `gpun controller replace {}`",
-            start.number
-        );
+/// Returns true if files outside its state show that this controller has been a member beside others.
+fn was_one_of_several(options: &StartOptions<'_>, dir: &Path) -> bool {
+    if is_joining(options.cluster, options.number) {
+        false
+    } else if dir == options.cluster {
+        has_several_controllers(options.cluster)
+    } else {
+        dir.join(LINK_FILE).exists() || started_mark(options.cluster, options.number).exists()
     }
-    ". Move the folder `state` away, then use `gpun controller restore FILE` with a backup; without one, `gpun up` starts an empty \
-     cluster"
+}
+
+/// Returns the advice for a lost or damaged state. It begins with a full stop, and is appended to the error.
+fn recovery_advice(options: &StartOptions<'_>) -> String {
+    if has_several_controllers(options.cluster) {
+        let number = options.number;
+        return format!(". To replace it with a copy of what the others know: `gpun controller replace {number}`");
+    }
+    ". Move the folder `state` away, then use `gpun controller restore FILE` with a backup; without one, `gpun up` \
+     starts an empty cluster"
         .to_owned()
 }
 
-/// The error of a store that has stopped, with what to do. RocksDB finds damage only when it reads the block, which may be days
-/// after the start.
-fn failed(store: &Store<App>, start: &Start<'_>, why: &str) -> anyhow::Error {
+/// Returns the error for a store that has stopped, with advice. `why` is used if the store names no reason itself.
+///
+/// The reason can be damage, which RocksDB finds only when it reads the block. That may be days after the start.
+fn store_failure(store: &Store<App>, options: &StartOptions<'_>, why: &str) -> anyhow::Error {
     let why = store.status().failed.unwrap_or_else(|| why.to_owned());
     if gpun_raft_store::is_damage(&why) {
-        return anyhow::anyhow!("the store is damaged: {why}{}", replacement(start));
+        return anyhow::anyhow!("the store is damaged: {why}{}", recovery_advice(options));
     }
     anyhow::anyhow!(
         "the store failed, and the controller ends: start it again. Nothing that was answered is lost: {why}"
     )
 }
 
-/// What to do about a state that can't be opened.
-fn hint(error: &OpenError, start: &Start<'_>) -> String {
-    let way_out = match error {
-        OpenError::DamagedLog { .. } if !has_several_controllers(start.cluster) => {
-            ". If there is a backup, move the folder `state` away and use `gpun controller restore FILE`. Without one, start `gpunctld` \
-             once with `--cut-damaged-log`: it continues with what precedes the damage, and what was accepted after it is lost"
+/// Returns the advice for a state that cannot be opened, in the same form as [`recovery_advice`]. It may be empty.
+fn open_error_advice(error: &OpenError, options: &StartOptions<'_>) -> String {
+    match error {
+        OpenError::DamagedLog { .. } if !has_several_controllers(options.cluster) => {
+            ". If there is a backup, move the folder `state` away and use `gpun controller restore FILE`. Without one, \
+             start `gpunctld` once with `--cut-damaged-log`: it continues with what precedes the damage, and what was \
+             accepted after it is lost"
+                .to_owned()
         }
-        OpenError::DamagedLog { .. } | OpenError::Damaged { .. } | OpenError::Load(_) => &replacement(start),
-        OpenError::Identity { .. } => ". If `name` under `[cluster]` in gpunion.toml was changed, put the old one back",
-        _ => "",
-    };
-    let downgrade = ". If a later version of gpunion has run here, install that again and ignore the rest";
-    [if matches!(error, OpenError::Load(_)) { downgrade } else { "" }, way_out].concat()
+        OpenError::DamagedLog { .. } | OpenError::Damaged { .. } => recovery_advice(options),
+        OpenError::Load(_) => format!(
+            ". If a later version of gpunion has run here, install that again and ignore the rest{}",
+            recovery_advice(options)
+        ),
+        OpenError::Identity { .. } => {
+            ". If `name` under `[cluster]` in gpunion.toml was changed, put the old one back".to_owned()
+        }
+        _ => String::new(),
+    }
 }
 
-/// Waits until this member's part in the log ends by an error, or its disk takes no more writes, and returns the reason.
-async fn failure(store: &Store<App>) -> String {
+/// Waits until the store stops with an error or its disk takes no more writes, and returns the reason.
+async fn wait_for_store_failure(store: &Store<App>) -> String {
     let mut role = store.watch_role();
-    let mut checks = tokio::time::interval(DISK_CHECK);
+    let mut disk_checks = tokio::time::interval(DISK_CHECK_INTERVAL);
     loop {
         tokio::select! {
             changed = role.changed() => if changed.is_err() {
                 return store.status().failed.unwrap_or_else(|| "it stopped".to_owned());
             },
-            _ = checks.tick() => if let Err(error) = store.check_disk() {
+            _ = disk_checks.tick() => if let Err(error) = store.check_disk() {
                 return format!("the disk of the state directory takes no more writes: {error}");
             },
         }
     }
 }
 
-async fn wait_for_stop() -> io::Result<()> {
+async fn wait_for_signal() -> io::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     tokio::select! {
@@ -291,8 +373,8 @@ async fn wait_for_stop() -> io::Result<()> {
     Ok(())
 }
 
-/// One controller a folder: the lock is held for as long as the file is open.
-fn lock(dir: &Path) -> anyhow::Result<fs::File> {
+/// Makes sure that only one controller uses a folder. The lock is held for as long as the returned file is open.
+fn lock_folder(dir: &Path) -> anyhow::Result<fs::File> {
     let path = dir.join("ctl.lock");
     let file = fs::OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&path);
     let file =
@@ -302,7 +384,7 @@ fn lock(dir: &Path) -> anyhow::Result<fs::File> {
     Ok(file)
 }
 
-/// Everyone on the machine may ask; who asks is known from the kernel, and what they may do is decided in the core.
+/// Listens on a Unix socket that is open to all users. The kernel says who calls, and `authz` decides what they may do.
 fn listen_local(dir: &Path, name: &str) -> anyhow::Result<UnixListener> {
     let listener = SocketsLock::take(dir).and_then(|lock| lock.listen(name));
     listener.with_context(|| format!("cannot listen on {}", dir.join(name).display()))
@@ -336,17 +418,17 @@ mod tests {
             store.shutdown().await;
             drop(store);
 
-            let start = Start { cluster: dir.path(), number: 1, files: 1024, cut_damaged_log: false };
-            let said = loop {
+            let options = StartOptions { cluster: dir.path(), number: 1, open_files_max: 1024, cut_damaged_log: false };
+            let message = loop {
                 // The store's threads close it a moment later.
-                let said = run(&start).await.unwrap_err().to_string();
-                if !said.contains("open in another process") {
-                    break said;
+                let message = run(&options).await.unwrap_err().to_string();
+                if !message.contains("open in another process") {
+                    break message;
                 }
             };
             assert!(
-                said.starts_with(&format!("entry {} of the log has ", before + 1)) && said.contains("unharmed"),
-                "{said}"
+                message.starts_with(&format!("entry {} of the log has ", before + 1)) && message.contains("unharmed"),
+                "{message}"
             );
         }
     }

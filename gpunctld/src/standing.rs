@@ -1,7 +1,10 @@
-//! What every member does about its place in the cluster, whether it leads or not: it keeps where the other machines' controllers
-//! are, hands changed settings to the leader, and finds out that it was removed.
+//! The tasks that every member runs, whether it leads or not, to keep its place in the cluster.
+//!
+//! A member notes the addresses of the controllers on other machines, hands a changed `gpunion.toml` to the leader, and
+//! finds out if it has been removed.
 
 use std::{
+    convert::Infallible,
     path::Path,
     time::{Duration, Instant},
 };
@@ -11,7 +14,7 @@ use gpun_proto::{
     encode, folders, pb, peers,
     quick::{CallError, Quick},
 };
-use gpun_raft_store::Store;
+use gpun_raft_store::{Member, Store};
 use tokio::{sync::oneshot, time::sleep};
 
 use crate::{
@@ -20,67 +23,80 @@ use crate::{
     log::app::{App, version_to_write},
 };
 
-/// Between two looks at the members.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// A member that no leader has spoken to for so long asks whether it is one. It asks again after so long.
-const ASK_AFTER: Duration = Duration::from_secs(3);
-/// Between two comparisons of `gpunion.toml` with the cluster's settings.
+/// How often the members and the leader are polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// After this long without contact to a leader, a controller asks whether it is still a member. It repeats the
+/// question at the same interval.
+const SUSPECT_REMOVAL_AFTER: Duration = Duration::from_secs(3);
+/// How often `gpunion.toml` is compared with the cluster's settings.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps [`folders::peers`] up to date.
-pub async fn keep_peers(store: &Store<App>, cluster: &Path, number: u64) -> std::convert::Infallible {
-    let mut kept = None;
+/// Keeps the file behind [`folders::peers`] up to date.
+pub async fn track_peers(store: &Store<App>, cluster: &Path, number: u64) -> Infallible {
+    let mut last_written = None;
     loop {
-        let members: Vec<_> = store.status().members.into_iter().map(|one| one.member).collect();
-        // A new one goes through all memberships that the cluster has had.
-        if kept.as_ref() != Some(&members) && !members.is_empty() && !folders::is_joining(cluster, number) {
-            let here = folders::controllers(cluster);
-            let elsewhere = members.iter().filter(|one| !here.contains(&one.node_id));
-            if let Err(error) = folders::set_peers(cluster, &elsewhere.map(|one| one.addr.clone()).collect::<Vec<_>>())
-            {
-                tracing::warn!(%error, "cannot keep where the other controllers are");
-            }
-            kept = Some(members);
+        let members = members(store);
+        // A controller that is joining replays all memberships that the cluster has had. None of them is written.
+        if last_written.as_ref() != Some(&members) && !members.is_empty() && !folders::is_joining(cluster, number) {
+            write_peers(cluster, &members);
+            last_written = Some(members);
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Has the leader record this machine's file whenever it counts. The leader may be on another machine for good.
-pub async fn hand_over_settings(leadership: &Leadership, cluster: &Path) -> std::convert::Infallible {
-    let mut logged = None;
+fn members(store: &Store<App>) -> Vec<Member> {
+    store.status().members.into_iter().map(|status| status.member).collect()
+}
+
+/// Writes the addresses of those members that are on other machines.
+fn write_peers(cluster: &Path, members: &[Member]) {
+    let local_numbers = folders::controllers(cluster);
+    let remote = members.iter().filter(|member| !local_numbers.contains(&member.node_id));
+    let addresses: Vec<String> = remote.map(|member| member.addr.clone()).collect();
+    if let Err(error) = folders::set_peers(cluster, &addresses) {
+        tracing::warn!(%error, "cannot write the addresses of the other controllers");
+    }
+}
+
+/// Asks the leader to record this machine's `gpunion.toml` whenever it should replace the cluster's settings.
+///
+/// A new leader records its own file, but the lead may never come to this machine.
+pub async fn hand_over_settings(leadership: &Leadership, cluster: &Path) -> Infallible {
+    let mut last_problem = None;
     loop {
         let role = leadership.store.status().role;
-        // A new leader first records its own file.
+        // If this member leads, it must first have recorded its file at the start of the term.
         let is_served = if role.is_leader { leadership.services.borrow().is_some() } else { role.leader.is_some() };
         if !is_served || folders::is_joining(cluster, leadership.member.node_id) {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
             continue;
         }
         let problem = offer_file(leadership, cluster).await.err().map(|error| error.to_string());
         if let Some(why) = &problem
-            && problem != logged
+            && problem != last_problem
         {
             tracing::warn!(why, "gpunion.toml is not in effect; the cluster keeps its settings");
         }
-        logged = problem;
+        last_problem = problem;
         sleep(COMPARE_INTERVAL).await;
     }
 }
 
+/// Compares the file with the cluster's settings once, and sends it to the leader if it should replace them.
 async fn offer_file(leadership: &Leadership, cluster: &Path) -> anyhow::Result<()> {
     let Leadership { store, config, .. } = leadership;
-    let present = store.view().view.settings().clone();
-    if present.config_digest.is_none() {
+    let current = store.view().view.settings().clone();
+    if current.config_digest.is_none() {
         // This member has not applied the first settings yet.
         return Ok(());
     }
-    offer::follow_cluster(cluster, &present);
-    // An earlier version recorded this very file. With its text, the other machines can compare theirs.
-    let lacks_source = present.source.is_none()
-        && present.config_digest == config.settings.config_digest
+    offer::follow_cluster(cluster, &current);
+    // An earlier version recorded this very file, but not its text. The other machines need that to compare theirs.
+    let lacks_source = current.source.is_none()
+        && current.config_digest == config.settings.config_digest
         && version_to_write(store) >= version::SETTINGS_SOURCE;
-    let (settings, partitions): (&Settings, &[Partition]) = match config.status(cluster, &present) {
+    let (settings, partitions): (&Settings, &[Partition]) = match config.status(cluster, &current) {
         FileStatus::Changed => (&config.settings, &config.partitions),
         FileStatus::Outdated(undone) => {
             let undone: Vec<String> = undone.iter().map(ToString::to_string).collect();
@@ -90,52 +106,59 @@ async fn offer_file(leadership: &Leadership, cluster: &Path) -> anyhow::Result<(
                 undone.join("; ")
             );
         }
-        _ if lacks_source => (&present, &[]),
+        _ if lacks_source => (&current, &[]),
         FileStatus::NothingNew | FileStatus::Touched => return Ok(()),
     };
-    let source = config.source_after(&present);
+    let source = config.source_after(&current);
     let request = pb::ConfigureRequest {
         settings: encode(&Settings { source: Some(source.clone()), ..settings.clone() }),
         partitions: partitions.iter().map(encode).collect(),
     };
-    let addresses = store.status().members.into_iter().map(|one| one.member.addr).collect();
-    ask(cluster, addresses, move |quick| quick.configure(&request)).await?;
+    let addresses = members(store).into_iter().map(|member| member.addr).collect();
+    ask_leader(cluster, addresses, move |client| client.configure(&request)).await?;
     offer::set_base(cluster, &source);
     Ok(())
 }
 
-/// Ends when the leader says that this controller is no member.
-pub async fn removal(store: &Store<App>, cluster: &Path, number: u64) {
-    let mut led = Instant::now();
+/// Returns once the leader says that this controller is not a member.
+///
+/// The leader stops speaking to a member that it removes, so the member may never see the entry that removes it. It
+/// asks the others whenever it has been without a leader for a while.
+pub async fn wait_for_removal(store: &Store<App>, cluster: &Path, number: u64) {
+    // The last time at which this member led a majority, or asked the others.
+    let mut last_assured = Instant::now();
     loop {
-        sleep(ASK_AFTER / 3).await;
-        if store.majority_silence().is_some_and(|silence| silence < ASK_AFTER) {
-            led = Instant::now();
+        sleep(SUSPECT_REMOVAL_AFTER / 3).await;
+        if store.majority_silence().is_some_and(|silence| silence < SUSPECT_REMOVAL_AFTER) {
+            last_assured = Instant::now();
         }
-        let silence = store.leader_silence().unwrap_or(Duration::MAX).min(led.elapsed());
-        if silence < ASK_AFTER || folders::is_joining(cluster, number) {
+        let silence = store.leader_silence().unwrap_or(Duration::MAX).min(last_assured.elapsed());
+        if silence < SUSPECT_REMOVAL_AFTER || folders::is_joining(cluster, number) {
             continue;
         }
-        let others = store.status().members.into_iter().map(|one| one.member).filter(|one| one.node_id != number);
-        let others: Vec<_> = others.map(|one| one.addr).collect();
-        if others.is_empty() {
+        let others = members(store).into_iter().filter(|member| member.node_id != number);
+        let addresses: Vec<String> = others.map(|member| member.addr).collect();
+        if addresses.is_empty() {
             continue;
         }
-        let shown = ask(cluster, others, |quick| quick.show_members(&pb::ShowMembersRequest {})).await;
-        if shown.is_ok_and(|shown| shown.members.iter().all(|one| one.id != number)) {
+        let answer = ask_leader(cluster, addresses, |client| client.show_members(&pb::ShowMembersRequest {})).await;
+        if answer.is_ok_and(|answer| answer.members.iter().all(|member| member.id != number)) {
             return;
         }
-        led = Instant::now();
+        last_assured = Instant::now();
     }
 }
 
-/// [`peers::ask`], on a thread that the end of this process does not wait for.
-async fn ask<T: Send + 'static>(
+/// Runs [`peers::ask`] on a thread of its own, which unlike the runtime's threads does not delay the process's exit.
+async fn ask_leader<T: Send + 'static>(
     cluster: &Path,
     addresses: Vec<String>,
     call: impl FnMut(&mut Quick) -> Result<T, CallError> + Send + 'static,
 ) -> Result<T, CallError> {
-    let (cluster, (answer, answered)) = (cluster.to_owned(), oneshot::channel());
-    std::thread::Builder::new().spawn(move || drop(answer.send(peers::ask(&cluster, &addresses, call))))?;
-    answered.await.map_err(std::io::Error::other)?
+    let cluster = cluster.to_owned();
+    let (sender, answer) = oneshot::channel();
+    std::thread::Builder::new().spawn(move || {
+        let _ = sender.send(peers::ask(&cluster, &addresses, call));
+    })?;
+    answer.await.map_err(std::io::Error::other)?
 }

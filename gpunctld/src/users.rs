@@ -1,4 +1,6 @@
-//! Names of users and groups, from the machine's own directory, remembered for a while.
+//! Looks up users and groups in this machine's directory (NSS).
+//!
+//! A lookup may ask a directory server. Only [`Users::remembered`] is sure not to block.
 
 use std::{
     collections::HashMap,
@@ -10,78 +12,93 @@ use std::{
 use gpun_core::job::Owner;
 use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
 
-/// How long an answer is used again. Short, since group memberships change.
-const REMEMBER: Duration = Duration::from_secs(30);
-/// The home of users who have none.
-const NO_HOME: &str = "/";
+/// How long a cached owner is used. The time is short, because group memberships change.
+const CACHE_LIFETIME: Duration = Duration::from_secs(30);
+/// The home of users whom the directory does not know.
+const FALLBACK_HOME: &str = "/";
 
-/// The directory of users.
+/// The directory of users, with a cache for [`Users::owner`].
 #[derive(Default)]
 pub struct Users {
-    known: Mutex<HashMap<(u32, u32), (Instant, Owner)>>,
+    /// The key is a uid and a gid.
+    cache: Mutex<HashMap<(u32, u32), CachedOwner>>,
+}
+
+struct CachedOwner {
+    owner: Owner,
+    looked_up_at: Instant,
+}
+
+impl CachedOwner {
+    fn is_fresh(&self) -> bool {
+        self.looked_up_at.elapsed() < CACHE_LIFETIME
+    }
 }
 
 impl Users {
-    /// The owner, if it was looked up a moment ago.
+    /// Returns the owner if it is in the cache.
     pub fn remembered(&self, uid: u32, gid: u32) -> Option<Owner> {
-        let known = self.known.lock().ok()?;
-        let (at, owner) = known.get(&(uid, gid))?;
-        (at.elapsed() < REMEMBER).then(|| owner.clone())
+        let cache = self.cache.lock().ok()?;
+        let cached = cache.get(&(uid, gid))?;
+        cached.is_fresh().then(|| cached.owner.clone())
     }
 
-    /// The owner that the kernel's user and group ids stand for. May ask a directory server: call it where waiting is fine.
+    /// Returns the names, groups and home that belong to a uid and gid. An unknown id has its number as its name.
     pub fn owner(&self, uid: u32, gid: u32) -> Owner {
         if let Some(owner) = self.remembered(uid, gid) {
             return owner;
         }
-        let owner = look_up(uid, gid);
-        if let Ok(mut known) = self.known.lock() {
-            known.retain(|_, (at, _)| at.elapsed() < REMEMBER);
-            known.insert((uid, gid), (Instant::now(), owner.clone()));
+        let owner = look_up_owner(uid, gid);
+        if let Ok(mut cache) = self.cache.lock() {
+            cache.retain(|_, cached| cached.is_fresh());
+            cache.insert((uid, gid), CachedOwner { owner: owner.clone(), looked_up_at: Instant::now() });
         }
         owner
     }
 
-    /// A user's own group.
+    /// Returns the gid of a user's primary group.
     pub fn gid(&self, uid: u32) -> Option<u32> {
         User::from_uid(Uid::from_raw(uid)).ok().flatten().map(|user| user.gid.as_raw())
     }
 
-    /// The number of a group named by name or number.
+    /// Returns the gid of a group that is given by name or number.
     pub fn group(&self, name: &str) -> Option<u32> {
         let found = Group::from_name(name).ok().flatten().map(|group| group.gid.as_raw());
         found.or_else(|| name.parse().ok())
     }
 
-    /// The number of a user by name.
+    /// Returns the uid of the user with this name. A number is not accepted.
     pub fn uid_of_name(&self, name: &str) -> Option<u32> {
         User::from_name(name).ok().flatten().map(|user| user.uid.as_raw())
     }
 
-    /// The number of a user named by name or number.
+    /// Returns the uid of a user who is given by name or number.
     pub fn uid(&self, name: &str) -> Option<u32> {
         self.uid_of_name(name).or_else(|| name.parse().ok())
     }
 }
 
-fn look_up(uid: u32, gid: u32) -> Owner {
+fn look_up_owner(uid: u32, gid: u32) -> Owner {
     let user = User::from_uid(Uid::from_raw(uid)).ok().flatten();
-    let group = Group::from_gid(Gid::from_raw(gid)).ok().flatten();
-    let groups = user.as_ref().and_then(|user| {
-        let name = CString::new(user.name.as_bytes()).ok()?;
-        getgrouplist(&name, Gid::from_raw(gid)).ok()
-    });
-    let mut groups: Vec<u32> = groups.unwrap_or_default().into_iter().map(|gid| gid.as_raw()).collect();
-    groups.sort_unstable();
-    groups.dedup();
-    Owner {
-        uid,
-        gid,
-        groups,
-        home: user.as_ref().map_or_else(|| NO_HOME.to_owned(), |user| user.dir.to_string_lossy().into_owned()),
-        user: user.map_or_else(|| uid.to_string(), |user| user.name),
-        group: group.map_or_else(|| gid.to_string(), |group| group.name),
-    }
+    let group = match Group::from_gid(Gid::from_raw(gid)) {
+        Ok(Some(group)) => group.name,
+        _ => gid.to_string(),
+    };
+    let Some(user) = user else {
+        return Owner { uid, gid, groups: Vec::new(), home: FALLBACK_HOME.to_owned(), user: uid.to_string(), group };
+    };
+    let groups = group_ids(&user.name, gid);
+    Owner { uid, gid, groups, home: user.dir.to_string_lossy().into_owned(), user: user.name, group }
+}
+
+/// Returns the sorted ids of a user's groups, including `gid`. The list is empty if the lookup fails.
+fn group_ids(user_name: &str, gid: u32) -> Vec<u32> {
+    let Ok(user_name) = CString::new(user_name) else { return Vec::new() };
+    let groups = getgrouplist(&user_name, Gid::from_raw(gid)).unwrap_or_default();
+    let mut ids: Vec<u32> = groups.into_iter().map(Gid::as_raw).collect();
+    ids.sort_unstable();
+    ids.dedup();
+    ids
 }
 
 #[cfg(test)]

@@ -142,12 +142,12 @@ impl Depot {
     }
 
     /// Returns the address of the member that keeps the depot, if that is another.
-    pub fn elsewhere(&self) -> Option<String> {
+    pub fn keeper_elsewhere(&self) -> Option<String> {
         self.cluster.keeper_elsewhere()
     }
 
     /// Serves a connection on a thread of its own.
-    pub fn attend(self: Arc<Self>, stream: tokio::net::UnixStream, caller: Caller, pass: Pass) -> io::Result<()> {
+    pub fn serve(self: Arc<Self>, stream: tokio::net::UnixStream, caller: Caller, pass: Pass) -> io::Result<()> {
         let stream = stream.into_std()?;
         std::thread::Builder::new().name("depot".to_owned()).spawn(move || {
             let Err(error) = session::serve(&self, &stream, caller);
@@ -164,7 +164,7 @@ impl Depot {
             let state = self.cluster.state();
             let has_work = state.awaiting_images().next().is_some() || state.undelivered().next().is_some();
             let is_sweep_due = look % LOOKS_PER_SWEEP == 0;
-            if !(has_work || is_sweep_due) || self.elsewhere().is_some() {
+            if !(has_work || is_sweep_due) || self.keeper_elsewhere().is_some() {
                 continue;
             }
             let depot = self.clone();

@@ -1,4 +1,4 @@
-//! All that can happen to the controller's loop.
+//! The events that the leader's loop receives from timers, nodes, clients and its own tasks.
 
 use std::net::SocketAddr;
 
@@ -8,112 +8,61 @@ use gpun_proto::pb;
 use gpun_sched::Plan;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::network::relay::Ends;
+use super::volatile::Greeting;
+use crate::network::relay::RelayCall;
 
-/// What happened.
+/// An input of the leader's loop.
 #[derive(Debug)]
 pub enum Event {
-    /// Something that the leader alone decides on.
+    /// An event that needs no I/O first, and is passed straight to [`gpun_control::Leader`].
     Leader(gpun_control::Event),
-    /// A plan was made and its placements were proposed.
-    Planned {
-        /// Which plan.
-        number: u64,
-        /// What it says.
-        plan: Plan,
-    },
-    /// A node opened a stream and is registered.
+    /// A plan was made, and the log has answered its placements.
+    Planned { number: u64, plan: Plan },
+    /// A node has opened a stream and is registered.
     Attached {
-        /// The stream.
         stream: StreamId,
-        /// The node.
         node: NodeId,
-        /// The way to it.
+        /// The loop ends the stream by dropping this sender.
         to_node: mpsc::Sender<pb::ToNode>,
-        /// Where its steps are reached over the network.
+        /// The address at which the node serves steps over the network, if it does.
         steps_at: Option<SocketAddr>,
-        /// What it has said of itself.
-        greeting: super::volatile::Greeting,
+        greeting: Greeting,
     },
-    /// A node reports.
-    Reports {
-        /// The stream.
-        stream: StreamId,
-        /// The node.
-        node: NodeId,
-        /// What.
-        reports: pb::Reports,
-    },
-    /// A node shows that it lives.
-    Health {
-        /// The node.
-        node: NodeId,
-        /// How it is.
-        health: pb::Health,
-    },
-    /// Somebody wants to reach a step on a node.
+    /// A node reports what happened to its jobs.
+    Reports { stream: StreamId, node: NodeId, reports: pb::Reports },
+    /// A node has sent its heartbeat.
+    Health { node: NodeId, health: pb::Health },
+    /// A client wants to reach a step on a node through the controller.
     Relay {
-        /// The node.
         node: NodeId,
-        /// Where its call goes; dropped if it can't be asked.
-        waits: oneshot::Sender<Ends>,
+        /// Receives the node's call. The loop drops it if the node is not attached.
+        waiter: oneshot::Sender<RelayCall>,
     },
-    /// A node calls for that.
-    Relayed {
-        /// Its name.
-        node: String,
-        /// Which one.
-        number: u64,
-        /// The call.
-        ends: Ends,
-    },
-    /// Somebody wants to know what a job uses on some of its nodes.
-    Measure {
-        /// The job.
-        job: JobId,
-        /// The nodes.
-        nodes: Vec<NodeId>,
-        /// Where their answers go.
-        answers: mpsc::Sender<(NodeId, Vec<pb::StepUse>)>,
-    },
-    /// A node answers that.
-    Measured {
-        /// The node.
-        node: NodeId,
-        /// What it says.
-        measured: pb::Measured,
-    },
-    /// The dashboard asks a node.
+    /// A node has made the call that an [`Event::Relay`] asked for.
+    Relayed { node_name: String, number: u64, call: RelayCall },
+    /// A client wants to know what a job uses on some of its nodes.
+    Measure { job: JobId, nodes: Vec<NodeId>, answers: MeasurementSender },
+    /// A node answers an [`Event::Measure`].
+    Measured { node: NodeId, measured: pb::Measured },
+    /// The dashboard has a request for a node.
     Ask {
-        /// The node.
         node: NodeId,
-        /// What.
         ask: pb::node_ask::Ask,
-        /// Where its answer goes; dropped if it can't be asked.
+        /// Receives the node's answer. The loop drops it if the node is not attached or its queue is too full.
         answer: oneshot::Sender<pb::node_answer::Answer>,
     },
-    /// A node answers that.
-    Answered {
-        /// The node.
-        node: NodeId,
-        /// What it says.
-        answer: pb::NodeAnswer,
-    },
-    /// There are other controllers than before.
+    /// A node answers an [`Event::Ask`].
+    Answered { node: NodeId, answer: pb::NodeAnswer },
+    /// The set of controllers has changed.
     OtherControllers {
-        /// Where all are dialled.
+        /// The addresses of all controllers.
         addresses: Vec<String>,
-        /// Dropped when the nodes have been told.
+        /// The loop drops this sender once it has queued the addresses for the nodes.
         told: oneshot::Sender<()>,
     },
-    /// A stream ended.
-    Detached {
-        /// The stream.
-        stream: StreamId,
-        /// The node.
-        node: NodeId,
-    },
+    /// A node's stream has ended.
+    Detached { stream: StreamId, node: NodeId },
 }
 
-/// Where the answers of nodes to [`Event::Measure`] go.
-pub type Answers = mpsc::Sender<(NodeId, Vec<pb::StepUse>)>;
+/// Receives each node's answer to an [`Event::Measure`].
+pub type MeasurementSender = mpsc::Sender<(NodeId, Vec<pb::StepUse>)>;

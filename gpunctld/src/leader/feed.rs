@@ -1,9 +1,9 @@
 //! Turns a node's desired document and launches into messages of a bounded size.
 //!
-//! Launches wait in a [`LaunchQueue`]. A node abandons a job that is on its document for 15 seconds without a launch, so it has to
-//! be told which launches are deferred. A node of an earlier version cannot be told, and gets a document without those jobs instead.
-//! Hiding is safe only for jobs that were placed during this stream: an *inherited* job may run there already, and a node kills what its
-//! document does not name.
+//! Launches wait in a [`LaunchQueue`]. A node abandons a job that is on its document for 15 seconds without a launch,
+//! so it has to be told which launches are deferred. A node of an earlier version cannot be told, and gets a document
+//! without those jobs instead. Hiding is safe only for jobs that were placed during this stream: an *inherited* job may
+//! run there already, and a node kills what its document does not name.
 
 use std::collections::BTreeSet;
 
@@ -76,12 +76,13 @@ impl NodeFeed {
         self.queue.waiting().next().is_some()
     }
 
-    /// True if the attempt was placed before this stream began.
+    /// Returns true if the attempt was placed before this stream began.
     pub fn is_inherited(&self, attempt: AttemptId) -> bool {
         self.inherited.contains(&attempt)
     }
 
-    /// Returns the launches that the node has room for now. One that cannot be assembled is left out, and the node reports it as lost.
+    /// Returns the launches that the node has room for now. A launch that cannot be assembled is left out, and the node
+    /// reports it as lost.
     pub fn take_launches(
         &mut self,
         state: &State,

@@ -1,16 +1,19 @@
-//! All that a node needs to start one attempt: paths expanded, the environment complete.
+//! Assembles a launch: everything that a node needs to start one attempt of a job.
+//!
+//! The node knows nothing of the cluster's state, so paths are expanded and the environment is completed here.
 
 use gpun_compat::{
     submit::environment::{Facts, Place, environment},
     text::{array, mount::Mount, pattern},
 };
 use gpun_core::{
-    JobId, NodeId, State,
+    Digest, JobId, MemoryMib, NodeId, State,
     gpu::SHARD,
     job::{GresAlloc, Job, NodeAlloc},
     layout::GPU,
+    long::LongParts,
     mirror::Table,
-    node::{GresInventory, Inventory, Node, signature},
+    node::{Inventory, Node, signature},
     run::Run,
     spec::{JobSpec, OpenMode},
 };
@@ -20,65 +23,117 @@ use thiserror::Error;
 
 use crate::log::long;
 
-/// Why a launch cannot be put together.
+const NULL_DEVICE: &str = "/dev/null";
+
+/// The reason why a launch cannot be assembled.
 #[derive(Debug, Error)]
 pub enum AssembleError {
-    /// The job is not placed any more.
     #[error("job {0} is not placed")]
     NotPlaced(JobId),
-    /// What the job has in the store can't be read.
-    #[error("the script, environment or arguments of job {job} can't be read")]
+    #[error("cannot read the script, environment or arguments of job {job}")]
     Blob {
-        /// The job.
         job: JobId,
-        /// The cause.
         #[source]
         source: MirrorError,
     },
-    /// What the job has in the store is not there: a fault of this program.
+    /// The store lacks a blob that the state refers to, which is a bug in this program.
     #[error("the script, environment or arguments of job {0} are missing from the store")]
     BlobMissing(JobId),
 }
 
-/// The launch of a job's current attempt on one of its nodes. The first runs the script, if there is one; the others hold a
-/// container like it.
-pub fn launch(
+/// Returns the launch of a job's current attempt on one of its nodes.
+///
+/// The job's first node runs the script, if there is one. The other nodes only hold a container of the same kind, in
+/// which steps can run.
+pub fn assemble(
     state: &State,
     id: JobId,
-    on: NodeId,
+    node_id: NodeId,
     blobs: &dyn MirrorRead,
     cluster_dir: &str,
 ) -> Result<pb::Launch, AssembleError> {
     let job = state.job(id).ok_or(AssembleError::NotPlaced(id))?;
     let run = job.run.as_ref().ok_or(AssembleError::NotPlaced(id))?;
-    let place = |on| Some((&**state.node(on)?, run.allocs.iter().find(|alloc| alloc.node == on)?));
-    let (node, alloc) = place(on).ok_or(AssembleError::NotPlaced(id))?;
-    let (first, _) = run.script_node().and_then(place).ok_or(AssembleError::NotPlaced(id))?;
-    let blob = |digest: gpun_core::Digest| {
-        let found =
-            blobs.get(Table::Blob as u8, &digest.0).map_err(|source| AssembleError::Blob { job: id, source })?;
-        found.ok_or(AssembleError::BlobMissing(id))
-    };
+    let (node, alloc) = place_on(state, run, node_id).ok_or(AssembleError::NotPlaced(id))?;
+    let first_id = run.script_node().ok_or(AssembleError::NotPlaced(id))?;
+    let (first_node, _) = place_on(state, run, first_id).ok_or(AssembleError::NotPlaced(id))?;
+    let is_first_node = node.id == first_node.id;
+
     let spec = &job.spec;
-    let long = match &spec.long {
-        Some(digest) => {
-            let found = long::read(blobs, digest).map_err(|source| AssembleError::Blob { job: id, source })?;
-            Some(found.ok_or(AssembleError::BlobMissing(id))?)
-        }
-        None => None,
-    };
-    let (args, container_mounts) = match &long {
-        Some(long) => (&long.args, &long.container_mounts),
+    let long_parts = read_long_parts(blobs, job)?;
+    let (args, requested_mounts) = match &long_parts {
+        Some(parts) => (&parts.args, &parts.container_mounts),
         None => (&spec.args, &spec.container_mounts),
     };
-    let paths = paths(job, first);
-    let own = [spec.work_dir.as_str(), folder(&paths.std_out), folder(&paths.std_err)];
-    let mut mounts = mounts(container_mounts, cluster_dir, &own);
-    // Only those that the job asks for.
-    mounts.retain(|mount| !spec.is_sealed() || !mount.optional);
+    let paths = stream_paths(job, first_node);
+    let job_folders = [spec.work_dir.as_str(), parent_folder(&paths.std_out), parent_folder(&paths.std_err)];
+    let mut mounts = mounts(requested_mounts, cluster_dir, &job_folders);
+    if spec.is_sealed() {
+        // A sealed job gets only the mounts that it asks for.
+        mounts.retain(|mount| !mount.optional);
+    }
+
+    let mut container = container_launch(state, job, node, alloc, mounts);
+    if is_first_node {
+        add_checkpoint(&mut container, state, job);
+    }
+    if !is_first_node || !job.has_batch_script() {
+        // The job's output files belong to the script, and steps bring an environment of their own.
+        return Ok(pb::Launch {
+            hold: true,
+            std_in: NULL_DEVICE.into(),
+            std_out: NULL_DEVICE.into(),
+            std_err: NULL_DEVICE.into(),
+            ..container
+        });
+    }
+    let course = course_line(job, node, &paths);
+    Ok(pb::Launch {
+        args: args.iter().map(|arg| arg.clone().into_bytes()).collect(),
+        environment: script_environment(state, job, run, &read_blob(blobs, id, job.environment)?, cluster_dir),
+        std_in: paths.std_in.into_bytes(),
+        std_out: paths.std_out.into_bytes(),
+        std_err: paths.std_err.into_bytes(),
+        append: spec.open_mode == Some(OpenMode::Append),
+        script: read_blob(blobs, id, job.script)?,
+        course,
+        notices: Some(notices(job, node)),
+        ..container
+    })
+}
+
+/// Returns a node and the run's allocation on it.
+fn place_on<'a>(state: &'a State, run: &'a Run, node_id: NodeId) -> Option<Place<'a>> {
+    let node = state.node(node_id)?;
+    let alloc = run.allocs.iter().find(|alloc| alloc.node == node_id)?;
+    Some((node, alloc))
+}
+
+fn read_blob(blobs: &dyn MirrorRead, job: JobId, digest: Digest) -> Result<Vec<u8>, AssembleError> {
+    let bytes = blobs.get(Table::Blob as u8, &digest.0).map_err(|source| AssembleError::Blob { job, source })?;
+    bytes.ok_or(AssembleError::BlobMissing(job))
+}
+
+/// Reads the parts of a job's request that are kept outside the state. Returns `None` if the job has no such parts.
+fn read_long_parts(blobs: &dyn MirrorRead, job: &Job) -> Result<Option<LongParts>, AssembleError> {
+    let Some(digest) = &job.spec.long else { return Ok(None) };
+    match long::read(blobs, digest) {
+        Ok(Some(parts)) => Ok(Some(parts)),
+        Ok(None) => Err(AssembleError::BlobMissing(job.id)),
+        Err(source) => Err(AssembleError::Blob { job: job.id, source }),
+    }
+}
+
+/// Returns the part of a launch that describes the container, which every node of the job needs.
+fn container_launch(state: &State, job: &Job, node: &Node, alloc: &NodeAlloc, mounts: Vec<pb::Mount>) -> pb::Launch {
+    let spec = &job.spec;
     let pinned = spec.image.as_deref().map(gpun_proto::encode).unwrap_or_default();
-    let container = pb::Launch {
-        job_id: id.0,
+    let image =
+        spec.container_image.clone().map(|path| pb::Image { path, work_dir: spec.container_workdir.clone(), pinned });
+    let warn =
+        spec.warn.map(|warn| pb::Warn { signal: warn.signal, before_s: warn.before_s, batch_only: warn.batch_only });
+    pb::Launch {
+        job_id: job.id.0,
         attempt: job.attempt.0,
         user: Some(pb::User {
             uid: job.owner.uid,
@@ -91,97 +146,90 @@ pub fn launch(
         umask: spec.umask.unwrap_or(0o022),
         rlimits: spec.rlimits.iter().map(|(resource, soft)| pb::Rlimit { resource: *resource, soft: *soft }).collect(),
         limits: Some(limits(node, alloc, spec, state.memory_limit(job, node, alloc))),
-        image: spec.container_image.clone().map(|path| pb::Image {
-            path,
-            work_dir: spec.container_workdir.clone(),
-            pinned,
-        }),
+        image,
         sealed: spec.is_sealed(),
         features: spec.features.clone(),
         mounts,
-        nodes: nodes_of(state, job),
+        nodes: total_node_count(state, job),
         gpu_unsavable: job.gpu_unsavable,
         session: spec.session,
-        ..pb::Launch::default()
-    };
-    let container = if node.id == first.id { restored(state, job, container) } else { container };
-    let paths_differ = paths.std_out != paths.std_err;
-    let warn =
-        spec.warn.map(|warn| pb::Warn { signal: warn.signal, before_s: warn.before_s, batch_only: warn.batch_only });
-    if node.id != first.id || !job.has_batch_script() {
-        // The job's output files belong to the script, and steps bring an environment of their own.
-        let [std_in, std_out, std_err] = [(); 3].map(|()| b"/dev/null".to_vec());
-        return Ok(pb::Launch { hold: true, std_in, std_out, std_err, warn, ..container });
-    }
-    Ok(pb::Launch {
-        args: args.iter().map(|arg| arg.clone().into_bytes()).collect(),
-        environment: environment_of(state, job, run, &blob(job.environment)?, cluster_dir),
-        std_in: paths.std_in.into_bytes(),
-        std_out: paths.std_out.into_bytes(),
-        std_err: paths.std_err.into_bytes(),
-        append: spec.open_mode == Some(OpenMode::Append),
-        script: blob(job.script)?,
-        course: course(job, node, paths_differ || spec.session),
-        notices: Some(notices(job, node)),
         warn,
-        ..container
-    })
-}
-
-/// Of all its components.
-fn nodes_of(state: &State, job: &Job) -> u32 {
-    let count = |job: &Job| job.run.as_ref().map_or(0, |run| run.allocs.len() as u32);
-    job.het.map_or(count(job), |het| state.components_of(het.leader).map(|job| count(job)).sum())
-}
-
-/// With the job's checkpoint, if it has one.
-fn restored(state: &State, job: &Job, launch: pb::Launch) -> pb::Launch {
-    let first = job.moved.as_ref().filter(|_| job.checkpoint.is_some()).and_then(|moved| state.node(moved.first_node?));
-    pb::Launch {
-        resume: checkpoint(job, 0),
-        resume_before: checkpoint(job, 1),
-        resume_is_latest: job.continues(),
-        first_node: first.map(|node| node.name.clone()).unwrap_or_default(),
-        ..launch
+        ..pb::Launch::default()
     }
 }
 
-/// The line that tells a job's user how it goes on. The standard output of a job that has lost nothing stays that of an undisturbed run.
-fn course(job: &Job, node: &Node, is_always_told: bool) -> String {
-    let Some(moved) = job.moved.as_ref().filter(|_| is_always_told || !job.continues()) else { return String::new() };
-    let (by, outcome) =
-        (signature(&node.name, &node.inventory.host_name), moved.outcome(&format!(" on {}", node.name)));
-    format!("{by}: *** JOB {} AT {{time}} {outcome}: {} ***", job.id, moved.cause())
+/// Returns the number of a job's nodes, summed over all components if the job is heterogeneous.
+fn total_node_count(state: &State, job: &Job) -> u32 {
+    match job.het {
+        Some(het) => state.components_of(het.leader).map(|component| node_count(component)).sum(),
+        None => node_count(job),
+    }
 }
 
-fn checkpoint(job: &Job, back: u32) -> Vec<u8> {
-    let saved = job.checkpoint.as_ref().and_then(|last| last.back(back));
+fn node_count(job: &Job) -> u32 {
+    job.run.as_ref().map_or(0, |run| run.allocs.len() as u32)
+}
+
+/// Tells the node to restore the job from its checkpoint, if it has one.
+fn add_checkpoint(launch: &mut pb::Launch, state: &State, job: &Job) {
+    launch.resume = checkpoint_manifest(job, 0);
+    launch.resume_before = checkpoint_manifest(job, 1);
+    launch.resume_is_latest = job.continues();
+    if job.checkpoint.is_some()
+        && let Some(moved) = &job.moved
+        && let Some(first_id) = moved.first_node
+        && let Some(first_node) = state.node(first_id)
+    {
+        launch.first_node = first_node.name.clone();
+    }
+}
+
+/// Returns the manifest's digest of the checkpoint `steps_back` before the latest, or no bytes if there is none.
+fn checkpoint_manifest(job: &Job, steps_back: u32) -> Vec<u8> {
+    let saved = job.checkpoint.as_ref().and_then(|latest| latest.back(steps_back));
     saved.map(|saved| saved.manifest.0.to_vec()).unwrap_or_default()
 }
 
-/// All variables of a job: those of whoever submitted it, and its own.
-fn environment_of(state: &State, job: &Job, run: &Run, submitted: &[u8], cluster_dir: &str) -> Vec<Vec<u8>> {
-    let cluster_dir = if job.spec.is_sealed() { gpun_proto::SEALED_DIR } else { cluster_dir };
-    // Known to all components, whichever of them runs a step.
-    let leader = job.het.map_or(job.id, |het| het.leader);
-    let places = places_of(state, run);
-    let components = state.components_of(leader).filter_map(|job| Some((&**job, job.run.as_ref()?)));
-    let components: Vec<_> = components.map(|(job, run)| (job, run, places_of(state, run))).collect();
-    let components: Vec<Facts<'_>> = components
-        .iter()
-        .map(|(job, run, places)| facts(state, job, run, places.as_slice(), &[], cluster_dir))
-        .collect();
-    environment(&facts(state, job, run, places.as_slice(), components.as_slice(), cluster_dir), submitted)
+/// Returns the line that tells the user how a moved job continues, or an empty string if there is nothing to tell.
+///
+/// The standard output of a batch job that has lost nothing must stay that of an undisturbed run. Such a job gets the
+/// line only if its errors go to another file.
+fn course_line(job: &Job, node: &Node, paths: &StreamPaths) -> String {
+    let Some(moved) = &job.moved else { return String::new() };
+    if job.continues() && paths.std_out == paths.std_err && !job.spec.session {
+        return String::new();
+    }
+    let signature = signature(&node.name, &node.inventory.host_name);
+    let outcome = moved.outcome(&format!(" on {}", node.name));
+    format!("{signature}: *** JOB {} AT {{time}} {outcome}: {} ***", job.id, moved.cause())
 }
 
-/// The variables of a job's own, as its script has them, without those of whoever submitted it.
-pub fn job_environment(state: &State, id: JobId, cluster_dir: &str) -> Vec<Vec<u8>> {
-    let Some((job, run)) = state.job(id).and_then(|job| Some((&**job, job.run.as_ref()?))) else { return Vec::new() };
-    let mut all = environment_of(state, job, run, b"", cluster_dir);
-    if !job.owner.group.is_empty() {
-        all.push(format!("SLURM_JOB_GROUP={}", job.owner.group).into_bytes());
+/// Returns the environment of a job's script: the `submitted` variables and those that describe the job.
+fn script_environment(state: &State, job: &Job, run: &Run, submitted: &[u8], cluster_dir: &str) -> Vec<Vec<u8>> {
+    let cluster_dir = if job.spec.is_sealed() { gpun_proto::SEALED_DIR } else { cluster_dir };
+    // Every component gets the variables of all components, because any of them may run a step.
+    let leader = job.het.map_or(job.id, |het| het.leader);
+    let mut components = Vec::new();
+    for component in state.components_of(leader) {
+        if let Some(run) = &component.run {
+            components.push((component, run, places_of(state, run)));
+        }
     }
-    all
+    let component_facts: Vec<Facts<'_>> =
+        components.iter().map(|(job, run, places)| facts(state, job, run, places, &[], cluster_dir)).collect();
+    let places = places_of(state, run);
+    environment(&facts(state, job, run, &places, &component_facts, cluster_dir), submitted)
+}
+
+/// Returns the variables that describe a job, as its script has them, without those that were submitted with it.
+pub fn job_environment(state: &State, id: JobId, cluster_dir: &str) -> Vec<Vec<u8>> {
+    let Some(job) = state.job(id) else { return Vec::new() };
+    let Some(run) = &job.run else { return Vec::new() };
+    let mut variables = script_environment(state, job, run, b"", cluster_dir);
+    if !job.owner.group.is_empty() {
+        variables.push(format!("SLURM_JOB_GROUP={}", job.owner.group).into_bytes());
+    }
+    variables
 }
 
 fn places_of<'a>(state: &'a State, run: &'a Run) -> Vec<Place<'a>> {
@@ -200,7 +248,7 @@ fn facts<'a>(
     Facts { job, run, places, partition, settings: state.settings(), components, cluster_dir }
 }
 
-fn limits(node: &Node, alloc: &NodeAlloc, spec: &JobSpec, memory: gpun_core::MemoryMib) -> pb::Limits {
+fn limits(node: &Node, alloc: &NodeAlloc, spec: &JobSpec, memory: MemoryMib) -> pb::Limits {
     pb::Limits {
         cpus: alloc.cpus.len() as u32,
         cpu_list: array::show(&alloc.cpus),
@@ -210,28 +258,38 @@ fn limits(node: &Node, alloc: &NodeAlloc, spec: &JobSpec, memory: gpun_core::Mem
     }
 }
 
-/// What a job has of resources with device files. Of others it may have millions, and the node has nothing to open for them.
-fn gres_shares(inventory: &Inventory, taken: &[GresAlloc]) -> Vec<pb::GresShare> {
-    let has_files = |gres: &&GresAlloc| {
-        let same = |have: &&GresInventory| have.name == gres.name && have.kind == gres.kind;
-        inventory.gres.iter().filter(same).any(|have| !have.files.is_empty())
-    };
-    let share = |gres: &GresAlloc| pb::GresShare { name: gres.name.clone(), positions: gres.indexes.iter().collect() };
-    let shards = taken.iter().filter(|gres| gres.name == SHARD).flat_map(|gres| {
-        let positions: Vec<u32> = inventory.gpus_of_shards(&gres.indexes).iter().collect();
-        (!positions.is_empty()).then(|| pb::GresShare { name: GPU.to_owned(), positions })
-    });
-    taken.iter().filter(has_files).map(share).chain(shards).collect()
+/// Returns a job's share of the generic resources that have device files, followed by the GPUs behind its shards.
+///
+/// Other resources are left out: a job may have millions of them, and the node has nothing to open for them.
+fn gres_shares(inventory: &Inventory, allocated: &[GresAlloc]) -> Vec<pb::GresShare> {
+    let mut shares = Vec::new();
+    for gres in allocated {
+        if has_device_files(inventory, gres) {
+            shares.push(pb::GresShare { name: gres.name.clone(), positions: gres.indexes.iter().collect() });
+        }
+    }
+    for shards in allocated.iter().filter(|gres| gres.name == SHARD) {
+        let positions: Vec<u32> = inventory.gpus_of_shards(&shards.indexes).iter().collect();
+        if !positions.is_empty() {
+            shares.push(pb::GresShare { name: GPU.to_owned(), positions });
+        }
+    }
+    shares
 }
 
-/// Files of the script's streams, absolute.
-struct Paths {
+fn has_device_files(inventory: &Inventory, gres: &GresAlloc) -> bool {
+    inventory.gres.iter().any(|offer| offer.name == gres.name && offer.kind == gres.kind && !offer.files.is_empty())
+}
+
+/// The absolute paths of a script's standard streams.
+struct StreamPaths {
     std_in: String,
     std_out: String,
     std_err: String,
 }
 
-fn paths(job: &Job, node: &Node) -> Paths {
+/// Expands the file name patterns of a job whose script runs on `node`.
+fn stream_paths(job: &Job, node: &Node) -> StreamPaths {
     let spec = &job.spec;
     let values = pattern::Values {
         job: job.id.0,
@@ -244,80 +302,106 @@ fn paths(job: &Job, node: &Node) -> Paths {
         task: 0,
         step: "batch",
     };
-    let absolute = |pattern: &str| {
-        let path = pattern::expand(pattern, &values);
-        if path.starts_with('/') { path } else { format!("{}/{path}", spec.work_dir.trim_end_matches('/')) }
+    let default_pattern = if job.array.is_some() { pattern::DEFAULT_ARRAY } else { pattern::DEFAULT };
+    let std_out = expand_path(spec.std_out.as_deref().unwrap_or(default_pattern), &values, &spec.work_dir);
+    let std_in = match &spec.std_in {
+        Some(pattern) => expand_path(pattern, &values, &spec.work_dir),
+        None => NULL_DEVICE.to_owned(),
     };
-    let default = if job.array.is_some() { pattern::DEFAULT_ARRAY } else { pattern::DEFAULT };
-    let std_out = absolute(spec.std_out.as_deref().unwrap_or(default));
-    Paths {
-        std_in: spec.std_in.as_deref().map_or_else(|| "/dev/null".to_owned(), absolute),
-        std_err: spec.std_err.as_deref().map_or_else(|| std_out.clone(), absolute),
-        std_out,
-    }
+    let std_err = match &spec.std_err {
+        Some(pattern) => expand_path(pattern, &values, &spec.work_dir),
+        None => std_out.clone(),
+    };
+    StreamPaths { std_in, std_out, std_err }
 }
 
-/// The files of a running job's output and errors; empty for a device, and for errors that go with the output.
+/// Expands a file name pattern, and resolves a relative result against `work_dir`.
+fn expand_path(pattern: &str, values: &pattern::Values<'_>, work_dir: &str) -> String {
+    let path = pattern::expand(pattern, values);
+    if path.starts_with('/') { path } else { format!("{}/{path}", work_dir.trim_end_matches('/')) }
+}
+
+/// Returns the paths of a running job's standard output and standard error.
+///
+/// A path is empty if it names a device. The second is also empty if errors go to the same file as the output.
 pub fn output_files(state: &State, job: &Job) -> [String; 2] {
-    let node = job.run.as_ref().and_then(|run| state.node(run.script_node()?));
-    let Some(Paths { std_out, std_err, .. }) = node.map(|node| paths(job, node)) else { return Default::default() };
+    let script_node = job.run.as_ref().and_then(|run| state.node(run.script_node()?));
+    let Some(node) = script_node else { return Default::default() };
+    let StreamPaths { std_out, std_err, .. } = stream_paths(job, node);
     let std_err = if std_err == std_out { String::new() } else { std_err };
     [std_out, std_err].map(|path| if gpun_proto::is_device(path.as_bytes()) { String::new() } else { path })
 }
 
-/// The folder of a file.
-fn folder(path: &str) -> &str {
-    path.rsplit_once('/').map_or("/", |(folder, _)| if folder.is_empty() { "/" } else { folder })
+fn parent_folder(path: &str) -> &str {
+    match path.rsplit_once('/') {
+        Some(("", _)) | None => "/",
+        Some((folder, _)) => folder,
+    }
 }
 
-/// `SRC:DST[:ro|rw]`, and the cluster's folder so that commands inside the job reach the controller. Folders of the job's own
-/// that lie inside it come after it: it would hide them, and it can't be written to.
-fn mounts(texts: &[String], cluster_dir: &str, own: &[&str]) -> Vec<pb::Mount> {
-    let cluster = pb::Mount {
+/// Returns a job's mounts in the order in which the node must make them.
+///
+/// The cluster's folder comes first, so that commands inside the job reach the controller. It is read-only and would
+/// hide any of `job_folders` that is inside it, so those are mounted over it. The `requested` mounts, each written as
+/// `SRC:DST[:ro|rw]`, come last.
+fn mounts(requested: &[String], cluster_dir: &str, job_folders: &[&str]) -> Vec<pb::Mount> {
+    let mut mounts = vec![pb::Mount {
         target: cluster_dir.as_bytes().to_vec(),
         read_only: true,
         optional: true,
         cluster: true,
         ..pb::Mount::default()
-    };
-    let inside = |path: &&&str| path.strip_prefix(cluster_dir).is_some_and(|rest| rest.starts_with('/'));
-    let mut own: Vec<&str> = own.iter().filter(inside).copied().collect();
-    own.sort_unstable();
-    own.dedup();
-    let own = own.into_iter().map(|path| pb::Mount {
-        source: path.as_bytes().to_vec(),
-        target: path.as_bytes().to_vec(),
-        read_only: false,
-        optional: true,
-        cluster: false,
-    });
-    let asked = texts.iter().map(|text| {
+    }];
+    let mut hidden: Vec<&str> = job_folders.iter().copied().filter(|path| is_inside(path, cluster_dir)).collect();
+    hidden.sort_unstable();
+    hidden.dedup();
+    for path in hidden {
+        mounts.push(pb::Mount {
+            source: path.as_bytes().to_vec(),
+            target: path.as_bytes().to_vec(),
+            read_only: false,
+            optional: true,
+            cluster: false,
+        });
+    }
+    for text in requested {
         let Mount { source, target, read_only } = Mount::parse(text);
-        pb::Mount { source: source.into(), target: target.into(), read_only, optional: false, cluster: false }
-    });
-    std::iter::once(cluster).chain(own).chain(asked).collect()
+        mounts.push(pb::Mount {
+            source: source.into(),
+            target: target.into(),
+            read_only,
+            optional: false,
+            cluster: false,
+        });
+    }
+    mounts
 }
 
-/// Lines for the job's standard error, as Slurm words them; the node fills in `{time}`.
+fn is_inside(path: &str, folder: &str) -> bool {
+    path.strip_prefix(folder).is_some_and(|rest| rest.starts_with('/'))
+}
+
+/// Returns the lines that the node may write to the job's standard error, in Slurm's words. The node fills in `{time}`.
 fn notices(job: &Job, node: &Node) -> pb::Notices {
-    let by = signature(&node.name, &node.inventory.host_name);
-    let line = |why: &str| format!("{by}: error: *** JOB {} ON {} CANCELLED AT {{time}}{why} ***", job.id, node.name);
+    let signature = signature(&node.name, &node.inventory.host_name);
+    let cancelled = format!("{signature}: error: *** JOB {} ON {} CANCELLED AT {{time}}", job.id, node.name);
     pb::Notices {
-        cancelled: line(""),
-        time_limit: line(" DUE TO TIME LIMIT"),
+        cancelled: format!("{cancelled} ***"),
+        time_limit: format!("{cancelled} DUE TO TIME LIMIT ***"),
         out_of_memory: format!(
-            "{by}: error: Detected 1 oom_kill event in StepId={}.batch. Some of the step tasks have been OOM Killed.",
+            "{signature}: error: Detected 1 oom_kill event in StepId={}.batch. Some of the step tasks have been OOM \
+             Killed.",
             job.id
         ),
-        requeued: line(" DUE TO JOB REQUEUE"),
-        preempted: line(" DUE TO PREEMPTION"),
-        node_fail: line(" DUE TO NODE FAILURE, SEE SLURMCTLD LOG FOR DETAILS"),
+        requeued: format!("{cancelled} DUE TO JOB REQUEUE ***"),
+        preempted: format!("{cancelled} DUE TO PREEMPTION ***"),
+        node_fail: format!("{cancelled} DUE TO NODE FAILURE, SEE SLURMCTLD LOG FOR DETAILS ***"),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use gpun_core::IndexSet;
+    use gpun_core::{IndexSet, node::GresInventory};
 
     use super::*;
 
@@ -352,7 +436,9 @@ mod tests {
         };
         let share = |name: &str, kind: Option<&str>, indexes: &[u32]| {
             let mut gres = GresAlloc { name: name.to_owned(), kind: kind.map(str::to_owned), indexes: IndexSet::new() };
-            indexes.iter().for_each(|index| gres.indexes.insert(*index));
+            for index in indexes {
+                gres.indexes.insert(*index);
+            }
             gres
         };
         let gres = [share("gpu", Some("a"), &[1]), share("gpu", Some("b"), &[2, 3]), share("net", None, &[0, 1])];
@@ -362,8 +448,8 @@ mod tests {
 
     #[test]
     fn the_folder_of_a_file() {
-        for (path, right) in [("/a/b/c", "/a/b"), ("/a", "/"), ("a", "/")] {
-            assert_eq!(folder(path), right, "{path}");
+        for (path, expected) in [("/a/b/c", "/a/b"), ("/a", "/"), ("a", "/")] {
+            assert_eq!(parent_folder(path), expected, "{path}");
         }
     }
 }

@@ -1,8 +1,9 @@
 //! Decides which launch a node gets next, so that neither daemon holds the scripts of all jobs that start together.
 //!
-//! Users take turns. Each gets a *round* of [`ROUND_BYTES`], and the next one when the node has begun all launches of the last. A node
-//! starts the lowest job number first, so without that pause a long array would keep every later job waiting. All users together
-//! have at most [`UNSTARTED_BYTES`] on the node or on the way to it. One launch may cross either limit, so that a launch of any size is sent.
+//! Users take turns. Each gets a *round* of [`ROUND_BYTES`], and the next one when the node has begun all launches of
+//! the last. A node starts the lowest job number first, so without that pause a long array would keep every later job
+//! waiting. All users together have at most [`UNSTARTED_BYTES`] on the node or on the way to it. One launch may cross
+//! either limit, so that a launch of any size is sent.
 
 use std::collections::VecDeque;
 

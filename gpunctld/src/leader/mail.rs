@@ -1,10 +1,13 @@
-//! Sends the letters of jobs, one after the other, in the way that `[mail]` of `gpunion.toml` names.
+//! Sends jobs' mail, one message after the other, by the transport that `[mail]` of `gpunion.toml` names.
+//!
+//! Delivery is best effort. The queue is in memory only, a user's messages above an hourly limit are dropped, and only
+//! SMTP errors that may pass are retried.
 
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
     process::Stdio,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::Context;
@@ -21,213 +24,233 @@ use lettre::{
 use serde::Deserialize;
 use tokio::{io::AsyncWriteExt, sync::mpsc, time::timeout};
 
-/// Letters that wait to be sent at most; more are dropped and said so.
-const WAITING_MAX: usize = 10_000;
+/// Most messages that wait to be sent. Further ones are dropped with a warning.
+const QUEUE_MAX: usize = 10_000;
 
-/// What one letter may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// After so long a letter is tried again that a server has put off, or that reached none. Greylisting asks for some minutes.
-const AGAIN_AFTER_S: [u64; 4] = [5, 360, 900, 3600];
+/// The delays before each retry of a message that a server has deferred, or that reached no server. Greylisting needs
+/// a delay of several minutes.
+const RETRY_DELAYS_S: [u64; 4] = [5, 360, 900, 3600];
 
-/// Letters that one user's jobs may send each hour.
-const EACH_HOUR: u32 = 500;
+/// Most messages that one user's jobs may send in an hour.
+const HOURLY_MAX: u32 = 500;
 
-/// Where a system's own mail program is.
-const SENDMAIL: [&str; 2] = ["/usr/sbin/sendmail", "/usr/lib/sendmail"];
+const SENDMAIL_PATHS: [&str; 2] = ["/usr/sbin/sendmail", "/usr/lib/sendmail"];
 
-/// `[mail]`, as written.
+/// The `[mail]` table of `gpunion.toml`, as written.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct MailFile {
-    /// A program as Slurm's `MailProg`.
+    /// A program that is called like Slurm's `MailProg`.
     program: Option<PathBuf>,
-    /// As `smtp://USER:PASSWORD@HOST:PORT?tls=required`.
+    /// A URL such as `smtp://USER:PASSWORD@HOST:PORT?tls=required`.
     smtp: Option<String>,
-    /// The sender.
     from: Option<String>,
-    /// Behind names that are no addresses.
+    /// The domain that is appended to recipients without an `@`.
     domain: Option<String>,
 }
 
-/// How letters are sent.
 #[derive(Debug, Clone)]
-enum Way {
-    /// A program that is called with `-s SUBJECT ADDRESS`, with variables that say more.
+enum MailTransport {
+    /// A program that is called with `-s SUBJECT ADDRESS`, and finds the details in its environment.
     Program(PathBuf),
-    /// The system's own.
+    /// The system's `sendmail` at this path.
     Sendmail(&'static str),
-    /// A server.
     Smtp(AsyncSmtpTransport<Tokio1Executor>),
 }
 
-/// The way to send letters, checked.
+/// The checked settings with which mail is sent.
 #[derive(Debug, Clone)]
 pub struct Mailer {
-    way: Way,
+    transport: MailTransport,
     from: Mailbox,
     domain: Option<String>,
 }
 
-/// A letter as it is sent.
+/// A message that is ready to be sent.
 #[derive(Debug)]
 pub struct Mail {
+    /// The job's owner, whose hourly limit the message counts towards.
     uid: u32,
+    /// User names or addresses, separated by commas.
     to: String,
     subject: String,
     body: String,
+    /// The environment for [`MailTransport::Program`].
     variables: Vec<(&'static str, String)>,
-    /// How often it was tried.
+    /// The number of failed tries so far.
     tries: usize,
 }
 
 impl Mailer {
-    /// What the file names, else the system's own program. None: there is no way to send mail.
-    ///
-    /// # Errors
-    /// A program is not there, or an address is none.
+    /// Checks the settings. Returns `None` if they name no transport and the system has no `sendmail`.
     pub fn new(file: &MailFile) -> anyhow::Result<Option<Self>> {
-        let host = || nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default();
-        let way = match (&file.program, &file.smtp) {
-            (Some(program), None) if program.is_file() => Way::Program(program.clone()),
+        let transport = match (&file.program, &file.smtp) {
+            (Some(program), None) if program.is_file() => MailTransport::Program(program.clone()),
             (Some(program), None) => anyhow::bail!("mail.program: {} does not exist", program.display()),
-            (None, Some(url)) => {
-                // Its first word may hold a password.
-                let server =
-                    AsyncSmtpTransport::<Tokio1Executor>::from_url(url).context("mail.smtp is not a valid address")?;
-                // The address's path is the name to greet with. Servers distrust the library's own, which is 127.0.0.1.
-                let has_name = url.split(['/', '?']).nth(3).is_some_and(|part| !part.is_empty() && !part.contains('='));
-                let server =
-                    if has_name { server } else { server.hello_name(smtp::extension::ClientId::Domain(host())) };
-                Way::Smtp(server.timeout(Some(PATIENCE)).build())
-            }
+            (None, Some(url)) => MailTransport::Smtp(smtp_transport(url)?),
             (Some(_), Some(_)) => anyhow::bail!("[mail] names a program and an smtp server: leave one out"),
-            (None, None) => match SENDMAIL.iter().find(|path| Path::new(path).is_file()) {
-                Some(path) => Way::Sendmail(path),
+            (None, None) => match SENDMAIL_PATHS.iter().find(|path| Path::new(path).is_file()) {
+                Some(path) => MailTransport::Sendmail(path),
                 None => return Ok(None),
             },
         };
-        let domain = file.domain.clone();
-        let from = match &file.from {
-            Some(from) => from.clone(),
-            None => format!("gpunion@{}", domain.clone().filter(|name| !name.is_empty()).unwrap_or_else(host)),
+        let from = match (&file.from, &file.domain) {
+            (Some(from), _) => from.clone(),
+            (None, Some(domain)) if !domain.is_empty() => format!("gpunion@{domain}"),
+            (None, _) => format!("gpunion@{}", host_name()),
         };
         let from = from.parse().with_context(|| format!("mail.from: `{from}` is not a valid address"))?;
-        Ok(Some(Self { way, from, domain }))
+        Ok(Some(Self { transport, from, domain: file.domain.clone() }))
     }
 
-    /// Sends what comes, until nobody can give it more.
+    /// Starts the task that sends mail, and returns its queue. The task exits when all senders are dropped.
     pub fn start(self) -> mpsc::Sender<Mail> {
-        let (to_it, mut letters) = mpsc::channel::<Mail>(WAITING_MAX);
-        let again = to_it.downgrade();
-        tokio::spawn(async move {
-            let mut sent = Sent::default();
-            while let Some(mail) = letters.recv().await {
-                if mail.tries == 0 && !sent.may_send(mail.uid, std::time::Instant::now()) {
-                    continue;
-                }
-                let Err(error) = timeout(PATIENCE, self.send(&mail)).await.unwrap_or_else(|late| Err(late.into()))
-                else {
-                    tracing::debug!(to = mail.to, subject = mail.subject, "mail sent");
-                    continue;
-                };
-                let may_pass = error.downcast_ref::<smtp::Error>().is_some_and(|error| !error.is_permanent());
-                let again_after_s = AGAIN_AFTER_S.get(mail.tries).copied().filter(|_| may_pass);
-                let error = format!("{error:#}");
-                tracing::warn!(to = mail.to, subject = mail.subject, error, again_after_s, "mail not sent");
-                if let Some((wait_s, again)) = again_after_s.zip(again.upgrade()) {
-                    tokio::spawn(async move {
-                        tokio::time::sleep(Duration::from_secs(wait_s)).await;
-                        let _ = again.try_send(Mail { tries: mail.tries + 1, ..mail });
-                    });
-                }
+        let (sender, queue) = mpsc::channel(QUEUE_MAX);
+        tokio::spawn(self.send_queued(queue, sender.downgrade()));
+        sender
+    }
+
+    async fn send_queued(self, mut queue: mpsc::Receiver<Mail>, retries: mpsc::WeakSender<Mail>) {
+        let mut limit = HourlyLimit::default();
+        while let Some(mail) = queue.recv().await {
+            if mail.tries == 0 && !limit.admit(mail.uid, Instant::now()) {
+                continue;
             }
-        });
-        to_it
+            match timeout(SEND_TIMEOUT, self.send(&mail)).await {
+                Ok(Ok(())) => tracing::debug!(to = mail.to, subject = mail.subject, "mail sent"),
+                Ok(Err(error)) => retry_or_drop(mail, &error, &retries),
+                Err(elapsed) => retry_or_drop(mail, &elapsed.into(), &retries),
+            }
+        }
     }
 
     async fn send(&self, mail: &Mail) -> anyhow::Result<()> {
-        if let Way::Program(program) = &self.way {
-            return call(program, mail, &self.addresses(mail).join(",")).await;
+        match &self.transport {
+            MailTransport::Program(program) => run_mail_program(program, mail, &self.addresses(mail).join(",")).await,
+            MailTransport::Sendmail(program) => run_sendmail(program, &self.build_message(mail)?).await,
+            MailTransport::Smtp(server) => {
+                server.send(self.build_message(mail)?).await?;
+                Ok(())
+            }
         }
+    }
+
+    fn build_message(&self, mail: &Mail) -> anyhow::Result<Message> {
         let id = format!("<{:032x}@{}>", rand::random::<u128>(), self.from.email.domain());
-        let message = Message::builder().message_id(Some(id)).header(MIME_VERSION_1_0).header(ContentType::TEXT_PLAIN);
-        let mut message = message.from(self.from.clone()).subject(&mail.subject);
+        let mut builder = Message::builder()
+            .message_id(Some(id))
+            .header(MIME_VERSION_1_0)
+            .header(ContentType::TEXT_PLAIN)
+            .from(self.from.clone())
+            .subject(&mail.subject);
         for address in self.addresses(mail) {
-            message = message.to(address.parse().with_context(|| format!("`{address}` is not a valid address"))?);
+            builder = builder.to(address.parse().with_context(|| format!("`{address}` is not a valid address"))?);
         }
-        let message = message.body(mail.body.clone())?;
-        match &self.way {
-            Way::Sendmail(program) => hand_over(program, &message).await?,
-            Way::Smtp(server) => drop(server.send(message).await?),
-            Way::Program(_) => {}
-        }
-        Ok(())
+        Ok(builder.body(mail.body.clone())?)
     }
 
     fn addresses(&self, mail: &Mail) -> Vec<String> {
-        let with_domain = |name: &str| match &self.domain {
-            Some(domain) if !name.contains('@') => format!("{name}@{domain}"),
-            // Only a mail server knows its own users.
-            None if !name.contains('@') && !matches!(self.way, Way::Program(_)) => {
-                format!("{name}@{}", self.from.email.domain())
-            }
-            _ => name.to_owned(),
-        };
-        mail.to.split(',').map(with_domain).collect()
+        mail.to.split(',').map(|recipient| self.address_of(recipient)).collect()
+    }
+
+    /// Appends a domain to a recipient that is a bare user name.
+    fn address_of(&self, recipient: &str) -> String {
+        if recipient.contains('@') {
+            return recipient.to_owned();
+        }
+        match (&self.domain, &self.transport) {
+            (Some(domain), _) => format!("{recipient}@{domain}"),
+            (None, MailTransport::Program(_)) => recipient.to_owned(),
+            // A message's header needs a whole address. The sender's mail server knows its own users.
+            (None, _) => format!("{recipient}@{}", self.from.email.domain()),
+        }
     }
 }
 
-/// Gives a letter to the system's mail program, with the addresses in its head.
-async fn hand_over(program: &str, message: &Message) -> anyhow::Result<()> {
+fn smtp_transport(url: &str) -> anyhow::Result<AsyncSmtpTransport<Tokio1Executor>> {
+    // The error does not show the URL, because it may contain a password.
+    let mut builder =
+        AsyncSmtpTransport::<Tokio1Executor>::from_url(url).context("mail.smtp is not a valid address")?;
+    // The URL's path is the name to greet with. Servers distrust the library's default, which is 127.0.0.1.
+    let has_hello_name = url.split(['/', '?']).nth(3).is_some_and(|part| !part.is_empty() && !part.contains('='));
+    if !has_hello_name {
+        builder = builder.hello_name(smtp::extension::ClientId::Domain(host_name()));
+    }
+    Ok(builder.timeout(Some(SEND_TIMEOUT)).build())
+}
+
+fn host_name() -> String {
+    nix::unistd::gethostname().ok().and_then(|name| name.into_string().ok()).unwrap_or_default()
+}
+
+/// Logs a failure, and queues the message again after a delay if the error may pass and retries are left.
+fn retry_or_drop(mail: Mail, error: &anyhow::Error, retries: &mpsc::WeakSender<Mail>) {
+    let is_transient = error.downcast_ref::<smtp::Error>().is_some_and(|error| !error.is_permanent());
+    let again_after_s = if is_transient { RETRY_DELAYS_S.get(mail.tries).copied() } else { None };
+    let error = format!("{error:#}");
+    tracing::warn!(to = mail.to, subject = mail.subject, error, again_after_s, "mail not sent");
+    if let Some(delay_s) = again_after_s
+        && let Some(queue) = retries.upgrade()
+    {
+        tokio::spawn(async move {
+            tokio::time::sleep(Duration::from_secs(delay_s)).await;
+            let _ = queue.try_send(Mail { tries: mail.tries + 1, ..mail });
+        });
+    }
+}
+
+/// Pipes a message into `sendmail`, which takes the recipients from its header.
+async fn run_sendmail(program: &str, message: &Message) -> anyhow::Result<()> {
     let mut command = tokio::process::Command::new(program);
     command.args(["-i", "-t"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-    let mut running = command.kill_on_drop(true).spawn()?;
-    if let Some(mut input) = running.stdin.take() {
-        input.write_all(&message.formatted()).await?;
+    let mut child = command.kill_on_drop(true).spawn()?;
+    if let Some(mut stdin) = child.stdin.take() {
+        stdin.write_all(&message.formatted()).await?;
     }
-    let ran = running.wait_with_output().await?;
-    let said = String::from_utf8_lossy(&ran.stderr);
-    anyhow::ensure!(ran.status.success(), "{program} ended with {}: {}", ran.status, said.trim());
+    let output = child.wait_with_output().await?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    anyhow::ensure!(output.status.success(), "{program} ended with {}: {}", output.status, stderr.trim());
     Ok(())
 }
 
-async fn call(program: &Path, mail: &Mail, to: &str) -> anyhow::Result<()> {
+/// Calls a program as Slurm calls its `MailProg`.
+async fn run_mail_program(program: &Path, mail: &Mail, to: &str) -> anyhow::Result<()> {
     let mut command = tokio::process::Command::new(program);
     command.args(["-s", &mail.subject, to]).env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin:/usr/sbin:/sbin");
     command.envs(mail.variables.iter().map(|(name, value)| (name, value.replace('\0', ""))));
-    let ran = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
-    let said = String::from_utf8_lossy(&ran.stderr);
-    anyhow::ensure!(ran.status.success(), "{} ended with {}: {}", program.display(), ran.status, said.trim());
+    let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    anyhow::ensure!(output.status.success(), "{} ended with {}: {}", program.display(), output.status, stderr.trim());
     Ok(())
 }
 
-/// How much each user sent in this hour.
+/// Counts each user's messages in the current hour. All users share the hour, which begins with its first message.
 #[derive(Debug, Default)]
-struct Sent {
-    since: Option<std::time::Instant>,
-    by: BTreeMap<u32, u32>,
+struct HourlyLimit {
+    hour_start: Option<Instant>,
+    count_by_uid: BTreeMap<u32, u32>,
 }
 
-impl Sent {
-    fn may_send(&mut self, uid: u32, now: std::time::Instant) -> bool {
-        if self.since.is_none_or(|since| now.duration_since(since) > Duration::from_secs(3600)) {
-            (self.since, self.by) = (Some(now), BTreeMap::new());
+impl HourlyLimit {
+    /// Counts a message, and returns true if it may be sent.
+    fn admit(&mut self, uid: u32, now: Instant) -> bool {
+        if self.hour_start.is_none_or(|start| now.duration_since(start) > Duration::from_secs(3600)) {
+            self.hour_start = Some(now);
+            self.count_by_uid.clear();
         }
-        let count = self.by.entry(uid).or_default();
+        let count = self.count_by_uid.entry(uid).or_default();
         *count += 1;
-        if *count == EACH_HOUR + 1 {
-            tracing::warn!(
-                uid,
-                "their jobs sent {EACH_HOUR} letters within an hour; more are dropped until it is over"
-            );
+        if *count == HOURLY_MAX + 1 {
+            tracing::warn!(uid, "a user's jobs sent {HOURLY_MAX} mails within an hour; dropping more until it is over");
         }
-        *count <= EACH_HOUR
+        *count <= HOURLY_MAX
     }
 }
 
-/// A letter of a job, ready to be sent.
-pub fn write(state: &State, job: &Job, letter: &Letter) -> Mail {
+/// Turns one of a job's letters into a message.
+pub fn compose(state: &State, job: &Job, letter: &Letter) -> Mail {
     let nodes = job.run.iter().flat_map(|run| &run.allocs).filter_map(|alloc| state.node(alloc.node));
     let nodes = hostlist::compress(nodes.map(|node| node.name.as_str()));
     let subject = mail::subject(job, letter);
@@ -247,11 +270,12 @@ mod tests {
 
     #[test]
     fn a_user_sends_so_much_and_no_more() {
-        let (mut sent, now) = (Sent::default(), std::time::Instant::now());
-        let count = (0..EACH_HOUR + 10).filter(|_| sent.may_send(7, now)).count();
-        assert_eq!(count, EACH_HOUR as usize);
-        assert!(sent.may_send(8, now), "others may");
-        assert!(sent.may_send(7, now + Duration::from_secs(3601)));
+        let mut limit = HourlyLimit::default();
+        let now = Instant::now();
+        let count = (0..HOURLY_MAX + 10).filter(|_| limit.admit(7, now)).count();
+        assert_eq!(count, HOURLY_MAX as usize);
+        assert!(limit.admit(8, now), "others may");
+        assert!(limit.admit(7, now + Duration::from_secs(3601)));
     }
 
     #[test]
@@ -283,7 +307,8 @@ mod tests {
         server.accept().await.unwrap().0.write_all(b"421 try again later\r\n").await.unwrap();
 
         let (from, mut to) = server.accept().await.unwrap().0.into_split();
-        let (mut lines, mut letter) = (BufReader::new(from).lines(), String::new());
+        let mut lines = BufReader::new(from).lines();
+        let mut letter = String::new();
         // The greeting, and the answers to EHLO, MAIL, RCPT and DATA.
         for code in [220, 250, 250, 250, 354] {
             to.write_all(format!("{code} go on\r\n").as_bytes()).await.unwrap();

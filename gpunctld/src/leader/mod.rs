@@ -1,4 +1,6 @@
-//! What only the leader does: its loop, launches, mail, and the state that is not replicated.
+//! The work that only the leader does: its event loop, launches, mail, and the state that is not replicated.
+//!
+//! [`shell`] is the loop, and the place to start reading. The other modules are its parts.
 
 pub mod event;
 pub mod feed;

@@ -2,30 +2,35 @@
 
 use std::collections::BTreeMap;
 
-/// Each request is answered once, and only by the peer that was asked. `Waiter` is where the answer goes.
-pub struct Pending<Peer, Waiter> {
-    last: u64,
+/// The open requests of one kind. Each is answered once, and only by the peer that was asked.
+///
+/// A `Waiter` is the channel that receives the answer.
+pub struct PendingRequests<Peer, Waiter> {
+    last_number: u64,
     open: BTreeMap<u64, (Peer, Waiter)>,
     has_left: fn(&Waiter) -> bool,
 }
 
-impl<Peer: PartialEq, Waiter> Pending<Peer, Waiter> {
-    /// Requests whose waiter has left are forgotten.
+impl<Peer: PartialEq, Waiter> PendingRequests<Peer, Waiter> {
+    /// Creates an empty table. Each new request removes the old ones whose waiter `has_left`.
     pub fn new(has_left: fn(&Waiter) -> bool) -> Self {
-        Self { last: 0, open: BTreeMap::new(), has_left }
+        Self { last_number: 0, open: BTreeMap::new(), has_left }
     }
 
-    /// Notes a request and returns its number.
+    /// Opens a request and returns its number.
     pub fn ask(&mut self, peer: Peer, waiter: Waiter) -> u64 {
         self.open.retain(|_, (_, waiter)| !(self.has_left)(waiter));
-        self.last += 1;
-        self.open.insert(self.last, (peer, waiter));
-        self.last
+        self.last_number += 1;
+        self.open.insert(self.last_number, (peer, waiter));
+        self.last_number
     }
 
-    /// Ends a request and returns its waiter; `None` if this peer has no open request of that number.
+    /// Closes a request and returns its waiter, or `None` if this peer has no open request with that number.
     pub fn answer(&mut self, peer: &Peer, number: u64) -> Option<Waiter> {
-        self.open.get(&number).filter(|(asked, _)| asked == peer)?;
+        let (asked_peer, _) = self.open.get(&number)?;
+        if asked_peer != peer {
+            return None;
+        }
         self.open.remove(&number).map(|(_, waiter)| waiter)
     }
 }
@@ -36,7 +41,7 @@ mod tests {
 
     #[test]
     fn only_the_peer_that_was_asked_answers_and_once() {
-        let mut pending = Pending::new(|_| false);
+        let mut pending = PendingRequests::new(|_| false);
         let number = pending.ask("n1", 'a');
         for (peer, number, waiter) in
             [("n2", number, None), ("n1", 9, None), ("n1", number, Some('a')), ("n1", number, None)]
@@ -47,7 +52,7 @@ mod tests {
 
     #[test]
     fn requests_of_those_who_left_are_forgotten() {
-        let mut pending = Pending::new(|has_left: &bool| *has_left);
+        let mut pending = PendingRequests::new(|has_left: &bool| *has_left);
         for nth in 0..100 {
             pending.ask("n1", nth > 0);
         }

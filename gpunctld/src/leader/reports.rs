@@ -1,5 +1,7 @@
-//! Writes a node's reports into the log in the order in which the node sent them. Entries that are proposed at the same time may
-//! overtake one another, and an older checkpoint would then replace a newer one.
+//! Writes a node's reports into the log in the order in which the node sent them.
+//!
+//! Entries that are proposed at the same time may overtake one another, and an older checkpoint would then replace a
+//! newer one. So each node has one task, which waits for each proposal before it makes the next.
 
 use std::time::Duration;
 
@@ -8,46 +10,45 @@ use gpun_proto::pb::{self, to_node};
 use gpun_raft_store::ProposeError;
 use tokio::sync::mpsc;
 
-/// Reports in one command at most: as many as an honest node sends together.
-const REPORTS_TOGETHER: usize = 1000;
-/// Messages that are taken together at most.
-const MESSAGES_TOGETHER: usize = 1000;
-/// Between tries while the log takes nothing.
-const RETRY: Duration = Duration::from_secs(1);
+/// Most reports in one command. An honest node sends no more than this in one message.
+const REPORTS_PER_COMMAND_MAX: usize = 1000;
+/// Most messages that share one acknowledgement.
+const MESSAGES_PER_ROUND_MAX: usize = 1000;
+const PROPOSE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// One message of a node.
-pub struct Message {
-    /// The node's number for it. An acknowledgement of that number also covers all earlier ones.
+/// The decoded reports of one message from a node.
+pub struct ReportBatch {
+    /// The node's number for the message. An acknowledgement of that number also covers all earlier ones.
     pub number: u64,
-    /// What it says.
     pub reports: Vec<JobReport>,
-    /// The stream on which it came.
+    /// The stream on which the message came, and on which it is acknowledged.
     pub to_node: mpsc::Sender<pb::ToNode>,
 }
 
-/// Records and acknowledges messages until their sender is dropped. Those that arrive during one write share the next.
-pub async fn record<F>(node: NodeId, mut messages: mpsc::UnboundedReceiver<Message>, propose: impl Fn(Command) -> F)
+/// Records and acknowledges batches until their sender is dropped. Batches that arrive during one write share the next.
+pub async fn record<F>(node: NodeId, mut batches: mpsc::UnboundedReceiver<ReportBatch>, propose: impl Fn(Command) -> F)
 where
     F: Future<Output = Result<Outcome, ProposeError>>,
 {
     let mut waiting = Vec::new();
-    'next: while messages.recv_many(&mut waiting, MESSAGES_TOGETHER).await > 0 {
-        let Some(Message { number, to_node, .. }) = waiting.last() else { continue };
-        let (number, to_node) = (*number, to_node.clone());
-        let reports: Vec<JobReport> = waiting.drain(..).flat_map(|message| message.reports).collect();
-        for reports in reports.chunks(REPORTS_TOGETHER) {
-            while let Err(error) = propose(Command::Report { node, reports: reports.to_vec() }).await {
-                tracing::warn!(node = node.0, %error, "a node's reports are not recorded yet");
-                tokio::time::sleep(RETRY).await;
+    'next_round: while batches.recv_many(&mut waiting, MESSAGES_PER_ROUND_MAX).await > 0 {
+        let Some(last) = waiting.last() else { continue };
+        let number = last.number;
+        let to_node = last.to_node.clone();
+        let reports: Vec<JobReport> = waiting.drain(..).flat_map(|batch| batch.reports).collect();
+        for chunk in reports.chunks(REPORTS_PER_COMMAND_MAX) {
+            while let Err(error) = propose(Command::Report { node, reports: chunk.to_vec() }).await {
+                tracing::warn!(node = node.0, %error, "cannot record a node's reports; retrying");
+                tokio::time::sleep(PROPOSE_RETRY_INTERVAL).await;
                 if to_node.is_closed() {
                     // The node sends them again on its next stream. No later number of this stream may reach it.
-                    continue 'next;
+                    continue 'next_round;
                 }
             }
         }
-        // A node that does not read must not delay what it says on its next stream.
-        let taken = pb::ToNode { message: Some(to_node::Message::ReportsTaken(number)) };
-        tokio::spawn(async move { to_node.send(taken).await });
+        // The send has its own task, so that a stream which the node does not read cannot delay its next stream.
+        let acknowledgement = pb::ToNode { message: Some(to_node::Message::ReportsTaken(number)) };
+        tokio::spawn(async move { to_node.send(acknowledgement).await });
     }
 }
 
@@ -66,14 +67,19 @@ mod tests {
         let send = move |job: u32| {
             let report =
                 JobReport { job: JobId(job), attempt: Attempt(1), event: JobEvent::Launched { at: TimeMs(1) } };
-            sender.send(Message { number: job.into(), reports: vec![report], to_node: to_node.clone() }).ok().unwrap();
+            sender
+                .send(ReportBatch { number: job.into(), reports: vec![report], to_node: to_node.clone() })
+                .ok()
+                .unwrap();
         };
         send(1);
         // Two more arrive while the first is being written.
-        let (send, log) = (Mutex::new(Some(send)), Mutex::new(Vec::new()));
+        let send = Mutex::new(Some(send));
+        let log = Mutex::new(Vec::new());
         let propose = async |command| {
             if let Some(send) = send.lock().unwrap().take() {
-                [2, 3].into_iter().for_each(send);
+                send(2);
+                send(3);
             }
             tokio::task::yield_now().await;
             let Command::Report { reports, .. } = command else { panic!("{command:?}") };

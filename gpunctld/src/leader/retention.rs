@@ -1,9 +1,12 @@
-//! How long the history of jobs is kept: the leader finds what is too old, and the log forgets it.
+//! Deletes the records of jobs that ended more than `keep_days` ago.
+//!
+//! The history is in the store only, which `apply` cannot read. So the leader searches the store, and proposes a
+//! command that names everything to delete: the records, and the blobs that no remaining record uses.
 
 use std::{collections::BTreeSet, ops::Bound, time::Duration};
 
 use gpun_core::{
-    Command, Digest, TimeMs,
+    Command, Digest, State, TimeMs,
     history::{Forget, KEY_LEN, Record, RecordKey},
     mirror::{Table, decode},
     view::HistoryView,
@@ -12,120 +15,126 @@ use gpun_raft_store::{BoxError, MirrorRead, Store};
 
 use crate::log::{app::App, propose::Proposer};
 
-/// Between two looks.
-const LOOK_EVERY: Duration = Duration::from_secs(600);
-/// Most records that one command forgets, so that no entry takes long.
-const FORGET_MAX: usize = 500;
-/// One command forgets no further record after this many places of steps, for the same reason.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
+/// Most records that one command deletes, so that no entry takes long to apply.
+const FORGET_RECORDS_MAX: usize = 500;
+/// A command takes no further record once its records' steps use this many places in the store, for the same reason.
 const FORGET_STEPS_MAX: u32 = 10_000;
 const DAY_S: u64 = 86_400;
 
-/// How much is kept.
-///
-/// # Errors
-/// The store is damaged.
+/// Returns the size of the history on disk and the end of its oldest job.
 pub fn size(store: &Store<App>) -> std::io::Result<HistoryView> {
     let mut oldest = None;
-    let mut first = |key: &[u8], _: &[u8]| {
-        oldest = RecordKey::from_time_key(key).map(|one| one.ended);
+    let scanned = store.mirror().scan(Table::RecordByTime as u8, Bound::Unbounded, Bound::Unbounded, &mut |key, _| {
+        oldest = RecordKey::from_time_key(key).map(|record| record.ended);
         false
-    };
-    let read = store.mirror().scan(Table::RecordByTime as u8, Bound::Unbounded, Bound::Unbounded, &mut first);
-    read.map_err(std::io::Error::other)?;
+    });
+    scanned.map_err(std::io::Error::other)?;
     Ok(HistoryView { bytes: store.size_of(Table::Record as u8)?, oldest })
 }
 
-/// Looks for old records for as long as the controller runs.
-pub async fn keep(store: Store<App>, proposer: Proposer) {
-    let mut looks = tokio::time::interval(LOOK_EVERY);
+/// Deletes old records at intervals, until the task is aborted.
+pub async fn run(store: Store<App>, proposer: Proposer) {
+    let mut sweeps = tokio::time::interval(SWEEP_INTERVAL);
     loop {
-        looks.tick().await;
+        sweeps.tick().await;
         forget_old(&store, &proposer).await;
     }
 }
 
 async fn forget_old(store: &Store<App>, proposer: &Proposer) {
-    // What was forgotten stands before it: the store would go through all of that again.
-    let mut from = Vec::new();
-    while let Some(records) = next(store, from).await {
-        from = records.last().map(|one| one.record.time_key()).unwrap_or_default();
-        if let Err(error) = proposer.propose(Command::ForgetHistory(records)).await {
-            tracing::warn!(%error, "old records of jobs are not forgotten yet");
+    // Each scan starts where the last one ended. Otherwise the store would step over all deleted keys again.
+    let mut from_key = Vec::new();
+    while let Some(batch) = next_batch(store, from_key).await {
+        from_key = batch.last().map(|forget| forget.record.time_key()).unwrap_or_default();
+        if let Err(error) = proposer.propose(Command::ForgetHistory(batch)).await {
+            tracing::warn!(%error, "cannot delete old job records; retrying later");
             break;
         }
     }
 }
 
-async fn next(store: &Store<App>, from: Vec<u8>) -> Option<Vec<Forget>> {
-    let before = {
-        let state = &store.view().view;
-        let days = state.settings().history_days?;
-        TimeMs(state.steady_now().0.saturating_sub(u64::from(days) * DAY_S * 1000))
-    };
+/// Returns the records for the next command, or `None` if none is too old or the store cannot be read.
+async fn next_batch(store: &Store<App>, from_key: Vec<u8>) -> Option<Vec<Forget>> {
+    let cutoff = cutoff(&store.view().view)?;
     let mirror = store.mirror();
-    match tokio::task::spawn_blocking(move || old(&*mirror, &from, before, FORGET_MAX)).await {
-        Ok(Ok(records)) => (!records.is_empty()).then_some(records),
+    match tokio::task::spawn_blocking(move || find_old(&*mirror, &from_key, cutoff, FORGET_RECORDS_MAX)).await {
+        Ok(Ok(batch)) if !batch.is_empty() => Some(batch),
         Ok(Err(error)) => {
-            tracing::warn!(%error, "the history of jobs can't be read");
+            tracing::warn!(%error, "cannot read the history of jobs");
             None
         }
-        Err(_) => None,
+        Ok(Ok(_)) | Err(_) => None,
     }
 }
 
-/// The oldest records that ended before a time, from a place in their order on.
-///
-/// # Errors
-/// The mirror can't be read.
-fn old(mirror: &dyn MirrorRead, from: &[u8], before: TimeMs, most: usize) -> Result<Vec<Forget>, BoxError> {
+/// Returns the time before which a job must have ended to be deleted, or `None` if records are kept for ever.
+fn cutoff(state: &State) -> Option<TimeMs> {
+    let days = state.settings().history_days?;
+    Some(TimeMs(state.steady_now().0.saturating_sub(u64::from(days) * DAY_S * 1000)))
+}
+
+/// Returns at most `limit` records that ended before `cutoff`, oldest first, starting at the time key `from_key`.
+fn find_old(mirror: &dyn MirrorRead, from_key: &[u8], cutoff: TimeMs, limit: usize) -> Result<Vec<Forget>, BoxError> {
     let mut keys = Vec::new();
-    let end = before.key();
-    mirror.scan(Table::RecordByTime as u8, Bound::Included(from), Bound::Excluded(&end), &mut |key, _| {
+    let end_key = cutoff.key();
+    mirror.scan(Table::RecordByTime as u8, Bound::Included(from_key), Bound::Excluded(&end_key), &mut |key, _| {
         keys.extend(RecordKey::from_time_key(key));
-        keys.len() < most
+        keys.len() < limit
     })?;
-    let (mut records, mut steps): (Vec<Forget>, u32) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut total_step_places = 0;
     for record in keys {
         let Some(bytes) = mirror.get(Table::Record as u8, &record.key())? else { continue };
         let Record { view, step_places, .. } = decode(&bytes)?;
         let job = view.job;
-        let uses = job.blobs().collect();
-        records.push(Forget {
+        batch.push(Forget {
             record,
             uid: job.owner.uid,
-            uses,
+            uses: job.blobs().collect(),
             last_uses: Vec::new(),
             array: job.array_id(),
             step_places,
         });
-        steps += step_places;
-        if steps >= FORGET_STEPS_MAX {
+        total_step_places += step_places;
+        if total_step_places >= FORGET_STEPS_MAX {
             break;
         }
     }
-    let going: BTreeSet<RecordKey> = records.iter().map(|one| one.record).collect();
+    mark_last_uses(mirror, &mut batch)?;
+    Ok(batch)
+}
+
+/// Marks each blob that only the batch uses, so that it is deleted with the last of its records.
+fn mark_last_uses(mirror: &dyn MirrorRead, batch: &mut [Forget]) -> Result<(), BoxError> {
+    let batch_keys: BTreeSet<RecordKey> = batch.iter().map(|forget| forget.record).collect();
     let mut seen = BTreeSet::new();
-    // A blob goes with the last of its records.
-    for one in records.iter_mut().rev() {
-        for digest in &one.uses {
-            if seen.insert(*digest) && !is_used_by_others(mirror, digest, &going)? {
-                one.last_uses.push(*digest);
+    for forget in batch.iter_mut().rev() {
+        for digest in &forget.uses {
+            if seen.insert(*digest) && !is_used_outside(mirror, digest, &batch_keys)? {
+                forget.last_uses.push(*digest);
             }
         }
     }
-    Ok(records)
+    Ok(())
 }
 
-/// True if a record uses a blob that is not among those to be forgotten. The newest is looked at first: it most likely stays.
-fn is_used_by_others(mirror: &dyn MirrorRead, digest: &Digest, going: &BTreeSet<RecordKey>) -> Result<bool, BoxError> {
-    let (from, to) = ([&digest.0[..], &[0; KEY_LEN]].concat(), [&digest.0[..], &[0xff; KEY_LEN]].concat());
-    let mut others = false;
-    mirror.scan_back(Table::RecordBlob as u8, Bound::Included(&from), Bound::Included(&to), &mut |key, _| {
-        let user = key.get(digest.0.len()..).and_then(RecordKey::from_key);
-        others = user.is_some_and(|user| !going.contains(&user));
-        !others
-    })?;
-    Ok(others)
+/// Returns true if a record outside `batch` uses the blob. The scan begins at the newest, which most likely stays.
+fn is_used_outside(mirror: &dyn MirrorRead, digest: &Digest, batch: &BTreeSet<RecordKey>) -> Result<bool, BoxError> {
+    let first_key = [&digest.0[..], &[0; KEY_LEN]].concat();
+    let last_key = [&digest.0[..], &[0xff; KEY_LEN]].concat();
+    let mut is_used = false;
+    mirror.scan_back(
+        Table::RecordBlob as u8,
+        Bound::Included(&first_key),
+        Bound::Included(&last_key),
+        &mut |key, _| {
+            let record = key.get(digest.0.len()..).and_then(RecordKey::from_key);
+            is_used = record.is_some_and(|record| !batch.contains(&record));
+            !is_used
+        },
+    )?;
+    Ok(is_used)
 }
 
 #[cfg(test)]
@@ -133,7 +142,7 @@ mod tests {
     use std::{sync::Arc, time::Instant};
 
     use gpun_core::{
-        MemoryMib, State,
+        MemoryMib,
         command::{Act, Blob, ENTRY_VERSION, Entry, Identity, JobRef, Submit},
         job::Owner,
         mirror::{MirrorSink, encode},
@@ -160,8 +169,8 @@ mod tests {
         }
     }
 
-    /// The commands with which a cluster forgets ended jobs at once and has a node.
-    fn begin(history_days: Option<u32>) -> Vec<Command> {
+    /// Returns the commands that give a cluster one node and make it move ended jobs into the history at once.
+    fn setup_commands(history_days: Option<u32>) -> Vec<Command> {
         let settings = Settings { min_job_age_s: 0, history_days, ..Settings::default() };
         let inventory = Inventory { cpus: 4, memory: MemoryMib(1000), ..Inventory::default() };
         vec![
@@ -170,7 +179,7 @@ mod tests {
         ]
     }
 
-    /// A job that waits, and its end. All have the same script.
+    /// Returns the commands that submit a held job and cancel it. All such jobs share their three blobs.
     fn submit_and_cancel(number: u32) -> [Command; 2] {
         let blob = |byte: u8| Blob { digest: Digest([byte; 32]), bytes: vec![byte] };
         let submit = Submit {
@@ -188,10 +197,11 @@ mod tests {
         [Command::Submit(Box::new(submit)), Command::Act { who, act: Act::Cancel(job) }]
     }
 
-    /// A cluster in which the jobs 1 to `count` were cancelled a second apart.
+    /// Returns a cluster in which the jobs 1 to `count` were cancelled a second apart.
     fn cluster(count: u32) -> (State, MemMirror) {
-        let (mut state, mut mirror) = (State::default(), MemMirror::new());
-        apply(&mut state, &mut mirror, 1_000, begin(None));
+        let mut state = State::default();
+        let mut mirror = MemMirror::new();
+        apply(&mut state, &mut mirror, 1_000, setup_commands(None));
         for number in 1..=count {
             let at = 2_000 + 1_000 * u64::from(number);
             let [submit, cancel] = submit_and_cancel(number);
@@ -208,35 +218,38 @@ mod tests {
         mirror.write(&sink.0);
     }
 
+    fn count_rows(mirror: &dyn MirrorRead, table: Table) -> u32 {
+        let mut rows = 0;
+        let scanned = mirror.scan_all(table as u8, &mut |_, _| {
+            rows += 1;
+            true
+        });
+        scanned.unwrap();
+        rows
+    }
+
     #[test]
     fn old_records_go_and_their_scripts_with_the_last() {
         let (mut state, mut mirror) = cluster(4);
-        assert_eq!(old(&mirror, &[], TimeMs(3_000), 10).unwrap(), Vec::new(), "the first ended at 3 s");
-        let some = old(&mirror, &[], TimeMs(6_000), 2).unwrap();
+        assert_eq!(find_old(&mirror, &[], TimeMs(3_000), 10).unwrap(), Vec::new(), "the first ended at 3 s");
+        let some = find_old(&mirror, &[], TimeMs(6_000), 2).unwrap();
         assert_eq!(
             some.iter().map(|one| (one.record.job.0, one.last_uses.len())).collect::<Vec<_>>(),
             [(1, 0), (2, 0)]
         );
         apply(&mut state, &mut mirror, 7_000, vec![Command::ForgetHistory(some)]);
-        let rest = old(&mirror, &[], TimeMs(60_000), 10).unwrap();
+        let rest = find_old(&mirror, &[], TimeMs(60_000), 10).unwrap();
         assert_eq!(
             rest.iter().map(|one| (one.record.job.0, one.last_uses.len())).collect::<Vec<_>>(),
             [(3, 0), (4, 3)]
         );
         apply(&mut state, &mut mirror, 8_000, vec![Command::ForgetHistory(rest)]);
         for table in [Table::Record, Table::RecordByTime, Table::RecordByUser, Table::RecordBlob, Table::Blob] {
-            let mut left = 0;
-            mirror
-                .scan_all(table as u8, &mut |_, _| {
-                    left += 1;
-                    true
-                })
-                .unwrap();
-            assert_eq!(left, 0, "{table:?}");
+            assert_eq!(count_rows(&mirror, table), 0, "{table:?}");
         }
     }
 
-    /// With `GPUN_RECORDS=200000` it measures: how fast is the history forgotten, and what does that take?
+    /// With `GPUN_RECORDS=200000`, this test measures the wall time and processor time of a large sweep.
     #[tokio::test(flavor = "multi_thread")]
     async fn all_that_is_old_goes_at_one_look() {
         const DAY_MS: u64 = DAY_S * 1000;
@@ -251,29 +264,20 @@ mod tests {
             let (_, outcomes) = store.propose(encode(&entry)).await.unwrap();
             assert!(!outcomes.iter().any(|one| matches!(one, gpun_core::Outcome::Refused(_))), "{outcomes:?}");
         };
-        write(start, begin(Some(5))).await;
+        write(start, setup_commands(Some(5))).await;
         let numbers: Vec<u32> = (1..=count).collect();
         for some in numbers.chunks(1_000) {
             let mut commands: Vec<_> = some.iter().copied().flat_map(submit_and_cancel).collect();
             commands.push(Command::Tick);
             write(start + u64::from(some[0]), commands).await;
         }
-        let left = || {
-            let mut left = 0;
-            let mut one = |_: &[u8], _: &[u8]| {
-                left += 1;
-                true
-            };
-            store.mirror().scan_all(Table::Record as u8, &mut one).unwrap();
-            left
-        };
         // The days pass one by one: a leap would count as one of them.
         for day in 1..=4 {
             write(start + day * DAY_MS, vec![Command::Tick]).await;
         }
         let proposer = Proposer::start(store.clone(), 1_000);
         forget_old(&store, &proposer).await;
-        assert_eq!(left(), count, "they are kept for five days");
+        assert_eq!(count_rows(&*store.mirror(), Table::Record), count, "they are kept for five days");
         for day in 5..=9 {
             write(start + day * DAY_MS, vec![Command::Tick]).await;
         }
@@ -281,10 +285,11 @@ mod tests {
             let used = getrusage(UsageWho::RUSAGE_SELF).unwrap();
             used.user_time() + used.system_time()
         };
-        let (began, before) = (Instant::now(), processor());
+        let began = Instant::now();
+        let before = processor();
         forget_old(&store, &proposer).await;
         println!("{count} records in {:.2?}, processor time {}", began.elapsed(), processor() - before);
-        assert_eq!(left(), 0);
+        assert_eq!(count_rows(&*store.mirror(), Table::Record), 0);
         store.shutdown().await;
     }
 }

@@ -1,99 +1,115 @@
-//! Carries out what the leader decides ([`gpun_control`]): proposals, plans on a thread of their own, documents to nodes.
+//! The leader's event loop, which does the I/O for the decisions of [`gpun_control`].
+//!
+//! [`Leader`] is pure: it takes an event and the state, and returns what to do. The [`Shell`] feeds it events and
+//! carries out its acts: it proposes commands, runs plans on a thread of their own, and sends documents to nodes. It
+//! also passes clients' requests on to nodes, because it owns their streams.
+//!
+//! The loop awaits nothing but its next event. Proposals and plans run in other tasks, and their results come back as
+//! events or show in the state. Messages for a node go into a bounded queue. If that is full, a document costs the node
+//! its stream, and any other message is dropped.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering},
-    },
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use gpun_control::{Act, Leader, Now, StreamId};
-use gpun_core::{Command, JobId, NodeId, Outcome, State, TimeMs, bounds::shorten, command::JobReport};
+use gpun_control::{Act, Event as ControlEvent, Leader, Now, StreamId};
+use gpun_core::{
+    Command, JobId, MemoryMib, NodeId, Outcome, State, TimeMs, bounds::shorten, command::JobReport, gpu::GPUS_MAX,
+};
 use gpun_proto::{
     decode,
     log::with_causes,
     pb::{self, to_node},
 };
 use gpun_raft_store::Store;
-use gpun_sched::{Plan, PlanLimits};
+use gpun_sched::Plan;
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    event::{Answers, Event},
+    event::{Event, MeasurementSender},
     feed::{NodeFeed, attempt_of},
-    launch::launch,
+    launch,
     mail::{self, Mail},
-    pending::Pending,
-    planner::Planner,
-    reports,
+    pending::PendingRequests,
+    planner::{PlanProgress, PlannerThread, make_plan},
+    reports::{self, ReportBatch},
     start_faults::{self, StartWatch},
-    volatile::{Health, Volatile},
+    volatile::{Greeting, Volatile},
 };
 use crate::{
     log::{
         app::App,
         propose::{Proposer, clock_now},
     },
-    network::relay::Ends,
+    network::relay::RelayCall,
 };
 
-/// Events that wait at most; senders wait beyond that.
+/// Most events that wait for the loop. Beyond that, their senders wait.
 pub const EVENTS_MAX: usize = 4096;
-/// Jobs whose letters are sent at a time.
-const LETTERS_TOGETHER: usize = 100;
-/// Between two looks at whether nodes start their jobs.
+/// Most jobs whose letters one [`Act::Post`] sends.
+const JOBS_PER_POST_MAX: usize = 100;
+/// How often the loop checks whether nodes start their jobs.
 const START_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A node that has been silent for longer is not expected to start jobs.
-const SILENT_S: u64 = 60;
+const SILENT_AFTER_S: u64 = 60;
 
-/// The loop around the leader.
+/// The state of the leader's event loop.
 pub struct Shell {
     store: Store<App>,
     proposer: Proposer,
     volatile: Arc<Volatile>,
+    /// The loop's own inbox, to which its tasks report.
     events: mpsc::Sender<Event>,
     cluster_dir: String,
     leader: Leader,
-    /// When to wake the leader.
-    wake: Option<Instant>,
-    /// The ways to nodes.
-    ways: BTreeMap<NodeId, (StreamId, mpsc::Sender<pb::ToNode>)>,
-    /// Each node in `ways` has a feed.
+    /// The time at which `leader` wants its next [`ControlEvent::Wake`].
+    wake_at: Option<Instant>,
+    /// The newest stream of each attached node.
+    outlets: BTreeMap<NodeId, NodeOutlet>,
+    /// Each node in `outlets` has a feed.
     feeds: BTreeMap<NodeId, NodeFeed>,
     start_watches: BTreeMap<NodeId, StartWatch>,
-    starts_checked: Instant,
-    /// The tasks that write each node's reports into the log.
-    recorders: BTreeMap<NodeId, mpsc::UnboundedSender<reports::Message>>,
-    /// Where nodes find the controllers, as they were told.
-    controllers: Vec<String>,
-    /// Questions that nodes have not answered yet.
-    questions: Pending<NodeId, Answers>,
-    /// Questions of the dashboard.
-    asks: Pending<NodeId, oneshot::Sender<pb::node_answer::Answer>>,
-    /// Relays that nodes, by name, have not opened yet.
-    relays: Pending<String, oneshot::Sender<Ends>>,
-    /// Takes letters to send; none: there is no way to.
+    starts_checked_at: Instant,
+    /// The queues of the tasks that write each node's reports into the log.
+    recorders: BTreeMap<NodeId, mpsc::UnboundedSender<ReportBatch>>,
+    /// The controllers' addresses as the nodes were last told them, sorted.
+    announced_controllers: Vec<String>,
+    measurements: PendingRequests<NodeId, MeasurementSender>,
+    dashboard_requests: PendingRequests<NodeId, oneshot::Sender<pb::node_answer::Answer>>,
+    /// The relays that nodes have yet to open. The peer is the node's name, which is all that its call shows.
+    relays: PendingRequests<String, oneshot::Sender<RelayCall>>,
+    /// `None` if this machine cannot send mail.
     mailer: Option<mpsc::Sender<Mail>>,
-    planner: Planner,
-    /// The plan that is being made.
-    watched: Arc<Watched>,
+    planner: PlannerThread,
+    /// The progress of the latest plan.
+    plan_progress: Arc<PlanProgress>,
+    /// The origin of the monotonic clock that `leader` sees.
     started: Instant,
 }
 
-/// What the loop and the planner's thread tell each other.
-#[derive(Default)]
-struct Watched {
-    /// The job that is looked at.
-    job: AtomicU32,
-    /// Nobody waits for the plan any more.
-    given_up: AtomicBool,
+/// The sending half of a node's stream.
+#[derive(Clone)]
+struct NodeOutlet {
+    stream: StreamId,
+    sender: mpsc::Sender<pb::ToNode>,
+}
+
+impl NodeOutlet {
+    /// Queues a message without waiting. Returns false if the queue is full or the stream has ended.
+    fn try_send(&self, message: to_node::Message) -> bool {
+        self.sender.try_send(pb::ToNode { message: Some(message) }).is_ok()
+    }
+
+    fn is_mostly_free(&self) -> bool {
+        self.sender.capacity() > self.sender.max_capacity() / 2
+    }
 }
 
 impl Shell {
-    /// A loop for this store; `events` is where its own tasks report.
+    /// Creates the loop. `events` must send to the receiver that [`Shell::run`] gets.
     pub fn new(
         store: Store<App>,
         proposer: Proposer,
@@ -110,128 +126,79 @@ impl Shell {
             events,
             cluster_dir,
             leader: Leader::new(Now { ms: 0, wall: clock_now() }),
-            wake: Some(started),
-            ways: BTreeMap::new(),
+            wake_at: Some(started),
+            outlets: BTreeMap::new(),
             feeds: BTreeMap::new(),
             start_watches: BTreeMap::new(),
-            starts_checked: started,
+            starts_checked_at: started,
             recorders: BTreeMap::new(),
-            controllers: Vec::new(),
-            questions: Pending::new(Answers::is_closed),
-            asks: Pending::new(oneshot::Sender::is_closed),
-            relays: Pending::new(oneshot::Sender::is_closed),
+            announced_controllers: Vec::new(),
+            measurements: PendingRequests::new(MeasurementSender::is_closed),
+            dashboard_requests: PendingRequests::new(oneshot::Sender::is_closed),
+            relays: PendingRequests::new(oneshot::Sender::is_closed),
             mailer,
-            planner: Planner::default(),
-            watched: Arc::default(),
+            planner: PlannerThread::default(),
+            plan_progress: Arc::default(),
             started,
         }
     }
 
-    /// Runs until all senders of events are gone.
-    pub async fn run(mut self, mut events: mpsc::Receiver<Event>) {
+    /// Handles events until the task is aborted or `inbox` is closed.
+    pub async fn run(mut self, mut inbox: mpsc::Receiver<Event>) {
         loop {
-            let wake = self.wake.unwrap_or_else(Instant::now);
-            let event = tokio::select! {
-                event = events.recv() => match event {
-                    Some(event) => event,
+            let wake_at = self.wake_at.unwrap_or_else(Instant::now);
+            tokio::select! {
+                event = inbox.recv() => match event {
+                    Some(event) => self.handle(event),
                     None => return,
                 },
-                () = tokio::time::sleep_until(wake.into()), if self.wake.is_some() => {
-                    self.lead(gpun_control::Event::Wake);
-                    continue;
+                () = tokio::time::sleep_until(wake_at.into()), if self.wake_at.is_some() => {
+                    self.step_leader(ControlEvent::Wake);
                 }
-            };
-            self.on(event);
+            }
         }
     }
 
-    fn on(&mut self, event: Event) {
+    fn handle(&mut self, event: Event) {
         match event {
-            Event::Leader(event) => {
-                if matches!(event, gpun_control::Event::Second) {
-                    self.look_at_members();
-                    self.check_starts();
-                }
-                let is_applied = matches!(event, gpun_control::Event::Applied);
-                self.lead(event);
-                if is_applied {
-                    self.send_waiting_launches();
-                }
+            Event::Leader(ControlEvent::Second) => {
+                self.announce_members();
+                self.check_starts();
+                self.step_leader(ControlEvent::Second);
             }
-            Event::Planned { number, plan } => {
-                for job in &plan.costly {
-                    tracing::warn!(
-                        job = job.0,
-                        "finding room for a job takes too much work; it is left out for a while"
-                    );
-                }
-                let (costly, unfinished) = (plan.costly.clone(), plan.unfinished);
-                self.volatile.plan.store(Arc::new(plan));
-                self.lead(gpun_control::Event::Planned { number, costly, unfinished });
+            Event::Leader(ControlEvent::Applied) => {
+                self.step_leader(ControlEvent::Applied);
+                self.send_waiting_launches();
             }
+            Event::Leader(event) => self.step_leader(event),
+            Event::Planned { number, plan } => self.finish_plan(number, plan),
             Event::Attached { stream, node, to_node, steps_at, greeting } => {
-                self.look_at_members();
-                if self.ways.get(&node).is_none_or(|(have, _)| *have <= stream) {
-                    let _ = to_node.try_send(self.where_controllers_are());
-                    self.ways.insert(node, (stream, to_node));
-                    self.feeds.insert(node, NodeFeed::new(node, greeting.sync_format));
-                    self.start_watches.entry(node).or_default().note_new_stream();
-                }
-                self.heard(node, None);
-                if let Ok(mut known) = self.volatile.health.lock() {
-                    let health = known.entry(node).or_default();
-                    (health.steps_at, health.greeting) = (steps_at, Some(greeting));
-                }
-                self.lead(gpun_control::Event::Attached { node, stream });
+                self.attach(node, NodeOutlet { stream, sender: to_node }, steps_at, greeting);
             }
             Event::Reports { stream, node, reports } => {
-                self.heard(node, None);
+                self.note_contact(node, None);
                 if self.leader.listens_to(node, stream) {
-                    self.record(node, reports);
+                    self.record_reports(node, reports);
                 }
             }
-            Event::Health { node, health } => {
-                // No other leader counts the node's silence from before the majority's last answer, so the lease does not either.
-                let silence = self.store.majority_silence().map(|silence| silence.as_millis() as u64);
-                let said = silence.map(|silence_ms| health.said.saturating_sub(silence_ms));
-                self.heard(node, Some(health));
-                // After that: what is answered counts as heard.
-                if let Some(((_, to_node), said)) = self.ways.get(&node).zip(said) {
-                    let beat = to_node::Message::Beat(pb::Beat { said });
-                    let _ = to_node.try_send(pb::ToNode { message: Some(beat) });
-                }
-            }
-            Event::Relay { node, waits } => {
-                if let Some((_, to_node)) = self.ways.get(&node) {
-                    let view = self.store.view();
-                    let name = view.view.node(node).map(|node| node.name.as_str()).unwrap_or_default();
-                    let relay =
-                        to_node::Message::Relay(pb::OpenRelay { number: self.relays.ask(name.to_owned(), waits) });
-                    let _ = to_node.try_send(pb::ToNode { message: Some(relay) });
-                }
-            }
-            Event::Relayed { node, number, ends } => match self.relays.answer(&node, number) {
-                Some(waits) => drop(waits.send(ends)),
-                None => tracing::warn!("a relay was opened for which nobody asked"),
+            Event::Health { node, health } => self.answer_heartbeat(node, health),
+            Event::Relay { node, waiter } => self.request_relay(node, waiter),
+            Event::Relayed { node_name, number, call } => match self.relays.answer(&node_name, number) {
+                Some(waiter) => drop(waiter.send(call)),
+                None => tracing::warn!("a node opened a relay that nobody waits for; closing it"),
             },
-            Event::Measure { job, nodes, answers } => {
-                for (node, (_, to_node)) in nodes.iter().filter_map(|node| Some((*node, self.ways.get(node)?))) {
-                    let number = self.questions.ask(node, answers.clone());
-                    let measure = to_node::Message::Measure(pb::Measure { number, job_id: job.0 });
-                    // Who hears nothing in time says so.
-                    let _ = to_node.try_send(pb::ToNode { message: Some(measure) });
+            Event::Measure { job, nodes, answers } => self.request_measurements(job, &nodes, &answers),
+            Event::Measured { node, measured } => {
+                if let Some(answers) = self.measurements.answer(&node, measured.number) {
+                    // The channel has room for the answers of all nodes that were asked.
+                    let _ = answers.try_send((node, measured.steps));
                 }
             }
-            Event::Ask { node, ask, answer } => {
-                // Half of a node's queue stays free for what its jobs need.
-                if let Some((_, way)) = self.ways.get(&node).filter(|(_, way)| way.capacity() > way.max_capacity() / 2)
-                {
-                    let ask = pb::NodeAsk { number: self.asks.ask(node, answer), ask: Some(ask) };
-                    let _ = way.try_send(pb::ToNode { message: Some(to_node::Message::Ask(ask)) });
-                }
-            }
+            Event::Ask { node, ask, answer } => self.send_dashboard_request(node, ask, answer),
             Event::Answered { node, answer } => {
-                if let Some((waiter, answer)) = self.asks.answer(&node, answer.number).zip(answer.answer) {
+                if let Some(waiter) = self.dashboard_requests.answer(&node, answer.number)
+                    && let Some(answer) = answer.answer
+                {
                     let _ = waiter.send(answer);
                 }
             }
@@ -239,114 +206,81 @@ impl Shell {
                 self.announce_controllers(addresses);
                 drop(told);
             }
-            Event::Measured { node, measured } => {
-                if let Some(answers) = self.questions.answer(&node, measured.number) {
-                    // There is room for the answers of all nodes that were asked.
-                    let _ = answers.try_send((node, measured.steps));
-                }
-            }
             Event::Detached { stream, node } => self.detach(node, stream),
         }
     }
 
-    fn look_at_members(&mut self) {
-        let members = self.store.status().members;
-        self.announce_controllers(members.into_iter().map(|one| one.member.addr).collect());
-    }
-
-    /// Tells the nodes where they find the controllers, when there are others than before.
-    fn announce_controllers(&mut self, mut now: Vec<String>) {
-        // The only one is where the nodes have found it.
-        if now.len() < 2 {
-            now.clear();
-        }
-        now.sort();
-        if now != self.controllers {
-            self.controllers = now;
-            let message = self.where_controllers_are();
-            self.ways.values().for_each(|(_, to_node)| drop(to_node.try_send(message.clone())));
-        }
-    }
-
-    fn where_controllers_are(&self) -> pb::ToNode {
-        let known = pb::Controllers { addresses: self.controllers.clone() };
-        pb::ToNode { message: Some(to_node::Message::Controllers(known)) }
-    }
+    // The leader's decisions
 
     fn now(&self) -> Now {
         Now { ms: self.started.elapsed().as_millis() as u64, wall: clock_now() }
     }
 
-    /// Tells the leader of an event and does what it wants.
-    fn lead(&mut self, event: gpun_control::Event) {
+    /// Passes an event to the leader, and carries out the acts that it returns.
+    fn step_leader(&mut self, event: ControlEvent) {
         let now = self.now();
-        let view = self.store.view().view.clone();
-        if matches!(event, gpun_control::Event::Second) && view.now() <= now.wall {
+        let state = self.store.view().view.clone();
+        if matches!(event, ControlEvent::Second) && state.now() <= now.wall {
             self.proposer.follow_machine();
         }
-        if matches!(event, gpun_control::Event::PlanFailed { .. }) {
-            // Its thread is stuck or gone.
-            self.planner = Planner::default();
+        if matches!(event, ControlEvent::PlanFailed { .. }) {
+            // The planner's thread is stuck or has panicked, so the next plan gets a new one.
+            self.planner = PlannerThread::default();
         }
-        let step = self.leader.step(&view, event, now);
-        self.wake = step.wake_ms.map(|ms| self.started + Duration::from_millis(ms));
-        step.acts.into_iter().for_each(|act| self.carry_out(&view, act));
+        let step = self.leader.step(&state, event, now);
+        self.wake_at = step.wake_ms.map(|ms| self.started + Duration::from_millis(ms));
+        for act in step.acts {
+            self.carry_out(&state, act);
+        }
     }
 
-    fn carry_out(&mut self, view: &State, act: Act) {
+    fn carry_out(&mut self, state: &State, act: Act) {
         match act {
             Act::Propose(command) => {
-                if let Command::NodeLost { node } = &*command {
-                    let node = view.node(*node).map(|node| node.name.as_str()).unwrap_or_default();
-                    tracing::warn!(node, "node silent; marking it down, its jobs are requeued or fail");
-                }
-                if let Command::TurnBack { to } = &*command {
-                    let ahead_s = view.now().since_s(*to);
-                    tracing::warn!(
-                        ahead_s,
-                        "a clock was wrong: the cluster's time is ahead, and is set back to the present one"
-                    );
-                }
+                warn_if_notable(state, &command);
                 self.propose(*command);
             }
-            Act::Plan { number, aside } => self.plan(view.clone(), number, aside),
-            Act::Post => self.post(view),
+            Act::Plan { number, aside } => self.start_plan(state.clone(), number, aside),
+            Act::Post => self.send_letters(state),
             Act::NothingToPlan => self.volatile.plan.store(Arc::default()),
-            Act::GiveUpPlan { number } => {
-                self.watched.given_up.store(true, Ordering::Relaxed);
-                let job = JobId(self.watched.job.load(Ordering::Relaxed));
-                tracing::error!(
-                    job = job.0,
-                    "a plan does not end; planning continues without this job, please report it"
-                );
-                self.lead(gpun_control::Event::PlanFailed { number, job });
-            }
+            Act::GiveUpPlan { number } => self.abandon_plan(number),
             Act::Send { node, stream, document, launches } => {
                 if self.leader.listens_to(node, stream)
                     && let Some(feed) = self.feeds.get_mut(&node)
                 {
-                    feed.update(view, *document, &launches);
-                    self.send(view, node);
+                    feed.update(state, *document, &launches);
+                    self.sync_node(state, node);
                 }
             }
         }
     }
 
-    /// Sends the letters that wait. Nobody else sends what is taken out of the log's state here.
-    fn post(&self, view: &State) {
+    /// Proposes a command in the background. Its outcome shows in the state.
+    fn propose(&self, command: Command) {
+        let proposer = self.proposer.clone();
+        tokio::spawn(async move {
+            if let Err(error) = proposer.propose(command).await {
+                tracing::warn!(%error, "cannot record one of the leader's decisions");
+            }
+        });
+    }
+
+    /// Sends the letters that wait. Each is first claimed through the log, so that no other leader sends it too.
+    fn send_letters(&self, state: &State) {
         let Some(mailer) = &self.mailer else { return };
-        for job in view.unsent().take(LETTERS_TOGETHER).cloned() {
-            let letters: Vec<_> = job.post.letters.iter().map(|letter| mail::write(view, &job, letter)).collect();
+        for job in state.unsent().take(JOBS_PER_POST_MAX) {
+            let id = job.id;
+            let mails: Vec<Mail> = job.post.letters.iter().map(|letter| mail::compose(state, job, letter)).collect();
             let through = job.post.letters.last().map_or(0, |letter| letter.number);
-            let (mailer, proposer) = (mailer.clone(), self.proposer.clone());
+            let mailer = mailer.clone();
+            let proposer = self.proposer.clone();
             tokio::spawn(async move {
-                let taken = proposer.propose(Command::TakeLetters { job: job.id, through }).await;
-                let Ok(Outcome::Done { count }) = taken else { return };
-                // Those before were taken by an earlier call.
-                let earlier = letters.len().saturating_sub(count as usize);
-                for letter in letters.into_iter().skip(earlier) {
-                    if mailer.try_send(letter).is_err() {
-                        tracing::warn!(job = job.id.0, "a letter is dropped: too many wait to be sent");
+                let claimed = proposer.propose(Command::TakeLetters { job: id, through }).await;
+                let Ok(Outcome::Done { count }) = claimed else { return };
+                let claimed_earlier = mails.len().saturating_sub(count as usize);
+                for mail in mails.into_iter().skip(claimed_earlier) {
+                    if mailer.try_send(mail).is_err() {
+                        tracing::warn!(job = id.0, "the mail queue is full; dropping a message");
                     }
                 }
             });
@@ -355,133 +289,195 @@ impl Shell {
 
     // Planning
 
-    /// Plans on a view and proposes what comes out.
-    fn plan(&mut self, view: State, number: u64, aside: BTreeSet<JobId>) {
-        let watched = Arc::new(Watched::default());
-        self.watched = watched.clone();
-        let (made, plan) = oneshot::channel();
-        let (looks, volatile) = (watched.clone(), self.volatile.clone());
-        let started = self.planner.run(move || {
-            let begun = Instant::now();
-            let plan = make_plan(&volatile.plan.load_full(), &view, &aside, &looks);
-            volatile.stats.planned(&plan, view.queue_len(), begun.elapsed());
-            let _ = made.send(plan);
+    /// Starts a plan on the planner's thread, and a task that proposes its result.
+    fn start_plan(&mut self, state: State, number: u64, aside: BTreeSet<JobId>) {
+        self.plan_progress = Arc::default();
+        let (plan_sender, plan_receiver) = oneshot::channel();
+        let progress = self.plan_progress.clone();
+        let volatile = self.volatile.clone();
+        let queued = self.planner.run(move || {
+            let started = Instant::now();
+            let plan = make_plan(&volatile.plan.load_full(), &state, &aside, &progress);
+            volatile.stats.count_plan(&plan, state.queue_len(), started.elapsed());
+            let _ = plan_sender.send(plan);
         });
-        if let Err(error) = started {
+        if let Err(error) = queued {
+            // The task was dropped with its sender, so `propose_plan` reports the plan as failed.
             tracing::error!(%error, "cannot start a plan");
         }
-        let (proposer, events) = (self.proposer.clone(), self.events.clone());
-        tokio::spawn(async move {
-            let event = match plan.await {
-                Ok(mut plan) => {
-                    let _ = events.send(Event::Leader(gpun_control::Event::PlanMade { number })).await;
-                    place(&proposer, plan.take_commands()).await;
-                    Event::Planned { number, plan }
-                }
-                Err(_) => {
-                    let job = JobId(watched.job.load(Ordering::Relaxed));
-                    tracing::error!(job = job.0, "the planner failed at a job; it is left out for a while");
-                    Event::Leader(gpun_control::Event::PlanFailed { number, job })
-                }
-            };
-            let _ = events.send(event).await;
-        });
+        let progress = self.plan_progress.clone();
+        tokio::spawn(propose_plan(number, plan_receiver, progress, self.proposer.clone(), self.events.clone()));
     }
 
-    // Nodes
+    /// Publishes a plan whose placements the log has answered, and tells the leader.
+    fn finish_plan(&mut self, number: u64, plan: Plan) {
+        for job in &plan.costly {
+            tracing::warn!(job = job.0, "finding room for a job takes too much work; it is left out for a while");
+        }
+        let planned = ControlEvent::Planned { number, costly: plan.costly.clone(), unfinished: plan.unfinished };
+        self.volatile.plan.store(Arc::new(plan));
+        self.step_leader(planned);
+    }
 
-    /// Proposes what a node reports, and tells it once that is in the log.
-    fn record(&mut self, node: NodeId, reports: pb::Reports) {
-        let Some((_, to_node)) = self.ways.get(&node) else { return };
-        let decoded: Result<Vec<JobReport>, _> = reports.reports.iter().map(|report| decode(report)).collect();
-        let decoded = match decoded {
-            Ok(mut decoded) => {
-                decoded.iter_mut().for_each(shorten);
-                gpun_control::set_right(&mut decoded, TimeMs(reports.sent_ms), self.proposer.log_time());
-                decoded
+    fn abandon_plan(&mut self, number: u64) {
+        self.plan_progress.abandon();
+        let job = self.plan_progress.current_job();
+        tracing::error!(job = job.0, "a plan does not end; planning continues without this job, please report it");
+        self.step_leader(ControlEvent::PlanFailed { number, job });
+    }
+
+    // Nodes' streams
+
+    fn attach(&mut self, node: NodeId, outlet: NodeOutlet, steps_at: Option<SocketAddr>, greeting: Greeting) {
+        let stream = outlet.stream;
+        self.announce_members();
+        // Two streams of one node may attach in either order. The later one counts.
+        if self.outlets.get(&node).is_none_or(|current| current.stream <= stream) {
+            outlet.try_send(self.controllers_message());
+            self.outlets.insert(node, outlet);
+            self.feeds.insert(node, NodeFeed::new(node, greeting.sync_format));
+            self.start_watches.entry(node).or_default().note_new_stream();
+        }
+        self.note_contact(node, None);
+        if let Ok(mut health_by_node) = self.volatile.health.lock() {
+            let health = health_by_node.entry(node).or_default();
+            health.steps_at = steps_at;
+            health.greeting = Some(greeting);
+        }
+        self.step_leader(ControlEvent::Attached { node, stream });
+    }
+
+    fn detach(&mut self, node: NodeId, stream: StreamId) {
+        if self.outlets.get(&node).is_some_and(|current| current.stream == stream) {
+            self.outlets.remove(&node);
+            self.feeds.remove(&node);
+            tracing::info!(node = node.0, "node detached");
+        }
+        self.step_leader(ControlEvent::Detached { node, stream });
+    }
+
+    /// Notes that a node has spoken, and stores the figures of its heartbeat if it has sent one.
+    fn note_contact(&mut self, node: NodeId, heartbeat: Option<pb::Health>) {
+        if let Ok(mut health_by_node) = self.volatile.health.lock() {
+            let health = health_by_node.entry(node).or_default();
+            health.last_contact = clock_now();
+            if let Some(heartbeat) = heartbeat {
+                let readings = heartbeat.gpus.iter().take(GPUS_MAX as usize);
+                health.readings = readings.filter_map(|reading| decode(reading).ok()).collect();
+                health.load_hundredths = Some(heartbeat.load_hundredths);
+                health.memory_unused = Some(MemoryMib(heartbeat.memory_unused_mib));
             }
+        }
+        self.step_leader(ControlEvent::Heard { node });
+    }
+
+    /// Answers a heartbeat, which renews the node's lease to run its jobs.
+    ///
+    /// Another leader may have been elected since a majority last answered this one, and may count the node's silence
+    /// from then. The lease is therefore dated back to that moment.
+    fn answer_heartbeat(&mut self, node: NodeId, heartbeat: pb::Health) {
+        let majority_silence = self.store.majority_silence();
+        let said = heartbeat.said;
+        // The contact is noted first: a heartbeat that is answered must count as heard.
+        self.note_contact(node, Some(heartbeat));
+        if let Some(outlet) = self.outlets.get(&node)
+            && let Some(silence) = majority_silence
+        {
+            let said = said.saturating_sub(silence.as_millis() as u64);
+            outlet.try_send(to_node::Message::Beat(pb::Beat { said }));
+        }
+    }
+
+    /// Hands a node's reports to its recorder, which acknowledges them once they are in the log.
+    fn record_reports(&mut self, node: NodeId, message: pb::Reports) {
+        let Some(outlet) = self.outlets.get(&node) else { return };
+        let decoded: Result<Vec<JobReport>, _> = message.reports.iter().map(|report| decode(report)).collect();
+        let mut reports = match decoded {
+            Ok(reports) => reports,
             Err(error) => {
-                tracing::error!(node = node.0, %error, "a node's reports can't be read: is it of the same version?");
+                tracing::error!(node = node.0, %error, "cannot decode a node's reports: does it run the same version?");
                 return;
             }
         };
-        for report in &decoded {
+        for report in &mut reports {
+            shorten(report);
+        }
+        gpun_control::set_right(&mut reports, TimeMs(message.sent_ms), self.proposer.log_time());
+        for report in &reports {
             if let Some(cause) = self.start_watches.entry(node).or_default().note_report(report) {
                 self.drain_faulty(node, &cause);
             }
         }
-        let recorder = self.recorders.entry(node).or_insert_with(|| {
-            let (recorder, messages) = mpsc::unbounded_channel();
-            let proposer = self.proposer.clone();
-            tokio::spawn(async move { reports::record(node, messages, |command| proposer.propose(command)).await });
-            recorder
-        });
-        let _ = recorder.send(reports::Message { number: reports.number, reports: decoded, to_node: to_node.clone() });
+        let recorder = self.recorders.entry(node).or_insert_with(|| spawn_recorder(node, self.proposer.clone()));
+        let _ = recorder.send(ReportBatch { number: message.number, reports, to_node: outlet.sender.clone() });
     }
 
-    fn heard(&mut self, node: NodeId, health: Option<pb::Health>) {
-        if let Ok(mut known) = self.volatile.health.lock() {
-            let entry: &mut Health = known.entry(node).or_default();
-            entry.last_contact = clock_now();
-            if let Some(health) = health {
-                let readings = health.gpus.iter().take(gpun_core::gpu::GPUS_MAX as usize);
-                entry.readings = readings.filter_map(|reading| gpun_proto::decode(reading).ok()).collect();
-                entry.load_hundredths = Some(health.load_hundredths);
-                entry.memory_unused = Some(gpun_core::MemoryMib(health.memory_unused_mib));
-            }
+    fn announce_members(&mut self) {
+        let members = self.store.status().members;
+        self.announce_controllers(members.into_iter().map(|status| status.member.addr).collect());
+    }
+
+    /// Tells all nodes the controllers' addresses, if those have changed.
+    fn announce_controllers(&mut self, mut addresses: Vec<String>) {
+        // A single controller is not announced: the nodes keep the address at which they have found it.
+        if addresses.len() < 2 {
+            addresses.clear();
         }
-        self.lead(gpun_control::Event::Heard { node });
-    }
-
-    fn detach(&mut self, node: NodeId, stream: StreamId) {
-        if self.ways.get(&node).is_some_and(|(have, _)| *have == stream) {
-            self.ways.remove(&node);
-            self.feeds.remove(&node);
-            tracing::info!(node = node.0, "node detached");
+        addresses.sort();
+        if addresses == self.announced_controllers {
+            return;
         }
-        self.lead(gpun_control::Event::Detached { node, stream });
-    }
-
-    /// The nodes of a job with the addresses from which they speak. That of a machine for itself is of no use to others.
-    fn hosts_of(&self, view: &State, job: JobId) -> Vec<pb::HostName> {
-        let nodes = view.job(job).and_then(|job| job.run.as_ref()).into_iter().flat_map(|run| &run.allocs);
-        let found = nodes.filter_map(|alloc| {
-            let address = self.volatile.health_of(alloc.node).steps_at?.ip();
-            Some((view.node(alloc.node)?.name.clone(), address))
-        });
-        let found: Vec<(String, IpAddr)> = found.collect();
-        let on_one_machine = found.iter().all(|(_, address)| address.is_loopback());
-        let used = found.into_iter().filter(|(_, address)| on_one_machine || !address.is_loopback());
-        used.map(|(name, address)| pb::HostName { name, address: address.to_string() }).collect()
-    }
-
-    /// Where the node is reached that saved a job which goes on on another.
-    fn saved_at(&self, view: &State, job: JobId, on: NodeId) -> String {
-        let by = view.job(job).and_then(|job| job.checkpoint.as_ref()?.node).filter(|by| *by != on);
-        by.and_then(|by| self.volatile.health_of(by).steps_at).map(|at| at.to_string()).unwrap_or_default()
-    }
-
-    fn assemble(&self, view: &State, job: JobId, node: NodeId) -> Option<pb::Launch> {
-        match launch(view, job, node, &*self.store.mirror(), &self.cluster_dir) {
-            Ok(launch) => Some(pb::Launch {
-                hosts: self.hosts_of(view, job),
-                resume_at: self.saved_at(view, job, node),
-                ..launch
-            }),
-            Err(error) => {
-                tracing::error!(job = job.0, error = %with_causes(&error), "a job can't be sent to its node");
-                None
-            }
+        self.announced_controllers = addresses;
+        for outlet in self.outlets.values() {
+            outlet.try_send(self.controllers_message());
         }
     }
+
+    fn controllers_message(&self) -> to_node::Message {
+        to_node::Message::Controllers(pb::Controllers { addresses: self.announced_controllers.clone() })
+    }
+
+    // Clients' requests to nodes. If a request is dropped, its client runs into a timeout and reports that.
+
+    fn request_relay(&mut self, node: NodeId, waiter: oneshot::Sender<RelayCall>) {
+        let Some(outlet) = self.outlets.get(&node) else { return };
+        let name = node_name(&self.store.view().view, node).to_owned();
+        let number = self.relays.ask(name, waiter);
+        outlet.try_send(to_node::Message::Relay(pb::OpenRelay { number }));
+    }
+
+    fn request_measurements(&mut self, job: JobId, nodes: &[NodeId], answers: &MeasurementSender) {
+        for &node in nodes {
+            let Some(outlet) = self.outlets.get(&node) else { continue };
+            let number = self.measurements.ask(node, answers.clone());
+            outlet.try_send(to_node::Message::Measure(pb::Measure { number, job_id: job.0 }));
+        }
+    }
+
+    fn send_dashboard_request(
+        &mut self,
+        node: NodeId,
+        ask: pb::node_ask::Ask,
+        waiter: oneshot::Sender<pb::node_answer::Answer>,
+    ) {
+        let Some(outlet) = self.outlets.get(&node) else { return };
+        // Half of a node's queue stays free for the messages that its jobs need.
+        if outlet.is_mostly_free() {
+            let number = self.dashboard_requests.ask(node, waiter);
+            outlet.try_send(to_node::Message::Ask(pb::NodeAsk { number, ask: Some(ask) }));
+        }
+    }
+
+    // Documents and launches
 
     /// Sends a node its document if that has changed, and the launches that it has room for.
     ///
-    /// Documents and beats share one queue. A beat that overtook a document would let the node resume a job that runs elsewhere.
-    fn send(&mut self, view: &State, node: NodeId) {
-        let Some((stream, to_node)) = self.ways.get(&node).cloned() else { return };
+    /// Documents and beats share one queue. A beat that overtook a document would let the node resume a job that runs
+    /// elsewhere.
+    fn sync_node(&mut self, state: &State, node: NodeId) {
+        let Some(outlet) = self.outlets.get(&node).cloned() else { return };
         let Some(mut feed) = self.feeds.remove(&node) else { return };
-        let launches = feed.take_launches(view, |(job, _)| self.assemble(view, job, node));
+        let launches = feed.take_launches(state, |(job, _)| self.assemble_launch(state, job, node));
         for launch in &launches {
             if !feed.is_inherited(attempt_of(launch)) {
                 self.start_watches.entry(node).or_default().note_sent(launch);
@@ -493,25 +489,70 @@ impl Shell {
             Ok(messages) => messages,
             Err(error) => {
                 self.drain_faulty(node, &error.to_string());
-                return self.detach(node, stream);
+                return self.detach(node, outlet.stream);
             }
         };
         for message in messages {
-            if to_node.try_send(pb::ToNode { message: Some(message) }).is_err() {
+            if !outlet.try_send(message) {
                 tracing::warn!(node = node.0, "node is not reading its stream; disconnecting it");
-                return self.detach(node, stream);
+                return self.detach(node, outlet.stream);
             }
         }
     }
 
-    /// Uses the room that started jobs have left. A start does not change its node's document, so the leader asks for nothing.
+    /// Sends the launches for which started jobs have made room. A start does not change its node's document, so the
+    /// leader does not ask for this.
     fn send_waiting_launches(&mut self) {
         let waiting = self.feeds.iter().filter(|(_, feed)| feed.has_waiting_launches());
         let nodes: Vec<NodeId> = waiting.map(|(node, _)| *node).collect();
         let applied = self.store.view();
         for node in nodes {
-            self.send(&applied.view, node);
+            self.sync_node(&applied.view, node);
         }
+    }
+
+    /// Assembles a launch, and adds the nodes' addresses, which are not in the replicated state.
+    fn assemble_launch(&self, state: &State, job: JobId, node: NodeId) -> Option<pb::Launch> {
+        match launch::assemble(state, job, node, &*self.store.mirror(), &self.cluster_dir) {
+            Ok(launch) => Some(pb::Launch {
+                hosts: self.hosts_of(state, job),
+                resume_at: self.checkpoint_source(state, job, node).map(|at| at.to_string()).unwrap_or_default(),
+                ..launch
+            }),
+            Err(error) => {
+                tracing::error!(job = job.0, error = %with_causes(&error), "cannot send a job to its node");
+                None
+            }
+        }
+    }
+
+    /// Returns the names of a job's nodes with the addresses from which they dial.
+    ///
+    /// A loopback address is of no use to other machines, so it is left out unless all nodes have one.
+    fn hosts_of(&self, state: &State, job: JobId) -> Vec<pb::HostName> {
+        let Some(run) = state.job(job).and_then(|job| job.run.as_ref()) else { return Vec::new() };
+        let mut hosts: Vec<(String, IpAddr)> = Vec::new();
+        for alloc in &run.allocs {
+            if let Some(steps_at) = self.volatile.health_of(alloc.node).steps_at
+                && let Some(node) = state.node(alloc.node)
+            {
+                hosts.push((node.name.clone(), steps_at.ip()));
+            }
+        }
+        let is_on_one_machine = hosts.iter().all(|(_, address)| address.is_loopback());
+        if !is_on_one_machine {
+            hosts.retain(|(_, address)| !address.is_loopback());
+        }
+        hosts.into_iter().map(|(name, address)| pb::HostName { name, address: address.to_string() }).collect()
+    }
+
+    /// Returns the address of the node that saved a job's checkpoint, unless the job continues on that same node.
+    fn checkpoint_source(&self, state: &State, job: JobId, next_node: NodeId) -> Option<SocketAddr> {
+        let saved_by = state.job(job)?.checkpoint.as_ref()?.node?;
+        if saved_by == next_node {
+            return None;
+        }
+        self.volatile.health_of(saved_by).steps_at
     }
 
     fn drain_faulty(&self, node: NodeId, cause: &str) {
@@ -522,55 +563,88 @@ impl Shell {
         }
     }
 
+    /// Drains the nodes that do not begin their launches, and tries those again that were drained for it.
     fn check_starts(&mut self) {
-        if self.starts_checked.elapsed() < START_CHECK_INTERVAL {
+        if self.starts_checked_at.elapsed() < START_CHECK_INTERVAL {
             return;
         }
-        self.starts_checked = Instant::now();
+        self.starts_checked_at = Instant::now();
         let now = self.now();
         let applied = self.store.view();
         for node in applied.view.nodes() {
-            if now.wall.since_s(self.volatile.health_of(node.id).last_contact) > SILENT_S {
+            if now.wall.since_s(self.volatile.health_of(node.id).last_contact) > SILENT_AFTER_S {
                 self.start_watches.remove(&node.id);
-            } else if let Some(command) = self.start_watches.entry(node.id).or_default().check(&applied.view, node, now)
-            {
+                continue;
+            }
+            if let Some(command) = self.start_watches.entry(node.id).or_default().check(&applied.view, node, now) {
                 self.propose(command);
             }
         }
     }
+}
 
-    /// Proposes something whose outcome shows in the state.
-    fn propose(&self, command: Command) {
-        let proposer = self.proposer.clone();
-        tokio::spawn(async move {
-            if let Err(error) = proposer.propose(command).await {
-                tracing::warn!(%error, "a proposal of the controller's own was not taken");
-            }
-        });
+/// Returns a node's name, or an empty string if the state does not have the node.
+fn node_name(state: &State, node: NodeId) -> &str {
+    state.node(node).map_or("", |node| &node.name)
+}
+
+/// Logs those of the leader's decisions that an operator should know of.
+fn warn_if_notable(state: &State, command: &Command) {
+    match command {
+        Command::NodeLost { node } => {
+            tracing::warn!(
+                node = node_name(state, *node),
+                "node silent; marking it down, its jobs are requeued or fail"
+            );
+        }
+        Command::TurnBack { to } => {
+            let ahead_s = state.now().since_s(*to);
+            tracing::warn!(
+                ahead_s,
+                "a clock was wrong: the cluster's time is ahead, and is set back to the present one"
+            );
+        }
+        _ => {}
     }
 }
 
-/// Makes a plan, and says meanwhile which job it looks at.
-fn make_plan(last: &Plan, view: &State, aside: &BTreeSet<JobId>, watched: &Watched) -> Plan {
-    gpun_sched::plan_after(last, view, clock_now(), &PlanLimits::default(), aside, &mut |job| {
-        watched.job.store(job.0, Ordering::Relaxed);
-        !watched.given_up.load(Ordering::Relaxed)
-    })
+/// Starts the task that writes a node's reports into the log, and returns its queue.
+fn spawn_recorder(node: NodeId, proposer: Proposer) -> mpsc::UnboundedSender<ReportBatch> {
+    let (queue, batches) = mpsc::unbounded_channel();
+    tokio::spawn(async move { reports::record(node, batches, |command| proposer.propose(command)).await });
+    queue
 }
 
-/// Proposes what a plan decided.
-async fn place(proposer: &Proposer, commands: Vec<Command>) {
-    let proposals: Vec<_> = commands
-        .into_iter()
-        .map(|command| {
-            let proposer = proposer.clone();
-            tokio::spawn(async move { proposer.propose(command).await })
-        })
-        .collect();
+/// Waits for a plan, proposes its commands, and tells the loop how far it is.
+async fn propose_plan(
+    number: u64,
+    plan: oneshot::Receiver<Plan>,
+    progress: Arc<PlanProgress>,
+    proposer: Proposer,
+    events: mpsc::Sender<Event>,
+) {
+    let Ok(mut plan) = plan.await else {
+        let job = progress.current_job();
+        tracing::error!(job = job.0, "the planner failed at a job; it is left out for a while");
+        let _ = events.send(Event::Leader(ControlEvent::PlanFailed { number, job })).await;
+        return;
+    };
+    let _ = events.send(Event::Leader(ControlEvent::PlanMade { number })).await;
+    propose_placements(&proposer, plan.take_commands()).await;
+    let _ = events.send(Event::Planned { number, plan }).await;
+}
+
+/// Proposes all commands at once, so that they can share log entries, and waits for their outcomes.
+async fn propose_placements(proposer: &Proposer, commands: Vec<Command>) {
+    let mut proposals = Vec::with_capacity(commands.len());
+    for command in commands {
+        let proposer = proposer.clone();
+        proposals.push(tokio::spawn(async move { proposer.propose(command).await }));
+    }
     for proposal in proposals {
         match proposal.await {
-            Ok(Ok(gpun_core::Outcome::Refused(refusal))) => tracing::debug!(%refusal, "a placement came too late"),
-            Ok(Err(error)) => tracing::warn!(%error, "a placement was not taken"),
+            Ok(Ok(Outcome::Refused(refusal))) => tracing::debug!(%refusal, "a placement came too late"),
+            Ok(Err(error)) => tracing::warn!(%error, "cannot record a placement"),
             _ => {}
         }
     }

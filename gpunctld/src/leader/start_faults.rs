@@ -1,9 +1,9 @@
 //! Drains a node that cannot start what it was sent, with the reason, and tries it again later.
 //!
-//! A node is faulty if [`FAILURES_MAX`] launches in a row are lost before they start, or if it speaks but begins none of its launches
-//! for [`STALL_MS`]. A job's own image, mounts or checkpoint can fail in a way that looks like the node's fault, so such failures count
-//! only if they hit more than one user. The drain is an ordinary one. Any leader knows it by its reason, and ends it once a job waits
-//! and [`RETRY_S`] have passed.
+//! A node is faulty if [`FAILURES_MAX`] launches in a row are lost before they start, or if it speaks but begins none
+//! of its launches for [`STALL_MS`]. A job's own image, mounts or checkpoint can fail in a way that looks like the
+//! node's fault, so such failures count only if they hit more than one user. The drain is an ordinary one. Any leader
+//! knows it by its reason, and ends it once a job waits and [`RETRY_S`] have passed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -87,8 +87,8 @@ impl StartWatch {
         Some(ended.text.clone().unwrap_or_else(|| "see the log of its gpund".to_owned()))
     }
 
-    /// Returns the command that drains a node which has stalled, or that tries a drained one again. Call it only for a node that
-    /// speaks: a silent one is set down instead.
+    /// Returns the command that drains a node which has stalled, or that tries a drained one again. Call it only for a
+    /// node that speaks: a silent one is set down instead.
     pub fn check(&mut self, state: &State, node: &Node, now: Now) -> Option<Command> {
         self.sent.retain(|(job, attempt), _| state.attempt_on(*job, node.id) == Some(*attempt));
         let unbegun = unbegun_attempts(state, node);
@@ -127,7 +127,8 @@ fn update(node: &Node, change: NodeChange) -> Command {
     Command::Act { who: Identity::ROOT, act: Act::UpdateNode { name: node.name.clone(), change } }
 }
 
-/// Returns the attempts that a node should have begun. There are none while it makes a container, for which the others may wait.
+/// Returns the attempts that a node should have begun. There are none while it makes a container, for which the others
+/// may wait.
 fn unbegun_attempts(state: &State, node: &Node) -> BTreeSet<AttemptId> {
     let mut unbegun = BTreeSet::new();
     for &job in &node.taken.jobs {

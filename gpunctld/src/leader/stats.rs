@@ -1,4 +1,4 @@
-//! Counts what the controller does while it leads.
+//! Counts plans and clients' calls while this controller leads. `sdiag` and the metrics show the counts.
 
 use std::{
     collections::BTreeMap,
@@ -17,89 +17,94 @@ use gpun_sched::Plan;
 use super::volatile::Volatile;
 use crate::log::propose::clock_now;
 
-/// Users that are counted by name. Others come under nobody's.
+/// Most users whose calls are counted separately. Further users share [`OTHER_USERS_UID`].
 const USERS_MAX: usize = 10_000;
+const OTHER_USERS_UID: u32 = u32::MAX;
 
-/// The counts.
+/// The leader's counters since its election or their last reset.
 #[derive(Default)]
-pub struct Stats(Mutex<Inner>);
+pub struct Stats(Mutex<Counters>);
 
 #[derive(Default)]
-struct Inner {
+struct Counters {
     since: gpun_core::TimeMs,
-    before: JobCounts,
+    /// The state's job counts at `since`. They never start anew, so the view shows the difference.
+    job_counts_at_reset: JobCounts,
     cycles: Cycles,
     by_name: BTreeMap<&'static str, Calls>,
     by_user: BTreeMap<u32, Calls>,
-    under_way: u32,
+    calls_under_way: u32,
 }
 
 impl Stats {
-    fn inner(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, Counters> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts from now on.
+    /// Sets all counters to zero, except that of the calls under way.
     pub fn reset(&self, state: &State) {
-        let mut inner = self.inner();
-        *inner =
-            Inner { since: clock_now(), before: *state.job_counts(), under_way: inner.under_way, ..Inner::default() };
+        let mut counters = self.lock();
+        *counters = Counters {
+            since: clock_now(),
+            job_counts_at_reset: *state.job_counts(),
+            calls_under_way: counters.calls_under_way,
+            ..Counters::default()
+        };
     }
 
-    /// A plan was made in that time.
-    pub fn planned(&self, plan: &Plan, queue: usize, took: Duration) {
-        let took = micros(took);
-        let cycles = &mut self.inner().cycles;
+    pub fn count_plan(&self, plan: &Plan, queue_len: usize, duration: Duration) {
+        let duration_us = micros(duration);
+        let cycles = &mut self.lock().cycles;
         cycles.count += 1;
-        cycles.last_us = took;
-        cycles.max_us = cycles.max_us.max(took);
-        cycles.sum_us += took;
+        cycles.last_us = duration_us;
+        cycles.max_us = cycles.max_us.max(duration_us);
+        cycles.sum_us += duration_us;
         cycles.looked_at += plan.looked_at;
-        cycles.queue = queue as u64;
+        cycles.queue = queue_len as u64;
     }
 
-    /// A call was answered.
-    fn count(&self, path: &str, uid: u32, took: Duration) {
-        let name = path.rsplit('/').next().unwrap_or_default();
-        let name = CONTROLLER_CALLS.iter().copied().find(|known| *known == name).unwrap_or("Unknown");
-        let mut inner = self.inner();
-        inner.under_way = inner.under_way.saturating_sub(1);
-        let has_place = inner.by_user.len() < USERS_MAX || inner.by_user.contains_key(&uid);
-        let uid = if has_place { uid } else { u32::MAX };
-        add(inner.by_name.entry(name).or_default(), took);
-        add(inner.by_user.entry(uid).or_default(), took);
+    /// Counts an answered call to the gRPC method at `path`.
+    fn count_call(&self, path: &str, uid: u32, duration: Duration) {
+        let method = path.rsplit('/').next().unwrap_or_default();
+        let name = CONTROLLER_CALLS.iter().copied().find(|known| *known == method).unwrap_or("Unknown");
+        let mut counters = self.lock();
+        counters.calls_under_way = counters.calls_under_way.saturating_sub(1);
+        let has_own_row = counters.by_user.len() < USERS_MAX || counters.by_user.contains_key(&uid);
+        let uid = if has_own_row { uid } else { OTHER_USERS_UID };
+        add_call(counters.by_name.entry(name).or_default(), duration);
+        add_call(counters.by_user.entry(uid).or_default(), duration);
     }
 
-    /// All of it, as shown.
+    /// Returns the counters as clients receive them.
     pub fn view(&self, state: &State) -> StatsView {
-        let inner = self.inner();
+        let counters = self.lock();
         StatsView {
             now: clock_now(),
-            since: inner.since,
-            jobs: state.job_counts().since(&inner.before),
+            since: counters.since,
+            jobs: state.job_counts().since(&counters.job_counts_at_reset),
             pending: state.queue_len() as u64,
             running: state.jobs().filter(|job| job.state == JobState::Running).count() as u64,
-            cycles: inner.cycles,
-            by_name: inner.by_name.iter().map(|(name, calls)| ((*name).to_owned(), *calls)).collect(),
-            by_user: inner.by_user.iter().map(|(uid, calls)| (*uid, *calls)).collect(),
-            under_way: inner.under_way,
+            cycles: counters.cycles,
+            by_name: counters.by_name.iter().map(|(name, calls)| ((*name).to_owned(), *calls)).collect(),
+            by_user: counters.by_user.iter().map(|(uid, calls)| (*uid, *calls)).collect(),
+            under_way: counters.calls_under_way,
         }
     }
 }
 
 impl Watch for Volatile {
     fn begun(&self) {
-        self.stats.inner().under_way += 1;
+        self.stats.lock().calls_under_way += 1;
     }
 
     fn answered(&self, path: &str, uid: u32, took: Duration) {
-        self.stats.count(path, uid, took);
+        self.stats.count_call(path, uid, took);
     }
 }
 
-fn add(calls: &mut Calls, took: Duration) {
+fn add_call(calls: &mut Calls, duration: Duration) {
     calls.count += 1;
-    calls.sum_us += micros(took);
+    calls.sum_us += micros(duration);
 }
 
 fn micros(time: Duration) -> u64 {

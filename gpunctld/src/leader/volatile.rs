@@ -1,4 +1,4 @@
-//! What the leader knows besides the replicated state. It is lost when the leader changes.
+//! The leader's knowledge beyond the replicated state. It is lost when the leader changes.
 
 use std::{
     collections::BTreeMap,
@@ -16,65 +16,59 @@ use gpun_sched::Plan;
 
 use super::{feed::SyncFormat, stats::Stats};
 
-/// What a node's stream last said.
+/// The latest news from a node's stream.
 #[derive(Debug, Clone, Default)]
-pub struct Health {
-    /// When.
+pub struct NodeHealth {
+    /// The time of the node's last message, by this machine's clock. Zero if it has not spoken to this leader.
     pub last_contact: TimeMs,
-    /// Load, in hundredths.
     pub load_hundredths: Option<u32>,
-    /// Free memory.
     pub memory_unused: Option<MemoryMib>,
-    /// Where its steps are reached over the network.
+    /// The address at which the node serves steps over the network, if it does.
     pub steps_at: Option<SocketAddr>,
-    /// How its GPUs are used.
+    /// The usage of the node's GPUs.
     pub readings: Vec<Reading>,
-    /// What it said at the beginning.
     pub greeting: Option<Greeting>,
 }
 
-/// What a node says of itself beside its inventory.
+/// The facts that a node states at the start of a stream, apart from its inventory.
 #[derive(Debug, Clone, Copy)]
 pub struct Greeting {
-    /// The version of entries that it reads.
+    /// The version of entries that the node reads.
     pub version: u16,
-    /// The cluster's key that it trusts, if it says so.
+    /// The cluster's key that the node trusts, if it names one.
     pub cluster: Option<gpun_proto::trust::PublicKey>,
     pub sync_format: SyncFormat,
 }
 
-/// What the loop knows and readers show; none of it is replicated.
+/// The unreplicated state that the leader's loop writes and the API shows.
 #[derive(Default)]
 pub struct Volatile {
-    /// The last plan; its verdicts are the words on waiting jobs.
+    /// The last plan. Its verdicts are the reasons that are shown for waiting jobs.
     pub plan: ArcSwap<Plan>,
-    /// What nodes last said.
-    pub health: Mutex<BTreeMap<NodeId, Health>>,
-    /// What was done so far.
+    pub health: Mutex<BTreeMap<NodeId, NodeHealth>>,
     pub stats: Stats,
 }
 
 impl Volatile {
-    /// What a node last said.
-    pub fn health_of(&self, node: NodeId) -> Health {
-        self.health.lock().ok().and_then(|health| health.get(&node).cloned()).unwrap_or_default()
+    /// Returns the latest news from a node, or the default if it has not spoken to this leader.
+    pub fn health_of(&self, node: NodeId) -> NodeHealth {
+        let Ok(health) = self.health.lock() else { return NodeHealth::default() };
+        health.get(&node).cloned().unwrap_or_default()
     }
 
-    /// How a node's GPUs are used; nothing is known of one that is down.
+    /// Returns the usage of a node's GPUs, or nothing if the node is not up.
     pub fn readings_of(&self, node: &Node) -> Vec<Reading> {
         if node.liveness == Liveness::Up { self.health_of(node.id).readings } else { Vec::new() }
     }
 }
 
-/// The controller as shown.
+/// Facts about this controller's process, as clients are shown them.
 #[derive(Debug, Clone)]
 pub struct About {
-    /// Its host.
     pub host: String,
-    /// When it started.
     pub started: TimeMs,
-    /// The cluster's folder.
+    /// The canonical path of the cluster's folder.
     pub cluster_dir: String,
-    /// More that the configuration says.
+    /// Further settings as names and values, in the order in which to show them.
     pub more: Arc<Vec<(String, String)>>,
 }

@@ -1,4 +1,4 @@
-//! What the log's entries mean: the cluster's state behind the store's `Apply`.
+//! The state machine behind the Raft log: it applies entries to the cluster's [`State`], and loads that from disk.
 
 use std::sync::{Arc, OnceLock};
 
@@ -14,24 +14,30 @@ use gpun_raft_store::{Apply, BoxError, MirrorBatch, MirrorRead, Store};
 #[derive(Default)]
 pub struct App {
     state: State,
-    /// Why it stopped applying, once it has met an entry of a later version. Raft would call that a fault of the storage.
+    /// The message for the operator, set when an entry of a later version stops the applying. Raft itself would report
+    /// that as a fault of the storage.
     pub too_old: Arc<OnceLock<String>>,
 }
 
-/// The version of the entries that this member writes while it leads.
+/// Returns the version of entries that this member writes while it leads: the latest that all members read.
 pub fn version_to_write(store: &Store<App>) -> u16 {
     let written = store.view().view.entry_version();
     if written == ENTRY_VERSION {
         return written;
     }
-    let said = |number| version::said(store.last_answer(number).map_or(0, |answer| answer.version));
-    let members = store.status().members.into_iter().map(|one| said(one.member.node_id));
-    version::common(written, members.chain([ENTRY_VERSION]))
+    let members = store.status().members.into_iter();
+    let versions = members.map(|status| version_read_by(store, status.member.node_id));
+    version::common(written, versions.chain([ENTRY_VERSION]))
 }
 
-struct Sink<'a>(&'a mut MirrorBatch);
+fn version_read_by(store: &Store<App>, member: u64) -> u16 {
+    version::said(store.last_answer(member).map_or(0, |answer| answer.version))
+}
 
-impl MirrorSink for Sink<'_> {
+/// Collects the records that an entry changes in the store's write batch.
+struct BatchSink<'a>(&'a mut MirrorBatch);
+
+impl MirrorSink for BatchSink<'_> {
     fn put(&mut self, table: Table, key: &[u8], value: Vec<u8>) {
         self.0.put(table as u8, key, value);
     }
@@ -48,12 +54,12 @@ impl Apply for App {
     fn load(&mut self, mirror: &dyn MirrorRead) -> Result<(), BoxError> {
         let mut state = State::default();
         for table in Table::LOADED {
-            let mut broken = None;
+            let mut load_error = None;
             mirror.scan_all(table as u8, &mut |key, value| {
-                broken = state.load_record(table, key, value).err();
-                broken.is_none()
+                load_error = state.load_record(table, key, value).err();
+                load_error.is_none()
             })?;
-            if let Some(error) = broken {
+            if let Some(error) = load_error {
                 return Err(error.into());
             }
         }
@@ -65,10 +71,10 @@ impl Apply for App {
 
     fn apply(&mut self, index: u64, entry: &[u8], mirror: &mut MirrorBatch) -> Vec<Outcome> {
         match gpun_core::mirror::decode::<Entry>(entry) {
-            Ok(entry) => self.state.apply(entry, &mut Sink(mirror)),
+            Ok(entry) => self.state.apply(entry, &mut BatchSink(mirror)),
             Err(error) => {
-                // It is of no later version, so every member comes to the same answer; the proposer sees the refusal.
-                tracing::error!(index, %error, "an entry of the log can't be read");
+                // The entry is not of a later version, so every member refuses it alike. The proposer sees the refusal.
+                tracing::error!(index, %error, "cannot decode an entry of the log; refusing it");
                 vec![Outcome::Refused(Refusal::Invalid { what: "the entry".to_owned() })]
             }
         }

@@ -1,13 +1,14 @@
-//! Which commands free resources: they are recorded even on a full disk, which could not be emptied without them.
+//! Says which commands free resources. These are recorded even on a full disk, which could not be emptied without them.
 
 use gpun_core::{
     Command,
     command::{Act, NodeChange},
 };
 
-/// True for what ends jobs, keeps them from starting, says what became of them, or makes the records smaller.
+/// Returns true if a command ends jobs, keeps them from starting, reports what became of them, or makes the records
+/// smaller.
 ///
-/// What makes jobs or records, or starts something, is not among them: it would use up the room that is kept.
+/// Commands that create jobs or records, or start something, would use up the disk space that is held in reserve.
 pub fn frees_resources(command: &Command) -> bool {
     match command {
         Command::Act { act, .. } => match act {
@@ -19,7 +20,7 @@ pub fn frees_resources(command: &Command) -> bool {
             | Act::Requeue { .. }
             | Act::RequeueWith { .. }
             | Act::Suspend(_)
-            // Nodes of `gpun up` are taken in anew at each start.
+            // Nodes of `gpun up` are admitted again at each start.
             | Act::Admit { .. }
             | Act::Depot(_)
             | Act::Dismiss { .. } => true,
@@ -88,8 +89,8 @@ mod tests {
             (node(NodeChange::Resume), false),
             (Command::PlaceTogether(Vec::new()), false),
         ];
-        for (command, right) in rows {
-            assert_eq!(frees_resources(&command), right, "{command:?}");
+        for (command, expected) in rows {
+            assert_eq!(frees_resources(&command), expected, "{command:?}");
         }
     }
 }

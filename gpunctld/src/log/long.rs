@@ -1,4 +1,4 @@
-//! Long parts of requests: the state has their digest, and whoever needs the whole job reads them from the store.
+//! Reads the long parts of jobs' requests ([`LongParts`]) from the store. The state holds only their digest.
 
 use gpun_core::{
     Digest, Shared,
@@ -8,21 +8,17 @@ use gpun_core::{
 };
 use gpun_raft_store::{MirrorError, MirrorRead};
 
-/// Reads long parts. `None` if the store does not have them.
-///
-/// # Errors
-/// The store or the record can't be read.
+/// Returns the long parts with this digest, or `None` if the store does not have them.
 pub fn read(store: &dyn MirrorRead, digest: &Digest) -> Result<Option<LongParts>, MirrorError> {
-    let bytes = store.get(Table::Blob as u8, &digest.0)?;
-    let parts = bytes.map(|bytes| decode(&bytes)).transpose();
-    parts.map_err(|error| MirrorError(format!("the long parts of a request do not decode: {error}")))
+    let Some(bytes) = store.get(Table::Blob as u8, &digest.0)? else { return Ok(None) };
+    match decode(&bytes) {
+        Ok(parts) => Ok(Some(parts)),
+        Err(error) => Err(MirrorError(format!("cannot decode the long parts of a request: {error}"))),
+    }
 }
 
-/// Puts the long parts of its request into a job that is about to be shown. Where the history has forgotten them meanwhile, the
-/// job is shown without.
-///
-/// # Errors
-/// As [`read`].
+/// Puts the long parts of its request into a job that is about to be shown. If they have been deleted with the history
+/// meanwhile, the job stays without them.
 pub fn put_back(store: &dyn MirrorRead, job: &mut Shared<Job>) -> Result<(), MirrorError> {
     let Some(digest) = job.spec.long else { return Ok(()) };
     if let Some(parts) = read(store, &digest)? {

@@ -1,4 +1,4 @@
-//! The way to the Raft log, and what its entries mean.
+//! Connects the cluster's state to the Raft log: [`propose`] writes commands into it, and [`app`] applies its entries.
 
 pub mod app;
 pub mod freeing;

@@ -1,4 +1,7 @@
-//! The way into the log: commands that wait are put into one entry, so that one fsync serves them all.
+//! Writes commands into the Raft log. Commands that wait at the same time share one entry, and so one fsync.
+//!
+//! Several entries can be in flight, and they may overtake one another. A caller that needs two commands in order must
+//! wait for the outcome of the first before it proposes the second.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -15,164 +18,197 @@ use super::{
     freeing::frees_resources,
 };
 
-/// Entries under way at the same time. The next one is filled while this many are being written.
+/// Most entries that are written at the same time. Meanwhile, commands gather for the next one.
 const ENTRIES_IN_FLIGHT: usize = 4;
-/// An entry is closed at about this size, well below what the store takes.
+/// An entry is closed at about this size, which is well below the store's limit.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// Commands that wait at most; beyond that callers wait to hand theirs in.
+/// Most commands in the queue. Beyond that, callers wait to hand theirs in.
 const QUEUE_MAX: usize = 16_384;
 
-/// The controller's clock, in the one place that reads it.
+/// Returns the machine's wall clock. The rest of the controller reads it through this function.
 pub fn clock_now() -> TimeMs {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    TimeMs(since.as_millis() as u64)
+    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    TimeMs(since_epoch.as_millis() as u64)
 }
 
-/// The log's clock, for those who write at the same time.
+/// A [`LogClock`] that is driven by the machine's clocks, and shared by the tasks that write entries.
 #[derive(Debug)]
-struct Clock {
+struct SharedLogClock {
     started: Instant,
-    log: Mutex<LogClock>,
+    clock: Mutex<LogClock>,
 }
 
-impl Clock {
-    fn new(time: TimeMs) -> Self {
+impl SharedLogClock {
+    fn new(log_time: TimeMs) -> Self {
         let started = Instant::now();
-        Self { started, log: Mutex::new(LogClock::new(time, now(started))) }
+        Self { started, clock: Mutex::new(LogClock::new(log_time, machine_now(started))) }
     }
 
     fn read(&self) -> TimeMs {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner).read(now(self.started))
+        self.clock.lock().unwrap_or_else(PoisonError::into_inner).read(machine_now(self.started))
     }
 
     fn follow_machine(&self) {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner).follow_machine(now(self.started));
+        self.clock.lock().unwrap_or_else(PoisonError::into_inner).follow_machine(machine_now(self.started));
     }
 }
 
-fn now(started: Instant) -> Now {
+fn machine_now(started: Instant) -> Now {
     Now { ms: started.elapsed().as_millis() as u64, wall: clock_now() }
 }
 
-type Answer = oneshot::Sender<Result<Outcome, ProposeError>>;
+type OutcomeSender = oneshot::Sender<Result<Outcome, ProposeError>>;
 
-struct Waiting {
+/// A command that waits to be written.
+struct Proposal {
     command: Command,
+    /// The size of the encoded command.
     bytes: usize,
-    answer: Answer,
+    reply: OutcomeSender,
 }
 
-/// Hands commands to the log.
+/// Whether an entry may be written on a full disk.
+#[derive(Clone, Copy)]
+enum EntryKind {
+    Ordinary,
+    /// All of the entry's commands free resources, so the store takes it even on a full disk.
+    Freeing,
+}
+
+/// A handle with which commands are proposed. Clones share one queue and one clock.
 #[derive(Clone)]
 pub struct Proposer {
-    queue: mpsc::Sender<Waiting>,
-    clock: Arc<Clock>,
+    queue: mpsc::Sender<Proposal>,
+    clock: Arc<SharedLogClock>,
 }
 
 impl Proposer {
-    /// Starts the task that fills entries.
+    /// Starts the task that writes entries of at most `batch_max` commands. It exits when the last handle is dropped.
     pub fn start(store: Store<App>, batch_max: usize) -> Self {
-        let (queue, waiting) = mpsc::channel(QUEUE_MAX);
-        let clock = Arc::new(Clock::new(store.view().view.now()));
-        tokio::spawn(fill(store, clock.clone(), waiting, batch_max));
+        let (queue, proposals) = mpsc::channel(QUEUE_MAX);
+        let clock = Arc::new(SharedLogClock::new(store.view().view.now()));
+        tokio::spawn(write_batches(store, clock.clone(), proposals, batch_max));
         Self { queue, clock }
     }
 
-    /// The time that an entry would get now.
+    /// Returns the time with which an entry would be stamped now.
     pub fn log_time(&self) -> TimeMs {
         self.clock.read()
     }
 
-    /// The log's clock shows what the machine's does: nothing in the log is ahead of it.
+    /// Resets the log's clock to the machine's. Call this only if nothing in the log is ahead of the machine's clock.
     pub fn follow_machine(&self) {
         self.clock.follow_machine();
     }
 
-    /// Proposes one command. The answer comes when it is on disk and applied.
+    /// Proposes a command, and returns its outcome once it is on disk and applied.
     ///
     /// # Errors
-    /// The store's own; the command may or may not have been applied where the error says so.
+    /// After some errors the command may have been applied all the same. [`ProposeError`] says which those are.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        let (answer, outcome) = oneshot::channel();
+        let (reply, outcome) = oneshot::channel();
         let bytes = encode(&command).len();
-        self.queue.send(Waiting { command, bytes, answer }).await.map_err(|_| ProposeError::Shutdown)?;
+        self.queue.send(Proposal { command, bytes, reply }).await.map_err(|_| ProposeError::Shutdown)?;
         outcome.await.map_err(|_| ProposeError::Shutdown)?
     }
 }
 
-async fn fill(store: Store<App>, clock: Arc<Clock>, mut waiting: mpsc::Receiver<Waiting>, batch_max: usize) {
+/// Gathers proposals into batches, and writes each batch in a task of its own.
+async fn write_batches(
+    store: Store<App>,
+    clock: Arc<SharedLogClock>,
+    mut proposals: mpsc::Receiver<Proposal>,
+    batch_max: usize,
+) {
     let in_flight = Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT));
-    let mut held: Option<Waiting> = None;
+    // A proposal that did not fit into the last batch.
+    let mut left_over: Option<Proposal> = None;
     loop {
-        let first = match held.take() {
+        let first = match left_over.take() {
             Some(first) => first,
-            None => match waiting.recv().await {
+            None => match proposals.recv().await {
                 Some(first) => first,
                 None => return,
             },
         };
         let Ok(permit) = in_flight.clone().acquire_owned().await else { return };
-        let mut bytes = first.bytes;
+        let mut batch_bytes = first.bytes;
         let mut batch = vec![first];
         while batch.len() < batch_max {
-            let Ok(next) = waiting.try_recv() else { break };
-            if bytes + next.bytes > ENTRY_BYTES_MAX {
-                held = Some(next);
+            let Ok(next) = proposals.try_recv() else { break };
+            if batch_bytes + next.bytes > ENTRY_BYTES_MAX {
+                left_over = Some(next);
                 break;
             }
-            bytes += next.bytes;
+            batch_bytes += next.bytes;
             batch.push(next);
         }
-        // Entries under way may overtake one another: whoever needs an order waits for the outcome of the earlier command.
-        let (store, clock) = (store.clone(), clock.clone());
-        if store.is_disk_full() {
-            // Apart, as the store refuses an ordinary entry whatever else is in it.
-            let (freeing, ordinary) = batch.into_iter().partition(|one| frees_resources(&one.command));
-            tokio::spawn(async move {
-                tokio::join!(write(&store, &clock, ordinary, false), write(&store, &clock, freeing, true));
-                drop(permit);
-            });
-        } else {
-            tokio::spawn(async move {
-                write(&store, &clock, batch, false).await;
-                drop(permit);
-            });
-        }
+        let is_disk_full = store.is_disk_full();
+        let store = store.clone();
+        let clock = clock.clone();
+        tokio::spawn(async move {
+            if is_disk_full {
+                write_on_full_disk(&store, &clock, batch).await;
+            } else {
+                write_entry(&store, &clock, batch, EntryKind::Ordinary).await;
+            }
+            drop(permit);
+        });
     }
 }
 
-/// Writes commands as one entry and answers each. `freeing`: all of them free resources.
-async fn write(store: &Store<App>, clock: &Clock, waiting: Vec<Waiting>, freeing: bool) {
+/// Writes the commands that free resources as a separate entry, because the store refuses an ordinary entry whole.
+async fn write_on_full_disk(store: &Store<App>, clock: &SharedLogClock, batch: Vec<Proposal>) {
+    let (freeing, ordinary) = batch.into_iter().partition(|proposal| frees_resources(&proposal.command));
+    tokio::join!(
+        write_entry(store, clock, ordinary, EntryKind::Ordinary),
+        write_entry(store, clock, freeing, EntryKind::Freeing)
+    );
+}
+
+/// Writes proposals as one entry, and replies to each.
+async fn write_entry(store: &Store<App>, clock: &SharedLogClock, batch: Vec<Proposal>, kind: EntryKind) {
     let version = version_to_write(store);
-    let mut batch = Vec::with_capacity(waiting.len());
-    for mut one in waiting {
-        match one.command.lower_to(version) {
-            Ok(()) => batch.push(one),
-            Err(refusal) => drop(one.answer.send(Ok(Outcome::Refused(refusal)))),
+    let mut commands = Vec::with_capacity(batch.len());
+    let mut replies = Vec::with_capacity(batch.len());
+    for Proposal { mut command, reply, .. } in batch {
+        // During an upgrade, a command that the older members cannot read is refused.
+        if let Err(refusal) = command.lower_to(version) {
+            let _ = reply.send(Ok(Outcome::Refused(refusal)));
+            continue;
         }
+        commands.push(command);
+        replies.push(reply);
     }
-    if batch.is_empty() {
+    if commands.is_empty() {
         return;
     }
-    let (commands, answers): (Vec<_>, Vec<_>) = batch.into_iter().map(|one| (one.command, one.answer)).unzip();
     let stamp = clock.read();
     if commands.iter().any(|command| matches!(command, Command::TurnBack { .. })) {
         clock.follow_machine();
     }
     let entry = Entry { version, stamp, commands };
     let bytes = encode(&entry);
-    match if freeing { store.propose_freeing(bytes).await } else { store.propose(bytes).await } {
-        Ok((_, outcomes)) => answers.into_iter().zip(outcomes).for_each(|(answer, outcome)| {
-            let _ = answer.send(Ok(outcome));
-        }),
-        // It lies in what one of them holds: each is tried alone, so that a command fails nobody but itself.
-        Err(ProposeError::TooLarge { .. }) if answers.len() > 1 => {
-            for (command, answer) in entry.commands.into_iter().zip(answers) {
-                Box::pin(write(store, clock, vec![Waiting { command, bytes: 0, answer }], freeing)).await;
+    let written = match kind {
+        EntryKind::Ordinary => store.propose(bytes).await,
+        EntryKind::Freeing => store.propose_freeing(bytes).await,
+    };
+    match written {
+        Ok((_, outcomes)) => {
+            for (reply, outcome) in replies.into_iter().zip(outcomes) {
+                let _ = reply.send(Ok(outcome));
             }
         }
-        Err(error) => answers.into_iter().for_each(|answer| {
-            let _ = answer.send(Err(error.clone()));
-        }),
+        // Each command is tried alone, so that one which is too large does not make the others fail.
+        Err(ProposeError::TooLarge { .. }) if replies.len() > 1 => {
+            for (command, reply) in entry.commands.into_iter().zip(replies) {
+                Box::pin(write_entry(store, clock, vec![Proposal { command, bytes: 0, reply }], kind)).await;
+            }
+        }
+        Err(error) => {
+            for reply in replies {
+                let _ = reply.send(Err(error.clone()));
+            }
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Turns what a machine says at the start of a user's connection into a [`Caller`].
+//! Derives the [`Caller`] of a connection that another machine passes on, from its certificate and its first message.
 
 use gpun_core::authz::Caller;
 use gpun_proto::{
@@ -17,6 +17,13 @@ pub enum Destination {
 }
 
 impl Destination {
+    /// Returns the socket whose protocol the connection speaks.
+    pub fn protocol(&self) -> UserSocket {
+        match self {
+            Self::Socket(socket, _) => *socket,
+            Self::RestAddress => UserSocket::Rest,
+        }
+    }
     pub fn caller(&self) -> Option<&Caller> {
         match self {
             Self::Socket(_, caller) => Some(caller),
@@ -28,12 +35,14 @@ impl Destination {
 /// A user's connection that another machine passes on.
 pub struct Forwarded {
     pub destination: Destination,
-    /// The name that a node has for its user, which has to be the cluster's too.
+    /// The name that a node has for its user. The cluster must have the same name for that uid.
     pub local: Option<Local>,
 }
 
-/// Returns what `machine` is believed about a connection, or `None` if it may not open one in this way. Only a controller can choose
-/// the kind of caller: for a node it follows from the certificate.
+/// Returns the destination and caller of a connection from `machine`, or `None` if the machine may not open one in this
+/// way.
+///
+/// Only a controller can choose the kind of caller. For a node, the kind follows from the certificate.
 pub fn forwarded(machine: &Who, opening: Opening) -> Option<Forwarded> {
     if machine.role == Role::Controller {
         return Some(Forwarded { destination: from_controller(opening)?, local: None });

@@ -1,11 +1,6 @@
-//! Accepts HTTP, on every member. TLS ends here; the leader alone reads the requests.
+//! Accepts HTTP at `rest_address`, on every member. TLS ends here, and only the leader reads the requests.
 
-use std::{
-    io,
-    net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use gpun_proto::{
     admission::{Handle, Newcomers},
@@ -20,49 +15,56 @@ use tokio::{
 use super::listeners::Listeners;
 use crate::api::http::SEND_WAIT;
 
-/// Between two tries to listen or to accept.
-const RETRY: Duration = Duration::from_millis(200);
+/// The pause after an error of `bind` or `accept`.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Listens on an address as soon as it is free. Of several controllers on one machine, one has it at a time.
-pub async fn listen(address: SocketAddr, what: &str) -> TcpListener {
-    let mut told = false;
+/// Listens on an address as soon as it is free. If several controllers share a machine, one has it at a time.
+///
+/// `service` names the purpose of the address in the log.
+pub async fn listen(address: SocketAddr, service: &str) -> TcpListener {
+    let mut has_warned = false;
     loop {
         match TcpListener::bind(address).await {
             Ok(listener) => return listener,
-            Err(error) if !std::mem::replace(&mut told, true) => {
-                tracing::warn!(%address, %error, "{what} can't be served yet")
+            Err(error) if !has_warned => {
+                tracing::warn!(%address, %error, "cannot listen for {service}; retrying");
+                has_warned = true;
             }
             Err(_) => {}
         }
-        sleep(RETRY).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// Lets in those who come to `rest_address`.
+/// Accepts connections to `rest_address`, for ever.
 pub async fn serve(listeners: Arc<Listeners>, address: SocketAddr, tls: Option<TlsAcceptor>) {
     let listener = listen(address, "HTTP").await;
-    let handshakes = Arc::new(Mutex::new(Newcomers::new(listeners.limits.total / 4)));
+    // No gate counts a connection during its handshake. If there are too many of those, the oldest is closed.
+    let mut handshakes = Newcomers::new(listeners.limits.total / 4);
     loop {
         let Ok((stream, _)) = listener.accept().await else {
-            sleep(RETRY).await;
+            sleep(RETRY_INTERVAL).await;
             continue;
         };
-        let (listeners, tls, newcomer) = (listeners.clone(), tls.clone(), Handle::default());
-        handshakes.lock().unwrap_or_else(PoisonError::into_inner).add(newcomer.clone());
-        tokio::spawn(async move {
-            let opened = tokio::select! {
-                opened = open(stream, tls) => opened,
-                () = newcomer.hung_up() => return,
-            };
-            drop(newcomer);
-            if let Ok(stream) = opened {
-                listeners.let_stranger_in(stream).await;
-            }
-        });
+        let handshake = Handle::default();
+        handshakes.add(handshake.clone());
+        tokio::spawn(serve_connection(listeners.clone(), stream, tls.clone(), handshake));
     }
 }
 
-async fn open(stream: TcpStream, tls: Option<TlsAcceptor>) -> io::Result<UnixStream> {
+async fn serve_connection(listeners: Arc<Listeners>, stream: TcpStream, tls: Option<TlsAcceptor>, handshake: Handle) {
+    let opened = tokio::select! {
+        opened = into_plain_stream(stream, tls) => opened,
+        () = handshake.hung_up() => return,
+    };
+    drop(handshake);
+    if let Ok(stream) = opened {
+        listeners.serve_rest_address(stream).await;
+    }
+}
+
+/// Does the TLS handshake, if TLS is configured, and returns a stream that carries the plain text.
+async fn into_plain_stream(stream: TcpStream, tls: Option<TlsAcceptor>) -> io::Result<UnixStream> {
     stream.set_nodelay(true)?;
     match tls {
         Some(tls) => carry(timeout(SEND_WAIT, tls.accept(stream)).await??),

@@ -1,4 +1,7 @@
-//! Machines that want to belong to the cluster, and their certificates.
+//! Admits machines that show an invitation, and issues their certificates.
+//!
+//! A node gets a certificate for the key that it sends. A new controller gets the cluster's key itself, with its number
+//! and the settings.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -18,36 +21,28 @@ use crate::{
     log::{app::App, propose::Proposer},
 };
 
-/// How long a newcomer may take to say what it shows.
-const HELLO_WAIT: Duration = Duration::from_secs(10);
-/// Longest first frame, in bytes.
-const HELLO_MAX_BYTES: usize = 1024;
+/// How long a machine may take to send its request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_MAX_BYTES: usize = 1024;
 
-/// Takes machines in, on the controller that leads.
+/// The leader's service for machines that join.
 pub struct Admission {
-    /// The state.
     pub store: Store<App>,
-    /// The way into the log.
     pub proposer: Proposer,
-    /// Gives certificates.
     pub keys: Arc<Keys>,
-    /// The cluster's name.
     pub cluster_name: String,
-    /// [`crate::config::Config::shared`].
-    pub settings: String,
+    /// A copy of [`crate::config::Config::shared`].
+    pub shared_config: String,
 }
 
-/// Answers a newcomer.
-///
-/// # Errors
-/// It is gone, or says nothing that can be answered.
-pub async fn attend(admission: Option<Arc<Admission>>, stream: &mut Far) -> io::Result<()> {
-    let asked: pb::Join = timeout(HELLO_WAIT, first_frame(stream, HELLO_MAX_BYTES)).await??;
+/// Answers one request to join. `admission` is `None` if this member does not lead: the machine must ask another.
+pub async fn serve(admission: Option<Arc<Admission>>, stream: &mut Far) -> io::Result<()> {
+    let request: pb::Join = timeout(REQUEST_TIMEOUT, first_frame(stream, REQUEST_MAX_BYTES)).await??;
     let answer = match admission {
-        Some(admission) => {
-            let joined = admission.join(asked).await;
-            joined.unwrap_or_else(|refusal| pb::Joined { refusal, ..pb::Joined::default() })
-        }
+        Some(admission) => match admission.join(request).await {
+            Ok(joined) => joined,
+            Err(refusal) => pb::Joined { refusal, ..pb::Joined::default() },
+        },
         None => pb::Joined { elsewhere: true, ..pb::Joined::default() },
     };
     stream.write_all(&frame(&answer)).await?;
@@ -55,58 +50,67 @@ pub async fn attend(admission: Option<Arc<Admission>>, stream: &mut Far) -> io::
 }
 
 impl Admission {
-    async fn join(&self, asked: pb::Join) -> Result<pb::Joined, String> {
-        let key = key(&asked.key)?;
-        let secret = Digest(*blake3::hash(&asked.secret).as_bytes());
-        // The answer to a repeated request needs no invitation, and must not give the cluster's key away.
-        let invitation = self.store.view().view.machines().invited.get(&secret).copied();
-        match (invitation.map(|one| one.role == Role::Apart), asked.apart) {
-            (Some(true), false) => {
-                return Err("that invitation needs a later gpunion, and begins with apart@".to_owned());
-            }
-            (Some(false), true) => return Err("that is no invitation of `gpun invite --apart`".to_owned()),
-            _ => {}
+    /// Admits a machine. The error is the refusal that its user is shown.
+    async fn join(&self, request: pb::Join) -> Result<pb::Joined, String> {
+        let key = key(&request.key)?;
+        let secret = Digest(*blake3::hash(&request.secret).as_bytes());
+        // This is `None` for a repeated request, because the first one has used the invitation up.
+        let invited_as = self.store.view().view.machines().invited.get(&secret).map(|invitation| invitation.role);
+        if let Some(role) = invited_as {
+            check_apart(role, &request)?;
         }
-        let join = Command::Join { secret, name: asked.name.clone(), key: Digest(key.0) };
-        let role = match self.proposer.propose(join).await {
+        let command = Command::Join { secret, name: request.name.clone(), key: Digest(key.0) };
+        let role = match self.proposer.propose(command).await {
             Ok(Outcome::Joined { role }) => role,
             Ok(Outcome::Refused(refusal)) => return Err(refusal.to_string()),
-            Ok(_) => return Err("the controller does not know what it did".to_owned()),
+            Ok(_) => return Err("the request to join had an unexpected outcome".to_owned()),
             Err(error) => return Err(error.to_string()),
         };
-        tracing::info!(machine = asked.name, role = role.name(), "a machine belongs to the cluster from now on");
+        tracing::info!(machine = request.name, role = role.name(), "machine joined the cluster");
         let members = self.store.members().await.map_err(|error| error.to_string())?;
         let joined = pb::Joined {
             cluster_name: self.cluster_name.clone(),
-            addresses: members.into_iter().map(|one| one.addr).collect(),
+            addresses: members.into_iter().map(|member| member.addr).collect(),
             role: role.name().to_owned(),
             ..pb::Joined::default()
         };
         let authority = self.keys.authority();
         if role != Role::Controller {
-            return Ok(pb::Joined { certificate: certify(&authority, role, asked.name, key)?, ..joined });
+            return Ok(pb::Joined { certificate: certify(&authority, role, request.name, key)?, ..joined });
         }
-        if invitation.is_none_or(|invitation| invitation.role != Role::Controller) {
+        // A repeated request is accepted without an invitation, so it must not be answered with the cluster's key.
+        if invited_as != Some(Role::Controller) {
             return Err(gpun_core::Refusal::Invitation.to_string());
         }
         let number = take_number(&self.store, &self.proposer).await.map_err(|error| error.to_string())?;
-        let settings = offer::for_new_controller(&self.settings, self.store.view().view.settings());
+        let settings = offer::for_new_controller(&self.shared_config, self.store.view().view.settings());
         Ok(pb::Joined { number, keys: authority.to_text(), settings, ..joined })
     }
 }
 
-/// A public key, as it comes over the wire.
-///
-/// # Errors
-/// It is none, in words.
+/// Checks that the machine and its invitation agree on whether it joins as one that is apart.
+fn check_apart(invited_as: Role, request: &pb::Join) -> Result<(), String> {
+    let is_invited_apart = invited_as == Role::Apart;
+    if is_invited_apart && !request.apart {
+        return Err("that invitation needs a later gpunion, and begins with apart@".to_owned());
+    }
+    if !is_invited_apart && request.apart {
+        return Err("that is no invitation of `gpun invite --apart`".to_owned());
+    }
+    Ok(())
+}
+
+/// Returns true if the state lists a machine with this name, role and key. A certificate outlasts a dismissal.
+pub(super) fn is_admitted(store: &Store<App>, machine: &Who) -> bool {
+    store.view().view.machines().has(&machine.name, machine.role, Digest(machine.key.0))
+}
+
+/// Parses a machine's public key from the wire.
 pub fn key(bytes: &[u8]) -> Result<PublicKey, String> {
     bytes.try_into().map(PublicKey).map_err(|_| "a machine's key has 32 bytes".to_owned())
 }
 
-/// The certificate of a machine that was taken in.
-///
-/// # Errors
-/// It can't be made, in words.
+/// Issues the certificate of a machine that has been admitted.
 pub fn certify(authority: &Authority, role: Role, name: String, key: PublicKey) -> Result<Vec<u8>, String> {
     let certificate = authority.certify(&Who { role, name, key }).map_err(|error| error.to_string())?;
     Ok(certificate.to_vec())

@@ -1,14 +1,26 @@
-//! Accepts users, nodes and other controllers, on every member. Users are served here if this member leads; else their
-//! connections are passed on to the one that does. Nodes look for it themselves.
+//! Accepts the connections of users, nodes and other controllers, and routes them. This runs on every member.
+//!
+//! Users connect to a Unix socket, where the kernel says who they are. Everything from other machines arrives at one
+//! TCP address, where the certificate says which machine it is and the first message says what it wants.
+//!
+//! | connection | if this member leads | otherwise |
+//! | --- | --- | --- |
+//! | a user's calls, relay or HTTP | is served here | is passed on to the leader, byte for byte (ADR 0008) |
+//! | a node's stream | is served here | is closed, and the node tries the next controller |
+//! | a machine that joins | is served here | is told to ask elsewhere |
+//! | another controller's Raft messages | is served here | is served here |
+//!
+//! Connections for the depot go to the member that keeps it, whichever leads. No connection is passed from controller
+//! to controller twice. Each counts towards the limits of a [`Gate`] for as long as it holds its [`Pass`].
 
 use std::{
     io,
+    ops::ControlFlow,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use gpun_core::{
-    Digest,
     authz::{Call, Caller, Subject, authorize},
     command::Identity,
     version,
@@ -32,7 +44,7 @@ use tokio::{
 
 use super::{
     callers::{Destination, Forwarded, forwarded},
-    join::{self, Admission},
+    join::{self, Admission, is_admitted},
     peers, relay,
 };
 use crate::{
@@ -42,160 +54,136 @@ use crate::{
     log::app::App,
 };
 
-/// Clients wait at most a minute for an answer, and nodes show themselves every few seconds.
+/// The timeouts of a connection. Clients wait at most a minute for an answer, and nodes speak every few seconds.
 const PATIENCE: Patience = Patience { opening: Duration::from_secs(10), idle: Duration::from_secs(90) };
-/// After an error of `accept`, such as a lack of memory, the next try waits for this long.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// How long a user waits for somebody to lead. Elections take less than a second.
-const LEADER_WAIT: Duration = Duration::from_secs(8);
-/// Between two tries to reach the leader.
-const LEADER_RETRY: Duration = Duration::from_millis(100);
+/// The pause after an error of `accept`, such as a lack of memory.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a user's connection waits for a leader. Elections take less than a second.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(8);
+const LEADER_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a caller who is denied may take to read the reason.
+const DENIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a caller who is denied may take to read why.
-const DENIAL_WAIT: Duration = Duration::from_secs(10);
-
-/// Connections as servers take them.
+/// A connection in the form in which tonic's servers take it.
 pub type Accepted<S> = io::Result<Connection<S>>;
 
-/// What takes connections while this member leads.
+/// The services that take connections while this member leads.
 #[derive(Clone)]
 pub struct LeaderServices {
-    /// Users' calls.
     pub users: mpsc::Sender<Accepted<Known<UnixStream, Caller>>>,
-    /// Nodes' streams.
     pub nodes: mpsc::Sender<Accepted<NodeStream>>,
-    /// Connections of HTTP.
     pub http: mpsc::Sender<Visitor>,
-    /// Users' ways to steps.
     pub relays: Arc<relay::RelayService>,
-    /// Machines that want to belong to the cluster.
     pub admission: Arc<Admission>,
 }
 
-/// The sockets of this member.
+/// The state that the accept loops of this member share.
 pub struct Listeners {
-    /// Its number.
-    number: u64,
+    own_number: u64,
     keys: Arc<Keys>,
     store: Store<App>,
+    /// Holds `None` while this member does not lead.
     services: watch::Receiver<Option<LeaderServices>>,
     depot: Arc<Depot>,
-    /// Counts connections of users, by what they are for, and those over the network.
-    calls: Gate,
-    relays: Gate,
-    to_depot: Gate,
-    http: Gate,
-    /// Counts HTTP from the network. The leader finds out whose it is.
-    strangers: Gate,
-    network: Gate,
-    /// Of each gate.
+    calls_gate: Gate,
+    relay_gate: Gate,
+    depot_gate: Gate,
+    rest_socket_gate: Gate,
+    /// Counts the connections to `rest_address`. Only the leader finds out whose they are.
+    rest_address_gate: Gate,
+    /// Counts the connections to the address that nodes and controllers dial.
+    network_gate: Gate,
+    /// The limits of each gate. The two gates for TCP have no limit per user.
     pub limits: Limits,
-    newcomers: Mutex<Newcomers>,
+    /// The TCP connections that have not finished their handshake. If there are too many, the oldest is closed.
+    handshakes: Mutex<Newcomers>,
 }
 
-/// A user's connection.
-struct Incoming {
+/// A user's connection that has been counted, and has yet to be routed.
+struct UserConnection {
     stream: UnixStream,
     destination: Destination,
     pass: Pass,
-    /// Another controller passed the connection on: it goes no further.
+    /// Another controller has passed the connection on, so it must not be passed on again.
     is_passed_on: bool,
 }
 
 impl Listeners {
-    /// For a process that may open `files` files.
+    /// Creates the listeners of a process that may open `open_files_max` files.
     pub fn new(
-        number: u64,
+        own_number: u64,
         keys: Arc<Keys>,
         store: Store<App>,
         services: watch::Receiver<Option<LeaderServices>>,
         depot: Arc<Depot>,
-        files: u64,
+        open_files_max: u64,
     ) -> Arc<Self> {
-        let limits = Limits::for_files(files);
-        // The kernel does not say whose a TCP connection is.
-        let network = Limits { per_user: limits.total, ..limits };
+        let limits = Limits::for_files(open_files_max);
+        // The kernel does not say which user is behind a TCP connection.
+        let tcp_limits = Limits { per_user: limits.total, ..limits };
         Arc::new(Self {
-            number,
+            own_number,
             keys,
             store,
             services,
-            calls: Gate::new(limits),
-            relays: Gate::new(limits),
-            to_depot: Gate::new(limits),
-            http: Gate::new(limits),
-            strangers: Gate::new(network),
-            limits,
             depot,
-            network: Gate::new(network),
-            newcomers: Mutex::new(Newcomers::new(limits.total / 2)),
+            calls_gate: Gate::new(limits),
+            relay_gate: Gate::new(limits),
+            depot_gate: Gate::new(limits),
+            rest_socket_gate: Gate::new(limits),
+            rest_address_gate: Gate::new(tcp_limits),
+            network_gate: Gate::new(tcp_limits),
+            limits,
+            handshakes: Mutex::new(Newcomers::new(limits.total / 2)),
         })
     }
 
-    /// Lets in users' calls.
-    pub async fn calls(self: Arc<Self>, listener: UnixListener) {
-        let refusal = |why: &str| {
-            if self.calls.should_tell() {
-                tracing::warn!(why, "connection refused");
-            }
-            quick::refusal(why)
-        };
+    /// Accepts this machine's users on one of the Unix sockets, for ever.
+    pub async fn accept_users(self: Arc<Self>, listener: UnixListener, socket: UserSocket) {
         loop {
-            let (stream, pass) = self.calls.accept(&listener, refusal).await;
-            self.clone().let_in(stream, pass, UserSocket::Calls);
+            let (stream, pass) = self.gate_of(socket).accept(&listener, |why| self.refuse_local(socket, why)).await;
+            // If the kernel knows no peer, the peer has closed the connection already.
+            let Ok(peer) = stream.peer_cred() else { continue };
+            let destination = Destination::Socket(socket, Caller::User(Identity { uid: peer.uid(), gid: peer.gid() }));
+            tokio::spawn(self.clone().route(UserConnection { stream, destination, pass, is_passed_on: false }));
         }
     }
 
-    /// Lets in users who want to reach a step through here.
-    pub async fn relays(self: Arc<Self>, listener: UnixListener) {
-        loop {
-            let (stream, pass) = self.relays.accept(&listener, relay::refusal).await;
-            self.clone().let_in(stream, pass, UserSocket::Relay);
+    /// Returns the answer for a local user who is over a limit. Refused calls are also logged, at most once a minute.
+    fn refuse_local(&self, socket: UserSocket, why: &str) -> Vec<u8> {
+        if socket == UserSocket::Calls && self.calls_gate.should_tell() {
+            tracing::warn!(why, "connection refused");
         }
+        refusal(socket, why)
     }
 
-    /// Lets in who wants the depot.
-    pub async fn depot(self: Arc<Self>, listener: UnixListener) {
-        loop {
-            let (stream, pass) = self.to_depot.accept(&listener, gpun_depot::client::refusal).await;
-            self.clone().let_in(stream, pass, UserSocket::Depot);
-        }
-    }
-
-    /// Lets in users of the REST interface on this machine.
-    pub async fn rest(self: Arc<Self>, listener: UnixListener) {
-        loop {
-            let (stream, pass) = self.http.accept(&listener, gpun_proto::http::refusal).await;
-            self.clone().let_in(stream, pass, UserSocket::Rest);
-        }
-    }
-
-    /// Lets in a connection to `rest_address`.
-    pub(super) async fn let_stranger_in(self: Arc<Self>, mut stream: UnixStream) {
+    /// Counts and routes a connection to `rest_address`, whose TLS has been taken off already.
+    pub(super) async fn serve_rest_address(self: Arc<Self>, mut stream: UnixStream) {
         let destination = Destination::RestAddress;
-        match self.enter(&destination) {
-            Ok(pass) => self.route(Incoming { stream, destination, pass, is_passed_on: false }).await,
-            // Nothing counts this connection, so it is closed at once.
-            Err(refused) => drop(stream.write_all(&refusal(&destination, &refused.to_string())).await),
+        match self.count(&destination) {
+            Ok(pass) => self.route(UserConnection { stream, destination, pass, is_passed_on: false }).await,
+            Err(refused) => {
+                // No gate counts this connection, so it is closed without waiting for the client.
+                let _ = stream.write_all(&refusal(destination.protocol(), &refused.to_string())).await;
+            }
         }
     }
 
-    /// Lets in nodes and other controllers. Everybody on the machine may dial, and until a node has shown its key it is one of many
-    /// newcomers.
-    pub async fn network(self: Arc<Self>, listener: TcpListener) {
+    /// Accepts nodes, other controllers and machines that join, for ever.
+    pub async fn accept_machines(self: Arc<Self>, listener: TcpListener) {
         loop {
             let stream = match listener.accept().await {
                 Ok((stream, _)) => stream,
                 Err(error) => {
                     tracing::debug!(%error, "cannot accept a node's connection");
-                    sleep(ACCEPT_RETRY).await;
+                    sleep(ACCEPT_RETRY_INTERVAL).await;
                     continue;
                 }
             };
-            let pass = match self.network.enter(0) {
+            let pass = match self.network_gate.enter(0) {
                 Ok(pass) => pass,
                 Err(refused) => {
-                    if self.network.should_tell() {
+                    if self.network_gate.should_tell() {
                         tracing::warn!(why = %refused, "connection to the nodes' address refused");
                     }
                     continue;
@@ -203,82 +191,114 @@ impl Listeners {
             };
             let listeners = self.clone();
             tokio::spawn(async move {
-                if let Err(error) = listeners.attend(stream, pass).await {
+                if let Err(error) = listeners.serve_machine(stream, pass).await {
                     tracing::debug!(%error, "a connection from the network ended");
                 }
             });
         }
     }
 
-    fn let_in(self: Arc<Self>, stream: UnixStream, pass: Pass, socket: UserSocket) {
-        // Without a known peer it is gone already.
-        let Ok(peer) = stream.peer_cred() else { return };
-        let destination = Destination::Socket(socket, Caller::User(Identity { uid: peer.uid(), gid: peer.gid() }));
-        tokio::spawn(self.route(Incoming { stream, destination, pass, is_passed_on: false }));
+    fn gate_of(&self, socket: UserSocket) -> &Gate {
+        match socket {
+            UserSocket::Calls => &self.calls_gate,
+            UserSocket::Relay => &self.relay_gate,
+            UserSocket::Depot => &self.depot_gate,
+            UserSocket::Rest => &self.rest_socket_gate,
+        }
     }
 
     /// Counts a connection towards its user's limit.
-    fn enter(&self, destination: &Destination) -> Result<Pass, Refused> {
+    fn count(&self, destination: &Destination) -> Result<Pass, Refused> {
         match destination {
-            Destination::Socket(UserSocket::Calls, caller) => self.calls.enter(caller.uid()),
-            Destination::Socket(UserSocket::Relay, caller) => self.relays.enter(caller.uid()),
-            Destination::Socket(UserSocket::Depot, caller) => self.to_depot.enter(caller.uid()),
-            Destination::Socket(UserSocket::Rest, caller) => self.http.enter(caller.uid()),
-            Destination::RestAddress => self.strangers.enter(0),
+            Destination::Socket(socket, caller) => self.gate_of(*socket).enter(caller.uid()),
+            Destination::RestAddress => self.rest_address_gate.enter(0),
         }
     }
 
-    async fn attend(self: Arc<Self>, stream: TcpStream, pass: Pass) -> io::Result<()> {
+    /// Does the TLS handshake of a connection from the network, and serves it according to its purpose.
+    async fn serve_machine(self: Arc<Self>, stream: TcpStream, pass: Pass) -> io::Result<()> {
         let address = stream.peer_addr()?.ip().to_canonical();
-        let (newcomer, outdated) = (Handle::default(), self.keys.outdated());
-        self.newcomers.lock().unwrap_or_else(PoisonError::into_inner).add(newcomer.clone());
+        // This must begin before the handshake, so that it misses no change of the key that the handshake used.
+        let key_outdated = self.keys.outdated();
+        // Anybody may dial. Until the peer has shown its key, later connections can push this one out.
+        let handshake = Handle::default();
+        self.handshakes.lock().unwrap_or_else(PoisonError::into_inner).add(handshake.clone());
         let (mut stream, peer) = tokio::select! {
-            known = self.keys.tls.welcome(stream) => known?,
-            () = newcomer.hung_up() => return Ok(()),
+            welcomed = self.keys.tls.welcome(stream) => welcomed?,
+            () = handshake.hung_up() => return Ok(()),
         };
-        newcomer.trust();
-        let who = match (peer.purpose, peer.who) {
-            (Purpose::Peer, Some(who)) => who,
-            (Purpose::Node, Some(who)) => return self.let_node_in(stream, Node { who, address }, pass).await,
+        handshake.trust();
+        match (peer.purpose, peer.who) {
+            (Purpose::Peer, Some(machine)) => self.serve_errand(stream, machine, key_outdated).await,
+            (Purpose::Node, Some(who)) => self.serve_node(stream, Node { who, address }, pass).await,
             (Purpose::Join, _) => {
                 let admission = self.services.borrow().as_ref().map(|services| services.admission.clone());
-                return join::attend(admission, &mut stream).await;
+                join::serve(admission, &mut stream).await
             }
-            _ => return Ok(()),
-        };
-        let is_controller = who.role == Role::Controller;
-        let Forwarded { destination, local } = match Opening::receive(&mut stream).await? {
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads what a machine wants from its first message, checks that it may ask for that, and serves it.
+    ///
+    /// A controller is trusted for its certificate alone, so its connection is closed when `key_outdated` completes.
+    /// Any other machine must also be listed in the state.
+    async fn serve_errand(
+        self: Arc<Self>,
+        mut stream: Far,
+        machine: Who,
+        key_outdated: impl Future<Output = ()> + Send + 'static,
+    ) -> io::Result<()> {
+        let is_controller = machine.role == Role::Controller;
+        match Opening::receive(&mut stream).await? {
             Opening::Errand(errand @ (Errand::Messages | Errand::Snapshot | Errand::Keys)) if is_controller => {
-                return tokio::select! {
+                tokio::select! {
                     served = self.serve_controller(errand, stream) => served,
-                    () = outdated => Ok(()),
-                };
+                    () = key_outdated => Ok(()),
+                }
             }
-            _ if !is_controller && !self.belongs(&who) => return Err(stranger()),
-            Opening::Errand(Errand::Terms) if !is_controller => return self.tell_terms(stream).await,
-            opening => forwarded(&who, opening).ok_or_else(stranger)?,
-        };
-        // A request on that socket could show a token or a login instead, so it is refused before any is read.
+            _ if !is_controller && !is_admitted(&self.store, &machine) => Err(not_permitted()),
+            Opening::Errand(Errand::Terms) if !is_controller => self.announce_terms(stream).await,
+            opening => {
+                let forwarded = forwarded(&machine, opening).ok_or_else(not_permitted)?;
+                self.serve_forwarded(stream, &machine, forwarded, key_outdated).await
+            }
+        }
+    }
+
+    /// Checks, counts and routes a user's connection that `machine` passes on.
+    async fn serve_forwarded(
+        self: Arc<Self>,
+        stream: Far,
+        machine: &Who,
+        forwarded: Forwarded,
+        key_outdated: impl Future<Output = ()> + Send + 'static,
+    ) -> io::Result<()> {
+        let Forwarded { destination, local } = forwarded;
+        // A request on the REST socket could show a token or a login instead, so the caller is checked before any
+        // request is read.
         if let Destination::Socket(UserSocket::Rest, caller) = &destination
             && authorize(&self.store.view().view, caller, Call::UseRest, Subject::Any).is_err()
         {
-            return Err(stranger());
+            return Err(not_permitted());
         }
-        let entered = self.enter(&destination);
+        let counted = self.count(&destination);
         if let Some(local) = local
-            && let Err(why) = check_name(local, &who.name).await
+            && let Err(why) = check_user_name(local, &machine.name).await
         {
-            let is_grpc = matches!(destination, Destination::Socket(UserSocket::Calls, _));
-            let words = if is_grpc { quick::denial(&why) } else { refusal(&destination, &why) };
-            return deny(stream, &words).await;
+            let answer = match destination.protocol() {
+                UserSocket::Calls => quick::denial(&why),
+                protocol => refusal(protocol, &why),
+            };
+            return deny(stream, &answer).await;
         }
-        let stream = if is_controller { carry_until(stream, outdated) } else { carry(stream) }?;
-        match entered {
-            // Those of other controllers go no further; whoever else dials is brought to the leader.
+        let is_controller = machine.role == Role::Controller;
+        let stream = if is_controller { carry_until(stream, key_outdated)? } else { carry(stream)? };
+        match counted {
             Ok(pass) => {
-                let is_passed_on = is_controller && who.name != gpun_proto::peers::NAME;
-                let routed = self.clone().route(Incoming { stream, destination, pass, is_passed_on });
-                routed.await;
+                // `gpun_proto::peers::ask` dials with a controller's certificate too, and must reach the leader.
+                let is_passed_on = is_controller && machine.name != gpun_proto::peers::NAME;
+                self.route(UserConnection { stream, destination, pass, is_passed_on }).await;
             }
             Err(refused) => refuse(stream, &destination, &refused.to_string()).await,
         }
@@ -288,13 +308,13 @@ impl Listeners {
     async fn serve_controller(&self, errand: Errand, stream: Far) -> io::Result<()> {
         match errand {
             Errand::Snapshot => peers::serve_snapshot(&self.store, stream).await,
-            Errand::Keys => self.keys.take(stream).await,
+            Errand::Keys => self.keys.receive(stream).await,
             _ => peers::serve_messages(&self.store, stream).await,
         }
     }
 
-    /// Tells a node whenever this member begins to lead, until the node is gone.
-    async fn tell_terms(&self, mut stream: Far) -> io::Result<()> {
+    /// Sends a node the Raft term whenever this member begins to lead, until the node closes the connection.
+    async fn announce_terms(&self, mut stream: Far) -> io::Result<()> {
         let mut services = self.services.clone();
         loop {
             if services.borrow_and_update().is_some() {
@@ -309,161 +329,189 @@ impl Listeners {
         }
     }
 
-    fn belongs(&self, machine: &Who) -> bool {
-        self.store.view().view.machines().has(&machine.name, machine.role, Digest(machine.key.0))
+    async fn serve_node(&self, stream: Far, node: Node, pass: Pass) -> io::Result<()> {
+        // If another member leads, the connection is closed, and the node tries the next address on its list.
+        let Some(services) = self.services.borrow().clone() else { return Ok(()) };
+        let connection = Connection::new(NodeStream::new(stream, node), pass, PATIENCE);
+        services.nodes.send(Ok(connection)).await.map_err(io::Error::other)
     }
 
-    /// Opens the connection by which another controller serves a user.
+    /// Brings a user's connection to the member that serves it.
+    async fn route(self: Arc<Self>, connection: UserConnection) {
+        if let Destination::Socket(UserSocket::Depot, caller) = &connection.destination {
+            let caller = caller.clone();
+            self.route_to_depot(connection, caller).await;
+        } else {
+            self.route_to_leader(connection).await;
+        }
+    }
+
+    async fn route_to_depot(&self, mut connection: UserConnection, caller: Caller) {
+        let Some(address) = self.depot.keeper_elsewhere() else {
+            if let Err(error) = self.depot.clone().serve(connection.stream, caller, connection.pass) {
+                tracing::warn!(%error, "the depot cannot take a connection");
+            }
+            return;
+        };
+        if connection.is_passed_on {
+            let why = "the controllers do not agree yet which of them keeps the depot";
+            return refuse(connection.stream, &connection.destination, why).await;
+        }
+        match self.dial(&address, &connection.destination).await {
+            Ok(mut keeper) => {
+                let _ = copy_bidirectional(&mut connection.stream, &mut keeper).await;
+            }
+            Err(error) => {
+                let why = format!("the controller that keeps the depot, at {address}, does not answer: {error}");
+                refuse(connection.stream, &connection.destination, &why).await;
+            }
+        }
+    }
+
+    /// Serves a connection here or passes it on to the leader. During an election it waits up to [`LEADER_TIMEOUT`].
+    async fn route_to_leader(&self, mut connection: UserConnection) {
+        let deadline = Instant::now() + LEADER_TIMEOUT;
+        let mut services = self.services.clone();
+        let mut role = self.store.watch_role();
+        loop {
+            let own_services = services.borrow_and_update().clone();
+            let leader = role.borrow_and_update().leader.clone();
+            if let Some(own_services) = own_services {
+                match own_services.serve(connection).await {
+                    ControlFlow::Break(()) => return,
+                    ControlFlow::Continue(unserved) => connection = unserved,
+                }
+            } else if let Some(leader) = leader
+                && leader.node_id != self.own_number
+                && !connection.is_passed_on
+            {
+                let dialled = tokio::select! {
+                    dialled = self.dial(&leader.addr, &connection.destination) => dialled,
+                    // Dialling a leader that hangs takes long, and another may be elected meanwhile.
+                    changed = role.changed() => if changed.is_ok() { continue } else { return },
+                };
+                match dialled {
+                    Ok(to_leader) => return pass_on(connection, to_leader, role, leader.node_id).await,
+                    Err(error) => tracing::debug!(leader = leader.node_id, %error, "cannot reach the leader; retrying"),
+                }
+            }
+            tokio::select! {
+                changed = services.changed() => if changed.is_err() { return },
+                changed = role.changed() => if changed.is_err() { return },
+                () = sleep(LEADER_RETRY_INTERVAL) => {}
+                () = sleep_until(deadline) => {
+                    let why = "no controller leads: a majority of them does not answer; try again later";
+                    return refuse(connection.stream, &connection.destination, why).await;
+                }
+            }
+        }
+    }
+
+    /// Opens a connection on which the controller at `address` serves a user of this one.
     async fn dial(&self, address: &str, destination: &Destination) -> io::Result<Far> {
         let opening = match destination {
             Destination::RestAddress => Opening::Errand(Errand::Http(None)),
             Destination::Socket(socket, caller) if self.store.view().view.entry_version() >= version::CALLERS => {
                 Opening::PassedOn(*socket, caller.clone())
             }
+            // Some member may be too old to read `Opening::PassedOn`.
             Destination::Socket(socket, caller) => Opening::Errand(socket.errand(caller)),
         };
         opening.dial(address, &self.keys.tls).await
     }
+}
 
-    async fn let_node_in(&self, stream: Far, node: Node, pass: Pass) -> io::Result<()> {
-        // If another member leads, the node finds it as the next on its list.
-        let Some(services) = self.services.borrow().clone() else { return Ok(()) };
-        let connection = Connection::new(NodeStream::new(stream, node), pass, PATIENCE);
-        services.nodes.send(Ok(connection)).await.map_err(io::Error::other)
-    }
-
-    async fn route_to_depot(&self, mut incoming: Incoming, caller: Caller) {
-        let Some(address) = self.depot.elsewhere() else {
-            if let Err(error) = self.depot.clone().attend(incoming.stream, caller, incoming.pass) {
-                tracing::warn!(%error, "the depot cannot take a connection");
+impl LeaderServices {
+    /// Hands a connection to its server. Returns it in `Continue` if that has stopped, because the term has just ended.
+    async fn serve(&self, connection: UserConnection) -> ControlFlow<(), UserConnection> {
+        match &connection.destination {
+            Destination::Socket(UserSocket::Relay, caller) => {
+                if let Err(error) = self.relays.serve(connection.stream, caller, connection.pass).await {
+                    tracing::debug!(%error, "a relay broke");
+                }
             }
-            return;
-        };
-        let why = match incoming.is_passed_on {
-            true => "the controllers do not agree yet which of them keeps the depot".to_owned(),
-            false => match self.dial(&address, &incoming.destination).await {
-                Ok(mut there) => return drop(copy_bidirectional(&mut incoming.stream, &mut there).await),
-                Err(error) => format!("the controller that keeps the depot, at {address}, does not answer: {error}"),
-            },
-        };
-        refuse(incoming.stream, &incoming.destination, &why).await;
-    }
-
-    /// Passes a user's connection to the leader. During an election it waits.
-    async fn route(self: Arc<Self>, incoming: Incoming) {
-        if let Destination::Socket(UserSocket::Depot, caller) = incoming.destination.clone() {
-            return self.route_to_depot(incoming, caller).await;
+            Destination::Socket(UserSocket::Calls, caller) => {
+                let Ok(permit) = self.users.reserve().await else { return ControlFlow::Continue(connection) };
+                let stream = Known::new(connection.stream, caller.clone());
+                permit.send(Ok(Connection::new(stream, connection.pass, PATIENCE)));
+            }
+            Destination::Socket(UserSocket::Rest, _) | Destination::RestAddress => {
+                let Ok(permit) = self.http.reserve().await else { return ControlFlow::Continue(connection) };
+                let caller = connection.destination.caller().cloned();
+                permit.send((Connection::new(connection.stream, connection.pass, PATIENCE), caller));
+            }
+            // `Listeners::route` never sends these to the leader.
+            Destination::Socket(UserSocket::Depot, _) => {}
         }
-        let too_late = Instant::now() + LEADER_WAIT;
-        let (mut services, mut role) = (self.services.clone(), self.store.watch_role());
-        loop {
-            let here = services.borrow_and_update().clone();
-            let leader = role.borrow_and_update().leader.clone().filter(|leader| leader.node_id != self.number);
-            if let Some(here) = here {
-                match &incoming.destination {
-                    Destination::Socket(UserSocket::Relay, caller) => {
-                        if let Err(error) = here.relays.attend(incoming.stream, caller, incoming.pass).await {
-                            tracing::debug!(%error, "a relay broke");
-                        }
-                        return;
-                    }
-                    Destination::Socket(UserSocket::Calls, caller) => {
-                        // No place: this member just stopped leading.
-                        if let Ok(place) = here.users.reserve().await {
-                            let stream = Known::new(incoming.stream, caller.clone());
-                            place.send(Ok(Connection::new(stream, incoming.pass, PATIENCE)));
-                            return;
-                        }
-                    }
-                    Destination::Socket(UserSocket::Rest, _) | Destination::RestAddress => {
-                        if let Ok(place) = here.http.reserve().await {
-                            let caller = incoming.destination.caller().cloned();
-                            place.send((Connection::new(incoming.stream, incoming.pass, PATIENCE), caller));
-                            return;
-                        }
-                    }
-                    Destination::Socket(UserSocket::Depot, _) => return,
-                }
-            } else if let Some(leader) = leader.filter(|_| !incoming.is_passed_on) {
-                let dialled = tokio::select! {
-                    dialled = self.dial(&leader.addr, &incoming.destination) => dialled,
-                    // One that hangs takes its time, and another leads meanwhile.
-                    changed = role.changed() => if changed.is_ok() { continue } else { return },
-                };
-                match dialled {
-                    Ok(there) => return pass_on(incoming, there, role, leader.node_id).await,
-                    Err(error) => tracing::debug!(leader = leader.node_id, %error, "the leader is not reached yet"),
-                }
-            }
-            tokio::select! {
-                changed = services.changed() => if changed.is_err() { return },
-                changed = role.changed() => if changed.is_err() { return },
-                () = sleep(LEADER_RETRY) => {}
-                () = sleep_until(too_late) => {
-                    let why = "no controller leads: a majority of them does not answer; try again later";
-                    return refuse(incoming.stream, &incoming.destination, why).await;
-                }
-            }
-        }
+        ControlFlow::Break(())
     }
 }
 
-/// Carries bytes between a user and the leader until one of them closes, or another leads.
+/// Copies bytes between a user and the leader until the connection ends, or the leader changes.
 async fn pass_on(
-    mut incoming: Incoming,
-    mut there: Far,
+    mut connection: UserConnection,
+    mut to_leader: Far,
     mut role: watch::Receiver<gpun_raft_store::Role>,
-    leader: u64,
+    leader_number: u64,
 ) {
-    let changed = role.wait_for(|role| role.leader.as_ref().is_none_or(|now| now.node_id != leader));
+    let leader_changed =
+        role.wait_for(|role| role.leader.as_ref().is_none_or(|leader| leader.node_id != leader_number));
     tokio::select! {
-        carried = copy_bidirectional(&mut incoming.stream, &mut there) => {
-            if let Err(error) = carried {
+        copied = copy_bidirectional(&mut connection.stream, &mut to_leader) => {
+            if let Err(error) = copied {
                 tracing::debug!(%error, "a connection that was passed on broke");
             }
         }
-        _ = changed => {}
+        _ = leader_changed => {}
     }
 }
 
-/// Refuses a caller whose number is another person's in the cluster than on the caller's machine.
-async fn check_name(Local { who: Identity { uid, .. }, name }: Local, machine: &str) -> Result<(), String> {
-    let Some(there) = name else { return Ok(()) };
+/// Checks that a caller's uid has the same name here as on the caller's machine. The error is the text for the caller.
+async fn check_user_name(local: Local, machine: &str) -> Result<(), String> {
+    let uid = local.who.uid;
+    let Some(name_there) = local.name else { return Ok(()) };
     match spawn_blocking(move || local_name(uid)).await.map_err(io::Error::other).flatten() {
-        Ok(Some(here)) if here != there => Err(format!(
-            "user number {uid} is {there} on {machine} and somebody else in the cluster: use the cluster from a machine on which you \
-             have your own number"
+        Ok(Some(name_here)) if name_here != name_there => Err(format!(
+            "user number {uid} is {name_there} on {machine} and somebody else in the cluster: use the cluster from a \
+             machine on which you have your own number"
         )),
         Ok(_) => Ok(()),
         Err(error) => Err(format!("the controller cannot look up user number {uid}: {error}")),
     }
 }
 
-/// Sends the words, and waits a moment for the caller to close: closing with its request unread would reset the connection, and
-/// the words would be lost.
-async fn deny(mut stream: Far, words: &[u8]) -> io::Result<()> {
-    stream.write_all(words).await?;
+/// Sends `answer`, and waits a moment for the caller to close. Closing while its request is unread would reset the
+/// connection, and the answer would be lost.
+async fn deny(mut stream: Far, answer: &[u8]) -> io::Result<()> {
+    stream.write_all(answer).await?;
     stream.flush().await?;
-    timeout(DENIAL_WAIT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await?.map(drop)
+    timeout(DENIAL_TIMEOUT, tokio::io::copy(&mut stream, &mut tokio::io::sink())).await??;
+    Ok(())
 }
 
-fn stranger() -> io::Error {
-    io::Error::new(io::ErrorKind::PermissionDenied, "the machine does not belong to the cluster, or not for that")
+fn not_permitted() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::PermissionDenied,
+        "the machine does not belong to the cluster, or may not ask for that",
+    )
 }
 
-fn refusal(destination: &Destination, why: &str) -> Vec<u8> {
-    match destination {
-        Destination::Socket(UserSocket::Calls, _) => quick::refusal(why),
-        Destination::Socket(UserSocket::Relay, _) => relay::refusal(why),
-        Destination::Socket(UserSocket::Depot, _) => gpun_depot::client::refusal(why),
-        Destination::Socket(UserSocket::Rest, _) | Destination::RestAddress => gpun_proto::http::refusal(why),
+/// Encodes a refusal in the protocol that is spoken on `socket`.
+fn refusal(socket: UserSocket, why: &str) -> Vec<u8> {
+    match socket {
+        UserSocket::Calls => quick::refusal(why),
+        UserSocket::Relay => relay::refusal(why),
+        UserSocket::Depot => gpun_depot::client::refusal(why),
+        UserSocket::Rest => gpun_proto::http::refusal(why),
     }
 }
 
+/// Sends a refusal and closes the connection.
 async fn refuse(mut stream: UnixStream, destination: &Destination, why: &str) {
-    // Whoever is gone needs no answer.
-    let _ = stream.write_all(&refusal(destination, why)).await;
-    if matches!(destination, Destination::Socket(UserSocket::Rest, _) | Destination::RestAddress) {
+    let protocol = destination.protocol();
+    // A client that has left needs no answer.
+    let _ = stream.write_all(&refusal(protocol, why)).await;
+    if protocol == UserSocket::Rest {
         http::close(stream).await;
     }
 }

@@ -1,4 +1,6 @@
-//! Who comes in, and as whom: users, nodes, other controllers and machines that join.
+//! Accepts connections and finds out who is behind them: users, nodes, other controllers and machines that join.
+//!
+//! [`listeners`] owns the sockets, and is the place to start reading.
 
 mod callers;
 pub mod http;

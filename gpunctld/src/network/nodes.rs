@@ -1,4 +1,4 @@
-//! Nodes' streams: the handshake, and messages turned into events.
+//! Serves nodes' streams on the leader: registers each node, and turns its messages into events for the leader's loop.
 
 use std::{
     net::SocketAddr,
@@ -11,7 +11,7 @@ use std::{
 };
 
 use gpun_control::StreamId;
-use gpun_core::{Command, Digest, NodeId, Outcome, command::ENTRY_VERSION, node::Inventory, version};
+use gpun_core::{Command, NodeId, Outcome, command::ENTRY_VERSION, node::Inventory, version};
 use gpun_proto::{
     WIRE_VERSION,
     admission::Peer,
@@ -27,7 +27,7 @@ use tokio::sync::mpsc;
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::relay::Ends;
+use super::{join::is_admitted, relay::RelayCall};
 use crate::{
     api::Error,
     keys::Keys,
@@ -38,207 +38,229 @@ use crate::{
     },
 };
 
-/// How long a node may take to answer the challenge.
-const HELLO_WAIT: Duration = Duration::from_secs(10);
-/// Messages that wait for a node at most. The loop never waits for a node: one that takes nothing loses its stream.
-const TO_NODE_MAX: usize = 256;
+/// How long a node may take to send the first message of a call.
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Most messages that wait to be sent to a node. The loop never waits for a node: one that reads nothing loses its
+/// stream.
+const TO_NODE_QUEUE_MAX: usize = 256;
 
-/// The service that nodes dial.
-pub struct Link {
-    /// The loop.
+/// The gRPC service that nodes dial.
+pub struct NodeService {
+    /// The inbox of the leader's loop.
     pub events: mpsc::Sender<Event>,
-    /// The log.
     pub proposer: Proposer,
-    /// The state.
     pub store: Store<App>,
-    /// The cluster's name.
     pub cluster_name: String,
-    /// How often nodes show themselves.
-    pub beat: Duration,
-    /// The cluster's key.
+    pub heartbeat_interval: Duration,
     pub keys: Arc<Keys>,
-    /// Numbers of streams.
-    pub sessions: Arc<AtomicU64>,
+    /// Streams are numbered from 1 in each term, so that the loop can tell which of a node's streams is the newest.
+    pub last_stream_id: AtomicU64,
 }
 
 type ToNodeStream = Pin<Box<dyn Stream<Item = Result<pb::ToNode, Status>> + Send>>;
 type RelayStream = ReceiverStream<Result<pb::Relayed, Status>>;
 
 #[tonic::async_trait]
-impl NodeLink for Link {
+impl NodeLink for NodeService {
     type AttachStream = ToNodeStream;
     type RelayStream = RelayStream;
 
     async fn relay(&self, request: Request<Streaming<pb::Relayed>>) -> Result<Response<RelayStream>, Status> {
-        let node = node(&request)?.who.name;
+        let node_name = calling_node(&request)?.who.name;
         let mut from_node = request.into_inner();
-        let first = tokio::time::timeout(HELLO_WAIT, from_node.message()).await;
-        let first = first.map_err(|_| Status::deadline_exceeded("the node did not say which relay it opens"))??;
-        let first = first.ok_or_else(|| Status::cancelled("the node left"))?;
+        let first = first_message(&mut from_node, "the node did not say which relay it opens").await?;
         let (to_node, messages) = mpsc::channel(RELAYED_MAX);
-        // A node that nobody asked sees its call end.
-        let ends = Ends { from_node, to_node };
-        self.events
-            .send(Event::Relayed { node, number: first.number, ends })
-            .await
-            .map_err(|_| Status::unavailable("the controller stops"))?;
+        // If nobody has asked for this relay, the loop drops the call, which ends it.
+        let event = Event::Relayed { node_name, number: first.number, call: RelayCall { from_node, to_node } };
+        send_event(&self.events, event).await?;
         Ok(Response::new(ReceiverStream::new(messages)))
     }
 
     async fn attach(&self, request: Request<Streaming<pb::FromNode>>) -> Result<Response<ToNodeStream>, Status> {
-        let (to_node, messages) = mpsc::channel(TO_NODE_MAX);
-        let (errors, error) = mpsc::channel(1);
-        let stream = Conversation {
+        let (to_node, messages) = mpsc::channel(TO_NODE_QUEUE_MAX);
+        let (error_sender, final_error) = mpsc::channel(1);
+        let session = NodeSession {
             events: self.events.clone(),
             proposer: self.proposer.clone(),
             store: self.store.clone(),
             keys: self.keys.clone(),
-            node: node(&request)?,
+            machine: calling_node(&request)?,
             sync_format: if is_paced(&request) { SyncFormat::Paced } else { SyncFormat::Whole },
             welcome: pb::Welcome {
                 cluster_name: self.cluster_name.clone(),
-                beat_ms: self.beat.as_millis() as u32,
+                beat_ms: self.heartbeat_interval.as_millis() as u32,
                 version: ENTRY_VERSION.into(),
                 ..pb::Welcome::default()
             },
-            stream: StreamId(self.sessions.fetch_add(1, Ordering::Relaxed) + 1),
-            to_node,
+            stream: StreamId(self.last_stream_id.fetch_add(1, Ordering::Relaxed) + 1),
         };
         let from_node = request.into_inner();
         tokio::spawn(async move {
-            if let Err(status) = stream.run(from_node).await {
+            if let Err(status) = session.run(from_node, to_node).await {
                 tracing::warn!(reason = status.message(), "a node's stream ended");
-                let _ = errors.send(status).await;
+                let _ = error_sender.send(status).await;
             }
         });
-        let messages = ReceiverStream::new(messages).map(Ok).chain(ReceiverStream::new(error).map(Err));
+        let messages = ReceiverStream::new(messages).map(Ok).chain(ReceiverStream::new(final_error).map(Err));
         Ok(Response::new(Box::pin(messages)))
     }
 }
 
-/// One stream.
-struct Conversation {
+/// The controller's side of one stream of a node.
+struct NodeSession {
     events: mpsc::Sender<Event>,
     proposer: Proposer,
     store: Store<App>,
     keys: Arc<Keys>,
+    /// The part of the welcome that is the same for all nodes.
     welcome: pb::Welcome,
-    node: Node,
+    machine: Node,
     sync_format: SyncFormat,
     stream: StreamId,
-    to_node: mpsc::Sender<pb::ToNode>,
 }
 
-impl Conversation {
-    async fn run(self, mut from_node: Streaming<pb::FromNode>) -> Result<(), Status> {
-        let (written, key) = (version_to_write(&self.store), self.keys.authority().public());
-        let (node, step_port, greeting) = self.greet(&mut from_node).await?;
+/// The result of a stream's handshake.
+struct Registration {
+    node: NodeId,
+    steps_at: Option<SocketAddr>,
+    greeting: Greeting,
+}
+
+impl NodeSession {
+    /// Registers the node, and passes its messages to the loop until the stream ends or must be ended.
+    async fn run(
+        self,
+        mut from_node: Streaming<pb::FromNode>,
+        to_node: mpsc::Sender<pb::ToNode>,
+    ) -> Result<(), Status> {
+        let version_at_start = version_to_write(&self.store);
+        let key_at_start = self.keys.authority().public();
+        let Registration { node, steps_at, greeting } = self.register(&mut from_node, &to_node).await?;
         let stream = self.stream;
-        let steps_at = Some(SocketAddr::new(self.node.address, step_port)).filter(|_| step_port > 0);
-        let attached = Event::Attached { stream, node, to_node: self.to_node.clone(), steps_at, greeting };
-        let gone = |_| Status::unavailable("the controller is stopping");
-        self.events.send(attached).await.map_err(gone)?;
-        // From here on only the loop holds the stream's way out: it drops it to end the stream.
-        let Self { events, to_node, store, keys, node: machine, .. } = self;
-        let way_out = to_node.downgrade();
-        drop(to_node);
+        // From here on only the loop keeps the sending half alive, and drops it to end the stream.
+        let weak_to_node = to_node.downgrade();
+        send_event(&self.events, Event::Attached { stream, node, to_node, steps_at, greeting }).await?;
         let result = loop {
-            let message = from_node.message().await;
-            if !belongs(&store, &machine) {
-                break Err(dismissed(&machine));
+            let received = from_node.message().await;
+            if let Err(status) = self.check_admitted() {
+                break Err(status);
             }
-            if way_out.strong_count() == 0 {
+            if weak_to_node.strong_count() == 0 {
                 break Err(Status::unavailable(
                     "the controller sends nothing more on this stream; the node attaches again",
                 ));
             }
-            // The next stream brings the node the new key, and the log all of the node's inventory.
-            if version_to_write(&store) > written || keys.authority().public() != key {
+            // A new handshake brings the node the new key, and lets the log record all of the node's inventory.
+            if version_to_write(&self.store) > version_at_start || self.keys.authority().public() != key_at_start {
                 break Err(Status::unavailable("the cluster has a new key or version; the node attaches again"));
             }
-            let event = match message {
-                Ok(Some(pb::FromNode { message: Some(from_node::Message::Reports(reports)), .. })) => {
-                    Event::Reports { stream, node, reports }
-                }
-                Ok(Some(pb::FromNode { message: Some(from_node::Message::Health(health)), .. })) => {
-                    Event::Health { node, health }
-                }
-                Ok(Some(pb::FromNode { message: Some(from_node::Message::Measured(measured)), .. })) => {
-                    Event::Measured { node, measured }
-                }
-                Ok(Some(pb::FromNode { message: Some(from_node::Message::Answer(answer)), .. })) => {
-                    Event::Answered { node, answer }
-                }
-                Ok(Some(_)) => continue,
+            let message = match received {
+                Ok(Some(envelope)) => envelope.message,
                 Ok(None) => break Ok(()),
                 Err(status) => break Err(status),
             };
-            events.send(event).await.map_err(gone)?;
+            let event = match message {
+                Some(from_node::Message::Reports(reports)) => Event::Reports { stream, node, reports },
+                Some(from_node::Message::Health(health)) => Event::Health { node, health },
+                Some(from_node::Message::Measured(measured)) => Event::Measured { node, measured },
+                Some(from_node::Message::Answer(answer)) => Event::Answered { node, answer },
+                _ => continue,
+            };
+            send_event(&self.events, event).await?;
         };
-        events.send(Event::Detached { stream, node }).await.map_err(gone)?;
+        send_event(&self.events, Event::Detached { stream, node }).await?;
         result
     }
 
-    async fn greet(&self, from_node: &mut Streaming<pb::FromNode>) -> Result<(NodeId, u16, Greeting), Status> {
-        if !belongs(&self.store, &self.node) {
-            return Err(dismissed(&self.node));
-        }
-        let first = tokio::time::timeout(HELLO_WAIT, from_node.message())
-            .await
-            .map_err(|_| Status::deadline_exceeded("the node did not introduce itself"))??;
-        let Some(first) = first else { return Err(Status::cancelled("the node left")) };
-        let Some(from_node::Message::Hello(hello)) = first.message else {
-            return Err(Status::invalid_argument("the node did not introduce itself"));
-        };
-        // One more or less is an upgrade under way.
-        if hello.wire_version.abs_diff(WIRE_VERSION) > 1 {
-            return Err(Status::failed_precondition(format!(
-                "the controller speaks version {WIRE_VERSION} of the link and the node {}: install the same release on both",
-                hello.wire_version
-            )));
-        }
+    /// Reads the node's hello, records its inventory in the log, and welcomes it.
+    async fn register(
+        &self,
+        from_node: &mut Streaming<pb::FromNode>,
+        to_node: &mpsc::Sender<pb::ToNode>,
+    ) -> Result<Registration, Status> {
+        self.check_admitted()?;
+        let hello = read_hello(from_node).await?;
         let inventory: Inventory = decode(&hello.inventory).map_err(Error::unreadable)?;
-        let name = self.node.who.name.clone();
-        let register = Command::RegisterNode { name: name.clone(), inventory: Box::new(inventory) };
-        let node = match self.proposer.propose(register).await {
+        let name = &self.machine.who.name;
+        let command = Command::RegisterNode { name: name.clone(), inventory: Box::new(inventory) };
+        let node = match self.proposer.propose(command).await {
             Ok(Outcome::Registered { node }) => node,
             Ok(Outcome::Refused(refusal)) => return Err(Status::failed_precondition(refusal.to_string())),
-            Ok(_) => return Err(Status::internal("an unexpected outcome of a registration")),
+            Ok(_) => return Err(Status::internal("the registration had an unexpected outcome")),
             Err(error) => return Err(Status::unavailable(error.to_string())),
         };
         tracing::info!(node = name, id = node.0, "node attached");
-        let cluster = hello.cluster.try_into().ok().map(PublicKey);
+
+        let trusted_key = hello.cluster.try_into().ok().map(PublicKey);
+        let welcome = to_node::Message::Welcome(self.welcome_for(node, trusted_key)?);
+        to_node.send(pb::ToNode { message: Some(welcome) }).await.map_err(|_| node_left())?;
+
+        let steps_at = match u16::try_from(hello.step_port) {
+            Ok(0) | Err(_) => None,
+            Ok(port) => Some(SocketAddr::new(self.machine.address, port)),
+        };
+        let version = version::said(hello.version);
+        let greeting = Greeting { version, cluster: trusted_key, sync_format: self.sync_format };
+        Ok(Registration { node, steps_at, greeting })
+    }
+
+    /// Returns a node's welcome. If the node trusts a key that has been replaced, it gets the new key and a certificate.
+    fn welcome_for(&self, node: NodeId, trusted_key: Option<PublicKey>) -> Result<pb::Welcome, Status> {
         let mut welcome = pb::Welcome { node_id: node.0, ..self.welcome.clone() };
         let authority = self.keys.authority();
-        if cluster.is_some_and(|key| authority.has_replaced(key)) {
+        if trusted_key.is_some_and(|key| authority.has_replaced(key)) {
             welcome.cluster = authority.public().0.to_vec();
-            welcome.certificate = authority.certify(&self.node.who).map_err(Error::internal)?.to_vec();
+            welcome.certificate = authority.certify(&self.machine.who).map_err(Error::internal)?.to_vec();
         }
-        self.send(to_node::Message::Welcome(welcome)).await?;
-        let greeting = Greeting { version: version::said(hello.version), cluster, sync_format: self.sync_format };
-        Ok((node, u16::try_from(hello.step_port).unwrap_or(0), greeting))
+        Ok(welcome)
     }
 
-    async fn send(&self, message: to_node::Message) -> Result<(), Status> {
-        let message = pb::ToNode { message: Some(message) };
-        self.to_node.send(message).await.map_err(|_| Status::cancelled("the node left"))
+    fn check_admitted(&self) -> Result<(), Status> {
+        if is_admitted(&self.store, &self.machine.who) {
+            return Ok(());
+        }
+        Err(Status::unauthenticated(format!(
+            "{} does not belong to this cluster any more: `gpun join` with a new invitation brings it back",
+            self.machine.who.name
+        )))
     }
 }
 
-/// The node at the other end of a connection.
-fn node<T>(request: &Request<T>) -> Result<Node, Status> {
-    let peer = request.extensions().get::<Peer<Node>>();
-    peer.map(|peer| peer.info.clone()).ok_or_else(|| Status::internal("nobody knows which node dials"))
+/// Reads the first message of a stream, which must be a hello with a compatible version.
+async fn read_hello(from_node: &mut Streaming<pb::FromNode>) -> Result<pb::Hello, Status> {
+    const NO_HELLO: &str = "the node did not introduce itself";
+    let Some(from_node::Message::Hello(hello)) = first_message(from_node, NO_HELLO).await?.message else {
+        return Err(Status::invalid_argument(NO_HELLO));
+    };
+    // The versions differ by one during an upgrade.
+    if hello.wire_version.abs_diff(WIRE_VERSION) > 1 {
+        return Err(Status::failed_precondition(format!(
+            "the controller speaks version {WIRE_VERSION} of the link and the node {}: install the same release on both",
+            hello.wire_version
+        )));
+    }
+    Ok(hello)
 }
 
-fn belongs(store: &Store<App>, node: &Node) -> bool {
-    let who = &node.who;
-    store.view().view.machines().has(&who.name, who.role, Digest(who.key.0))
+async fn first_message<T>(from_node: &mut Streaming<T>, timeout_text: &str) -> Result<T, Status> {
+    match tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, from_node.message()).await {
+        Ok(received) => received?.ok_or_else(node_left),
+        Err(_) => Err(Status::deadline_exceeded(timeout_text)),
+    }
 }
 
-fn dismissed(node: &Node) -> Status {
-    Status::unauthenticated(format!(
-        "{} does not belong to this cluster any more: `gpun join` with a new invitation brings it back",
-        node.who.name
-    ))
+async fn send_event(events: &mpsc::Sender<Event>, event: Event) -> Result<(), Status> {
+    events.send(event).await.map_err(|_| Status::unavailable("the controller is stopping"))
+}
+
+fn node_left() -> Status {
+    Status::cancelled("the node left")
+}
+
+/// Returns the node that the listener has identified by the connection's certificate.
+fn calling_node<T>(request: &Request<T>) -> Result<Node, Status> {
+    match request.extensions().get::<Peer<Node>>() {
+        Some(peer) => Ok(peer.info.clone()),
+        None => Err(Status::internal("cannot tell which node is calling")),
+    }
 }

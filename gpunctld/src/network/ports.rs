@@ -1,4 +1,4 @@
-//! Which port a controller listens on.
+//! Chooses the port on which a controller listens for nodes and other controllers.
 
 use std::{
     fs, io,
@@ -15,41 +15,57 @@ use tokio::net::TcpListener;
 /// Ports that only root may listen on, below those from which the kernel's NFS client dials.
 const ROOT_PORTS: RangeInclusive<u16> = 512..=664;
 
-/// Listens for nodes and other controllers. The configuration names the port of the machine's first controller; another one takes the
-/// next that none has, and keeps it. Where the port is left open, that of the last start is taken again if it is free: nodes that
-/// run on find the controller where it was.
+/// Listens for nodes and other controllers, given the `link_address` of the configuration.
+///
+/// That address names the port of the machine's first controller. Any other controller takes the next port that none
+/// has, and keeps it. With port 0, the port of the last start is taken again if it is free, so that nodes which are
+/// still running find the controller where it was.
 pub async fn listen(cluster: &Path, number: u64, mut address: SocketAddr) -> anyhow::Result<TcpListener> {
-    let last = |number| link_address(cluster, number)?.parse::<SocketAddr>().ok();
-    let before = last(number).filter(|before| before.ip() == address.ip());
+    let previous = last_address(cluster, number).filter(|previous| previous.ip() == address.ip());
+    let is_first_controller = controller_dir(cluster, number) == cluster;
     if address.port() == 0 {
-        if let Some(before) = before {
-            match TcpListener::bind(before).await {
+        if let Some(previous) = previous {
+            match TcpListener::bind(previous).await {
                 Ok(listener) => return Ok(listener),
                 Err(error) => {
-                    tracing::warn!(%before, %error, "the last port is taken; nodes have to be told the new one")
+                    tracing::warn!(before = %previous, %error, "the last port is taken; nodes have to be told the new one");
                 }
             }
         }
-        if let Some(listener) = listen_as_root(address.ip()).await {
+        if let Some(listener) = listen_on_root_port(address.ip()).await {
             return Ok(listener);
         }
-    } else if controller_dir(cluster, number) != cluster {
-        let taken: Vec<u16> = controllers(cluster).into_iter().filter_map(last).map(|one| one.port()).collect();
-        let next = (address.port()..=u16::MAX).skip(1).find(|port| !taken.contains(port));
-        address.set_port(before.map(|before| before.port()).or(next).context("no port follows that of link_address")?);
+    } else if !is_first_controller {
+        let port = match previous {
+            Some(previous) => previous.port(),
+            None => next_unused_port(cluster, address.port()).context("no port follows that of link_address")?,
+        };
+        address.set_port(port);
     }
     TcpListener::bind(address).await.with_context(|| {
         format!("cannot listen on {address} for nodes: change controller.link_address in gpunion.toml")
     })
 }
 
-/// Listens on a port that only root can take, if there is one: on any other a user could listen while the controller restarts,
-/// and its nodes would not find it again.
-async fn listen_as_root(ip: IpAddr) -> Option<TcpListener> {
+/// Returns the address on which one of this machine's controllers listened at its last start.
+fn last_address(cluster: &Path, number: u64) -> Option<SocketAddr> {
+    link_address(cluster, number)?.parse().ok()
+}
+
+/// Returns the lowest port above `first_port` that none of this machine's controllers has.
+fn next_unused_port(cluster: &Path, first_port: u16) -> Option<u16> {
+    let addresses = controllers(cluster).into_iter().filter_map(|number| last_address(cluster, number));
+    let taken: Vec<u16> = addresses.map(|address| address.port()).collect();
+    (first_port..=u16::MAX).skip(1).find(|port| !taken.contains(port))
+}
+
+/// Listens on a port that only root can take, if this process can get one.
+///
+/// A user could take any other port while the controller restarts, and the nodes would not find the controller again.
+async fn listen_on_root_port(ip: IpAddr) -> Option<TcpListener> {
     let services = fs::read_to_string("/etc/services").unwrap_or_default();
-    let is_free = |port: &u16| !services.contains(&format!("{port}/tcp"));
-    let mut ports: Vec<u16> = ROOT_PORTS.filter(is_free).collect();
-    // Several controllers may start at the same time.
+    let mut ports: Vec<u16> = ROOT_PORTS.filter(|port| !services.contains(&format!("{port}/tcp"))).collect();
+    // The order is random, because several controllers may start at the same time.
     ports.shuffle(&mut rand::rng());
     for port in ports {
         match TcpListener::bind((ip, port)).await {

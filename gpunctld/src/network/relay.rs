@@ -1,7 +1,8 @@
-//! Steps on nodes that srun can't reach: it comes here, the node is asked to call, and what either says is passed on.
+//! Relays the connection between `srun` and a step on a node that `srun` cannot reach.
 //!
-//! The node has srun prove that the step is its own, as on a direct way. What goes through a relay is bounded, and a slow reader slows
-//! who writes.
+//! `srun` connects to the controller, the leader's loop asks the node to call back, and the bytes of both are copied.
+//! The node makes `srun` prove that the step is its own, as on a direct connection. The buffers are bounded, so a slow
+//! reader slows the writer down.
 
 use std::{io, time::Duration};
 
@@ -26,81 +27,74 @@ use tonic::{Status, Streaming};
 
 use crate::{leader::event::Event, log::app::App};
 
-/// How long srun may take to say where it wants to go.
-const HELLO_WAIT: Duration = Duration::from_secs(10);
+/// How long `srun` may take to name the job and the node.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_MAX_BYTES: usize = 1024;
+/// How long the node may take to call back.
+const CALL_BACK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the node may take to call.
-const NODE_WAIT: Duration = Duration::from_secs(10);
-
-/// Longest first frame, in bytes.
-const HELLO_MAX_BYTES: usize = 1024;
-
-/// The two ways of a call that a node made.
+/// Both directions of the call with which a node opens a relay.
 #[derive(Debug)]
-pub struct Ends {
-    /// What it says.
+pub struct RelayCall {
     pub from_node: Streaming<Relayed>,
-    /// What it hears.
     pub to_node: mpsc::Sender<Result<Relayed, Status>>,
 }
 
-/// Where srun comes.
+/// The leader's service behind the relay socket.
 pub struct RelayService {
-    /// The state.
     pub store: Store<App>,
-    /// The loop.
+    /// The inbox of the leader's loop.
     pub events: mpsc::Sender<Event>,
 }
 
 impl RelayService {
-    /// Serves one srun of this user.
-    pub async fn attend(&self, mut stream: UnixStream, caller: &Caller, _pass: Pass) -> io::Result<()> {
-        let wanted: RelayTo = timeout(HELLO_WAIT, first_frame(&mut stream, HELLO_MAX_BYTES)).await??;
-        let opened = match self.find(caller, &wanted) {
-            Ok(node) => {
-                self.open(node).await.ok_or_else(|| format!("node {} does not answer the controller", wanted.node))
-            }
-            Err(why) => Err(why),
+    /// Serves one connection of `srun`. Holding `_pass` makes it count towards the caller's limit until it ends.
+    pub async fn serve(&self, mut stream: UnixStream, caller: &Caller, _pass: Pass) -> io::Result<()> {
+        let request: RelayTo = timeout(REQUEST_TIMEOUT, first_frame(&mut stream, REQUEST_MAX_BYTES)).await??;
+        let Some(node) = self.find_node(caller, &request) else {
+            let why = format!("you have no job {} on node {}", request.job_id, request.node);
+            return stream.write_all(&refusal(&why)).await;
         };
-        match opened {
-            Ok(ends) => pass_on(stream, ends).await,
-            Err(why) => stream.write_all(&refusal(&why)).await,
-        }
+        let Some(call) = self.ask_node_to_call(node).await else {
+            let why = format!("node {} does not answer the controller", request.node);
+            return stream.write_all(&refusal(&why)).await;
+        };
+        copy_both_ways(stream, call).await
     }
 
-    /// The node, if one of the caller's jobs runs there.
-    fn find(&self, caller: &Caller, wanted: &RelayTo) -> Result<NodeId, String> {
-        let view = self.store.view();
-        let state = &view.view;
-        let job = state.job(JobId(wanted.job_id));
-        let job = job.filter(|job| authorize(state, caller, Call::EnterJob, Subject::Job(job)).is_ok());
-        let node = state.node_named(&wanted.node).map(|node| node.id);
-        let runs = |node: &NodeId| job.and_then(|job| job.run.as_ref()).is_some_and(|run| run.holds(*node));
-        node.filter(runs).ok_or_else(|| format!("you have no job {} on node {}", wanted.job_id, wanted.node))
+    /// Returns the requested node if the job runs on it and the caller may enter the job.
+    fn find_node(&self, caller: &Caller, request: &RelayTo) -> Option<NodeId> {
+        let applied = self.store.view();
+        let state = &applied.view;
+        let job = state.job(JobId(request.job_id))?;
+        authorize(state, caller, Call::EnterJob, Subject::Job(job)).ok()?;
+        let node = state.node_named(&request.node)?.id;
+        job.run.as_ref()?.holds(node).then_some(node)
     }
 
-    async fn open(&self, node: NodeId) -> Option<Ends> {
-        let (waits, opened) = oneshot::channel();
-        self.events.send(Event::Relay { node, waits }).await.ok()?;
-        timeout(NODE_WAIT, opened).await.ok()?.ok()
+    async fn ask_node_to_call(&self, node: NodeId) -> Option<RelayCall> {
+        let (waiter, call) = oneshot::channel();
+        self.events.send(Event::Relay { node, waiter }).await.ok()?;
+        timeout(CALL_BACK_TIMEOUT, call).await.ok()?.ok()
     }
 }
 
-/// Another try may succeed.
+/// Encodes a refusal for `srun`, of the kind after which it may try again.
 pub fn refusal(why: &str) -> Vec<u8> {
     frame(&FromStep { message: Some(from_step::Message::Busy(why.to_owned())) })
 }
 
-/// Until srun has closed, or the node's call breaks.
-async fn pass_on(mut stream: UnixStream, ends: Ends) -> io::Result<()> {
-    let Ends { mut from_node, to_node } = ends;
+/// Copies bytes until `srun` closes its connection, or the node's call breaks.
+async fn copy_both_ways(mut stream: UnixStream, call: RelayCall) -> io::Result<()> {
+    let RelayCall { mut from_node, to_node } = call;
     let (from_srun, to_srun) = stream.split();
-    let back = async {
+    let node_to_srun = async {
         relay::receive(&mut from_node, to_srun).await?;
+        // The node has finished cleanly, but `srun` may still have something to send.
         std::future::pending().await
     };
     tokio::select! {
-        left = relay::send(from_srun, to_node, Ok) => left,
-        broken = back => broken,
+        result = relay::send(from_srun, to_node, Ok) => result,
+        result = node_to_srun => result,
     }
 }

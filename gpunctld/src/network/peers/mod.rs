@@ -1,7 +1,5 @@
-//! How controllers speak with each other.
-//!
-//! They come in where nodes dial too: a controller has one address.
+//! The traffic between controllers. It arrives at the address that nodes dial too, so that a controller has only one.
 
 mod raft;
 
-pub use raft::{Wire, read_message, serve_messages, serve_snapshot, write_message};
+pub use raft::{RaftTransport, read_message, serve_messages, serve_snapshot, write_message};

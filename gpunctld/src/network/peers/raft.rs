@@ -1,10 +1,14 @@
-//! How the consensus talks: one message at a time on a connection, and connections that are kept for the next.
+//! Carries Raft's messages and snapshots between controllers, over TLS.
+//!
+//! A message is a length of four bytes, big-endian, followed by that many bytes. A connection carries one request at a
+//! time, and returns to a pool after the answer. The first byte of an answer is its [`status`]. A snapshot has a
+//! connection of its own, on which each chunk is a message and an empty message marks the end.
 
 use std::{
     collections::BTreeSet,
     io,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Waker},
     time::Duration,
 };
@@ -24,210 +28,252 @@ use tokio::{
 
 use crate::log::app::App;
 
-/// Largest message, in bytes: the store's own are smaller.
-const MESSAGE_MAX: u32 = 16 << 20;
-/// A connection that nobody used for so long is closed by who answers...
-const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// ...and not used again well before that by who asks.
-const KEEP: Duration = Duration::from_secs(30);
+/// The largest message. The store's own limit is lower.
+const MESSAGE_MAX_BYTES: u32 = 16 << 20;
+/// The answering side closes a connection that has been idle for this long.
+const SERVER_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The asking side does not reuse a connection that has been idle for this long, which is well before it is closed.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long making a connection may take. The kernel would repeat a lost SYN only after a second.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a connection may take to be made. The kernel would try again only after a second.
-const DIAL_WAIT: Duration = Duration::from_secs(1);
-
-/// How an answer begins.
-mod answer {
-    pub const GOOD: u8 = 0;
+/// The first byte of an answer. After an error's status, the rest is its text.
+mod status {
+    pub const OK: u8 = 0;
     pub const FAILED: u8 = 1;
-    /// The member takes no part any more.
+    /// The member no longer takes part in the group.
     pub const STOPPED: u8 = 2;
 }
 
-/// The way to the other controllers.
-pub struct Wire {
+/// The store's transport to the other controllers.
+pub struct RaftTransport {
     tls: Tls,
-    kept: Arc<Mutex<Vec<Kept>>>,
-    /// Those that did not answer when they were last asked.
-    silent: Mutex<BTreeSet<u64>>,
+    pool: ConnectionPool,
+    /// The numbers of the controllers that did not answer their last message.
+    silent_peers: Mutex<BTreeSet<u64>>,
 }
 
-struct Kept {
+struct PeerConnection {
     address: String,
     lane: Lane,
     stream: Far,
-    since: Instant,
-    /// Ends when the cluster's key has changed since the connection was made.
-    outdated: Pin<Box<dyn Future<Output = ()> + Send>>,
+    idle_since: Instant,
+    /// Completes if the cluster's key has changed since the connection was made.
+    key_replaced: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 
-impl Kept {
-    fn is_good(&mut self) -> bool {
-        self.since.elapsed() < KEEP && self.outdated.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()
+impl PeerConnection {
+    async fn open(address: String, lane: Lane, tls: &Tls) -> io::Result<Self> {
+        let key_replaced = Box::pin(tls.replaced());
+        let stream = timeout(DIAL_TIMEOUT, dial(&address, tls, &Errand::Messages)).await??;
+        Ok(Self { address, lane, stream, idle_since: Instant::now(), key_replaced })
+    }
+
+    fn is_reusable(&mut self) -> bool {
+        self.idle_since.elapsed() < POOL_IDLE_TIMEOUT
+            && self.key_replaced.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()
+    }
+
+    async fn exchange(&mut self, request: &[u8]) -> io::Result<Bytes> {
+        write_message(&mut self.stream, request).await?;
+        read_message(&mut self.stream).await
     }
 }
 
-impl Wire {
-    /// No connections yet.
+/// The idle connections to all other controllers. Clones share them.
+#[derive(Clone, Default)]
+struct ConnectionPool(Arc<Mutex<Vec<PeerConnection>>>);
+
+impl ConnectionPool {
+    fn lock(&self) -> MutexGuard<'_, Vec<PeerConnection>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn take(&self, address: &str, lane: Lane) -> Option<PeerConnection> {
+        let mut idle = self.lock();
+        idle.retain_mut(PeerConnection::is_reusable);
+        let index = idle.iter().position(|connection| connection.address == address && connection.lane == lane)?;
+        Some(idle.swap_remove(index))
+    }
+
+    fn put(&self, connection: PeerConnection) {
+        self.lock().push(connection);
+    }
+
+    fn close_all_to(&self, address: &str) {
+        self.lock().retain(|connection| connection.address != address);
+    }
+}
+
+impl RaftTransport {
     pub fn new(tls: Tls) -> Self {
-        Self { tls, kept: Arc::default(), silent: Mutex::default() }
+        Self { tls, pool: ConnectionPool::default(), silent_peers: Mutex::default() }
     }
 
-    fn take(&self, address: &str, lane: Lane) -> Option<Kept> {
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.retain_mut(Kept::is_good);
-        let at = kept.iter().position(|one| one.address == address && one.lane == lane)?;
-        Some(kept.swap_remove(at))
-    }
-
-    /// A connection that comes too late for this message is kept for the next: a handshake may take longer than a heartbeat may.
-    async fn connect(&self, address: &str, lane: Lane) -> io::Result<Kept> {
-        let (address, tls, kept) = (address.to_owned(), self.tls.clone(), self.kept.clone());
-        let (made, connection) = oneshot::channel();
+    /// Opens a connection in a task of its own.
+    ///
+    /// A handshake may take longer than a heartbeat's timeout. If the caller has given up by then, the connection goes
+    /// into the pool for the next message.
+    async fn connect(&self, address: &str, lane: Lane) -> io::Result<PeerConnection> {
+        let address = address.to_owned();
+        let tls = self.tls.clone();
+        let pool = self.pool.clone();
+        let (sender, opened) = oneshot::channel();
         tokio::spawn(async move {
-            let outdated = Box::pin(tls.replaced());
-            let stream = timeout(DIAL_WAIT, dial(&address, &tls, &Errand::Messages)).await;
-            let stream = stream.unwrap_or_else(|late| Err(late.into()));
-            let new = stream.map(|stream| Kept { address, lane, stream, since: Instant::now(), outdated });
-            if let Err(Ok(late)) = made.send(new) {
-                kept.lock().unwrap_or_else(PoisonError::into_inner).push(late);
+            let result = PeerConnection::open(address, lane, &tls).await;
+            if let Err(Ok(unclaimed)) = sender.send(result) {
+                pool.put(unclaimed);
             }
         });
-        connection.await.map_err(io::Error::other)?
+        opened.await.map_err(io::Error::other)?
     }
 
-    /// The others are most likely broken too.
-    fn forget(&self, address: &str) {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner).retain(|one| one.address != address);
-    }
-
-    /// Says it once when a controller falls silent, and once when it answers again.
-    fn note(&self, peer: &Member, answers: bool) {
-        let mut silent = self.silent.lock().unwrap_or_else(PoisonError::into_inner);
-        if answers && silent.remove(&peer.node_id) {
-            tracing::info!(controller = peer.node_id, "another controller answers again");
-        } else if !answers && silent.insert(peer.node_id) {
+    /// Logs once when a controller falls silent, and once when it answers again.
+    fn log_reachability(&self, peer: &Member, answer: &Result<Bytes, TransportError>) {
+        let mut silent = self.silent_peers.lock().unwrap_or_else(PoisonError::into_inner);
+        if answer.is_ok() {
+            if silent.remove(&peer.node_id) {
+                tracing::info!(controller = peer.node_id, "another controller answers again");
+            }
+        } else if silent.insert(peer.node_id) {
             tracing::warn!(controller = peer.node_id, address = peer.addr, "another controller does not answer");
         }
     }
 
-    async fn ask(&self, peer: &Member, lane: Lane, request: &[u8]) -> Result<Bytes, TransportError> {
-        let mut connection = match self.take(&peer.addr, lane) {
+    async fn send_request(&self, peer: &Member, lane: Lane, request: &[u8]) -> Result<Bytes, TransportError> {
+        let mut connection = match self.pool.take(&peer.addr, lane) {
             Some(connection) => connection,
             None => self.connect(&peer.addr, lane).await.map_err(unreachable)?,
         };
-        let talk = async {
-            write_message(&mut connection.stream, request).await?;
-            read_message(&mut connection.stream).await
-        };
-        let answer = talk.await.map_err(|error| {
-            self.forget(&peer.addr);
-            TransportError::Failed(error.to_string())
-        })?;
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner).push(Kept { since: Instant::now(), ..connection });
-        read_answer(answer)
+        match connection.exchange(request).await {
+            Ok(answer) => {
+                connection.idle_since = Instant::now();
+                self.pool.put(connection);
+                decode_answer(answer)
+            }
+            Err(error) => {
+                // The other connections to this peer are most likely broken too.
+                self.pool.close_all_to(&peer.addr);
+                Err(TransportError::Failed(error.to_string()))
+            }
+        }
     }
 
-    async fn hand_over(&self, peer: &Member, mut chunks: SnapshotStream) -> Result<Bytes, TransportError> {
+    async fn stream_snapshot(&self, peer: &Member, mut chunks: SnapshotStream) -> Result<Bytes, TransportError> {
         let mut stream = dial(&peer.addr, &self.tls, &Errand::Snapshot).await.map_err(unreachable)?;
-        let talk = async {
-            while let Some(chunk) = chunks.next().await {
-                write_message(&mut stream, &chunk?).await?;
-            }
-            // Without this last one the other side knows that the stream broke.
-            write_message(&mut stream, b"").await?;
-            read_message(&mut stream).await
-        };
-        read_answer(talk.await.map_err(|error: io::Error| TransportError::Failed(error.to_string()))?)
+        match exchange_snapshot(&mut stream, &mut chunks).await {
+            Ok(answer) => decode_answer(answer),
+            Err(error) => Err(TransportError::Failed(error.to_string())),
+        }
     }
 }
 
-impl Transport for Wire {
+impl Transport for RaftTransport {
     fn call<'a>(&'a self, peer: &'a Member, lane: Lane, request: Bytes, longest: Duration) -> TransportFuture<'a> {
         Box::pin(async move {
-            let answer = timeout(longest, self.ask(peer, lane, &request)).await.unwrap_or(Err(TransportError::Timeout));
-            self.note(peer, answer.is_ok());
+            let answer = timeout(longest, self.send_request(peer, lane, &request)).await;
+            let answer = answer.unwrap_or(Err(TransportError::Timeout));
+            self.log_reachability(peer, &answer);
             answer
         })
     }
 
     fn send_snapshot<'a>(&'a self, peer: &'a Member, chunks: SnapshotStream, longest: Duration) -> TransportFuture<'a> {
-        Box::pin(
-            async move { timeout(longest, self.hand_over(peer, chunks)).await.unwrap_or(Err(TransportError::Timeout)) },
-        )
+        Box::pin(async move {
+            let answer = timeout(longest, self.stream_snapshot(peer, chunks)).await;
+            answer.unwrap_or(Err(TransportError::Timeout))
+        })
     }
+}
+
+/// Sends all chunks of a snapshot, and returns the answer.
+async fn exchange_snapshot(stream: &mut Far, chunks: &mut SnapshotStream) -> io::Result<Bytes> {
+    while let Some(chunk) = chunks.next().await {
+        write_message(stream, &chunk?).await?;
+    }
+    // The empty message tells a complete snapshot from a broken connection.
+    write_message(stream, b"").await?;
+    read_message(stream).await
 }
 
 fn unreachable(error: io::Error) -> TransportError {
     TransportError::Unreachable(error.to_string())
 }
 
-fn read_answer(mut message: Bytes) -> Result<Bytes, TransportError> {
-    let kind = message.first().copied();
-    let rest = message.split_off(message.len().min(1));
-    let words = || String::from_utf8_lossy(&rest).into_owned();
-    match kind {
-        Some(answer::GOOD) => Ok(rest),
-        Some(answer::STOPPED) => Err(TransportError::Unreachable(words())),
-        _ => Err(TransportError::Failed(words())),
+fn decode_answer(mut message: Bytes) -> Result<Bytes, TransportError> {
+    let status = message.first().copied();
+    let body = message.split_off(message.len().min(1));
+    match status {
+        Some(status::OK) => Ok(body),
+        Some(status::STOPPED) => Err(TransportError::Unreachable(String::from_utf8_lossy(&body).into_owned())),
+        _ => Err(TransportError::Failed(String::from_utf8_lossy(&body).into_owned())),
     }
 }
 
-/// Answers another controller's messages for as long as it sends some.
+/// Answers another controller's messages until the connection breaks or stays idle.
 pub async fn serve_messages(store: &Store<App>, mut stream: Far) -> io::Result<()> {
-    while let Ok(request) = timeout(SILENCE_MAX, read_message(&mut stream)).await {
-        reply(&mut stream, store.serve(request?).await).await?;
+    while let Ok(request) = timeout(SERVER_IDLE_TIMEOUT, read_message(&mut stream)).await {
+        let answer = store.serve(request?).await;
+        write_answer(&mut stream, answer).await?;
     }
     Ok(())
 }
 
-/// Takes a snapshot from another controller.
+/// Receives a snapshot from another controller, and hands it to the store while it arrives.
 pub async fn serve_snapshot(store: &Store<App>, mut stream: Far) -> io::Result<()> {
-    let (chunks, snapshot) = SnapshotStream::channel();
-    let feed = async {
-        loop {
-            match timeout(SILENCE_MAX, read_message(&mut stream)).await.unwrap_or_else(|late| Err(late.into())) {
-                Ok(last) if last.is_empty() => break,
-                Ok(chunk) => {
-                    if !chunks.send(Ok(chunk)).await {
-                        break;
-                    }
-                }
-                Err(error) => {
-                    chunks.send(Err(error)).await;
-                    break;
-                }
+    let (to_store, snapshot) = SnapshotStream::channel();
+    let receive = async {
+        while let Some(chunk) = read_chunk(&mut stream).await.transpose() {
+            let is_broken = chunk.is_err();
+            let is_taken = to_store.send(chunk).await;
+            if is_broken || !is_taken {
+                break;
             }
         }
-        drop(chunks);
+        // Dropping the sender ends the snapshot for the store.
+        drop(to_store);
     };
-    let ((), answer) = tokio::join!(feed, store.serve_snapshot(snapshot));
-    reply(&mut stream, answer).await
+    let ((), answer) = tokio::join!(receive, store.serve_snapshot(snapshot));
+    write_answer(&mut stream, answer).await
 }
 
-async fn reply(stream: &mut Far, answer: Result<Bytes, ServeError>) -> io::Result<()> {
-    let (kind, words) = match answer {
-        Ok(bytes) => (answer::GOOD, bytes),
-        Err(error @ ServeError::Stopped(_)) => (answer::STOPPED, error.to_string().into()),
-        Err(error) => (answer::FAILED, error.to_string().into()),
-    };
-    write_message(stream, &[&[kind], &words[..]].concat()).await
+/// Returns the next chunk of a snapshot, or `None` at its end.
+async fn read_chunk(stream: &mut Far) -> io::Result<Option<Bytes>> {
+    let chunk = timeout(SERVER_IDLE_TIMEOUT, read_message(stream)).await??;
+    Ok(if chunk.is_empty() { None } else { Some(chunk) })
 }
 
-/// Writes bytes with their length.
+async fn write_answer(stream: &mut Far, answer: Result<Bytes, ServeError>) -> io::Result<()> {
+    let (status, body) = match answer {
+        Ok(bytes) => (status::OK, bytes),
+        Err(error @ ServeError::Stopped(_)) => (status::STOPPED, error.to_string().into()),
+        Err(error) => (status::FAILED, error.to_string().into()),
+    };
+    write_message(stream, &[&[status], &body[..]].concat()).await
+}
+
+/// Writes a message, preceded by its length.
 pub async fn write_message(stream: &mut Far, message: &[u8]) -> io::Result<()> {
-    let length = u32::try_from(message.len()).ok().filter(|length| *length <= MESSAGE_MAX);
-    let length = length.ok_or_else(|| io::Error::other("a message of the consensus is too large"))?;
-    // In one write: a short message is one packet.
+    let length = match u32::try_from(message.len()) {
+        Ok(length) if length <= MESSAGE_MAX_BYTES => length,
+        _ => return Err(message_too_large()),
+    };
+    // Length and bytes go into one write, so that a short message is one packet.
     stream.write_all(&[&length.to_be_bytes()[..], message].concat()).await?;
     stream.flush().await
 }
 
-/// Reads what [`write_message`] wrote.
+/// Reads a message that [`write_message`] has written.
 pub async fn read_message(stream: &mut Far) -> io::Result<Bytes> {
     let length = stream.read_u32().await?;
-    if length > MESSAGE_MAX {
-        return Err(io::Error::other("a message of the consensus is too large"));
+    if length > MESSAGE_MAX_BYTES {
+        return Err(message_too_large());
     }
     let mut message = vec![0; length as usize];
     stream.read_exact(&mut message).await?;
     Ok(message.into())
+}
+
+fn message_too_large() -> io::Error {
+    io::Error::other("a message between controllers is too large")
 }
