@@ -1,8 +1,9 @@
 //! Decides whether this machine's `gpunion.toml` replaces the cluster's settings.
 //!
-//! The state has the text that its settings were read from, with a revision. Each machine keeps the revision that its file last
-//! agreed with: the base ([`folders::settings_base`]). A file counts if it has changed since then, and undoes nothing that other
-//! machines have changed. Each proposal carries the next revision, so the log refuses one that was decided on an older state.
+//! The state has the text that its settings were read from, with a revision. Each machine keeps the revision that its
+//! file last agreed with: the base ([`folders::settings_base`]). A file counts if it has changed since then, and undoes
+//! nothing that other machines have changed. Each proposal carries the next revision, so the log refuses one that was
+//! decided on an older state.
 
 use std::{fs, path::Path};
 
@@ -18,10 +19,10 @@ const FORMER_DIGEST_FILE: &str = "gpunion.toml.recorded";
 /// The result of comparing the file with the cluster's settings.
 #[derive(Debug, PartialEq)]
 pub enum FileStatus {
-    /// The cluster's settings stay.
+    /// The cluster's settings stay as they are.
     NothingNew,
-    /// The keys are those of the base, but the text or a group's number is not the cluster's. Only a machine that has all
-    /// controllers records that, which resets what `scontrol` has changed.
+    /// The keys are those of the base, but the text or a group's id differs from the cluster's. Only a machine that has
+    /// all controllers records such a file, which resets what `scontrol` has changed.
     Touched,
     /// The file replaces the cluster's settings.
     Changed,
@@ -30,6 +31,7 @@ pub enum FileStatus {
 }
 
 impl Config {
+    /// Compares this file with the `cluster`'s settings and with the base that is stored in `dir`.
     pub fn status(&self, dir: &Path, cluster: &Settings) -> FileStatus {
         if cluster.config_digest.is_none() {
             return FileStatus::Changed;
@@ -41,23 +43,26 @@ impl Config {
         let base = folders::settings_base(dir);
         let base_keys = base.as_ref().and_then(keys_of);
         let is_alone = folders::peers(dir).is_empty();
-        let if_current = match base_keys.as_ref() == Some(&self.keys) {
-            true if is_alone => FileStatus::Touched,
-            true => FileStatus::NothingNew,
-            false => FileStatus::Changed,
+        // This is the result unless the file would undo a change from another machine.
+        let own_change = if base_keys.as_ref() != Some(&self.keys) {
+            FileStatus::Changed
+        } else if is_alone {
+            FileStatus::Touched
+        } else {
+            FileStatus::NothingNew
         };
         // Settings that an earlier version recorded cannot be compared.
-        let Some(source) = &cluster.source else { return if_current };
+        let Some(source) = &cluster.source else { return own_change };
         // No other machine has changed anything. A base is ahead of a cluster that was restored from a backup.
         if is_alone && base.is_some_and(|base| base.revision >= source.revision) {
-            return if_current;
+            return own_change;
         }
         let cluster_keys = keys_of(source).unwrap_or_default();
         if cluster_keys == self.keys {
             return FileStatus::NothingNew;
         }
         let undone = self.keys.undone(&cluster_keys, base_keys.as_ref());
-        if undone.is_empty() { if_current } else { FileStatus::Outdated(undone) }
+        if undone.is_empty() { own_change } else { FileStatus::Outdated(undone) }
     }
 
     /// Returns this file as the revision that follows the cluster's.
@@ -66,7 +71,7 @@ impl Config {
         SettingsSource { revision: revision.saturating_add(1), text: self.keys.to_string() }
     }
 
-    /// Takes the file as it is for the base. Any revision of the cluster is later.
+    /// Makes the file as it is the base, with revision 0, so that any revision of the cluster is later.
     pub fn take_as_base(&self, dir: &Path) {
         set_base(dir, &SettingsSource { revision: 0, text: self.keys.to_string() });
     }
@@ -89,6 +94,7 @@ pub fn follow_cluster(dir: &Path, cluster: &Settings) {
     }
 }
 
+/// Stores the base. A failure is only logged.
 pub fn set_base(dir: &Path, base: &SettingsSource) {
     if let Err(error) = folders::set_settings_base(dir, base) {
         tracing::warn!(%error, "cannot note which settings gpunion.toml is based on");
@@ -113,7 +119,7 @@ fn keys_on_disk(dir: &Path) -> Option<ClusterKeys> {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::FILE, *};
+    use super::{super::FILE_NAME, *};
 
     const OLD: &str = "[cluster]\nkill_wait_s = 1\n";
     const NEW: &str = "[cluster]\nkill_wait_s = 7\n";
@@ -128,7 +134,7 @@ mod tests {
 
     fn machine(file: &str, base: Option<(u64, &str)>, peers: usize) -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join(FILE), file).unwrap();
+        fs::write(dir.path().join(FILE_NAME), file).unwrap();
         if let Some((revision, text)) = base {
             set_base(dir.path(), &SettingsSource { revision, text: text.to_owned() });
         }
@@ -168,7 +174,7 @@ mod tests {
         let running = Config::read(dir.path()).unwrap();
         follow_cluster(dir.path(), &cluster());
         assert_eq!(folders::settings_base(dir.path()).unwrap().revision, 1);
-        fs::write(dir.path().join(FILE), NEW).unwrap();
+        fs::write(dir.path().join(FILE_NAME), NEW).unwrap();
         follow_cluster(dir.path(), &cluster());
         assert_eq!(folders::settings_base(dir.path()), cluster().source);
         assert_eq!(running.status(dir.path(), &cluster()), FileStatus::NothingNew);

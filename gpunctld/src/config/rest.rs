@@ -1,66 +1,83 @@
 //! The settings of the REST interface and the dashboard.
 
-use std::{
-    net::SocketAddr,
-    path::{Path, PathBuf},
-};
+use std::{net::SocketAddr, path::PathBuf};
 
-use anyhow::{bail, ensure};
+use anyhow::bail;
+
+use super::ControllerTable;
 
 /// The `rest_` keys of `[controller]`.
 #[derive(Debug, Clone, Default)]
 pub struct Rest {
-    /// Where HTTP is served.
+    /// The address at which HTTP is served. `None` means that only the Unix socket is.
     pub address: Option<SocketAddr>,
-    /// The files of the certificate and of its key.
+    /// The files of the certificate and of its key, in that order.
     pub tls: Option<(PathBuf, PathBuf)>,
-    /// What browsers open, if that is not the address.
+    /// The URL that browsers open, if it differs from the address. It has no slash at its end.
     pub url: Option<String>,
     /// The file of the key that signs tokens.
     pub jwt_key: Option<PathBuf>,
-    /// The name whose tokens count as root's, as those of `SlurmUser` do in Slurm.
+    /// The user whose tokens count as root's, as those of `SlurmUser` do in Slurm.
     pub slurm_user: Option<String>,
     /// The longest lifespan of a token. `None` means unlimited.
     pub token_max_s: Option<u64>,
 }
 
 impl Rest {
-    pub(super) fn of(file: &super::Controller) -> anyhow::Result<Self> {
-        let tls = match (file.rest_certificate.clone(), file.rest_certificate_key.clone()) {
-            (Some(certificate), Some(key)) => Some((certificate, key)),
+    pub(super) fn from_table(table: &ControllerTable) -> anyhow::Result<Self> {
+        let tls = match (&table.rest_certificate, &table.rest_certificate_key) {
+            (Some(certificate), Some(key)) => Some((certificate.clone(), key.clone())),
             (None, None) => None,
             _ => bail!("controller.rest_certificate and controller.rest_certificate_key go together: set both"),
         };
-        if let Some(address) = file.rest_address.filter(|address| !address.ip().is_loopback() && tls.is_none()) {
+        if let Some(address) = table.rest_address
+            && !address.ip().is_loopback()
+            && tls.is_none()
+        {
             bail!(
-                "controller.rest_address {address} would carry tokens over the network in clear text: set rest_certificate and \
-                 rest_certificate_key, or use 127.0.0.1"
+                "controller.rest_address {address} would carry tokens over the network in clear text: set \
+                 rest_certificate and rest_certificate_key, or use 127.0.0.1"
             );
         }
-        let files = [&file.rest_certificate, &file.rest_certificate_key, &file.rest_jwt_key];
-        if let Some(path) = files.into_iter().flatten().find(|path| !Path::is_absolute(path)) {
-            bail!("{} in [controller] is not an absolute path", path.display());
+        for path in [&table.rest_certificate, &table.rest_certificate_key, &table.rest_jwt_key].into_iter().flatten() {
+            if !path.is_absolute() {
+                bail!("{} in [controller] is not an absolute path", path.display());
+            }
         }
-        let url = file.rest_url.as_deref().map(|url| url.trim_end_matches('/').to_owned());
-        let host =
-            |url: &str| url.strip_prefix("https://").or(url.strip_prefix("http://")).map(|host| host.contains('/'));
-        ensure!(
-            url.as_deref().is_none_or(|url| host(url) == Some(false)),
-            "controller.rest_url is an address without a path, such as https://gpunion.example.edu"
-        );
-        let token_max_s = file.rest_token_max_s.filter(|seconds| *seconds > 0);
-        let slurm_user = file.rest_slurm_user.clone().filter(|name| !name.is_empty());
-        Ok(Self { address: file.rest_address, tls, url, jwt_key: file.rest_jwt_key.clone(), slurm_user, token_max_s })
+        let url = table.rest_url.as_deref().map(|url| url.trim_end_matches('/'));
+        if url.is_some_and(|url| !is_origin(url)) {
+            bail!("controller.rest_url must be an address without a path, such as https://gpunion.example.edu");
+        }
+        Ok(Self {
+            address: table.rest_address,
+            tls,
+            url: url.map(str::to_owned),
+            jwt_key: table.rest_jwt_key.clone(),
+            slurm_user: table.rest_slurm_user.clone().filter(|name| !name.is_empty()),
+            token_max_s: table.rest_token_max_s.filter(|seconds| *seconds > 0),
+        })
     }
 
-    /// What browsers open; `host` is this machine's name. None: nothing is served.
+    /// Returns the URL that browsers open, or `None` if there is none. `host` is this machine's name, which replaces an
+    /// address such as `0.0.0.0`.
     pub fn origin(&self, host: &str) -> Option<String> {
+        if let Some(url) = &self.url {
+            return Some(url.clone());
+        }
+        let address = self.address?;
         let scheme = if self.tls.is_some() { "https" } else { "http" };
-        self.url.clone().or(self.address.map(|address| match address.ip().is_unspecified() {
-            true => format!("{scheme}://{host}:{}", address.port()),
-            false => format!("{scheme}://{address}"),
-        }))
+        if address.ip().is_unspecified() {
+            Some(format!("{scheme}://{host}:{}", address.port()))
+        } else {
+            Some(format!("{scheme}://{address}"))
+        }
     }
+}
+
+/// Returns true for an HTTP or HTTPS URL without a path.
+fn is_origin(url: &str) -> bool {
+    let authority = url.strip_prefix("https://").or(url.strip_prefix("http://"));
+    authority.is_some_and(|authority| !authority.contains('/'))
 }
 
 #[cfg(test)]

@@ -42,7 +42,7 @@ use gpun_raft_store::{Member, Store};
 use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 
 use self::{
-    images::Images,
+    images::ImageStore,
     jobs::{JobContext, JobKey, JobTable},
     settings::Settings,
     store::BlobStore,
@@ -110,7 +110,7 @@ pub struct Depot {
     cluster: Box<dyn ClusterLink>,
     settings: Settings,
     store: Arc<BlobStore>,
-    images: Arc<Images>,
+    images: Arc<ImageStore>,
     jobs: JobTable,
     /// The users who are sending a folder, and since when.
     uploads: Mutex<Vec<(u32, Instant)>>,
@@ -130,7 +130,7 @@ impl Depot {
 
     fn with_link(cluster: Box<dyn ClusterLink>, folder: PathBuf, settings: Settings, keep_free: u64) -> Arc<Self> {
         let store = Arc::new(BlobStore::new(folder, settings::bytes(settings.user_gib), keep_free));
-        let images = Arc::new(Images::new(store.clone(), settings.clone(), Handle::current()));
+        let images = Arc::new(ImageStore::new(store.clone(), settings.clone(), Handle::current()));
         Arc::new(Self {
             cluster,
             settings,
@@ -160,7 +160,7 @@ impl Depot {
     /// Looks after the jobs that wait for the depot, for ever.
     pub async fn run(self: Arc<Self>) {
         for look in 1.. {
-            let _ = timeout(LOOK_INTERVAL, self.images.ended.notified()).await;
+            let _ = timeout(LOOK_INTERVAL, self.images.download_ended.notified()).await;
             let state = self.cluster.state();
             let has_work = state.awaiting_images().next().is_some() || state.undelivered().next().is_some();
             let is_sweep_due = look % LOOKS_PER_SWEEP == 0;

@@ -1,4 +1,13 @@
-//! One registry, spoken to by `oci-client`. Calls block.
+//! A blocking client for one repository of a container registry, on top of `oci-client`.
+//!
+//! The kind of an error tells the caller whether to try again:
+//!
+//! | kind | meaning |
+//! | --- | --- |
+//! | `PermissionDenied` | the registry refuses the login, or hides whether the image exists |
+//! | `NotFound` | the registry has no such image or tag |
+//! | `TimedOut` | the registry does not answer or is busy, so another try may succeed |
+//! | `InvalidData` | the answer is malformed, or does not match its digest |
 
 use std::{
     io::{self, ErrorKind, Write},
@@ -11,7 +20,7 @@ use gpun_proto::log::with_causes;
 use oci_client::{
     Client, Reference, RegistryOperation,
     client::{ClientConfig, ClientProtocol},
-    errors::{OciDistributionError as Fault, OciErrorCode},
+    errors::{DigestError, OciDistributionError as OciError, OciErrorCode},
     manifest::{
         IMAGE_MANIFEST_LIST_MEDIA_TYPE, IMAGE_MANIFEST_MEDIA_TYPE, OCI_IMAGE_INDEX_MEDIA_TYPE, OCI_IMAGE_MEDIA_TYPE,
     },
@@ -20,152 +29,175 @@ use oci_client::{
 use tokio::runtime::Handle;
 use tokio_stream::StreamExt;
 
-const CONNECT_WAIT: Duration = Duration::from_secs(10);
-const READ_WAIT: Duration = Duration::from_secs(60);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+/// Most characters of a registry's own error that are shown to the user.
+const DETAIL_CHARS_MAX: usize = 300;
 
-/// A user's name and password. It stays in memory.
+const MANIFEST_MEDIA_TYPES: [&str; 4] =
+    [OCI_IMAGE_INDEX_MEDIA_TYPE, IMAGE_MANIFEST_LIST_MEDIA_TYPE, OCI_IMAGE_MEDIA_TYPE, IMAGE_MANIFEST_MEDIA_TYPE];
+
+/// A user's credentials for a registry. They are never written to disk.
 #[derive(Clone, Default)]
 pub struct Login {
-    /// Empty: none.
+    /// An empty name means anonymous access.
     pub user: String,
-    /// Or a token.
+    /// A password or an access token.
     pub password: String,
 }
 
-/// A repository, as one user may see it.
+/// A repository, as one login may see it.
 pub struct Repository {
     client: Client,
     name: Name,
-    login: RegistryAuth,
+    auth: RegistryAuth,
     runtime: Handle,
 }
 
 impl Repository {
-    /// Nothing is dialled yet. `is_plain`: without TLS.
-    pub fn new(name: &Name, is_plain: bool, login: &Login, runtime: Handle) -> io::Result<Self> {
+    /// Creates a client without dialling. Its requests will run on `runtime`.
+    pub fn new(name: &Name, protocol: ClientProtocol, login: &Login, runtime: Handle) -> io::Result<Self> {
         #[expect(deprecated, reason = "the other one needs cmake")]
         let provider = rustls::crypto::ring::default_provider();
-        // Failing, there is one already.
+        // This fails only if a provider is installed already.
         let _ = provider.install_default();
         let config = ClientConfig {
-            protocol: if is_plain { ClientProtocol::Http } else { ClientProtocol::Https },
-            connect_timeout: Some(CONNECT_WAIT),
-            read_timeout: Some(READ_WAIT),
+            protocol,
+            connect_timeout: Some(CONNECT_TIMEOUT),
+            read_timeout: Some(READ_TIMEOUT),
             ..ClientConfig::default()
         };
-        let login = match login.user.is_empty() {
-            true => RegistryAuth::Anonymous,
-            false => RegistryAuth::Basic(login.user.clone(), login.password.clone()),
+        let auth = if login.user.is_empty() {
+            RegistryAuth::Anonymous
+        } else {
+            RegistryAuth::Basic(login.user.clone(), login.password.clone())
         };
-        let client = Client::try_from(config).map_err(|fault| io::Error::other(with_causes(&fault)))?;
-        Ok(Self { client, name: name.clone(), login, runtime })
+        let client = Client::try_from(config).map_err(|error| io::Error::other(with_causes(&error)))?;
+        Ok(Self { client, name: name.clone(), auth, runtime })
     }
 
-    fn reference(&self, version: &str) -> Reference {
-        let with = if sha256(version).is_some() { Reference::with_digest } else { Reference::with_tag };
-        with(self.name.registry.clone(), self.name.repository.clone(), version.to_owned())
-    }
-
-    /// `PermissionDenied` and `NotFound` are the registry's word; `TimedOut`: it has said nothing, or is busy.
-    fn error(&self, fault: Fault) -> io::Error {
-        let has = |codes: &[OciErrorCode]| match &fault {
-            Fault::RegistryError { envelope, .. } => envelope.errors.iter().any(|error| codes.contains(&error.code)),
-            _ => false,
-        };
-        let (registry, said) = (&self.name.registry, with_causes(&fault).chars().take(300).collect::<String>());
-        let (kind, why) = match &fault {
-            Fault::UnauthorizedError { .. }
-            | Fault::AuthenticationFailure(_)
-            | Fault::ServerError { code: 403, .. } => (ErrorKind::PermissionDenied, "refuses".to_owned()),
-            _ if has(&[OciErrorCode::Denied, OciErrorCode::Unauthorized]) => {
-                (ErrorKind::PermissionDenied, "refuses".to_owned())
-            }
-            _ if has(&[OciErrorCode::Toomanyrequests]) => (ErrorKind::TimedOut, format!("is busy: {said}")),
-            Fault::RegistryError { .. } | Fault::ServerError { code: 404, .. } => {
-                (ErrorKind::NotFound, "has no such image or tag".to_owned())
-            }
-            Fault::RequestError(_) | Fault::ServerError { .. } => {
-                (ErrorKind::TimedOut, format!("does not answer the depot: {said}"))
-            }
-            _ => (ErrorKind::InvalidData, format!("answers wrongly: {said}")),
-        };
-        let advice = match (kind, &self.login) {
-            (ErrorKind::PermissionDenied, RegistryAuth::Anonymous) => {
-                format!(": there is no such image, or it needs `gpun login {registry}`")
-            }
-            (ErrorKind::PermissionDenied, _) => ": there is no such image, or your login does not open it".to_owned(),
-            _ => String::new(),
-        };
-        io::Error::new(kind, format!("{registry} {why}{advice}"))
-    }
-
-    /// Checks the login.
-    pub fn log_in(&self) -> io::Result<()> {
+    /// Checks that the registry accepts the login. The repository need not exist.
+    pub fn check_login(&self) -> io::Result<()> {
         let reference = self.reference(&self.name.version);
-        let token = self.runtime.block_on(self.client.auth(&reference, &self.login, RegistryOperation::Pull));
-        // Without tokens, only a request shows whether the password holds.
-        let tried = token.map_err(|fault| self.error(fault)).and_then(|token| match token {
-            Some(_) => Ok(()),
-            None => self.manifest(&self.name.version).map(drop),
-        });
-        match tried {
+        let result = match self.runtime.block_on(self.client.auth(&reference, &self.auth, RegistryOperation::Pull)) {
+            Ok(Some(_token)) => Ok(()),
+            // The registry issues no tokens, so only a request shows whether the password is right.
+            Ok(None) => self.pull_manifest(&self.name.version).map(drop),
+            Err(error) => Err(self.translate(error)),
+        };
+        match result {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 Err(io::Error::other(format!("{} does not accept this name and password", self.name.registry)))
             }
-            tried => gpun_proto::file::gone_is_fine(tried),
+            result => gpun_proto::file::gone_is_fine(result),
         }
     }
 
-    /// A manifest or an index by its tag or digest, with its digest, which is verified.
-    pub fn manifest(&self, version: &str) -> io::Result<(Vec<u8>, Digest)> {
-        let kinds = [
-            OCI_IMAGE_INDEX_MEDIA_TYPE,
-            IMAGE_MANIFEST_LIST_MEDIA_TYPE,
-            OCI_IMAGE_MEDIA_TYPE,
-            IMAGE_MANIFEST_MEDIA_TYPE,
-        ];
+    /// Returns the bytes and the verified digest of the manifest or index that a tag or digest names.
+    pub fn pull_manifest(&self, version: &str) -> io::Result<(Vec<u8>, Digest)> {
+        let reference = self.reference(version);
         let pulled =
-            self.runtime.block_on(self.client.pull_manifest_raw(&self.reference(version), &self.login, &kinds));
-        let (bytes, digest) = pulled.map_err(|fault| self.error(fault))?;
-        Ok((bytes.into(), digest_of(&digest)?))
+            self.runtime.block_on(self.client.pull_manifest_raw(&reference, &self.auth, &MANIFEST_MEDIA_TYPES));
+        let (bytes, digest) = pulled.map_err(|error| self.translate(error))?;
+        Ok((bytes.into(), parse_digest(&digest)?))
     }
 
-    /// Writes a blob of that size. It is verified at its end: after an error, what was written is not to be used.
-    pub fn blob(
+    /// Writes a blob of at most `size` bytes to `sink`, and calls `on_progress` with the length of each piece.
+    ///
+    /// # Errors
+    /// The digest is verified only at the end. After an error, the caller must discard what was written.
+    pub fn pull_blob(
         &self,
         digest: Digest,
         size: u64,
-        to: &mut impl Write,
-        mut progress: impl FnMut(u64),
+        sink: &mut impl Write,
+        mut on_progress: impl FnMut(u64),
     ) -> io::Result<()> {
-        let (reference, name) = (self.reference(&self.name.version), format!("sha256:{digest}"));
-        let damaged =
-            || io::Error::new(ErrorKind::InvalidData, format!("its blob {name} is damaged in {}", self.name.registry));
+        let reference = self.reference(&self.name.version);
+        let blob_name = format!("sha256:{digest}");
         self.runtime.block_on(async {
-            self.client.store_auth_if_needed(reference.resolve_registry(), &self.login).await;
-            // By its digest alone: a manifest may name other hosts for it.
-            let pulled = self.client.pull_blob_stream(&reference, name.as_str()).await;
-            let (mut pieces, mut got) = (pulled.map_err(|fault| self.error(fault))?.stream, 0);
+            self.client.store_auth_if_needed(reference.resolve_registry(), &self.auth).await;
+            // Only the digest is passed. A manifest's descriptor could name other hosts to fetch the blob from.
+            let pulled = self.client.pull_blob_stream(&reference, blob_name.as_str()).await;
+            let mut pieces = pulled.map_err(|error| self.translate(error))?.stream;
+            let mut received = 0;
             while let Some(piece) = pieces.next().await {
-                let piece = piece.map_err(|error| match error.get_ref() {
-                    Some(cause) if cause.is::<oci_client::errors::DigestError>() => damaged(),
-                    _ => {
-                        io::Error::new(ErrorKind::TimedOut, format!("the download broke off: {}", with_causes(&error)))
-                    }
-                })?;
-                got += piece.len() as u64;
-                if got > size {
-                    return Err(damaged());
+                let piece = piece.map_err(|error| self.translate_stream_error(&error, &blob_name))?;
+                received += piece.len() as u64;
+                if received > size {
+                    return Err(self.damaged_blob(&blob_name));
                 }
-                to.write_all(&piece)?;
-                progress(piece.len() as u64);
+                sink.write_all(&piece)?;
+                on_progress(piece.len() as u64);
             }
             Ok(())
         })
     }
+
+    fn reference(&self, version: &str) -> Reference {
+        let registry = self.name.registry.clone();
+        let repository = self.name.repository.clone();
+        match sha256(version) {
+            Some(_) => Reference::with_digest(registry, repository, version.to_owned()),
+            None => Reference::with_tag(registry, repository, version.to_owned()),
+        }
+    }
+
+    /// Turns an error of the library into one with a text for the user, and a kind from the module's table.
+    fn translate(&self, error: OciError) -> io::Error {
+        let registry = &self.name.registry;
+        if is_denial(&error) {
+            let advice = match self.auth {
+                RegistryAuth::Anonymous => format!("it needs `gpun login {registry}`"),
+                _ => "your login does not open it".to_owned(),
+            };
+            let text = format!("{registry} refuses: there is no such image, or {advice}");
+            return io::Error::new(ErrorKind::PermissionDenied, text);
+        }
+        let detail: String = with_causes(&error).chars().take(DETAIL_CHARS_MAX).collect();
+        if has_code(&error, OciErrorCode::Toomanyrequests) {
+            return io::Error::new(ErrorKind::TimedOut, format!("{registry} is busy: {detail}"));
+        }
+        match error {
+            OciError::RegistryError { .. } | OciError::ServerError { code: 404, .. } => {
+                io::Error::new(ErrorKind::NotFound, format!("{registry} has no such image or tag"))
+            }
+            OciError::RequestError(_) | OciError::ServerError { .. } => {
+                io::Error::new(ErrorKind::TimedOut, format!("{registry} does not answer the depot: {detail}"))
+            }
+            _ => io::Error::new(ErrorKind::InvalidData, format!("{registry} answers wrongly: {detail}")),
+        }
+    }
+
+    fn translate_stream_error(&self, error: &io::Error, blob_name: &str) -> io::Error {
+        if error.get_ref().is_some_and(|cause| cause.is::<DigestError>()) {
+            return self.damaged_blob(blob_name);
+        }
+        io::Error::new(ErrorKind::TimedOut, format!("the download broke off: {}", with_causes(error)))
+    }
+
+    fn damaged_blob(&self, blob_name: &str) -> io::Error {
+        io::Error::new(ErrorKind::InvalidData, format!("its blob {blob_name} is damaged in {}", self.name.registry))
+    }
 }
 
-/// The digest in `sha256:HEX`.
-pub fn digest_of(text: &str) -> io::Result<Digest> {
+fn is_denial(error: &OciError) -> bool {
+    match error {
+        OciError::UnauthorizedError { .. }
+        | OciError::AuthenticationFailure(_)
+        | OciError::ServerError { code: 403, .. } => true,
+        _ => has_code(error, OciErrorCode::Denied) || has_code(error, OciErrorCode::Unauthorized),
+    }
+}
+
+fn has_code(error: &OciError, code: OciErrorCode) -> bool {
+    match error {
+        OciError::RegistryError { envelope, .. } => envelope.errors.iter().any(|error| error.code == code),
+        _ => false,
+    }
+}
+
+/// Parses a digest of the form `sha256:HEX`.
+pub fn parse_digest(text: &str) -> io::Result<Digest> {
     sha256(text).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "it has a digest that is not SHA-256"))
 }

@@ -1,31 +1,32 @@
-//! `[depot]` of `gpunion.toml`.
+//! The `[depot]` table of `gpunion.toml`.
 
 use std::path::PathBuf;
 
 use gpun_depot::name::{self, Name};
+use oci_client::client::ClientProtocol;
 use serde::Deserialize;
 
-/// Every key may be left out. Sizes are in GiB, and may have a fraction.
+/// The depot's settings. Every key may be left out, and a size in GiB may have a fraction.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Settings {
-    /// None: `depot` in the cluster's folder.
+    /// `None` means `depot` in the cluster's folder.
     pub folder: Option<PathBuf>,
-    /// The only ones that are dialled. One that begins with `http://` is spoken to without TLS.
+    /// The only registries that the depot dials. One that begins with `http://` is reached without TLS.
     pub registries: Vec<String>,
-    /// For sealed jobs that name none.
+    /// The image of sealed jobs that name none.
     pub default_image: String,
-    /// The most that a workspace holds on its way out.
+    /// The largest workspace that may be submitted.
     pub workspace_gib: f64,
-    /// The same, in files.
+    /// Most files in a workspace that is submitted.
     pub workspace_files: u64,
     /// Larger results wait for `gpun workspace pull`.
     pub results_gib: f64,
-    /// What one user may have in the depot.
+    /// The quota of each user.
     pub user_gib: f64,
-    /// What the images of registries may take together.
+    /// The room for all images from registries together.
     pub images_gib: f64,
-    /// Results that no porter has taken for so long wait for a pull, and their job ends.
+    /// If no porter has taken a job's results within this time, the job ends and the results wait for a pull.
     pub deliver_within_s: u64,
 }
 
@@ -45,16 +46,13 @@ impl Default for Settings {
     }
 }
 
-/// A size of the settings, in bytes.
+/// Converts a size of the settings to bytes.
 pub fn bytes(gib: f64) -> u64 {
     (gib * f64::from(1 << 30)) as u64
 }
 
 impl Settings {
-    /// Finds what the types let pass.
-    ///
-    /// # Errors
-    /// Which key is wrong.
+    /// Checks the values. The error names the key that is wrong.
     pub fn check(&self) -> Result<(), String> {
         if self.folder.as_ref().is_some_and(|folder| folder.is_relative()) {
             return Err("depot.folder is not an absolute path".to_owned());
@@ -63,18 +61,21 @@ impl Settings {
         if sizes.into_iter().any(|gib| bytes(gib) == 0) {
             return Err("a size in [depot] is not above 0".to_owned());
         }
-        Name::parse(&self.default_image).map(drop).map_err(|why| format!("depot.default_image: {why}"))
+        if let Err(why) = Name::parse(&self.default_image) {
+            return Err(format!("depot.default_image: {why}"));
+        }
+        Ok(())
     }
 
-    /// Whether that registry is spoken to without TLS.
-    ///
-    /// # Errors
-    /// It may not be dialled.
-    pub fn is_plain(&self, registry: &str) -> Result<bool, String> {
-        let found = self.registries.iter().find(|one| name::registry(one) == registry);
-        found.map(|one| one.starts_with("http://")).ok_or_else(|| {
-            let all = self.registries.join(", ");
-            format!("this cluster takes no images from {registry}: `registries` in [depot] of gpunion.toml names {all}")
-        })
+    /// Returns the protocol with which to dial a registry, or a text for the user if the registry is not allowed.
+    pub fn protocol_of(&self, registry: &str) -> Result<ClientProtocol, String> {
+        match self.registries.iter().find(|entry| name::registry(entry) == registry) {
+            Some(entry) if entry.starts_with("http://") => Ok(ClientProtocol::Http),
+            Some(_) => Ok(ClientProtocol::Https),
+            None => Err(format!(
+                "this cluster takes no images from {registry}: `registries` in [depot] of gpunion.toml names {}",
+                self.registries.join(", ")
+            )),
+        }
     }
 }

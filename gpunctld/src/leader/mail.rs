@@ -41,7 +41,7 @@ const SENDMAIL_PATHS: [&str; 2] = ["/usr/sbin/sendmail", "/usr/lib/sendmail"];
 /// The `[mail]` table of `gpunion.toml`, as written.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub struct MailFile {
+pub struct MailTable {
     /// A program that is called like Slurm's `MailProg`.
     program: Option<PathBuf>,
     /// A URL such as `smtp://USER:PASSWORD@HOST:PORT?tls=required`.
@@ -85,8 +85,8 @@ pub struct Mail {
 
 impl Mailer {
     /// Checks the settings. Returns `None` if they name no transport and the system has no `sendmail`.
-    pub fn new(file: &MailFile) -> anyhow::Result<Option<Self>> {
-        let transport = match (&file.program, &file.smtp) {
+    pub fn new(table: &MailTable) -> anyhow::Result<Option<Self>> {
+        let transport = match (&table.program, &table.smtp) {
             (Some(program), None) if program.is_file() => MailTransport::Program(program.clone()),
             (Some(program), None) => anyhow::bail!("mail.program: {} does not exist", program.display()),
             (None, Some(url)) => MailTransport::Smtp(smtp_transport(url)?),
@@ -96,13 +96,13 @@ impl Mailer {
                 None => return Ok(None),
             },
         };
-        let from = match (&file.from, &file.domain) {
+        let from = match (&table.from, &table.domain) {
             (Some(from), _) => from.clone(),
             (None, Some(domain)) if !domain.is_empty() => format!("gpunion@{domain}"),
             (None, _) => format!("gpunion@{}", host_name()),
         };
         let from = from.parse().with_context(|| format!("mail.from: `{from}` is not a valid address"))?;
-        Ok(Some(Self { transport, from, domain: file.domain.clone() }))
+        Ok(Some(Self { transport, from, domain: table.domain.clone() }))
     }
 
     /// Starts the task that sends mail, and returns its queue. The task exits when all senders are dropped.

@@ -117,7 +117,7 @@ impl Session<'_> {
     pub(super) fn locate_for_node(&mut self, name: Digest) -> Result<PathBuf, DepotError> {
         let job = self.running(&self.depot.cluster.state())?;
         if self.image_blobs.contains(&name) {
-            return Ok(self.depot.images.blob(name));
+            return Ok(self.depot.images.blob_path(name));
         }
         let store = &self.depot.store;
         let sent_image = job.spec.image.as_ref().filter(|image| image.is_sent).map(|image| image.digest);

@@ -1,0 +1,313 @@
+//! Reads and checks `gpunion.toml`, once at the start.
+//!
+//! The file has two kinds of tables. `[controller]`, `[mail]` and `[depot]` concern this machine only. The others become
+//! [`Settings`] and [`Partition`]s, which take effect once the leader has written them into the log. [`offer`] decides
+//! whether they replace those that the cluster has.
+//!
+//! A `…Table` type mirrors one table as it is written. The manual page `gpunion.toml(5)` describes each key.
+
+mod cluster;
+pub mod offer;
+mod partition;
+mod priority;
+pub mod rest;
+mod value;
+
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context, bail};
+use gpun_compat::cluster_keys::ClusterKeys;
+use gpun_core::{Digest, partition::Partition, settings::Settings};
+use serde::Deserialize;
+use toml::Spanned;
+
+use self::{
+    cluster::{AccountingTable, ClusterTable},
+    partition::PartitionTable,
+    priority::{PreemptTable, PriorityTable},
+    value::SourceText,
+};
+use crate::{
+    depot,
+    leader::mail::{MailTable, Mailer},
+};
+
+/// The file's name in the cluster's folder.
+pub const FILE_NAME: &str = "gpunion.toml";
+
+const DEFAULT_MIN_FREE_DISK_MIB: u64 = 256;
+const DEFAULT_LOG_BATCH_MAX: usize = 1024;
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The whole file, as written. Unknown keys are refused, with their line.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct ConfigFile {
+    cluster: ClusterTable,
+    controller: ControllerTable,
+    accounting: AccountingTable,
+    priority: Option<PriorityTable>,
+    preempt: Option<PreemptTable>,
+    mail: MailTable,
+    depot: depot::settings::Settings,
+    #[serde(rename = "partition")]
+    partitions: Vec<PartitionTable>,
+    /// The nodes that `gpun up` starts on this machine. The controller ignores them, because nodes register themselves.
+    #[serde(rename = "node")]
+    _nodes: Vec<toml::Value>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct ControllerTable {
+    link_address: Option<Spanned<SocketAddr>>,
+    metrics_address: Option<SocketAddr>,
+    rest_address: Option<SocketAddr>,
+    rest_certificate: Option<PathBuf>,
+    rest_certificate_key: Option<PathBuf>,
+    rest_url: Option<String>,
+    rest_jwt_key: Option<PathBuf>,
+    rest_slurm_user: Option<String>,
+    /// Zero means unlimited.
+    rest_token_max_s: Option<u64>,
+    min_free_disk_mib: Option<u64>,
+    log_batch_max: Option<usize>,
+}
+
+impl ControllerTable {
+    /// Returns the address for nodes and other controllers. The default is the loopback address with any port.
+    fn link_address(&self, source: SourceText<'_>) -> anyhow::Result<SocketAddr> {
+        let Some(written) = &self.link_address else { return Ok(SocketAddr::from(([127, 0, 0, 1], 0))) };
+        let address = *written.get_ref();
+        if address.ip().is_unspecified() {
+            bail!(
+                "{}: controller.link_address {address} is not an address that other machines can dial: write this \
+                 machine's own in their network, such as 10.0.0.5:6817",
+                source.line_of(written)
+            );
+        }
+        Ok(address)
+    }
+}
+
+/// The checked configuration, with all defaults filled in.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// The settings that this file asks for. Those in effect are in the cluster's state.
+    pub settings: Settings,
+    /// The partitions that this file asks for. Exactly one is the default.
+    pub partitions: Vec<Partition>,
+    /// The address that nodes and other controllers dial. Port 0 lets the controller choose one.
+    pub link_address: SocketAddr,
+    /// The address at which Prometheus finds the metrics. `None` means that they are not served.
+    pub metrics_address: Option<SocketAddr>,
+    pub rest: rest::Rest,
+    /// Writes are refused while the disk of the state has less free space than this.
+    pub min_free_disk_mib: u64,
+    /// Most commands in one log entry.
+    pub log_batch_max: usize,
+    /// How often nodes are told to send a heartbeat.
+    pub heartbeat_interval: Duration,
+    /// `None` if this machine cannot send mail.
+    pub mailer: Option<Mailer>,
+    /// These settings matter only if this controller keeps the depot.
+    pub depot: depot::settings::Settings,
+    /// The file's text without `[controller]`, `[[node]]` and comments.
+    pub shared: String,
+    /// The file's keys that hold for the whole cluster.
+    keys: ClusterKeys,
+}
+
+impl Config {
+    /// Reads `gpunion.toml` in `dir`. A missing file means the defaults.
+    pub fn read(dir: &Path) -> anyhow::Result<Self> {
+        Self::parse(&read_text(dir)?).with_context(|| format!("{} is invalid", dir.join(FILE_NAME).display()))
+    }
+
+    /// Parses and checks the text of a configuration. This looks up users, groups and the mail program on this machine.
+    pub fn parse(text: &str) -> anyhow::Result<Self> {
+        let file: ConfigFile = toml::from_str(text)?;
+        let source = SourceText(text);
+        let mut settings = file.cluster.settings(source)?;
+        settings.enforce = file.accounting.enforce();
+        settings.history_days = file.accounting.history_days();
+        settings.priority = file.priority.map(|priority| priority.weights(source).map(Box::new)).transpose()?;
+        settings.preempt = file.preempt.map(|preempt| preempt.rules(source)).transpose()?;
+        file.depot.check().map_err(anyhow::Error::msg)?;
+        let mailer = Mailer::new(&file.mail)?;
+        settings.mail = mailer.is_some();
+        let partitions = partition::partitions(&file.partitions, source)?;
+        settings.config_digest = Some(config_digest(text, &partitions));
+        Ok(Self {
+            link_address: file.controller.link_address(source)?,
+            shared: shared_text(text)?,
+            keys: text.parse()?,
+            settings,
+            partitions,
+            metrics_address: file.controller.metrics_address,
+            rest: rest::Rest::from_table(&file.controller)?,
+            min_free_disk_mib: file.controller.min_free_disk_mib.unwrap_or(DEFAULT_MIN_FREE_DISK_MIB),
+            log_batch_max: file.controller.log_batch_max.unwrap_or(DEFAULT_LOG_BATCH_MAX).max(1),
+            heartbeat_interval: HEARTBEAT_INTERVAL,
+            mailer,
+            depot: file.depot,
+        })
+    }
+}
+
+/// Returns the text of the file, which is empty if the file does not exist.
+fn read_text(dir: &Path) -> anyhow::Result<String> {
+    let path = dir.join(FILE_NAME);
+    match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
+        result => result.with_context(|| format!("cannot read {}", path.display())),
+    }
+}
+
+/// Hashes the text and the ids of the groups that it names. A group that has been created since counts as a change.
+fn config_digest(text: &str, partitions: &[Partition]) -> Digest {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(text.as_bytes());
+    for (_, gid) in partitions.iter().flat_map(|partition| &partition.allow_groups) {
+        hasher.update(&gid.to_be_bytes());
+    }
+    Digest(*hasher.finalize().as_bytes())
+}
+
+/// Returns the value of [`Config::shared`].
+fn shared_text(text: &str) -> anyhow::Result<String> {
+    let mut tables: toml::Table = text.parse()?;
+    tables.retain(|name, _| name != "controller" && name != "node");
+    Ok(tables.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use gpun_core::{MemoryMib, TimeLimit, partition::MemoryLimit, settings::GpuDefaults};
+
+    use super::*;
+
+    /// Returns the keys that a table may have. The parser lists them in its error for an unknown key.
+    fn keys(table: &str) -> BTreeSet<String> {
+        let error = toml::from_str::<ConfigFile>(&format!("{table}\nno_such_key = 1\n")).unwrap_err();
+        let (_, known) = error.message().split_once("expected").unwrap();
+        known.split('`').skip(1).step_by(2).map(str::to_owned).collect()
+    }
+
+    /// Returns the keys that a section of the manual page describes.
+    fn described(page: &str, title: &str) -> BTreeSet<String> {
+        let part = page.split(".SS ").find(|part| part.lines().next() == Some(title)).unwrap_or_default();
+        let part = part.split(".SH").next().unwrap_or_default();
+        let terms = part.split(".TP\n").skip(1);
+        terms.map(|term| term.trim_start_matches("\\fB").split("\\fR").next().unwrap_or_default().to_owned()).collect()
+    }
+
+    #[test]
+    fn the_manual_page_has_every_key() {
+        let page = include_str!("../../../man/man5/gpunion.toml.5");
+        for table in
+            ["[cluster]", "[controller]", "[accounting]", "[priority]", "[preempt]", "[depot]", "[[partition]]"]
+        {
+            assert!(keys(table).len() > 1, "{table}");
+            assert_eq!(keys(table), described(page, table), "{table}: the page is made from cli/src/man/keys.rs");
+        }
+        for table in keys("") {
+            assert!(
+                !described(page, &format!("[{table}]")).is_empty()
+                    || !described(page, &format!("[[{table}]]")).is_empty()
+            );
+        }
+    }
+
+    #[test]
+    fn what_is_wrong_is_said_with_its_line_or_name() {
+        let rows = [
+            ("[cluster]\nnme = \"x\"\n", "line 2"),
+            ("[cluster]\nfirst_job_id = \"x\"\n", "line 2"),
+            ("[[partition]]\n", "name"),
+            ("[[partition]]\nname = \"a\"\nmax_time = \"soon\"\n", "line 3: max_time of partition `a`"),
+            (
+                "[[partition]]\nname = \"a\"\ndefault_time = \"00:00:00\"\n",
+                "line 3: default_time of partition `a`: a limit of zero",
+            ),
+            ("[[partition]]\nname = \"a\"\nnodes = \"n[1-\"\n", "line 3: nodes of partition `a`"),
+            ("[[partition]]\nname=\"a\"\ndefault=true\n[[partition]]\nname=\"b\"\ndefault=true\n", "more than one"),
+            (
+                "[controller]\nlink_address = \"0.0.0.0:6817\"\n",
+                "line 2: controller.link_address 0.0.0.0:6817 is not an address",
+            ),
+            ("[cluster]\nnode_down_s = 1\n", "line 2: cluster.node_down_s is 1"),
+            ("[cluster]\nlicenses = \"a:b\"\n", "line 2: cluster.licenses"),
+            ("[accounting]\nenforce = [\"all\"]\n", "line 2"),
+            ("[cluster]\noperators = [\"no-such-user\"]\n", "line 2: cluster.operators names"),
+        ];
+        for (text, needle) in rows {
+            let error = format!("{:#}", Config::parse(text).expect_err(text));
+            assert!(error.contains(needle), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn an_empty_file_means_one_partition_of_all_nodes() {
+        let config = Config::parse("").unwrap();
+        assert_eq!(config.partitions, [Partition::all_nodes("main")]);
+        assert_eq!(config.settings.first_job_id, 1);
+        assert_eq!((config.settings.user_bytes_max, config.settings.user_saved_max), (Some(1 << 30), None));
+        assert_eq!(config.depot.user_gib.to_string(), "100");
+    }
+
+    #[test]
+    fn what_is_enforced_needs_associations() {
+        for (list, want) in [
+            ("", (false, false, false)),
+            ("\"associations\"", (true, false, false)),
+            ("\"limits\"", (true, true, false)),
+            ("\"associations\", \"limits\", \"qos\"", (true, true, true)),
+        ] {
+            let enforce = Config::parse(&format!("[accounting]\nenforce = [{list}]\n")).unwrap().settings.enforce;
+            assert_eq!((enforce.associations, enforce.limits, enforce.qos), want, "{list}");
+        }
+    }
+
+    #[test]
+    fn the_first_partition_is_the_default_where_none_says_so() {
+        let config = Config::parse(
+            "[[partition]]\nname=\"a\"\nnodes=\"n[1-3]\"\nmax_time=\"1:00:00\"\n[[partition]]\nname=\"b\"\n",
+        );
+        let partitions = config.unwrap().partitions;
+        assert!(partitions[0].is_default && !partitions[1].is_default);
+        assert_eq!(partitions[0].nodes, ["n1", "n2", "n3"]);
+        assert_eq!(partitions[0].max_time, TimeLimit::Seconds(3600));
+    }
+
+    #[test]
+    fn all_that_an_import_writes_is_read() {
+        let conf = "DefMemPerNode=4000 DefMemPerGPU=9 DefCpuPerGPU=2 SelectTypeParameters=CR_CPU JobRequeue=0 JobFileAppend=1\n\
+            RequeueExit=1-2,99 RequeueExitHold=7 SlurmdTimeout=0 MaxMemPerNode=500 MailDomain=uni.example\n\
+            PartitionName=p Default=YES AllowGroups=root,no-such-group AllowQos=a DenyQos=b OverSubscribe=EXCLUSIVE DefMemPerGPU=3\n\
+            PartitionName=q Default=YES Nodes=n[1-2] DefMemPerNode=5 DefCpuPerGPU=4";
+        let lines = gpun_compat::slurmconf::read("f", conf, &mut |_| Err(String::new())).unwrap();
+        let config = Config::parse(&gpun_compat::slurmconf::import(&lines, &[]).to_toml("f")).unwrap();
+        let settings = &config.settings;
+        let [p, q] = config.partitions.as_slice() else { panic!("two partitions") };
+        assert!(settings.memory_uncounted && settings.no_requeue && settings.append_output);
+        assert_eq!((settings.node_down_s, settings.def_mem_per_node), (0, Some(MemoryMib(4000))));
+        assert_eq!(settings.for_gpus, GpuDefaults { cpus: Some(2), memory: Some(MemoryMib(9)) });
+        assert_eq!(
+            settings.requeue_exit.iter().chain(settings.requeue_exit_hold.iter()).collect::<Vec<_>>(),
+            [1, 2, 99, 7]
+        );
+        assert_eq!(p.allow_groups, [("root".to_owned(), 0), ("no-such-group".to_owned(), u32::MAX)]);
+        assert!(p.no_nodes && p.exclusive && p.takes_qos(Some("a")) && p.for_gpus.memory == Some(MemoryMib(3)));
+        assert!(
+            q.is_default && q.has_node("n2") && q.for_gpus.cpus == Some(4) && q.def_mem_per_node == Some(MemoryMib(5))
+        );
+        assert_eq!(q.max_mem, Some(MemoryLimit::PerNode(MemoryMib(500))));
+    }
+}

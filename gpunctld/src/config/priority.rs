@@ -1,0 +1,87 @@
+//! The `[priority]` and `[preempt]` tables of `gpunion.toml`, which say which jobs start first and which give way.
+
+use anyhow::Context;
+use gpun_compat::text::weights;
+use gpun_core::{
+    accounting::PreemptMode,
+    preempt::{By, Rules},
+    priority::Weights,
+};
+use serde::Deserialize;
+use toml::Spanned;
+
+use super::value::{SourceText, TextOrNumber, parse_billing, parse_preempt_mode, parse_time_limit};
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub(super) struct PriorityTable {
+    weight_age: Option<u32>,
+    weight_association: Option<u32>,
+    weight_fairshare: Option<u32>,
+    weight_job_size: Option<u32>,
+    weight_partition: Option<u32>,
+    weight_qos: Option<u32>,
+    weight_lent: Option<u32>,
+    weight_tres: Option<Spanned<String>>,
+    favor_small: bool,
+    half_life: Option<Spanned<TextOrNumber>>,
+    max_age: Option<Spanned<TextOrNumber>>,
+    billing: Option<Spanned<String>>,
+}
+
+impl PriorityTable {
+    pub fn weights(&self, source: SourceText<'_>) -> anyhow::Result<Weights> {
+        let defaults = Weights::default();
+        let tres = source.parse(&self.weight_tres, "priority.weight_tres", |text| Ok(weights::parse(text)?))?;
+        Ok(Weights {
+            age: self.weight_age.unwrap_or(defaults.age),
+            association: self.weight_association.unwrap_or(defaults.association),
+            fairshare: self.weight_fairshare.unwrap_or(defaults.fairshare),
+            job_size: self.weight_job_size.unwrap_or(defaults.job_size),
+            partition: self.weight_partition.unwrap_or(defaults.partition),
+            qos: self.weight_qos.unwrap_or(defaults.qos),
+            lent: self.weight_lent.unwrap_or(defaults.lent),
+            tres: tres.unwrap_or_default(),
+            favor_small: self.favor_small,
+            half_life_s: source
+                .parse(&self.half_life, "priority.half_life", parse_seconds)?
+                .unwrap_or(defaults.half_life_s),
+            max_age_s: source.parse(&self.max_age, "priority.max_age", parse_seconds)?.unwrap_or(defaults.max_age_s),
+            billing: source.parse(&self.billing, "priority.billing", parse_billing)?.unwrap_or(defaults.billing),
+        })
+    }
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct PreemptTable {
+    by: PreemptBy,
+    mode: Option<Spanned<String>>,
+    exempt_time: Option<Spanned<TextOrNumber>>,
+}
+
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum PreemptBy {
+    Qos,
+    Partition,
+}
+
+impl PreemptTable {
+    pub fn rules(&self, source: SourceText<'_>) -> anyhow::Result<Rules> {
+        let exempt_s = source.parse(&self.exempt_time, "preempt.exempt_time", parse_seconds)?.unwrap_or(0);
+        Ok(Rules {
+            by: match self.by {
+                PreemptBy::Qos => By::Qos,
+                PreemptBy::Partition => By::Partition,
+            },
+            mode: source.parse(&self.mode, "preempt.mode", parse_preempt_mode)?.unwrap_or(PreemptMode::Checkpoint),
+            exempt_s: u32::try_from(exempt_s).unwrap_or(u32::MAX),
+        })
+    }
+}
+
+/// Parses a finite time.
+fn parse_seconds(text: &str) -> anyhow::Result<u64> {
+    parse_time_limit(text)?.seconds().context("write a time as for --time, such as 7-0")
+}
