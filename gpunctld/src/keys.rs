@@ -51,8 +51,8 @@ impl Keys {
         let public = cluster.join(CLUSTER_PUBLIC_FILE);
         anyhow::ensure!(
             path.exists() || !public.exists(),
-            "{} is gone, and a new key would lock all other machines out: copy it from another controller's machine or from a \
-             backup. If there is none, remove {} and invite the machines again",
+            "{} is gone, and a new key would lock all other machines out: copy it from another controller's machine or \
+             from a backup. If there is none, remove {} and invite the machines again",
             path.display(),
             public.display()
         );

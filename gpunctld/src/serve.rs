@@ -164,8 +164,8 @@ async fn serve_until_stopped(
         never = standing::hand_over_settings(leadership, cluster) => match never {},
     };
     tracing::info!(is_removed, "stopping; jobs run on");
-    // The files go first: once the listeners are closed, a node's daemon that stands in may take these names.
-    for (_, name) in USER_SOCKETS {
+    // The files are removed first: once the listeners are closed, a node's daemon may take over these names.
+    for name in [CONTROLLER_SOCKET, RELAY_SOCKET, DEPOT_SOCKET, REST_SOCKET] {
         let _ = fs::remove_file(dir.join(name));
     }
     tasks.shutdown().await;

@@ -101,8 +101,8 @@ async fn offer_file(leadership: &Leadership, cluster: &Path) -> anyhow::Result<(
         FileStatus::Outdated(undone) => {
             let undone: Vec<String> = undone.iter().map(ToString::to_string).collect();
             anyhow::bail!(
-                "it would undo changes that were made on another machine ({}). Put the cluster's values into it and restart, or \
-                 run `gpun controller settings --force`",
+                "it would undo changes that were made on another machine ({}). Put the cluster's values into it and \
+                 restart, or run `gpun controller settings --force`",
                 undone.join("; ")
             );
         }

@@ -1,8 +1,8 @@
 //! Reads and checks `gpunion.toml`, once at the start.
 //!
-//! The file has two kinds of tables. `[controller]`, `[mail]` and `[depot]` concern this machine only. The others become
-//! [`Settings`] and [`Partition`]s, which take effect once the leader has written them into the log. [`offer`] decides
-//! whether they replace those that the cluster has.
+//! The file has two kinds of tables. `[controller]`, `[mail]` and `[depot]` concern this machine only. The others
+//! become [`Settings`] and [`Partition`]s, which take effect once the leader has written them into the log. [`offer`]
+//! decides whether they replace those that the cluster has.
 //!
 //! A `…Table` type mirrors one table as it is written. The manual page `gpunion.toml(5)` describes each key.
 

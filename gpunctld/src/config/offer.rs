@@ -101,7 +101,8 @@ pub fn set_base(dir: &Path, base: &SettingsSource) {
     }
 }
 
-/// Returns the settings for a new controller's machine: the cluster's, with `[mail]` and `[depot]` of this one's `shared`.
+/// Returns the settings for a new controller's machine: the cluster's, with `[mail]` and `[depot]` of this one's
+/// `shared`.
 pub fn for_new_controller(shared: &str, cluster: &Settings) -> String {
     let Some(source) = &cluster.source else { return shared.to_owned() };
     let mut own: toml::Table = shared.parse().unwrap_or_default();

@@ -72,7 +72,7 @@ enum WorkspaceValue {
     Sync,
 }
 
-/// One host list such as `n[1-4]`, or an array of them.
+/// A host list such as `n[1-4]`, or an array of them.
 #[derive(Debug, Deserialize)]
 #[serde(untagged, expecting = "a host list such as \"n[1-4]\", or an array of them")]
 enum HostLists {

@@ -32,8 +32,8 @@ impl SourceText<'_> {
     }
 }
 
-/// A value that may be written as a string or a bare integer, such as a size (`"4G"`, or MiB) or a time (`"1:30:00"`, or
-/// minutes). An integer is kept as its digits, so that one parser reads both forms.
+/// A value that may be written as a string or a bare integer, such as a size (`"4G"`, or MiB) or a time (`"1:30:00"`,
+/// or minutes). An integer is kept as its digits, so that one parser reads both forms.
 #[derive(Debug)]
 pub(super) struct TextOrNumber(String);
 

@@ -1,8 +1,9 @@
-//! Lets a job find what the jobs before it have returned, although ignore files name it.
+//! Passes a job's results on to the jobs that waited for it, even if ignore files name those results.
 //!
-//! For each job that has returned files, `users/UID/returned/FAMILY-JOB-NAME` holds their absolute paths, each ended by a zero
-//! byte. `FAMILY` is the number of the job's array, or its own, and `NAME` a hash of its name. The paths that a job inherited are
-//! among them, so a chain passes everything on. The file outlasts its job, which the state may forget before a successor starts.
+//! For each job that has returned files, `users/UID/returned/FAMILY-JOB-NAME` holds their absolute paths, each ended by
+//! a zero byte. `FAMILY` is the number of the job's array, or its own, and `NAME` a hash of its name. The paths that a
+//! job inherited are among them, so a chain passes everything on. The file outlasts its job, which the state may forget
+//! before a successor starts.
 
 use std::{
     collections::BTreeSet,
@@ -24,7 +25,7 @@ use gpun_proto::{
 
 use super::store::{BlobStore, UNUSED, age, entries, in_folder};
 
-/// Whose paths a file holds.
+/// The three parts of a file's name in `returned/`, which say which job has returned the paths in it.
 struct ReturnerName {
     family: JobId,
     job: JobId,
@@ -44,7 +45,7 @@ impl ReturnerName {
         Some(Self { family, job, name_hash: parts.next()?.to_owned() })
     }
 
-    /// True if the successor has waited for this job, or is this job in an earlier run.
+    /// Returns true if `successor`, whose own name is `own`, has waited for this job or is a later run of it.
     fn precedes(&self, successor: &Job, own: &Self) -> bool {
         if self.job == own.job || (successor.is_chained_array() && self.family == own.family) {
             return true;
@@ -82,7 +83,8 @@ pub fn remember(store: &BlobStore, job: &Job, paths: &[Vec<u8>]) -> io::Result<(
     in_folder(&file, || file::replace(&file, &bytes, 0o600))
 }
 
-/// Returns the paths in a job's workspace that its predecessors have returned, and the folders above them.
+/// Returns the paths in a job's workspace that its predecessors have returned, and the folders above them. They are
+/// also remembered for the job's own successors.
 pub fn inherit(store: &BlobStore, job: &Job) -> io::Result<FileList> {
     let own = ReturnerName::of(job);
     let mut inherited = BTreeSet::new();
@@ -102,8 +104,10 @@ pub fn inherit(store: &BlobStore, job: &Job) -> io::Result<FileList> {
     Ok(FileList { entries: paths.into_iter().map(|path| FileEntry { path, ..FileEntry::default() }).collect() })
 }
 
-/// True if the copy of a job's workspace is to be taken now. A held job takes it when it is released, and a task of a chained array
-/// when the tasks before it have brought their files home.
+/// Returns true if the copy of a job's workspace should be taken now.
+///
+/// A held job takes it when it is released, and a task of a chained array when the tasks before it have brought their
+/// files home.
 pub fn is_copy_due(state: &State, job: &Job) -> bool {
     if !job.awaits_copy() || job.hold != Hold::None {
         return false;

@@ -1,5 +1,19 @@
-//! The depot: images of registries, workspaces, and the output, files and checkpoints of sealed jobs. The controller with the lowest
-//! number keeps it, whichever leads. It reads the replicated state, and tells the leader what it has ([`News`]).
+//! The depot stores images from registries, workspaces, and the output, files and checkpoints of sealed jobs.
+//!
+//! The controller with the lowest number keeps it, whichever leads. Its files are not replicated. It reads the
+//! replicated state, and tells the leader what it has ([`News`]). It uses blocking I/O, and each connection has a
+//! thread.
+//!
+//! These words are used throughout:
+//!
+//! - A *list* describes a folder: the path, mode and content hash of each entry. Lists and contents are stored under
+//!   their hashes, which the code calls their *names*.
+//! - *Home* is the folder from which the user submitted the job. A sealed job also has a home folder of its own on its
+//!   node, which is always called "the job's home".
+//! - A *porter* is a process on the submitting machine that writes output and results at home, as the user. A *pull*
+//!   (`gpun workspace pull`) does the same on request.
+//! - *Version 20* is the release that wrote version 20 of the log's entries. Its nodes, porters and records are still
+//!   understood.
 //!
 //! | module | duty |
 //! | --- | --- |
@@ -49,20 +63,20 @@ use self::{
 };
 use crate::log::{app::App, propose::clock_now};
 
-/// How often the depot looks at the jobs that wait for it.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the depot checks on the jobs that wait for it. The end of a download triggers a check at once.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After this many looks, what nobody needs is removed.
-const LOOKS_PER_SWEEP: u64 = 600;
+/// After this many checks, the files that nobody needs are removed.
+const CHECKS_PER_SWEEP: u64 = 600;
 
-/// The cluster as the depot sees it.
+/// The cluster as the depot sees it. Tests implement this with a log in a file.
 trait ClusterLink: Send + Sync {
     fn state(&self) -> State;
 
     /// Returns a number that changes whenever the state does.
     fn version(&self) -> u64;
 
-    /// Returns when the news is in the log.
+    /// Sends news to the leader, and returns once it is in the log.
     fn tell(&self, news: &News) -> Result<(), DepotError>;
 
     /// Returns the address of the member that keeps the depot, if that is another.
@@ -74,7 +88,7 @@ trait ClusterLink: Send + Sync {
     }
 }
 
-/// The link of a member of the Raft group.
+/// The [`ClusterLink`] of a member of the Raft group.
 struct RaftLink {
     store: Store<App>,
     cluster_folder: PathBuf,
@@ -100,20 +114,27 @@ impl ClusterLink for RaftLink {
     }
 
     fn keeper_elsewhere(&self) -> Option<String> {
-        let lowest = self.store.status().members.into_iter().map(|one| one.member).min_by_key(|one| one.node_id)?;
+        let members = self.store.status().members.into_iter().map(|status| status.member);
+        let lowest = members.min_by_key(|member| member.node_id)?;
         (lowest.node_id != self.own.node_id).then_some(lowest.addr)
     }
 }
 
-/// The depot, on any member. Only the keeper's is used.
+/// The depot. Every member has one, but only the keeper's is used.
 pub struct Depot {
     cluster: Box<dyn ClusterLink>,
     settings: Settings,
     store: Arc<BlobStore>,
     images: Arc<ImageStore>,
     jobs: JobTable,
-    /// The users who are sending a folder, and since when.
-    uploads: Mutex<Vec<(u32, Instant)>>,
+    uploads: Mutex<Vec<FolderUpload>>,
+}
+
+/// A user's folder that is being sent. No list names its files yet, so the collector must spare those since `started`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FolderUpload {
+    uid: u32,
+    started: Instant,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -121,7 +142,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Depot {
-    /// Creates the depot of the member `own`, and writes nothing yet. `keep_free` bytes of its disk are left to the cluster's state.
+    /// Creates the depot of the member `own`, and writes nothing yet. `keep_free` bytes of its disk are left to the
+    /// cluster's state.
     pub fn new(store: Store<App>, cluster: &Path, own: Member, settings: Settings, keep_free: u64) -> Arc<Self> {
         let folder = settings.folder.clone().unwrap_or_else(|| cluster.join("depot"));
         let link = RaftLink { store, cluster_folder: cluster.to_owned(), own };
@@ -157,38 +179,44 @@ impl Depot {
         Ok(())
     }
 
-    /// Looks after the jobs that wait for the depot, for ever.
+    /// Reports on the jobs that wait for the depot, and removes unused files at intervals, for ever.
     pub async fn run(self: Arc<Self>) {
-        for look in 1.. {
-            let _ = timeout(LOOK_INTERVAL, self.images.download_ended.notified()).await;
+        for check in 1.. {
+            let _ = timeout(CHECK_INTERVAL, self.images.download_ended.notified()).await;
             let state = self.cluster.state();
             let has_work = state.awaiting_images().next().is_some() || state.undelivered().next().is_some();
-            let is_sweep_due = look % LOOKS_PER_SWEEP == 0;
+            let is_sweep_due = check % CHECKS_PER_SWEEP == 0;
             if !(has_work || is_sweep_due) || self.keeper_elsewhere().is_some() {
                 continue;
             }
             let depot = self.clone();
-            let looked = spawn_blocking(move || {
+            let checked = spawn_blocking(move || {
                 depot.tell_leader(&state);
-                if is_sweep_due && let Err(error) = depot.sweep(&state).and_then(|()| Ok(depot.images.sweep(&state)?)) {
-                    tracing::warn!(%error, "cannot remove from the depot what nobody needs");
+                if is_sweep_due && let Err(error) = depot.sweep_with_images(&state) {
+                    tracing::warn!(%error, "cannot remove unused files from the depot");
                 }
             });
-            let _ = looked.await;
+            let _ = checked.await;
         }
     }
 
+    fn sweep_with_images(&self, state: &State) -> Result<(), DepotError> {
+        self.sweep(state)?;
+        Ok(self.images.sweep(state)?)
+    }
+
+    /// Reports finished and failed images, and overdue jobs. After an error, the next check finds the same news again.
     fn tell_leader(&self, state: &State) {
-        let late = state.undelivered().filter_map(|job| self.overdue(state, job, clock_now()));
-        for news in self.images.news(state).into_iter().chain(late) {
+        let overdue = state.undelivered().filter_map(|job| self.overdue(state, job, clock_now()));
+        for news in self.images.news(state).into_iter().chain(overdue) {
             if let Err(error) = self.cluster.tell(&news) {
-                tracing::debug!(%error, "the leader has not heard the depot");
+                tracing::debug!(%error, "cannot send the depot's news to the leader; retrying later");
                 return;
             }
         }
     }
 
-    /// Returns what becomes of a job whose files have not come home in time.
+    /// Returns the news for an ended job whose files have not come home in time, or `None` if it still has time.
     fn overdue(&self, state: &State, job: &Job, now: TimeMs) -> Option<News> {
         let waited_s = now.since_s(job.ended?);
         match job.undelivered.as_ref()? {

@@ -1,7 +1,7 @@
 //! Counts the bytes that each user has in the depot.
 //!
-//! A user's folder is counted once, and the sum then follows what is added and removed. That sum errs upwards, as a file may be
-//! sent twice or not arrive, so the folder is counted again before a user is refused.
+//! A user's folder is counted once, and the sum then follows what is added and removed. That sum errs upwards, as a
+//! file may be sent twice or not arrive, so the folder is counted again before a user is refused.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -22,7 +22,7 @@ const RECOUNT_INTERVAL: Duration = Duration::from_secs(5);
 /// Each file counts for at least this many bytes.
 pub const BLOCK_BYTES: u64 = 4096;
 
-/// The sums of all users.
+/// The limit that each user has, and each user's running sum.
 pub struct Quota {
     /// The most bytes that one user may have.
     pub limit: u64,
@@ -31,7 +31,7 @@ pub struct Quota {
 
 struct UserUsage {
     bytes: u64,
-    /// `None` if another count is worthwhile at once.
+    /// The time at which the last recount began, or `None` if another is worthwhile at once.
     counted: Option<Instant>,
 }
 
@@ -40,17 +40,19 @@ impl Quota {
         Self { limit, usage: Mutex::default() }
     }
 
-    /// Returns `None` before the user's folder has been counted.
+    /// Returns a user's sum, or `None` if the user's folder has not been counted yet.
     pub fn used(&self, uid: u32) -> Option<u64> {
         lock(&self.usage).get(&uid).map(|usage| usage.bytes)
     }
 
+    /// Replaces a user's sum with the size of the user's folder.
     pub fn count(&self, uid: u32, folder: &Path) {
         let bytes = bytes_below(folder);
         lock(&self.usage).entry(uid).or_insert(UserUsage { bytes, counted: None }).bytes = bytes;
     }
 
-    /// Returns true, once in [`RECOUNT_INTERVAL`], to the caller that is to clean and count a full user's folder.
+    /// Returns true if the caller should clean and count the folder of a user who has no room. That is the case at most
+    /// once in [`RECOUNT_INTERVAL`].
     pub fn begin_recount(&self, uid: u32) -> bool {
         let mut all = lock(&self.usage);
         let Some(usage) = all.get_mut(&uid) else { return true };
@@ -77,12 +79,13 @@ impl Quota {
             return Ok(());
         }
         Err(DepotError::NoRoom(format!(
-            "a user may have {} in the depot (`user_gib` in gpunion.toml), and this is more; `gpun workspace list` shows which of \
-             your jobs keep files there",
+            "a user may have {} in the depot (`user_gib` in gpunion.toml), and this is more; `gpun workspace list` \
+             shows which of your jobs keep files there",
             size(self.limit)
         )))
     }
 
+    /// Subtracts the size of a removed file from a user's sum.
     pub fn release(&self, uid: u32, bytes: u64) {
         if let Some(usage) = lock(&self.usage).get_mut(&uid) {
             usage.bytes = usage.bytes.saturating_sub(bytes);
@@ -90,7 +93,8 @@ impl Quota {
     }
 }
 
-/// Returns what the files below a path count for. A file with several names counts once, and the holes in output do not count.
+/// Returns the bytes that the files below a path count for. Hard links to one file count once, and the holes in output
+/// files do not count.
 pub fn bytes_below(top: &Path) -> u64 {
     let mut sum = 0;
     let mut linked = HashSet::new();

@@ -1,4 +1,4 @@
-//! The depot's folder, which only root can enter.
+//! The layout of the depot's folder, which only root can enter, and the ways to write into it safely.
 //!
 //! | path | contents |
 //! | --- | --- |
@@ -25,7 +25,8 @@ use gpun_proto::{file::gone_is_fine, pb::FileList};
 
 use super::quota::Quota;
 
-/// A younger file may belong to a list that is being sent, or to a job that is being submitted.
+/// How long a file that nothing refers to is kept. A younger one may belong to a list that is being sent, or to a job
+/// that is being submitted.
 pub const YOUNG: Duration = Duration::from_secs(3600);
 
 /// How long something that no job names is kept after its last use.
@@ -34,7 +35,7 @@ pub const UNUSED: Duration = Duration::from_secs(30 * 86_400);
 /// Up to this many files are flushed one by one, and more with their whole disk.
 const FLUSHED_SINGLY_MAX: usize = 16;
 
-/// Files by the names of their contents, separate for each user.
+/// Stores files under the hashes of their contents, separately for each user.
 pub struct BlobStore {
     root: PathBuf,
     /// Bytes of the disk that are left to the cluster's state.
@@ -49,6 +50,7 @@ pub struct NewFile {
 }
 
 impl NewFile {
+    /// Moves the file to its final path. This does not flush it.
     pub fn keep(self, at: &Path) -> io::Result<()> {
         in_folder(at, || fs::rename(&self.path, at))
     }
@@ -71,17 +73,17 @@ pub fn in_folder<T>(path: &Path, act: impl Fn() -> io::Result<T>) -> io::Result<
     }
 }
 
-/// Lists a folder, which may be missing.
+/// Returns the paths in a folder. A folder that is missing or cannot be read counts as empty.
 pub fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-/// Returns the name of the contents that a path of the store holds.
+/// Parses the last part of a path as the hash that names its contents.
 pub fn name_of(path: &Path) -> Option<Digest> {
     Digest::from_hex(path.file_name()?.to_str()?)
 }
 
-/// Returns how long ago a file was written or [touched](touch).
+/// Returns how long ago a file was written or [touched](touch). That is zero if the file is missing.
 pub fn age(path: &Path) -> Duration {
     let written = fs::symlink_metadata(path).and_then(|metadata| metadata.modified());
     written.ok().and_then(|at| at.elapsed().ok()).unwrap_or_default()
@@ -100,7 +102,7 @@ pub fn read_list(path: &Path) -> io::Result<FileList> {
 }
 
 impl BlobStore {
-    /// The folder need not exist.
+    /// Creates a store in which each user may have `user_max` bytes. The folder need not exist.
     pub fn new(root: PathBuf, user_max: u64, keep_free: u64) -> Self {
         Self { root, keep_free, quota: Quota::new(user_max) }
     }
@@ -109,10 +111,12 @@ impl BlobStore {
         self.root.join("images")
     }
 
+    /// Returns the folder of the files that are being written.
     pub fn unfinished(&self) -> PathBuf {
         self.root.join("new")
     }
 
+    /// Returns the uids of all users who have a folder.
     pub fn users(&self) -> Vec<u32> {
         entries(&self.root.join("users")).filter_map(|path| path.file_name()?.to_str()?.parse().ok()).collect()
     }
@@ -131,6 +135,7 @@ impl BlobStore {
         self.user(uid).join(format!("latest/{}", blake3::hash(folder)))
     }
 
+    /// Returns the path of the empty file that keeps a list from the collector until its job starts.
     pub fn pin(&self, uid: u32, list: Digest) -> PathBuf {
         self.user(uid).join(format!("pins/{list}"))
     }
@@ -145,11 +150,13 @@ impl BlobStore {
         Ok(disk.blocks_available().saturating_mul(disk.fragment_size()))
     }
 
+    /// Fails with `StorageFull` unless the disk has room for `bytes` beside the space that is kept free.
     pub fn check_room(&self, bytes: u64) -> io::Result<()> {
         self.check_free(bytes.saturating_add(self.keep_free))
     }
 
-    /// A job's lists may take half of what is kept free: without them nobody would learn which of its files lack room.
+    /// Like [`BlobStore::check_room`], but a job's lists may take half of the space that is kept free. Without them,
+    /// nobody would learn which of the job's files lack room.
     pub fn check_room_for_list(&self, bytes: u64) -> io::Result<()> {
         self.check_free(bytes.saturating_add(self.keep_free / 2))
     }
@@ -175,7 +182,8 @@ impl BlobStore {
         Ok(NewFile { file: in_folder(&path, || File::create_new(&path))?, path })
     }
 
-    /// Writes exactly `bytes` of a stream into a new file, and returns the name of its contents. The caller checks the room.
+    /// Writes exactly `bytes` of a stream into a new file, and returns the name of its contents. The caller checks the
+    /// room.
     pub fn receive(&self, from: &mut impl Read, bytes: u64) -> io::Result<(NewFile, Digest)> {
         let mut new = self.create()?;
         let mut hasher = blake3::Hasher::new();
@@ -203,6 +211,7 @@ impl BlobStore {
         Ok(())
     }
 
+    /// Flushes the whole file system of the depot.
     pub fn flush_all(&self) -> io::Result<()> {
         Ok(nix::unistd::syncfs(File::open(&self.root)?)?)
     }

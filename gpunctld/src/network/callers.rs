@@ -10,7 +10,7 @@ use gpun_proto::{
 /// The service that a user's or a browser's connection is meant for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Destination {
-    /// One of the users' sockets, on this machine or another.
+    /// A socket for users, on this machine or another, with the caller who has connected to it.
     Socket(UserSocket, Caller),
     /// `rest_address`, where each request says by a token or a login who calls.
     RestAddress,

@@ -204,7 +204,8 @@ impl NodeSession {
         Ok(Registration { node, steps_at, greeting })
     }
 
-    /// Returns a node's welcome. If the node trusts a key that has been replaced, it gets the new key and a certificate.
+    /// Returns a node's welcome. If the node trusts a key that has been replaced, it gets the new key and a
+    /// certificate.
     fn welcome_for(&self, node: NodeId, trusted_key: Option<PublicKey>) -> Result<pb::Welcome, Status> {
         let mut welcome = pb::Welcome { node_id: node.0, ..self.welcome.clone() };
         let authority = self.keys.authority();
@@ -235,7 +236,8 @@ async fn read_hello(from_node: &mut Streaming<pb::FromNode>) -> Result<pb::Hello
     // The versions differ by one during an upgrade.
     if hello.wire_version.abs_diff(WIRE_VERSION) > 1 {
         return Err(Status::failed_precondition(format!(
-            "the controller speaks version {WIRE_VERSION} of the link and the node {}: install the same release on both",
+            "the controller speaks version {WIRE_VERSION} of the link and the node {}: install the same release on \
+             both",
             hello.wire_version
         )));
     }

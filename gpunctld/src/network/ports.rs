@@ -24,11 +24,11 @@ pub async fn listen(cluster: &Path, number: u64, mut address: SocketAddr) -> any
     let previous = last_address(cluster, number).filter(|previous| previous.ip() == address.ip());
     let is_first_controller = controller_dir(cluster, number) == cluster;
     if address.port() == 0 {
-        if let Some(previous) = previous {
-            match TcpListener::bind(previous).await {
+        if let Some(before) = previous {
+            match TcpListener::bind(before).await {
                 Ok(listener) => return Ok(listener),
                 Err(error) => {
-                    tracing::warn!(before = %previous, %error, "the last port is taken; nodes have to be told the new one");
+                    tracing::warn!(%before, %error, "the last port is taken; nodes have to be told the new one");
                 }
             }
         }

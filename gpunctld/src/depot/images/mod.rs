@@ -313,8 +313,8 @@ impl ImageStore {
 
     /// Removes images that no job names, and then the blobs that no image needs.
     ///
-    /// Images are counted from the most recently used one on. Those that fit into `images_gib` stay for [`UNUSED`] after
-    /// their last use, and the others only for [`YOUNG`].
+    /// Images are counted from the most recently used one on. Those that fit into `images_gib` stay for [`UNUSED`]
+    /// after their last use, and the others only for [`YOUNG`].
     pub fn sweep(&self, state: &State) -> io::Result<()> {
         let named: BTreeSet<Digest> = state.jobs().filter_map(|job| Some(job.spec.image.as_ref()?.digest)).collect();
         lock(&self.transient).downloads.retain(|image, download| download.is_running || named.contains(image));

@@ -1,7 +1,7 @@
-//! The start of a job's attempts: from which files, and what becomes of those of the attempt before.
+//! Begins a job's attempts: decides from which files each starts, and what becomes of those of the attempt before.
 
 use std::{
-    fs,
+    fs, io,
     time::{Duration, Instant},
 };
 
@@ -29,9 +29,11 @@ const ATTEMPTS_MAX: usize = 50;
 
 /// A node's announcement of an attempt.
 pub struct AttemptStart<'a> {
-    /// Of the streams in the checkpoint from which it continues; empty if it starts from its files.
+    /// The lengths of the streams in the checkpoint from which the attempt continues. Empty if it starts from its
+    /// files.
     pub lengths: &'a [u64],
-    /// False for a node of version 20, which sends its results before it reports the end.
+    /// The node will deposit a snapshot after the attempt. A node of version 20 instead sends its results before it
+    /// reports the end.
     pub promises_snapshot: bool,
 }
 
@@ -51,18 +53,20 @@ impl JobFiles {
         let is_resumed = !start.lengths.is_empty();
         // An attempt that already runs is announced again after the depot has lost its record.
         let has_launched = job.run.as_ref().is_some_and(|run| run.launched.is_some());
-        if !is_resumed && !has_launched {
+        let starts_from_files = !is_resumed && !has_launched;
+        if starts_from_files {
             self.await_earlier_attempt(context)?;
             self.await_workspace(job)?;
             self.refresh_workspace(job)?;
         }
         let has_home_files = self.record.snapshot.as_ref().is_some_and(|snapshot| !snapshot.home.is_empty());
+        // An older checkpoint lacks the latest snapshot, and a node of version 20 does not fetch the job's home.
         let has_latest_state = if is_resumed { job.continues() } else { start.promises_snapshot || !has_home_files };
         if !has_latest_state {
             self.record.has_gone_back |= is_resumed && !self.record.delivered.is_empty();
             self.archive_snapshot()?;
         }
-        if !is_resumed && !has_launched {
+        if starts_from_files {
             self.record.notes.extend(self.incomplete_start_line(job.attempt.0));
         }
         if let Some(previous) = self.record.attempts.last_mut() {
@@ -78,13 +82,21 @@ impl JobFiles {
         }
         self.add_attempt(context, start.promises_snapshot);
         self.begin_streams(start.lengths, output_files(context.state, job))?;
+        self.remove_pins(job)?;
+        Ok(self.save_lazily()?)
+    }
+
+    /// Removes the marks that kept the job's workspace and image from the collector until the job started.
+    fn remove_pins(&self, job: &Job) -> io::Result<()> {
         let image = job.spec.image.as_ref().map(|image| image.digest);
         for list in name(&self.record.base).into_iter().chain(image) {
             gone_is_fine(fs::remove_file(self.store.pin(self.key.uid, list)))?;
         }
-        Ok(self.save_lazily()?)
+        Ok(())
     }
 
+    /// Records the present attempt. If the record is full, it forgets the oldest attempt that is closed, or else the
+    /// oldest.
     pub(super) fn add_attempt(&mut self, context: JobContext<'_>, owes_snapshot: bool) {
         let attempts = &mut self.record.attempts;
         if attempts.len() >= ATTEMPTS_MAX {
@@ -94,6 +106,7 @@ impl JobFiles {
         attempts.push(AttemptRecord { number: self.record.attempt, node, owes_snapshot, ..AttemptRecord::default() });
     }
 
+    /// Fails with `Unavailable` while the last snapshot of the attempt before can be expected soon.
     fn await_earlier_attempt(&mut self, context: JobContext<'_>) -> Result<(), DepotError> {
         let earlier = self.record.attempts.last().filter(|attempt| attempt.owes_snapshot);
         if earlier.is_some_and(|attempt| context.is_node_up(&attempt.node)) {
@@ -105,7 +118,8 @@ impl JobFiles {
         Ok(())
     }
 
-    /// Has the porter send the workspace again if the depot has lost it, or has given it up when the job ended.
+    /// Fails with `Unavailable` unless the depot has the workspace. If it has lost it, or has given it up when the job
+    /// ended, it asks the porter to send it again.
     fn await_workspace(&mut self, job: &Job) -> Result<(), DepotError> {
         let is_named = job.spec.workspace.as_ref().is_some_and(|workspace| workspace.list.is_some());
         if !is_named {
@@ -121,12 +135,12 @@ impl JobFiles {
         Err(unavailable("the job's workspace is being sent to the depot again"))
     }
 
-    /// Has the porter send the job's image again, which the depot has lost.
+    /// Asks the porter to send the job's image again, because the depot has lost it.
     pub fn request_image(&mut self, image: Digest) {
         self.activity.lost_copy = Some(DepotCopy { expected: image.0.to_vec(), is_image: true });
     }
 
-    /// Makes a new copy of the workspace the job's start. Files of earlier runs that are not at home stay for a pull.
+    /// Makes a new copy of the workspace the job's base. Files of earlier runs that are not at home stay for a pull.
     pub(super) fn take_copy(&mut self, list: Digest) -> Result<(), DepotError> {
         let mut earlier = Vec::new();
         if self.record.holds_files {
@@ -149,7 +163,8 @@ impl JobFiles {
         Ok(self.save()?)
     }
 
-    /// Returns when the workspace was copied, if `list` is this job's copy. The tasks of an array ask the array's own record.
+    /// Returns when the workspace was copied, if `list` is this job's copy. The tasks of an array ask the array's own
+    /// record.
     pub fn copy_time(&self, list: Digest) -> Option<u64> {
         (self.record.base == list.0).then_some(self.record.copied_ms)
     }
@@ -158,7 +173,8 @@ impl JobFiles {
         self.record.copied_ms = self.record.copied_ms.max(copied_ms);
     }
 
-    /// Keeps the last snapshot of an attempt that the job does not continue from. Others are at home, or in the checkpoint.
+    /// Keeps the latest snapshot as [`EarlierFiles`], because the job does not continue from it. That is needed only
+    /// for an attempt's last snapshot: the files of any other are at home, or in the checkpoint.
     fn archive_snapshot(&mut self) -> Result<(), DepotError> {
         let Some(snapshot) = self.record.snapshot.clone() else { return Ok(()) };
         if is_last(self.record.snapshot_occasion()) {
@@ -171,6 +187,7 @@ impl JobFiles {
         Ok(())
     }
 
+    /// Returns the answer to Start: the lists from which the node builds the attempt's folders.
     pub fn start_reply(&self) -> DepotStart {
         DepotStart {
             submitted_ms: self.key.submitted.0,

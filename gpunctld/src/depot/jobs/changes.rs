@@ -29,6 +29,7 @@ impl UserChanges {
         counter.changed.notify_all();
     }
 
+    /// Waits until a user's count of changes differs from `seen`, for at most `longest`, and returns the count.
     pub(super) fn wait(&self, uid: u32, seen: u64, longest: Duration) -> u64 {
         let counter = self.counter(uid);
         let waited = counter.changed.wait_timeout_while(lock(&counter.count), longest, |count| *count == seen);

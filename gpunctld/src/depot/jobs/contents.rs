@@ -1,6 +1,7 @@
-//! A job's lists and contents in the depot: which are needed, and the removal of the others.
+//! Reads a job's lists, works out which contents the depot must keep for it, and removes the others.
 //!
-//! While the job may run again, all of its latest snapshot is needed. Once it has ended, only what is not at home is.
+//! While the job may run again, all of its latest snapshot is needed. Once it has ended, only the part that is not at
+//! home is.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -44,15 +45,15 @@ pub struct DeliveryPlan {
     pub withheld: WithheldSummary,
 }
 
-/// Which contents that nothing needs are removed.
+/// Says which of the unneeded contents are removed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Garbage {
     All,
-    /// The others may be the first part of a snapshot that a node is still sending.
+    /// Only the contents that are at home. Others may be the first part of a snapshot that a node is still sending.
     Delivered,
 }
 
-/// Reads lists, each only once.
+/// A reader of a job's lists that reads each from disk only once.
 pub struct ListReader<'a> {
     files: &'a JobFiles,
     read: BTreeMap<Vec<u8>, Arc<FileList>>,
@@ -99,6 +100,7 @@ impl ListReader<'_> {
         Ok(())
     }
 
+    /// Reads all lists that decide the targets of a record.
     pub fn job_lists(&mut self, record: &JobRecord) -> Result<JobLists, DepotError> {
         let delivered = self.get(record.delivered_list())?;
         let mut lists = JobLists {
@@ -118,6 +120,7 @@ impl ListReader<'_> {
         Ok(lists)
     }
 
+    /// Replaces the lists that come from a snapshot with those of `snapshot`.
     pub fn put_snapshot(&mut self, lists: &mut JobLists, snapshot: &DepotSnapshot) -> Result<(), DepotError> {
         lists.results = self.get(&snapshot.results)?;
         lists.workspace = self.get(&snapshot.workspace)?;
@@ -183,7 +186,8 @@ fn lists_of(record: &JobRecord) -> Vec<&[u8]> {
     lists
 }
 
-/// True if merging from one list to the other would do nothing. Only stamps may differ, and the order.
+/// Returns true if merging from one list to the other would do nothing. Only stamps and the order of entries may
+/// differ.
 fn is_same_folder(one: &FileList, other: &FileList) -> bool {
     let other = list::by_path(other);
     one.entries.len() == other.len()
@@ -254,13 +258,16 @@ impl JobFiles {
         in_folder(&own, || fs::hard_link(&of_user, &own).or_else(|_| fs::copy(&of_user, &own).map(drop)))
     }
 
+    /// Returns the plan for the record as it is now, from the cache if its inputs have not changed.
     pub(super) fn plan(&mut self) -> Result<Arc<DeliveryPlan>, DepotError> {
         let rules = target_rules(&self.record);
         let mut hasher = blake3::Hasher::new();
         hasher.update(&lists_of(&self.record).join(&0));
         hasher.update(&[self.record.wants_all, rules.has_unsent, rules.has_gone_back, rules.is_released].map(u8::from));
         let inputs = hasher.finalize();
-        if let Some(plan) = self.plan.as_ref().filter(|plan| plan.inputs == inputs) {
+        if let Some(plan) = &self.plan
+            && plan.inputs == inputs
+        {
             return Ok(plan.clone());
         }
         let plan = Arc::new(self.compute_plan(inputs)?);
@@ -296,8 +303,8 @@ impl JobFiles {
         })
     }
 
-    /// Saves the record, and then removes the contents that it does not need. A job that has ended also loses its checkpoints,
-    /// and its claim on the files that its user sent.
+    /// Saves the record, and then removes the contents that it does not need. A job that has ended also loses its
+    /// checkpoints, and its claim on the files that its user sent.
     pub(super) fn save_and_collect(&mut self, context: JobContext<'_>, garbage: Garbage) -> Result<(), DepotError> {
         let has_ended = context.has_ended();
         let mut lists = self.lists();
@@ -337,12 +344,14 @@ impl JobFiles {
         let path = self.own_path(content);
         let Ok(metadata) = fs::metadata(&path) else { return Ok(()) };
         fs::remove_file(path)?;
+        // An adopted file that its user still has keeps counting.
         if metadata.nlink() == 1 {
             self.store.quota.release(self.key.uid, metadata.len().max(BLOCK_BYTES));
         }
         Ok(())
     }
 
+    /// Removes the job's checkpoints.
     pub fn remove_vault(&self) -> io::Result<()> {
         let vault = self.folder.join("vault");
         let bytes = bytes_below(&vault);

@@ -31,10 +31,10 @@ use super::{
 };
 use crate::depot::{chains, settings};
 
-/// How long a task that has failed is not handed out again.
+/// The pause before a task that has failed is handed out again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long a job is completing while nothing advances. A failing task is then tried only this often.
+/// How long a job stays completing while nothing advances. After that, failing output is retried only this often.
 const PATIENCE_MAX: Duration = Duration::from_secs(60);
 
 /// How long a pull waits for a node to begin sending. Nodes ask at least every 15 seconds.
@@ -49,19 +49,28 @@ const NOTE_MAX_CHARS: usize = 1000;
 pub struct Claimant {
     /// The user has asked, so neither size nor earlier failures hold anything back.
     pub is_pull: bool,
-    /// False for a client of version 20, which knows only the older tasks.
-    pub knows_deliveries: bool,
+    pub version: ClientVersion,
+}
+
+/// The generation of the protocol that a porter, pull or node speaks. It follows from the kind of its request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ClientVersion {
+    /// The client knows only the tasks `Copy`, `Output` and `Files`, and deposits no snapshots.
+    Version20,
+    Current,
 }
 
 /// The next step for a job.
 pub enum Work {
     /// The job is claimed until [`JobFiles::release_claim`].
     Tasks(Vec<DepotTask>),
+    /// The leader must be told this news.
     Tell(News),
     Nothing,
 }
 
 impl PorterProblem {
+    /// Notes a failure, and keeps the time of the first one in the series.
     fn record(slot: &mut Option<Self>, text: &str) {
         let first = slot.take().map_or_else(Instant::now, |problem| problem.first);
         *slot = Some(Self { text: text.chars().take(NOTE_MAX_CHARS).collect(), first, last: Instant::now() });
@@ -71,18 +80,23 @@ impl PorterProblem {
         self.last.duration_since(self.first) >= patience
     }
 
-    fn is_resting(&self, patience: Duration) -> bool {
-        self.last.elapsed() < if self.has_lasted(patience) { PATIENCE_MAX } else { RETRY_INTERVAL }
+    /// Returns true while the task should not be handed out again.
+    fn is_backing_off(&self, patience: Duration) -> bool {
+        let pause = if self.has_lasted(patience) { PATIENCE_MAX } else { RETRY_INTERVAL };
+        self.last.elapsed() < pause
     }
 }
 
 impl JobContext<'_> {
+    /// Returns how long a job stays completing while nothing advances.
     fn patience(&self) -> Duration {
         PATIENCE_MAX.min(Duration::from_secs(self.settings.deliver_within_s / 2))
     }
 }
 
 impl JobFiles {
+    /// Claims and returns the job's next tasks. If an ended job has none left, this writes its last lines, and once
+    /// those are at home returns the news for the leader.
     pub fn next_work(&mut self, context: JobContext<'_>, claimant: Claimant) -> Result<Work, DepotError> {
         if self.activity.is_claimed {
             return Ok(Work::Nothing);
@@ -93,8 +107,11 @@ impl JobFiles {
         }
         tasks.extend(self.output_tasks(context, claimant)?);
         tasks.extend(self.delivery_task(context, claimant)?);
-        let closing = context.job.filter(|job| context.has_ended() && job.undelivered.is_some());
-        if let (true, Some(job)) = (tasks.is_empty(), closing) {
+        if tasks.is_empty()
+            && let Some(job) = context.job
+            && context.has_ended()
+            && job.undelivered.is_some()
+        {
             if self.has_more_coming(context, job)? {
                 return Ok(Work::Nothing);
             }
@@ -104,14 +121,18 @@ impl JobFiles {
                 return Ok(self.verdict(context, job)?.map_or(Work::Nothing, Work::Tell));
             }
         }
-        self.activity.is_claimed = !tasks.is_empty();
-        Ok(if tasks.is_empty() { Work::Nothing } else { Work::Tasks(tasks) })
+        if tasks.is_empty() {
+            return Ok(Work::Nothing);
+        }
+        self.activity.is_claimed = true;
+        Ok(Work::Tasks(tasks))
     }
 
     pub fn is_claimed(&self) -> bool {
         self.activity.is_claimed
     }
 
+    /// Returns true if a delivery is unfinished, or a new one would change the user's folder.
     pub fn has_delivery_due(&mut self) -> Result<bool, DepotError> {
         Ok(self.record.delivery.is_some() || !self.plan()?.is_at_home)
     }
@@ -125,26 +146,36 @@ impl JobFiles {
         DepotTask { job_id: self.key.id.0, path: path.into(), umask, what: Some(what) }
     }
 
+    /// Returns the task that sends the job's workspace or image to the depot, if the job waits for one of them.
     fn copy_task(&self, context: JobContext<'_>, claimant: Claimant) -> Option<DepotTask> {
         let job = context.job?;
-        let copy = match &self.activity.lost_copy {
-            _ if chains::is_copy_due(context.state, job) => DepotCopy::default(),
-            Some(lost) if job.holds_resources() => lost.clone(),
-            _ if self.awaits_refresh(job) => DepotCopy::default(),
-            _ => return None,
-        };
+        let copy = self.wanted_copy(context, job)?;
         let path = if copy.is_image { job.spec.container_image.as_deref()? } else { &job.spec.work_dir };
-        if claimant.knows_deliveries {
-            Some(self.task(path, What::Send(copy)))
-        } else {
-            (!copy.is_image).then(|| self.task(path, What::Copy(DepotNothing {})))
+        match claimant.version {
+            ClientVersion::Current => Some(self.task(path, What::Send(copy))),
+            ClientVersion::Version20 if copy.is_image => None,
+            ClientVersion::Version20 => Some(self.task(path, What::Copy(DepotNothing {}))),
         }
     }
 
+    /// Returns the copy that the job waits for. The default value stands for the workspace as it is now.
+    fn wanted_copy(&self, context: JobContext<'_>, job: &Job) -> Option<DepotCopy> {
+        if chains::is_copy_due(context.state, job) {
+            return Some(DepotCopy::default());
+        }
+        if let Some(lost) = &self.activity.lost_copy
+            && job.holds_resources()
+        {
+            return Some(lost.clone());
+        }
+        self.awaits_refresh(job).then(DepotCopy::default)
+    }
+
     fn output_tasks(&self, context: JobContext<'_>, claimant: Claimant) -> Result<Vec<DepotTask>, DepotError> {
-        let is_resting = self.activity.output_problem.as_ref().is_some_and(|one| one.is_resting(context.patience()));
-        // The output of a job that has not ended is the porter's.
-        let is_due = if claimant.is_pull { context.has_ended() } else { !is_resting };
+        let is_backing_off =
+            self.activity.output_problem.as_ref().is_some_and(|problem| problem.is_backing_off(context.patience()));
+        // While the job has not ended, only the porter writes its output.
+        let is_due = if claimant.is_pull { context.has_ended() } else { !is_backing_off };
         if !is_due {
             return Ok(Vec::new());
         }
@@ -152,14 +183,18 @@ impl JobFiles {
         Ok(pieces.map(|(path, piece)| self.task(&path, What::Output(piece))).collect())
     }
 
+    /// Returns the task that merges the job's files into the user's folder. An unfinished delivery is handed out again.
+    /// A new one begins for a pull, or once the job has ended and its node has deposited.
     fn delivery_task(&mut self, context: JobContext<'_>, claimant: Claimant) -> Result<Option<DepotTask>, DepotError> {
-        let is_resting = self.activity.files_problem.as_ref().is_some_and(|one| one.last.elapsed() < RETRY_INTERVAL);
-        if !claimant.is_pull && (self.record.needs_pull.is_some() || is_resting) {
+        let is_backing_off =
+            self.activity.files_problem.as_ref().is_some_and(|problem| problem.last.elapsed() < RETRY_INTERVAL);
+        if !claimant.is_pull && (self.record.needs_pull.is_some() || is_backing_off) {
             return Ok(None);
         }
         if self.record.delivery.is_none() {
             let awaits_node = context.job.is_some_and(Job::is_returning) && self.awaited_node(context).is_some();
-            if !(claimant.is_pull || (context.has_ended() && !awaits_node)) {
+            let is_due = claimant.is_pull || (context.has_ended() && !awaits_node);
+            if !is_due {
                 return Ok(None);
             }
             self.begin_delivery(context, claimant)?;
@@ -167,8 +202,8 @@ impl JobFiles {
         let Some(delivery) = &self.record.delivery else { return Ok(None) };
         let before = self.record.delivered_list().to_vec();
         let after = delivery.target.clone();
-        let what = if claimant.knows_deliveries {
-            What::Delivery(DepotDelivery {
+        let what = match claimant.version {
+            ClientVersion::Current => What::Delivery(DepotDelivery {
                 before,
                 after,
                 sent: self.record.base.clone(),
@@ -176,21 +211,21 @@ impl JobFiles {
                 label: self.label().to_owned(),
                 diversions: self.record.diversions.clone(),
                 is_merged: delivery.is_merged,
-            })
-        } else {
-            What::Files(DepotFiles { before, after })
+            }),
+            ClientVersion::Version20 => What::Files(DepotFiles { before, after }),
         };
         Ok(Some(self.task(self.record.workspace(), what)))
     }
 
+    /// Records the target of a new delivery, or else that the results are too large to come without a pull.
     fn begin_delivery(&mut self, context: JobContext<'_>, claimant: Claimant) -> Result<(), DepotError> {
         let plan = self.plan()?;
         if plan.is_at_home {
             return Ok(());
         }
-        let most = settings::bytes(context.settings.results_gib);
-        if plan.new_bytes > most && !claimant.is_pull {
-            let why = format!("they have {}, and only {} come back by themselves", size(plan.new_bytes), size(most));
+        let limit = settings::bytes(context.settings.results_gib);
+        if plan.new_bytes > limit && !claimant.is_pull {
+            let why = format!("they have {}, and only {} come back by themselves", size(plan.new_bytes), size(limit));
             self.record.needs_pull = Some(why);
         } else {
             let targets = self.lists().targets(&self.record)?;
@@ -200,17 +235,18 @@ impl JobFiles {
         Ok(self.save()?)
     }
 
-    /// Returns the node of a run that the state knows and the record does not: the depot has lost its files.
+    /// Returns the node of a run that the state knows and the record does not, because the depot has lost its files.
     pub(super) fn node_of_unrecorded_attempt<'a>(&self, context: JobContext<'a>) -> Option<&'a str> {
         let job = context.job?;
         let has_run = job.run.as_ref()?.launched.is_some() && context.has_ended() && job.undelivered.is_some();
-        if has_run && job.attempt.0 > self.record.attempt && !self.record.is_discarded { context.node() } else { None }
+        let is_unrecorded = job.attempt.0 > self.record.attempt && !self.record.is_discarded;
+        if has_run && is_unrecorded { context.node() } else { None }
     }
 
     /// Returns the node whose last snapshot an ended job waits for.
     ///
-    /// A node that has reported the end has the job's results, so the job waits for it. A node that was lost can only have files
-    /// to rescue, so the job waits for it briefly, and only if it is back.
+    /// A node that has reported the end has the job's results, so the job waits for it. A node that was lost can only
+    /// have files to rescue, so the job waits for it briefly, and only if it is back.
     pub fn awaited_node(&self, context: JobContext<'_>) -> Option<String> {
         let job = context.job?;
         let owing = self.record.attempts.last().filter(|attempt| attempt.owes_snapshot && !attempt.is_abandoned);
@@ -225,7 +261,7 @@ impl JobFiles {
         (context.is_node_up(node) && (is_recent || self.activity.open_uploads > 0)).then(|| node.to_owned())
     }
 
-    /// True if more of an ended job's files can be expected at home soon, so that its last lines must wait.
+    /// Returns true if more of an ended job's files can be expected at home soon, so that its last lines must wait.
     fn has_more_coming(&mut self, context: JobContext<'_>, job: &Job) -> Result<bool, DepotError> {
         if job.is_returning() && self.awaited_node(context).is_some() {
             return Ok(true);
@@ -261,23 +297,23 @@ impl JobFiles {
         self.save_and_collect(context, Garbage::Delivered)
     }
 
-    /// Returns what the leader is to hear of a job for which nothing can be done now.
+    /// Returns the news about an ended job for which nothing can be done now, or `None` if there is nothing new.
     fn verdict(&mut self, context: JobContext<'_>, job: &Job) -> Result<Option<News>, DepotError> {
         let is_at_home = self.plan()?.is_at_home;
-        let unsent = self.record.attempt_with_unsent_results();
-        let last = self.record.attempts.last();
-        let has_left = last.and_then(|last| context.state.node_named(&last.node)).is_some_and(|node| node.is_gone());
-        let is_lost =
-            last.is_some_and(|last| (last.is_abandoned || has_left) && (unsent.is_some() || last.owes_snapshot));
-        let why = if is_lost && job.state == JobState::Completed {
-            let node = last.map_or("", |attempt| &attempt.node);
-            let what = if has_left { "left the cluster with" } else { "removed" };
-            return Ok(Some(News::Failed(job.id, format!("{node} has {what} results that it could not send"))));
-        } else if let (Some(why), false) = (&self.record.needs_pull, is_at_home) {
+        if job.state == JobState::Completed
+            && let Some(why) = self.why_results_are_lost(context)
+        {
+            return Ok(Some(News::Failed(job.id, why)));
+        }
+        let why = if let Some(why) = &self.record.needs_pull
+            && !is_at_home
+        {
             why.clone()
         } else if let Some(node) = self.awaited_node(context) {
             format!("they are still on {node}")
-        } else if let Some(attempt) = unsent.filter(|attempt| attempt.is_open()) {
+        } else if let Some(attempt) = self.record.attempt_with_unsent_results()
+            && attempt.is_open()
+        {
             self.unsent_reason(attempt)
         } else if self.has_undelivered_output() {
             match &self.activity.output_problem {
@@ -293,9 +329,25 @@ impl JobFiles {
         Ok((!is_known).then_some(News::Kept(job.id, why)))
     }
 
+    /// Returns the reason if the last attempt's node had results that it will never send.
+    fn why_results_are_lost(&self, context: JobContext<'_>) -> Option<String> {
+        let last = self.record.attempts.last()?;
+        if !last.owes_snapshot && self.record.attempt_with_unsent_results().is_none() {
+            return None;
+        }
+        let node = &last.node;
+        if context.state.node_named(node).is_some_and(|node| node.is_gone()) {
+            Some(format!("{node} has left the cluster with results that it could not send"))
+        } else if last.is_abandoned {
+            Some(format!("{node} has removed results that it could not send"))
+        } else {
+            None
+        }
+    }
+
     /// Returns why a job is still completing after `deliver_within_s`.
     pub fn why_overdue(&mut self, context: JobContext<'_>) -> Result<String, DepotError> {
-        // A list that cannot be read is the reason too.
+        // If a list cannot be read, that error is the reason.
         self.plan()?;
         let workspace = context.job.and_then(|job| job.spec.workspace.as_ref());
         Ok(match self.awaited_node(context) {
@@ -319,7 +371,7 @@ impl JobFiles {
 
     /// Keeps a line for the end of the job's errors.
     pub(super) fn add_note(&mut self, note: &str) {
-        let note: String = note.chars().filter(|one| !one.is_control()).take(NOTE_MAX_CHARS).collect();
+        let note: String = note.chars().filter(|character| !character.is_control()).take(NOTE_MAX_CHARS).collect();
         if self.record.notes.len() < NOTES_MAX && !self.record.notes.contains(&note) {
             self.record.notes.push(note);
         }
@@ -327,18 +379,15 @@ impl JobFiles {
 
     /// Records that a delivery is on disk at home. Its contents then stop counting against the quota.
     pub fn merged(&mut self, context: JobContext<'_>, merged: DepotMerged) -> Result<(), DepotError> {
-        if !self.record.delivery.as_ref().is_some_and(|one| one.target == merged.after && !one.is_merged) {
+        let Some(delivery) = &self.record.delivery else { return Ok(()) };
+        if delivery.target != merged.after || delivery.is_merged {
             return Ok(());
         }
         // Without all diversions, a path might name the user's own file, which must not be sent to the next lab.
-        if let (Some(job), false) = (context.job, merged.has_more_diversions) {
-            let mut lists = self.lists();
-            let before = lists.get(self.record.delivered_list())?;
-            let after = lists.get(&merged.after)?;
-            let diversions = Diversions::new(&merged.diversions);
-            let arrived = not_at_home(&before, &after).into_iter();
-            let paths: Vec<Vec<u8>> = arrived.map(|entry| diversions.home_path(&entry.path)).collect();
-            chains::remember(&self.store, job, &paths)?;
+        if let Some(job) = context.job
+            && !merged.has_more_diversions
+        {
+            self.remember_for_successors(job, &merged)?;
         }
         for note in &merged.notes {
             self.add_note(note);
@@ -352,7 +401,18 @@ impl JobFiles {
         self.save_and_collect(context, Garbage::Delivered)
     }
 
-    /// Records the end of a task, and returns what the leader is to hear of it. The job's own user reports it.
+    /// Notes the paths at home that a delivery has written, so that the job's successors inherit them.
+    fn remember_for_successors(&self, job: &Job, merged: &DepotMerged) -> Result<(), DepotError> {
+        let mut lists = self.lists();
+        let before = lists.get(self.record.delivered_list())?;
+        let after = lists.get(&merged.after)?;
+        let diversions = Diversions::new(&merged.diversions);
+        let arrived = not_at_home(&before, &after).into_iter();
+        let paths: Vec<Vec<u8>> = arrived.map(|entry| diversions.home_path(&entry.path)).collect();
+        Ok(chains::remember(&self.store, job, &paths)?)
+    }
+
+    /// Records the end of a task, which the job's own user reports, and returns any news for the leader.
     pub fn done(&mut self, context: JobContext<'_>, what: What, done: DepotDone) -> Result<Option<News>, DepotError> {
         match what {
             What::Copy(_) | What::Send(_) => return self.copy_done(context, &done),
@@ -367,11 +427,14 @@ impl JobFiles {
             }
             What::Files(_) | What::Delivery(_) if !done.problem.is_empty() => {
                 PorterProblem::record(&mut self.activity.files_problem, &done.problem);
-                if let Some(problem) = self.activity.files_problem.take_if(|one| one.has_lasted(context.patience())) {
+                if let Some(problem) =
+                    self.activity.files_problem.take_if(|problem| problem.has_lasted(context.patience()))
+                {
                     self.record.needs_pull = Some(problem.text);
                     self.save()?;
                 }
             }
+            // A porter of version 20 reports the merge and the end of the task together.
             What::Files(files) => {
                 let diversions = self.record.diversions.clone();
                 let merged = DepotMerged {
@@ -396,6 +459,8 @@ impl JobFiles {
         Ok(())
     }
 
+    /// Handles the porter's answer to [`JobFiles::copy_task`]. The copy is the job's first, a refresh, or replaces a
+    /// lost one.
     fn copy_done(&mut self, context: JobContext<'_>, done: &DepotDone) -> Result<Option<News>, DepotError> {
         let Some(job) = context.job else { return Ok(None) };
         let list: Option<Digest> = if done.problem.is_empty() { Some(name(&done.list)?) } else { None };
@@ -410,7 +475,10 @@ impl JobFiles {
             return Ok(None);
         };
         let problem = match list {
-            Some(list) if lost.expected.is_empty() => return self.take_copy(list).map(|()| None),
+            Some(list) if lost.expected.is_empty() => {
+                self.take_copy(list)?;
+                return Ok(None);
+            }
             Some(list) if lost.expected == list.0 => return Ok(None),
             Some(_) => "has changed since the job was submitted".to_owned(),
             None => format!("cannot be sent: {}", done.problem),
@@ -426,16 +494,24 @@ impl JobFiles {
 
     /// Returns the node that may have newer or further files for a pull.
     fn node_with_files(&self, context: JobContext<'_>) -> Option<String> {
-        if let Some(run) = context.job.filter(|job| job.holds_resources()).and_then(|job| job.run.as_ref()) {
-            return run.launched.and(context.node()).map(str::to_owned);
+        if let Some(job) = context.job
+            && job.holds_resources()
+            && let Some(run) = &job.run
+        {
+            return if run.launched.is_some() { context.node().map(str::to_owned) } else { None };
         }
+        match self.record.attempts.iter().rfind(|attempt| self.has_files_for_pull(attempt)) {
+            Some(attempt) => Some(attempt.node.clone()),
+            None => self.node_of_unrecorded_attempt(context).map(str::to_owned),
+        }
+    }
+
+    /// Returns true if an attempt's node still has files that a pull would bring.
+    fn has_files_for_pull(&self, attempt: &AttemptRecord) -> bool {
         let record = &self.record;
-        let mut open = record.attempts.iter().rev().filter(|attempt| attempt.is_open());
-        let wanted = open.find(|attempt| {
-            let is_last = attempt.number == record.attempt;
-            record.wants_all || (is_last && (attempt.owes_snapshot || record.attempt_with_unsent_results().is_some()))
-        });
-        wanted.map(|attempt| attempt.node.as_str()).or(self.node_of_unrecorded_attempt(context)).map(str::to_owned)
+        let is_last = attempt.number == record.attempt;
+        let has_results = is_last && (attempt.owes_snapshot || record.attempt_with_unsent_results().is_some());
+        attempt.is_open() && (record.wants_all || has_results)
     }
 
     /// Notes that the user wants all files from now on.
@@ -457,8 +533,9 @@ impl JobFiles {
     /// Returns the node whose snapshot a pull is still waiting for.
     pub fn answering_node(&self, context: JobContext<'_>) -> Option<String> {
         let node = self.node_with_files(context)?;
-        let is_answering = self.activity.open_uploads > 0 || self.activity.requested?.elapsed() < NODE_ANSWER_WAIT;
-        (self.activity.requested.is_some() && is_answering && context.is_node_up(&node)).then_some(node)
+        let requested = self.activity.requested?;
+        let is_answering = self.activity.open_uploads > 0 || requested.elapsed() < NODE_ANSWER_WAIT;
+        (is_answering && context.is_node_up(&node)).then_some(node)
     }
 
     /// Returns the status with which a pull ends.

@@ -1,15 +1,16 @@
 //! Tracks the output and files of sealed jobs until they are at home.
 //!
-//! A job's files pass through the depot in four steps. Each ends with a [record](record::JobRecord) on disk, so the node, the porter
-//! and the depot itself may be killed at any moment:
+//! A job's files pass through the depot in four steps. Each ends with a [record](record::JobRecord) on disk, so the
+//! node, the porter and the depot itself may be killed at any moment:
 //!
 //! 1. The node deposits a snapshot: lists of the job's files, and the contents that the depot lacks ([`snapshots`]).
-//! 2. The depot derives the list that the user's folder should become ([`target`]), and a porter merges to it ([`delivery`]).
+//! 2. The depot derives the list that the user's folder should become ([`target`]), and a porter merges to it
+//!    ([`delivery`]).
 //! 3. Contents that are at home are removed, which makes room for what the node could not send yet ([`contents`]).
 //! 4. The job's last lines name what is not at home ([`status`]), and the leader hears that the job is over.
 //!
-//! A job's folder holds `note` (the record), `stream-0` and `stream-1` ([`output`]), `files/` (contents and lists) and `vault/`
-//! (checkpoints).
+//! A job's folder holds `note` (the record), `stream-0` and `stream-1` ([`output`]), `files/` (contents and lists) and
+//! `vault/` (checkpoints).
 
 mod attempts;
 mod changes;
@@ -41,7 +42,7 @@ use prost::Message;
 
 pub use self::{
     attempts::AttemptStart,
-    delivery::{Claimant, Work},
+    delivery::{Claimant, ClientVersion, Work},
     output::is_stream,
     snapshots::{Admission, DepositTicket, WantedRoom},
 };
@@ -97,7 +98,7 @@ impl<'a> JobContext<'a> {
         Self { state, job, settings }
     }
 
-    /// True if no attempt runs or will run.
+    /// Returns true if no attempt runs or will run.
     pub fn has_ended(&self) -> bool {
         self.job.is_none_or(|job| job.state.is_final() && !job.holds_resources())
     }
@@ -127,11 +128,11 @@ struct JobActivity {
     is_claimed: bool,
     /// How many connections are sending a snapshot.
     open_uploads: u32,
-    /// Since when the job's user has been waiting for a new snapshot.
+    /// The time since which the job's user has been waiting for a new snapshot.
     requested: Option<Instant>,
-    /// Since when the next attempt has been waiting for the files of the one before.
+    /// The time since which the next attempt has been waiting for the files of the one before.
     awaits_earlier: Option<Instant>,
-    /// A node waits until the porter has sent this again.
+    /// A workspace or image that the depot no longer has. A node waits until the porter has sent it again.
     lost_copy: Option<DepotCopy>,
     refresh: Option<RefreshRequest>,
     output_problem: Option<PorterProblem>,
@@ -142,18 +143,19 @@ struct JobActivity {
     told_kept: Option<String>,
 }
 
-/// One job's folder in the depot.
+/// A job's folder in the depot, with its record. The methods are spread over this module's files.
 pub struct JobFiles {
     key: JobKey,
     pub folder: PathBuf,
     store: Arc<BlobStore>,
     record: JobRecord,
     activity: JobActivity,
-    /// The last that was computed.
+    /// The last plan that was computed. It is reused while its inputs are unchanged.
     plan: Option<Arc<DeliveryPlan>>,
 }
 
 impl JobFiles {
+    /// Reads a job's record. A record that is missing or cannot be decoded counts as empty.
     fn load(store: Arc<BlobStore>, key: JobKey) -> io::Result<Self> {
         let folder = key.folder(&store);
         let mut record = match fs::read(folder.join(RECORD_FILE)) {
@@ -165,10 +167,12 @@ impl JobFiles {
         Ok(Self { key, folder, store, record, activity: JobActivity::default(), plan: None })
     }
 
-    /// Copies into the record what it must know of the job without the state.
+    /// Copies the facts into the record that are needed after the state has forgotten the job.
     fn learn_from(&mut self, job: &Job) {
         let sent = job.spec.workspace.as_ref().and_then(|workspace| workspace.list);
-        if let (true, Some(sent)) = (self.record.base.is_empty(), sent) {
+        if self.record.base.is_empty()
+            && let Some(sent) = sent
+        {
             self.record.base = sent.0.to_vec();
             self.record.copied_ms = job.submitted.0;
         }
@@ -190,7 +194,8 @@ impl JobFiles {
         in_folder(&path, || file::replace(&path, &self.record.encode_to_vec(), 0o600))
     }
 
-    /// Writes the record. It is not flushed as long as a power cut, which may leave it empty, would only repeat some output.
+    /// Writes the record, and flushes it only if its loss would do harm. A power cut may leave an unflushed record
+    /// empty, which in a job's first attempt merely repeats some output.
     fn save_lazily(&self) -> io::Result<()> {
         let record = &self.record;
         let has_freed = record.streams.iter().any(|stream| stream.freed > 0);
@@ -205,6 +210,7 @@ impl JobFiles {
         self.activity.is_claimed || self.activity.open_uploads > 0 || self.activity.requested.is_some()
     }
 
+    /// Returns the job's id as `squeue` shows it. That is empty if the record knows nothing of the job.
     pub fn label(&self) -> &str {
         self.record.label()
     }
@@ -213,7 +219,7 @@ impl JobFiles {
         age(&self.folder.join(RECORD_FILE))
     }
 
-    /// True if the folder holds files or lines that are nowhere else, or a node may still send some.
+    /// Returns true if the folder holds files or lines that are nowhere else, or a node may still send some.
     pub fn must_be_kept(&self) -> bool {
         let has_untold_lines = !self.record.notes.is_empty() && self.errors_stream().is_none();
         let expects_files = self.record.attempts.iter().any(|attempt| attempt.is_open());
@@ -233,7 +239,7 @@ fn unix_ms() -> u64 {
 /// The jobs' folders. Each has its own lock, so flushing one job's files does not hold up another's.
 pub struct JobTable {
     store: Arc<BlobStore>,
-    /// A record is read when it is first needed.
+    /// A slot holds `None` until the job's record is first needed.
     loaded: Mutex<BTreeMap<JobKey, Arc<Mutex<Option<JobFiles>>>>>,
     changes: UserChanges,
 }
@@ -255,12 +261,12 @@ impl JobTable {
             Some(files) => files,
             empty => empty.insert(JobFiles::load(self.store.clone(), key)?),
         };
-        let done = act(files);
+        let result = act(files);
         // A change that could not be saved must not count, so the record is read again.
-        if matches!(done, Err(DepotError::Io(_))) {
+        if matches!(result, Err(DepotError::Io(_))) {
             files.record = JobFiles::load(self.store.clone(), key)?.record;
         }
-        done
+        result
     }
 
     /// Like [`JobTable::with`], for a job that is in the state.

@@ -1,7 +1,8 @@
-//! A job's output on its way home.
+//! Stores a job's output, and hands it to the porter piece by piece.
 //!
-//! Streams 0 and 1 are the job's output and errors, in files that mirror the node's. Stream 2 is the depot's own last lines. It is
-//! kept in the record, and is appended to the job's errors at home once the other two have arrived.
+//! Streams 0 and 1 are the job's output and errors, in files that mirror the node's. Stream 2 is the depot's own *last
+//! lines*, which tell the user about the job's files. It is kept in the record, and is appended to the job's errors at
+//! home once the other two have arrived.
 
 use std::{
     fs::{self, File},
@@ -19,8 +20,11 @@ use crate::depot::store::in_folder;
 
 const STREAM_PREFIX: &str = "stream-";
 
-/// How many streams the job writes. It is also the number of the stream of last lines.
+/// How many streams the job writes.
 const JOB_STREAMS: usize = 2;
+
+/// The stream of the last lines follows the job's own.
+const LAST_LINES_STREAM: usize = JOB_STREAMS;
 
 /// The most output in one task, in bytes.
 const PIECE_BYTES: u64 = 1 << 20;
@@ -28,9 +32,10 @@ const PIECE_BYTES: u64 = 1 << 20;
 /// Delivered output is freed when this many bytes have gathered.
 const FREED_FROM_BYTES: u64 = 256 << 10;
 
-/// The most bytes of last lines. Only a node that keeps changing its word makes that many.
+/// The most bytes of last lines. Only a node that keeps changing its reports causes that many.
 const LAST_LINES_MAX_BYTES: usize = 256 << 10;
 
+/// Returns true if a path in a job's folder is the file of a stream.
 pub fn is_stream(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.as_bytes().starts_with(STREAM_PREFIX.as_bytes()))
 }
@@ -46,7 +51,7 @@ impl JobFiles {
     }
 
     fn stream_length(&self, number: usize) -> u64 {
-        if number == JOB_STREAMS {
+        if number == LAST_LINES_STREAM {
             return self.record.last_lines.len() as u64;
         }
         fs::metadata(self.stream_path(number)).map_or(0, |metadata| metadata.len())
@@ -56,8 +61,11 @@ impl JobFiles {
         self.record.home.as_ref().is_some_and(|home| home.appends)
     }
 
+    /// Returns true if a stream is written at the end of its file at home, and not at its own offsets.
     fn is_appended(&self, number: usize) -> bool {
-        self.appends() || number == JOB_STREAMS || self.record.streams.get(number).is_some_and(|one| one.is_displaced)
+        self.appends()
+            || number == LAST_LINES_STREAM
+            || self.record.streams.get(number).is_some_and(|stream| stream.is_displaced)
     }
 
     /// Returns the stream whose file at home gets the last lines.
@@ -78,33 +86,40 @@ impl JobFiles {
         }
         let had_last_lines = !self.record.last_lines.is_empty();
         self.forget_last_lines();
-        let appends = self.appends();
         for number in 0..JOB_STREAMS {
-            let present = self.stream_length(number);
-            let file = self.open_stream(number)?;
-            let stream = &mut self.record.streams[number];
-            if lengths.is_empty() {
-                stream.base = if appends { present } else { 0 };
-            }
-            let length = present.min(stream.base.saturating_add(lengths.get(number).copied().unwrap_or(0)));
-            file.set_len(length)?;
-            stream.freed = stream.freed.min(length);
-            if stream.is_displaced && length == 0 {
-                stream.is_displaced = false;
+            self.begin_stream(number, lengths, had_last_lines)?;
+        }
+        Ok(())
+    }
+
+    /// Truncates one stream in the depot, and notes whether its file at home must be truncated too.
+    fn begin_stream(&mut self, number: usize, lengths: &[u64], had_last_lines: bool) -> io::Result<()> {
+        let appends = self.appends();
+        let old_length = self.stream_length(number);
+        let file = self.open_stream(number)?;
+        let stream = &mut self.record.streams[number];
+        if lengths.is_empty() {
+            stream.base = if appends { old_length } else { 0 };
+        }
+        let length = old_length.min(stream.base.saturating_add(lengths.get(number).copied().unwrap_or(0)));
+        file.set_len(length)?;
+        stream.freed = stream.freed.min(length);
+        if stream.is_displaced && length == 0 {
+            stream.is_displaced = false;
+            stream.tried_at = None;
+        }
+        let has_delivered_more = stream.delivered > length;
+        let repeats_output = (appends || stream.is_displaced) && has_delivered_more;
+        let may_have_more_at_home = length < old_length || had_last_lines;
+        if has_delivered_more || stream.delivered == 0 || (may_have_more_at_home && !appends) {
+            stream.delivered = stream.delivered.min(length);
+            stream.cut = true;
+            if length != old_length {
                 stream.tried_at = None;
             }
-            let repeats_output = (appends || stream.is_displaced) && stream.delivered > length;
-            let may_have_more_at_home = length < present || had_last_lines;
-            if stream.delivered > length || stream.delivered == 0 || (may_have_more_at_home && !appends) {
-                stream.delivered = stream.delivered.min(length);
-                stream.cut = true;
-                if length != present {
-                    stream.tried_at = None;
-                }
-            }
-            if repeats_output {
-                self.note_stream(number, "is only appended to, so output from after the checkpoint is in it twice");
-            }
+        }
+        if repeats_output {
+            self.note_stream(number, "is only appended to, so output from after the checkpoint is in it twice");
         }
         Ok(())
     }
@@ -128,8 +143,8 @@ impl JobFiles {
         self.record.notes_told = 0;
     }
 
-    /// Adds to a stream of an attempt. Bytes that the depot has are skipped, and so are those behind a gap: the node learns from
-    /// [`JobFiles::node_lengths`] where to continue.
+    /// Adds to a stream of an attempt. Bytes that the depot has are skipped, and so are those behind a gap: the node
+    /// learns from [`JobFiles::node_lengths`] where to continue.
     pub fn append_output(&mut self, attempt: u32, more: &DepotAppend) -> Result<(), DepotError> {
         if self.record.attempt != attempt {
             return Err(DepotError::Denied("this attempt of the job has not begun, or is over".to_owned()));
@@ -138,10 +153,14 @@ impl JobFiles {
         let Some(in_depot) = self.node_lengths().get(number).copied() else {
             return Err(DepotError::Invalid(format!("a job has no stream {number}")));
         };
-        let new = in_depot.checked_sub(more.offset).and_then(|skipped| more.bytes.get(skipped as usize..));
-        let Some(new) = new.filter(|new| !new.is_empty()) else { return Ok(()) };
+        let Some(known_bytes) = in_depot.checked_sub(more.offset) else { return Ok(()) };
+        let new = more.bytes.get(known_bytes as usize..).unwrap_or_default();
+        if new.is_empty() {
+            return Ok(());
+        }
         self.store.check_room(new.len() as u64)?;
-        // Output that had no room before would overwrite the last lines at home. They are cut off, and written again later.
+        // Output that had no room before would overwrite the last lines at home. They are cut off, and written again
+        // later.
         if !self.record.last_lines.is_empty() && !self.is_appended(number) && self.errors_stream() == Some(number) {
             self.forget_last_lines();
             self.record.streams[number].cut = true;
@@ -167,7 +186,7 @@ impl JobFiles {
     pub(super) fn output_pieces(&self) -> io::Result<Vec<(String, DepotOutput)>> {
         let mut pieces = Vec::new();
         for (number, stream) in self.record.streams.iter().enumerate() {
-            let waits_for_job_streams = number == JOB_STREAMS && !pieces.is_empty();
+            let waits_for_job_streams = number == LAST_LINES_STREAM && !pieces.is_empty();
             if self.is_stream_pending(number) && !waits_for_job_streams {
                 pieces.push((stream.path.clone(), self.next_piece(number, stream)?));
             }
@@ -175,10 +194,12 @@ impl JobFiles {
         Ok(pieces)
     }
 
+    /// Returns the next undelivered bytes of a stream. A piece that a porter has begun is repeated with the same
+    /// length.
     fn next_piece(&self, number: usize, stream: &StreamRecord) -> io::Result<DepotOutput> {
         let longest = if stream.tried_at.is_some() { stream.tried.min(PIECE_BYTES) } else { PIECE_BYTES };
         let length = self.stream_length(number).saturating_sub(stream.delivered).min(longest) as usize;
-        let bytes = if number == JOB_STREAMS {
+        let bytes = if number == LAST_LINES_STREAM {
             self.record.last_lines[stream.delivered as usize..][..length].to_vec()
         } else {
             let mut bytes = vec![0; length];
@@ -196,7 +217,8 @@ impl JobFiles {
         })
     }
 
-    /// Records what a porter has done with a piece.
+    /// Records a porter's report on a piece. With `done.begun`, the porter has written nothing yet and only announces
+    /// where it will append.
     pub(super) fn piece_done(&mut self, piece: &DepotOutput, done: &DepotDone) -> io::Result<()> {
         let number = piece.stream as usize;
         // An earlier attempt's piece has been cut off again, unless it was appended.
@@ -219,11 +241,12 @@ impl JobFiles {
         stream.delivered = stream.delivered.saturating_add(done.bytes).min(length);
         stream.cut = false;
         stream.tried_at = None;
-        if number == JOB_STREAMS || stream.delivered.saturating_sub(stream.freed) < FREED_FROM_BYTES {
+        if number == LAST_LINES_STREAM || stream.delivered.saturating_sub(stream.freed) < FREED_FROM_BYTES {
             return self.save_lazily();
         }
         let delivered = stream.delivered;
-        let newly_freed = delivered - std::mem::replace(&mut stream.freed, delivered);
+        let newly_freed = delivered - stream.freed;
+        stream.freed = delivered;
         self.save()?;
         self.punch_hole(number, delivered, newly_freed)
     }

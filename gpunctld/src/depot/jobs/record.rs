@@ -9,7 +9,7 @@ pub struct JobRecord {
     /// The last attempt that has begun.
     #[prost(uint32, tag = "1")]
     pub attempt: u32,
-    /// Output, errors, and the depot's own last lines.
+    /// The job's output, its errors, and the depot's own last lines, in that order.
     #[prost(message, repeated, tag = "2")]
     pub streams: Vec<StreamRecord>,
     /// The list of results in a record of version 20. [`JobRecord::migrate`] makes it a snapshot.
@@ -26,7 +26,7 @@ pub struct JobRecord {
     pub copied_ms: u64,
     #[prost(message, optional, tag = "7")]
     pub home: Option<HomeRecord>,
-    /// The job's latest files. What is unsent of them is in `attempts`.
+    /// The job's latest files. The facts about those that the node has not sent are in `attempts`.
     #[prost(message, optional, tag = "8")]
     pub snapshot: Option<DepotSnapshot>,
     #[prost(uint32, tag = "9")]
@@ -49,13 +49,13 @@ pub struct JobRecord {
     /// The contents of the third stream.
     #[prost(bytes = "vec", tag = "16")]
     pub last_lines: Vec<u8>,
-    /// How many of the notes are among the last lines.
+    /// The number of `notes` that have been added to the last lines.
     #[prost(uint32, tag = "17")]
     pub notes_told: u32,
-    /// The lines on missing files that were last added to them.
+    /// The lines on missing files that were last added to the last lines.
     #[prost(string, repeated, tag = "18")]
     pub status_told: Vec<String>,
-    /// Why the results do not come home by themselves.
+    /// The reason why the results do not come home by themselves.
     #[prost(string, optional, tag = "19")]
     pub needs_pull: Option<String>,
     /// The user has asked for all files. Later deliveries bring all too, or they would delete those.
@@ -66,7 +66,8 @@ pub struct JobRecord {
     /// The job has gone back to a checkpoint after a delivery, so it lacks files that it never deleted.
     #[prost(bool, tag = "22")]
     pub has_gone_back: bool,
-    /// The job has ended, and the depot keeps only what is not at home. To run again it needs a new copy of its workspace.
+    /// The job has ended, and the depot keeps only what is not at home. To run again it needs a new copy of its
+    /// workspace.
     #[prost(bool, tag = "23")]
     pub is_released: bool,
     /// The depot has contents that are not at home.
@@ -92,6 +93,7 @@ pub struct HomeRecord {
     pub appends: bool,
 }
 
+/// The progress of one stream on its way home.
 #[derive(Clone, Message)]
 pub struct StreamRecord {
     /// The file at home; empty means that there is none.
@@ -120,11 +122,12 @@ pub struct StreamRecord {
     pub is_displaced: bool,
 }
 
+/// Says what an attempt's node has deposited, and what it still has.
 #[derive(Clone, Message)]
 pub struct AttemptRecord {
     #[prost(uint32, tag = "1")]
     pub number: u32,
-    /// Among lent machines, only this one may deposit for the attempt.
+    /// The node that ran the attempt. Among lent machines, only this one may deposit for it.
     #[prost(string, tag = "2")]
     pub node: String,
     /// The node has promised a last snapshot, and none has come.
@@ -143,6 +146,7 @@ pub struct AttemptRecord {
     pub unsent_results: Option<DepotUnsent>,
     #[prost(message, optional, tag = "8")]
     pub unsent_others: Option<DepotUnsent>,
+    /// The bytes of output that are only on the node.
     #[prost(uint64, tag = "9")]
     pub unsent_output: u64,
 }
@@ -152,13 +156,15 @@ pub struct AttemptRecord {
 pub struct EarlierFiles {
     #[prost(uint32, tag = "1")]
     pub attempt: u32,
-    /// Holds only the files that were nowhere else.
+    /// A list of only those files that were nowhere else.
     #[prost(bytes = "vec", tag = "2")]
     pub list: Vec<u8>,
 }
 
+/// A merge into the user's folder that has been handed out and is not finished.
 #[derive(Clone, Message)]
 pub struct DeliveryRecord {
+    /// The list that the folder is being merged to.
     #[prost(bytes = "vec", tag = "1")]
     pub target: Vec<u8>,
     /// The files are on disk at home, and the porter has still to remove its journal.
@@ -177,13 +183,13 @@ pub fn snapshot_of_results(list: Vec<u8>, taken_ms: u64) -> DepotSnapshot {
     }
 }
 
-/// True for the occasions after which an attempt's files no longer change.
+/// Returns true for the occasions after which an attempt's files no longer change.
 pub fn is_last(occasion: DepotOccasion) -> bool {
     !matches!(occasion, DepotOccasion::Requested | DepotOccasion::Checkpoint)
 }
 
 impl JobRecord {
-    /// Converts a record of version 20, which was last written at that time.
+    /// Converts a record of version 20, which was last written at `written_ms`.
     pub fn migrate(&mut self, written_ms: u64) {
         if !self.result.is_empty() {
             self.holds_files = self.result != self.delivered;
@@ -192,6 +198,7 @@ impl JobRecord {
         }
     }
 
+    /// Returns the list that was last at home.
     pub fn delivered_list(&self) -> &[u8] {
         if self.delivered.is_empty() { &self.base } else { &self.delivered }
     }
@@ -217,7 +224,7 @@ impl JobRecord {
         self.attempts.iter_mut().find(|attempt| attempt.number == number)
     }
 
-    /// True if a snapshot of that attempt is the job's latest state. Otherwise it is kept as [`EarlierFiles`].
+    /// Returns true if a snapshot of that attempt is the job's latest state. Otherwise it is kept as [`EarlierFiles`].
     ///
     /// Rescued files are never the latest state, because a power cut may have torn them.
     pub fn is_latest_state(&self, attempt: u32, occasion: DepotOccasion) -> bool {
@@ -243,11 +250,12 @@ impl AttemptRecord {
         self.unsent().next().is_some() || self.unsent_output > 0
     }
 
-    /// True while the node has, or may have, files that the depot lacks.
+    /// Returns true while the node has, or may have, files that the depot lacks.
     pub fn is_open(&self) -> bool {
         !self.is_abandoned && (self.owes_snapshot || self.has_unsent())
     }
 
+    /// Stops expecting anything from the node.
     pub fn close(&mut self) {
         self.owes_snapshot = false;
         self.unsent_results = None;

@@ -1,8 +1,9 @@
-//! Gives a job that its user has requeued what was changed at home meanwhile, such as corrected code.
+//! Brings changes at home, such as corrected code, into a job that its user has requeued.
 //!
-//! The porter sends a new copy of the workspace. A path that the job has not touched since it was sent or pulled takes its entry from
-//! that copy, in all of the job's lists at once. The job then seems to have been sent that version,
-//! so no later merge undoes the change. All other paths stay as the job has left them, because a program that requeues itself continues from them.
+//! The porter sends a new copy of the workspace. A path that the job has not touched since it was sent or pulled takes
+//! its entry from that copy, in all of the job's lists at once. The job then seems to have been sent that version, so
+//! no later merge undoes the change. All other paths stay as the job has left them, because a program that requeues
+//! itself continues from them.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -25,10 +26,10 @@ use crate::depot::{chains, store::read_list};
 /// How long an attempt waits until a porter begins to send the copy.
 const PORTER_WAIT: Duration = Duration::from_secs(60);
 
-/// How long it waits in all. Its node gives up after ten minutes.
+/// How long an attempt waits for the copy in all. Its node gives up after ten minutes.
 const SENDING_WAIT: Duration = Duration::from_secs(420);
 
-/// How many changes that an attempt does not get have a line each.
+/// Most refused changes that get a line of their own.
 const NAMED_MAX: usize = 50;
 
 /// An attempt's request for a new copy of the workspace.
@@ -43,28 +44,32 @@ type EntriesByPath = BTreeMap<Vec<u8>, FileEntry>;
 
 /// The paths that were changed at home.
 struct HomeChanges {
+    /// The job gets these changes.
     taken: BTreeSet<Vec<u8>>,
     /// The job has changed these too.
     refused: BTreeSet<Vec<u8>>,
 }
 
 impl JobFiles {
+    /// Returns true while the job's present attempt waits for the porter to send a new copy.
     pub(super) fn awaits_refresh(&self, job: &Job) -> bool {
         let request = self.activity.refresh.as_ref();
-        job.holds_resources() && request.is_some_and(|one| one.attempt == job.attempt && one.answer.is_none())
+        job.holds_resources()
+            && request.is_some_and(|request| request.attempt == job.attempt && request.answer.is_none())
     }
 
+    /// Records the porter's answer: the list of the copy, or why it cannot be sent.
     pub(super) fn refresh_sent(&mut self, answer: Result<Digest, String>) {
         if let Some(request) = &mut self.activity.refresh {
             request.answer = Some(answer);
         }
     }
 
-    /// Refreshes the lists if the job was requeued on request. The caller must begin the attempt before it saves the record: a late
-    /// snapshot of the attempt before has the old versions, and would bring them home.
+    /// Refreshes the lists if the job was requeued on request. The caller must begin the attempt before it saves the
+    /// record: a late snapshot of the attempt before has the old versions, and would bring them home.
     pub(super) fn refresh_workspace(&mut self, job: &Job) -> Result<(), DepotError> {
         let has_run =
-            self.record.snapshot.is_some() || self.record.attempts.last().is_some_and(|one| one.owes_snapshot);
+            self.record.snapshot.is_some() || self.record.attempts.last().is_some_and(|attempt| attempt.owes_snapshot);
         if !has_run || job.moved.is_some() {
             return Ok(());
         }
@@ -72,21 +77,7 @@ impl JobFiles {
         match self.await_copy(job)? {
             Ok(copy) => {
                 let changes = self.take_changes_of(job, copy)?;
-                if let Some(files) = name_files(&changes.taken) {
-                    self.add_note(&format!(
-                        "after the requeue, attempt {attempt} got the changes made here to {files}"
-                    ));
-                }
-                let mut refused = changes.refused.into_iter();
-                let mut named: Vec<String> =
-                    refused.by_ref().take(NAMED_MAX).map(|path| first_and_more(&path, 1)).collect();
-                named.extend(name_files(&refused.collect()));
-                for files in named {
-                    self.add_note(&format!(
-                        "attempt {attempt} did not get the changes made here to {files}: the job had changed the same file or folder; \
-                         a new job would get them"
-                    ));
-                }
+                self.note_home_changes(attempt, changes);
             }
             Err(why) => self.add_note(&format!(
                 "attempt {attempt} ran without the changes made here since the submission, because {why}"
@@ -95,7 +86,24 @@ impl JobFiles {
         Ok(())
     }
 
-    /// Returns the new copy, or why the attempt starts without one.
+    /// Tells the user which changes at home an attempt has got, and which it has not.
+    fn note_home_changes(&mut self, attempt: u32, changes: HomeChanges) {
+        if let Some(files) = name_files(&changes.taken) {
+            self.add_note(&format!("after the requeue, attempt {attempt} got the changes made here to {files}"));
+        }
+        let mut refused = changes.refused.into_iter();
+        let mut named: Vec<String> = refused.by_ref().take(NAMED_MAX).map(|path| first_and_more(&path, 1)).collect();
+        // All further paths share one line.
+        named.extend(name_files(&refused.collect()));
+        for files in named {
+            self.add_note(&format!(
+                "attempt {attempt} did not get the changes made here to {files}: the job had changed the same file or \
+                 folder; a new job would get them"
+            ));
+        }
+    }
+
+    /// Returns the new copy, or why the attempt starts without one. Fails with `Unavailable` while the copy may come.
     fn await_copy(&mut self, job: &Job) -> Result<Result<Digest, String>, DepotError> {
         let request = match self.activity.refresh.take() {
             Some(request) if request.attempt == job.attempt => request,
@@ -115,6 +123,7 @@ impl JobFiles {
         Err(DepotError::Unavailable("the job's workspace is being sent to the depot again".to_owned()))
     }
 
+    /// Rewrites the job's lists with the changes in `copy`. The record is changed, but not saved.
     fn take_changes_of(&mut self, job: &Job, copy: Digest) -> Result<HomeChanges, DepotError> {
         let mut at_home = by_path(&read_list(&self.store.file(self.key.uid, copy))?);
         let mut record = self.record.clone();
@@ -126,13 +135,13 @@ impl JobFiles {
         self.hide_false_changes(job, &lists[0], &mut at_home)?;
         let changes = take_home_changes(&mut lists, &at_home);
         let lists: Vec<FileList> =
-            lists.into_iter().map(|one| FileList { entries: one.into_values().collect() }).collect();
+            lists.into_iter().map(|entries| FileList { entries: entries.into_values().collect() }).collect();
         for (list_name, list) in workspace_lists(&mut record).into_iter().zip(&lists) {
             *list_name = self.store_list(list)?;
         }
 
-        // The collector reads the base among the user's files, and keeps only what it names. So the job gets its own links to the
-        // new contents, and to the old ones, which it may have copied.
+        // The collector reads the base among the user's files, and keeps only what it names. So the job gets its own
+        // links to the new contents, and to the old ones, which it may have copied.
         if record.delivered.is_empty() {
             file::replace(&self.store.file(self.key.uid, name(&record.base)?), &lists[0].encode_to_vec(), 0o600)?;
         }
@@ -149,7 +158,8 @@ impl JobFiles {
         Ok(changes)
     }
 
-    /// Makes a copy equal to the list that was last at home, in the paths that differ although the user has not changed them.
+    /// Makes a copy equal to the list that was last at home, in the paths that differ although the user has not changed
+    /// them.
     fn hide_false_changes(
         &self,
         job: &Job,
@@ -163,7 +173,8 @@ impl JobFiles {
         for path in paths {
             let location = Path::new(self.record.workspace()).join(list::as_path(&path));
             let is_output = self.record.streams.iter().any(|stream| Path::new(&stream.path) == location);
-            // The copy may lack a result that is still at home: it has no `.env`, and an ignored path only if that is inherited.
+            // The copy may lack a result that is still at home: it has no `.env`, and an ignored path only if that is
+            // inherited.
             let is_inherited = inherited.contains_key(&path) && !list::split_path(&path).1.starts_with(b".env");
             let is_left_behind = !copy.contains_key(&path) && !base.contains_key(&path) && !is_inherited;
             if is_output || is_left_behind || diversions.home_path(&path) != path {
@@ -179,7 +190,8 @@ fn name_files(paths: &BTreeSet<Vec<u8>>) -> Option<String> {
     Some(first_and_more(paths.first()?, paths.len() as u64))
 }
 
-/// Returns the names of the lists that describe the workspace: first the one that was last at home, and last the job's whole one.
+/// Returns the names of the lists that describe the workspace: first the one that was last at home, and last the job's
+/// whole one.
 fn workspace_lists(record: &mut JobRecord) -> Vec<&mut Vec<u8>> {
     let mut names = vec![if record.delivered.is_empty() { &mut record.base } else { &mut record.delivered }];
     if let Some(snapshot) = &mut record.snapshot {
@@ -193,12 +205,15 @@ fn by_path(list: &FileList) -> EntriesByPath {
 }
 
 /// Applies to all lists what differs between the first of them and the folder at home, as far as the lists agree on it.
+/// The lists are in the order of [`workspace_lists`].
 fn take_home_changes(lists: &mut [EntriesByPath], at_home: &EntriesByPath) -> HomeChanges {
     let mut changed: BTreeSet<Vec<u8>> = lists[0].keys().chain(at_home.keys()).cloned().collect();
+    // An entry is no change if it is what was last at home, or what the job has anyway.
     let known = [&lists[0], &lists[lists.len() - 1]];
     changed.retain(|path| !known.iter().any(|list| is_same(list.get(path), at_home.get(path))));
+    // Folders are changed too, but the user is told only about files and links.
     let mut files = changed.clone();
-    files.retain(|path| [lists[0].get(path), at_home.get(path)].into_iter().flatten().any(|one| !is_folder(one)));
+    files.retain(|path| [lists[0].get(path), at_home.get(path)].into_iter().flatten().any(|entry| !is_folder(entry)));
 
     // The contents of a folder are removed before it, and added after it.
     for path in changed.iter().rev() {
@@ -235,6 +250,7 @@ fn has_entries_below(list: &EntriesByPath, folder: &[u8]) -> bool {
     list.range(prefix.clone()..).next().is_some_and(|(path, _)| path.starts_with(&prefix))
 }
 
+/// Returns true if a path is free in a list, and its folder exists there.
 fn has_place_for(list: &EntriesByPath, path: &[u8]) -> bool {
     let folder = list::split_path(path).0;
     !list.contains_key(path) && (folder.is_empty() || list.get(folder).is_some_and(is_folder))

@@ -1,4 +1,11 @@
-//! The snapshots that nodes deposit: whether one is wanted, which of its contents the depot lacks, and what it makes of the record.
+//! Takes the snapshots of a job's files that nodes deposit.
+//!
+//! A deposit is a *round* of three requests. The node asks whether the snapshot is wanted ([`JobFiles::admit`]). It
+//! sends the lists, and learns which contents the depot lacks ([`JobFiles::needs`]). It sends those that fit into the
+//! quota, and then the snapshot itself ([`JobFiles::deposit`]). Files without room stay on the node and are recorded as
+//! *unsent*. A later round brings them, once the porter has made room.
+//!
+//! The node may belong to another lab. Its lists, sizes and texts are checked or cut before they are used.
 
 use std::{collections::HashSet, fs, path::PathBuf, time::Instant};
 
@@ -15,7 +22,7 @@ use super::{
 };
 use crate::leader::launch::output_files;
 
-/// The bounds on what a snapshot says in words: how many paths, and how many bytes of each.
+/// The bounds on the texts in a snapshot: how many paths it may name, and how many bytes each may have.
 const NAMED_MAX: usize = 20;
 const TEXT_MAX_BYTES: usize = 300;
 
@@ -27,12 +34,19 @@ pub struct DepositTicket {
     pub opened: Instant,
 }
 
-/// Whether a node is to send a snapshot.
+/// The depot's decision on whether a node should send a snapshot.
 pub enum Admission {
     Send,
-    /// The depot has an earlier round, and another is worthwhile only if one of these fits.
+    /// The depot has had an earlier round. Another is worthwhile only if one of these files fits.
     SendIfRoom(WantedRoom),
+    /// The depot wants nothing more of this attempt.
     Done,
+}
+
+/// Says which files of a snapshot may use the part of the quota that is reserved for results.
+pub struct ReserveAccess {
+    pub for_results: bool,
+    pub for_others: bool,
 }
 
 /// The sizes of the smallest files that are still on a node.
@@ -45,7 +59,7 @@ pub struct WantedRoom {
 #[derive(Default)]
 struct FoundContents {
     present: Vec<PathBuf>,
-    /// With their sizes.
+    /// The name and size of each content that the depot does not have.
     lacking: Vec<(Digest, u64)>,
 }
 
@@ -76,26 +90,26 @@ impl JobFiles {
         let is_requested = self.activity.requested.is_some();
         let Some(attempt) = self.record.find_attempt_mut(ticket.attempt) else { return Ok(Admission::Done) };
         let has_deposited = attempt.ended_as.is_some();
-        if attempt.is_abandoned || (has_deposited && !(attempt.has_unsent() && is_last(ticket.occasion))) {
+        let may_bring_more = !has_deposited || (attempt.has_unsent() && is_last(ticket.occasion));
+        if attempt.is_abandoned || !may_bring_more {
             return Ok(Admission::Done);
         }
         if ticket.occasion == DepotOccasion::Abandoned {
             attempt.is_abandoned = true;
-        } else if ticket.occasion == DepotOccasion::NotStarted
-            || is_discarded
-            || (attempt.is_continued && is_superseded)
-        {
-            attempt.close();
-        } else {
-            let wanted = wanted_room(attempt);
-            if context.has_ended() && !self.record.is_released && self.lists().get(&self.record.base).is_ok() {
-                // Results displace checkpoints.
-                self.save_and_collect(context, Garbage::Delivered)?;
-            }
-            return Ok(if has_deposited && !is_requested { Admission::SendIfRoom(wanted) } else { Admission::Send });
+            self.save()?;
+            return Ok(Admission::Done);
         }
-        self.save()?;
-        Ok(Admission::Done)
+        if ticket.occasion == DepotOccasion::NotStarted || is_discarded || (attempt.is_continued && is_superseded) {
+            attempt.close();
+            self.save()?;
+            return Ok(Admission::Done);
+        }
+        let wanted = wanted_room(attempt);
+        if context.has_ended() && !self.record.is_released && self.lists().get(&self.record.base).is_ok() {
+            // This removes the ended job's checkpoints, which makes room for its results.
+            self.save_and_collect(context, Garbage::Delivered)?;
+        }
+        Ok(if has_deposited && !is_requested { Admission::SendIfRoom(wanted) } else { Admission::Send })
     }
 
     /// Returns the next round of each node that has files of an ended job, if room is all that these rounds wait for.
@@ -116,13 +130,18 @@ impl JobFiles {
         Some(rounds)
     }
 
-    /// True if the results of this snapshot may fill the quota, and likewise its other files. What does not come home by itself
-    /// leaves room for the results of other jobs, unless the user has asked for it or the job restarts from it.
-    pub fn may_fill_quota(&self, context: JobContext<'_>, ticket: DepositTicket) -> (bool, bool) {
+    /// Decides which files of a snapshot may fill the whole quota.
+    ///
+    /// Files that do not come home by themselves must leave room for the results of other jobs, unless the user has
+    /// asked for them or the job restarts from them.
+    pub fn reserve_access(&self, context: JobContext<'_>, ticket: DepositTicket) -> ReserveAccess {
         let is_latest = self.record.is_latest_state(ticket.attempt, ticket.occasion);
         let restarts = !context.has_ended() && is_last(ticket.occasion) && ticket.occasion != DepotOccasion::Saved;
         let are_results_due = is_latest && ticket.occasion != DepotOccasion::Checkpoint;
-        (are_results_due || self.record.wants_all, (is_latest && restarts) || self.record.wants_all)
+        ReserveAccess {
+            for_results: are_results_due || self.record.wants_all,
+            for_others: (is_latest && restarts) || self.record.wants_all,
+        }
     }
 
     /// Returns the lengths from which a node continues the output of an attempt, if that is still the job's output.
@@ -224,6 +243,7 @@ impl JobFiles {
             }
         }
         self.record = record;
+        // A snapshot that was opened before a pull's request is too old to answer it.
         self.activity.requested.take_if(|requested| *requested <= ticket.opened);
         self.save_and_collect(context, Garbage::All)
     }
@@ -238,7 +258,7 @@ impl JobFiles {
     }
 }
 
-/// Returns a record as it would be with a snapshot.
+/// Returns a copy of `record` to which `snapshot` has been applied. Nothing is written.
 fn record_with(
     lists: &mut ListReader<'_>,
     record: &JobRecord,
@@ -246,6 +266,7 @@ fn record_with(
     ticket: DepositTicket,
     snapshot: &DepotSnapshot,
 ) -> Result<JobRecord, DepotError> {
+    // These three lists must be named. Only that of the job's home may be left out.
     for list in [&snapshot.results, &snapshot.workspace, &snapshot.restart] {
         name(list)?;
     }
@@ -281,7 +302,8 @@ fn record_with(
     Ok(record)
 }
 
-/// Adds to a record those files of a snapshot that are nowhere else, as files of an attempt that the job did not continue from.
+/// Adds to a record those files of a snapshot that are nowhere else, as files of an attempt that the job did not
+/// continue from.
 pub(super) fn add_earlier(
     reader: &mut ListReader<'_>,
     record: &mut JobRecord,
@@ -317,6 +339,7 @@ fn unsent_paths(attempt: &AttemptRecord) -> Option<HashSet<&[u8]>> {
     Some(paths)
 }
 
+/// Returns the number of an attempt's unsent files, and the bytes of its unsent output.
 fn unsent_amount(record: &JobRecord, attempt: u32) -> Option<(u64, u64)> {
     let attempt = record.find_attempt(attempt)?;
     Some((attempt.unsent().fold(0, |sum, unsent| sum.saturating_add(unsent.files)), attempt.unsent_output))
@@ -331,7 +354,7 @@ fn wanted_room(attempt: &AttemptRecord) -> WantedRoom {
     }
 }
 
-/// Cuts the words of a snapshot, which another lab has written, to what a record holds.
+/// Cuts the texts of a snapshot, which another lab has written, to the size that a record holds.
 fn bounded(snapshot: &DepotSnapshot) -> DepotSnapshot {
     let mut snapshot = DepotSnapshot { base: Vec::new(), ..snapshot.clone() };
     snapshot.environments.truncate(NAMED_MAX);
@@ -348,6 +371,6 @@ fn bound_unsent(unsent: &mut DepotUnsent) {
     unsent.first.truncate(NAMED_MAX);
     for file in &mut unsent.first {
         file.path.truncate(TEXT_MAX_BYTES);
-        file.problem = file.problem.chars().filter(|one| !one.is_control()).take(TEXT_MAX_BYTES).collect();
+        file.problem = file.problem.chars().filter(|character| !character.is_control()).take(TEXT_MAX_BYTES).collect();
     }
 }

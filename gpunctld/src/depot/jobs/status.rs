@@ -1,7 +1,7 @@
 //! Tells a user which of a job's files are not at home, why, and how to get them.
 //!
-//! The same lines end the job's errors and are printed by `gpun workspace pull` and `gpun workspace list`. Paths come from another
-//! lab, so they are quoted, which escapes control characters.
+//! The same lines end the job's errors and are printed by `gpun workspace pull` and `gpun workspace list`. Paths come
+//! from another lab, so they are quoted, which escapes control characters.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use gpun_proto::pb::{DepotJobStatus, DepotUnsent, DepotUnsentFile, FileEntry};
 
 use super::{
     JobContext, JobFiles,
-    contents::not_at_home,
+    contents::{not_at_home, target_rules},
     record::{AttemptRecord, JobRecord},
     target::{Targets, WithheldReason, is_setting},
 };
@@ -18,10 +18,23 @@ use super::{
 /// The most lines of one kind. If more files wait, each line is about a folder.
 const LINES_MAX: usize = 20;
 
+/// Most bytes of a path that a line shows.
+const PATH_SHOWN_MAX_BYTES: usize = 300;
+
 /// The lines on what a delivery leaves out.
 #[derive(Default)]
 pub struct WithheldSummary {
     lines: Vec<String>,
+}
+
+/// Identifies the files that share a line. Lines are sorted by it.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey<'a> {
+    /// This field comes first, so that settings are sorted last and their lines are the first to be cut.
+    is_setting: bool,
+    reason: WithheldReason,
+    /// A file or a folder. It is empty if the files have no common folder.
+    path: &'a [u8],
 }
 
 /// The files that one line is about.
@@ -32,7 +45,7 @@ struct FileGroup {
 }
 
 fn quoted(path: &[u8]) -> String {
-    format!("{:?}", list::as_path(&path[..path.len().min(300)]))
+    format!("{:?}", list::as_path(&path[..path.len().min(PATH_SHOWN_MAX_BYTES)]))
 }
 
 /// Names the first of `count` files, and counts the others.
@@ -61,7 +74,7 @@ impl WithheldSummary {
         // While files are unsent, an entry that the job lacks may be one of those.
         if let Some(first) = targets.postponed.first() {
             let files = first_and_more(first, targets.postponed.len() as u64);
-            lines.push(if super::contents::target_rules(record).has_unsent {
+            lines.push(if target_rules(record).has_unsent {
                 format!("it has deleted or changed {files}, but nothing is deleted here while files are on its node")
             } else {
                 format!(
@@ -73,19 +86,19 @@ impl WithheldSummary {
     }
 }
 
+/// Returns a line for each withheld file, or for each withheld folder if there are many files.
 fn withheld_lines(targets: &Targets, label: &str) -> Vec<String> {
     let names_each_file = targets.withheld.iter().filter(|file| !is_setting(&file.path)).count() <= LINES_MAX;
-    let mut groups: BTreeMap<(bool, WithheldReason, &[u8]), FileGroup> = BTreeMap::new();
+    let mut groups: BTreeMap<GroupKey<'_>, FileGroup> = BTreeMap::new();
     for file in &targets.withheld {
         let is_setting = is_setting(&file.path);
         let path = if names_each_file && !is_setting { &file.path[..] } else { &file.path[..file.top_length] };
-        // Settings come last, so they are the first lines to be cut.
-        let group = groups.entry((is_setting, file.reason, path)).or_default();
+        let group = groups.entry(GroupKey { is_setting, reason: file.reason, path }).or_default();
         group.files += 1;
         group.bytes = group.bytes.saturating_add(file.size);
     }
     let mut lines = Vec::new();
-    for ((_, reason, path), group) in groups.iter().take(LINES_MAX) {
+    for (GroupKey { reason, path, .. }, group) in groups.iter().take(LINES_MAX) {
         let amount = format!("{}, {}", file_count(group.files), size(group.bytes));
         let subject = match group.files {
             _ if path.is_empty() => format!("a set of files ({amount})"),
@@ -113,7 +126,8 @@ fn reason_text(reason: WithheldReason, label: &str) -> String {
         WithheldReason::InHome => format!("it is outside the workspace (`pull --all` puts it into job-{label}.home)"),
         WithheldReason::Earlier(attempt) => {
             format!(
-                "it is from attempt {attempt}, an earlier run of the job (`pull --all` puts it into job-{label}.attempt-{attempt})"
+                "it is from attempt {attempt}, an earlier run of the job (`pull --all` puts it into \
+                 job-{label}.attempt-{attempt})"
             )
         }
     }
@@ -126,7 +140,9 @@ impl JobFiles {
         let record = &self.record;
         let label = record.label();
         let mut lines = Vec::new();
-        if let (Some(why), false) = (&record.needs_pull, plan.is_at_home) {
+        if let Some(why) = &record.needs_pull
+            && !plan.is_at_home
+        {
             lines.push(format!("not all of its results came home: {why}"));
             lines.push(format!(
                 "the depot keeps them for {KEPT_DAYS} days, and `gpun workspace pull {label}` brings them"
@@ -139,7 +155,9 @@ impl JobFiles {
         if let Some(node) = self.node_of_unrecorded_attempt(context) {
             lines.push(format!("the depot has lost what it had of the job, and {node} has not sent it again"));
         }
-        if let (Some(snapshot), true) = (&record.snapshot, context.has_ended()) {
+        if let Some(snapshot) = &record.snapshot
+            && context.has_ended()
+        {
             for path in &snapshot.environments {
                 lines.push(format!("{} was not kept: it is a Python or conda environment", quoted(path)));
             }
@@ -155,9 +173,10 @@ impl JobFiles {
         Ok(lines)
     }
 
-    /// Returns a line for an attempt that starts from a snapshot of which files are still on the node before.
+    /// Returns a warning if `attempt` starts from a snapshot that lacks files which are still on the previous node.
     pub(super) fn incomplete_start_line(&self, attempt: u32) -> Option<String> {
-        let earlier = self.record.find_attempt(self.record.snapshot_attempt).filter(|one| one.number < attempt)?;
+        let earlier =
+            self.record.find_attempt(self.record.snapshot_attempt).filter(|earlier| earlier.number < attempt)?;
         let first = earlier.unsent().flat_map(|unsent| &unsent.first).next()?;
         let count = earlier.unsent().fold(0_u64, |sum, unsent| sum.saturating_add(unsent.files));
         Some(format!(
@@ -175,6 +194,7 @@ impl JobFiles {
         Some(format!("what it did to {files} was discarded, so the earlier version stays here"))
     }
 
+    /// Returns the lines on the files of an attempt that its node still has, or that were lost there.
     fn attempt_lines(&self, context: JobContext<'_>, attempt: &AttemptRecord) -> Vec<String> {
         let label = self.record.label();
         let node = &attempt.node;
@@ -198,10 +218,18 @@ impl JobFiles {
                 _ => format!("`gpun workspace pull --all {label}` then brings them"),
             };
             return vec![format!(
-                "the last files of attempt {} are still on {node}, which sends them if it is back within {KEPT_DAYS} days; {then}",
+                "the last files of attempt {} are still on {node}, which sends them if it is back within {KEPT_DAYS} \
+                 days; {then}",
                 attempt.number
             )];
         }
+        self.partial_deposit_lines(attempt)
+    }
+
+    /// Returns the lines on the files and output that an attempt's snapshot had to leave on its node.
+    fn partial_deposit_lines(&self, attempt: &AttemptRecord) -> Vec<String> {
+        let label = self.record.label();
+        let node = &attempt.node;
         let mut lines = Vec::new();
         for unsent in attempt.unsent() {
             lines.extend(self.unsent_lines(unsent, attempt));
@@ -210,7 +238,7 @@ impl JobFiles {
             lines.push(format!(
                 "the last {} of its output are still on {node}: {}",
                 size(attempt.unsent_output),
-                self.no_room()
+                self.no_room_text()
             ));
         }
         if !lines.is_empty() {
@@ -221,14 +249,14 @@ impl JobFiles {
                 format!("`gpun workspace pull --all {label}` brings what fits")
             };
             lines.push(format!(
-                "{node} keeps them for {KEPT_DAYS} days, within its owner's disk limit. `gpun workspace list` shows what takes your \
-                 room, and the operators can raise `user_gib`; {how}"
+                "{node} keeps them for {KEPT_DAYS} days, within its owner's disk limit. `gpun workspace list` shows \
+                 what takes your room, and the operators can raise `user_gib`; {how}"
             ));
         }
         lines
     }
 
-    fn no_room(&self) -> String {
+    fn no_room_text(&self) -> String {
         format!("the depot has no room (your quota is {})", size(self.store.quota.limit))
     }
 
@@ -253,7 +281,7 @@ impl JobFiles {
         } else if file.size > limit {
             format!("it is larger than your quota of {} in the depot", size(limit))
         } else {
-            self.no_room()
+            self.no_room_text()
         }
     }
 

@@ -10,8 +10,8 @@
 //! | a link that may lead out | is named | is named |
 //! | deleted by the job | is deleted, unless anything waits | is deleted, unless anything is still on a node |
 //!
-//! A deletion may be one half of a move whose other half did not come. So while files are missing, the target keeps the entries
-//! that the job lacks, and the merge sees no deletion.
+//! A deletion may be one half of a move whose other half did not come. So while files are missing, the target keeps the
+//! entries that the job lacks, and the merge sees no deletion.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -28,7 +28,7 @@ pub struct JobLists {
     pub results: Arc<FileList>,
     pub workspace: Arc<FileList>,
     pub home: Arc<FileList>,
-    /// By attempt.
+    /// The files of attempts that the job did not continue from, each with its attempt's number.
     pub earlier: Vec<(u32, Arc<FileList>)>,
 }
 
@@ -59,7 +59,7 @@ pub enum WithheldReason {
 /// A file that waits for `gpun workspace pull --all`.
 pub struct WithheldFile {
     pub reason: WithheldReason,
-    /// As the job knew it.
+    /// The path as the job knew it. A path in the job's home begins with `~/`.
     pub path: Vec<u8>,
     /// The length of the start of `path` that names the outermost folder which is withheld, or else of all of it.
     pub top_length: usize,
@@ -68,7 +68,9 @@ pub struct WithheldFile {
 
 /// The two lists that a user's folder can be merged to.
 pub struct Targets {
+    /// The target of a delivery that happens by itself.
     pub automatic: FileList,
+    /// The target of `gpun workspace pull --all`.
     pub complete: FileList,
     pub withheld: Vec<WithheldFile>,
     pub unsafe_links: Vec<FileEntry>,
@@ -76,6 +78,7 @@ pub struct Targets {
     pub postponed: Vec<Vec<u8>>,
 }
 
+/// Computes both targets by the table in this module's documentation.
 pub fn targets(lists: &JobLists, rules: TargetRules<'_>) -> Targets {
     let delivered = list::by_path(&lists.delivered);
     let base = list::by_path(&lists.base);
@@ -112,7 +115,8 @@ pub fn targets(lists: &JobLists, rules: TargetRules<'_>) -> Targets {
     Targets { automatic: automatic.finish(), complete: list.finish(), withheld, unsafe_links, postponed }
 }
 
-/// True for a hidden path in the job's home. Nearly every program writes settings there, and nobody moves data there.
+/// Returns true for a hidden path in the job's home. Nearly every program writes settings there, and nobody moves data
+/// there.
 pub fn is_setting(path: &[u8]) -> bool {
     path.starts_with(b"~/.")
 }
@@ -139,7 +143,7 @@ pub fn only_in(list: &FileList, others: &[&FileList]) -> FileList {
     builder.finish()
 }
 
-/// A list that is valid at each step.
+/// Builds a list that is valid at each step: every entry's folder is in it.
 #[derive(Default, Clone)]
 struct ListBuilder(BTreeMap<Vec<u8>, FileEntry>);
 
@@ -171,7 +175,7 @@ impl ListBuilder {
         self.0.get(&entry.path).is_some_and(|present| list::has_same_contents(present, entry))
     }
 
-    /// Sorted by path, each folder comes before what is in it.
+    /// Returns the list sorted by path, so that each folder comes before its contents.
     fn finish(self) -> FileList {
         FileList { entries: self.0.into_values().collect() }
     }
@@ -186,6 +190,7 @@ struct CompleteTarget<'a> {
 }
 
 impl CompleteTarget<'_> {
+    /// Returns the name of a folder that the depot adds to the workspace, such as `job-7.home`.
     fn own_name(&self, name: &str) -> Vec<u8> {
         format!("job-{}.{name}", self.rules.label).into_bytes()
     }
@@ -234,7 +239,8 @@ impl CompleteTarget<'_> {
         }
     }
 
-    /// Adds an entry below a folder. A file whose path is taken or too long gets a short one instead, so none is dropped.
+    /// Adds an entry below a folder. A file whose path is taken or too long gets a short one instead, so none is
+    /// dropped.
     fn add(&mut self, entry: &FileEntry, folder: &[u8], withheld: WithheldFile) {
         let moved = FileEntry { path: self.harmless_path(folder, &entry.path), ..entry.clone() };
         if self.list.has_same(&moved) {

@@ -1,8 +1,14 @@
-//! One connection to the depot: its framing, who is calling, and the transfer of files.
+//! Serves one connection to the depot: reads its requests, tracks what they are about, and transfers files.
 //!
-//! A user gets only their own files. A node gets only what its running jobs name, and may deposit only for attempts that it has run.
-//! [`rights`] checks each request against the table of rights. The requests of each are in [`user`] and [`node`], and a job's
-//! checkpoints in [`vault`].
+//! A user gets only their own files. A node gets only what its running jobs name, and may deposit only for attempts
+//! that it has run. [`rights`] checks each request against the table of rights. Users' requests are handled in
+//! [`user`], nodes' in [`node`], and those about checkpoints in [`vault`].
+//!
+//! Two kinds of errors are kept apart. A [`DepotError`] is a refusal: it is sent as the answer, and the connection
+//! continues. An [`io::Error`] ends the connection. The bytes that follow a refused request are therefore always read,
+//! so that the next frame is found.
+//!
+//! Uploads are pipelined. `Put` has no answer, and the next `Settle` flushes the files and answers for all of them.
 
 mod node;
 mod rights;
@@ -15,7 +21,7 @@ use std::{
     fs::File,
     io::{self, BufReader, BufWriter, Read, Write},
     os::unix::net::UnixStream,
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
@@ -32,14 +38,15 @@ use gpun_proto::{
 use prost::Message;
 
 use super::{
-    Depot,
-    jobs::{DepositTicket, JobContext, JobFiles, JobKey},
+    Depot, FolderUpload,
+    jobs::{ClientVersion, DepositTicket, JobContext, JobFiles, JobKey},
     lock,
     quota::BLOCK_BYTES,
+    store::BlobStore,
 };
 
 /// How long a client may be silent. A porter is silent while it merges, and a node while it hashes.
-const IDLE_MAX: Duration = Duration::from_secs(3600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// How often a request that waits looks at the cluster's state.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -56,6 +63,7 @@ enum SessionScope {
     OwnJob(JobKey),
     /// An attempt on the caller's machine. Each request checks that it still runs there.
     Running(DepotJob),
+    /// A snapshot that the caller's machine has been admitted to send.
     Deposit(JobKey, DepositTicket),
 }
 
@@ -97,6 +105,13 @@ enum Upload {
     Object(PathBuf),
 }
 
+/// A file that has been received and stored, but not flushed.
+struct StoredFile {
+    name: Digest,
+    path: PathBuf,
+}
+
+/// The state of one connection.
 struct Session<'a> {
     depot: &'a Depot,
     caller: Caller,
@@ -104,7 +119,7 @@ struct Session<'a> {
     writer: BufWriter<&'a UnixStream>,
     scope: SessionScope,
     /// The files that were put since the last Settle, or why one was refused.
-    unsettled: Result<Vec<(Digest, PathBuf)>, DepotError>,
+    unsettled: Result<Vec<StoredFile>, DepotError>,
     /// The user's files that the node may fetch, once they have been looked up.
     sent_contents: Option<HashSet<Digest>>,
     /// The blobs of a registry's image that the node may fetch.
@@ -112,7 +127,7 @@ struct Session<'a> {
     /// The jobs whose tasks this porter has.
     claimed: Vec<JobKey>,
     /// This session's entry in [`Depot::uploads`].
-    upload: Option<(u32, Instant)>,
+    upload: Option<FolderUpload>,
     /// A pull of version 20 asks the job's node only with its first request.
     has_pulled: bool,
 }
@@ -131,8 +146,8 @@ impl Drop for Session<'_> {
 /// Answers requests until the connection ends.
 pub fn serve(depot: &Depot, stream: &UnixStream, caller: Caller) -> io::Result<Infallible> {
     stream.set_nonblocking(false)?;
-    stream.set_read_timeout(Some(IDLE_MAX))?;
-    stream.set_write_timeout(Some(IDLE_MAX))?;
+    stream.set_read_timeout(Some(IDLE_TIMEOUT))?;
+    stream.set_write_timeout(Some(IDLE_TIMEOUT))?;
     let mut session = Session {
         depot,
         caller,
@@ -163,9 +178,26 @@ fn missing() -> DepotError {
     DepotError::Missing("the depot does not have the file".to_owned())
 }
 
+/// Writes `size` bytes of `body` into the `files` of a user's or job's `folder`, or to an object's own path.
+fn store_upload(
+    store: &BlobStore,
+    body: &mut impl Read,
+    size: u64,
+    folder: &Path,
+    upload: Upload,
+) -> Result<StoredFile, DepotError> {
+    let (new, name) = store.receive(body, size)?;
+    let path = match upload {
+        Upload::Object(path) => path,
+        Upload::File | Upload::List => folder.join(format!("files/{name}")),
+    };
+    new.keep(&path)?;
+    Ok(StoredFile { name, path })
+}
+
 impl Session<'_> {
     fn serve_request(&mut self, ask: Ask) -> io::Result<()> {
-        // A request that bytes follow has to read them also when it is denied.
+        // The bytes that follow a request must be read even if the request is denied.
         match (self.permit(&ask), ask) {
             (permit, Ask::Put(file)) => self.put(file.size, permit.map(|()| Upload::File)),
             (permit, Ask::PutList(list)) => self.put(list.size, permit.map(|()| Upload::List)),
@@ -174,8 +206,8 @@ impl Session<'_> {
                 self.reply(Err(denial))
             }
             (Err(denial), _) => self.reply(Err(denial)),
-            (Ok(()), Ask::Get(all)) => self.get(&all),
-            (Ok(()), Ask::Object(object)) => self.object(&object),
+            (Ok(()), Ask::Get(packed_names)) => self.get(&packed_names),
+            (Ok(()), Ask::Object(object)) => self.serve_object(&object),
             (Ok(()), ask) => {
                 let reply = self.answer(ask);
                 self.reply(reply)
@@ -183,6 +215,7 @@ impl Session<'_> {
         }
     }
 
+    /// Handles a permitted request that transfers no file.
     fn answer(&mut self, ask: Ask) -> Result<Reply, DepotError> {
         Ok(match ask {
             Ask::Terms(_) => self.terms().into(),
@@ -196,17 +229,19 @@ impl Session<'_> {
             Ask::Job(job) if job.attempt == 0 => self.open_own_job(job.job_id)?.into(),
             Ask::Job(job) => self.open_running(job)?.into(),
             Ask::Due(due) if due.pull > 0 => self.pull_in_version_20(due.pull)?.into(),
-            Ask::Due(due) => self.claim(&due.node, false)?.into(),
-            Ask::Claim(node) => self.claim(&node, true)?.into(),
+            Ask::Due(due) => self.claim(&due.node, ClientVersion::Version20)?.into(),
+            Ask::Claim(node) => self.claim(&node, ClientVersion::Current)?.into(),
             Ask::Merged(merged) => self.merged(merged)?.into(),
             Ask::Done(done) => self.done(done)?.into(),
             Ask::Inherited(job_id) => Reply::with_message(&self.inherited(job_id)?),
-            Ask::Pull(pull) => Reply::with_message(&self.pull(pull, true)?),
+            Ask::Pull(pull) => Reply::with_message(&self.pull(pull, ClientVersion::Current)?),
             Ask::Jobs(name) => Reply::with_message(&self.statuses(&name)?),
             Ask::Discard(job_id) => self.discard(job_id)?.into(),
             Ask::Image(digest) => self.open_image(name(&digest)?)?.into(),
-            Ask::Begin(begin) => self.begin(&begin.lengths, false, JobFiles::running_answer)?.into(),
-            Ask::Start(begin) => Reply::with_message(&self.begin(&begin.lengths, true, JobFiles::start_reply)?),
+            Ask::Begin(begin) => self.begin(&begin.lengths, ClientVersion::Version20, JobFiles::running_answer)?.into(),
+            Ask::Start(begin) => {
+                Reply::with_message(&self.begin(&begin.lengths, ClientVersion::Current, JobFiles::start_reply)?)
+            }
             Ask::Append(more) => self.append(&more)?.into(),
             Ask::Attempt(attempt) => Reply::with_message(&self.open_deposit(attempt)?),
             Ask::Needs(snapshot) => Reply::with_message(&self.needs(&snapshot)?),
@@ -222,6 +257,8 @@ impl Session<'_> {
         self.writer.write_all(&reply.body)
     }
 
+    /// Changes the subject of the connection. This closes an open deposit, and ends the rights that the old subject
+    /// gave.
     fn set_scope(&mut self, scope: SessionScope) {
         if let SessionScope::Deposit(key, _) = std::mem::replace(&mut self.scope, scope) {
             let _ = self.depot.jobs.with(key, |files| {
@@ -250,30 +287,27 @@ impl Session<'_> {
     /// Tells the collector that this user's new files belong to a list that is being sent.
     fn begin_upload(&mut self, uid: u32) {
         if self.upload.is_none() {
-            self.upload = Some((uid, Instant::now()));
+            self.upload = Some(FolderUpload { uid, started: Instant::now() });
             lock(&self.depot.uploads).extend(self.upload);
         }
     }
 
-    /// Stores the bytes that follow a request. A refusal is the answer to the next Settle, and skips the files until then.
+    /// Stores the bytes that follow a request. After a refusal, files are skipped until the next Settle reports it.
     fn put(&mut self, size: u64, upload: Result<Upload, DepotError>) -> io::Result<()> {
-        let refusal = match &self.unsettled {
-            Err(_) => return self.skip(size),
-            Ok(files) if files.len() >= NAMES_MAX => {
-                self.skip(size)?;
-                DepotError::Invalid("too many files are not settled".to_owned())
-            }
-            Ok(_) => match self.receive(size, upload)? {
-                Ok(file) => {
-                    if let Ok(files) = &mut self.unsettled {
-                        files.push(file);
-                    }
-                    return Ok(());
+        let Ok(unsettled) = &self.unsettled else { return self.skip(size) };
+        if unsettled.len() >= NAMES_MAX {
+            self.skip(size)?;
+            self.unsettled = Err(DepotError::Invalid("too many files are not settled".to_owned()));
+            return Ok(());
+        }
+        match self.receive(size, upload)? {
+            Ok(file) => {
+                if let Ok(unsettled) = &mut self.unsettled {
+                    unsettled.push(file);
                 }
-                Err(refusal) => refusal,
-            },
-        };
-        self.unsettled = Err(refusal);
+            }
+            Err(refusal) => self.unsettled = Err(refusal),
+        }
         Ok(())
     }
 
@@ -283,19 +317,14 @@ impl Session<'_> {
     }
 
     /// Reads `size` bytes, and stores them unless they are refused. The outer error is the connection's.
-    fn receive(
-        &mut self,
-        size: u64,
-        upload: Result<Upload, DepotError>,
-    ) -> io::Result<Result<(Digest, PathBuf), DepotError>> {
+    fn receive(&mut self, size: u64, upload: Result<Upload, DepotError>) -> io::Result<Result<StoredFile, DepotError>> {
         let admitted = upload.and_then(|upload| Ok((self.admit_upload(size, &upload)?, upload)));
         let mut body = (&mut self.reader).take(size);
-        let stored = admitted.and_then(|(folder, upload)| {
-            let (new, name) = self.depot.store.receive(&mut body, size)?;
-            let path = if let Upload::Object(path) = upload { path } else { folder.join(format!("files/{name}")) };
-            new.keep(&path)?;
-            Ok((name, path))
-        });
+        let stored = match admitted {
+            Ok((folder, upload)) => store_upload(&self.depot.store, &mut body, size, &folder, upload),
+            Err(refusal) => Err(refusal),
+        };
+        // After a refusal or a failed write, some of the body is still unread.
         io::copy(&mut body, &mut io::sink())?;
         Ok(stored)
     }
@@ -311,13 +340,13 @@ impl Session<'_> {
         };
         let uid = match job {
             Some(key) => key.uid,
-            None => self.caller.uid(),
+            None => {
+                self.begin_upload(self.caller.uid());
+                self.caller.uid()
+            }
         };
-        if job.is_none() {
-            self.begin_upload(uid);
-        }
-        let is_list = matches!((upload, self.scope), (Upload::List, SessionScope::Deposit(..)));
-        if is_list && size <= list::BYTES_MAX {
+        let is_snapshot_list = matches!((upload, self.scope), (Upload::List, SessionScope::Deposit(..)));
+        if is_snapshot_list && size <= list::BYTES_MAX {
             store.check_room_for_list(size)?;
             self.depot.charge(uid, size.max(BLOCK_BYTES), LIST_OVERDRAFT_BYTES)?;
         } else {
@@ -327,16 +356,17 @@ impl Session<'_> {
         Ok(job.map_or_else(|| store.user(uid), |key| key.folder(store)))
     }
 
+    /// Flushes the files that were put since the last Settle and returns their names, or returns the first refusal.
     fn settle(&mut self) -> Result<Vec<Digest>, DepotError> {
         let files = std::mem::replace(&mut self.unsettled, Ok(Vec::new()))?;
-        let (names, paths): (Vec<Digest>, Vec<PathBuf>) = files.into_iter().unzip();
+        let (names, paths): (Vec<Digest>, Vec<PathBuf>) = files.into_iter().map(|file| (file.name, file.path)).unzip();
         self.depot.store.flush(&paths)?;
         Ok(names)
     }
 
-    /// Sends files up to the first that is refused.
-    fn get(&mut self, all: &[u8]) -> io::Result<()> {
-        for name in names(all) {
+    /// Sends the named files, up to the first that is refused.
+    fn get(&mut self, packed_names: &[u8]) -> io::Result<()> {
+        for name in names(packed_names) {
             match self.locate(name).and_then(|path| File::open(path).map_err(|_| missing())) {
                 Ok(file) => self.send_file(file)?,
                 Err(refusal) => return self.reply(Err(refusal)),

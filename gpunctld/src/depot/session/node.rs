@@ -1,6 +1,7 @@
-//! The requests of nodes: an attempt's image and files, its output, and its snapshots.
+//! Handles the requests of nodes: an attempt's image and files, its output, and its snapshots.
 
 use std::{
+    collections::HashSet,
     path::PathBuf,
     time::{Duration, Instant},
 };
@@ -14,7 +15,7 @@ use gpun_proto::pb::{
 
 use super::{POLL_INTERVAL, Session, SessionScope, denied};
 use crate::depot::{
-    jobs::{Admission, AttemptStart, DepositTicket, JobContext, JobFiles, JobKey, WantedRoom},
+    jobs::{Admission, AttemptStart, ClientVersion, DepositTicket, JobContext, JobFiles, JobKey, WantedRoom},
     quota::BLOCK_BYTES,
     store::read_list,
 };
@@ -22,8 +23,16 @@ use crate::depot::{
 /// How long this member's state may be behind what a node knows.
 const STATE_LAG_MAX: Duration = Duration::from_secs(5);
 
-/// A quota divided by this is reserved for results. Periodic checkpoints, and files that wait for a pull, do not take it.
-const RESULTS_SHARE: u64 = 4;
+/// The quota divided by this is reserved for results. Periodic checkpoints, and files that wait for a pull, do not take
+/// that part.
+const RESERVE_DIVISOR: u64 = 4;
+
+/// How many bytes a user may add, by both the quota and the disk.
+struct FreeRoom {
+    total: u64,
+    /// The room that is left when the reserve for results is not touched.
+    outside_reserve: u64,
+}
 
 /// How many bytes a snapshot may add.
 struct SnapshotRoom {
@@ -32,7 +41,7 @@ struct SnapshotRoom {
 }
 
 impl Session<'_> {
-    /// Returns the state once `is_ready` holds for it.
+    /// Returns the state once `is_ready` holds for it. `what` names the awaited fact in the error.
     fn await_state(&self, what: &str, is_ready: impl Fn(&State) -> bool) -> Result<State, DepotError> {
         let begun = Instant::now();
         loop {
@@ -64,6 +73,7 @@ impl Session<'_> {
         if job.spec.is_sealed() { Ok(job) } else { Err(denied("the job is not sealed")) }
     }
 
+    /// Makes a running attempt the subject of the connection.
     pub(super) fn open_running(&mut self, about: DepotJob) -> Result<(), DepotError> {
         self.set_scope(SessionScope::Running(about));
         let state = self.await_state("the job", |state| {
@@ -73,7 +83,8 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Lets the node fetch an image. If the depot has lost the job's own, it gets it again from where it came.
+    /// Lets the node fetch an image. If the depot has lost the job's own image, it asks the porter or the registry for
+    /// it again, and the node must retry.
     pub(super) fn open_image(&mut self, digest: Digest) -> Result<(), DepotError> {
         let job = self.running(&self.depot.cluster.state())?;
         match job.spec.image.as_ref().filter(|image| image.digest == digest) {
@@ -87,6 +98,7 @@ impl Session<'_> {
         Ok(())
     }
 
+    /// Checks that the depot has an image file that the user has sent. If not, it asks the porter for it.
     fn await_sent_image(&self, job: &Job, image: Digest) -> Result<(), DepotError> {
         if self.depot.store.file(job.owner.uid, image).exists() {
             return Ok(());
@@ -99,6 +111,7 @@ impl Session<'_> {
         Err(DepotError::Unavailable("the job's image is being sent to the depot again".to_owned()))
     }
 
+    /// Checks that an image from a registry is complete. If it cannot be fetched any more, the job is held.
     fn await_registry_image(&self, job: &Job, digest: Digest) -> Result<(), DepotError> {
         let progress = self.depot.images.progress_for(&self.depot.cluster.state(), job, digest);
         if progress.done {
@@ -106,7 +119,8 @@ impl Session<'_> {
         }
         if progress.failed {
             let why = format!(
-                "its image is missing; use it in another job, which brings your login, and then `scontrol release {}`: {}",
+                "its image is missing; use it in another job, which brings your login, and then `scontrol release {}`: \
+                 {}",
                 job.id, progress.problem
             );
             self.depot.cluster.tell(&News::Held(job.id, why))?;
@@ -114,6 +128,8 @@ impl Session<'_> {
         Err(DepotError::Unavailable("the depot is fetching the image again".to_owned()))
     }
 
+    /// Returns the path of contents that the connection's job may read: a blob of its image, a file that was sent for
+    /// it, or else a file in its own folder. The last may not exist.
     pub(super) fn locate_for_node(&mut self, name: Digest) -> Result<PathBuf, DepotError> {
         let job = self.running(&self.depot.cluster.state())?;
         if self.image_blobs.contains(&name) {
@@ -125,12 +141,7 @@ impl Session<'_> {
             self.await_sent_image(&job, name)?;
         }
         if self.sent_contents.is_none() {
-            let mut contents = self.depot.jobs.with_job(&job, |files| Ok(files.sent_contents()))?;
-            if let Some(image) = sent_image {
-                contents.insert(image);
-                contents.extend(list::contents(&read_list(&store.file(job.owner.uid, image)).unwrap_or_default()));
-            }
-            self.sent_contents = Some(contents);
+            self.sent_contents = Some(self.contents_sent_for(&job, sent_image)?);
         }
         let of_user = store.file(job.owner.uid, name);
         if self.sent_contents.as_ref().is_some_and(|sent| sent.contains(&name)) && of_user.exists() {
@@ -139,16 +150,28 @@ impl Session<'_> {
         Ok(JobKey::of(&job).folder(store).join(format!("files/{name}")))
     }
 
-    /// Begins the connection's attempt, and returns what `reply` makes of the job then.
+    /// Returns the user's files that belong to a job: its workspace and `sent_image`, each with its list.
+    fn contents_sent_for(&self, job: &Job, sent_image: Option<Digest>) -> Result<HashSet<Digest>, DepotError> {
+        let mut contents = self.depot.jobs.with_job(job, |files| Ok(files.sent_contents()))?;
+        if let Some(image) = sent_image {
+            let image_list = read_list(&self.depot.store.file(job.owner.uid, image)).unwrap_or_default();
+            contents.insert(image);
+            contents.extend(list::contents(&image_list));
+        }
+        Ok(contents)
+    }
+
+    /// Begins the connection's attempt, and builds the answer with `reply` while the job is still locked.
     pub(super) fn begin<T>(
         &mut self,
         lengths: &[u64],
-        promises_snapshot: bool,
+        version: ClientVersion,
         reply: fn(&JobFiles) -> T,
     ) -> Result<T, DepotError> {
         let state = self.depot.cluster.state();
         let job = self.running_sealed(&state)?;
         let copied_ms = self.copy_time_of_array(&job)?;
+        let promises_snapshot = version == ClientVersion::Current;
         let begun = self.with_job(&state, JobKey::of(&job), |files, context| {
             files.set_copy_time(copied_ms);
             files.begin(context, &job, &AttemptStart { lengths, promises_snapshot })?;
@@ -160,12 +183,13 @@ impl Session<'_> {
 
     /// Returns when the copy was taken that a task has inherited from its array, or else 0.
     fn copy_time_of_array(&self, job: &Job) -> Result<u64, DepotError> {
-        let list = job.spec.workspace.as_ref().and_then(|workspace| workspace.list);
-        let (Some(array), Some(list)) = (job.array_id(), list) else { return Ok(0) };
+        let Some(array) = job.array_id() else { return Ok(0) };
+        let Some(list) = job.spec.workspace.as_ref().and_then(|workspace| workspace.list) else { return Ok(0) };
         let key = JobKey { id: array, ..JobKey::of(job) };
         Ok(self.depot.jobs.with(key, |files| Ok(files.copy_time(list)))?.unwrap_or(0))
     }
 
+    /// Adds output to a running attempt, or to the attempt whose snapshot is being deposited.
     pub(super) fn append(&mut self, more: &DepotAppend) -> Result<DepotAnswer, DepotError> {
         let state = self.depot.cluster.state();
         let (key, attempt) = match self.scope {
@@ -185,6 +209,7 @@ impl Session<'_> {
         Ok(answer)
     }
 
+    /// Records the results that a node of version 20 has sent.
     pub(super) fn enter_results(&mut self, list: Digest) -> Result<(), DepotError> {
         let state = self.depot.cluster.state();
         let job = self.running_sealed(&state)?;
@@ -193,15 +218,17 @@ impl Session<'_> {
         Ok(())
     }
 
+    /// Tells a node whether to send a snapshot now, later or never. If now, the snapshot becomes the connection's
+    /// subject.
     pub(super) fn open_deposit(&mut self, asked: DepotAttempt) -> Result<DepotAdmission, DepotError> {
         self.set_scope(SessionScope::User);
         let ticket = DepositTicket { attempt: asked.attempt, occasion: asked.occasion(), opened: Instant::now() };
         let mut admission = DepotAdmission { quota: self.depot.store.quota.limit, ..DepotAdmission::default() };
         admission.set_verdict(Verdict::Done);
-        let (state, key) = match self.authorise_deposit(asked) {
+        let (state, key) = match self.authorize_deposit(asked) {
             // The node has nothing to send, so it need not ask again.
             Err(DepotError::Denied(_)) if ticket.occasion == DepotOccasion::NotStarted => return Ok(admission),
-            authorised => authorised?,
+            authorized => authorized?,
         };
         let decided = self.with_job(&state, key, |files, context| {
             let may_end_here = matches!(ticket.occasion, DepotOccasion::Evicted | DepotOccasion::Ended);
@@ -228,8 +255,7 @@ impl Session<'_> {
     }
 
     /// Finds the job of a deposit, and checks that the caller's machine has run that attempt.
-    fn authorise_deposit(&self, asked: DepotAttempt) -> Result<(State, JobKey), DepotError> {
-        let not_here = || denied("the depot knows of no such attempt of the job on this machine");
+    fn authorize_deposit(&self, asked: DepotAttempt) -> Result<(State, JobKey), DepotError> {
         let mut state = self.depot.cluster.state();
         let id = JobId(asked.job_id);
         let submitted = match (asked.submitted_ms, state.job(id)) {
@@ -239,7 +265,7 @@ impl Session<'_> {
         let key = JobKey { uid: asked.uid, id, submitted };
         let is_sealed = JobContext::new(&state, key, &self.depot.settings).job.is_some_and(|job| job.spec.is_sealed());
         if !is_sealed && !key.folder(&self.depot.store).exists() {
-            return Err(not_here());
+            return Err(unknown_attempt());
         }
         // Whether the job has ended, or runs again, decides what is needed of it.
         if matches!(asked.occasion(), DepotOccasion::Ended | DepotOccasion::EndedUnsynced | DepotOccasion::Rescued) {
@@ -248,23 +274,22 @@ impl Session<'_> {
             })?;
         }
         self.with_job(&state, key, |files, context| {
-            let present = context.job.filter(|job| job.attempt.0 == asked.attempt);
-            let may_have_run = asked.occasion() != DepotOccasion::NotStarted;
-            if let (Some(job), true) = (present, may_have_run)
+            if let Some(job) = context.job
+                && job.attempt.0 == asked.attempt
+                && asked.occasion() != DepotOccasion::NotStarted
                 && context.node().is_some_and(|node| self.speaks_for(&state, node))
             {
                 files.recover_attempt(context, job)?;
             }
-            files
-                .node_of(asked.attempt)
-                .is_some_and(|node| self.speaks_for(&state, node))
-                .then_some(())
-                .ok_or_else(not_here)
+            match files.node_of(asked.attempt) {
+                Some(node) if self.speaks_for(&state, node) => Ok(()),
+                _ => Err(unknown_attempt()),
+            }
         })?;
         Ok((state, key))
     }
 
-    /// True if it is known that no file which a job's nodes still have would fit into the depot now.
+    /// Returns true if it is certain that none of the files that a job's nodes still have would fit into the depot now.
     pub(super) fn lacks_room_for_unsent(&self, state: &State, key: JobKey) -> Result<bool, DepotError> {
         let Some(rounds) = self.with_job(state, key, |files, context| Ok(files.rounds_awaiting_room(context)))? else {
             return Ok(false);
@@ -277,6 +302,7 @@ impl Session<'_> {
         Ok(true)
     }
 
+    /// Returns true if the smallest unsent file fits now. While results are unsent, only they are considered.
     fn has_room(
         &self,
         state: &State,
@@ -285,19 +311,23 @@ impl Session<'_> {
         wanted: WantedRoom,
     ) -> Result<bool, DepotError> {
         let limit = self.depot.store.quota.limit;
-        let [for_result, for_other] = [wanted.for_result, wanted.for_other]
-            .map(|size| size.filter(|size| *size <= limit).map(|size| size.max(BLOCK_BYTES)));
+        let for_result = charged_size(wanted.for_result, limit);
+        let for_other = charged_size(wanted.for_other, limit);
         let Some(smallest) = for_result.or(for_other) else { return Ok(false) };
         let room = self.snapshot_room(state, key, ticket, smallest)?;
-        Ok(smallest <= if for_result.is_some() { room.for_results } else { room.for_others })
+        let available = if for_result.is_some() { room.for_results } else { room.for_others };
+        Ok(smallest <= available)
     }
 
-    /// Returns how many bytes a user may add in all, and how many without taking the share of results.
-    fn room(&self, uid: u32, wanted: u64) -> Result<(u64, u64), DepotError> {
-        let reserved = self.depot.store.quota.limit / RESULTS_SHARE;
+    /// Returns the room of a user. If `wanted` bytes do not fit beside the reserve, unneeded files are removed first.
+    fn free_room(&self, uid: u32, wanted: u64) -> Result<FreeRoom, DepotError> {
+        let reserved = self.depot.store.quota.limit / RESERVE_DIVISOR;
         let in_quota = self.depot.quota_room(uid, wanted.saturating_add(reserved))?;
         let on_disk = self.depot.store.disk_room()?;
-        Ok((in_quota.min(on_disk), in_quota.saturating_sub(reserved).min(on_disk - on_disk / RESULTS_SHARE)))
+        Ok(FreeRoom {
+            total: in_quota.min(on_disk),
+            outside_reserve: in_quota.saturating_sub(reserved).min(on_disk - on_disk / RESERVE_DIVISOR),
+        })
     }
 
     fn snapshot_room(
@@ -307,19 +337,18 @@ impl Session<'_> {
         ticket: DepositTicket,
         wanted: u64,
     ) -> Result<SnapshotRoom, DepotError> {
-        let (all, spare) = self.room(key.uid, wanted)?;
-        let (results_may_fill, others_may_fill) =
-            self.with_job(state, key, |files, context| Ok(files.may_fill_quota(context, ticket)))?;
+        let room = self.free_room(key.uid, wanted)?;
+        let access = self.with_job(state, key, |files, context| Ok(files.reserve_access(context, ticket)))?;
         Ok(SnapshotRoom {
-            for_results: if results_may_fill { all } else { spare },
-            for_others: if others_may_fill { all } else { spare },
+            for_results: if access.for_results { room.total } else { room.outside_reserve },
+            for_others: if access.for_others { room.total } else { room.outside_reserve },
         })
     }
 
     pub(super) fn room_for_checkpoint(&self, wanted: u64) -> Result<DepotNeeds, DepotError> {
         let job = self.running_sealed(&self.depot.cluster.state())?;
-        let (room, room_for_others) = self.room(job.owner.uid, wanted)?;
-        Ok(DepotNeeds { names: Vec::new(), room, room_for_others })
+        let room = self.free_room(job.owner.uid, wanted)?;
+        Ok(DepotNeeds { names: Vec::new(), room: room.total, room_for_others: room.outside_reserve })
     }
 
     fn deposit_scope(&self) -> Result<(JobKey, DepositTicket), DepotError> {
@@ -329,6 +358,7 @@ impl Session<'_> {
         }
     }
 
+    /// Returns the contents of a snapshot that the node must send, and how much room they have.
     pub(super) fn needs(&mut self, snapshot: &DepotSnapshot) -> Result<DepotNeeds, DepotError> {
         let (key, ticket) = self.deposit_scope()?;
         let state = self.depot.cluster.state();
@@ -344,6 +374,7 @@ impl Session<'_> {
         Ok(DepotNeeds { names, room: room.for_results, room_for_others: room.for_others })
     }
 
+    /// Records a snapshot whose contents have been sent, and ends the deposit.
     pub(super) fn deposit(&mut self, snapshot: &DepotSnapshot) -> Result<(), DepotError> {
         let (key, ticket) = self.deposit_scope()?;
         let state = self.depot.cluster.state();
@@ -352,4 +383,14 @@ impl Session<'_> {
         self.depot.jobs.notify(key.uid);
         Ok(())
     }
+}
+
+/// Returns the bytes that a file would count for, or `None` if there is no file or it exceeds the whole quota.
+fn charged_size(size: Option<u64>, quota: u64) -> Option<u64> {
+    let size = size?;
+    (size <= quota).then(|| size.max(BLOCK_BYTES))
+}
+
+fn unknown_attempt() -> DepotError {
+    denied("the depot knows of no such attempt of the job on this machine")
 }

@@ -1,4 +1,4 @@
-//! Each request's row in the table of rights.
+//! Checks each request to the depot against the cluster's table of rights.
 
 use gpun_core::{
     State,
@@ -9,6 +9,7 @@ use gpun_proto::pb::depot_ask::Ask;
 
 use super::{Session, SessionScope};
 
+/// Returns the row of the table that applies to a request.
 fn call_of(ask: &Ask, scope: SessionScope) -> Call {
     match ask {
         // Settle only reports what became of this connection's own uploads.
@@ -43,11 +44,13 @@ fn call_of(ask: &Ask, scope: SessionScope) -> Call {
 }
 
 impl Session<'_> {
+    /// Checks that this kind of caller may make the request at all. The handlers check which job it is about.
     pub(super) fn permit(&self, ask: &Ask) -> Result<(), DepotError> {
         let call = call_of(ask, self.scope);
         match authorize(&self.depot.cluster.state(), &self.caller, call, Subject::Any) {
             Ok(()) => Ok(()),
-            // This member may not have heard of a new machine yet, and a node that is denied would stop trying to send its files.
+            // This member may not have heard of a new machine yet, and a node that is denied would stop trying to send
+            // its files.
             Err(denial @ Denial::RemovedMachine) => Err(DepotError::Unavailable(denial.explain(&self.caller, call))),
             Err(denial) => Err(DepotError::Denied(denial.explain(&self.caller, call))),
         }

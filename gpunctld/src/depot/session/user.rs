@@ -1,4 +1,4 @@
-//! The requests of users: images, the folders that they send, and the work of their porters and pulls.
+//! Handles the requests of users: images, the folders that they send, and the work of their porters and pulls.
 
 use std::{
     fs,
@@ -16,8 +16,8 @@ use gpun_depot::{
 use gpun_proto::{
     encode, file,
     pb::{
-        DepotAnswer, DepotDone, DepotEnter, DepotJobStatuses, DepotMerged, DepotPin, DepotPull, DepotPullState,
-        DepotTask, DepotTerms, FileList,
+        DepotAnswer, DepotDone, DepotEnter, DepotJobStatus, DepotJobStatuses, DepotMerged, DepotPin, DepotPull,
+        DepotPullState, DepotTask, DepotTerms, FileList,
     },
 };
 use prost::Message;
@@ -25,17 +25,17 @@ use prost::Message;
 use super::{POLL_INTERVAL, Session, SessionScope, denied, missing};
 use crate::depot::{
     chains, images,
-    jobs::{Claimant, JobKey, Work},
+    jobs::{Claimant, ClientVersion, JobContext, JobFiles, JobKey, Work},
     quota::BLOCK_BYTES,
     registry::Login,
     settings,
     store::{in_folder, read_list, touch},
 };
 
-/// How long one request of a pull waits, so that its user can be told what for.
+/// How long one request of a pull waits. The client then shows its user what it is waiting for, and asks again.
 const PULL_WAIT: Duration = Duration::from_secs(1);
 
-/// No more jobs' tasks are added to an answer of this many bytes.
+/// Once an answer has this many bytes, no further job's tasks are added to it.
 const TASKS_MAX_BYTES: usize = 4 << 20;
 
 fn with_tasks(tasks: Vec<DepotTask>) -> DepotAnswer {
@@ -43,6 +43,7 @@ fn with_tasks(tasks: Vec<DepotTask>) -> DepotAnswer {
 }
 
 impl Session<'_> {
+    /// Returns the default image and the limits that `sbatch` must observe.
     pub(super) fn terms(&self) -> DepotAnswer {
         let settings = &self.depot.settings;
         let terms = DepotTerms {
@@ -72,6 +73,7 @@ impl Session<'_> {
         DepotAnswer { progress: Some(self.depot.images.progress(digest)), ..DepotAnswer::default() }
     }
 
+    /// Returns the last list that the caller has sent of a folder. An upload begins with this request.
     pub(super) fn latest_list(&mut self, folder: &[u8]) -> Option<Digest> {
         let uid = self.caller.uid();
         self.begin_upload(uid);
@@ -110,12 +112,14 @@ impl Session<'_> {
         }
     }
 
+    /// Makes one of the caller's jobs the subject of the connection, so that its files can be fetched.
     pub(super) fn open_own_job(&mut self, job_id: u32) -> Result<(), DepotError> {
         let key = self.own_job(&self.depot.cluster.state(), job_id)?;
         self.set_scope(SessionScope::OwnJob(key));
         Ok(())
     }
 
+    /// Lets other porters and pulls take the tasks of the jobs that this connection has claimed.
     pub(super) fn release_claims(&mut self) {
         for key in std::mem::take(&mut self.claimed) {
             let _ = self.depot.jobs.with(key, |files| {
@@ -126,25 +130,26 @@ impl Session<'_> {
         }
     }
 
-    /// Calls `look` whenever the state or the files of the caller's jobs change, and each second, until it has a result or
-    /// `longest` has passed.
+    /// Calls `check` until it returns a result or `timeout` has passed, but at least once.
+    ///
+    /// It is called whenever the state or the files of the caller's jobs change, and once a second besides.
     fn await_result<T>(
         &mut self,
-        longest: Duration,
-        mut look: impl FnMut(&mut Self, &State) -> Result<Option<T>, DepotError>,
+        timeout: Duration,
+        mut check: impl FnMut(&mut Self, &State) -> Result<Option<T>, DepotError>,
     ) -> Result<Option<T>, DepotError> {
-        let begun = Instant::now();
-        let mut changes = 0;
-        let mut seen = None;
-        while begun.elapsed() < longest || seen.is_none() {
-            let now = Some((self.depot.cluster.version(), changes, begun.elapsed().as_secs()));
-            if seen != now {
-                seen = now;
-                if let Some(result) = look(self, &self.depot.cluster.state())? {
+        let started = Instant::now();
+        let mut file_changes = 0;
+        let mut last_checked = None;
+        while started.elapsed() < timeout || last_checked.is_none() {
+            let current = Some((self.depot.cluster.version(), file_changes, started.elapsed().as_secs()));
+            if last_checked != current {
+                last_checked = current;
+                if let Some(result) = check(self, &self.depot.cluster.state())? {
                     return Ok(Some(result));
                 }
             }
-            changes = self.depot.jobs.wait(self.caller.uid(), changes, POLL_INTERVAL);
+            file_changes = self.depot.jobs.wait(self.caller.uid(), file_changes, POLL_INTERVAL);
         }
         Ok(None)
     }
@@ -162,39 +167,51 @@ impl Session<'_> {
         Ok(Vec::new())
     }
 
-    /// Waits for the tasks of the caller's porter on that node.
-    pub(super) fn claim(&mut self, node: &str, knows_deliveries: bool) -> Result<DepotAnswer, DepotError> {
+    /// Waits for tasks for the caller's porter on `node`. The answer has none if none arose in time.
+    pub(super) fn claim(&mut self, node: &str, version: ClientVersion) -> Result<DepotAnswer, DepotError> {
         self.release_claims();
-        let uid = self.caller.uid();
-        let claimant = Claimant { is_pull: false, knows_deliveries };
+        let claimant = Claimant { is_pull: false, version };
         let tasks = self.await_result(self.depot.cluster.idle_wait(), |session, state| {
-            let mut tasks = Vec::new();
-            let mut bytes = 0;
-            for job in state.ported(node, uid) {
-                match session.take_tasks(state, JobKey::of(job), claimant) {
-                    Ok(more) => {
-                        bytes += more.iter().map(Message::encoded_len).sum::<usize>();
-                        tasks.extend(more);
-                    }
-                    Err(error @ DepotError::Unavailable(_)) => return Err(error),
-                    // One damaged job must not hold up the user's others. It is reported when it is overdue.
-                    Err(error) => tracing::debug!(job = %job.id, %error, "cannot prepare a job's delivery"),
-                }
-                if bytes > TASKS_MAX_BYTES {
-                    break;
-                }
-            }
+            let tasks = session.take_porter_tasks(state, node, claimant)?;
             Ok((!tasks.is_empty()).then_some(tasks))
         })?;
         Ok(with_tasks(tasks.unwrap_or_default()))
     }
 
+    /// Claims the tasks of all of the caller's jobs whose porter is on `node`, as far as they fit into one answer.
+    fn take_porter_tasks(
+        &mut self,
+        state: &State,
+        node: &str,
+        claimant: Claimant,
+    ) -> Result<Vec<DepotTask>, DepotError> {
+        let mut tasks = Vec::new();
+        let mut bytes = 0;
+        for job in state.ported(node, self.caller.uid()) {
+            match self.take_tasks(state, JobKey::of(job), claimant) {
+                Ok(of_job) => {
+                    bytes += of_job.iter().map(Message::encoded_len).sum::<usize>();
+                    tasks.extend(of_job);
+                }
+                Err(error @ DepotError::Unavailable(_)) => return Err(error),
+                // A damaged job must not hold up the user's others. It is reported when it is overdue.
+                Err(error) => tracing::debug!(job = %job.id, %error, "cannot prepare a job's delivery"),
+            }
+            if bytes > TASKS_MAX_BYTES {
+                break;
+            }
+        }
+        Ok(tasks)
+    }
+
+    /// Records a porter's report that a delivery is on disk at home.
     pub(super) fn merged(&mut self, merged: DepotMerged) -> Result<(), DepotError> {
         let state = self.depot.cluster.state();
         let key = self.own_job(&state, merged.job_id)?;
         self.with_job(&state, key, |files, context| files.merged(context, merged))
     }
 
+    /// Records a porter's report on a task, and tells the leader if the job is affected.
     pub(super) fn done(&mut self, mut done: DepotDone) -> Result<(), DepotError> {
         let Some(DepotTask { job_id, what: Some(what), .. }) = done.task.take() else {
             return Err(DepotError::Invalid("the report names no task".to_owned()));
@@ -211,6 +228,7 @@ impl Session<'_> {
         Ok(())
     }
 
+    /// Returns the paths that a job inherits from its predecessors (see [`chains`]).
     pub(super) fn inherited(&self, job_id: u32) -> Result<FileList, DepotError> {
         let state = self.depot.cluster.state();
         let key = self.own_job(&state, job_id)?;
@@ -220,7 +238,9 @@ impl Session<'_> {
         })
     }
 
-    pub(super) fn pull(&mut self, pull: DepotPull, knows_deliveries: bool) -> Result<DepotPullState, DepotError> {
+    /// Advances a pull by one request. The answer has tasks to do, a text on what the pull waits for, or the final
+    /// status.
+    pub(super) fn pull(&mut self, pull: DepotPull, version: ClientVersion) -> Result<DepotPullState, DepotError> {
         self.release_claims();
         let state = self.depot.cluster.state();
         let key = self.own_job(&state, pull.job_id)?;
@@ -233,7 +253,7 @@ impl Session<'_> {
                 Ok(())
             })?;
         }
-        let claimant = Claimant { is_pull: true, knows_deliveries };
+        let claimant = Claimant { is_pull: true, version };
         let mut waiting = DepotPullState::default();
         let advanced = self.await_result(PULL_WAIT, |session, state| {
             let pulled = session.advance_pull(state, key, claimant)?;
@@ -266,11 +286,13 @@ impl Session<'_> {
         Ok(pulled)
     }
 
-    /// Answers a client that takes no tasks for success, so anything missing is an error.
+    /// Serves a pull of version 20. Such a client takes an answer without tasks for success, so this waits until there
+    /// is a result, and reports missing files as an error.
     pub(super) fn pull_in_version_20(&mut self, job_id: u32) -> Result<DepotAnswer, DepotError> {
         loop {
-            let refresh = !std::mem::replace(&mut self.has_pulled, true);
-            let pulled = self.pull(DepotPull { job_id, all: false, refresh }, false)?;
+            let refresh = !self.has_pulled;
+            self.has_pulled = true;
+            let pulled = self.pull(DepotPull { job_id, all: false, refresh }, ClientVersion::Version20)?;
             match pulled.status {
                 Some(status) if status.is_incomplete => return Err(DepotError::Missing(status.lines.join("; "))),
                 _ if pulled.waits_for.is_empty() => return Ok(with_tasks(pulled.tasks)),
@@ -279,32 +301,24 @@ impl Session<'_> {
         }
     }
 
-    /// Returns the caller's jobs of a name, or for an empty name all that have files in the depot or on a node.
+    /// Returns the statuses of the caller's jobs that `job_name` names: a job's number, an array's number, or
+    /// `ARRAY_TASK`. An empty name selects all ended jobs that still have files in the depot or on a node.
     pub(super) fn statuses(&self, job_name: &str) -> Result<DepotJobStatuses, DepotError> {
         let state = self.depot.cluster.state();
-        let uid = self.caller.uid();
-        let mut keys = self.depot.jobs.keys_of(uid);
-        // A job that has not begun has no folder.
-        let number = job_name.split('_').next().and_then(|number| number.parse().ok());
-        let unbegun = number.and_then(|job_id| self.own_job(&state, job_id).ok()).filter(|key| !keys.contains(key));
-        keys.extend(unbegun);
+        let mut keys = self.depot.jobs.keys_of(self.caller.uid());
+        // A job that has not begun has no folder, and is found only in the state.
+        if let Some(number) = job_name.split('_').next()
+            && let Ok(job_id) = number.parse()
+            && let Ok(key) = self.own_job(&state, job_id)
+            && !keys.contains(&key)
+        {
+            keys.push(key);
+        }
         let mut statuses = DepotJobStatuses::default();
         for key in keys {
-            statuses.jobs.extend(self.with_job(&state, key, |files, context| {
-                let label = files.label();
-                let is_named =
-                    label == job_name || label.split('_').next() == Some(job_name) || key.id.to_string() == job_name;
-                let is_listed =
-                    if job_name.is_empty() { files.must_be_kept() && context.has_ended() } else { is_named };
-                if label.is_empty() || !is_listed {
-                    return Ok(None);
-                }
-                let mut status = files.status(context)?;
-                if is_named {
-                    status.files = files.waiting_files()?;
-                }
-                Ok(Some(status))
-            })?);
+            let status =
+                self.with_job(&state, key, |files, context| status_if_selected(files, context, key, job_name))?;
+            statuses.jobs.extend(status);
         }
         if statuses.jobs.is_empty() && !job_name.is_empty() {
             return Err(no_such_job(job_name));
@@ -321,9 +335,29 @@ impl Session<'_> {
     }
 }
 
+/// Returns a job's status if `job_name` selects it. The waiting files are listed only for a job that is named.
+fn status_if_selected(
+    files: &mut JobFiles,
+    context: JobContext<'_>,
+    key: JobKey,
+    job_name: &str,
+) -> Result<Option<DepotJobStatus>, DepotError> {
+    let label = files.label();
+    let is_named = label == job_name || label.split('_').next() == Some(job_name) || key.id.to_string() == job_name;
+    let is_selected = if job_name.is_empty() { files.must_be_kept() && context.has_ended() } else { is_named };
+    if label.is_empty() || !is_selected {
+        return Ok(None);
+    }
+    let mut status = files.status(context)?;
+    if is_named {
+        status.files = files.waiting_files()?;
+    }
+    Ok(Some(status))
+}
+
 fn no_such_job(name: &str) -> DepotError {
     denied(&format!(
-        "the depot has no job {name} of yours: it is not sealed or has not started, all its files came home a while ago, or it \
-         ended more than {KEPT_DAYS} days ago"
+        "the depot has no job {name} of yours: it is not sealed or has not started, all its files came home a while \
+         ago, or it ended more than {KEPT_DAYS} days ago"
     ))
 }

@@ -1,4 +1,4 @@
-//! A running job's checkpoints. The depot stores their objects, and cannot read them.
+//! Stores the objects of a running job's checkpoints, in `vault/KIND/NAME` of its folder. The depot cannot read them.
 
 use std::{
     fs::{self, File},
@@ -21,9 +21,10 @@ use crate::depot::{
 };
 
 impl Session<'_> {
-    pub(super) fn object(&mut self, object: &DepotObject) -> io::Result<()> {
+    /// Serves a request about an object, and writes the answer. An error is the connection's.
+    pub(super) fn serve_object(&mut self, object: &DepotObject) -> io::Result<()> {
         let reply = match object.act() {
-            Act::Get => match self.object_path(object).and_then(|path| File::open(path).map_err(|_| missing())) {
+            Act::Get => match self.open_object(object) {
                 Ok(file) => return self.send_file(file),
                 Err(refusal) => Err(refusal),
             },
@@ -32,15 +33,15 @@ impl Session<'_> {
                 self.receive(object.size, upload)?.map(|_| Reply::default())
             }
             Act::Delete => self.delete_object(object).map(Reply::from),
-            Act::List => self
-                .kind_folder(object)
-                .map(|(_, folder)| Reply::with_names(entries(&folder).filter_map(|path| name_of(&path)))),
+            Act::List => self.list_objects(object),
             Act::Head => self.object_time(object).map(Reply::from),
-            Act::Settle => self.kind_folder(object).and_then(|_| Ok(self.depot.store.flush_all()?.into())),
+            Act::Settle => self.flush_objects(object).map(Reply::from),
         };
         self.reply(reply)
     }
 
+    /// Returns the connection's job, and its folder for objects of this kind. Fails unless the job runs on the caller's
+    /// machine.
     fn kind_folder(&self, object: &DepotObject) -> Result<(JobKey, PathBuf), DepotError> {
         let key = JobKey::of(&*self.running_sealed(&self.depot.cluster.state())?);
         if !(1..=16).contains(&object.kind.len()) || !object.kind.bytes().all(|byte| byte.is_ascii_lowercase()) {
@@ -50,7 +51,23 @@ impl Session<'_> {
     }
 
     fn object_path(&self, object: &DepotObject) -> Result<PathBuf, DepotError> {
-        Ok(self.kind_folder(object)?.1.join(name(&object.name)?.to_string()))
+        let (_, folder) = self.kind_folder(object)?;
+        Ok(folder.join(name(&object.name)?.to_string()))
+    }
+
+    fn open_object(&self, object: &DepotObject) -> Result<File, DepotError> {
+        File::open(self.object_path(object)?).map_err(|_| missing())
+    }
+
+    fn list_objects(&self, object: &DepotObject) -> Result<Reply, DepotError> {
+        let (_, folder) = self.kind_folder(object)?;
+        Ok(Reply::with_names(entries(&folder).filter_map(|path| name_of(&path))))
+    }
+
+    fn flush_objects(&self, object: &DepotObject) -> Result<(), DepotError> {
+        // Only the checks are needed here, because the whole disk is flushed.
+        self.kind_folder(object)?;
+        Ok(self.depot.store.flush_all()?)
     }
 
     fn delete_object(&self, object: &DepotObject) -> Result<(), DepotError> {

@@ -1,7 +1,7 @@
 //! Kills the node, the porter or the depot with SIGKILL, after a given number of system calls.
 //!
-//! The victim is this test program, started again with [`VICTIM_VARIABLE`]. One of its threads does the work, and the test counts
-//! that thread's system calls with `ptrace`. So no clean-up code runs, and the product needs no hooks.
+//! The victim is this test program, started again with [`VICTIM_VARIABLE`]. One of its threads does the work, and the
+//! test counts that thread's system calls with `ptrace`. So no clean-up code runs, and the product needs no hooks.
 
 use std::{
     io::{self, BufRead, BufReader, Write},

@@ -3,8 +3,9 @@
 //! 1. A job leaves its user's folder as it would be had the job run there. Its last lines name what differs.
 //! 2. No last copy of a file is destroyed unannounced.
 //!
-//! Random operations run in the job and at home, with random ignore files and quotas, and all of them in a third folder as the
-//! reference. The job may be pulled and evicted. The node, the porter and the depot are killed at random system calls.
+//! Random operations run in the job and at home, with random ignore files and quotas, and all of them in a third folder
+//! as the reference. The job may be pulled and evicted. The node, the porter and the depot are killed at random system
+//! calls.
 //!
 //! `GPUN_DEPOT_SEEDS=FIRST..END` runs other seeds.
 

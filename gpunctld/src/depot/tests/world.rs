@@ -1,5 +1,5 @@
-//! A cluster with one user, a home node and a lent one. All of its state is in one folder, so any process can take a step in it,
-//! and each step meets a depot that has just started.
+//! A cluster with one user, a home node and a lent one. All of its state is in one folder, so any process can take a
+//! step in it, and each step meets a depot that has just started.
 
 use std::{
     fs::{self, File},
