@@ -9,7 +9,7 @@
 //! - A *list* describes a folder: the path, mode and content hash of each entry. Lists and contents are stored under
 //!   their hashes, which the code calls their *names*.
 //! - *Home* is the folder from which the user submitted the job. A sealed job also has a home folder of its own on its
-//!   node, which is always called "the job's home".
+//!   node, which comments call "the job's home".
 //! - A *porter* is a process on the submitting machine that writes output and results at home, as the user. A *pull*
 //!   (`gpun workspace pull`) does the same on request.
 //! - *Version 20* is the release that wrote version 20 of the log's entries. Its nodes, porters and records are still

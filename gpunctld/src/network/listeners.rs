@@ -1,7 +1,8 @@
 //! Accepts the connections of users, nodes and other controllers, and routes them. This runs on every member.
 //!
-//! Users connect to a Unix socket, where the kernel says who they are. Everything from other machines arrives at one
-//! TCP address, where the certificate says which machine it is and the first message says what it wants.
+//! Users connect to a Unix socket, where the kernel says who they are. Nodes and other controllers dial one TCP
+//! address, where the certificate says which machine it is and the first message says what it wants. Connections to
+//! `rest_address` come in through [`super::http`].
 //!
 //! | connection | if this member leads | otherwise |
 //! | --- | --- | --- |
