@@ -1,4 +1,8 @@
-//! Tokens of the REST interface, and logins of the dashboard (ADR 0018).
+//! Authenticates HTTP requests: tokens for the REST interface, and logins for the dashboard (ADR 0018).
+//!
+//! A token is a signed JWT that names a user, as in Slurm. A login begins with a one-time link, which the browser
+//! exchanges for a signed cookie and a secret *proof*; every later request must carry both. Unused links exist only in
+//! the leader's memory. Logouts are recorded in the log, so that they outlast the leader.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -21,30 +25,32 @@ use super::{Error, service::Service};
 use crate::{config::rest::Rest, log::propose::clock_now, users::Users};
 
 /// How long a link can be used, in seconds.
-const LINK_S: u64 = 300;
+const LINK_LIFETIME_S: u64 = 300;
 /// How long a login lasts, in seconds.
-pub const LOGIN_S: u64 = 12 * 3600;
-/// Unused links of one user or lent machine. One more replaces the oldest.
+pub const LOGIN_LIFETIME_S: u64 = 12 * 3600;
+/// Most unused links of one user or lent machine. Another one replaces the oldest.
 const LINKS_MAX: usize = 16;
-/// Most bytes of a login's tickets: a cookie has at most 4,096.
+/// Most bytes of a login's tickets. The whole cookie must fit into 4,096 bytes.
 const TICKETS_MAX_BYTES: usize = 2500;
-/// The shortest key of tokens, in bytes.
+/// Minimum length of the key that signs tokens, in bytes.
 const KEY_MIN_BYTES: usize = 16;
 
-/// Whom a browser acts for.
+/// A dashboard login. Its fields are the claims of the signed cookie.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Login {
     uid: u32,
     gid: u32,
     /// The lent machine on which the link was made.
     lent: Option<String>,
-    /// When that machine joined, in milliseconds. It tells the machine from a later one of the same name.
+    /// When that machine joined, in milliseconds. This distinguishes it from a later machine of the same name.
     #[serde(default)]
     joined_ms: Option<u64>,
-    /// By the name of each node that the user has shown to own.
+    /// The owner's ticket for each node that the user has proved to own, by the node's name.
     pub tickets: BTreeMap<String, String>,
-    /// The digest of the proof. Cookies go to all ports of a host, and so to other users' servers; the proof does not.
+    /// The digest of the proof. Browsers send cookies to all ports of a host, and so to other users' servers, but they
+    /// do not send the proof.
     proof: String,
+    /// When the link or the login expires, in seconds since 1970. JWT fixes the name.
     exp: u64,
 }
 
@@ -67,15 +73,27 @@ impl Login {
     }
 }
 
-/// The settings, and the links that were not used yet. A new leader knows none of them.
+/// The settings of the HTTP interface, and the unused login links. A new leader starts without links.
 #[derive(Default)]
 pub struct Access {
     settings: Rest,
-    links: Mutex<BTreeMap<LoginOwner, VecDeque<(blake3::Hash, Login)>>>,
+    /// The links of each owner, oldest first.
+    links: Mutex<BTreeMap<LoginOwner, VecDeque<UnusedLink>>>,
+}
+
+struct UnusedLink {
+    /// The digest of the link's secret.
+    digest: blake3::Hash,
+    login: Login,
+}
+
+/// The two values that a logged-in browser sends with each request.
+pub struct Credentials {
+    pub cookie: String,
+    pub proof: String,
 }
 
 impl Access {
-    /// Without links.
     pub fn new(settings: Rest) -> Self {
         Self { settings, links: Mutex::default() }
     }
@@ -89,29 +107,41 @@ impl Access {
         }
     }
 
-    fn add(&self, secret: &str, login: Login, now_s: u64) {
+    fn add_link(&self, secret: &str, login: Login, now_s: u64) {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
-        links.retain(|_, own| own.back().is_some_and(|(_, newest)| newest.exp > now_s));
+        links.retain(|_, own| own.back().is_some_and(|newest| newest.login.exp > now_s));
         let own = links.entry(login.owner()).or_default();
-        own.drain(..own.len().saturating_sub(LINKS_MAX - 1));
-        own.push_back((blake3::hash(secret.as_bytes()), login));
+        while own.len() >= LINKS_MAX {
+            own.pop_front();
+        }
+        own.push_back(UnusedLink { digest: blake3::hash(secret.as_bytes()), login });
     }
 
-    fn take(&self, secret: &str, now_s: u64) -> Option<Login> {
-        let (mut links, digest) = (self.links.lock().ok()?, blake3::hash(secret.as_bytes()));
-        let found = links.values_mut().find_map(|own| own.remove(own.iter().position(|(one, _)| *one == digest)?));
-        found.map(|(_, login)| login).filter(|login| login.exp > now_s)
+    /// Removes the link with this secret, and returns its login unless the link has expired.
+    fn take_link(&self, secret: &str, now_s: u64) -> Option<Login> {
+        let mut links = self.links.lock().ok()?;
+        let digest = blake3::hash(secret.as_bytes());
+        for own in links.values_mut() {
+            if let Some(position) = own.iter().position(|link| link.digest == digest) {
+                let login = own.remove(position)?.login;
+                return if login.exp > now_s { Some(login) } else { None };
+            }
+        }
+        None
     }
 }
 
-/// Reads the file of `rest_jwt_key`. As with Slurm, all its bytes are the key.
-///
-/// # Errors
-/// It cannot be read, or is too short.
+/// Reads the file that `rest_jwt_key` names. As in Slurm, all its bytes are the key.
 pub fn read_key(path: &Path) -> io::Result<Vec<u8>> {
-    let wrong = |why: String| io::Error::other(format!("rest_jwt_key {} cannot be used: {why}", path.display()));
-    let key = std::fs::read(path).map_err(|error| wrong(error.to_string()))?;
-    if key.len() < KEY_MIN_BYTES { Err(wrong(format!("it has fewer than {KEY_MIN_BYTES} bytes"))) } else { Ok(key) }
+    let key = std::fs::read(path).map_err(|error| unusable_key(path, error))?;
+    if key.len() < KEY_MIN_BYTES {
+        return Err(unusable_key(path, format!("it has fewer than {KEY_MIN_BYTES} bytes")));
+    }
+    Ok(key)
+}
+
+fn unusable_key(path: &Path, why: impl std::fmt::Display) -> io::Error {
+    io::Error::other(format!("rest_jwt_key {} cannot be used: {why}", path.display()))
 }
 
 /// Returns the lifespan of a token. Without a time of issue in the past, it counts from now.
@@ -121,7 +151,7 @@ fn lifespan_s(claims: &serde_json::Value, now_s: u64) -> u64 {
     expires_s.saturating_sub(issued_s)
 }
 
-fn secret() -> String {
+fn random_secret() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
@@ -131,7 +161,7 @@ fn user_named(users: &Users, name: &str) -> Option<Identity> {
 }
 
 impl Service {
-    /// Returns the key that signs tokens. The file is read each time, so that to replace it revokes all tokens.
+    /// Returns the key that signs tokens. The file is read each time, so replacing it revokes all tokens.
     pub async fn token_key(&self) -> Result<Vec<u8>, Error> {
         let Some(path) = self.access.settings.jwt_key.clone() else { return Ok(self.keys.authority().token_key()) };
         super::blocking(move || read_key(&path)).await?.map_err(Error::internal)
@@ -173,7 +203,7 @@ impl Service {
             return Ok(Identity::ROOT);
         }
         let found = self.look_up_user(name).await?;
-        found.ok_or_else(|| Error::Nobody(format!("the controller knows no user {name:.80}")))
+        found.ok_or_else(|| Error::Unauthenticated(format!("the controller knows no user {name:.80}")))
     }
 
     /// Returns the address that browsers open.
@@ -190,8 +220,8 @@ impl Service {
     pub fn make_link(&self, caller: &Caller, request: pb::MakeLinkRequest) -> Result<pb::MakeLinkReply, Error> {
         let origin = self.origin().ok_or_else(|| {
             Error::NotFound(format!(
-                "the controller on {} serves no dashboard: its operator sets `rest_address` under [controller] in gpunion.toml, \
-                 such as \"127.0.0.1:6820\", and restarts it",
+                "the controller on {} serves no dashboard: its operator sets `rest_address` under [controller] in \
+                 gpunion.toml, such as \"127.0.0.1:6820\", and restarts it",
                 self.about.host
             ))
         })?;
@@ -207,11 +237,11 @@ impl Service {
             joined_ms: caller.confined_to().and_then(|machine| self.joined_ms(machine)),
             tickets,
             proof: String::new(),
-            exp: now_s + LINK_S,
+            exp: now_s + LINK_LIFETIME_S,
         };
-        let secret = secret();
-        self.access.add(&secret, login, now_s);
-        Ok(pb::MakeLinkReply { link: format!("{origin}/#login={secret}"), valid_s: LINK_S })
+        let secret = random_secret();
+        self.access.add_link(&secret, login, now_s);
+        Ok(pb::MakeLinkReply { link: format!("{origin}/#login={secret}"), valid_s: LINK_LIFETIME_S })
     }
 
     /// Ends a login for every later leader too. While older controllers are members, the log cannot record that.
@@ -233,14 +263,15 @@ impl<'a> Authenticator<'a> {
     /// Returns the caller that a valid token names.
     pub async fn caller_of_token(self, text: &str) -> Result<Caller, Error> {
         let claims = token::verify(&self.0.token_key().await?, text, clock_now().as_s());
-        let claims = claims.map_err(|why| Error::Nobody(format!("{why}: `scontrol token` makes a new one")))?;
-        self.0.access.check_lifespan(lifespan_s(&claims, clock_now().as_s())).map_err(Error::Nobody)?;
+        let claims =
+            claims.map_err(|why| Error::Unauthenticated(format!("{why}: `scontrol token` makes a new one")))?;
+        self.0.access.check_lifespan(lifespan_s(&claims, clock_now().as_s())).map_err(Error::Unauthenticated)?;
         let name = claims["sun"].as_str().or(claims["username"].as_str());
-        let name = name.ok_or_else(|| Error::Nobody("the token names no user in the claim sun".to_owned()))?;
+        let name = name.ok_or_else(|| Error::Unauthenticated("the token names no user in the claim sun".to_owned()))?;
         Ok(Caller::Token(self.0.user_of_token(name).await?))
     }
 
-    /// Returns the user that a request names beside its caller: the same, or any if root calls.
+    /// Returns the caller for a request that also names a user. Root may name anyone, and others only themselves.
     pub async fn caller_named(self, caller: Caller, name: &str) -> Result<Caller, Error> {
         if self.0.may_act_as_another(&caller) {
             return Ok(Caller::Token(self.0.user_of_token(name).await?));
@@ -248,7 +279,7 @@ impl<'a> Authenticator<'a> {
         if self.0.is_name_of(&caller, name).await? {
             return Ok(caller);
         }
-        Err(Error::Nobody(format!("only root may act as another user, such as {name:.80}")))
+        Err(Error::Unauthenticated(format!("only root may act as another user, such as {name:.80}")))
     }
 
     /// Returns whether browsers reach the dashboard over TLS.
@@ -256,15 +287,16 @@ impl<'a> Authenticator<'a> {
         self.0.origin().is_some_and(|origin| origin.starts_with("https:"))
     }
 
-    /// Uses a link up, and returns the cookie and the proof of a login.
-    pub fn log_in(self, link: &str) -> Result<(String, String), Error> {
+    /// Consumes a link and starts a login.
+    pub fn log_in(self, link: &str) -> Result<Credentials, Error> {
         let now_s = clock_now().as_s();
-        let Some(login) = self.0.access.take(link, now_s).filter(|login| self.is_valid(login)) else {
-            return Err(Error::Nobody("This link does not work any more.".to_owned()));
+        let Some(login) = self.0.access.take_link(link, now_s).filter(|login| self.is_valid(login)) else {
+            return Err(Error::Unauthenticated("This link does not work any more.".to_owned()));
         };
-        let proof = secret();
-        let login = Login { proof: blake3::hash(proof.as_bytes()).to_string(), exp: now_s + LOGIN_S, ..login };
-        Ok((token::sign(&self.0.keys.authority().login_key(), &json!(login)), proof))
+        let proof = random_secret();
+        let login = Login { proof: blake3::hash(proof.as_bytes()).to_string(), exp: now_s + LOGIN_LIFETIME_S, ..login };
+        let cookie = token::sign(&self.0.keys.authority().login_key(), &json!(login));
+        Ok(Credentials { cookie, proof })
     }
 
     /// Returns the login of a cookie and its proof.
@@ -277,11 +309,11 @@ impl<'a> Authenticator<'a> {
         Some(login)
     }
 
-    /// Returns whether a login still counts. It ends with its time, with a logout, and with the membership of its lent machine.
+    /// Returns whether a login is still valid. It ends when it expires, at a logout, and when its lent machine leaves.
     pub fn is_valid(self, login: &Login) -> bool {
         if let Some(machine) = &login.lent {
             let Some(joined_ms) = self.0.joined_ms(machine) else { return false };
-            if login.joined_ms.is_some_and(|at| at != joined_ms) {
+            if login.joined_ms.is_some_and(|recorded_ms| recorded_ms != joined_ms) {
                 return false;
             }
         }
@@ -293,23 +325,23 @@ impl<'a> Authenticator<'a> {
 mod tests {
     use super::*;
 
+    fn login(uid: u32, lent: Option<&str>) -> Login {
+        let lent = lent.map(str::to_owned);
+        Login { uid, gid: 1, lent, joined_ms: None, tickets: BTreeMap::new(), proof: String::new(), exp: 10 }
+    }
+
     #[test]
     fn a_link_works_once_and_nobody_displaces_the_links_of_others() {
-        let login = |uid, lent: Option<&str>| Login {
-            uid,
-            gid: 1,
-            lent: lent.map(str::to_owned),
-            joined_ms: None,
-            tickets: BTreeMap::new(),
-            proof: String::new(),
-            exp: 10,
-        };
         let access = Access::default();
-        ["own", "late"].into_iter().for_each(|secret| access.add(secret, login(7, None), 0));
+        for secret in ["own", "late"] {
+            access.add_link(secret, login(7, None), 0);
+        }
         // A lent machine can claim any user.
-        (0..100).for_each(|uid| access.add(&uid.to_string(), login(uid, Some("lab")), 0));
-        assert_eq!((0..100).filter_map(|uid| access.take(&uid.to_string(), 1)).count(), LINKS_MAX);
-        assert_eq!([9, 9].map(|now_s| access.take("own", now_s).map(|login| login.uid)), [Some(7), None]);
-        assert!(access.take("late", 10).is_none());
+        for uid in 0..100 {
+            access.add_link(&uid.to_string(), login(uid, Some("lab")), 0);
+        }
+        assert_eq!((0..100).filter_map(|uid| access.take_link(&uid.to_string(), 1)).count(), LINKS_MAX);
+        assert_eq!([9, 9].map(|now_s| access.take_link("own", now_s).map(|login| login.uid)), [Some(7), None]);
+        assert!(access.take_link("late", 10).is_none());
     }
 }

@@ -1,5 +1,6 @@
-//! The service for local commands: gRPC on a Unix socket. Each handler names its row in the table of rights, and converts messages
-//! and errors.
+//! Serves the command-line tools over gRPC.
+//!
+//! Each handler names its row in the table of rights, calls the [`Service`], and converts messages and errors.
 
 use std::pin::Pin;
 
@@ -25,7 +26,7 @@ use tonic::{Request, Response, Status};
 use super::{
     Error,
     guard::GuardedService,
-    read::listing::Listing,
+    read::{estimate::Estimate, listing::Listing},
     service::{JobFile, Service},
     submission::Submission,
 };
@@ -38,18 +39,17 @@ const ACT_BYTES_MAX: usize = 2 << 20;
 #[derive(Clone)]
 pub struct Grpc(pub GuardedService);
 
-/// A long answer.
-type Chunks<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-type ReplyPieces = Chunks<pb::ReplyPiece>;
-type Answer<T> = Result<Response<T>, Status>;
+type ReplyStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ReplyPieces = ReplyStream<pb::ReplyPiece>;
+type GrpcResult<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl Controller for Grpc {
-    type HoldStream = Chunks<pb::HoldReply>;
-    type ListJobsStream = Chunks<pb::ListJobsReply>;
-    type ListRecordsStream = Chunks<pb::ListRecordsReply>;
+    type HoldStream = ReplyStream<pb::HoldReply>;
+    type ListJobsStream = ReplyStream<pb::ListJobsReply>;
+    type ListRecordsStream = ReplyStream<pb::ListRecordsReply>;
 
-    async fn submit(&self, request: Request<pb::SubmitRequest>) -> Answer<pb::SubmitReply> {
+    async fn submit(&self, request: Request<pb::SubmitRequest>) -> GrpcResult<pb::SubmitReply> {
         let (service, caller) = self.permit(&request, Call::Submit)?;
         let request = request.into_inner();
         let components = request.components.iter().map(|spec| decode(spec)).collect::<Result<_, _>>();
@@ -63,26 +63,20 @@ impl Controller for Grpc {
         };
         let result = if request.test_only {
             let estimate = service.estimate(&caller, submission).await;
-            estimate.map(|estimate| match estimate {
-                Some(estimate) => submit_reply::Result::Estimate(pb::StartEstimate {
-                    job_id: estimate.job.0,
-                    start_ms: estimate.start.0,
-                    cpus: estimate.cpus,
-                    nodes: estimate.nodes,
-                    partition: estimate.partition,
-                }),
-                None => submit_reply::Result::JobId(0),
-            })
+            estimate.map(estimate_result)
         } else {
-            let job = service.submit(&caller, request_id(&request.request_id)?, submission).await;
+            let job = service.submit(&caller, parse_request_id(&request.request_id)?, submission).await;
             job.map(|job| submit_reply::Result::JobId(job.0))
         };
-        let result = result.or_else(|error| refusal(error).map(submit_reply::Result::Refusal))?;
+        let result = match result {
+            Ok(result) => result,
+            Err(error) => submit_reply::Result::Refusal(encode_refusal(error)?),
+        };
         Ok(Response::new(pb::SubmitReply { result: Some(result) }))
     }
 
-    async fn act(&self, request: Request<pb::ActRequest>) -> Answer<pb::ActReply> {
-        let caller = caller(&request)?;
+    async fn act(&self, request: Request<pb::ActRequest>) -> GrpcResult<pb::ActReply> {
+        let caller = caller_of(&request)?;
         let request = request.into_inner();
         if request.act.len() > ACT_BYTES_MAX {
             let text = format!("the request has {} bytes, at most {ACT_BYTES_MAX} are allowed", request.act.len());
@@ -92,29 +86,33 @@ impl Controller for Grpc {
         Ok(Response::new(pb::ActReply { outcome: encode(&outcome) }))
     }
 
-    async fn list_jobs(&self, request: Request<pb::ListJobsRequest>) -> Answer<Self::ListJobsStream> {
+    async fn list_jobs(&self, request: Request<pb::ListJobsRequest>) -> GrpcResult<Self::ListJobsStream> {
         let (service, caller) = self.permit(&request, Call::ListJobs)?;
-        let connection = connection(&request);
-        Ok(send(service, service.jobs(&caller, request.into_inner()).await?, connection))
+        let connection = connection_of(&request);
+        Ok(stream_listing(service, service.jobs(&caller, request.into_inner()).await?, connection))
     }
 
-    async fn list_records(&self, request: Request<pb::ListRecordsRequest>) -> Answer<Self::ListRecordsStream> {
-        // `squeue --steps` and `sacct --jobs` work inside a job. A report over all jobs would be wrong if some were left out.
+    async fn list_records(&self, request: Request<pb::ListRecordsRequest>) -> GrpcResult<Self::ListRecordsStream> {
+        // `squeue --steps` and `sacct --jobs` work inside a job. A report over all jobs needs the stronger right,
+        // because it would be wrong if some jobs were left out.
         let asked = request.get_ref();
         let is_about_queue = !asked.jobs.is_empty() || asked.states == [JobState::Running.number()];
-        let (service, caller) =
-            self.permit(&request, if is_about_queue { Call::ListJobs } else { Call::ShowRecords })?;
-        let connection = connection(&request);
-        Ok(send(service, service.records(&caller, request.into_inner()).await?, connection))
+        let call = if is_about_queue { Call::ListJobs } else { Call::ShowRecords };
+        let (service, caller) = self.permit(&request, call)?;
+        let connection = connection_of(&request);
+        Ok(stream_listing(service, service.records(&caller, request.into_inner()).await?, connection))
     }
 
-    async fn list_nodes(&self, request: Request<pb::ListNodesRequest>) -> Answer<pb::ListNodesReply> {
+    async fn list_nodes(&self, request: Request<pb::ListNodesRequest>) -> GrpcResult<pb::ListNodesReply> {
         let (service, _) = self.permit(&request, Call::ShowCluster)?;
         let nodes = service.nodes(&request.into_inner().names).await?;
         Ok(weighed(pb::ListNodesReply { nodes: nodes.iter().map(encode).collect(), now_ms: clock_now().0 }))
     }
 
-    async fn list_partitions(&self, request: Request<pb::ListPartitionsRequest>) -> Answer<pb::ListPartitionsReply> {
+    async fn list_partitions(
+        &self,
+        request: Request<pb::ListPartitionsRequest>,
+    ) -> GrpcResult<pb::ListPartitionsReply> {
         let (service, _) = self.permit(&request, Call::ShowCluster)?;
         let partitions = service.partitions(&request.into_inner().names).await?;
         Ok(weighed(pb::ListPartitionsReply { partitions: partitions.iter().map(encode).collect() }))
@@ -123,31 +121,34 @@ impl Controller for Grpc {
     async fn list_reservations(
         &self,
         request: Request<pb::ListReservationsRequest>,
-    ) -> Answer<pb::ListReservationsReply> {
+    ) -> GrpcResult<pb::ListReservationsReply> {
         let (service, _) = self.permit(&request, Call::ShowCluster)?;
         let reservations = service.reservations().await?.iter().map(encode).collect();
         Ok(weighed(pb::ListReservationsReply { reservations, now_ms: clock_now().0 }))
     }
 
-    async fn show_cluster(&self, request: Request<pb::ShowClusterRequest>) -> Answer<pb::ShowClusterReply> {
+    async fn show_cluster(&self, request: Request<pb::ShowClusterRequest>) -> GrpcResult<pb::ShowClusterReply> {
         let (service, _) = self.permit(&request, Call::ShowCluster)?;
         let cluster = service.cluster(request.get_ref().history).await?;
         Ok(Response::new(pb::ShowClusterReply { cluster: encode(&cluster) }))
     }
 
-    async fn show_accounting(&self, request: Request<pb::ShowAccountingRequest>) -> Answer<pb::ShowAccountingReply> {
+    async fn show_accounting(
+        &self,
+        request: Request<pb::ShowAccountingRequest>,
+    ) -> GrpcResult<pb::ShowAccountingReply> {
         let (service, caller) = self.permit(&request, Call::ShowRecords)?;
         let book = service.accounting(&caller).await?;
         Ok(weighed(pb::ShowAccountingReply { book: encode(&book) }))
     }
 
-    async fn backup(&self, request: Request<pb::BackupRequest>) -> Answer<pb::BackupReply> {
+    async fn backup(&self, request: Request<pb::BackupRequest>) -> GrpcResult<pb::BackupReply> {
         let (service, _) = self.permit(&request, Call::ReadSecrets)?;
         let folder = service.backup().await?;
         Ok(Response::new(pb::BackupReply { folder }))
     }
 
-    async fn why(&self, request: Request<pb::WhyRequest>) -> Answer<pb::WhyReply> {
+    async fn why(&self, request: Request<pb::WhyRequest>) -> GrpcResult<pb::WhyReply> {
         let (service, caller) = self.permit(&request, Call::ShowRecords)?;
         let wanted = decode(&request.into_inner().job).map_err(Error::unreadable)?;
         let mut reply = pb::WhyReply::default();
@@ -162,7 +163,7 @@ impl Controller for Grpc {
         Ok(weighed(reply))
     }
 
-    async fn show_script(&self, request: Request<pb::ShowScriptRequest>) -> Answer<pb::ShowScriptReply> {
+    async fn show_script(&self, request: Request<pb::ShowScriptRequest>) -> GrpcResult<pb::ShowScriptReply> {
         let (service, caller) = self.permit(&request, Call::InspectJob)?;
         let request = request.into_inner();
         let file = if request.environment { JobFile::Environment } else { JobFile::Script };
@@ -170,50 +171,53 @@ impl Controller for Grpc {
         Ok(weighed(pb::ShowScriptReply { script }))
     }
 
-    async fn create_step(&self, request: Request<pb::CreateStepRequest>) -> Answer<pb::CreateStepReply> {
+    async fn create_step(&self, request: Request<pb::CreateStepRequest>) -> GrpcResult<pb::CreateStepReply> {
         let (service, caller) = self.permit(&request, Call::EnterJob)?;
         let request = request.into_inner();
-        let (job, id) = (JobId(request.job_id), request_id(&request.request_id)?);
+        let job = JobId(request.job_id);
+        let id = parse_request_id(&request.request_id)?;
         let spec = decode(&request.spec).map_err(Error::unreadable)?;
         let made = service.create_step(&caller, job, id, spec, &request.token).await;
         let ssh_key = if request.ssh { service.ssh_key(job) } else { Vec::new() };
-        let made = made.map(|made| create_step_reply::Result::Made(pb::StepMade { ssh_key, ..made }));
-        let result = made.or_else(|error| refusal(error).map(create_step_reply::Result::Refusal))?;
+        let result = match made {
+            Ok(made) => create_step_reply::Result::Made(pb::StepMade { ssh_key, ..made }),
+            Err(error) => create_step_reply::Result::Refusal(encode_refusal(error)?),
+        };
         Ok(Response::new(pb::CreateStepReply { result: Some(result) }))
     }
 
-    async fn find_step(&self, request: Request<pb::FindStepRequest>) -> Answer<pb::FindStepReply> {
+    async fn find_step(&self, request: Request<pb::FindStepRequest>) -> GrpcResult<pb::FindStepReply> {
         let (service, caller) = self.permit(&request, Call::EnterJob)?;
         let pb::FindStepRequest { job_id, step } = request.into_inner();
         let (result, key) = match service.find_step(&caller, JobId(job_id), step) {
             Ok((made, key)) => (create_step_reply::Result::Made(made), key.0.to_vec()),
-            Err(error) => (refusal(error).map(create_step_reply::Result::Refusal)?, Vec::new()),
+            Err(error) => (create_step_reply::Result::Refusal(encode_refusal(error)?), Vec::new()),
         };
         Ok(Response::new(pb::FindStepReply { found: Some(pb::CreateStepReply { result: Some(result) }), key }))
     }
 
-    async fn measure_jobs(&self, request: Request<pb::MeasureJobsRequest>) -> Answer<pb::MeasureJobsReply> {
+    async fn measure_jobs(&self, request: Request<pb::MeasureJobsRequest>) -> GrpcResult<pb::MeasureJobsReply> {
         let (service, caller) = self.permit(&request, Call::InspectJob)?;
         let wanted = decode(&request.into_inner().job).map_err(Error::unreadable)?;
         let reply = match service.measure_jobs(&caller, &wanted).await {
             Ok(jobs) => pb::MeasureJobsReply { jobs, refusal: Vec::new() },
-            Err(error) => pb::MeasureJobsReply { jobs: Vec::new(), refusal: refusal(error)? },
+            Err(error) => pb::MeasureJobsReply { jobs: Vec::new(), refusal: encode_refusal(error)? },
         };
         Ok(weighed(reply))
     }
 
-    async fn hold(&self, request: Request<pb::HoldRequest>) -> Answer<Self::HoldStream> {
+    async fn hold(&self, request: Request<pb::HoldRequest>) -> GrpcResult<Self::HoldStream> {
         let (service, caller) = self.permit(&request, Call::HoldAllocation)?;
-        let told = service.hold(&caller, JobId(request.into_inner().job_id)).await?;
-        Ok(Response::new(Box::pin(told.map(|reply| reply.map_err(Status::from)))))
+        let updates = service.hold(&caller, JobId(request.into_inner().job_id)).await?;
+        Ok(Response::new(Box::pin(updates.map(|reply| reply.map_err(Status::from)))))
     }
 
-    async fn show_members(&self, request: Request<pb::ShowMembersRequest>) -> Answer<pb::ShowMembersReply> {
+    async fn show_members(&self, request: Request<pb::ShowMembersRequest>) -> GrpcResult<pb::ShowMembersReply> {
         let (service, _) = self.permit(&request, Call::ShowCluster)?;
         Ok(weighed(pb::ShowMembersReply { members: service.members(), machines: service.machines() }))
     }
 
-    async fn change_member(&self, request: Request<pb::ChangeMemberRequest>) -> Answer<pb::ChangeMemberReply> {
+    async fn change_member(&self, request: Request<pb::ChangeMemberRequest>) -> GrpcResult<pb::ChangeMemberReply> {
         let (service, _) = self.permit(&request, Call::ManageCluster)?;
         let pb::ChangeMemberRequest { id, address } = request.into_inner();
         if address.is_empty() {
@@ -224,13 +228,13 @@ impl Controller for Grpc {
         Ok(Response::new(pb::ChangeMemberReply {}))
     }
 
-    async fn show_stats(&self, request: Request<pb::ShowStatsRequest>) -> Answer<pb::ShowStatsReply> {
+    async fn show_stats(&self, request: Request<pb::ShowStatsRequest>) -> GrpcResult<pb::ShowStatsReply> {
         let (service, caller) = self.permit(&request, Call::ShowRecords)?;
         let stats = service.stats(&caller, request.get_ref().reset)?;
         Ok(weighed(pb::ShowStatsReply { stats: encode(&stats) }))
     }
 
-    async fn admit(&self, request: Request<pb::AdmitRequest>) -> Answer<pb::AdmitReply> {
+    async fn admit(&self, request: Request<pb::AdmitRequest>) -> GrpcResult<pb::AdmitReply> {
         let (service, caller) = self.permit(&request, Call::ManageCluster)?;
         Ok(Response::new(service.admit(&caller, request.into_inner()).await?))
     }
@@ -238,76 +242,79 @@ impl Controller for Grpc {
 
 #[tonic::async_trait]
 impl Members for Grpc {
-    type FetchBackupStream = Chunks<pb::BackupPart>;
+    type FetchBackupStream = ReplyStream<pb::BackupPart>;
 
-    async fn show_contact(&self, request: Request<pb::ShowContactRequest>) -> Answer<pb::ShowContactReply> {
+    async fn show_contact(&self, request: Request<pb::ShowContactRequest>) -> GrpcResult<pb::ShowContactReply> {
         let (service, _) = self.permit(&request, Call::ShowCluster)?;
         Ok(weighed(service.contact()))
     }
 
-    async fn take_number(&self, request: Request<pb::TakeNumberRequest>) -> Answer<pb::TakeNumberReply> {
+    async fn take_number(&self, request: Request<pb::TakeNumberRequest>) -> GrpcResult<pb::TakeNumberReply> {
         let (service, _) = self.permit(&request, Call::ManageCluster)?;
         Ok(Response::new(pb::TakeNumberReply { number: service.number_for_member().await? }))
     }
 
-    async fn configure(&self, request: Request<pb::ConfigureRequest>) -> Answer<pb::ConfigureReply> {
+    async fn configure(&self, request: Request<pb::ConfigureRequest>) -> GrpcResult<pb::ConfigureReply> {
         let (service, _) = self.permit(&request, Call::ManageCluster)?;
         service.configure(request.get_ref()).await?;
         Ok(Response::new(pb::ConfigureReply {}))
     }
 
-    async fn rekey(&self, request: Request<pb::RekeyRequest>) -> Answer<pb::RekeyReply> {
+    async fn rekey(&self, request: Request<pb::RekeyRequest>) -> GrpcResult<pb::RekeyReply> {
         let (service, _) = self.permit(&request, Call::ManageCluster)?;
         service.rekey().await?;
         Ok(Response::new(pb::RekeyReply {}))
     }
 
-    async fn fetch_backup(&self, request: Request<pb::BackupRequest>) -> Answer<Self::FetchBackupStream> {
+    async fn fetch_backup(&self, request: Request<pb::BackupRequest>) -> GrpcResult<Self::FetchBackupStream> {
         let (service, caller) = self.permit(&request, Call::ReadSecrets)?;
-        Ok(send(service, service.fetch_backup(&caller).await?, connection(&request)))
+        Ok(stream_listing(service, service.fetch_backup(&caller).await?, connection_of(&request)))
     }
 }
 
 #[tonic::async_trait]
 impl Queue for Grpc {
-    type ListPrioritiesStream = Chunks<pb::ListPrioritiesReply>;
-    type ListSharesStream = Chunks<pb::ListSharesReply>;
+    type ListPrioritiesStream = ReplyStream<pb::ListPrioritiesReply>;
+    type ListSharesStream = ReplyStream<pb::ListSharesReply>;
 
-    async fn list_priorities(&self, request: Request<pb::ListPrioritiesRequest>) -> Answer<Self::ListPrioritiesStream> {
+    async fn list_priorities(
+        &self,
+        request: Request<pb::ListPrioritiesRequest>,
+    ) -> GrpcResult<Self::ListPrioritiesStream> {
         let (service, caller) = self.permit(&request, Call::ShowRecords)?;
-        Ok(send(service, service.priorities(&caller).await?, connection(&request)))
+        Ok(stream_listing(service, service.priorities(&caller).await?, connection_of(&request)))
     }
 
-    async fn list_shares(&self, request: Request<pb::ListSharesRequest>) -> Answer<Self::ListSharesStream> {
+    async fn list_shares(&self, request: Request<pb::ListSharesRequest>) -> GrpcResult<Self::ListSharesStream> {
         let (service, caller) = self.permit(&request, Call::ListShares)?;
-        Ok(send(service, service.shares(&caller).await?, connection(&request)))
+        Ok(stream_listing(service, service.shares(&caller).await?, connection_of(&request)))
     }
 
-    async fn extend(&self, request: Request<pb::ExtendRequest>) -> Answer<pb::ExtendReply> {
+    async fn extend(&self, request: Request<pb::ExtendRequest>) -> GrpcResult<pb::ExtendReply> {
         let (service, caller) = self.permit(&request, Call::ControlJob)?;
         let pb::ExtendRequest { job_id, limit_s } = *request.get_ref();
         Ok(Response::new(match service.extend(&caller, JobId(job_id), limit_s).await {
             Ok(obstacle) => {
                 pb::ExtendReply { obstacle: obstacle.as_ref().map(encode).unwrap_or_default(), ..Default::default() }
             }
-            Err(error) => pb::ExtendReply { refusal: refusal(error)?, ..Default::default() },
+            Err(error) => pb::ExtendReply { refusal: encode_refusal(error)?, ..Default::default() },
         }))
     }
 }
 
 #[tonic::async_trait]
 impl Web for Grpc {
-    async fn make_token(&self, request: Request<pb::MakeTokenRequest>) -> Answer<pb::MakeTokenReply> {
+    async fn make_token(&self, request: Request<pb::MakeTokenRequest>) -> GrpcResult<pb::MakeTokenReply> {
         let (service, caller) = self.permit(&request, Call::MakeToken)?;
         Ok(Response::new(pb::MakeTokenReply { token: service.make_token(&caller, request.into_inner()).await? }))
     }
 
-    async fn show_token_key(&self, request: Request<pb::ShowTokenKeyRequest>) -> Answer<pb::ShowTokenKeyReply> {
+    async fn show_token_key(&self, request: Request<pb::ShowTokenKeyRequest>) -> GrpcResult<pb::ShowTokenKeyReply> {
         let (service, _) = self.permit(&request, Call::ReadSecrets)?;
         Ok(Response::new(pb::ShowTokenKeyReply { key: service.token_key().await? }))
     }
 
-    async fn make_link(&self, request: Request<pb::MakeLinkRequest>) -> Answer<pb::MakeLinkReply> {
+    async fn make_link(&self, request: Request<pb::MakeLinkRequest>) -> GrpcResult<pb::MakeLinkReply> {
         let (service, caller) = self.permit(&request, Call::MakeLoginLink)?;
         Ok(Response::new(service.make_link(&caller, request.into_inner())?))
     }
@@ -324,39 +331,51 @@ impl Lists for Grpc {
     type ShowContactStream = ReplyPieces;
     type WhyStream = ReplyPieces;
 
-    async fn list_nodes(&self, request: Request<pb::ListNodesRequest>) -> Answer<ReplyPieces> {
+    async fn list_nodes(&self, request: Request<pb::ListNodesRequest>) -> GrpcResult<ReplyPieces> {
         Controller::list_nodes(self, request).await.map(in_pieces)
     }
 
-    async fn list_partitions(&self, request: Request<pb::ListPartitionsRequest>) -> Answer<ReplyPieces> {
+    async fn list_partitions(&self, request: Request<pb::ListPartitionsRequest>) -> GrpcResult<ReplyPieces> {
         Controller::list_partitions(self, request).await.map(in_pieces)
     }
 
-    async fn list_reservations(&self, request: Request<pb::ListReservationsRequest>) -> Answer<ReplyPieces> {
+    async fn list_reservations(&self, request: Request<pb::ListReservationsRequest>) -> GrpcResult<ReplyPieces> {
         Controller::list_reservations(self, request).await.map(in_pieces)
     }
 
-    async fn show_accounting(&self, request: Request<pb::ShowAccountingRequest>) -> Answer<ReplyPieces> {
+    async fn show_accounting(&self, request: Request<pb::ShowAccountingRequest>) -> GrpcResult<ReplyPieces> {
         Controller::show_accounting(self, request).await.map(in_pieces)
     }
 
-    async fn measure_jobs(&self, request: Request<pb::MeasureJobsRequest>) -> Answer<ReplyPieces> {
+    async fn measure_jobs(&self, request: Request<pb::MeasureJobsRequest>) -> GrpcResult<ReplyPieces> {
         Controller::measure_jobs(self, request).await.map(in_pieces)
     }
 
-    async fn show_members(&self, request: Request<pb::ShowMembersRequest>) -> Answer<ReplyPieces> {
+    async fn show_members(&self, request: Request<pb::ShowMembersRequest>) -> GrpcResult<ReplyPieces> {
         Controller::show_members(self, request).await.map(in_pieces)
     }
 
-    async fn show_contact(&self, request: Request<pb::ShowContactRequest>) -> Answer<ReplyPieces> {
+    async fn show_contact(&self, request: Request<pb::ShowContactRequest>) -> GrpcResult<ReplyPieces> {
         Members::show_contact(self, request).await.map(in_pieces)
     }
 
-    async fn why(&self, request: Request<pb::WhyRequest>) -> Answer<ReplyPieces> {
+    async fn why(&self, request: Request<pb::WhyRequest>) -> GrpcResult<ReplyPieces> {
         let (service, caller) = self.permit(&request, Call::ShowRecords)?;
         let wanted = decode(&request.get_ref().job).map_err(Error::unreadable)?;
-        Ok(send(service, service.why_in_pieces(&caller, wanted).await?, connection(&request)))
+        Ok(stream_listing(service, service.why_in_pieces(&caller, wanted).await?, connection_of(&request)))
     }
+}
+
+/// Converts the answer to `sbatch --test-only`. Job id 0 means that no start time is known.
+fn estimate_result(estimate: Option<Estimate>) -> submit_reply::Result {
+    let Some(estimate) = estimate else { return submit_reply::Result::JobId(0) };
+    submit_reply::Result::Estimate(pb::StartEstimate {
+        job_id: estimate.job.0,
+        start_ms: estimate.start.0,
+        cpus: estimate.cpus,
+        nodes: estimate.nodes,
+        partition: estimate.partition,
+    })
 }
 
 /// Streams a reply. It keeps its weight, and so counts towards its user's limit until it is read.
@@ -365,37 +384,42 @@ fn in_pieces<M: prost::Message + 'static>(reply: Response<M>) -> Response<ReplyP
 }
 
 impl Grpc {
+    /// Identifies the caller and checks its right to make `call`.
     fn permit<T>(&self, request: &Request<T>, call: Call) -> Result<(&Service, Caller), Error> {
-        let caller = caller(request)?;
+        let caller = caller_of(request)?;
         Ok((self.0.permit(&caller, call)?, caller))
     }
 }
 
-fn send<T: Send + 'static>(service: &Service, listing: Listing<T>, connection: Handle) -> Response<Chunks<T>> {
+fn stream_listing<T: Send + 'static>(
+    service: &Service,
+    listing: Listing<T>,
+    connection: Handle,
+) -> Response<ReplyStream<T>> {
     let answer = service.listings.send(listing, connection);
     Response::new(Box::pin(answer.map(|chunk| chunk.map_err(Status::from))))
 }
 
-/// A refusal is an answer of its own; anything else ends the call.
-fn refusal(error: Error) -> Result<Vec<u8>, Error> {
+/// Encodes a refusal, which is sent inside a successful reply. Any other error is returned, and fails the call.
+fn encode_refusal(error: Error) -> Result<Vec<u8>, Error> {
     match error {
         Error::Refused(refusal) => Ok(encode(&refusal)),
         error => Err(error),
     }
 }
 
-fn request_id(bytes: &[u8]) -> Result<RequestId, Error> {
+fn parse_request_id(bytes: &[u8]) -> Result<RequestId, Error> {
     bytes.try_into().map(RequestId).map_err(Error::unreadable)
 }
 
-fn caller<T>(request: &Request<T>) -> Result<Caller, Error> {
+fn caller_of<T>(request: &Request<T>) -> Result<Caller, Error> {
     match request.extensions().get::<Peer<Caller>>() {
         Some(peer) => Ok(peer.info.clone()),
-        None => Err(Error::Nobody("the kernel does not say who is calling".to_owned())),
+        None => Err(Error::Unauthenticated("cannot identify the caller: the connection has no credentials".to_owned())),
     }
 }
 
-fn connection<T>(request: &Request<T>) -> Handle {
+fn connection_of<T>(request: &Request<T>) -> Handle {
     let peer = request.extensions().get::<Peer<Caller>>();
     peer.map(|peer| peer.connection.clone()).unwrap_or_default()
 }
@@ -406,7 +430,7 @@ impl From<Error> for Status {
         match error {
             Error::Refused(_) => Self::failed_precondition(text),
             Error::Invalid(_) => Self::invalid_argument(text),
-            Error::Nobody(_) => Self::unauthenticated(text),
+            Error::Unauthenticated(_) => Self::unauthenticated(text),
             Error::Denied(_) => Self::permission_denied(text),
             Error::NotFound(_) => Self::not_found(text),
             Error::Full(_) => Self::resource_exhausted(text),

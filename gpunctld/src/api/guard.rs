@@ -1,4 +1,5 @@
-//! The only way from gRPC, REST and the dashboard to the [`Service`]: each handler has to name its row in the table of rights.
+//! Guards the [`Service`]. Handlers of gRPC, REST and the dashboard reach it only by naming their row in the table of
+//! rights, so none can forget the check.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use gpun_core::{
 
 use super::{Error, access::Authenticator, service::Service};
 
-/// The service, for callers whose call has been checked.
+/// A handle that hands out the service only after the caller's rights have been checked.
 #[derive(Clone)]
 pub struct GuardedService(Arc<Service>);
 
@@ -19,24 +20,25 @@ impl GuardedService {
         Self(Arc::new(service))
     }
 
-    /// Returns the service if the caller may make this call about anything. The service checks each job or machine that it is about.
+    /// Returns the service if the caller may make this call about at least some subjects. The service itself checks
+    /// each job or machine that the call concerns.
     pub fn permit(&self, caller: &Caller, call: Call) -> Result<&Arc<Service>, Error> {
         require(&self.0.store.view().view, caller, call, Subject::Any)?;
         Ok(&self.0)
     }
 
-    /// Makes a change. It needs no permit, because each kind of [`Act`] has its own row.
+    /// Carries out an act. This needs no permit, because each kind of [`Act`] has its own row.
     pub async fn act(&self, caller: &Caller, act: Act) -> Result<gpun_core::Outcome, Error> {
         self.0.act(caller, act).await
     }
 
-    /// Returns what an HTTP request may use before it is known who calls.
+    /// Returns the part of the service that an HTTP request may use before its caller is known.
     pub fn authenticator(&self) -> Authenticator<'_> {
         Authenticator::new(&self.0)
     }
 }
 
-/// Applies the table of rights. Where Slurm refuses the same, the error is the refusal that has its words.
+/// Applies the table of rights. Where Slurm refuses the same call, the error is the refusal that has Slurm's wording.
 pub fn require(state: &State, caller: &Caller, call: Call, subject: Subject<'_>) -> Result<(), Error> {
     match authorize(state, caller, call, subject) {
         Ok(()) => Ok(()),

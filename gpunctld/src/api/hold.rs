@@ -1,4 +1,7 @@
-//! Clients that hold allocations. Each has a call that lasts as long as the client does, and hears on it what becomes of the job.
+//! Serves clients that hold an allocation, such as `salloc`.
+//!
+//! Such a client keeps one call open for as long as it lives, and receives each change of its job on it. The leader's
+//! loop is told when the call begins and ends, so that it can end an allocation whose client has exited.
 
 use std::{
     sync::{
@@ -26,28 +29,26 @@ use crate::{
     log::app::App,
 };
 
-/// The client hears at least this often: connections on which nothing moves are closed.
-const BEAT: Duration = Duration::from_secs(20);
+/// Longest time between two replies. Without them the connection would be closed as idle.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// Tells the leader who holds what.
+/// The state that all hold calls share.
 pub struct Holds {
     events: mpsc::Sender<Event>,
     stopping: watch::Receiver<bool>,
-    count: Arc<AtomicU64>,
+    next_id: Arc<AtomicU64>,
 }
 
 impl Holds {
-    /// `events` leads to the controller's loop; `stopping` says when the controller stops.
+    /// `events` leads to the leader's loop. `stopping` turns true when the controller shuts down.
     pub fn new(events: mpsc::Sender<Event>, stopping: watch::Receiver<bool>) -> Self {
-        Self { events, stopping, count: Arc::default() }
+        Self { events, stopping, next_id: Arc::default() }
     }
 }
 
 impl Service {
-    /// Holds an allocation until the answer is dropped.
-    ///
-    /// # Errors
-    /// There is no such job, or it is another user's.
+    /// Holds an allocation until the returned stream is dropped. The stream reports each change of the job, and ends
+    /// with it.
     pub async fn hold(
         &self,
         caller: &Caller,
@@ -58,98 +59,116 @@ impl Service {
         if authorize(&state, caller, Call::HoldAllocation, Subject::Job(job)).is_err() {
             return Err(Error::Denied(format!("job {id} belongs to {}", job.owner.user)));
         }
-        let call = HoldId(self.holds.count.fetch_add(1, Ordering::Relaxed));
+        let call = HoldId(self.holds.next_id.fetch_add(1, Ordering::Relaxed));
         let events = self.holds.events.clone();
-        let tell = move |event| {
-            let events = events.clone();
-            async move { drop(events.send(Event::Leader(event)).await) }
-        };
-        tell(gpun_control::Event::Held { job: id, call }).await;
-        let (told, answer) = mpsc::channel(1);
-        let mut stopping = self.holds.stopping.clone();
-        let mut applied = self.store.watch_applied();
-        let mut watched = Watched {
+        let _ = events.send(Event::Leader(gpun_control::Event::Held { job: id, call })).await;
+
+        let (replies, stream) = mpsc::channel(1);
+        let stopping = self.holds.stopping.clone();
+        let mut watcher = JobWatcher {
             id,
             store: self.store.clone(),
             volatile: self.volatile.clone(),
             cluster_dir: self.about.cluster_dir.clone(),
-            seen: None,
-            has_environment: false,
+            last_sent: None,
+            has_sent_environment: false,
         };
         tokio::spawn(async move {
-            loop {
-                applied.mark_unchanged();
-                match watched.look() {
-                    Seen::Gone => break,
-                    Seen::Same => {}
-                    Seen::Changed { reply, is_over } => {
-                        if told.send(Ok(reply)).await.is_err() || is_over {
-                            break;
-                        }
-                    }
-                }
-                tokio::select! {
-                    () = is_true(&mut stopping) => {
-                        // An answer that simply ended would mean that the job is gone.
-                        let _ = told.send(Err(Error::Unavailable("the controller stops".to_owned()))).await;
-                        break;
-                    }
-                    changed = applied.changed() => if changed.is_err() { break },
-                    // The same again, so that something moves.
-                    () = tokio::time::sleep(BEAT) => watched.seen = None,
-                    () = told.closed() => break,
-                }
-            }
-            tell(gpun_control::Event::Released { job: id, call }).await;
+            watcher.send_changes(&replies, stopping).await;
+            let _ = events.send(Event::Leader(gpun_control::Event::Released { job: id, call })).await;
         });
-        Ok(ReceiverStream::new(answer))
+        Ok(ReceiverStream::new(stream))
     }
 }
 
-async fn is_true(flag: &mut watch::Receiver<bool>) {
-    let _ = flag.wait_for(|flag| *flag).await;
-}
-
-/// A job, and what its client knows of it.
-struct Watched {
+/// Follows a held job, and remembers what its client has been sent.
+struct JobWatcher {
     id: JobId,
     store: Store<App>,
     volatile: Arc<Volatile>,
     cluster_dir: String,
-    seen: Option<Shared<Job>>,
-    has_environment: bool,
+    last_sent: Option<Shared<Job>>,
+    /// The job's environment is sent only once, with the first reply in which the job has nodes.
+    has_sent_environment: bool,
 }
 
-enum Seen {
+enum JobUpdate {
     /// The job has left the state.
-    Gone,
-    Same,
+    Removed,
+    Unchanged,
     Changed {
         reply: pb::HoldReply,
         is_over: bool,
     },
 }
 
-/// True while a lent node has not taken the job yet, or has just refused it. The job then goes elsewhere, and its client need not know.
-fn may_be_refused(state: &State, job: &Job) -> bool {
-    let Some(run) = job.run.as_ref().filter(|_| job.state == JobState::Running) else { return false };
-    let is_lent = |node| state.node(node).is_some_and(|node| state.machines().is_lent(&node.name));
-    let mut parts = run.allocs.iter().zip(&run.parts);
-    job.is_refused() || parts.any(|(alloc, part)| matches!(part, Part::Assigned) && is_lent(alloc.node))
+impl JobWatcher {
+    /// Sends each change of the job until the job is over, the client leaves or the controller stops.
+    async fn send_changes(
+        &mut self,
+        replies: &mpsc::Sender<Result<pb::HoldReply, Error>>,
+        mut stopping: watch::Receiver<bool>,
+    ) {
+        let mut applied = self.store.watch_applied();
+        loop {
+            applied.mark_unchanged();
+            match self.poll() {
+                JobUpdate::Removed => return,
+                JobUpdate::Unchanged => {}
+                JobUpdate::Changed { reply, is_over } => {
+                    if replies.send(Ok(reply)).await.is_err() || is_over {
+                        return;
+                    }
+                }
+            }
+            tokio::select! {
+                () = wait_until_true(&mut stopping) => {
+                    // A stream that simply ended would tell the client that the job no longer exists.
+                    let _ = replies.send(Err(Error::Unavailable("the controller stops".to_owned()))).await;
+                    return;
+                }
+                changed = applied.changed() => if changed.is_err() { return },
+                // Forgetting the last reply makes the next round send it again.
+                () = tokio::time::sleep(KEEP_ALIVE_INTERVAL) => self.last_sent = None,
+                () = replies.closed() => return,
+            }
+        }
+    }
+
+    fn poll(&mut self) -> JobUpdate {
+        let state = self.store.view().view.clone();
+        let Some(job) = state.job(self.id) else { return JobUpdate::Removed };
+        if self.last_sent.as_ref().is_some_and(|sent| sent.is_same(job)) || may_be_refused(&state, job) {
+            return JobUpdate::Unchanged;
+        }
+        self.last_sent = Some(job.clone());
+
+        let mut environment = Vec::new();
+        if job.run.is_some() && !self.has_sent_environment {
+            self.has_sent_environment = true;
+            environment = launch::job_environment(&state, self.id, &self.cluster_dir);
+        }
+        let view = views::job_view(&state, &self.volatile.plan.load(), job);
+        JobUpdate::Changed { reply: pb::HoldReply { job: encode(&view), environment }, is_over: job.is_over() }
+    }
 }
 
-impl Watched {
-    fn look(&mut self) -> Seen {
-        let state = self.store.view().view.clone();
-        let Some(job) = state.job(self.id) else { return Seen::Gone };
-        if self.seen.as_ref().is_some_and(|seen| seen.is_same(job)) || may_be_refused(&state, job) {
-            return Seen::Same;
-        }
-        self.seen = Some(job.clone());
-        let has_run = job.run.is_some();
-        let is_new = has_run && !std::mem::replace(&mut self.has_environment, has_run);
-        let environment = if is_new { launch::job_environment(&state, self.id, &self.cluster_dir) } else { Vec::new() };
-        let view = views::job_view(&state, &self.volatile.plan.load(), job);
-        Seen::Changed { reply: pb::HoldReply { job: encode(&view), environment }, is_over: job.is_over() }
+async fn wait_until_true(flag: &mut watch::Receiver<bool>) {
+    let _ = flag.wait_for(|flag| *flag).await;
+}
+
+/// Returns whether a lent node has not accepted the job yet, or has just refused it. A refused job is placed
+/// elsewhere, and its client need not know.
+fn may_be_refused(state: &State, job: &Job) -> bool {
+    let Some(run) = &job.run else { return false };
+    if job.state != JobState::Running {
+        return false;
     }
+    if job.is_refused() {
+        return true;
+    }
+    run.allocs.iter().zip(&run.parts).any(|(alloc, part)| {
+        matches!(part, Part::Assigned)
+            && state.node(alloc.node).is_some_and(|node| state.machines().is_lent(&node.name))
+    })
 }

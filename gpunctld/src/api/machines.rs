@@ -1,4 +1,4 @@
-//! Machines that root takes in from where the controller is: those of `gpun up`.
+//! Lists the cluster's machines, and admits those that root adds without an invitation, as `gpun up` does.
 
 use gpun_core::{Command, Digest, Outcome, authz::Caller, command::Act, machine::Role};
 use gpun_proto::pb;
@@ -7,26 +7,27 @@ use super::{Error, service::Service};
 use crate::network::join::{certify, key};
 
 impl Service {
-    /// The machines that were taken in, by name.
+    /// Returns the admitted machines, sorted by name.
     pub fn machines(&self) -> Vec<pb::Machine> {
         let view = self.view();
-        let machines = view.machines().members.iter().map(|(name, one)| pb::Machine {
+        let machines = view.machines().members.iter().map(|(name, machine)| pb::Machine {
             name: name.clone(),
-            role: one.role.name().to_owned(),
-            since_ms: one.since.0,
+            role: machine.role.name().to_owned(),
+            since_ms: machine.since.0,
         });
         machines.collect()
     }
 
-    /// Takes a machine in, and gives it its certificate.
-    ///
-    /// # Errors
-    /// The machine can't be taken in.
+    /// Admits a machine and returns its certificate.
     pub async fn admit(&self, caller: &Caller, request: pb::AdmitRequest) -> Result<pb::AdmitReply, Error> {
-        let pb::AdmitRequest { name, role, key: public } = request;
-        let role = Role::named(&role).filter(|role| *role != Role::Controller);
-        let role = role.ok_or_else(|| Error::Invalid("a machine's role is `submit` or `provider`".to_owned()))?;
-        let public = key(&public).map_err(Error::Invalid)?;
+        let pb::AdmitRequest { name, role, key: key_bytes } = request;
+        let role = match Role::named(&role) {
+            Some(Role::Controller) | None => {
+                return Err(Error::Invalid("a machine's role is `submit` or `provider`".to_owned()));
+            }
+            Some(role) => role,
+        };
+        let public = key(&key_bytes).map_err(Error::Invalid)?;
         let authority = self.keys.authority();
         let act = Act::Admit { name: name.clone(), role, key: Digest(public.0) };
         match self.proposer.propose(Command::Act { who: caller.identity().clone(), act }).await? {

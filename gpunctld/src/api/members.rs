@@ -1,4 +1,4 @@
-//! The controllers of the cluster: who they are, and another one or one less.
+//! Manages the cluster's controllers: lists, adds and removes them, and replaces their key.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -23,24 +23,23 @@ use crate::{
     log::{app::App, propose::Proposer},
 };
 
-/// A controller that has not answered for so long counts as away.
+/// Time without an answer after which a controller counts as unreachable.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
-/// A number that no controller has had. One that came back empty under its old number could vote twice, and would take part in the
-/// memberships of the past while it replays them.
+/// Reserves a number that no controller has ever had.
 ///
-/// # Errors
-/// There are enough controllers, or the number is not recorded.
+/// A controller that came back empty under its old number could vote twice, and would take part in past memberships
+/// while it replays them.
 pub async fn take_number(store: &Store<App>, proposer: &Proposer) -> Result<u64, Error> {
     loop {
         let members = store.status().members;
         if members.len() as u64 >= CONTROLLERS_MAX {
-            return Err(Error::Invalid(format!("there are {CONTROLLERS_MAX} controllers, and more do not help")));
+            return Err(too_many_controllers());
         }
-        let highest = highest(&members).max(store.view().view.last_controller());
+        let highest = highest_number(&members).max(store.view().view.last_controller());
         let number = highest.checked_add(1).ok_or_else(|| Error::Invalid("no number is left".to_owned()))?;
         match proposer.propose(Command::UseControllerNumber { number }).await? {
-            // Another call was quicker.
+            // A concurrent call took this number, so try the next.
             Outcome::Refused(Refusal::RecordExists { .. }) => {}
             Outcome::Refused(refusal) => return Err(refusal.into()),
             _ => return Ok(number),
@@ -48,132 +47,146 @@ pub async fn take_number(store: &Store<App>, proposer: &Proposer) -> Result<u64,
     }
 }
 
-fn highest(members: &[MemberStatus]) -> u64 {
-    members.iter().map(|one| one.member.node_id).max().unwrap_or(0)
+fn too_many_controllers() -> Error {
+    Error::Invalid(format!("there are {CONTROLLERS_MAX} controllers, and more do not help"))
+}
+
+fn highest_number(members: &[MemberStatus]) -> u64 {
+    members.iter().map(|controller| controller.member.node_id).max().unwrap_or(0)
 }
 
 impl Service {
-    /// The controllers, by number.
+    /// Returns the controllers, sorted by number.
     pub fn members(&self) -> Vec<pb::Member> {
         let status = self.store.status();
         let newest = status.last_log_index.unwrap_or(0);
-        let members = status.members.into_iter().map(|one| {
-            let is_here = one.member.node_id == status.node_id;
-            pb::Member {
-                id: one.member.node_id,
-                address: one.member.addr,
-                leader: is_here && status.role.is_leader,
+        let mut members = Vec::new();
+        for controller in status.members {
+            let is_self = controller.member.node_id == status.node_id;
+            // For other controllers, the leader knows only how far their logs match its own.
+            let applied_index = if is_self { status.applied_index } else { controller.matched_index };
+            members.push(pb::Member {
+                id: controller.member.node_id,
+                address: controller.member.addr,
+                leader: is_self && status.role.is_leader,
                 term: status.role.term,
                 last_log_index: newest,
-                // Of the others it is known what stands in their logs.
-                applied_index: if is_here { status.applied_index } else { one.matched_index }.unwrap_or(0),
-                pid: if is_here { std::process::id() } else { 0 },
-            }
-        });
-        members.collect()
+                applied_index: applied_index.unwrap_or(0),
+                pid: if is_self { std::process::id() } else { 0 },
+            });
+        }
+        members
     }
 
-    /// What was heard of the controllers and the nodes.
+    /// Returns the versions of controllers and nodes, which controllers answer, and which nodes have the current key.
     pub fn contact(&self) -> pb::ShowContactReply {
-        let controllers = self.store.status().members.into_iter().filter_map(|one| {
-            let id = one.member.node_id;
-            let version = version::said(self.store.last_answer(id)?.version).into();
-            Some((id, pb::ControllerContact { answers: self.answers(id), version }))
-        });
-        let (state, key) = (self.view(), self.keys.authority().public());
-        let nodes = state.nodes().filter_map(|node| {
-            let said = self.volatile.health_of(node.id).greeting?;
-            Some((
-                node.name.clone(),
-                pb::NodeContact { has_key: said.cluster == Some(key), version: said.version.into() },
-            ))
-        });
-        pb::ShowContactReply { controllers: controllers.collect(), nodes: nodes.collect() }
+        let mut reply = pb::ShowContactReply::default();
+        for controller in self.store.status().members {
+            let id = controller.member.node_id;
+            let Some(answer) = self.store.last_answer(id) else { continue };
+            let version = version::said(answer.version).into();
+            reply.controllers.insert(id, pb::ControllerContact { answers: self.is_reachable(id), version });
+        }
+        let state = self.view();
+        let key = self.keys.authority().public();
+        for node in state.nodes() {
+            let Some(greeting) = self.volatile.health_of(node.id).greeting else { continue };
+            let contact = pb::NodeContact { has_key: greeting.cluster == Some(key), version: greeting.version.into() };
+            reply.nodes.insert(node.name.clone(), contact);
+        }
+        reply
     }
 
-    fn answers(&self, id: u64) -> bool {
+    fn is_reachable(&self, id: u64) -> bool {
         self.store.last_answer(id).is_some_and(|answer| answer.age < SILENCE_MAX)
     }
 
-    /// See [`take_number`].
+    /// Reserves a number for a new controller. See [`take_number`].
     pub async fn number_for_member(&self) -> Result<u64, Error> {
         take_number(&self.store, &self.proposer).await
     }
 
-    /// Makes the controller that listens at `address` one of the cluster's, and waits until it knows what the others do. One that
-    /// was at this address before is gone, and leaves.
-    ///
-    /// # Errors
-    /// The group does not change.
+    /// Adds the controller that listens at `address`, and waits until it has caught up and votes. A former controller
+    /// at the same address that no longer answers is removed.
     pub async fn add_member(&self, id: u64, address: String) -> Result<(), Error> {
         if id == 0 || !address.parse::<SocketAddr>().is_ok_and(|address| address.port() > 0) {
             return Err(Error::Invalid("controllers have numbers from 1, and an address such as 10.0.0.6:6817".into()));
         }
-        let (members, new) = (self.store.status().members, Member { node_id: id, addr: address });
-        if members.iter().any(|one| one.voter && one.member == new) {
+        let members = self.store.status().members;
+        let new = Member { node_id: id, addr: address };
+        if members.iter().any(|controller| controller.voter && controller.member == new) {
             return Ok(());
         }
-        let others = members.iter().map(|one| &one.member).filter(|one| **one != new);
-        let clashes = |one: &&Member| one.node_id == id || (one.addr == new.addr && self.answers(one.node_id));
-        if let Some(Member { node_id, addr }) = others.clone().find(clashes) {
-            return Err(Error::Invalid(format!("controller {node_id} is the one at {addr}: remove it first")));
+        let others: Vec<&Member> =
+            members.iter().map(|controller| &controller.member).filter(|other| **other != new).collect();
+        for Member { node_id, addr } in &others {
+            if *node_id == id || (*addr == new.addr && self.is_reachable(*node_id)) {
+                return Err(Error::Invalid(format!("controller {node_id} is the one at {addr}: remove it first")));
+            }
         }
-        if others.clone().filter(|one| one.addr != new.addr).count() as u64 >= CONTROLLERS_MAX {
-            return Err(Error::Invalid(format!("there are {CONTROLLERS_MAX} controllers, and more do not help")));
+        let (replaced, staying): (Vec<&Member>, Vec<&Member>) =
+            others.into_iter().partition(|other| other.addr == new.addr);
+        if staying.len() as u64 >= CONTROLLERS_MAX {
+            return Err(too_many_controllers());
         }
-        // With a vote and out of reach it could cost the others their majority.
+        // An unreachable voter could cost the others their majority.
         if let Err(error) = dial(&new.addr, &self.keys.tls, &Errand::Messages).await {
             let text = format!("the leader cannot reach {}: {error}. Is that port open in the firewalls?", new.addr);
             return Err(Error::Invalid(text));
         }
-        for gone in others.filter(|one| one.addr == new.addr) {
-            self.remove_member(gone.node_id).await?;
+        for former in replaced {
+            self.remove_member(former.node_id).await?;
         }
         self.store.add_learner(&new).await?;
         let voters = self.voters().chain([id]).collect::<Vec<_>>();
         self.change_voters(&voters).await
     }
 
-    /// Lets a controller leave the cluster.
+    /// Removes a controller from the cluster.
     ///
     /// # Errors
-    /// The controller is the one that leads, or the group does not change.
+    /// If that controller is the leader, it hands over and returns [`Error::Unavailable`]. Ask the new leader again.
     pub async fn remove_member(&self, id: u64) -> Result<(), Error> {
         let status = self.store.status();
-        let Some(leaves) = status.members.iter().find(|one| one.member.node_id == id) else {
+        let Some(leaving) = status.members.iter().find(|controller| controller.member.node_id == id) else {
             return Err(Error::NotFound(format!("there is no controller {id}")));
         };
-        let left = self.voters().filter(|voter| *voter != id).collect::<Vec<_>>();
-        if left.is_empty() {
+        let remaining = self.voters().filter(|voter| *voter != id).collect::<Vec<_>>();
+        if remaining.is_empty() {
             return Err(Error::Invalid("the last controller can't be removed: `gpun down` stops the cluster".into()));
         }
-        let (here, away): (Vec<u64>, Vec<u64>) = left.iter().partition(|voter| self.answers(**voter));
-        if let Some(silent) = away.first().filter(|_| away.len() >= here.len()) {
+        let (reachable, unreachable): (Vec<u64>, Vec<u64>) =
+            remaining.iter().partition(|voter| self.is_reachable(**voter));
+        if let Some(silent) = unreachable.first()
+            && unreachable.len() >= reachable.len()
+        {
             return Err(Error::Unavailable(format!(
-                "without controller {id} no majority would be left, since controller {silent} does not answer: remove that one first"
+                "without controller {id} no majority would be left, since controller {silent} does not answer: \
+                 remove that one first"
             )));
         }
-        if let Some(next) = here.first().filter(|_| id == status.node_id) {
+        if let Some(next) = reachable.first()
+            && id == status.node_id
+        {
             self.store.transfer_leadership(*next).await?;
             return Err(Error::Unavailable(format!("controller {id} leads, and hands over to {next}: ask again")));
         }
-        match leaves.voter {
-            true => self.change_voters(&left).await?,
-            false => self.store.remove_learner(id).await?,
+        if leaving.voter {
+            self.change_voters(&remaining).await?;
+        } else {
+            self.store.remove_learner(id).await?;
         }
-        // Those that an earlier version has added have not taken their numbers. A refusal says that it is known.
-        let _ = self.proposer.propose(Command::UseControllerNumber { number: highest(&status.members) }).await;
+        // Controllers added by an earlier version have not reserved their numbers. A refusal only means that this
+        // number is reserved already.
+        let _ = self.proposer.propose(Command::UseControllerNumber { number: highest_number(&status.members) }).await;
         Ok(())
     }
 
-    /// Records the settings that a controller on another machine has read.
-    ///
-    /// # Errors
-    /// They are refused.
+    /// Records the settings that a controller on another machine has read from its configuration file.
     pub async fn configure(&self, request: &pb::ConfigureRequest) -> Result<(), Error> {
         let settings: Settings = decode(&request.settings).map_err(Error::unreadable)?;
-        let partitions = request.partitions.iter().map(|one| decode(one)).collect::<Result<_, _>>();
-        // Mail is sent from here.
+        let partitions = request.partitions.iter().map(|bytes| decode(bytes)).collect::<Result<_, _>>();
+        // The leader sends the mail, so its own mail setting is kept.
         let settings = Box::new(Settings { mail: self.view().settings().mail, ..settings });
         let command = Command::Configure { settings, partitions: partitions.map_err(Error::unreadable)? };
         match self.proposer.propose(command).await? {
@@ -182,14 +195,11 @@ impl Service {
         }
     }
 
-    /// Gives all controllers a new key, and ends all invitations. Nodes get the key with their next stream.
-    ///
-    /// # Errors
-    /// A controller does not take it.
+    /// Installs a new key on all controllers, and revokes all invitations. Nodes get the key with their next stream.
     pub async fn rekey(&self) -> Result<(), Error> {
         let members = self.store.members().await?;
-        let versions = members.iter().filter_map(|one| self.store.last_answer(one.node_id));
-        if versions.map(|answer| version::said(answer.version)).any(|said| said < version::CONTROLLERS) {
+        let versions = members.iter().filter_map(|controller| self.store.last_answer(controller.node_id));
+        if versions.map(|answer| version::said(answer.version)).any(|version| version < version::CONTROLLERS) {
             return Err(Refusal::Upgrading.into());
         }
         self.keys.replace(&members).await.map_err(|error| {
@@ -197,7 +207,7 @@ impl Service {
                 "{error:#}. The old key still counts: start or remove that controller, and rekey again"
             ))
         })?;
-        // Whoever had the old key may have invited themselves.
+        // Anyone who had the old key may have made an invitation. One that is valid for 0 s is revoked.
         for (secret, invitation) in self.view().machines().invited.clone() {
             let act = Act::Invite { secret, role: invitation.role, valid_s: 0 };
             self.proposer.propose(Command::Act { who: Identity::ROOT, act }).await?;
@@ -205,18 +215,24 @@ impl Service {
         Ok(())
     }
 
-    /// Comes back when the nodes have been told too: whoever stops the old controllers then loses none.
+    /// Changes the voters, and waits until the nodes have been told, so that no node is lost if the old controllers are
+    /// stopped right afterwards.
     async fn change_voters(&self, voters: &[u64]) -> Result<(), Error> {
         self.store.change_voters(voters).await?;
-        let addresses = self.store.members().await?.into_iter().map(|one| one.addr).collect();
-        let (told, are_told) = oneshot::channel();
+        let addresses = self.store.members().await?.into_iter().map(|controller| controller.addr).collect();
+        let (told, nodes_told) = oneshot::channel();
         let _ = self.events.send(Event::OtherControllers { addresses, told }).await;
-        let _ = are_told.await;
+        let _ = nodes_told.await;
         Ok(())
     }
 
     fn voters(&self) -> impl Iterator<Item = u64> + use<> {
-        self.store.status().members.into_iter().filter(|one| one.voter).map(|one| one.member.node_id)
+        self.store
+            .status()
+            .members
+            .into_iter()
+            .filter(|controller| controller.voter)
+            .map(|controller| controller.member.node_id)
     }
 }
 

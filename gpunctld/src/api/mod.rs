@@ -1,9 +1,10 @@
-//! What users may ask of the controller.
+//! The requests that users can make of the leading controller.
 //!
-//! [`grpc`] and [`http`] translate, [`guard`] applies the table of rights, and [`service`] answers.
+//! [`grpc`] and [`http`] translate between their protocols and the [`service`], which answers. Every request passes
+//! [`guard`], which applies the table of rights. Queries are built in [`read`].
 
 pub mod access;
-mod copies;
+mod backup;
 pub mod grpc;
 pub mod guard;
 pub mod hold;
@@ -23,51 +24,49 @@ use gpun_core::Refusal;
 use gpun_raft_store::{MirrorError, ProposeError, ReadError};
 use thiserror::Error;
 
-/// Why there is no answer. Each text says what to do where that is not plain.
+/// Why a request failed. Each protocol maps the variants to its own status codes, and shows the text to the user.
 #[derive(Debug, Clone, Error)]
 pub enum Error {
-    /// The cluster's rules are against it.
+    /// The cluster's rules refuse the request.
     #[error("{0}")]
     Refused(Refusal),
-    /// The request makes no sense.
+    /// The request is malformed.
     #[error("{0}")]
     Invalid(String),
-    /// Nobody knows who is calling.
+    /// The caller could not be identified.
     #[error("{0}")]
-    Nobody(String),
-    /// It is not for this caller.
+    Unauthenticated(String),
+    /// The caller lacks the right to make the request.
     #[error("{0}")]
     Denied(String),
-    /// There is no such thing.
     #[error("{0}")]
     NotFound(String),
-    /// There is no room for it now: on the disk, or among what the caller has under way.
+    /// The disk is full, or the caller has too many requests in progress.
     #[error("{0}")]
     Full(String),
-    /// The log takes or gives nothing now.
+    /// The log cannot be read or written at the moment. Nothing was changed.
     #[error("{0}")]
     Unavailable(String),
-    /// The leader changed, or its disk failed, meanwhile: it may or may not have been done.
+    /// The leader changed or its disk failed during the request, which may or may not have taken effect.
     #[error("{0}")]
     Uncertain(String),
-    /// A fault of this program or of its disk.
+    /// A bug in this program, or a failure of its disk.
     #[error("{0}")]
     Internal(String),
 }
 
 impl Error {
-    /// Bytes that are no value of ours.
+    /// Returns the error for a request that does not decode.
     pub fn unreadable(error: impl std::fmt::Display) -> Self {
-        Self::Invalid(format!("the request can't be read ({error}): are client and controller of the same version?"))
+        Self::Invalid(format!("cannot read the request ({error}): are client and controller of the same version?"))
     }
 
-    /// A fault of this program.
     pub fn internal(error: impl std::fmt::Display) -> Self {
         Self::Internal(error.to_string())
     }
 }
 
-/// Does work that blocks or takes long off the runtime's threads.
+/// Runs blocking or slow work outside the runtime's worker threads.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
     tokio::task::spawn_blocking(work).await.map_err(Error::internal)
 }
@@ -101,6 +100,6 @@ impl From<ReadError> for Error {
 
 impl From<MirrorError> for Error {
     fn from(error: MirrorError) -> Self {
-        Self::Internal(format!("the history can't be read: {error}"))
+        Self::Internal(format!("cannot read the history: {error}"))
     }
 }

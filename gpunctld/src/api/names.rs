@@ -1,11 +1,13 @@
-//! Acts that name users and groups get their numbers here: the log holds what was known when it was asked for.
+//! Resolves the names of users and groups in an act to their numbers.
+//!
+//! This happens before the act is proposed, so the log holds the numbers that were valid at the time of the request.
 
 use gpun_core::{Refusal, accounting::Change, command::Act};
 
 use crate::users::Users;
 
-/// True if the user directory is to be asked; that may take a while.
-pub fn are_in(act: &Act) -> bool {
+/// Returns whether the act may contain names, which need a slow lookup in the user directory.
+pub fn need_lookup(act: &Act) -> bool {
     match act {
         Act::CreateReservation(_) | Act::Account(_) => true,
         Act::UpdateReservation { change, .. } => change.users.is_some(),
@@ -14,22 +16,21 @@ pub fn are_in(act: &Act) -> bool {
     }
 }
 
-/// Fills in the numbers.
-///
-/// # Errors
-/// A reservation is for somebody whom nobody knows.
-pub fn fill_in(mut act: Act, users: &Users) -> Result<Act, Refusal> {
-    let uid = |name: &String| users.uid(name).ok_or(Refusal::ReservationUsers);
+/// Fills in the number of each name. An unknown user is an error only in a reservation.
+pub fn resolve(mut act: Act, users: &Users) -> Result<Act, Refusal> {
     match &mut act {
-        Act::CreateReservation(wanted) => wanted.uids = wanted.users.iter().map(uid).collect::<Result<_, _>>()?,
+        Act::CreateReservation(reservation) => {
+            reservation.uids =
+                reservation.users.iter().map(|name| reservation_uid(users, name)).collect::<Result<_, _>>()?;
+        }
         Act::UpdateReservation { change, .. } => {
             for (name, number) in change.users.iter_mut().flatten() {
-                *number = uid(name)?;
+                *number = reservation_uid(users, name)?;
             }
         }
         Act::CreatePartition { change, .. } | Act::UpdatePartition { change, .. } => {
             for (name, number) in change.allow_groups.iter_mut().flatten() {
-                // As with Slurm, one that is not known is kept, and nobody is in it.
+                // As in Slurm, an unknown group is kept and has no members.
                 *number = users.group(name).unwrap_or(u32::MAX);
             }
         }
@@ -43,4 +44,8 @@ pub fn fill_in(mut act: Act, users: &Users) -> Result<Act, Refusal> {
         _ => {}
     }
     Ok(act)
+}
+
+fn reservation_uid(users: &Users, name: &str) -> Result<u32, Refusal> {
+    users.uid(name).ok_or(Refusal::ReservationUsers)
 }

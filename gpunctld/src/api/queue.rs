@@ -1,9 +1,7 @@
-//! The order of the queue: priorities, the fair tree, and more time for a job that runs.
-
-use std::cell::OnceCell;
+//! Requests about the order of the queue: priorities, the fair-share tree, and extensions of time limits.
 
 use gpun_core::{
-    Command, JobId, Outcome, Refusal, State,
+    Command, JobId, Outcome, Refusal, State, TimeMs,
     authz::{Call, Caller, Subject, authorize, is_operator},
     command::{Act, Identity, JobChange, JobRef},
     job::{Job, JobState},
@@ -14,97 +12,88 @@ use gpun_proto::{encode, pb};
 use gpun_sched::Ranking;
 
 use super::{
-    Error,
+    Error, blocking,
     guard::require,
     read::listing::{Chunk, Listing},
     service::Service,
 };
 use crate::log::propose::clock_now;
 
-/// Jobs or branches in one chunk.
-const CHUNK: usize = 1000;
+/// Most jobs, or branches of the fair-share tree, in one chunk.
+const CHUNK_ENTRIES: usize = 1000;
 
-/// The longest limit that an extension gives: a year, in seconds.
+/// The longest time limit that an extension can reach: a year, in seconds.
 const LIMIT_MAX_S: u64 = 365 * 86_400;
 
 impl Service {
-    /// The priorities of the jobs that wait for their turn.
-    ///
-    /// # Errors
-    /// As [`Service::jobs`].
+    /// Lists the priorities of the jobs that are eligible to start. The first chunk also has the weights.
     pub async fn priorities(&self, caller: &Caller) -> Result<Listing<pb::ListPrioritiesReply>, Error> {
         let slot = self.listings.slot(caller.uid()).await?;
-        let (state, now, mut started) = (self.fresh_view().await?, clock_now(), None);
+        let state = self.fresh_view().await?;
+        let now = clock_now();
+        // Ranking is slow, so it is done with the first chunk, on the listing's thread.
+        let mut started = None;
         Ok(Listing::new(slot, move || {
             let weights = if started.is_none() { encode(state.weights()) } else { Vec::new() };
             let (ranking, jobs) = started.get_or_insert_with(|| {
-                let waits = |job: &Job| job.is_ready() && job.spec.begin.is_none_or(|begin| begin <= now);
-                let jobs: Vec<_> = state.jobs().filter(|job| waits(job)).cloned().collect();
+                let jobs: Vec<_> = state.jobs().filter(|job| is_eligible(job, now)).cloned().collect();
                 (Ranking::new(&state, now), jobs.into_iter())
             });
-            let views = jobs.take(CHUNK).flat_map(|job| ranking.views(&state, &job));
+            let views = jobs.take(CHUNK_ENTRIES).flat_map(|job| ranking.views(&state, &job));
             let chunk = pb::ListPrioritiesReply { priorities: views.map(|view| encode(&view)).collect(), weights };
             Ok(if jobs.len() == 0 { Chunk::Last(chunk) } else { Chunk::Part(chunk) })
         }))
     }
 
-    /// The fair tree, with the names of all users. A lent machine gets only the branch of its lab.
-    ///
-    /// # Errors
-    /// As [`Service::jobs`].
+    /// Lists the fair-share tree, with the names of all users. A lent machine gets only the branch of its lab.
     pub async fn shares(&self, caller: &Caller) -> Result<Listing<pb::ListSharesReply>, Error> {
         let slot = self.listings.slot(caller.uid()).await?;
-        let (state, users, mut all) = (self.fresh_view().await?, self.users.clone(), None);
+        let state = self.fresh_view().await?;
+        let users = self.users.clone();
         let caller = caller.clone();
+        let mut remaining = None;
         Ok(Listing::new(slot, move || {
-            let all = all.get_or_insert_with(|| visible_shares(&state, &caller).into_iter());
-            let named = all.take(CHUNK).map(|mut view| {
-                view.user = view.user.or_else(|| view.uid.map(|uid| users.owner(uid, uid).user));
-                encode(&view)
-            });
-            let chunk = pb::ListSharesReply { shares: named.collect() };
-            Ok(if all.len() == 0 { Chunk::Last(chunk) } else { Chunk::Part(chunk) })
+            let remaining = remaining.get_or_insert_with(|| visible_shares(&state, &caller).into_iter());
+            let mut chunk = pb::ListSharesReply::default();
+            for mut share in remaining.by_ref().take(CHUNK_ENTRIES) {
+                if share.user.is_none()
+                    && let Some(uid) = share.uid
+                {
+                    share.user = Some(users.owner(uid, uid).user);
+                }
+                chunk.shares.push(encode(&share));
+            }
+            Ok(if remaining.len() == 0 { Chunk::Last(chunk) } else { Chunk::Part(chunk) })
         }))
     }
 
-    /// Raises a job's limit towards `wanted_s`, and tells what stands against the rest.
-    ///
-    /// # Errors
-    /// It is another user's job or has ended, or the change was not written down.
+    /// Raises a job's time limit as far towards `wanted_s` as possible. Returns the obstacle if it falls short.
     pub async fn extend(&self, caller: &Caller, id: JobId, wanted_s: u64) -> Result<Option<Obstacle>, Error> {
-        /// Two extensions that each leave a waiting job one way to start could together leave it none.
-        static ONE_BY_ONE: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+        /// Extensions take turns: two that each leave a waiting job one way to start could together leave it none.
+        static EXTENSION_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
         self.require_for_job(caller, Call::ControlJob, id)?;
         let _slot = self.listings.slot(caller.uid()).await?;
-        let _turn = ONE_BY_ONE.lock().await;
-        let (state, last) = (self.fresh_view().await?, self.volatile.plan.load_full());
+        let _turn = EXTENSION_LOCK.lock().await;
+        let state = self.fresh_view().await?;
+        let plan = self.volatile.plan.load_full();
         let job = state.job(id).ok_or(Refusal::UnknownJob)?.clone();
         // The job may have moved while this call waited for its turn.
         require(&state, caller, Call::ControlJob, Subject::Job(&job))?;
-        let what = match job.state {
-            _ if job.het.is_some() || job.array.is_some() => {
-                Some("more time for a part of an array or a heterogeneous job")
-            }
-            JobState::Suspended => Some("more time for a suspended job"),
-            _ => None,
-        };
-        what.map_or(Ok(()), |what| Err(Refusal::Invalid { what: what.to_owned() }))?;
-        if job.state.is_final() {
-            return Err(Refusal::AlreadyDone.into());
-        }
+        check_extendable(&job)?;
         refuse_drained_by_operator(&state, &job)?;
         if job.charge.is_some() && !is_operator(&state, caller.identity()) {
             // The user may have lost the job's quality of service since the submission.
             state.charged(&job.owner, &job.spec)?;
         }
-        // The log lets no user raise the limit of a running job: it does not know the plan. So it also refuses a job that waits now
-        // and has started by then.
+        // The state machine does not know the plan, so it lets no user raise the limit of a running job; that is
+        // proposed as root. A pending job is changed as the caller, so the change is refused if the job has started by
+        // then.
         let who = if job.state == JobState::Pending { caller.identity().clone() } else { Identity::ROOT };
-        let (before, wanted_s) = (job.time_limit, wanted_s.min(LIMIT_MAX_S));
-        let found =
-            tokio::task::spawn_blocking(move || gpun_sched::extension(&state, &last, &job, wanted_s, clock_now()));
-        let (limit, obstacle) = found.await.map_err(Error::internal)?;
-        if limit != before {
+        let old_limit = job.time_limit;
+        let wanted_s = wanted_s.min(LIMIT_MAX_S);
+        let (limit, obstacle) =
+            blocking(move || gpun_sched::extension(&state, &plan, &job, wanted_s, clock_now())).await?;
+        if limit != old_limit {
             let change = Box::new(JobChange { time_limit: Some(limit), ..JobChange::default() });
             let act = Act::UpdateJob { jobs: JobRef { job: id, tasks: None, component: None }, change };
             if let Outcome::Refused(refusal) = self.proposer.propose(Command::Act { who, act }).await? {
@@ -113,6 +102,24 @@ impl Service {
         }
         Ok(obstacle)
     }
+}
+
+fn is_eligible(job: &Job, now: TimeMs) -> bool {
+    job.is_ready() && job.spec.begin.is_none_or(|begin| begin <= now)
+}
+
+/// Refuses the kinds and states of jobs that cannot be extended.
+fn check_extendable(job: &Job) -> Result<(), Refusal> {
+    if job.het.is_some() || job.array.is_some() {
+        return Err(Refusal::Invalid { what: "more time for a part of an array or a heterogeneous job".to_owned() });
+    }
+    if job.state == JobState::Suspended {
+        return Err(Refusal::Invalid { what: "more time for a suspended job".to_owned() });
+    }
+    if job.state.is_final() {
+        return Err(Refusal::AlreadyDone);
+    }
+    Ok(())
 }
 
 fn visible_shares(state: &State, caller: &Caller) -> Vec<ShareView> {
@@ -125,7 +132,8 @@ fn visible_shares(state: &State, caller: &Caller) -> Vec<ShareView> {
     shares
 }
 
-/// [`Obstacle::Owner`] covers this too, but its text names the owner.
+/// Refuses an extension on a node that an operator has drained. [`Obstacle::Owner`] would cover this too, but its text
+/// blames the owner.
 fn refuse_drained_by_operator(state: &State, job: &Job) -> Result<(), Refusal> {
     let mut nodes = job.run.iter().flat_map(|run| run.held()).filter_map(|alloc| state.node(alloc.node));
     match nodes.find(|node| node.drain.is_some()) {
@@ -134,12 +142,24 @@ fn refuse_drained_by_operator(state: &State, job: &Job) -> Result<(), Refusal> {
     }
 }
 
-/// True if a user asks for more than the priority that a job is shown with. The log would take that as a bound without effect.
+/// Returns whether a user who is not an operator asks for a higher priority than a pending job is shown with. The state
+/// machine would accept that as an upper bound without effect.
 pub fn raises_priority(state: &State, who: &Identity, act: &Act) -> bool {
     let Act::UpdateJob { jobs, change } = act else { return false };
-    let Some(asked) = change.priority.filter(|_| !is_operator(state, who)) else { return false };
-    let ranking = OnceCell::new();
-    let has = |job: &Job| ranking.get_or_init(|| Ranking::new(state, clock_now())).priority(state, job);
-    let mut meant = state.jobs_meant(std::slice::from_ref(jobs)).into_iter();
-    meant.any(|job| job.state == JobState::Pending && job.fixed_priority().is_none() && asked > has(job))
+    let Some(wanted) = change.priority else { return false };
+    if is_operator(state, who) {
+        return false;
+    }
+    // Ranking is slow, and often no job needs it.
+    let mut ranking = None;
+    for job in state.jobs_meant(std::slice::from_ref(jobs)) {
+        if job.state != JobState::Pending || job.fixed_priority().is_some() {
+            continue;
+        }
+        let ranking = ranking.get_or_insert_with(|| Ranking::new(state, clock_now()));
+        if wanted > ranking.priority(state, job) {
+            return true;
+        }
+    }
+    false
 }

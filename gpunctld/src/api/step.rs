@@ -1,12 +1,12 @@
-//! Steps: made through the log, and told to who asked with what it needs to reach the nodes.
+//! Creates and finds job steps. The reply tells the client all that it needs to reach the step's nodes.
 
 use gpun_compat::{submit::environment::gpus_of, text::masks};
 use gpun_core::{
-    Command, Digest, JobId, Outcome, Refusal, RequestId,
+    Command, Digest, JobId, Outcome, Refusal, RequestId, State,
     authz::{Call, Caller, Subject},
     bounds::check_step,
     job::NodeAlloc,
-    node::{Node, signature},
+    node::signature,
     step::{NewStep, StepAlloc, StepSpec},
 };
 use gpun_proto::{pb, step::token_digest};
@@ -18,10 +18,7 @@ use crate::leader::launch;
 const TOKEN_BYTES_MIN: usize = 16;
 
 impl Service {
-    /// Makes a step. Whoever shows the token to its nodes may join it.
-    ///
-    /// # Errors
-    /// [`Error::Refused`], or it was not written down.
+    /// Creates a step. Anyone who shows `token` to the step's nodes may join it.
     pub async fn create_step(
         &self,
         caller: &Caller,
@@ -32,66 +29,71 @@ impl Service {
     ) -> Result<pb::StepMade, Error> {
         check_step(&spec)?;
         if token.len() < TOKEN_BYTES_MIN {
-            return Err(Error::Invalid(format!("a step's token has at least {TOKEN_BYTES_MIN} bytes")));
+            return Err(Error::Invalid(format!("a step's token must have at least {TOKEN_BYTES_MIN} bytes")));
         }
         self.require_for_job(caller, Call::EnterJob, job)?;
         let new = Box::new(NewStep { job, request, spec, token: token_digest(token) });
         match self.proposer.propose(Command::CreateStep { who: caller.identity().clone(), new }).await? {
-            Outcome::StepMade { step, allocs } => Ok(self.made(job, step, &allocs)),
+            Outcome::StepMade { step, allocs } => Ok(self.describe_step(job, step, &allocs)),
             Outcome::Refused(refusal) => Err(refusal.into()),
-            _ => Err(Error::internal("an unexpected outcome of a step's request")),
+            _ => Err(Error::internal("unexpected outcome of a request for a step")),
         }
     }
 
-    /// Finds a step that runs, with the key by which its user looks on.
-    ///
-    /// # Errors
-    /// There is none, or it is another user's.
+    /// Finds a running step. Also returns the digest of its token, which lets its user attach to it.
     pub fn find_step(&self, caller: &Caller, job: JobId, step: u32) -> Result<(pb::StepMade, Digest), Error> {
         let view = self.view();
         require(&view, caller, Call::EnterJob, Subject::Job(view.job(job).ok_or(Refusal::UnknownJob)?))?;
-        let found = view.steps_of(job).find(|one| one.number == step).ok_or(Refusal::UnknownJob)?;
-        Ok((self.made(job, step, &found.allocs), found.token))
+        let found = view.steps_of(job).find(|candidate| candidate.number == step).ok_or(Refusal::UnknownJob)?;
+        Ok((self.describe_step(job, step, &found.allocs), found.token))
     }
 
-    /// The host key of a job's SSH server; it is for those who may start a step in it.
+    /// Returns the host key of a job's SSH server. Call it only for callers who may start a step in the job.
     pub(super) fn ssh_key(&self, job: JobId) -> Vec<u8> {
         self.view().job(job).map(|job| self.keys.authority().ssh_key(job.owner.uid).to_vec()).unwrap_or_default()
     }
 
-    fn made(&self, job: JobId, step: u32, allocs: &[StepAlloc]) -> pb::StepMade {
+    fn describe_step(&self, job: JobId, step: u32, allocs: &[StepAlloc]) -> pb::StepMade {
         let view = self.view();
-        let of_job: &[NodeAlloc] =
-            view.job(job).and_then(|job| job.run.as_ref()).map_or(&[], |run| run.allocs.as_slice());
-        let node = |alloc: &StepAlloc| {
-            let node = view.node(alloc.node);
-            let held = node.zip(of_job.iter().find(|held| held.node == alloc.node));
-            let (held, known) = held.map(|(node, held)| gpus_of(node, held)).unwrap_or_default();
-            let own = node.zip(alloc.gres.as_ref()).map(|(node, own)| node.inventory.gpus_used(own));
-            let gpus: Vec<u32> = own.map_or_else(|| held.clone(), |own| own.iter().collect());
-            let masks = masks::of_job(&known).into_iter().map(|entries| pb::GpuMasks {
-                entries: entries.iter().map(|(name, value)| format!("{name}={value}")).collect(),
-            });
-            let place = |gpu: &u32| held.iter().position(|one| one == gpu).map(|at| at as u32);
-            let signed = |node: &Node| signature(&node.name, &node.inventory.host_name);
-            pb::StepNode {
-                name: node.map(|node| node.name.clone()).unwrap_or_default(),
-                signature: node.map(|node| signed(node)).unwrap_or_default(),
-                tasks: alloc.tasks,
-                cpus: alloc.cpus.len() as u32,
-                address: self.volatile.health_of(alloc.node).steps_at.map(|at| at.to_string()).unwrap_or_default(),
-                visible_gpus: gpus.iter().filter_map(place).collect(),
-                job_gpus: held.len() as u32,
-                masks: masks.collect(),
-                gpus,
-            }
-        };
+        let run = view.job(job).and_then(|job| job.run.as_ref());
+        let job_allocs: &[NodeAlloc] = run.map_or(&[], |run| run.allocs.as_slice());
         pb::StepMade {
             step,
-            nodes: allocs.iter().map(node).collect(),
+            nodes: allocs.iter().map(|alloc| self.describe_step_node(&view, job_allocs, alloc)).collect(),
             kill_wait_s: view.settings().kill_wait_s,
             environment: launch::job_environment(&view, job, &self.about.cluster_dir),
             ssh_key: Vec::new(),
+        }
+    }
+
+    fn describe_step_node(&self, state: &State, job_allocs: &[NodeAlloc], alloc: &StepAlloc) -> pb::StepNode {
+        let node = state.node(alloc.node);
+        let job_alloc = job_allocs.iter().find(|job_alloc| job_alloc.node == alloc.node);
+        let (job_gpus, gpu_details) = match (node, job_alloc) {
+            (Some(node), Some(job_alloc)) => gpus_of(node, job_alloc),
+            _ => (Vec::new(), Vec::new()),
+        };
+        // A step without generic resources of its own gets all of the job's GPUs.
+        let gpus: Vec<u32> = match (node, &alloc.gres) {
+            (Some(node), Some(gres)) => node.inventory.gpus_used(gres).iter().collect(),
+            _ => job_gpus.clone(),
+        };
+        // Inside the job, GPUs are numbered by their position among the job's.
+        let positions = gpus.iter().filter_map(|gpu| job_gpus.iter().position(|job_gpu| job_gpu == gpu));
+        let masks = masks::of_job(&gpu_details).into_iter().map(|entries| pb::GpuMasks {
+            entries: entries.iter().map(|(name, value)| format!("{name}={value}")).collect(),
+        });
+        let address = self.volatile.health_of(alloc.node).steps_at;
+        pb::StepNode {
+            name: node.map(|node| node.name.clone()).unwrap_or_default(),
+            signature: node.map(|node| signature(&node.name, &node.inventory.host_name)).unwrap_or_default(),
+            tasks: alloc.tasks,
+            cpus: alloc.cpus.len() as u32,
+            address: address.map(|address| address.to_string()).unwrap_or_default(),
+            visible_gpus: positions.map(|position| position as u32).collect(),
+            job_gpus: job_gpus.len() as u32,
+            masks: masks.collect(),
+            gpus,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Submissions: who may submit for whom, what a request may hold, and how it comes into the log.
+//! Submits jobs: checks the request, decides whose job it is, and proposes it together with its files.
 
 use gpun_compat::rest;
 use gpun_core::{
@@ -12,90 +12,91 @@ use gpun_core::{
 use gpun_proto::encode;
 
 use super::{
-    Error,
-    read::estimate::{Asked, Estimate, estimate},
+    Error, blocking,
+    read::estimate::{Estimate, JobRequest, estimate},
     service::Service,
 };
 use crate::{log::propose::clock_now, users::Users};
 
-/// A job, or several that start together, as a caller asks for it.
+/// A caller's request for a job, or for the components of a heterogeneous job.
 #[derive(Debug)]
 pub struct Submission {
-    /// The request, or its first component.
+    /// The job's request, or that of its first component.
     pub spec: JobSpec,
-    /// Further components.
+    /// The requests of the other components.
     pub components: Vec<JobSpec>,
-    /// The script.
     pub script: Vec<u8>,
-    /// Variables, each ended by a NUL.
+    /// The variables, each terminated by a NUL.
     pub environment: Vec<u8>,
-    /// Whose job it is to be, where that is not the caller.
+    /// The uid to run as. `None` means the caller.
     pub user: Option<u32>,
-    /// The group that it is to run as, where that is not the user's.
+    /// The gid to run as. `None` means the user's own group.
     pub group: Option<u32>,
 }
 
+/// A submission that has passed the checks, and whose owner is known.
+struct ValidSubmission {
+    job: JobRequest,
+    script: Vec<u8>,
+    environment: Vec<u8>,
+}
+
 impl Service {
-    /// Takes a job. A request that comes twice makes one job.
-    ///
-    /// # Errors
-    /// [`Error::Refused`], or it was not written down.
+    /// Submits a job. Repeating a request with the same `id` creates no second job.
     pub async fn submit(&self, caller: &Caller, id: RequestId, submission: Submission) -> Result<JobId, Error> {
-        let (asked, script, environment) = self.understand(caller, submission).await?;
-        match self.write_down(id, asked, script, environment).await? {
+        let submission = self.validate(caller, submission).await?;
+        match self.propose_submission(id, submission).await? {
             Outcome::Submitted { job } => Ok(job),
             Outcome::Refused(refusal) => Err(refusal.into()),
-            _ => Err(Error::internal("an unexpected outcome of a submission")),
+            _ => Err(Error::internal("unexpected outcome of a submission")),
         }
     }
 
-    /// Takes a job that the controller itself has read from a request.
-    ///
-    /// # Errors
-    /// As [`Service::submit`].
-    pub async fn submit_read(&self, caller: &Caller, id: RequestId, job: rest::submit::Job) -> Result<JobId, Error> {
+    /// Submits a job that the controller has parsed from an HTTP request, where users and groups are names.
+    pub async fn submit_parsed(&self, caller: &Caller, id: RequestId, job: rest::submit::Job) -> Result<JobId, Error> {
         let rest::submit::Job { mut spec, mut components, script, environment, user, group } = job;
-        let numbers = move |users: &Users| (user.map(|name| users.uid(&name)), group.map(|name| users.group(&name)));
-        let ((user, group), own) = (self.ask_users(numbers).await?, caller.identity());
-        if user == Some(None) || group == Some(None) {
-            return Err(Error::Invalid("the controller does not know the job's user or group".to_owned()));
+        let ids = self.ask_users(move |users| resolve_ids(users, user, group)).await?;
+        let (mut user, mut group) = ids?;
+        // Clients name the caller too, which must not count as acting for another user.
+        let own = caller.identity();
+        if user == Some(own.uid) {
+            user = None;
         }
-        // Clients name the caller too.
-        let user = user.flatten().filter(|uid| *uid != own.uid);
-        let group = group.flatten().filter(|gid| user.is_some() || *gid != own.gid);
+        if user.is_none() && group == Some(own.gid) {
+            group = None;
+        }
         for spec in std::iter::once(&mut spec).chain(&mut components) {
             spec.submit_host = Some(self.about.host.clone());
         }
         self.submit(caller, id, Submission { spec, components, script, environment, user, group }).await
     }
 
-    /// When the job would start if it were submitted now; none where it waits for something that no time is known of.
-    ///
-    /// # Errors
-    /// As [`Service::submit`].
+    /// Estimates when the job would start if it were submitted now. Returns `None` if it would wait for something whose
+    /// time is unknown.
     pub async fn estimate(&self, caller: &Caller, submission: Submission) -> Result<Option<Estimate>, Error> {
-        let (asked, ..) = self.understand(caller, submission).await?;
-        // It plans for every job, which takes a thread for longer than a listing does.
-        let _slot = self.listings.slot(asked.owner.uid).await?;
-        let (state, last) = (self.view(), self.volatile.plan.load_full());
-        let tried = tokio::task::spawn_blocking(move || estimate(&state, &last, asked, clock_now()));
-        Ok(tried.await.map_err(Error::internal)??)
+        let job = self.validate(caller, submission).await?.job;
+        // An estimate plans every job, which occupies a thread for longer than a listing does.
+        let _slot = self.listings.slot(job.owner.uid).await?;
+        let state = self.view();
+        let plan = self.volatile.plan.load_full();
+        Ok(blocking(move || estimate(&state, &plan, job, clock_now())).await??)
     }
 
-    async fn understand(&self, caller: &Caller, mut wanted: Submission) -> Result<(Asked, Vec<u8>, Vec<u8>), Error> {
-        for spec in std::iter::once(&mut wanted.spec).chain(&mut wanted.components) {
+    async fn validate(&self, caller: &Caller, mut submission: Submission) -> Result<ValidSubmission, Error> {
+        for spec in std::iter::once(&mut submission.spec).chain(&mut submission.components) {
             // A digest from outside could name another user's script.
             spec.long = None;
         }
-        let specs = std::iter::once(&wanted.spec).chain(&wanted.components);
-        check_submission(specs, &wanted.script, &wanted.environment)?;
-        let owner = self.run_as(caller, wanted.user, wanted.group).await?;
-        let submitter = Some(caller.uid()).filter(|uid| *uid != owner.uid);
-        let asked = Asked { owner, submitter, spec: wanted.spec, components: wanted.components };
-        Ok((asked, wanted.script, wanted.environment))
+        let specs = std::iter::once(&submission.spec).chain(&submission.components);
+        check_submission(specs, &submission.script, &submission.environment)?;
+        let owner = self.run_as(caller, submission.user, submission.group).await?;
+        let submitter = if caller.uid() == owner.uid { None } else { Some(caller.uid()) };
+        let job = JobRequest { owner, submitter, spec: submission.spec, components: submission.components };
+        Ok(ValidSubmission { job, script: submission.script, environment: submission.environment })
     }
 
-    /// Whose job it is: the caller's, or of whom the superuser names. A user without a named group has the user's own.
+    /// Returns the job's owner: the caller, or the user and group that root names. A user named without a group gets
+    /// that user's own group.
     async fn run_as(&self, caller: &Caller, user: Option<u32>, group: Option<u32>) -> Result<Owner, Error> {
         let own = caller.identity().clone();
         if user.is_none() && group.is_none() {
@@ -105,27 +106,28 @@ impl Service {
             return Err(Refusal::AccessDenied.into());
         }
         let who = self.ask_users(move |users| {
-            let own = user.map(|uid| Identity { uid, gid: users.gid(uid).unwrap_or(uid) }).unwrap_or(own);
-            Identity { gid: group.unwrap_or(own.gid), ..own }
+            let mut who = match user {
+                Some(uid) => Identity { uid, gid: users.gid(uid).unwrap_or(uid) },
+                None => own,
+            };
+            if let Some(gid) = group {
+                who.gid = gid;
+            }
+            who
         });
         self.owner(who.await?).await
     }
 
-    async fn write_down(
-        &self,
-        request: RequestId,
-        asked: Asked,
-        script: Vec<u8>,
-        environment: Vec<u8>,
-    ) -> Result<Outcome, Error> {
-        let Asked { owner, submitter, mut spec, mut components } = asked;
-        let blob = |bytes: Vec<u8>| Blob { digest: Digest(*blake3::hash(&bytes).as_bytes()), bytes };
-        let (script, environment) = (blob(script), blob(environment));
-        let mut long = Vec::new();
+    /// Proposes a submission. The script, the environment and the long parts of each request are stored as blobs.
+    async fn propose_submission(&self, request: RequestId, submission: ValidSubmission) -> Result<Outcome, Error> {
+        let JobRequest { owner, submitter, mut spec, mut components } = submission.job;
+        let script = blob_of(submission.script);
+        let environment = blob_of(submission.environment);
+        let mut long_parts = Vec::new();
         for spec in std::iter::once(&mut spec).chain(&mut components) {
-            let parts = spec.take_long_parts().map(|parts| blob(encode(&parts)));
+            let parts = spec.take_long_parts().map(|parts| blob_of(encode(&parts)));
             spec.long = parts.as_ref().map(|parts| parts.digest);
-            long.extend(parts);
+            long_parts.extend(parts);
         }
         let mut submit = Submit {
             request,
@@ -137,15 +139,36 @@ impl Service {
             components,
             submitter,
         };
+        let mut blobs = vec![script, environment];
+        blobs.append(&mut long_parts);
+
+        // Blobs that the state has already are left out. If one is removed meanwhile, the proposal is refused, and is
+        // repeated with all of them.
         let view = self.view();
-        // A blob that the state has need not travel again; one that leaves it meanwhile is asked for with a refusal.
-        let blobs = || [&script, &environment].into_iter().chain(&long);
-        submit.blobs = blobs().filter(|blob| !view.has_blob(&blob.digest)).cloned().collect();
+        submit.blobs = blobs.iter().filter(|blob| !view.has_blob(&blob.digest)).cloned().collect();
         let outcome = self.proposer.propose(Command::Submit(Box::new(submit.clone()))).await?;
         if outcome != Outcome::Refused(Refusal::BlobMissing) {
             return Ok(outcome);
         }
-        submit.blobs = blobs().cloned().collect();
+        submit.blobs = blobs;
         Ok(self.proposer.propose(Command::Submit(Box::new(submit))).await?)
     }
+}
+
+fn blob_of(bytes: Vec<u8>) -> Blob {
+    Blob { digest: Digest(*blake3::hash(&bytes).as_bytes()), bytes }
+}
+
+/// Returns the uid and the gid for those of the two names that are given.
+fn resolve_ids(
+    users: &Users,
+    user: Option<String>,
+    group: Option<String>,
+) -> Result<(Option<u32>, Option<u32>), Error> {
+    let uid = user.map(|name| users.uid(&name));
+    let gid = group.map(|name| users.group(&name));
+    if uid == Some(None) || gid == Some(None) {
+        return Err(Error::Invalid("the controller does not know the job's user or group".to_owned()));
+    }
+    Ok((uid.flatten(), gid.flatten()))
 }

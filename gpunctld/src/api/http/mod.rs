@@ -1,5 +1,9 @@
-//! HTTP on the leader: Slurm's REST interface (`rest`) and the dashboard (`web`). Both only translate.
-//! This module has the connections and the limits of requests.
+//! Serves HTTP on the leader: Slurm's REST interface (`rest`) and the dashboard (`web`).
+//!
+//! Both only translate to and from the service. This module has what they share: the connections, and the limits on
+//! requests. A connection from the network is anonymous until its first request is authenticated; from then on it
+//! counts towards its user's limit. Anonymous connections may use a quarter of the total limit, and beyond that the
+//! oldest is closed.
 
 mod rest;
 mod web;
@@ -11,6 +15,7 @@ use std::{
 };
 
 use axum::{
+    Router,
     body::Body,
     http::{HeaderMap, HeaderValue, StatusCode, header},
     response::Response,
@@ -40,16 +45,16 @@ use super::{
 };
 use crate::{log::propose::clock_now, users::Users};
 
-/// How long a client may take for the head of a request, and then for its body.
+/// How long a client may take to send the head of a request, and then again for its body.
 pub const SEND_WAIT: Duration = Duration::from_secs(10);
 const HEAD_MAX_BYTES: usize = 16 << 10;
 const BODY_MAX_BYTES: usize = 16 << 20;
-/// Of bodies above this size, only [`LARGE_BODIES`] are in memory at a time.
-const LARGE_BYTES: usize = 256 << 10;
-const LARGE_BODIES: usize = 8;
+/// At most [`LARGE_BODIES_MAX`] bodies above this size are in memory at a time.
+const LARGE_BODY_BYTES: usize = 256 << 10;
+const LARGE_BODIES_MAX: usize = 8;
 
-/// Every answer has these. The policy lets a page load only our files, and turn no text into markup.
-const HEADERS: [(header::HeaderName, &str); 4] = [
+/// Every response has these headers. The policy lets a page load only our files, and never turn text into markup.
+const RESPONSE_HEADERS: [(header::HeaderName, &str); 4] = [
     (
         header::CONTENT_SECURITY_POLICY,
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
@@ -60,127 +65,159 @@ const HEADERS: [(header::HeaderName, &str); 4] = [
     (header::CACHE_CONTROL, "no-store"),
 ];
 
-/// A connection, and its user if the kernel names one.
+/// A new connection, with its caller if the kernel has identified one.
 pub type Visitor = (Connection<UnixStream>, Option<Caller>);
 
-/// What all requests share.
-struct Http {
+/// The state that all requests share.
+struct HttpState {
     service: GuardedService,
     zone: TimeZone,
-    /// Counts the requests under way, for each user.
+    /// Limits the requests in progress for each user.
     requests: Listings,
-    /// Counts connections from the network, once it is known whose they are.
+    /// Limits each user's connections from the network, once they are authenticated.
     users: Gate,
     large_bodies: Semaphore,
-    kept: web::Kept,
+    page_cache: web::PageCache,
 }
 
-/// The connection of a request.
+/// The connection on which a request has arrived.
 #[derive(Clone)]
-struct Visit {
+struct ClientConnection {
     /// The caller on `rest.sock`. A connection to `rest_address` has none.
     peer: Option<Caller>,
     connection: Handle,
+    /// Holds the connection's place in [`HttpState::users`] from its first authenticated request on.
     pass: Arc<OnceLock<Pass>>,
 }
 
-/// Serves the connections that come, until it is dropped.
+/// Serves the connections from `visitors` until the future is dropped.
 pub async fn serve(service: GuardedService, mut visitors: mpsc::Receiver<Visitor>, limits: Limits) {
-    let http = Http {
+    let http = HttpState {
         service,
         zone: TimeZone::system(),
         requests: Listings::default(),
         users: Gate::new(limits),
-        large_bodies: Semaphore::new(LARGE_BODIES),
-        kept: web::Kept::default(),
+        large_bodies: Semaphore::new(LARGE_BODIES_MAX),
+        page_cache: web::PageCache::default(),
     };
     let router = web::routes().fallback(rest::answer).with_state(Arc::new(http));
-    let (mut visits, mut strangers) = (JoinSet::new(), Newcomers::new(limits.total / 4));
-    while let Some((mut stream, peer)) = visitors.recv().await {
+    let mut connections = JoinSet::new();
+    let mut anonymous = Newcomers::new(limits.total / 4);
+    while let Some((stream, peer)) = visitors.recv().await {
         let connection = stream.handle();
         if peer.is_none() {
-            strangers.add(connection.clone());
+            anonymous.add(connection.clone());
         }
-        let (visit, router) = (Visit { peer, connection, pass: Arc::default() }, router.clone());
-        let answer = service_fn(move |mut request: hyper::Request<_>| {
-            request.extensions_mut().insert(visit.clone());
-            let answered = router.clone().oneshot(request);
-            async move {
-                let mut response = answered.await?;
-                response.headers_mut().extend(HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
-                Ok::<Response, Infallible>(response)
-            }
-        });
-        let mut server = http1::Builder::new();
-        server.timer(TokioTimer::new()).header_read_timeout(SEND_WAIT).max_buf_size(HEAD_MAX_BYTES);
-        visits.spawn(async move {
-            // A client that breaks the protocol is told so, and is no news for the log.
-            let _ = server.serve_connection(TokioIo::new(&mut stream), answer).await;
-            close(stream).await;
-        });
-        while visits.try_join_next().is_some() {}
+        let client = ClientConnection { peer, connection, pass: Arc::default() };
+        connections.spawn(serve_connection(stream, client, router.clone()));
+        while connections.try_join_next().is_some() {}
     }
 }
 
-/// Ends a connection, and waits for the client to do so too. To close it with a request unread would reset it, and the answer
-/// could be lost.
-pub async fn close(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
-    let rest = async { stream.shutdown().await.and(tokio::io::copy(&mut stream, &mut tokio::io::sink()).await) };
-    let _ = timeout(SEND_WAIT, rest).await;
+async fn serve_connection(mut stream: Connection<UnixStream>, client: ClientConnection, router: Router) {
+    let answer = service_fn(move |mut request: hyper::Request<_>| {
+        request.extensions_mut().insert(client.clone());
+        let answered = router.clone().oneshot(request);
+        async move {
+            let mut response = answered.await?;
+            response
+                .headers_mut()
+                .extend(RESPONSE_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value))));
+            Ok::<Response, Infallible>(response)
+        }
+    });
+    let mut server = http1::Builder::new();
+    server.timer(TokioTimer::new()).header_read_timeout(SEND_WAIT).max_buf_size(HEAD_MAX_BYTES);
+    // hyper tells a client that breaks the protocol so. That is not worth a log line.
+    let _ = server.serve_connection(TokioIo::new(&mut stream), answer).await;
+    close(stream).await;
 }
 
-/// Why a body is refused.
-struct Unread(StatusCode, String);
+/// Shuts a connection down, and waits for the client to do so too. Closing it with unread input would reset it, and the
+/// client could lose the response.
+pub async fn close(mut stream: impl AsyncRead + AsyncWrite + Unpin) {
+    let drain = async { stream.shutdown().await.and(tokio::io::copy(&mut stream, &mut tokio::io::sink()).await) };
+    let _ = timeout(SEND_WAIT, drain).await;
+}
 
-impl Http {
-    /// Counts a request of a caller who is known now, and its connection.
-    async fn admit(&self, visit: &Visit, caller: &Caller) -> Result<Slot, Error> {
-        if visit.peer.is_none() && visit.pass.get().is_none() {
-            let _ = visit.pass.set(self.users.enter(caller.uid()).map_err(|why| Error::Full(why.to_string()))?);
-            visit.connection.trust();
+/// The reason why a request's body is refused, with the status to answer with.
+struct BodyError {
+    status: StatusCode,
+    message: String,
+}
+
+impl BodyError {
+    fn too_large(max_bytes: usize) -> Self {
+        Self { status: StatusCode::PAYLOAD_TOO_LARGE, message: format!("the body may have at most {max_bytes} bytes") }
+    }
+
+    fn too_slow() -> Self {
+        let message = format!("the body has not arrived within {} s", SEND_WAIT.as_secs());
+        Self { status: StatusCode::REQUEST_TIMEOUT, message }
+    }
+
+    fn malformed(why: impl ToString) -> Self {
+        Self { status: StatusCode::BAD_REQUEST, message: why.to_string() }
+    }
+}
+
+impl HttpState {
+    /// Counts an authenticated request, and its connection if that is new, towards the caller's limits.
+    async fn admit(&self, client: &ClientConnection, caller: &Caller) -> Result<Slot, Error> {
+        if client.peer.is_none() && client.pass.get().is_none() {
+            let _ = client.pass.set(self.users.enter(caller.uid()).map_err(|why| Error::Full(why.to_string()))?);
+            client.connection.trust();
         }
         self.requests.slot(caller.uid()).await
     }
 
-    /// Reads a body of JSON. The permit is to be held for as long as the value is.
-    async fn json(
+    /// Reads and parses a JSON body. A large one comes with a permit, which must be held for as long as the value is.
+    async fn read_json(
         &self,
         headers: &HeaderMap,
         body: Body,
         max_bytes: usize,
-    ) -> Result<(Value, Option<SemaphorePermit<'_>>), Unread> {
-        let too_large =
-            || Unread(StatusCode::PAYLOAD_TOO_LARGE, format!("the body may have at most {max_bytes} bytes"));
-        let wrong = |why: String| Unread(StatusCode::BAD_REQUEST, why);
-        if text(headers, "content-length").and_then(|length| length.parse::<u64>().ok()) > Some(max_bytes as u64) {
-            return Err(too_large());
+    ) -> Result<(Value, Option<SemaphorePermit<'_>>), BodyError> {
+        let announced = header_text(headers, "content-length").and_then(|length| length.parse::<u64>().ok());
+        if announced.is_some_and(|length| length > max_bytes as u64) {
+            return Err(BodyError::too_large(max_bytes));
         }
-        let (mut bytes, mut permit, mut parts) = (Vec::new(), None, body.into_data_stream());
-        let read = async {
-            while let Some(part) = parts.next().await {
-                bytes.extend_from_slice(&part.map_err(|error| wrong(error.to_string()))?);
-                if bytes.len() > max_bytes {
-                    return Err(too_large());
-                }
-                if bytes.len() > LARGE_BYTES && permit.is_none() {
-                    permit = self.large_bodies.acquire().await.ok();
-                }
-            }
-            Ok(())
-        };
-        let late = format!("the body has not arrived within {} s", SEND_WAIT.as_secs());
-        timeout(SEND_WAIT, read).await.map_err(|_| Unread(StatusCode::REQUEST_TIMEOUT, late))??;
-        let kind = text(headers, "content-type").and_then(|kind| kind.split(';').next());
-        if !bytes.is_empty() && !kind.is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json")) {
-            return Err(wrong("the body must have the Content-Type application/json".to_owned()));
+        let read = timeout(SEND_WAIT, self.read_bytes(body, max_bytes)).await;
+        let (bytes, permit) = read.map_err(|_| BodyError::too_slow())??;
+
+        let media_type = header_text(headers, "content-type").and_then(|value| value.split(';').next());
+        let is_json = media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json"));
+        if !bytes.is_empty() && !is_json {
+            return Err(BodyError::malformed("the body must have the Content-Type application/json"));
         }
-        let parsed = super::blocking(move || fields::parse(&bytes)).await.map_err(|error| wrong(error.to_string()))?;
-        Ok((parsed.map_err(wrong)?, permit))
+        let parsed = super::blocking(move || fields::parse(&bytes)).await.map_err(BodyError::malformed)?;
+        Ok((parsed.map_err(BodyError::malformed)?, permit))
     }
 
-    fn surroundings(&self, service: &Service, caller: &Caller) -> Surroundings {
+    /// Reads a body to its end. Once it turns out to be large, waits for a permit before reading on.
+    async fn read_bytes(
+        &self,
+        body: Body,
+        max_bytes: usize,
+    ) -> Result<(Vec<u8>, Option<SemaphorePermit<'_>>), BodyError> {
+        let mut bytes = Vec::new();
+        let mut permit = None;
+        let mut parts = body.into_data_stream();
+        while let Some(part) = parts.next().await {
+            bytes.extend_from_slice(&part.map_err(BodyError::malformed)?);
+            if bytes.len() > max_bytes {
+                return Err(BodyError::too_large(max_bytes));
+            }
+            if bytes.len() > LARGE_BODY_BYTES && permit.is_none() {
+                permit = self.large_bodies.acquire().await.ok();
+            }
+        }
+        Ok((bytes, permit))
+    }
+
+    fn render_context(&self, service: &Service, caller: &Caller) -> RenderContext {
         let state = service.view();
-        Surroundings {
+        RenderContext {
             cluster: state.settings().cluster_name.clone(),
             def_mem_per_cpu_mib: state.settings().def_mem_per_cpu.map(|memory| memory.0),
             now_s: clock_now().as_s().try_into().unwrap_or(i64::MAX),
@@ -191,9 +228,9 @@ impl Http {
     }
 }
 
-/// What reading a request and writing its answer depend on.
+/// The facts needed to parse a request and to write its answer. A clone can move to a blocking thread.
 #[derive(Clone)]
-struct Surroundings {
+struct RenderContext {
     cluster: String,
     def_mem_per_cpu_mib: Option<u64>,
     now_s: i64,
@@ -202,12 +239,12 @@ struct Surroundings {
     is_root: bool,
 }
 
-impl Surroundings {
-    fn context(&self) -> Context<'_> {
+impl RenderContext {
+    fn option_context(&self) -> Context<'_> {
         Context { now_s: self.now_s, zone: &self.zone, is_root: self.is_root }
     }
 
-    /// It may wait for the user directory.
+    /// Calls `write` with the settings for showing jobs. Looking up a user's name in them may block.
     fn show<T>(&self, write: impl FnOnce(&Shown<'_>) -> T) -> T {
         write(&Shown {
             now_s: self.now_s,
@@ -222,6 +259,7 @@ impl Surroundings {
     }
 }
 
-fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+/// Returns a header's value. One that is not visible ASCII reads as empty.
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }

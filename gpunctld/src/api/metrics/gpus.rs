@@ -1,43 +1,75 @@
-//! Metrics of each GPU that was found, and of each job on it. What a GPU does not tell has no line.
+//! Metrics of each detected GPU, and of each job on it. A value that a GPU does not report has no line.
 
 use gpun_core::{
-    State,
+    MemoryMib, State,
     gpu::{Gpu, GpuUsage, Reading},
 };
 
-use super::Page;
+use super::page::{Labels, MetricsPage};
 use crate::leader::volatile::Volatile;
 
-pub(super) fn all(page: &mut Page, state: &State, volatile: &Volatile) {
-    let mut gpus = Vec::new();
+/// A GPU with its latest reading, which is empty if its node has sent none.
+struct GpuSample<'a> {
+    labels: Labels<'static>,
+    gpu: &'a Gpu,
+    reading: Reading,
+}
+
+/// Each metric of a GPU: its name, its help text and its value.
+const GPU_METRICS: [(&str, &str, fn(&Gpu, &Reading) -> Option<u64>); 6] = [
+    ("gpunion_gpu_fault", "1 if no job gets it", |gpu, _| Some(gpu.fault.is_some().into())),
+    ("gpunion_gpu_memory_bytes", "Its memory", |gpu, _| gpu.memory.map(bytes)),
+    ("gpunion_gpu_memory_used_bytes", "Memory in use, by anybody", |_, reading| reading.memory.map(bytes)),
+    ("gpunion_gpu_utilisation_percent", "Utilisation, by anybody", |_, reading| reading.percent.map(u64::from)),
+    ("gpunion_gpu_temperature_celsius", "Its temperature", |_, reading| reading.celsius.map(u64::from)),
+    ("gpunion_gpu_power_watts", "The power that it draws", |_, reading| reading.watts.map(u64::from)),
+];
+
+/// Each metric of a job on a GPU: its name, its help text and its value.
+const JOB_METRICS: [(&str, &str, fn(&GpuUsage) -> Option<u64>); 2] = [
+    ("gpunion_job_gpu_memory_bytes", "Memory of a GPU that a job uses", |usage| Some(bytes(usage.memory))),
+    ("gpunion_job_gpu_utilisation_percent", "Utilisation of a GPU by a job", |usage| usage.percent.map(u64::from)),
+];
+
+pub(super) fn write_gpus(page: &mut MetricsPage, state: &State, volatile: &Volatile) {
+    let samples = collect_samples(state, volatile);
+    for (name, help, value_of) in GPU_METRICS {
+        let mut lines = Vec::new();
+        for sample in &samples {
+            if let Some(value) = value_of(sample.gpu, &sample.reading) {
+                lines.push((sample.labels.clone(), value));
+            }
+        }
+        page.gauges_with_labels(name, help, lines);
+    }
+    for (name, help, value_of) in JOB_METRICS {
+        let mut lines = Vec::new();
+        for sample in &samples {
+            for (job, usage) in &sample.reading.jobs {
+                let Some(value) = value_of(usage) else { continue };
+                let mut labels = sample.labels.clone();
+                // Prometheus uses the label `job` itself.
+                labels.push(("job_id", job.to_string()));
+                lines.push((labels, value));
+            }
+        }
+        page.gauges_with_labels(name, help, lines);
+    }
+}
+
+fn collect_samples<'a>(state: &'a State, volatile: &Volatile) -> Vec<GpuSample<'a>> {
+    let mut samples = Vec::new();
     for node in state.nodes().filter(|node| !node.inventory.gpus.is_empty()) {
         let readings = volatile.readings_of(node);
         for (position, gpu) in (0..).zip(&node.inventory.gpus) {
             let labels = vec![("node", node.name.clone()), ("gpu", position.to_string()), ("uuid", gpu.uuid.clone())];
             let reading = readings.iter().find(|reading| reading.position == position);
-            gpus.push((labels, gpu, reading.cloned().unwrap_or_default()));
+            samples.push(GpuSample { labels, gpu, reading: reading.cloned().unwrap_or_default() });
         }
     }
-    let bytes = |memory: gpun_core::MemoryMib| memory.0.saturating_mul(1 << 20);
-    let mut of_gpu = |name: &str, help: &str, of: &dyn Fn(&Gpu, &Reading) -> Option<u64>| {
-        page.labelled(name, help, gpus.iter().filter_map(|(labels, gpu, now)| Some((labels.clone(), of(gpu, now)?))));
-    };
-    of_gpu("gpunion_gpu_fault", "1 if no job gets it", &|gpu, _| Some(gpu.fault.is_some().into()));
-    of_gpu("gpunion_gpu_memory_bytes", "Its memory", &|gpu, _| gpu.memory.map(bytes));
-    of_gpu("gpunion_gpu_memory_used_bytes", "Memory in use, by anybody", &|_, now| now.memory.map(bytes));
-    of_gpu("gpunion_gpu_utilisation_percent", "Utilisation, by anybody", &|_, now| now.percent.map(u64::from));
-    of_gpu("gpunion_gpu_temperature_celsius", "Its temperature", &|_, now| now.celsius.map(u64::from));
-    of_gpu("gpunion_gpu_power_watts", "The power that it draws", &|_, now| now.watts.map(u64::from));
-    let mut of_job = |name: &str, help: &str, of: &dyn Fn(&GpuUsage) -> Option<u64>| {
-        let jobs = gpus.iter().flat_map(|(labels, _, now)| now.jobs.iter().map(move |job| (labels, job)));
-        // `job` is Prometheus's own label.
-        let line = |(labels, (job, usage)): (&Vec<_>, &(gpun_core::JobId, GpuUsage))| {
-            Some(([labels.clone(), vec![("job_id", job.to_string())]].concat(), of(usage)?))
-        };
-        page.labelled(name, help, jobs.filter_map(line));
-    };
-    of_job("gpunion_job_gpu_memory_bytes", "Memory of a GPU that a job uses", &|usage| Some(bytes(usage.memory)));
-    of_job("gpunion_job_gpu_utilisation_percent", "Utilisation of a GPU by a job", &|usage| {
-        usage.percent.map(u64::from)
-    });
+    samples
+}
+
+fn bytes(memory: MemoryMib) -> u64 {
+    memory.0.saturating_mul(1 << 20)
 }

@@ -1,20 +1,15 @@
-//! What Prometheus asks for, with the names that Slurm 25.11 gave its own metrics. Whoever leads serves them.
+//! Serves metrics for Prometheus, under the names that Slurm 25.11 uses for its own. Only the leader serves them.
 
 mod gpus;
+mod page;
 
-use std::{
-    collections::BTreeMap,
-    convert::Infallible,
-    fmt::{Display, Write as _},
-    net::SocketAddr,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
 
 use gpun_core::{
     State,
     job::{ArrayRole, Hold, Job, JobState},
     node::{Liveness, Node},
+    partition::Partition,
     stats::StatsView,
 };
 use gpun_raft_store::{Status, Store};
@@ -25,42 +20,45 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use self::page::MetricsPage;
 use crate::{leader::volatile::Volatile, log::app::App};
 
-/// Who comes at the same time.
-const VISITORS_MAX: usize = 16;
-/// How long each may take.
-const VISIT_WAIT: Duration = Duration::from_secs(10);
-/// Between two tries to listen: the controller that led before may not have closed yet.
-const LISTEN_RETRY: Duration = Duration::from_millis(500);
+/// Most connections that are served at the same time.
+const CONNECTIONS_MAX: usize = 16;
+/// How long a connection may last.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause after a connection could not be accepted.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Answers at that address for as long as it lives.
+/// Serves metrics at `address` until the future is dropped.
 pub async fn serve(address: SocketAddr, store: Store<App>, volatile: Arc<Volatile>) {
     let listener = crate::network::http::listen(address, "metrics").await;
-    let visitors = Arc::new(Semaphore::new(VISITORS_MAX));
+    let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        let Ok(place) = visitors.clone().acquire_owned().await else { return };
+        let Ok(permit) = connections.clone().acquire_owned().await else { return };
         let Ok((stream, _)) = listener.accept().await else {
-            sleep(LISTEN_RETRY).await;
+            sleep(ACCEPT_RETRY_INTERVAL).await;
             continue;
         };
-        let (store, volatile) = (store.clone(), volatile.clone());
+        let store = store.clone();
+        let volatile = volatile.clone();
         let answer = service_fn(move |request: Request<_>| {
             let answer = answer(&request, &store, &volatile);
             async move { Ok::<_, Infallible>(answer) }
         });
         tokio::spawn(async move {
-            let visit = http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), answer);
-            // Who does not read has no place here.
-            let _ = timeout(VISIT_WAIT, visit).await;
-            drop(place);
+            let connection =
+                http1::Builder::new().timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), answer);
+            // The timeout keeps a client that does not read from holding its permit.
+            let _ = timeout(CONNECTION_TIMEOUT, connection).await;
+            drop(permit);
         });
     }
 }
 
 fn answer<B>(request: &Request<B>, store: &Store<App>, volatile: &Volatile) -> Response<String> {
     let view = store.view();
-    let text = page(request.uri().path(), &view.view, volatile, &store.status());
+    let text = render_page(request.uri().path(), &view.view, volatile, &store.status());
     let status = if text.is_some() { StatusCode::OK } else { StatusCode::NOT_FOUND };
     let mut response = Response::new(text.unwrap_or_else(|| "There is /metrics.\n".to_owned()));
     *response.status_mut() = status;
@@ -68,77 +66,34 @@ fn answer<B>(request: &Request<B>, store: &Store<App>, volatile: &Volatile) -> R
     response
 }
 
-/// A page of metrics; `/metrics` has all but those for each user.
-fn page(path: &str, state: &State, volatile: &Volatile, status: &Status) -> Option<String> {
-    let (mut page, stats) = (Page::default(), &volatile.stats.view(state));
+/// Returns the page at `path`, if there is one. `/metrics` has all metrics except those by user and account.
+fn render_page(path: &str, state: &State, volatile: &Volatile, status: &Status) -> Option<String> {
+    let mut page = MetricsPage::default();
+    let stats = &volatile.stats.view(state);
     match path {
         "/metrics" => {
-            jobs(&mut page, state);
-            nodes(&mut page, state);
-            gpus::all(&mut page, state, volatile);
-            partitions(&mut page, state);
-            scheduler(&mut page, stats);
-            controllers(&mut page, status);
+            write_jobs(&mut page, state);
+            write_nodes(&mut page, state);
+            gpus::write_gpus(&mut page, state, volatile);
+            write_partitions(&mut page, state);
+            write_scheduler(&mut page, stats);
+            write_controllers(&mut page, status);
         }
-        "/metrics/jobs" => jobs(&mut page, state),
-        "/metrics/nodes" => nodes(&mut page, state),
-        "/metrics/gpus" => gpus::all(&mut page, state, volatile),
-        "/metrics/partitions" => partitions(&mut page, state),
-        "/metrics/scheduler" => scheduler(&mut page, stats),
-        "/metrics/jobs-users-accts" => users(&mut page, state),
-        "/metrics/controllers" => controllers(&mut page, status),
+        "/metrics/jobs" => write_jobs(&mut page, state),
+        "/metrics/nodes" => write_nodes(&mut page, state),
+        "/metrics/gpus" => gpus::write_gpus(&mut page, state, volatile),
+        "/metrics/partitions" => write_partitions(&mut page, state),
+        "/metrics/scheduler" => write_scheduler(&mut page, stats),
+        "/metrics/jobs-users-accts" => write_users(&mut page, state),
+        "/metrics/controllers" => write_controllers(&mut page, status),
         _ => return None,
     }
-    Some(page.0)
+    Some(page.into_text())
 }
 
-/// Metrics as text.
-#[derive(Default)]
-struct Page(String);
-
-impl Page {
-    fn put(&mut self, name: &str, kind: &str, help: &str, value: impl Display) {
-        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}");
-    }
-
-    fn gauge(&mut self, name: &str, help: &str, value: impl Display) {
-        self.put(name, "gauge", help, value);
-    }
-
-    fn counter(&mut self, name: &str, help: &str, value: impl Display) {
-        self.put(name, "counter", help, value);
-    }
-
-    /// One for each, told apart by a label.
-    fn each<'a, V: Display>(
-        &mut self,
-        name: &str,
-        help: &str,
-        label: &str,
-        values: impl Iterator<Item = (&'a str, V)>,
-    ) {
-        self.labelled(name, help, values.map(|(of, value)| (vec![(label, of.to_owned())], value)));
-    }
-
-    /// One for each, told apart by several labels.
-    fn labelled<'a, V: Display>(
-        &mut self,
-        name: &str,
-        help: &str,
-        values: impl Iterator<Item = (Vec<(&'a str, String)>, V)>,
-    ) {
-        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} gauge");
-        for (labels, value) in values {
-            let quoted = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-            let labels: Vec<String> = labels.iter().map(|(label, of)| format!("{label}=\"{}\"", quoted(of))).collect();
-            let _ = writeln!(self.0, "{name}{{{}}} {value}", labels.join(","));
-        }
-    }
-}
-
-/// What some jobs are and have.
+/// Counts a group of jobs by state, and sums up their resources.
 #[derive(Default, Clone, Copy)]
-struct Share {
+struct JobTotals {
     all: u64,
     pending: u64,
     running: u64,
@@ -154,11 +109,11 @@ struct Share {
     cpus: u64,
     memory_mib: u64,
     nodes: u64,
-    /// The most nodes that one job asks for which waits and is not held.
+    /// The most nodes that any job asks for which is pending and not held.
     nodes_wanted: u64,
 }
 
-impl Share {
+impl JobTotals {
     fn add(&mut self, job: &Job) {
         let count = match job.state {
             JobState::Pending => &mut self.pending,
@@ -182,8 +137,13 @@ impl Share {
             (JobState::Pending, _) => self.held += tasks,
             _ => {}
         }
-        let Some(run) = job.run.as_ref().filter(|_| job.holds_resources()) else { return };
-        self.completing += u64::from(job.is_over());
+        let Some(run) = &job.run else { return };
+        if !job.holds_resources() {
+            return;
+        }
+        if job.is_over() {
+            self.completing += 1;
+        }
         self.nodes += run.allocs.len() as u64;
         for alloc in &run.allocs {
             self.cpus += alloc.cpus.len();
@@ -192,124 +152,163 @@ impl Share {
     }
 }
 
-/// What is said of all jobs, and of those of each partition, user and account: the end of its name, its help, and its value.
-type Figure = (&'static str, &'static str, fn(&Share) -> u64);
+/// A metric that exists for all jobs and for those of each partition, user and account: the suffix of its name, its
+/// help text and its value.
+type JobMetric = (&'static str, &'static str, fn(&JobTotals) -> u64);
 
-const FIGURES: [Figure; 15] = [
-    ("", "Jobs in the queue, each task of an array as one", |share| share.all),
-    ("_pending", "Jobs that wait", |share| share.pending),
-    ("_hold", "Jobs that wait because they are held", |share| share.held),
-    ("_running", "Jobs that run", |share| share.running),
-    ("_suspended", "Jobs that are suspended", |share| share.suspended),
-    ("_completing", "Jobs that are being cleaned up", |share| share.completing),
-    ("_completed", "Jobs that ended well, as long as they are in the queue", |share| share.completed),
-    ("_cancelled", "Jobs that were cancelled, likewise", |share| share.cancelled),
-    ("_failed", "Jobs that failed, likewise", |share| share.failed),
-    ("_timeout", "Jobs that ran into their time limit, likewise", |share| share.timeout),
-    ("_outofmemory", "Jobs that ran out of memory, likewise", |share| share.out_of_memory),
-    ("_node_failed", "Jobs that lost a node, likewise", |share| share.node_fail),
-    ("_cpus_alloc", "CPUs that jobs have", |share| share.cpus),
-    ("_memory_alloc", "Memory that jobs have, in MiB", |share| share.memory_mib),
-    ("_nodes_alloc", "Nodes that jobs have, counted for each job", |share| share.nodes),
+const JOB_METRICS: [JobMetric; 15] = [
+    ("", "Jobs in the queue, each task of an array as one", |totals| totals.all),
+    ("_pending", "Jobs that wait", |totals| totals.pending),
+    ("_hold", "Jobs that wait because they are held", |totals| totals.held),
+    ("_running", "Jobs that run", |totals| totals.running),
+    ("_suspended", "Jobs that are suspended", |totals| totals.suspended),
+    ("_completing", "Jobs that are being cleaned up", |totals| totals.completing),
+    ("_completed", "Jobs that ended well, as long as they are in the queue", |totals| totals.completed),
+    ("_cancelled", "Jobs that were cancelled, likewise", |totals| totals.cancelled),
+    ("_failed", "Jobs that failed, likewise", |totals| totals.failed),
+    ("_timeout", "Jobs that ran into their time limit, likewise", |totals| totals.timeout),
+    ("_outofmemory", "Jobs that ran out of memory, likewise", |totals| totals.out_of_memory),
+    ("_node_failed", "Jobs that lost a node, likewise", |totals| totals.node_fail),
+    ("_cpus_alloc", "CPUs that jobs have", |totals| totals.cpus),
+    ("_memory_alloc", "Memory that jobs have, in MiB", |totals| totals.memory_mib),
+    ("_nodes_alloc", "Nodes that jobs have, counted for each job", |totals| totals.nodes),
 ];
 
-fn jobs(page: &mut Page, state: &State) {
-    let mut all = Share::default();
-    state.jobs().for_each(|job| all.add(job));
-    FIGURES.iter().for_each(|(name, help, of)| page.gauge(&format!("slurm_jobs{name}"), help, of(&all)));
+fn write_jobs(page: &mut MetricsPage, state: &State) {
+    let mut all = JobTotals::default();
+    for job in state.jobs() {
+        all.add(job);
+    }
+    for (suffix, help, value_of) in JOB_METRICS {
+        page.gauge(&format!("slurm_jobs{suffix}"), help, value_of(&all));
+    }
     let started = state.jobs().filter(|job| job.state != JobState::Pending && job.attempt.0 > 0).count();
     page.gauge("slurm_jobs_started", "Jobs that were started, as long as they are in the queue", started);
 }
 
-fn nodes(page: &mut Page, state: &State) {
-    let all: Vec<_> = state.nodes().collect();
-    let is_up = |node: &Node| node.liveness == Liveness::Up;
-    let taken = |node: &Node| node.taken.cpus.len();
-    let count = |wanted: &dyn Fn(&Node) -> bool| all.iter().filter(|node| wanted(node)).count();
-    page.gauge("slurm_nodes", "Nodes", all.len());
-    page.gauge("slurm_nodes_idle", "Nodes without jobs", count(&|node| is_up(node) && taken(node) == 0));
-    let full = |node: &Node| taken(node) >= u64::from(node.inventory.cpus);
-    page.gauge("slurm_nodes_alloc", "Nodes of which jobs have all CPUs", count(&|node| is_up(node) && full(node)));
-    let mixed = count(&|node| is_up(node) && taken(node) > 0 && !full(node));
-    page.gauge("slurm_nodes_mixed", "Nodes of which jobs have some CPUs", mixed);
-    page.gauge("slurm_nodes_down", "Nodes out of service", count(&|node| !is_up(node)));
-    page.gauge("slurm_nodes_drain", "Nodes that take no new jobs", count(&|node| node.is_drained()));
-    let with_owner = count(&|node| node.inventory.taken_back.is_some());
-    page.gauge("gpunion_nodes_with_owner", "Nodes that their owners have taken back", with_owner);
-    let mut each = |name: &str, help: &str, of: &dyn Fn(&Node) -> u64| {
-        page.each(name, help, "node", all.iter().map(|node| (node.name.as_str(), of(node))));
-    };
-    each("slurm_node_cpus", "CPUs of the node", &|node| node.inventory.cpus.into());
-    each("slurm_node_cpus_alloc", "CPUs that jobs have", &taken);
-    each("slurm_node_cpus_idle", "CPUs that no job has", &|node| {
-        u64::from(node.inventory.cpus).saturating_sub(taken(node))
-    });
-    each("slurm_node_memory_bytes", "Memory of the node", &|node| node.inventory.memory.0 << 20);
-    each("slurm_node_memory_alloc_bytes", "Memory that jobs have", &|node| node.taken.memory.0 << 20);
-    let gpus =
-        |node: &Node| node.inventory.gres.iter().filter(|one| one.name == "gpu").map(|one| one.count).sum::<u32>();
-    each("gpunion_node_gpus", "GPUs of the node", &|node| gpus(node).into());
-    each("gpunion_node_gpus_alloc", "GPUs that jobs have", &|node| {
-        let taken = node.taken.gres.iter().filter(|one| one.name == "gpu");
-        taken.map(|one| one.indexes.len()).sum()
-    });
+/// Each count of nodes: its name, its help text and the nodes that it counts.
+const NODE_COUNTS: [(&str, &str, fn(&Node) -> bool); 7] = [
+    ("slurm_nodes", "Nodes", |_| true),
+    ("slurm_nodes_idle", "Nodes without jobs", |node| is_up(node) && cpus_taken(node) == 0),
+    ("slurm_nodes_alloc", "Nodes of which jobs have all CPUs", |node| is_up(node) && cpus_idle(node) == 0),
+    ("slurm_nodes_mixed", "Nodes of which jobs have some CPUs", |node| {
+        is_up(node) && cpus_taken(node) > 0 && cpus_idle(node) > 0
+    }),
+    ("slurm_nodes_down", "Nodes out of service", |node| !is_up(node)),
+    ("slurm_nodes_drain", "Nodes that take no new jobs", Node::is_drained),
+    ("gpunion_nodes_with_owner", "Nodes that their owners have taken back", |node| node.inventory.taken_back.is_some()),
+];
+
+/// A metric of a node: its name, its help text and its value.
+type NodeMetric = (&'static str, &'static str, fn(&Node) -> u64);
+
+const NODE_METRICS: [NodeMetric; 7] = [
+    ("slurm_node_cpus", "CPUs of the node", |node| node.inventory.cpus.into()),
+    ("slurm_node_cpus_alloc", "CPUs that jobs have", cpus_taken),
+    ("slurm_node_cpus_idle", "CPUs that no job has", cpus_idle),
+    ("slurm_node_memory_bytes", "Memory of the node", |node| node.inventory.memory.0 << 20),
+    ("slurm_node_memory_alloc_bytes", "Memory that jobs have", |node| node.taken.memory.0 << 20),
+    ("gpunion_node_gpus", "GPUs of the node", gpu_count),
+    ("gpunion_node_gpus_alloc", "GPUs that jobs have", gpus_taken),
+];
+
+/// These metrics are summed over the nodes of each partition.
+const PARTITION_SUMS: [NodeMetric; 2] = [
+    ("slurm_partition_nodes", "Nodes of the partition", |_| 1),
+    ("slurm_partition_cpus", "CPUs of its nodes", |node| node.inventory.cpus.into()),
+];
+
+fn is_up(node: &Node) -> bool {
+    node.liveness == Liveness::Up
 }
 
-fn partitions(page: &mut Page, state: &State) {
-    let mut shares: BTreeMap<&str, Share> =
-        state.partitions().map(|partition| (partition.name.as_str(), Share::default())).collect();
+fn cpus_taken(node: &Node) -> u64 {
+    node.taken.cpus.len()
+}
+
+fn cpus_idle(node: &Node) -> u64 {
+    u64::from(node.inventory.cpus).saturating_sub(cpus_taken(node))
+}
+
+fn gpu_count(node: &Node) -> u64 {
+    node.inventory.gres.iter().filter(|gres| gres.name == "gpu").map(|gres| gres.count).sum::<u32>().into()
+}
+
+fn gpus_taken(node: &Node) -> u64 {
+    node.taken.gres.iter().filter(|gres| gres.name == "gpu").map(|gres| gres.indexes.len()).sum()
+}
+
+fn write_nodes(page: &mut MetricsPage, state: &State) {
+    for (name, help, is_counted) in NODE_COUNTS {
+        page.gauge(name, help, state.nodes().filter(|node| is_counted(node)).count());
+    }
+    for (name, help, value_of) in NODE_METRICS {
+        page.gauges_by(name, help, "node", state.nodes().map(|node| (node.name.as_str(), value_of(node))));
+    }
+}
+
+fn write_partitions(page: &mut MetricsPage, state: &State) {
+    let mut by_partition: BTreeMap<&str, JobTotals> =
+        state.partitions().map(|partition| (partition.name.as_str(), JobTotals::default())).collect();
     for job in state.jobs() {
-        let placed = job.run.as_ref().map(|run| run.partition.as_str());
-        let first = || state.partitions_of(job).next().map(|partition| partition.name.as_str());
-        if let Some(share) = placed.or_else(first).and_then(|name| shares.get_mut(name)) {
-            share.add(job);
+        // A job that has not been placed counts in the first of its partitions.
+        let name = match &job.run {
+            Some(run) => Some(run.partition.as_str()),
+            None => state.partitions_of(job).next().map(|partition| partition.name.as_str()),
+        };
+        if let Some(totals) = name.and_then(|name| by_partition.get_mut(name)) {
+            totals.add(job);
         }
     }
-    table(page, "slurm_partition_jobs", &["partition"], &shares);
-    let wanted = shares.iter().map(|(name, share)| (*name, share.nodes_wanted));
+    write_job_metrics(page, "slurm_partition_jobs", &["partition"], &by_partition);
+    let wanted = by_partition.iter().map(|(name, totals)| (*name, totals.nodes_wanted));
     let help = "The most nodes that a job asks for which waits and is not held";
-    page.each("slurm_partition_jobs_max_job_nodes_nohold", help, "partition", wanted);
-    page.gauge("slurm_partitions", "Partitions", shares.len());
-    let mut each = |name: &str, help: &str, of: fn(&Node) -> u64| {
-        let sums = state.partitions().map(|partition| {
-            let sum: u64 = match partition.named_nodes() {
-                Some(names) => names.iter().filter_map(|name| state.node_named(name)).map(|node| of(node)).sum(),
-                None => state.nodes().map(|node| of(node)).sum(),
-            };
-            (partition.name.as_str(), sum)
-        });
-        page.each(name, help, "partition", sums);
-    };
-    each("slurm_partition_nodes", "Nodes of the partition", |_| 1);
-    each("slurm_partition_cpus", "CPUs of its nodes", |node| node.inventory.cpus.into());
+    page.gauges_by("slurm_partition_jobs_max_job_nodes_nohold", help, "partition", wanted);
+    page.gauge("slurm_partitions", "Partitions", by_partition.len());
+    for (name, help, value_of) in PARTITION_SUMS {
+        let sums =
+            state.partitions().map(|partition| (partition.name.as_str(), sum_over_nodes(state, partition, value_of)));
+        page.gauges_by(name, help, "partition", sums);
+    }
 }
 
-fn users(page: &mut Page, state: &State) {
-    let mut by_user: BTreeMap<&str, Share> = BTreeMap::new();
-    let mut by_account: BTreeMap<&str, Share> = BTreeMap::new();
+fn sum_over_nodes(state: &State, partition: &Partition, value_of: fn(&Node) -> u64) -> u64 {
+    match partition.named_nodes() {
+        Some(names) => names.iter().filter_map(|name| state.node_named(name)).map(|node| value_of(node)).sum(),
+        None => state.nodes().map(|node| value_of(node)).sum(),
+    }
+}
+
+fn write_users(page: &mut MetricsPage, state: &State) {
+    let mut by_user: BTreeMap<&str, JobTotals> = BTreeMap::new();
+    let mut by_account: BTreeMap<&str, JobTotals> = BTreeMap::new();
     for job in state.jobs() {
         by_user.entry(&job.owner.user).or_default().add(job);
         if let Some(account) = &job.spec.account {
             by_account.entry(account).or_default().add(job);
         }
     }
-    table(page, "slurm_user_jobs", &["username", "user"], &by_user);
-    table(page, "slurm_account_jobs", &["account"], &by_account);
+    write_job_metrics(page, "slurm_user_jobs", &["username", "user"], &by_user);
+    write_job_metrics(page, "slurm_account_jobs", &["account"], &by_account);
 }
 
-/// All `labels` have the same value.
-fn table(page: &mut Page, prefix: &str, labels: &[&str], shares: &BTreeMap<&str, Share>) {
-    for (what, help, of) in FIGURES {
-        let labelled = |name: &str| labels.iter().map(|label| (*label, name.to_owned())).collect();
-        page.labelled(&format!("{prefix}{what}"), help, shares.iter().map(|(name, share)| (labelled(name), of(share))));
+/// Writes each of the [`JOB_METRICS`] for each group of jobs. All `labels` have the group's name as their value.
+fn write_job_metrics(page: &mut MetricsPage, prefix: &str, labels: &[&str], by_group: &BTreeMap<&str, JobTotals>) {
+    for (suffix, help, value_of) in JOB_METRICS {
+        let lines = by_group.iter().map(|(group, totals)| {
+            let labels = labels.iter().map(|label| (*label, (*group).to_owned())).collect();
+            (labels, value_of(totals))
+        });
+        page.gauges_with_labels(&format!("{prefix}{suffix}"), help, lines);
     }
 }
 
-fn scheduler(page: &mut Page, stats: &StatsView) {
+fn write_scheduler(page: &mut MetricsPage, stats: &StatsView) {
     let cycles = &stats.cycles;
-    let mean = |sum: u64| sum.checked_div(cycles.count).unwrap_or(0);
-    page.gauge("slurm_sched_mean_cycle", "What a plan takes, in microseconds", mean(cycles.sum_us));
-    // Of each two names the first is Slurm's, and the second that of released versions.
+    let mean_us = cycles.sum_us.checked_div(cycles.count).unwrap_or(0);
+    let mean_depth = cycles.looked_at.checked_div(cycles.count).unwrap_or(0);
+    page.gauge("slurm_sched_mean_cycle", "What a plan takes, in microseconds", mean_us);
+    // In each pair, the first name is Slurm's. The second is kept because released versions have it.
     for name in ["slurm_schedule_cycle_last", "slurm_sched_last_cycle"] {
         page.gauge(name, "What the last plan took, in microseconds", cycles.last_us);
     }
@@ -317,7 +316,7 @@ fn scheduler(page: &mut Page, stats: &StatsView) {
         page.gauge(name, "What the longest plan took, in microseconds", cycles.max_us);
     }
     page.gauge("slurm_schedule_cycle_cnt", "Plans that were made", cycles.count);
-    page.gauge("slurm_sched_mean_depth_cycle", "Jobs that a plan looks at", mean(cycles.looked_at));
+    page.gauge("slurm_sched_mean_depth_cycle", "Jobs that a plan looks at", mean_depth);
     page.gauge("slurm_schedule_queue_len", "Jobs that waited at the last plan", cycles.queue);
     page.gauge("slurm_server_thread_cnt", "Calls that are being answered", stats.under_way);
     page.counter("slurm_sdiag_jobs_submitted", "Jobs that were accepted", stats.jobs.submitted);
@@ -327,18 +326,18 @@ fn scheduler(page: &mut Page, stats: &StatsView) {
     page.counter("slurm_sdiag_jobs_failed", "Jobs that failed", stats.jobs.failed);
 }
 
-fn controllers(page: &mut Page, status: &Status) {
+fn write_controllers(page: &mut MetricsPage, status: &Status) {
     let newest = status.last_log_index.unwrap_or(0);
     page.gauge("gpunion_controllers", "Controllers of the cluster", status.members.len());
     page.gauge("gpunion_controller_leader", "The number of the one that leads", status.node_id);
     page.counter("gpunion_controller_term", "How often one was elected", status.role.term);
     page.counter("gpunion_controller_log_index", "Entries of the log", newest);
-    let lag = status.members.iter().map(|one| {
-        let has = if one.member.node_id == status.node_id { status.applied_index } else { one.matched_index };
-        (one.member.node_id.to_string(), newest.saturating_sub(has.unwrap_or(0)))
-    });
-    let lag: Vec<_> = lag.collect();
-    let values = lag.iter().map(|(number, lag)| (number.as_str(), *lag));
-    page.each("gpunion_controller_lag", "Entries that a controller has yet to get", "controller", values);
+    let mut lags = Vec::new();
+    for controller in &status.members {
+        let id = controller.member.node_id;
+        let index = if id == status.node_id { status.applied_index } else { controller.matched_index };
+        lags.push((vec![("controller", id.to_string())], newest.saturating_sub(index.unwrap_or(0))));
+    }
+    page.gauges_with_labels("gpunion_controller_lag", "Entries that a controller has yet to get", lags);
     page.gauge("gpunion_controller_disk_full", "1 if the disk of the state is full", u8::from(status.disk_full));
 }

@@ -1,103 +1,145 @@
-//! Why a job waits, for people. The reason that the scheduler acted on comes first, and alone where nothing else would help.
+//! Explains in words why a job waits, or what is happening to one that runs, for `gpun why`.
+//!
+//! The reason that the scheduler acted on comes first. If it would hold the job back however many nodes were free, no
+//! shortage of resources is mentioned.
 
 use gpun_compat::{names::reason, submit::environment::gpus_of, text::hostlist};
 use gpun_core::{
     JobId, State,
     accounting::PreemptMode,
     dependency::{Condition, Dependency, Kind},
+    gpu::Model,
     job::{Hold, Job, Reason},
     layout::GPU,
     lending::Bar,
     node::Node,
+    run::Run,
     spec::MemoryRequest,
     view::Cause,
 };
 use gpun_sched::{Shortage, Verdict, Why};
 
-/// Conditions of a dependency that are named; the others are counted.
-const CONDITIONS_MAX: usize = 5;
+/// Most conditions, jobs or GPUs that are named in one explanation.
+const NAMED_MAX: usize = 5;
 
-/// What stands before a job, most important first.
-pub fn of(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
-    if let Some(cause) = apart_from_nodes(state, job, why) {
+/// Returns all causes for a job, the most important first. `why` is the scheduler's account of a waiting job.
+pub fn explain(state: &State, job: &Job, why: Option<&Why>) -> Vec<Cause> {
+    let mut causes = why.map(|why| scheduler_causes(state, job, why)).unwrap_or_default();
+    causes.extend(depot_wait(job));
+    causes.extend(preemption(state, job));
+    if let Some(why) = why {
+        causes.extend(barred_by_terms(state, job, why));
+    }
+    causes.extend(drained_by_owner(state, job));
+    causes.extend(uid_conflicts(state, job));
+    causes.extend(checkpoint_gpus(state, job));
+    causes
+}
+
+fn scheduler_causes(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
+    if let Some(cause) = overriding_cause(state, job, why) {
         return vec![cause];
     }
     if job.awaits_depot() {
         return Vec::new();
     }
-    let mut causes: Vec<Cause> = waits_for(state, &why.verdict).into_iter().collect();
+    let mut causes: Vec<Cause> = blocking_jobs(state, &why.verdict).into_iter().collect();
     if why.verdict.costly {
         let what =
             "finding room for it, or for its user's other jobs, takes too long; it is tried again within a minute";
-        causes.push(limit(what.to_owned()));
+        causes.push(text_cause(what.to_owned()));
     }
     causes.extend(why.verdict.behind.map(|job| Cause::Behind { job }));
     if why.nodes_fitting < why.nodes_needed {
-        let names = |nodes: &[gpun_core::NodeId]| {
-            let known = nodes.iter().filter_map(|node| state.node(*node)).map(|node| node.name.as_str());
-            if why.is_of_named { hostlist::compress(known) } else { String::new() }
-        };
-        // `other_user` and `barred` have more to say of those.
-        let shortages =
-            why.shortages.iter().filter(|(shortage, _)| !matches!(shortage, Shortage::OtherUser | Shortage::Terms));
-        causes.extend(shortages.map(|(shortage, nodes)| Cause::Short {
-            what: shortage_name(shortage),
-            nodes: nodes.len() as u32,
-            of: why.nodes_total,
-            names: names(nodes),
-        }));
+        causes.extend(shortages(state, why));
         causes.extend(withheld_gpus(state, why));
         causes.extend(less_memory(state, job, why));
-        causes.extend(free_apart(state, job, why));
+        causes.extend(free_if_sealed(state, job, why));
     }
     causes
 }
 
-/// What a plain job could have if it were sealed.
-fn free_apart(state: &State, job: &Job, why: &Why) -> Option<Cause> {
-    let apart = nodes_short_of(state, why, &Shortage::Apart).into_iter();
-    let open = apart
-        .filter(|node| state.bar(&node.inventory, job, state.now()).is_none())
-        .filter(|node| node.takes_jobs() && node.inventory.seals);
-    let free = |node: &Node| match job.spec.gpus_of_job() {
-        0 => u64::from(node.cpus_free()),
-        _ => u64::from(node.gres_count(GPU, None)).saturating_sub(node.gres_busy(GPU).len()),
-    };
-    let count: u64 = open.map(free).sum();
-    let what = if job.spec.gpus_of_job() == 0 { "CPUs" } else { "GPUs" };
-    (count > 0 && job.spec.nodes_min() == 1 && job.het.is_none())
-        .then(|| limit(format!("free {what} on machines without your home: {count}; --workspace=sync opens them")))
+/// Returns one cause for each thing that some nodes lack.
+fn shortages(state: &State, why: &Why) -> Vec<Cause> {
+    let mut causes = Vec::new();
+    for (shortage, nodes) in &why.shortages {
+        // `uid_conflicts` and `barred_by_terms` explain these two in more detail.
+        if matches!(shortage, Shortage::OtherUser | Shortage::Terms) {
+            continue;
+        }
+        let known = nodes.iter().filter_map(|node| state.node(*node)).map(|node| node.name.as_str());
+        causes.push(Cause::Short {
+            what: shortage_name(shortage),
+            nodes: nodes.len() as u32,
+            of: why.nodes_total,
+            names: if why.is_of_named { hostlist::compress(known) } else { String::new() },
+        });
+    }
+    causes
 }
 
-/// To whom a running job gives way, or who gives way to a waiting one.
-pub fn preemption(state: &State, job: &Job) -> Option<Cause> {
-    if let Some(own) = job.preempted.filter(|_| job.holds_resources()) {
+/// Tells a plain job what is free on machines without its user's home, which a sealed job could use.
+fn free_if_sealed(state: &State, job: &Job, why: &Why) -> Option<Cause> {
+    if job.spec.nodes_min() != 1 || job.het.is_some() {
+        return None;
+    }
+    let wants_gpus = job.spec.gpus_of_job() > 0;
+    let mut count = 0;
+    for node in nodes_short_of(state, why, &Shortage::Apart) {
+        if state.bar(&node.inventory, job, state.now()).is_some() || !node.takes_jobs() || !node.inventory.seals {
+            continue;
+        }
+        count += if wants_gpus {
+            u64::from(node.gres_count(GPU, None)).saturating_sub(node.gres_busy(GPU).len())
+        } else {
+            u64::from(node.cpus_free())
+        };
+    }
+    if count == 0 {
+        return None;
+    }
+    let what = if wants_gpus { "GPUs" } else { "CPUs" };
+    Some(text_cause(format!("free {what} on machines without your home: {count}; --workspace=sync opens them")))
+}
+
+/// Names the job that preempts a running job, or the jobs that a waiting job preempts.
+fn preemption(state: &State, job: &Job) -> Option<Cause> {
+    if let Some(own) = job.preempted
+        && job.holds_resources()
+    {
         let how = match own.mode {
             PreemptMode::Suspend => "it goes on when its CPUs are free again",
             PreemptMode::Checkpoint => "it is being saved, and goes on from there",
             PreemptMode::Requeue => "it returns to the queue",
             _ => "it is cancelled",
         };
-        return Some(limit(format!("it is preempted by job {}: {how}", own.to)));
+        return Some(text_cause(format!("it is preempted by job {}: {how}", own.to)));
     }
-    let victims = state.preempted().filter(|victim| victim.ended_by_preemption().is_some_and(|one| one.to == job.id));
-    let ids: Vec<String> = victims.take(CONDITIONS_MAX).map(|victim| victim.id.to_string()).collect();
-    (!ids.is_empty()).then(|| limit(format!("it preempts job {}, and starts when the room is free", ids.join(", "))))
+    let victims = state
+        .preempted()
+        .filter(|victim| victim.ended_by_preemption().is_some_and(|preemption| preemption.to == job.id));
+    let ids: Vec<String> = victims.take(NAMED_MAX).map(|victim| victim.id.to_string()).collect();
+    if ids.is_empty() {
+        return None;
+    }
+    Some(text_cause(format!("it preempts job {}, and starts when the room is free", ids.join(", "))))
 }
 
-/// What a job waits for of the depot.
-pub fn depot(job: &Job) -> Option<Cause> {
-    match job.spec.workspace.as_ref().filter(|_| job.awaits_copy()) {
-        _ if job.awaited_image().is_some() => {
-            Some(limit(format!("its image {} is being fetched", job.spec.container_image.as_ref()?)))
-        }
-        // A held job takes its copy when it is released.
-        _ if job.hold != Hold::None => None,
-        Some(_) if job.is_chained_array() => Some(limit(
-            "its next task takes a copy of the folder once the one before has brought its files home".to_owned(),
-        )),
-        workspace => Some(limit(format!("the copy of its folder is being taken on {}", workspace?.porter))),
+/// Says what the job awaits from the depot: its image, or the copy of its folder.
+fn depot_wait(job: &Job) -> Option<Cause> {
+    if job.awaited_image().is_some() {
+        return Some(text_cause(format!("its image {} is being fetched", job.spec.container_image.as_ref()?)));
     }
+    // A held job takes its copy when it is released.
+    if job.hold != Hold::None || !job.awaits_copy() {
+        return None;
+    }
+    let workspace = job.spec.workspace.as_ref()?;
+    if job.is_chained_array() {
+        let text = "its next task takes a copy of the folder once the one before has brought its files home";
+        return Some(text_cause(text.to_owned()));
+    }
+    Some(text_cause(format!("the copy of its folder is being taken on {}", workspace.porter)))
 }
 
 fn nodes_short_of<'a>(state: &'a State, why: &Why, wanted: &Shortage) -> Vec<&'a Node> {
@@ -114,75 +156,100 @@ fn withheld_gpus(state: &State, why: &Why) -> Vec<Cause> {
                 Some(fault) => format!("is faulty: {fault}"),
                 None => "is kept by its owner".to_owned(),
             };
-            causes.push(limit(format!("GPU {position} of {} {cause}", node.name)));
+            causes.push(text_cause(format!("GPU {position} of {} {cause}", node.name)));
         }
     }
-    causes.truncate(CONDITIONS_MAX);
+    causes.truncate(NAMED_MAX);
     causes
 }
 
 /// Says that a running job's node is drained by its owner. Only the node knows whether the job may finish there.
-pub(super) fn drained(state: &State, job: &Job) -> Option<Cause> {
+fn drained_by_owner(state: &State, job: &Job) -> Option<Cause> {
     let mut nodes =
         job.run.as_ref()?.held().filter_map(|alloc| state.node(alloc.node).filter(|node| node.is_left_by(alloc)));
     let name = &nodes.next()?.name;
-    Some(limit(format!(
+    Some(text_cause(format!(
         "the owner of {name} has taken it back: the job is being moved, unless the owner lets it finish"
     )))
 }
 
-/// The nodes that could run a waiting job, but whose owners do not take it.
-pub fn barred(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
+/// Names the nodes that could run a waiting job if their owners' terms allowed it.
+fn barred_by_terms(state: &State, job: &Job, why: &Why) -> Vec<Cause> {
     let nodes = nodes_short_of(state, why, &Shortage::Terms);
-    let whys = [
+    let bars = [
         (Bar::Who, "jobs of other users or accounts"),
         (Bar::Time, "jobs with a shorter --time"),
         (Bar::Hours, "jobs that can be saved, or whose --time ends within its hours"),
     ];
-    let cause = |(bar, what): (Bar, &str)| {
-        let nodes =
+    let mut causes = Vec::new();
+    for (bar, what) in bars {
+        let barred =
             nodes.iter().filter(|node| !node.is_gone() && state.bar(&node.inventory, job, state.now()) == Some(bar));
-        let names = hostlist::compress(nodes.map(|node| node.name.as_str()));
-        (!names.is_empty()).then(|| limit(format!("the owner of {names} takes only {what}")))
-    };
-    whys.into_iter().filter_map(cause).collect()
+        let names = hostlist::compress(barred.map(|node| node.name.as_str()));
+        if !names.is_empty() {
+            causes.push(text_cause(format!("the owner of {names} takes only {what}")));
+        }
+    }
+    causes
 }
 
-/// The nodes that are closed to the job's user, whether the job waits or has gone elsewhere.
-pub fn other_user(state: &State, job: &Job) -> Option<Cause> {
-    let (uid, user) = (job.owner.uid, &job.owner.user);
+/// Names the nodes that are closed to the job's user, whether the job waits or runs elsewhere.
+fn uid_conflicts(state: &State, job: &Job) -> Option<Cause> {
+    let uid = job.owner.uid;
+    let user = &job.owner.user;
     let nodes = state.machines().closed_to(uid).iter().filter_map(|node| state.node(*node));
     let names = hostlist::compress(nodes.filter(|node| !node.is_gone()).map(|node| node.name.as_str()));
-    let text = format!("jobs of {user} do not run on {names}: user number {uid} belongs to somebody else there");
-    (!names.is_empty() && !job.state.is_final()).then(|| limit(text))
-}
-
-/// What a job's GPUs mean for its checkpoints: the ones that it waits for, or that programs on those that it has cannot be saved.
-pub fn gpus(state: &State, job: &Job) -> Option<Cause> {
-    if let Some(saved) = job.checkpoint.as_ref().and_then(|saved| saved.gpus.as_ref()).filter(|_| job.run.is_none()) {
-        let (count, name, driver) = (saved.count, &saved.model.name, &saved.model.driver);
-        let then = match job.gpu_wait_due().filter(|_| !state.offers_saved_gpus(job)) {
-            Some(_) if job.may_requeue() => {
-                "; none is offered, and after as long as it had run it starts from its beginning"
-            }
-            Some(_) => "; none is offered, and after as long as it had run it is held",
-            None => "",
-        };
-        return Some(limit(format!("its checkpoint needs {count} x {name} with driver {driver}{then}")));
+    if names.is_empty() || job.state.is_final() {
+        return None;
     }
-    let allocs = job.run.iter().filter(|_| job.holds_resources()).flat_map(|run| &run.allocs);
-    let mut gpus = allocs.filter_map(|alloc| Some(gpus_of(state.node(alloc.node)?, alloc).1)).flatten().flatten();
-    let why = gpus
-        .find_map(|gpu| gpu.unsaved.as_deref().or(job.gpu_unsavable.then_some("an attempt to do so has ended it")))?;
-    Some(limit(format!("programs on its GPU cannot be saved: {why}")))
+    Some(text_cause(format!("jobs of {user} do not run on {names}: user number {uid} belongs to somebody else there")))
 }
 
-fn limit(what: String) -> Cause {
+/// Names the GPUs that a job's checkpoint needs, or says why programs on its present GPUs cannot be saved.
+fn checkpoint_gpus(state: &State, job: &Job) -> Option<Cause> {
+    match &job.run {
+        None => needed_gpus(state, job),
+        Some(run) if job.holds_resources() => unsavable_gpus(state, job, run),
+        Some(_) => None,
+    }
+}
+
+fn needed_gpus(state: &State, job: &Job) -> Option<Cause> {
+    let saved = job.checkpoint.as_ref()?.gpus.as_ref()?;
+    let outlook = if job.gpu_wait_due().is_none() || state.offers_saved_gpus(job) {
+        ""
+    } else if job.may_requeue() {
+        "; none is offered, and after as long as it had run it starts from its beginning"
+    } else {
+        "; none is offered, and after as long as it had run it is held"
+    };
+    let Model { name, driver, .. } = &saved.model;
+    Some(text_cause(format!("its checkpoint needs {} x {name} with driver {driver}{outlook}", saved.count)))
+}
+
+fn unsavable_gpus(state: &State, job: &Job, run: &Run) -> Option<Cause> {
+    for alloc in &run.allocs {
+        let Some(node) = state.node(alloc.node) else { continue };
+        let (_, gpus) = gpus_of(node, alloc);
+        for gpu in gpus.into_iter().flatten() {
+            let why = match &gpu.unsaved {
+                Some(why) => why.as_str(),
+                None if job.gpu_unsavable => "an attempt to do so has ended it",
+                None => continue,
+            };
+            return Some(text_cause(format!("programs on its GPU cannot be saved: {why}")));
+        }
+    }
+    None
+}
+
+/// Returns a cause that clients print as it is.
+fn text_cause(what: String) -> Cause {
     Cause::Limit { what }
 }
 
-/// What keeps a job back whatever is free.
-fn apart_from_nodes(state: &State, job: &Job, why: &Why) -> Option<Cause> {
+/// Returns the cause that holds a job back however many nodes are free, if there is one.
+fn overriding_cause(state: &State, job: &Job, why: &Why) -> Option<Cause> {
     let partition = format!("partition {}", why.partition.as_deref().unwrap_or("?"));
     let text = match why.verdict.reason {
         Reason::HeldUser | Reason::RequeuedHeld => return Some(Cause::Held { by_operator: false }),
@@ -190,7 +257,7 @@ fn apart_from_nodes(state: &State, job: &Job, why: &Why) -> Option<Cause> {
         Reason::BeginTime => return job.spec.begin.map(|at| Cause::Begin { at }),
         Reason::Dependency => {
             let dependency = job.dependency.as_deref()?;
-            let text = waited_for(dependency);
+            let text = describe_dependency(dependency);
             match undelivered_predecessor(state, dependency) {
                 Some(id) => {
                     format!("{text}; job {id} has ended, but not all of its files are at home: see `gpun why {id}`")
@@ -199,9 +266,10 @@ fn apart_from_nodes(state: &State, job: &Job, why: &Why) -> Option<Cause> {
             }
         }
         Reason::DependencyNeverSatisfied => {
-            let lost = waited_for(job.dependency.as_deref()?);
+            let lost = describe_dependency(job.dependency.as_deref()?);
             format!(
-                "{lost}, which can\'t happen any more; cancel it, or change it by `scontrol update jobid={} dependency=`",
+                "{lost}, which can't happen any more; cancel it, or change it by \
+                 `scontrol update jobid={} dependency=`",
                 job.id
             )
         }
@@ -216,18 +284,7 @@ fn apart_from_nodes(state: &State, job: &Job, why: &Why) -> Option<Cause> {
             Some(most) => format!("the array runs {most} tasks at a time, as it was asked to"),
             None => "the array runs as many tasks at a time as it may".to_owned(),
         },
-        Reason::Licenses => {
-            let free = |name: &str| {
-                let total = state.settings().licenses.iter().find(|one| one.name == name).map_or(0, |one| one.total);
-                u64::from(total).saturating_sub(state.license_used(name))
-            };
-            let names = job
-                .spec
-                .licenses
-                .iter()
-                .map(|one| format!("{} of {} ({} free)", one.count.unwrap_or(1), one.name, free(&one.name)));
-            format!("not enough licences are free: it needs {}", names.collect::<Vec<_>>().join(", "))
-        }
+        Reason::Licenses => describe_licenses(state, job),
         Reason::Reservation => "its reservation has not begun, or ends before the job would".to_owned(),
         Reason::ReservationDeleted => "its reservation is gone; `scontrol update` can name another".to_owned(),
         Reason::DeadLine => "it could not end by its deadline any more".to_owned(),
@@ -237,10 +294,21 @@ fn apart_from_nodes(state: &State, job: &Job, why: &Why) -> Option<Cause> {
         }
         _ => return None,
     };
-    Some(limit(text))
+    Some(text_cause(text))
 }
 
-/// Returns a sealed job that has ended, and holds up a dependency by its files.
+fn describe_licenses(state: &State, job: &Job) -> String {
+    let mut needs = Vec::new();
+    for request in &job.spec.licenses {
+        let license = state.settings().licenses.iter().find(|license| license.name == request.name);
+        let total = license.map_or(0, |license| license.total);
+        let free = u64::from(total).saturating_sub(state.license_used(&request.name));
+        needs.push(format!("{} of {} ({free} free)", request.count.unwrap_or(1), request.name));
+    }
+    format!("not enough licences are free: it needs {}", needs.join(", "))
+}
+
+/// Returns a sealed job that has ended, but holds up a dependency because its files are not delivered yet.
 fn undelivered_predecessor(state: &State, dependency: &Dependency) -> Option<JobId> {
     for job in state.undelivered() {
         if dependency.conditions.iter().any(|condition| is_about(condition, job)) {
@@ -257,38 +325,43 @@ fn is_about(condition: &Condition, job: &Job) -> bool {
     }
 }
 
-/// The conditions that are not met, in words.
-fn waited_for(dependency: &Dependency) -> String {
-    let one = |condition: &Condition| {
-        let of = match condition.task {
-            Some(task) => format!("{}_{task}", condition.job),
-            None => condition.job.to_string(),
-        };
-        match condition.kind {
-            Kind::After => format!("for job {of} to start"),
-            Kind::AfterAny | Kind::AfterBurstBuffer => format!("for job {of} to end"),
-            Kind::AfterOk => format!("for job {of} to end with success"),
-            Kind::AfterNotOk => format!("for job {of} to fail"),
-            Kind::AfterCorr => format!("for the same task of job {of} to end with success"),
-            Kind::Singleton => "until no earlier job of its user with the same name is left".to_owned(),
-        }
-    };
-    let mut all: Vec<String> = dependency.conditions.iter().take(CONDITIONS_MAX).map(one).collect();
-    let more = dependency.conditions.len().saturating_sub(CONDITIONS_MAX);
-    all.extend((more > 0).then(|| format!("for {more} more")));
+/// Describes the conditions of a dependency that are not met yet.
+fn describe_dependency(dependency: &Dependency) -> String {
+    let mut all: Vec<String> = dependency.conditions.iter().take(NAMED_MAX).map(describe_condition).collect();
+    let more = dependency.conditions.len().saturating_sub(NAMED_MAX);
+    if more > 0 {
+        all.push(format!("for {more} more"));
+    }
     format!("it waits {}", all.join(if dependency.any { " or " } else { " and " }))
 }
 
-/// Where only memory is missing: with how much less it would fit.
+fn describe_condition(condition: &Condition) -> String {
+    let id = match condition.task {
+        Some(task) => format!("{}_{task}", condition.job),
+        None => condition.job.to_string(),
+    };
+    match condition.kind {
+        Kind::After => format!("for job {id} to start"),
+        Kind::AfterAny | Kind::AfterBurstBuffer => format!("for job {id} to end"),
+        Kind::AfterOk => format!("for job {id} to end with success"),
+        Kind::AfterNotOk => format!("for job {id} to fail"),
+        Kind::AfterCorr => format!("for the same task of job {id} to end with success"),
+        Kind::Singleton => "until no earlier job of its user with the same name is left".to_owned(),
+    }
+}
+
+/// Says with how much memory the job would fit, if only memory is missing.
 fn less_memory(state: &State, job: &Job, why: &Why) -> Option<Cause> {
     let (node, free, wanted) = why.memory?;
     let node = &state.node(node)?.name;
-    let default = if job.spec.memory == MemoryRequest::Default { ", as it doesn\'t say --mem" } else { "" };
-    Some(limit(format!("it takes {wanted}M of a node{default}; with --mem={free}M there is room for it on {node}")))
+    let default = if job.spec.memory == MemoryRequest::Default { ", as it doesn't say --mem" } else { "" };
+    Some(text_cause(format!(
+        "it takes {wanted}M of a node{default}; with --mem={free}M there is room for it on {node}"
+    )))
 }
 
-/// The jobs on its planned nodes that must end before it can start there.
-fn waits_for(state: &State, verdict: &Verdict) -> Option<Cause> {
+/// Names the jobs on the planned nodes that must end before the job can start there.
+fn blocking_jobs(state: &State, verdict: &Verdict) -> Option<Cause> {
     let until = verdict.start_estimate?;
     let nodes = verdict.planned_nodes.iter().filter_map(|node| state.node(*node));
     let jobs = nodes.flat_map(|node| &node.taken.jobs).filter_map(|id| state.job(*id));

@@ -1,99 +1,109 @@
-//! When a job would start, were it submitted now (`sbatch --test-only`): the queue is planned as it stands, with the job in it.
+//! Estimates when a job would start if it were submitted now, for `sbatch --test-only`.
+//!
+//! The job is submitted to a copy of the state, and the whole queue is planned with the job in it.
 
 use std::collections::BTreeSet;
 
 use gpun_core::{
     Command, Digest, Entry, JobId, Outcome, Refusal, RequestId, State, TimeMs,
     command::{Blob, ENTRY_VERSION, Submit},
-    job::{Job, Owner},
+    job::{Job, Owner, Reason},
     mirror::Discard,
     spec::JobSpec,
 };
 use gpun_sched::{Plan, PlanLimits};
 
-/// For so many waiting jobs of a partition room is kept before the job is placed behind them.
+use super::views::node_names;
+
+/// Most waiting jobs of a partition that get room reserved ahead of the job.
 const RESERVATIONS_MAX: usize = 500;
-/// A plan that ends before its end is gone on with so often.
+/// Most plans per estimate. A plan that stops at its placement limit is applied to the copy of the state, then planning
+/// continues.
 const PLANS_MAX: u32 = 4;
 
-/// Who asks for what.
+/// A job's request together with its owner.
 #[derive(Debug, Clone)]
-pub struct Asked {
-    /// Whose job it is.
+pub struct JobRequest {
     pub owner: Owner,
-    /// Uid of the submitter, where that is not the owner.
+    /// The submitter's uid, if that is not the owner.
     pub submitter: Option<u32>,
-    /// The request, or its first component.
+    /// The job's request, or that of its first component.
     pub spec: JobSpec,
-    /// Further components.
+    /// The requests of the other components.
     pub components: Vec<JobSpec>,
 }
 
-/// When and where a job would start.
+/// The time and place at which a job would start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Estimate {
-    /// The number that it would have.
+    /// The id that the job would get.
     pub job: JobId,
-    /// When.
     pub start: TimeMs,
-    /// CPUs over all nodes.
+    /// The sum over all nodes.
     pub cpus: u64,
-    /// Names of its nodes; none where only the time is known.
+    /// Empty if only the time is known.
     pub nodes: Vec<String>,
-    /// The partition.
     pub partition: String,
 }
 
-/// Tries a submission on a copy of the state. No estimate for a job that waits for something that no time is known of.
+/// Tries a submission on a copy of the state. Returns `None` if the job would wait for something whose time is unknown.
 ///
-/// # Errors
-/// The refusal of the submission, or of a job that the nodes in service could never run.
-pub fn estimate(state: &State, last: &Plan, mut asked: Asked, now: TimeMs) -> Result<Option<Estimate>, Refusal> {
-    // What it would be were it released.
-    asked.spec.hold = false;
-    let begin = asked.spec.begin.filter(|begin| *begin > now);
+/// Fails with the submission's refusal, or if the nodes in service could never run the job.
+pub fn estimate(
+    state: &State,
+    last_plan: &Plan,
+    mut wanted: JobRequest,
+    now: TimeMs,
+) -> Result<Option<Estimate>, Refusal> {
+    // A held job is estimated as if it were released.
+    wanted.spec.hold = false;
+    let begin = wanted.spec.begin.filter(|begin| *begin > now);
     let mut trial = state.clone();
-    let job = submit(&mut trial, asked, now)?;
-    let at = begin.unwrap_or(now).max(trial.now());
+    let job = submit(&mut trial, wanted, now)?;
+    let start = begin.unwrap_or(now).max(trial.now());
     let limits = PlanLimits { reservations_max: RESERVATIONS_MAX, window_s: u64::MAX, ..PlanLimits::default() };
     for _ in 0..PLANS_MAX {
-        let plan = gpun_sched::plan_after(last, &trial, at, &limits, &BTreeSet::new(), &mut |_| true);
-        let placed = plan.placements.iter().chain(plan.together.iter().flatten()).find(|one| one.job == job);
+        let plan = gpun_sched::plan_after(last_plan, &trial, start, &limits, &BTreeSet::new(), &mut |_| true);
+        let placed =
+            plan.placements.iter().chain(plan.together.iter().flatten()).find(|placement| placement.job == job);
         if let Some(placed) = placed {
-            let nodes = placed.allocs.iter().filter_map(|alloc| trial.node(alloc.node)).map(|node| node.name.clone());
             return Ok(Some(Estimate {
                 job,
-                start: at,
+                start,
                 cpus: placed.allocs.iter().map(|alloc| alloc.cpus.len()).sum(),
-                nodes: nodes.collect(),
+                nodes: node_names(&trial, placed.allocs.iter().map(|alloc| alloc.node)),
                 partition: placed.partition.clone(),
             }));
         }
         if plan.unfinished {
             let commands = plan.placements.into_iter().map(Command::Place).collect();
-            trial.apply(Entry { version: ENTRY_VERSION, stamp: at, commands }, &mut Discard);
+            trial.apply(Entry { version: ENTRY_VERSION, stamp: start, commands }, &mut Discard);
             continue;
         }
-        let Some(record) = trial.job(job) else { return Ok(None) };
-        let Some(verdict) = plan.verdict(&trial, record) else { return Ok(None) };
-        let names = verdict.planned_nodes.iter().filter_map(|node| trial.node(*node)).map(|node| node.name.clone());
-        let nodes: Vec<String> = names.collect();
-        let never = verdict.needs_down_nodes
-            || !verdict.unavailable_nodes.is_empty()
-            || verdict.reason == gpun_core::job::Reason::BadConstraints;
-        return match verdict.start_estimate {
-            Some(start) => Ok(Some(expected(&trial, record, start, nodes))),
-            None if never => Err(Refusal::NodeConfigUnavailable),
-            None => Ok(None),
-        };
+        return estimate_waiting(&trial, &plan, job);
     }
     Ok(None)
 }
 
-fn submit(trial: &mut State, asked: Asked, now: TimeMs) -> Result<JobId, Refusal> {
-    let Asked { owner, submitter, spec, components } = asked;
+/// Reads the estimate from the verdict on a job that a finished plan has not placed.
+fn estimate_waiting(state: &State, plan: &Plan, id: JobId) -> Result<Option<Estimate>, Refusal> {
+    let Some(job) = state.job(id) else { return Ok(None) };
+    let Some(verdict) = plan.verdict(state, job) else { return Ok(None) };
+    if let Some(start) = verdict.start_estimate {
+        let nodes = node_names(state, verdict.planned_nodes.iter().copied());
+        return Ok(Some(reserved_start(state, job, start, nodes)));
+    }
+    if verdict.needs_down_nodes || !verdict.unavailable_nodes.is_empty() || verdict.reason == Reason::BadConstraints {
+        return Err(Refusal::NodeConfigUnavailable);
+    }
+    Ok(None)
+}
+
+/// Submits the job, with an empty script and environment, to the copy of the state.
+fn submit(trial: &mut State, wanted: JobRequest, now: TimeMs) -> Result<JobId, Refusal> {
+    let JobRequest { owner, submitter, spec, components } = wanted;
     let digest = Digest([0; 32]);
-    // No other submission has it: one that is known would be answered with its job.
+    // The request id must be new, because a known one would be answered with its existing job.
     let mut request = [0xff; 16];
     request[..4].copy_from_slice(&trial.next_job().0.to_be_bytes());
     let submit = Submit {
@@ -115,13 +125,12 @@ fn submit(trial: &mut State, asked: Asked, now: TimeMs) -> Result<JobId, Refusal
     }
 }
 
-/// A start that room is kept for.
-fn expected(state: &State, job: &Job, start: TimeMs, nodes: Vec<String>) -> Estimate {
-    let has = |name: &String| {
-        state.partitions_of(job).find(|partition| partition.has_node(name)).map(|partition| partition.name.clone())
-    };
-    let first = || state.partitions_of(job).next().map(|partition| partition.name.clone());
-    let partition = nodes.first().and_then(has).or_else(first).unwrap_or_default();
+/// Returns the estimate for a job that the plan has reserved room for.
+fn reserved_start(state: &State, job: &Job, start: TimeMs, nodes: Vec<String>) -> Estimate {
+    let with_first_node =
+        nodes.first().and_then(|node| state.partitions_of(job).find(|partition| partition.has_node(node)));
+    let partition = with_first_node.or_else(|| state.partitions_of(job).next());
+    let partition = partition.map(|partition| partition.name.clone()).unwrap_or_default();
     Estimate { job: job.id, start, cpus: job.spec.cpus_of_job().max(nodes.len() as u64), nodes, partition }
 }
 
@@ -152,8 +161,8 @@ mod tests {
         }
     }
 
-    fn asked(spec: JobSpec) -> Asked {
-        Asked { owner: owner(), submitter: None, spec, components: Vec::new() }
+    fn wanted(spec: JobSpec) -> JobRequest {
+        JobRequest { owner: owner(), submitter: None, spec, components: Vec::new() }
     }
 
     fn applied(state: &mut State, commands: Vec<Command>) {
@@ -181,7 +190,7 @@ mod tests {
             register("n2"),
         ];
         applied(&mut state, commands);
-        let job = submit(&mut state, asked(asks(1, 4, 600)), NOW).expect("accepted");
+        let job = submit(&mut state, wanted(asks(1, 4, 600)), NOW).expect("accepted");
         let node = state.node_named("n1").expect("node").id;
         let alloc = NodeAlloc { node, cpus: (0..4).collect(), memory: MemoryMib(4), tasks: 1, gres: Vec::new() };
         let place = Command::Place(Placement {
@@ -199,22 +208,21 @@ mod tests {
 
     #[test]
     fn a_start_is_told_from_the_plan() {
-        let later = |seconds| NOW.plus_s(seconds);
         let held = JobSpec { hold: true, ..asks(1, 1, 60) };
-        let begins = JobSpec { begin: Some(later(50)), ..asks(1, 1, 60) };
+        let begins = JobSpec { begin: Some(NOW.plus_s(50)), ..asks(1, 1, 60) };
         let on_n1 = JobSpec { node_list: vec!["n1".to_owned()], ..asks(1, 1, 60) };
-        // The job, and when it starts, with how many CPUs, where.
+        // Each row has a job, and its expected start, CPUs and nodes.
         let rows: [(&str, JobSpec, (TimeMs, u64, &[&str])); 5] = [
             ("what is free", asks(1, 2, 60), (NOW, 2, &["n2"])),
             ("held", held, (NOW, 1, &["n2"])),
-            ("a begin time", begins, (later(50), 1, &["n2"])),
-            ("both nodes", asks(2, 4, 60), (later(600), 8, &["n1", "n2"])),
-            ("a busy node", on_n1, (later(600), 1, &["n1"])),
+            ("a begin time", begins, (NOW.plus_s(50), 1, &["n2"])),
+            ("both nodes", asks(2, 4, 60), (NOW.plus_s(600), 8, &["n1", "n2"])),
+            ("a busy node", on_n1, (NOW.plus_s(600), 1, &["n1"])),
         ];
         for (what, spec, (start, cpus, nodes)) in rows {
             let state = cluster();
             let before = state.fingerprint();
-            let got = estimate(&state, &Plan::default(), asked(spec), NOW).expect("accepted").expect("an estimate");
+            let got = estimate(&state, &Plan::default(), wanted(spec), NOW).expect("accepted").expect("an estimate");
             assert_eq!((got.start, got.cpus, got.partition.as_str()), (start, cpus, "main"), "{what}");
             assert_eq!(got.nodes, nodes, "{what}");
             assert_eq!(got.job, JobId(2));
@@ -225,9 +233,9 @@ mod tests {
     #[test]
     fn jobs_that_wait_come_first() {
         let mut state = cluster();
-        submit(&mut state, asked(asks(2, 4, 300)), NOW).expect("accepted");
+        submit(&mut state, wanted(asks(2, 4, 300)), NOW).expect("accepted");
         let got =
-            estimate(&state, &Plan::default(), asked(asks(2, 1, 60)), NOW).expect("accepted").expect("an estimate");
+            estimate(&state, &Plan::default(), wanted(asks(2, 1, 60)), NOW).expect("accepted").expect("an estimate");
         assert_eq!(got.start, NOW.plus_s(900));
     }
 
@@ -236,7 +244,7 @@ mod tests {
         let unknown = JobSpec { partitions: vec!["none".to_owned()], ..asks(1, 1, 60) };
         for (spec, refusal) in [(asks(3, 1, 60), Refusal::NodeConfigUnavailable), (unknown, Refusal::UnknownPartition)]
         {
-            assert_eq!(estimate(&cluster(), &Plan::default(), asked(spec), NOW), Err(refusal));
+            assert_eq!(estimate(&cluster(), &Plan::default(), wanted(spec), NOW), Err(refusal));
         }
     }
 }

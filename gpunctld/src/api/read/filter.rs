@@ -1,28 +1,29 @@
-//! Which jobs a listing shows.
+//! Decides which jobs a listing shows, by the rules of `squeue`.
 
 use std::collections::BTreeSet;
 
-use gpun_core::{State, authz::is_operator, command::Identity, job::Job};
+use gpun_core::{NodeId, Shared, State, authz::is_operator, command::Identity, job::Job};
 use gpun_proto::pb;
 
 use super::selection::Selection;
 use crate::{api::Error, users::Users};
 
-/// A request for jobs, understood.
-pub struct Filter {
+/// The conditions of a request for jobs, with names resolved to numbers.
+pub struct JobFilter {
     selection: Selection,
     partitions: Vec<String>,
     states: Vec<u32>,
     completing: bool,
     all_states: bool,
-    nodes: Vec<gpun_core::NodeId>,
-    on_nodes: bool,
+    /// `None` means any node or none. The list is empty if only unknown nodes were named.
+    nodes: Option<Vec<NodeId>>,
     default_partition: Option<String>,
+    /// The partitions whose jobs are left out.
     hidden: BTreeSet<String>,
 }
 
-impl Filter {
-    /// Understands a request; also tells the users that nobody knows.
+impl JobFilter {
+    /// Builds the filter. Also returns the names of users that are unknown.
     pub fn new(
         request: &pb::ListJobsRequest,
         caller: &Identity,
@@ -36,26 +37,25 @@ impl Filter {
             selection.uids.get_or_insert_default().insert(caller.uid);
         }
         let unknown = std::mem::take(&mut selection.unknown_users);
+        let known_nodes = request.nodes.iter().filter_map(|name| state.node_named(name)).map(|node| node.id);
         let filter = Self {
             selection,
             partitions: request.partitions.clone(),
             states: request.states.clone(),
             completing: request.completing,
             all_states: request.all_states,
-            nodes: request.nodes.iter().filter_map(|name| state.node_named(name)).map(|node| node.id).collect(),
-            on_nodes: !request.nodes.is_empty(),
+            nodes: if request.nodes.is_empty() { None } else { Some(known_nodes.collect()) },
             default_partition: state.default_partition().map(|partition| partition.name.clone()),
             hidden: hidden.map(|partition| partition.name.clone()).collect(),
         };
         Ok((filter, unknown))
     }
 
-    /// The records that may match: only those named, where jobs are named.
-    pub fn candidates<'a>(&self, state: &'a State) -> Box<dyn Iterator<Item = &'a gpun_core::Shared<Job>> + 'a> {
+    /// Returns the jobs that may match: the named ones, or all if the request names none.
+    pub fn candidates<'a>(&self, state: &'a State) -> Box<dyn Iterator<Item = &'a Shared<Job>> + 'a> {
         self.selection.candidates(state)
     }
 
-    /// True if the job is to be shown.
     pub fn matches(&self, job: &Job) -> bool {
         self.state_matches(job)
             && self.selection.matches(job)
@@ -75,28 +75,30 @@ impl Filter {
     }
 
     fn partition_matches(&self, job: &Job) -> bool {
-        let wanted = |name: &String| self.partitions.contains(name);
-        self.partitions.is_empty()
-            || match &job.run {
-                Some(run) => wanted(&run.partition),
-                None if job.spec.partitions.is_empty() => self.default_partition.iter().any(wanted),
-                None => job.spec.partitions.iter().any(wanted),
-            }
+        self.partitions.is_empty() || self.partitions_of(job).iter().any(|name| self.partitions.contains(name))
     }
 
-    /// True if the job runs, or could only run, in hidden partitions.
+    /// Returns whether the job runs, or could only run, in hidden partitions.
     fn is_hidden(&self, job: &Job) -> bool {
-        let hidden = |name: &String| self.hidden.contains(name);
-        !self.hidden.is_empty()
-            && match &job.run {
-                Some(run) => hidden(&run.partition),
-                None if job.spec.partitions.is_empty() => self.default_partition.iter().any(hidden),
-                None => job.spec.partitions.iter().all(hidden),
-            }
+        if self.hidden.is_empty() {
+            return false;
+        }
+        let names = self.partitions_of(job);
+        !names.is_empty() && names.iter().all(|name| self.hidden.contains(name))
+    }
+
+    /// Returns the partition that the job was placed in, or else those that it may start in.
+    fn partitions_of<'a>(&'a self, job: &'a Job) -> &'a [String] {
+        match &job.run {
+            Some(run) => std::slice::from_ref(&run.partition),
+            None if job.spec.partitions.is_empty() => self.default_partition.as_slice(),
+            None => &job.spec.partitions,
+        }
     }
 
     fn node_matches(&self, job: &Job) -> bool {
-        !self.on_nodes || job.run.iter().flat_map(|run| &run.allocs).any(|alloc| self.nodes.contains(&alloc.node))
+        let Some(nodes) = &self.nodes else { return true };
+        job.run.iter().flat_map(|run| &run.allocs).any(|alloc| nodes.contains(&alloc.node))
     }
 }
 
@@ -116,12 +118,20 @@ mod tests {
 
     use super::*;
 
+    fn blob(number: u8) -> Blob {
+        Blob { digest: Digest([number; 32]), bytes: vec![number] }
+    }
+
+    fn request(no_hidden: bool, partitions: &[&str]) -> pb::ListJobsRequest {
+        let partitions = partitions.iter().map(|name| (*name).to_owned()).collect();
+        pb::ListJobsRequest { no_hidden, partitions, ..Default::default() }
+    }
+
     #[test]
     fn jobs_in_hidden_partitions_are_for_those_who_ask_and_for_operators() {
         let hidden = Partition { hidden: true, is_default: false, ..Partition::all_nodes("dark") };
         let partitions = vec![Partition::all_nodes("open"), hidden];
         let mut commands = vec![Command::Configure { settings: Box::new(Settings::default()), partitions }];
-        let blob = |number| Blob { digest: Digest([number; 32]), bytes: vec![number] };
         for (number, names) in [(1, vec![]), (2, vec!["dark"]), (3, vec!["dark", "open"])] {
             let partitions = names.into_iter().map(str::to_owned).collect();
             commands.push(Command::Submit(Box::new(Submit {
@@ -137,22 +147,17 @@ mod tests {
         }
         let mut state = State::default();
         state.apply(Entry { version: ENTRY_VERSION, stamp: TimeMs(1), commands }, &mut Discard);
-        let request = |no_hidden: bool, partitions: &[&str]| pb::ListJobsRequest {
-            no_hidden,
-            partitions: partitions.iter().map(|name| (*name).to_owned()).collect(),
-            ..Default::default()
-        };
         let rows: [(u32, pb::ListJobsRequest, &[u32]); 4] = [
             (1000, request(true, &[]), &[1, 3]),
             (1000, request(false, &[]), &[1, 2, 3]),
             (1000, request(true, &["dark"]), &[2, 3]),
             (0, request(true, &[]), &[1, 2, 3]),
         ];
-        for (uid, request, right) in rows {
+        for (uid, request, expected) in rows {
             let caller = Identity { uid, gid: uid };
-            let (filter, _) = Filter::new(&request, &caller, &Users::default(), &state).expect("understood");
+            let (filter, _) = JobFilter::new(&request, &caller, &Users::default(), &state).expect("understood");
             let seen: Vec<u32> = state.jobs().filter(|job| filter.matches(job)).map(|job| job.id.0).collect();
-            assert_eq!(seen, right, "{uid} {request:?}");
+            assert_eq!(seen, expected, "{uid} {request:?}");
         }
     }
 }

@@ -1,4 +1,7 @@
-//! With what change a waiting job would start now. Each change is made on a copy of the state, which is then planned.
+//! Finds changes to a waiting job with which it would start now, for `gpun why`.
+//!
+//! Each candidate change is applied to a copy of the state, which is then planned. Plans are expensive, so numbers are
+//! found by bisection, and only a few other partitions and qualities of service are tried.
 
 use std::collections::BTreeSet;
 
@@ -6,98 +9,150 @@ use gpun_compat::text::time;
 use gpun_core::{
     Command, Entry, Outcome, State, TimeLimit,
     command::{Act, ENTRY_VERSION, Identity, JobChange, JobRef},
-    job::Job,
+    job::{ArrayRole, Job},
     layout::GPU,
     mirror::Discard,
     spec::GresRequest,
 };
 use gpun_sched::{Plan, PlanLimits};
 
-/// So many other partitions are tried, and so many other qualities of service.
-const OTHERS_MAX: usize = 4;
+/// Most other partitions, and most other qualities of service, that are tried.
+const ALTERNATIVES_MAX: usize = 4;
+/// Only counts of CPUs or GPUs below this one are tried.
+const COUNT_LIMIT: u32 = 1024;
 
-/// Options of `sbatch`, each of which would do by itself.
-pub fn of(state: &State, plan: &Plan, job: &Job) -> Vec<String> {
-    let starts = |change: JobChange| starts_with(state, plan, job, change);
-    if job.het.is_some() || starts(JobChange::default()) {
+/// Returns options of `sbatch`, each of which alone would let the job start now.
+pub fn find(state: &State, plan: &Plan, job: &Job) -> Vec<String> {
+    let search = HintSearch { state, plan, job };
+    if job.het.is_some() || search.starts_with(JobChange::default()) {
         return Vec::new();
     }
-    let limit = |seconds| starts(JobChange { time_limit: Some(TimeLimit::Seconds(seconds)), ..JobChange::default() });
-    let time =
-        greatest(&shorter_limits(state, plan, job), limit).map(|seconds| format!("--time={}", time::short(seconds)));
-
-    let cpus = |count| starts(JobChange { cpus_per_task: Some(count), ..JobChange::default() });
-    let cpus = greatest(&fewer(job.spec.cpus_per_task()), cpus).map(|count| format!("--cpus-per-task={count}"));
-
-    let gpus = match job.spec.gres.as_slice() {
-        [only] if only.name == GPU => {
-            let gres = |count| Some(vec![GresRequest { count, ..only.clone() }]);
-            let kind = only.kind.as_ref().map(|kind| format!("{kind}:")).unwrap_or_default();
-            greatest(&fewer(only.count), |count| starts(JobChange { gres: gres(count), ..JobChange::default() }))
-                .map(|count| format!("--gres=gpu:{kind}{count}"))
-        }
-        _ => None,
-    };
-
-    let is_other = |name: &&String| state.partitions_of(job).all(|own| own.name != **name);
-    let partitions = state.partitions().filter(|one| one.starts_jobs() && !one.hidden).map(|one| &one.name);
-    let partition = (partitions.filter(is_other).take(OTHERS_MAX))
-        .find(|name| starts(JobChange { partitions: Some(vec![(*name).clone()]), ..JobChange::default() }))
-        .map(|name| format!("--partition={name}"));
-
-    let association = job.association().and_then(|id| state.book().association(id));
-    let allowed = association.map(|one| state.book().qos_of(one)).unwrap_or_default();
-    let names = allowed.into_iter().filter_map(|id| state.book().qos(id)).map(|qos| &qos.name);
-    let qos = (names.filter(|name| Some(*name) != job.spec.qos.as_ref()).take(OTHERS_MAX))
-        .find(|name| starts(JobChange { qos: Some((*name).clone()), ..JobChange::default() }))
-        .map(|name| format!("--qos={name}"));
-
-    [time, gpus, cpus, partition, qos].into_iter().flatten().collect()
+    let hints =
+        [search.shorter_time(), search.fewer_gpus(), search.fewer_cpus(), search.other_partition(), search.other_qos()];
+    hints.into_iter().flatten().collect()
 }
 
-fn starts_with(state: &State, plan: &Plan, job: &Job, change: JobChange) -> bool {
-    let (mut trial, now) = (state.clone(), plan.made_at.max(state.now()));
-    if change != JobChange::default() {
-        // Only this record: a reference to a whole array would mean its running tasks too.
-        let tasks = match &job.array {
-            Some(gpun_core::job::ArrayRole::Waiting { tasks }) => Some(tasks.clone()),
-            _ => job.array_task().map(|task| [task].into_iter().collect()),
-        };
-        let jobs = JobRef { job: job.array_id().unwrap_or(job.id), tasks, component: None };
-        let commands =
-            vec![Command::Act { who: Identity::ROOT, act: Act::UpdateJob { jobs, change: Box::new(change) } }];
-        let outcomes = trial.apply(Entry { version: ENTRY_VERSION, stamp: now, commands }, &mut Discard);
-        if !matches!(outcomes.as_slice(), [Outcome::Done { .. }]) {
-            return false;
-        }
+struct HintSearch<'a> {
+    state: &'a State,
+    plan: &'a Plan,
+    job: &'a Job,
+}
+
+impl HintSearch<'_> {
+    fn shorter_time(&self) -> Option<String> {
+        let seconds = greatest_passing(&self.shorter_limits(), |seconds| {
+            self.starts_with(JobChange { time_limit: Some(TimeLimit::Seconds(seconds)), ..JobChange::default() })
+        })?;
+        Some(format!("--time={}", time::short(seconds)))
     }
-    let next = gpun_sched::plan_after(plan, &trial, now, &PlanLimits::default(), &BTreeSet::new(), &mut |_| true);
-    next.placements.iter().any(|one| one.job == job.id) || next.preemptions.iter().any(|one| one.job == job.id)
+
+    fn fewer_cpus(&self) -> Option<String> {
+        let count = greatest_passing(&counts_below(self.job.spec.cpus_per_task()), |count| {
+            self.starts_with(JobChange { cpus_per_task: Some(count), ..JobChange::default() })
+        })?;
+        Some(format!("--cpus-per-task={count}"))
+    }
+
+    /// Applies only to a job whose sole generic resource is GPUs.
+    fn fewer_gpus(&self) -> Option<String> {
+        let [request] = self.job.spec.gres.as_slice() else { return None };
+        if request.name != GPU {
+            return None;
+        }
+        let count = greatest_passing(&counts_below(request.count), |count| {
+            let gres = Some(vec![GresRequest { count, ..request.clone() }]);
+            self.starts_with(JobChange { gres, ..JobChange::default() })
+        })?;
+        Some(match &request.kind {
+            Some(kind) => format!("--gres=gpu:{kind}:{count}"),
+            None => format!("--gres=gpu:{count}"),
+        })
+    }
+
+    fn other_partition(&self) -> Option<String> {
+        let open = self.state.partitions().filter(|partition| partition.starts_jobs() && !partition.hidden);
+        let others = open.filter(|partition| self.state.partitions_of(self.job).all(|own| own.name != partition.name));
+        for partition in others.take(ALTERNATIVES_MAX) {
+            if self.starts_with(JobChange { partitions: Some(vec![partition.name.clone()]), ..JobChange::default() }) {
+                return Some(format!("--partition={}", partition.name));
+            }
+        }
+        None
+    }
+
+    fn other_qos(&self) -> Option<String> {
+        let book = self.state.book();
+        let association = book.association(self.job.association()?)?;
+        let allowed = book.qos_of(association).into_iter().filter_map(|id| book.qos(id));
+        let others = allowed.filter(|qos| Some(&qos.name) != self.job.spec.qos.as_ref());
+        for qos in others.take(ALTERNATIVES_MAX) {
+            if self.starts_with(JobChange { qos: Some(qos.name.clone()), ..JobChange::default() }) {
+                return Some(format!("--qos={}", qos.name));
+            }
+        }
+        None
+    }
+
+    /// Returns whether the changed job would start now, or preempt others in order to.
+    fn starts_with(&self, change: JobChange) -> bool {
+        let Self { state, plan, job } = *self;
+        let mut trial = state.clone();
+        let now = plan.made_at.max(state.now());
+        if change != JobChange::default() {
+            let act = Act::UpdateJob { jobs: reference_to_record(job), change: Box::new(change) };
+            let commands = vec![Command::Act { who: Identity::ROOT, act }];
+            let outcomes = trial.apply(Entry { version: ENTRY_VERSION, stamp: now, commands }, &mut Discard);
+            if !matches!(outcomes.as_slice(), [Outcome::Done { .. }]) {
+                return false;
+            }
+        }
+        let next = gpun_sched::plan_after(plan, &trial, now, &PlanLimits::default(), &BTreeSet::new(), &mut |_| true);
+        next.placements.iter().any(|placement| placement.job == job.id)
+            || next.preemptions.iter().any(|preemption| preemption.job == job.id)
+    }
+
+    /// Returns the time limits worth trying, in seconds and ascending: those with which the job would just end before
+    /// something else begins, and those that a partition or a machine's owner just allows.
+    fn shorter_limits(&self) -> Vec<u64> {
+        let Self { state, plan, job } = *self;
+        let mut deadlines: Vec<_> = plan.verdicts.values().filter_map(|verdict| verdict.start_estimate).collect();
+        deadlines.extend(state.reservations().map(|reservation| reservation.start));
+        let mut limits: BTreeSet<u64> =
+            state.partitions_of(job).filter_map(|partition| partition.max_time.seconds()).collect();
+        for terms in state.nodes().filter_map(|node| node.inventory.terms.as_deref()) {
+            deadlines.extend(terms.closes);
+            limits.extend(terms.job_time_s);
+        }
+        limits.extend(deadlines.into_iter().map(|deadline| round_down(deadline.since_s(plan.made_at))));
+        limits.into_iter().filter(|seconds| *seconds > 0 && TimeLimit::Seconds(*seconds) < job.time_limit).collect()
+    }
 }
 
-/// The greatest of ascending values that will do, where all smaller ones do too.
-fn greatest<T: Copy>(values: &[T], does: impl Fn(T) -> bool) -> Option<T> {
-    let (least, others) = values.split_first().filter(|(least, _)| does(**least))?;
-    Some(*others[..others.partition_point(|value| does(*value))].last().unwrap_or(least))
+/// Returns a reference to this record alone. A reference to its whole array would include the running tasks.
+fn reference_to_record(job: &Job) -> JobRef {
+    let tasks = match &job.array {
+        Some(ArrayRole::Waiting { tasks }) => Some(tasks.clone()),
+        _ => job.array_task().map(|task| [task].into_iter().collect()),
+    };
+    JobRef { job: job.array_id().unwrap_or(job.id), tasks, component: None }
 }
 
-fn fewer(count: u32) -> Vec<u32> {
-    (1..count.min(1024)).collect()
+/// Rounds a time limit down to whole minutes, or to five above twenty, and leaves the user a moment to type it.
+fn round_down(seconds: u64) -> u64 {
+    if seconds > 1200 { (seconds - 60) / 300 * 300 } else { seconds.saturating_sub(30) / 60 * 60 }
 }
 
-/// The limits with which a job would just end before something else begins, or just be allowed; ascending.
-fn shorter_limits(state: &State, plan: &Plan, job: &Job) -> Vec<u64> {
-    let terms = || state.nodes().filter_map(|node| node.inventory.terms.as_deref());
-    let starts = plan.verdicts.values().filter_map(|verdict| verdict.start_estimate);
-    let moments =
-        starts.chain(state.reservations().map(|one| one.start)).chain(terms().filter_map(|terms| terms.closes));
-    // Time passes until its user has typed it.
-    let round =
-        |seconds: u64| if seconds > 1200 { (seconds - 60) / 300 * 300 } else { seconds.saturating_sub(30) / 60 * 60 };
-    let before = moments.map(|at| round(at.since_s(plan.made_at)));
-    let allowed = state.partitions_of(job).filter_map(|one| one.max_time.seconds());
-    let all = before.chain(allowed).chain(terms().filter_map(|terms| terms.job_time_s));
-    let all: BTreeSet<u64> =
-        all.filter(|seconds| *seconds > 0 && TimeLimit::Seconds(*seconds) < job.time_limit).collect();
-    all.into_iter().collect()
+/// Returns the greatest of ascending values that passes. If a value passes, all smaller ones must pass too.
+fn greatest_passing<T: Copy>(values: &[T], passes: impl Fn(T) -> bool) -> Option<T> {
+    let (least, others) = values.split_first()?;
+    // Usually not even the least passes, which this finds out with one test.
+    if !passes(*least) {
+        return None;
+    }
+    let passing = &others[..others.partition_point(|value| passes(*value))];
+    Some(*passing.last().unwrap_or(least))
+}
+
+fn counts_below(count: u32) -> Vec<u32> {
+    (1..count.min(COUNT_LIMIT)).collect()
 }

@@ -1,4 +1,6 @@
-//! The lines of a plain `squeue`. Writing one costs the controller less than encoding its job, and the client nothing.
+//! Formats the lines of a plain `squeue` in the controller.
+//!
+//! A line costs the controller less than encoding its job would, and it costs the client nothing.
 
 use gpun_compat::{
     format::Shown,
@@ -14,9 +16,9 @@ use jiff::tz::TimeZone;
 
 use super::listing::CHUNK_BYTES;
 
-/// The lines of as many jobs as fit into a chunk.
-pub fn chunk(views: impl Iterator<Item = JobView>, now: TimeMs) -> pb::JobLines {
-    // These columns depend on the time only.
+/// Formats as many jobs as fit into a chunk. The others stay in the iterator.
+pub fn format_chunk(views: impl Iterator<Item = JobView>, now: TimeMs) -> pb::JobLines {
+    // Of all these fields, the default columns use only the time.
     let shown = Shown {
         now_s: i64::try_from(now.0 / 1000).unwrap_or(i64::MAX),
         zone: &TimeZone::UTC,

@@ -1,5 +1,8 @@
-//! Long answers in chunks. A thread is used only while a chunk is made, never while a client takes its time to read it. Each
-//! user has a few listings at a time and the others wait, so that unread answers cannot fill the memory either.
+//! Sends long answers in chunks, within limits that keep one user from starving the others.
+//!
+//! A [`Listing`] makes its next chunk only when the client has room for it. It uses a thread only while it makes a
+//! chunk, never while the client takes its time to read. Each listing holds a [`Slot`]; a user has only a few, and
+//! further requests wait, so unread answers cannot fill the memory either.
 
 use std::{
     collections::BTreeMap,
@@ -22,27 +25,33 @@ use crate::api::Error;
 /// Chunks are closed at about this size, in bytes.
 pub const CHUNK_BYTES: usize = 256 << 10;
 
-/// Listings of one user in progress.
-const PER_USER: usize = 16;
-/// Listings of all users but root in progress: each may hold some chunks in memory.
-const TOTAL: usize = 128;
-/// Chunks that are made at the same time. The runtime has 512 threads for blocking work, which others need too.
-const THREADS: usize = 32;
-/// How long a listing may wait until others have ended. Less than clients wait for an answer.
-const START_WAIT: Duration = Duration::from_secs(25);
+/// Most listings that one user may have in progress.
+const SLOTS_PER_USER: usize = 16;
+/// Most listings that all users except root may have in progress. Each may hold a few chunks in memory.
+const SLOTS_TOTAL: usize = 128;
+/// Most chunks that are made at the same time. The runtime's 512 threads for blocking work have other users too.
+const THREADS_MAX: usize = 32;
+/// How long a listing may wait for a slot. This is less than clients wait for an answer.
+const SLOT_TIMEOUT: Duration = Duration::from_secs(25);
 /// How long a client may take to read one chunk.
-const READ_WAIT: Duration = Duration::from_secs(20);
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A part of an answer.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Chunk<T> {
-    /// More follows.
     Part(T),
-    /// The end.
     Last(T),
 }
 
-/// The listings in progress.
+impl<T> Chunk<T> {
+    fn into_inner(self) -> T {
+        match self {
+            Self::Part(content) | Self::Last(content) => content,
+        }
+    }
+}
+
+/// Limits the listings in progress, and sends them.
 pub struct Listings {
     users: Mutex<BTreeMap<u32, Arc<Semaphore>>>,
     all: Arc<Semaphore>,
@@ -53,102 +62,119 @@ pub struct Listings {
 #[derive(Debug)]
 pub struct Slot {
     _user: OwnedSemaphorePermit,
-    /// Root needs none: no others can keep it from looking.
+    /// Root needs no share of the total, so other users cannot lock it out.
     _all: Option<OwnedSemaphorePermit>,
 }
 
 /// An answer that is made while it is read.
 pub struct Listing<T> {
     slot: Slot,
-    next: Next<T>,
+    next: ChunkMaker<T>,
 }
 
-type Next<T> = Box<dyn FnMut() -> Result<Chunk<T>, Error> + Send>;
+type ChunkMaker<T> = Box<dyn FnMut() -> Result<Chunk<T>, Error> + Send>;
 
 impl<T> Listing<T> {
-    /// `next` makes one chunk after the other, on a thread for work that blocks.
+    /// Creates a listing. `next` is called for each chunk on a thread for blocking work.
     pub fn new(slot: Slot, next: impl FnMut() -> Result<Chunk<T>, Error> + Send + 'static) -> Self {
         Self { slot, next: Box::new(next) }
     }
 }
 
 impl<T: 'static> Listing<T> {
-    /// Its entries, for use in the controller itself; `split` takes them out of a chunk. The iterator blocks.
+    /// Returns the decoded entries, for use inside the controller. `split` takes the entries out of a chunk.
+    ///
+    /// The iterator blocks. Keep the slot for as long as it is used.
     pub fn entries<E: for<'a> Decode<'a, ()>>(
         self,
         split: fn(T) -> Result<Vec<Vec<u8>>, Error>,
     ) -> (Slot, impl Iterator<Item = Result<E, Error>> + Send + use<T, E>) {
-        let (Self { slot, mut next }, mut is_over) = (self, false);
+        let Self { slot, mut next } = self;
+        let mut is_over = false;
         let chunks = std::iter::from_fn(move || {
-            let chunk = (!is_over).then(&mut next)?;
+            if is_over {
+                return None;
+            }
+            let chunk = next();
             is_over = !matches!(chunk, Ok(Chunk::Part(_)));
-            Some(chunk.and_then(|(Chunk::Part(chunk) | Chunk::Last(chunk))| split(chunk)))
+            Some(chunk.map(Chunk::into_inner).and_then(split))
         });
-        let all = chunks
-            .flat_map(|chunk| chunk.map_or_else(|error| vec![Err(error)], |all| all.into_iter().map(Ok).collect()));
-        (slot, all.map(|bytes| decode(&bytes?).map_err(Error::internal)))
+        let encoded = chunks.flat_map(|chunk| match chunk {
+            Ok(entries) => entries.into_iter().map(Ok).collect(),
+            Err(error) => vec![Err(error)],
+        });
+        (slot, encoded.map(|bytes| decode(&bytes?).map_err(Error::internal)))
     }
 }
 
-fn all_known(unknown: &[String]) -> Result<(), Error> {
-    unknown.first().map_or(Ok(()), |name| Err(Error::Invalid(format!("Unable to resolve user or group: {name}"))))
+fn require_known(unknown: &[String]) -> Result<(), Error> {
+    match unknown.first() {
+        Some(name) => Err(Error::Invalid(format!("Unable to resolve user or group: {name}"))),
+        None => Ok(()),
+    }
 }
 
 impl Listing<pb::ListJobsReply> {
-    /// As [`Listing::entries`].
+    /// Returns the jobs, as [`Listing::entries`] does. An unknown user is an error.
     pub fn views(self) -> (Slot, impl Iterator<Item = Result<JobView, Error>> + Send) {
-        self.entries(|chunk| all_known(&chunk.unknown_users).map(|()| chunk.jobs))
+        self.entries(|chunk| require_known(&chunk.unknown_users).map(|()| chunk.jobs))
     }
 }
 
 impl Listing<pb::ListRecordsReply> {
-    /// As [`Listing::entries`].
+    /// Returns the records, as [`Listing::entries`] does. An unknown user or group is an error.
     pub fn records(self) -> (Slot, impl Iterator<Item = Result<Record, Error>> + Send) {
-        self.entries(|chunk| all_known(&[chunk.unknown_users, chunk.unknown_groups].concat()).map(|()| chunk.records))
+        self.entries(|chunk| {
+            require_known(&[chunk.unknown_users, chunk.unknown_groups].concat()).map(|()| chunk.records)
+        })
     }
 }
 
-/// An answer as it is sent.
-pub type Answer<T> = Pin<Box<dyn Stream<Item = Result<T, Error>> + Send>>;
+/// The chunks of a listing as they are sent.
+pub type ChunkStream<T> = Pin<Box<dyn Stream<Item = Result<T, Error>> + Send>>;
 
 impl Default for Listings {
     fn default() -> Self {
-        let semaphore = |permits| Arc::new(Semaphore::new(permits));
-        Self { users: Mutex::default(), all: semaphore(TOTAL), threads: semaphore(THREADS) }
+        Self {
+            users: Mutex::default(),
+            all: Arc::new(Semaphore::new(SLOTS_TOTAL)),
+            threads: Arc::new(Semaphore::new(THREADS_MAX)),
+        }
     }
 }
 
 impl Listings {
     /// Waits until the user may begin one more listing.
     pub async fn slot(&self, uid: u32) -> Result<Slot, Error> {
-        self.slot_within(uid, START_WAIT).await
+        self.slot_within(uid, SLOT_TIMEOUT).await
     }
 
-    async fn slot_within(&self, uid: u32, longest: Duration) -> Result<Slot, Error> {
+    async fn slot_within(&self, uid: u32, max_wait: Duration) -> Result<Slot, Error> {
         let own = {
             let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
-            // Nobody has or awaits a slot of theirs.
+            // Forget the users who neither hold nor await a slot.
             users.retain(|_, slots| Arc::strong_count(slots) > 1);
-            users.entry(uid).or_insert_with(|| Arc::new(Semaphore::new(PER_USER))).clone()
+            users.entry(uid).or_insert_with(|| Arc::new(Semaphore::new(SLOTS_PER_USER))).clone()
         };
         let slot = async {
             let user = own.acquire_owned().await.ok()?;
             let all = if uid == 0 { None } else { Some(self.all.clone().acquire_owned().await.ok()?) };
             Some(Slot { _user: user, _all: all })
         };
-        timeout(longest, slot).await.ok().flatten().ok_or_else(|| {
+        timeout(max_wait, slot).await.ok().flatten().ok_or_else(|| {
             Error::Full(format!(
-                "too many listings at the same time: user {uid} may have {PER_USER}, all users {TOTAL}; try again later"
+                "too many listings at the same time: user {uid} may have {SLOTS_PER_USER}, \
+                 all users {SLOTS_TOTAL}; try again later"
             ))
         })
     }
 
     /// Sends a listing up to its last chunk or error. A client that does not read loses its connection.
-    pub fn send<T: Send + 'static>(&self, listing: Listing<T>, connection: Handle) -> Answer<T> {
+    pub fn send<T: Send + 'static>(&self, listing: Listing<T>, connection: Handle) -> ChunkStream<T> {
         let Listing { slot, next } = listing;
         let (chunks, answer) = mpsc::channel(1);
-        tokio::spawn(send(self.threads.clone(), chunks, next, connection, READ_WAIT));
-        // The slot is free when the answer is dropped: when it was taken whole, or its connection is gone.
+        tokio::spawn(send_chunks(self.threads.clone(), chunks, next, connection, READ_TIMEOUT));
+        // The stream owns the slot. It is freed when the answer has been read to its end, or the connection closes.
         Box::pin(ReceiverStream::new(answer).map(move |chunk| {
             let _held = &slot;
             chunk
@@ -156,12 +182,13 @@ impl Listings {
     }
 }
 
-async fn send<T: Send + 'static>(
+/// Makes one chunk after the other and sends it, until the listing ends or the client stops reading.
+async fn send_chunks<T: Send + 'static>(
     threads: Arc<Semaphore>,
     chunks: mpsc::Sender<Result<T, Error>>,
-    mut next: Next<T>,
+    mut next: ChunkMaker<T>,
     connection: Handle,
-    read_wait: Duration,
+    read_timeout: Duration,
 ) {
     loop {
         let Ok(thread) = threads.clone().acquire_owned().await else { return };
@@ -170,26 +197,24 @@ async fn send<T: Send + 'static>(
             drop(thread);
             (made, next)
         });
-        let (chunk, is_last) = match made.await {
-            Ok((made, again)) => {
-                next = again;
-                match made {
-                    Ok(Chunk::Part(chunk)) => (Ok(chunk), false),
-                    Ok(Chunk::Last(chunk)) => (Ok(chunk), true),
-                    Err(status) => (Err(status), true),
-                }
+        let made = match made.await {
+            Ok((made, returned)) => {
+                next = returned;
+                made
             }
             Err(error) => {
                 let _ = chunks.send(Err(Error::internal(error))).await;
                 return;
             }
         };
-        match timeout(read_wait, chunks.send(chunk)).await {
+        let is_last = !matches!(made, Ok(Chunk::Part(_)));
+        let chunk = made.map(Chunk::into_inner);
+        match timeout(read_timeout, chunks.send(chunk)).await {
             Ok(Ok(())) if !is_last => {}
-            // It is complete, or the client left.
+            // The answer is complete, or the client has left.
             Ok(_) => return,
             Err(_) => {
-                tracing::info!(waited_s = read_wait.as_secs(), "client does not read its listing; disconnecting it");
+                tracing::info!(waited_s = read_timeout.as_secs(), "client does not read its listing; disconnecting it");
                 connection.hang_up();
                 // An answer that ended here would look complete.
                 chunks.closed().await;
@@ -203,29 +228,29 @@ async fn send<T: Send + 'static>(
 mod tests {
     use super::*;
 
-    const NOW: Duration = Duration::from_millis(20);
-    /// Only ends a hang.
+    const BRIEFLY: Duration = Duration::from_millis(20);
+    /// This timeout is reached only if a test hangs.
     const HANG: Duration = Duration::from_secs(120);
 
     #[tokio::test]
     async fn a_user_at_the_limit_waits_and_others_do_not() {
         let listings = Listings::default();
         let mut held = Vec::new();
-        for _ in 0..PER_USER {
+        for _ in 0..SLOTS_PER_USER {
             held.push(listings.slot_within(7, HANG).await.unwrap());
         }
-        let refused = listings.slot_within(7, NOW).await.unwrap_err();
+        let refused = listings.slot_within(7, BRIEFLY).await.unwrap_err();
         assert!(matches!(refused, Error::Full(_)));
         listings.slot_within(8, HANG).await.unwrap();
         held.pop();
         held.push(listings.slot_within(7, HANG).await.unwrap());
         for uid in 100.. {
-            if held.len() == TOTAL {
+            if held.len() == SLOTS_TOTAL {
                 break;
             }
             held.push(listings.slot_within(uid, HANG).await.unwrap());
         }
-        listings.slot_within(8, NOW).await.unwrap_err();
+        listings.slot_within(8, BRIEFLY).await.unwrap_err();
         listings.slot_within(0, HANG).await.unwrap();
         held.clear();
         listings.slot_within(8, HANG).await.unwrap();
@@ -263,11 +288,11 @@ mod tests {
         for _ in 0..20 {
             let (chunks, answer) = mpsc::channel(1);
             unread.push(answer);
-            tokio::spawn(send(threads.clone(), chunks, Box::new(count_to(1000)), Handle::default(), NOW));
+            tokio::spawn(send_chunks(threads.clone(), chunks, Box::new(count_to(1000)), Handle::default(), BRIEFLY));
         }
-        // With the only thread that there is.
+        // This listing needs the only thread.
         let (chunks, mut answer) = mpsc::channel(1);
-        tokio::spawn(send(threads, chunks, Box::new(count_to(50)), Handle::default(), HANG));
+        tokio::spawn(send_chunks(threads, chunks, Box::new(count_to(50)), Handle::default(), HANG));
         let mut got = 0;
         while let Some(chunk) = answer.recv().await {
             got = chunk.unwrap();
@@ -275,8 +300,8 @@ mod tests {
         assert_eq!(got, 50);
         for mut answer in unread {
             assert_eq!(answer.recv().await.unwrap().unwrap(), 1);
-            // Either the next chunk or, once its time is over, nothing: but no end.
-            if let Ok(next) = timeout(NOW, answer.recv()).await {
+            // The next chunk may arrive or not, depending on the timeout, but the stream must not end.
+            if let Ok(next) = timeout(BRIEFLY, answer.recv()).await {
                 assert_eq!(next.unwrap().unwrap(), 2);
             }
         }

@@ -1,9 +1,10 @@
-//! Answers to queries.
+//! Builds the answers to queries. Nothing here changes the state.
 
 pub mod causes;
 pub mod estimate;
 pub mod filter;
 mod hints;
+pub mod jobs;
 pub mod lines;
 pub mod listing;
 pub mod records;

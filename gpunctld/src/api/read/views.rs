@@ -1,4 +1,4 @@
-//! What is shown: records joined with what the last plan and the nodes' streams know.
+//! Builds the views that clients receive: the replicated state joined with the last plan and the latest node health.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,23 +19,22 @@ use gpun_sched::Plan;
 use super::{causes, hints};
 use crate::leader::volatile::{About, Volatile};
 
-/// A job as shown.
+/// Returns a job's view. A waiting job gets its priority, reason and expected start from the plan.
 pub fn job_view(state: &State, plan: &Plan, job: &Shared<Job>) -> JobView {
     let verdict = plan.verdict(state, job);
-    let name = |node: NodeId| state.node(node).map(|node| node.name.clone());
     let run = job.run.as_ref();
     let partitions = match run {
         Some(run) => vec![run.partition.clone()],
         None => state.partitions_of(job).map(|partition| partition.name.clone()).collect(),
     };
-    let planned = verdict.as_ref().map(|verdict| verdict.planned_nodes.iter().filter_map(|node| name(*node)).collect());
+    let planned = verdict.as_ref().map(|verdict| node_names(state, verdict.planned_nodes.iter().copied()));
     let mut shown = shown(job);
     if run.is_none() && job.fixed_priority() != Some(0) {
         shown.make_mut().priority = plan.ranking.priority(state, job);
     }
     JobView {
         job: shown,
-        nodes: run.iter().flat_map(|run| &run.allocs).filter_map(|alloc| name(alloc.node)).collect(),
+        nodes: node_names(state, run.iter().flat_map(|run| &run.allocs).map(|alloc| alloc.node)),
         reason: match (job.reason, &verdict) {
             (Reason::None, Some(verdict)) => verdict.reason,
             (reason, _) => reason,
@@ -49,19 +48,31 @@ pub fn job_view(state: &State, plan: &Plan, job: &Shared<Job>) -> JobView {
     }
 }
 
-/// Nodes that the last plan keeps for waiting jobs.
+/// Returns the names of those nodes that still exist.
+pub(super) fn node_names(state: &State, ids: impl Iterator<Item = NodeId>) -> Vec<String> {
+    ids.filter_map(|id| state.node(id)).map(|node| node.name.clone()).collect()
+}
+
+/// Returns the nodes that the plan reserves for waiting jobs.
 pub fn planned_nodes(plan: &Plan) -> BTreeSet<NodeId> {
     plan.verdicts.values().flat_map(|verdict| &verdict.planned_nodes).copied().collect()
 }
 
-/// Reservations that hold now, by the name of each of their nodes; maintenance goes before others that it overlaps.
+/// Returns the active reservation of each reserved node, by the node's name. Maintenance wins where they overlap.
 pub fn active_reservations(state: &State, now: TimeMs) -> BTreeMap<&str, &Reservation> {
-    let mut active: Vec<&Reservation> = state.reservations().filter(|one| one.is_active(now)).collect();
-    active.sort_by_key(|one| one.has(Flag::Maint));
-    active.into_iter().flat_map(|one| one.nodes.iter().map(move |node| (node.as_str(), one))).collect()
+    let mut active: Vec<&Reservation> = state.reservations().filter(|reservation| reservation.is_active(now)).collect();
+    // Maintenance is sorted last, so that it overwrites the others.
+    active.sort_by_key(|reservation| reservation.has(Flag::Maint));
+    let mut by_node = BTreeMap::new();
+    for reservation in active {
+        for node in &reservation.nodes {
+            by_node.insert(node.as_str(), reservation);
+        }
+    }
+    by_node
 }
 
-/// A node as shown; `reservation` is the one that holds it now.
+/// Returns a node's view. `planned` and `reservation` come from [`planned_nodes`] and [`active_reservations`].
 pub fn node_view(
     state: &State,
     volatile: &Volatile,
@@ -84,20 +95,21 @@ pub fn node_view(
         readings: volatile.readings_of(node),
         cpu_numbers_taken: node.taken.cpus.clone(),
         planned,
-        reservation: reservation.map(|one| one.name.clone()),
-        maint: reservation.is_some_and(|one| one.has(Flag::Maint)),
+        reservation: reservation.map(|reservation| reservation.name.clone()),
+        maint: reservation.is_some_and(|reservation| reservation.has(Flag::Maint)),
         node: node.clone(),
     }
 }
 
-/// Names of a node's partitions, in the order of the configuration.
+/// Returns the names of a node's partitions, in the order of the configuration.
 fn partitions_of(state: &State, node: &Node) -> Vec<String> {
-    let mut all: Vec<&Shared<Partition>> = state.partitions().filter(|one| one.has_node(&node.name)).collect();
-    all.sort_by_key(|one| one.rank);
-    all.into_iter().map(|one| one.name.clone()).collect()
+    let mut all: Vec<&Shared<Partition>> =
+        state.partitions().filter(|partition| partition.has_node(&node.name)).collect();
+    all.sort_by_key(|partition| partition.rank);
+    all.into_iter().map(|partition| partition.name.clone()).collect()
 }
 
-/// What jobs have taken, by name and kind; positions count within the name.
+/// Returns the generic resources that jobs have taken, by name and kind. Positions count within the name.
 fn gres_taken(node: &Node) -> Vec<GresAlloc> {
     node.inventory
         .gres
@@ -110,7 +122,6 @@ fn gres_taken(node: &Node) -> Vec<GresAlloc> {
         .collect()
 }
 
-/// A partition as shown.
 pub fn partition_view(state: &State, partition: &Partition) -> PartitionView {
     let nodes: Vec<&Shared<Node>> = state.nodes_of(partition).collect();
     let preempt_mode = partition.preempt_mode.or(state.settings().preempt.map(|rules| rules.mode));
@@ -122,23 +133,23 @@ pub fn partition_view(state: &State, partition: &Partition) -> PartitionView {
     }
 }
 
-/// Reservations as shown, in the order in which they were made.
+/// Returns the views of all reservations, oldest first.
 pub fn reservation_views(state: &State) -> Vec<ReservationView> {
     let mut all: Vec<&Reservation> = state.reservations().collect();
     all.sort_by(|a, b| (a.created, &a.name).cmp(&(b.created, &b.name)));
-    let view = |one: &Reservation| {
-        let nodes = || one.nodes.iter().filter_map(|name| state.node_named(name));
-        let cores = |node: &Node| u64::from(node.inventory.cpus / node.inventory.threads_per_core.max(1));
-        ReservationView {
-            reservation: one.clone(),
-            cpus: nodes().map(|node| u64::from(node.inventory.cpus)).sum(),
-            cores: nodes().map(|node| cores(node)).sum(),
-        }
-    };
-    all.into_iter().map(view).collect()
+    all.into_iter().map(|reservation| reservation_view(state, reservation)).collect()
 }
 
-/// The cluster as shown.
+fn reservation_view(state: &State, reservation: &Reservation) -> ReservationView {
+    let mut view = ReservationView { reservation: reservation.clone(), cpus: 0, cores: 0 };
+    for node in reservation.nodes.iter().filter_map(|name| state.node_named(name)) {
+        view.cpus += u64::from(node.inventory.cpus);
+        view.cores += u64::from(node.inventory.cpus / node.inventory.threads_per_core.max(1));
+    }
+    view
+}
+
+/// Returns the cluster's view, without the size of the history.
 pub fn cluster_view(state: &State, about: &About, now: TimeMs) -> ClusterView {
     ClusterView {
         settings: state.settings().clone(),
@@ -148,62 +159,66 @@ pub fn cluster_view(state: &State, about: &About, now: TimeMs) -> ClusterView {
         next_job: state.next_job().0.max(state.settings().first_job_id),
         now,
         more: about.more.to_vec(),
-        licenses: licenses(state),
+        licenses: state.settings().licenses.iter().map(|license| license_view(state, license)).collect(),
         history: HistoryView::default(),
     }
 }
 
-fn licenses(state: &State) -> Vec<LicenseView> {
-    let one = |license: &License| LicenseView {
+fn license_view(state: &State, license: &License) -> LicenseView {
+    LicenseView {
         name: license.name.clone(),
         total: license.total,
         used: u32::try_from(state.license_used(&license.name)).unwrap_or(u32::MAX),
-    };
-    state.settings().licenses.iter().map(one).collect()
+    }
 }
 
-/// Why the records that a reference means wait.
+/// Explains why each of the referenced jobs waits.
 pub fn why(state: &State, plan: &Plan, wanted: &JobRef) -> Vec<WhyView> {
-    let meant = state.jobs_meant(std::slice::from_ref(wanted));
-    // Each hint costs plans, so of an array only the first record that waits gets any.
-    let first = meant.iter().find(|job| job.is_ready()).map(|job| job.id);
-    let hints = |job: &Job| if Some(job.id) == first { hints::of(state, plan, job) } else { Vec::new() };
-    meant.into_iter().map(|job| WhyView { hints: hints(job), ..why_job(state, plan, job) }).collect()
+    let referenced = state.jobs_meant(std::slice::from_ref(wanted));
+    // Each hint costs several plans, so only the first waiting record of an array gets hints.
+    let first = referenced.iter().find(|job| job.is_ready()).map(|job| job.id);
+    let mut answers = Vec::with_capacity(referenced.len());
+    for job in referenced {
+        let mut answer = why_job(state, plan, job);
+        if Some(job.id) == first {
+            answer.hints = hints::find(state, plan, job);
+        }
+        answers.push(answer);
+    }
+    answers
 }
 
 fn why_job(state: &State, plan: &Plan, job: &Shared<Job>) -> WhyView {
     let view = job_view(state, plan, job);
     let why = gpun_sched::why(state, plan, job.id);
-    let causes = why.iter().flat_map(|why| causes::of(state, job, why));
-    let causes = causes
-        .chain(causes::depot(job))
-        .chain(causes::preemption(state, job))
-        .chain(why.iter().flat_map(|why| causes::barred(state, job, why)))
-        .chain(causes::drained(state, job))
-        .chain(causes::other_user(state, job))
-        .chain(causes::gpus(state, job))
-        .collect();
+    let causes = causes::explain(state, job, why.as_ref());
     let first = why.iter().flat_map(|why| &why.ahead_first).filter_map(|id| state.job(*id));
-    let node = job.run.as_ref().filter(|_| job.holds_resources()).and_then(|run| state.node(run.script_node()?));
+    let script_node = match &job.run {
+        Some(run) if job.holds_resources() => run.script_node().and_then(|id| state.node(id)),
+        _ => None,
+    };
     WhyView {
         ahead_first: first.map(|job| (job.id, job.owner.user.clone(), plan.ranking.priority(state, job))).collect(),
         ahead: why.map_or(0, |why| why.ahead.try_into().unwrap_or(u32::MAX)),
         is_promised: job.is_ready() && plan.promises.contains_key(&job.id),
-        checkpoint_every_s: node.map_or(0, |node| state.checkpoints_on(job, node).every_s),
+        checkpoint_every_s: script_node.map_or(0, |node| state.checkpoints_on(job, node).every_s),
         hints: Vec::new(),
         causes,
         job: view,
     }
 }
 
-/// Accounting, as it is shown to one caller.
+/// Returns the accounts for one caller, whose user name is `caller`.
 pub fn book_view(state: &State, who: &Identity, caller: String) -> BookView {
     let mut gres: Vec<String> =
         state.nodes().flat_map(|node| &node.inventory.gres).map(|gres| gres.name.clone()).collect();
     gres.sort();
     gres.dedup();
     let book = state.book();
-    let active = book.associations_all().map(|one| (one.id, state.submitted_by(one.id))).filter(|(_, jobs)| *jobs > 0);
+    let active = book
+        .associations_all()
+        .map(|association| (association.id, state.submitted_by(association.id)))
+        .filter(|(_, jobs)| *jobs > 0);
     BookView {
         is_operator: is_operator(state, who),
         caller,

@@ -1,4 +1,4 @@
-//! Jobs of the queue: listed, submitted, changed and signalled.
+//! The operations that list, submit, change and signal jobs in the queue.
 
 use futures_util::future::join_all;
 use gpun_compat::{
@@ -15,72 +15,101 @@ use gpun_core::{Refusal, RequestId, command::JobRef, view::JobView};
 use gpun_proto::{encode, pb};
 use serde_json::{Value, json};
 
-use super::{Answered, Handler, number};
+use super::{Handler, INVALID_JOB_ID, RestResult, optional_number};
 use crate::api::{Error, blocking};
 
-/// Jobs that are signalled together, so that they share entries of the log.
-const TOGETHER: usize = 100;
+/// Most jobs that are signalled concurrently, which lets them share entries of the log.
+const SIGNAL_BATCH: usize = 100;
 
-/// Jobs in all states; all jobs if none is named.
-fn request(named: &[JobRef]) -> pb::ListJobsRequest {
+/// Returns a request for the named jobs in any state, or for all jobs if none is named.
+fn list_request(named: &[JobRef]) -> pb::ListJobsRequest {
     pb::ListJobsRequest { jobs: named.iter().map(encode).collect(), all_states: true, ..Default::default() }
 }
 
-/// An entry of `status`.
-fn status(refusal: &Refusal, id: &str, jobs: &JobRef) -> Value {
+/// A job or step to signal.
+struct SignalTarget {
+    /// The id by which the answer names it.
+    label: String,
+    jobs: JobRef,
+    /// `None` means the job itself.
+    step: Option<u32>,
+}
+
+impl SignalTarget {
+    fn named(selector: &Selector) -> Result<Self, Problem> {
+        let step = selector.step.as_deref().filter(|step| *step != "batch").map(str::parse).transpose();
+        let step = step.map_err(|_| Problem::new(INVALID_JOB_ID, "Only the steps of srun can be signalled"))?;
+        Ok(Self { label: selector.to_string(), jobs: selector.reference(), step })
+    }
+}
+
+fn unknown_job(id: &str) -> Problem {
+    Problem::new(INVALID_JOB_ID, format!("Unable to query JobId={id}"))
+}
+
+/// Returns the entry of the answer's `status` list for a job that could not be signalled.
+fn refusal_status(refusal: &Refusal, target: &SignalTarget) -> Value {
     let Problem { error, number: code, .. } = Problem::refused(refusal, Doing::Other, "");
+    let job_id = if *refusal == Refusal::UnknownJob { None } else { Some(target.jobs.job.0.into()) };
     json!({
-        "error": {"string": error, "code": code, "message": error}, "step_id": id, "federation": {"sibling": ""},
-        "job_id": number((*refusal != Refusal::UnknownJob).then_some(jobs.job.0.into())),
+        "error": {"string": error, "code": code, "message": error},
+        "step_id": target.label,
+        "federation": {"sibling": ""},
+        "job_id": optional_number(job_id),
     })
 }
 
 impl Handler<'_> {
-    pub(super) async fn jobs(&self, id: Option<&str>) -> Answered {
-        let named = Vec::from_iter(id.map(selector).transpose()?.as_ref().map(Selector::reference));
-        let planned = self.service.volatile.plan.load().made_at.as_s().try_into().ok();
-        let fields = |more: &[(&str, Value)]| {
-            let mut answer = Answer::of(json!({"last_backfill": number(planned), "last_update": self.now()}));
-            answer.fields.extend(more.iter().map(|(name, value)| ((*name).to_owned(), value.clone())));
-            answer
+    pub(super) async fn jobs(&self, id: Option<&str>) -> RestResult {
+        let named = match id {
+            Some(id) => vec![selector(id)?.reference()],
+            None => Vec::new(),
         };
-        let none = fields(&[("jobs", json!([]))]);
+        let planned_s = self.service.volatile.plan.load().made_at.as_s().try_into().ok();
+        let times = json!({"last_backfill": optional_number(planned_s), "last_update": self.last_update()});
+        let mut empty = Answer::of(times.clone());
+        empty.fields.insert("jobs".to_owned(), json!([]));
         if self.is_unchanged()? {
-            return Ok(none.warned("No job changes since update_time").into());
+            return Ok(empty.warned("No job changes since update_time").into());
         }
-        let request =
-            pb::ListJobsRequest { long: true, no_hidden: id.is_none() && !self.wants_all()?, ..request(&named) };
-        let ((slot, views), around) =
-            (self.service.jobs(&self.request.caller, request).await?.views(), self.request.around.clone());
-        let jobs = views.map(move |view| view.map(|view| around.show(|shown| objects::job(&view, shown))));
-        Ok(self.stream(slot, jobs, fields(&[])).await?.unwrap_or_else(|| match id {
-            Some(id) => none.failed(Problem::new(2017, format!("Unable to query JobId={id}"))).into(),
-            None => none.warned("Zero jobs to dump").into(),
-        }))
+
+        let no_hidden = id.is_none() && !self.wants_all()?;
+        let request = pb::ListJobsRequest { long: true, no_hidden, ..list_request(&named) };
+        let (slot, views) = self.service.jobs(&self.request.caller, request).await?.views();
+        let render = self.request.render.clone();
+        let jobs = views.map(move |view| view.map(|view| render.show(|shown| objects::job(&view, shown))));
+        if let Some(reply) = self.stream_jobs(slot, jobs, Answer::of(times)).await? {
+            return Ok(reply);
+        }
+        Ok(match id {
+            Some(id) => empty.failed(unknown_job(id)).into(),
+            None => empty.warned("Zero jobs to dump").into(),
+        })
     }
 
-    pub(super) async fn job_states(&self) -> Answered {
+    pub(super) async fn job_states(&self) -> RestResult {
         let named = self.request.query.list("job_id");
         let named = named.iter().map(|id| Ok(selector(id)?.reference())).collect::<Result<Vec<_>, Problem>>()?;
-        let (slot, views) = self.service.jobs(&self.request.caller, request(&named)).await?.views();
+        let (slot, views) = self.service.jobs(&self.request.caller, list_request(&named)).await?.views();
         let states = views.flat_map(|view| match view {
             Ok(view) => objects::job_state(&view).map(Ok).collect(),
             Err(error) => vec![Err(error)],
         });
-        Ok(self.stream(slot, states, Answer::default()).await?.unwrap_or(Answer::of(json!({"jobs": []})).into()))
+        Ok(self.stream_jobs(slot, states, Answer::default()).await?.unwrap_or(Answer::of(json!({"jobs": []})).into()))
     }
 
-    pub(super) async fn resources(&self, id: &str) -> Answered {
+    pub(super) async fn resources(&self, id: &str) -> RestResult {
         let (_slot, mut views) =
-            self.service.jobs(&self.request.caller, request(&[selector(id)?.reference()])).await?.views();
+            self.service.jobs(&self.request.caller, list_request(&[selector(id)?.reference()])).await?.views();
         let view = blocking(move || views.next()).await?.transpose()?;
-        let view: JobView = view.ok_or_else(|| Problem::new(2017, format!("Unable to query JobId={id}")))?;
+        let view: JobView = view.ok_or_else(|| unknown_job(id))?;
         Ok(Answer::of(objects::resources(&view).into()).into())
     }
 
-    pub(super) async fn submit(&mut self, body: Value) -> Answered {
-        let job = self.read(|context, warnings| submit::read(body, context, warnings)).await?;
-        let id = match &self.request.key {
+    pub(super) async fn submit(&mut self, body: Value) -> RestResult {
+        let job = self.parse_body(|context, warnings| submit::read(body, context, warnings)).await?;
+        // A repeated key gives the same request id, and so the same job. The uid keeps users' keys apart.
+        let id = match &self.request.idempotency_key {
             Some(key) => {
                 let material = [&self.request.caller.uid().to_be_bytes(), key.as_bytes()].concat();
                 let digest = blake3::derive_key("gpunion 2026-12 Idempotency-Key", &material);
@@ -88,7 +117,7 @@ impl Handler<'_> {
             }
             None => RequestId(rand::random()),
         };
-        let job = self.service.submit_read(&self.request.caller, id, job).await.map_err(|error| match error {
+        let job = self.service.submit_parsed(&self.request.caller, id, job).await.map_err(|error| match error {
             Error::Refused(refusal) => {
                 let why = submit::advice(&refusal).map_or_else(|| refusal.to_string(), str::to_owned);
                 let doing = if refusal == Refusal::AccessDenied { Doing::Change } else { Doing::Submit };
@@ -99,64 +128,73 @@ impl Handler<'_> {
         Ok(Answer::of(json!({"job_id": job.0, "step_id": "batch", "job_submit_user_msg": ""})).into())
     }
 
-    pub(super) async fn update_job(&mut self, id: &str, body: Value) -> Answered {
+    pub(super) async fn update_job(&mut self, id: &str, body: Value) -> RestResult {
         let jobs = selector(id)?.reference();
         let is_own = self.service.view().job(jobs.job).is_some_and(|job| job.owner.uid == self.request.caller.uid());
-        let acts = self.read(move |context, warnings| update::job(&jobs, body, context, warnings)).await?;
+        let acts = self.parse_body(move |context, warnings| update::job(&jobs, body, context, warnings)).await?;
         let answer = Answer::of(json!({"results": null}));
-        let Some(refusal) = self.act(acts).await? else { return Ok(answer.into()) };
-        // To change another user's job is "Invalid user id"; to change more than a user may is "Access denied".
+        let Some(refusal) = self.apply_acts(acts).await? else { return Ok(answer.into()) };
+        // Slurm reports a change to another user's job as "Invalid user id", and a change that the owner may not make
+        // as "Access denied".
         let doing = if is_own && refusal == Refusal::AccessDenied { Doing::Other } else { Doing::Change };
         Ok(answer.failed(Problem::refused(&refusal, doing, "Job update requested failed")).into())
     }
 
-    pub(super) async fn signal_job(&self, id: &str) -> Answered {
+    pub(super) async fn signal_job(&self, id: &str) -> RestResult {
         self.signal(update::signal_one(selector(id)?, &self.request.query)).await
     }
 
-    pub(super) async fn signal_jobs(&mut self, body: Value) -> Answered {
-        let asked = self.read(|context, warnings| update::signal_many(body, context, warnings)).await;
-        self.signal(asked).await
+    pub(super) async fn signal_jobs(&mut self, body: Value) -> RestResult {
+        let options = self.parse_body(|context, warnings| update::signal_many(body, context, warnings)).await;
+        self.signal(options).await
     }
 
-    async fn signal(&self, asked: Result<Options, Problem>) -> Answered {
-        let asked = match asked {
-            Ok(asked) => asked,
+    async fn signal(&self, options: Result<Options, Problem>) -> RestResult {
+        let options = match options {
+            Ok(options) => options,
             Err(problem) => return Ok(Answer::of(json!({"status": []})).failed(problem).into()),
         };
-        let (targets, mut all) = (self.targets(&asked).await?, Vec::new());
-        for some in targets.chunks(TOGETHER) {
-            let refused = join_all(some.iter().map(|(_, jobs, step)| self.act(vec![asked.act(jobs.clone(), *step)])));
-            for ((id, jobs, _), refused) in some.iter().zip(refused.await) {
-                all.extend(refused?.map(|refusal| status(&refusal, id, jobs)));
+        let targets = self.signal_targets(&options).await?;
+        let mut statuses = Vec::new();
+        for batch in targets.chunks(SIGNAL_BATCH) {
+            let acts = batch.iter().map(|target| self.apply_acts(vec![options.act(target.jobs.clone(), target.step)]));
+            for (target, result) in batch.iter().zip(join_all(acts).await) {
+                if let Some(refusal) = result? {
+                    statuses.push(refusal_status(&refusal, target));
+                }
             }
         }
-        Ok(Answer::of(json!({"status": all})).into())
+        Ok(Answer::of(json!({"status": statuses})).into())
     }
 
-    /// The jobs that are named, or that the filters let through: each as it is called, and with the step that is meant.
-    async fn targets(&self, asked: &Options) -> Result<Vec<(String, JobRef, Option<u32>)>, Problem> {
-        let named = |one: &Selector| {
-            let step = one.step.as_deref().filter(|step| *step != "batch").map(str::parse).transpose();
-            let step = step.map_err(|_| Problem::new(2017, "Only the steps of srun can be signalled"))?;
-            Ok((one.to_string(), one.reference(), step))
-        };
-        if !asked.has_filter() {
-            return asked.jobs.iter().map(named).collect();
+    /// Returns the jobs and steps that are named or, if the request has filters, the jobs that pass them.
+    async fn signal_targets(&self, options: &Options) -> Result<Vec<SignalTarget>, Problem> {
+        if !options.has_filter() {
+            return options.jobs.iter().map(SignalTarget::named).collect();
         }
-        let refs: Vec<JobRef> = asked.jobs.iter().map(Selector::reference).collect();
+        let named: Vec<JobRef> = options.jobs.iter().map(Selector::reference).collect();
         let request = pb::ListJobsRequest {
-            users: asked.user.iter().cloned().collect(),
-            names: asked.names.clone(),
-            accounts: asked.accounts.clone(),
-            states: asked.state_numbers(),
-            nodes: asked.nodes.clone(),
+            users: options.user.iter().cloned().collect(),
+            names: options.names.clone(),
+            accounts: options.accounts.clone(),
+            states: options.state_numbers(),
+            nodes: options.nodes.clone(),
             all_states: false,
-            ..request(&refs)
+            ..list_request(&named)
         };
-        let ((_slot, views), asked) = (self.service.jobs(&self.request.caller, request).await?.views(), asked.clone());
-        let views = views.filter(move |view| view.as_ref().ok().is_none_or(|view| asked.lets_through(view)));
-        let target = move |view: JobView| (shown_id(&view.job), scancel::meant(&view.job, &refs), None);
-        Ok(blocking(move || views.map(|view| view.map(&target)).collect::<Result<_, _>>()).await??)
+        let (_slot, views) = self.service.jobs(&self.request.caller, request).await?.views();
+        let options = options.clone();
+        let targets = blocking(move || {
+            let mut targets = Vec::new();
+            for view in views {
+                let view = view?;
+                if options.lets_through(&view) {
+                    let jobs = scancel::meant(&view.job, &named);
+                    targets.push(SignalTarget { label: shown_id(&view.job), jobs, step: None });
+                }
+            }
+            Ok::<_, Error>(targets)
+        });
+        Ok(targets.await??)
     }
 }

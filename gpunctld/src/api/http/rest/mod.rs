@@ -1,4 +1,7 @@
-//! Slurm's REST interface: who calls, which operation is meant, and the form of answers.
+//! Serves Slurm's REST interface: identifies the caller, finds the operation for a path, and runs it.
+//!
+//! `gpun_compat::rest` knows the shapes of requests and answers. The operations are methods of [`Handler`] in the
+//! submodules.
 
 mod accounting;
 mod cluster;
@@ -9,7 +12,7 @@ use std::sync::{Arc, LazyLock};
 
 use axum::{
     extract::{Extension, Request, State},
-    http::{HeaderMap, Method, StatusCode, header::CONTENT_TYPE},
+    http::{HeaderMap, StatusCode, header::CONTENT_TYPE},
     response::{IntoResponse, Response},
 };
 use gpun_compat::{
@@ -22,7 +25,7 @@ use gpun_compat::{
         answer::{Answer, Problem, Warning},
         fields::{Fields, Warnings},
         query::Query,
-        shapes,
+        shapes::{self, Operation},
     },
 };
 use gpun_core::{
@@ -33,34 +36,42 @@ use gpun_core::{
 use gpun_proto::admission::Handle;
 use serde_json::{Value, json};
 
-use self::reply::{Form, Reply};
-use super::{BODY_MAX_BYTES, Http, Surroundings, Unread, Visit, text};
-use crate::api::{Error, access::Authenticator, blocking, guard::GuardedService, service::Service};
+use self::reply::{Reply, ReplyFormat};
+use super::{BODY_MAX_BYTES, BodyError, ClientConnection, HttpState, RenderContext, header_text};
+use crate::api::{
+    Error, access::Authenticator, blocking, guard::GuardedService, read::listing::Slot, service::Service,
+};
 
-/// Slurm's number for `Requested operation not supported on this system`.
+// Slurm's error numbers.
+const NO_NUMBER: i32 = -1;
+const AUTHENTICATION_ERROR: i32 = 1007;
+const CONTROLLER_UNREACHABLE: i32 = 1800;
+const ACCESS_DENIED: i32 = 2002;
+const INVALID_JOB_ID: i32 = 2017;
 const UNSUPPORTED: i32 = 2036;
+const INVALID_FLAG: i32 = 9207;
 
 static OPENAPI: LazyLock<String> = LazyLock::new(|| shapes::openapi(SLURM_SPOKEN).to_string());
 
-/// One request of a known caller.
+/// A request whose caller is authenticated.
 struct RestRequest {
     caller: Caller,
-    around: Surroundings,
+    render: RenderContext,
     query: Query,
-    form: Form,
+    format: ReplyFormat,
     connection: Handle,
-    /// The header `Idempotency-Key`.
-    key: Option<String>,
+    /// The value of the header `Idempotency-Key`.
+    idempotency_key: Option<String>,
     warnings: Vec<Warning>,
 }
 
 /// A request whose row in the table of rights is not known yet.
-struct Unchecked<'a> {
+struct UncheckedRequest<'a> {
     service: &'a GuardedService,
     request: &'a mut RestRequest,
 }
 
-impl<'a> Unchecked<'a> {
+impl<'a> UncheckedRequest<'a> {
     fn permit(self, call: Call) -> Result<Handler<'a>, Error> {
         Ok(Handler { service: self.service.permit(&self.request.caller, call)?, request: self.request })
     }
@@ -72,7 +83,7 @@ struct Handler<'a> {
     request: &'a mut RestRequest,
 }
 
-type Answered = Result<Reply, Problem>;
+type RestResult = Result<Reply, Problem>;
 
 impl From<Error> for Problem {
     fn from(error: Error) -> Self {
@@ -80,21 +91,21 @@ impl From<Error> for Problem {
         match error {
             Error::Refused(refusal) => Self::refused(&refusal, Doing::Other, text),
             Error::Invalid(_) | Error::NotFound(_) => Self::invalid(text),
-            Error::Nobody(_) => Self::new(1007, text),
-            Error::Denied(_) => Self::new(2002, text),
-            // Clients repeat a request after 503, so it says that nothing was done.
-            Error::Full(_) | Error::Unavailable(_) => Self { status: 503, ..Self::new(1800, text) },
-            Error::Uncertain(_) | Error::Internal(_) => Self::new(-1, text),
+            Error::Unauthenticated(_) => Self::new(AUTHENTICATION_ERROR, text),
+            Error::Denied(_) => Self::new(ACCESS_DENIED, text),
+            // Clients repeat a request after 503, so that status is used only when nothing was done.
+            Error::Full(_) | Error::Unavailable(_) => Self { status: 503, ..Self::new(CONTROLLER_UNREACHABLE, text) },
+            Error::Uncertain(_) | Error::Internal(_) => Self::new(NO_NUMBER, text),
         }
     }
 }
 
-fn plain(status: StatusCode, text: impl Into<String>) -> Response {
+fn plain_text(status: StatusCode, text: impl Into<String>) -> Response {
     (status, [(CONTENT_TYPE, "text/plain")], text.into()).into_response()
 }
 
-/// Why an operation of Slurm is not served.
-fn refusal(method: &str, path: &[&str]) -> Option<&'static str> {
+/// Returns what to do instead, for the operations of Slurm that are deliberately not served.
+fn why_unsupported(method: &str, path: &[&str]) -> Option<&'static str> {
     Some(match (method, path) {
         ("GET", ["slurm", "reconfigure"]) => "gpunion.toml is read when the controller starts: restart gpunctld",
         ("POST", ["slurm", "job", "allocate"]) => {
@@ -106,97 +117,157 @@ fn refusal(method: &str, path: &[&str]) -> Option<&'static str> {
     })
 }
 
-/// Answers every request that is not for the dashboard.
-pub(super) async fn answer(
-    State(http): State<Arc<Http>>,
-    Extension(visit): Extension<Visit>,
-    request: Request,
-) -> Response {
-    let (head, body) = request.into_parts();
-    let decoded = |part| percent_encoding::percent_decode_str(part).decode_utf8_lossy();
-    let parts: Vec<_> = head.uri.path().split('/').filter(|part| !part.is_empty()).map(decoded).collect();
-    let mut path: Vec<&str> = parts.iter().map(AsRef::as_ref).collect();
-    let is_document =
-        head.method == Method::GET && matches!(path[..], ["openapi" | "openapi.json"] | ["openapi", "v3"]);
-    let version = path.get(1).and_then(|text| Version::parse(text));
-    version.inspect(|_| drop(path.drain(1..2)));
-    let (method, headers) = (head.method.as_str(), &head.headers);
-    let refusal = version.and(refusal(method, &path));
-    let operation = version.and_then(|version| shapes::operation(version, method, &path)).filter(|_| refusal.is_none());
-    if !is_document && refusal.is_none() && operation.is_none() {
-        return plain(StatusCode::NOT_FOUND, "Unable find requested URL. Please view /openapi/v3 for API reference.");
+/// The meaning of a request's method and path.
+#[derive(Clone, Copy)]
+enum Route {
+    /// The OpenAPI description of the interface.
+    OpenApi,
+    /// An operation of Slurm that is not served, with the reason.
+    Unsupported(&'static str),
+    Operation(&'static Operation),
+}
+
+impl Route {
+    /// Returns `None` for an unknown path. `path` is given without its version.
+    fn find(method: &str, version: Option<Version>, path: &[&str]) -> Option<Self> {
+        let Some(version) = version else {
+            let is_openapi = method == "GET" && matches!(path, ["openapi" | "openapi.json"] | ["openapi", "v3"]);
+            return is_openapi.then_some(Self::OpenApi);
+        };
+        match why_unsupported(method, path) {
+            Some(why) => Some(Self::Unsupported(why)),
+            None => shapes::operation(version, method, path).map(Self::Operation),
+        }
     }
-    let Some(caller) = caller(http.service.authenticator(), &visit, headers).await else {
-        return plain(StatusCode::UNAUTHORIZED, "Authentication failure");
-    };
-    let version = version.unwrap_or(Version::ALL[0]);
-    let meta = meta(&http.service, caller.as_ref().ok(), version, path[0]).await;
-    let Some(form) = Form::new(headers, version, operation, meta) else {
-        return plain(StatusCode::UNSUPPORTED_MEDIA_TYPE, "Accept content type is unknown");
-    };
-    let admitted = async {
-        let caller = caller?;
-        let around = http.surroundings(http.service.permit(&caller, Call::UseRest)?, &caller);
-        Ok::<_, Error>((http.admit(&visit, &caller).await?, caller, around))
-    };
-    let (_slot, caller, around) = match admitted.await {
-        Ok(admitted) => admitted,
-        Err(error) => return form.whole(Problem::from(error).into()).await,
-    };
-    if is_document {
-        return ([(CONTENT_TYPE, "application/json")], OPENAPI.as_str()).into_response();
-    }
-    if let Some(why) = refusal {
-        return form.whole(Problem::new(UNSUPPORTED, why).into()).await;
-    }
-    let (body, _room) = match http.json(headers, body, BODY_MAX_BYTES).await {
-        Ok(read) => read,
-        Err(Unread(status, why)) => return plain(status, format!("Unable to parse query: {why}.")),
-    };
-    let mut request = RestRequest {
-        around,
-        caller,
-        query: Query(form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes()).into_owned().collect()),
-        form,
-        connection: visit.connection,
-        key: text(headers, "idempotency-key").map(str::to_owned),
-        warnings: Vec::new(),
-    };
-    let unchecked = Unchecked { service: &http.service, request: &mut request };
-    match dispatch(unchecked, method, &path, body).await.unwrap_or_else(|problem| Answer::from(problem).into()) {
-        Reply::Begun(response) => response,
-        Reply::Whole(mut answer) => {
-            answer.warnings.append(&mut request.warnings);
-            request.form.whole(answer).await
+
+    fn operation(self) -> Option<&'static Operation> {
+        match self {
+            Self::Operation(operation) => Some(operation),
+            Self::OpenApi | Self::Unsupported(_) => None,
         }
     }
 }
 
-/// None: the request does not say who calls, or says it in two ways.
-async fn caller(authenticator: Authenticator<'_>, visit: &Visit, headers: &HeaderMap) -> Option<Result<Caller, Error>> {
-    let bearer = |text: &str| text.get(..7).is_some_and(|scheme| scheme.eq_ignore_ascii_case("bearer "));
-    let caller = match (text(headers, "x-slurm-user-token"), text(headers, "authorization")) {
-        (Some(token), None) => authenticator.caller_of_token(token).await,
-        (None, Some(text)) if bearer(text) => authenticator.caller_of_token(text[7..].trim()).await,
-        (None, None) => Ok(visit.peer.clone()?),
-        _ => return None,
+/// Answers every request that is not for the dashboard.
+pub(super) async fn answer(
+    State(http): State<Arc<HttpState>>,
+    Extension(client): Extension<ClientConnection>,
+    request: Request,
+) -> Response {
+    let (head, body) = request.into_parts();
+    let method = head.method.as_str();
+    let headers = &head.headers;
+    let parts = head.uri.path().split('/').filter(|part| !part.is_empty());
+    let parts: Vec<_> = parts.map(|part| percent_encoding::percent_decode_str(part).decode_utf8_lossy()).collect();
+    let mut path: Vec<&str> = parts.iter().map(AsRef::as_ref).collect();
+    let version = path.get(1).and_then(|text| Version::parse(text));
+    if version.is_some() {
+        path.remove(1);
+    }
+    let Some(route) = Route::find(method, version, &path) else {
+        return plain_text(
+            StatusCode::NOT_FOUND,
+            "Unable find requested URL. Please view /openapi/v3 for API reference.",
+        );
     };
-    Some(match (caller, text(headers, "x-slurm-user-name").filter(|name| !name.is_empty())) {
+
+    // A failed authentication is reported in the format that the client asks for, so that is determined first.
+    let Some(caller) = identify_caller(http.service.authenticator(), &client, headers).await else {
+        return plain_text(StatusCode::UNAUTHORIZED, "Authentication failure");
+    };
+    let version = version.unwrap_or(Version::ALL[0]);
+    let meta = build_meta(&http.service, caller.as_ref().ok(), version, path[0]).await;
+    let Some(format) = ReplyFormat::new(headers, version, route.operation(), meta) else {
+        return plain_text(StatusCode::UNSUPPORTED_MEDIA_TYPE, "Accept content type is unknown");
+    };
+    let (_slot, caller, render) = match admit(&http, &client, caller).await {
+        Ok(admitted) => admitted,
+        Err(error) => return format.whole(Problem::from(error).into()).await,
+    };
+    match route {
+        Route::OpenApi => return ([(CONTENT_TYPE, "application/json")], OPENAPI.as_str()).into_response(),
+        Route::Unsupported(why) => return format.whole(Problem::new(UNSUPPORTED, why).into()).await,
+        Route::Operation(_) => {}
+    }
+
+    let (body, _body_permit) = match http.read_json(headers, body, BODY_MAX_BYTES).await {
+        Ok(read) => read,
+        Err(BodyError { status, message }) => return plain_text(status, format!("Unable to parse query: {message}.")),
+    };
+    let mut request = RestRequest {
+        render,
+        caller,
+        query: Query(form_urlencoded::parse(head.uri.query().unwrap_or_default().as_bytes()).into_owned().collect()),
+        format,
+        connection: client.connection,
+        idempotency_key: header_text(headers, "idempotency-key").map(str::to_owned),
+        warnings: Vec::new(),
+    };
+    let unchecked = UncheckedRequest { service: &http.service, request: &mut request };
+    match dispatch(unchecked, method, &path, body).await.unwrap_or_else(|problem| Answer::from(problem).into()) {
+        Reply::Streamed(response) => response,
+        Reply::Whole(mut answer) => {
+            answer.warnings.append(&mut request.warnings);
+            request.format.whole(answer).await
+        }
+    }
+}
+
+/// Checks that the caller was identified and may use the interface, and counts the request towards its limits.
+async fn admit(
+    http: &HttpState,
+    client: &ClientConnection,
+    caller: Result<Caller, Error>,
+) -> Result<(Slot, Caller, RenderContext), Error> {
+    let caller = caller?;
+    let render = http.render_context(http.service.permit(&caller, Call::UseRest)?, &caller);
+    Ok((http.admit(client, &caller).await?, caller, render))
+}
+
+/// Identifies the caller. Returns `None` if the request does not say who calls, or says it in two ways.
+async fn identify_caller(
+    authenticator: Authenticator<'_>,
+    client: &ClientConnection,
+    headers: &HeaderMap,
+) -> Option<Result<Caller, Error>> {
+    let caller = match (header_text(headers, "x-slurm-user-token"), header_text(headers, "authorization")) {
+        (Some(token), None) => authenticator.caller_of_token(token).await,
+        (None, Some(authorization)) => authenticator.caller_of_token(bearer_token(authorization)?).await,
+        (None, None) => Ok(client.peer.clone()?),
+        (Some(_), Some(_)) => return None,
+    };
+    Some(match (caller, header_text(headers, "x-slurm-user-name").filter(|name| !name.is_empty())) {
         (Ok(caller), Some(name)) => authenticator.caller_named(caller, name).await,
         (caller, _) => caller,
     })
 }
 
-async fn meta(guarded: &GuardedService, caller: Option<&Caller>, version: Version, root: &str) -> Value {
-    let (mut user, mut group, mut cluster) = Default::default();
+/// Returns the token in the value of an `Authorization` header, if its scheme is `Bearer`.
+fn bearer_token(authorization: &str) -> Option<&str> {
+    let (scheme, token) = authorization.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())
+}
+
+/// Builds the field `meta` of an answer. It names the user and the cluster only to a caller who may use the interface.
+async fn build_meta(guarded: &GuardedService, caller: Option<&Caller>, version: Version, root: &str) -> Value {
+    let mut meta = Meta {
+        command: Vec::new(),
+        user: String::new(),
+        group: String::new(),
+        cluster: String::new(),
+        version: SLURM_SPOKEN.to_owned(),
+    };
     if let Some(caller) = caller
         && let Ok(service) = guarded.permit(caller, Call::UseRest)
         && let Ok(owner) = service.owner(caller.identity().clone()).await
     {
-        (user, group, cluster) = (owner.user, owner.group, service.view().settings().cluster_name.clone());
+        meta.user = owner.user;
+        meta.group = owner.group;
+        meta.cluster = service.view().settings().cluster_name.clone();
     }
-    let mut meta = Meta { command: Vec::new(), user, group, cluster, version: SLURM_SPOKEN.to_owned() }.value();
-    let (plugin, daemon) = (&mut meta["plugin"], if root == "slurmdb" { "slurmdbd" } else { "slurmctld" });
+    let mut meta = meta.value();
+    let daemon = if root == "slurmdb" { "slurmdbd" } else { "slurmctld" };
+    let plugin = &mut meta["plugin"];
     plugin["type"] = json!(format!("openapi/{daemon}"));
     plugin["name"] = json!(format!("Slurm OpenAPI {daemon}"));
     plugin["data_parser"] = json!(format!("data_parser/{version}"));
@@ -205,9 +276,9 @@ async fn meta(guarded: &GuardedService, caller: Option<&Caller>, version: Versio
 
 /// Runs the operation of a path, which is given without its version.
 ///
-/// Changes of nodes and reservations name [`Call::UseRest`] here. Each of their acts is checked against its own row, and the operation
-/// words that refusal as Slurm does.
-async fn dispatch(request: Unchecked<'_>, method: &str, path: &[&str], body: Value) -> Answered {
+/// Changes of nodes and reservations name [`Call::UseRest`] here. Each of their acts is checked against its own row,
+/// and the operation words that refusal as Slurm does.
+async fn dispatch(request: UncheckedRequest<'_>, method: &str, path: &[&str], body: Value) -> RestResult {
     match (method, path) {
         ("GET", ["slurm", "jobs"]) => request.permit(Call::ListJobs)?.jobs(None).await,
         ("GET", ["slurm", "job", id]) => request.permit(Call::ListJobs)?.jobs(Some(id)).await,
@@ -237,38 +308,43 @@ async fn dispatch(request: Unchecked<'_>, method: &str, path: &[&str], body: Val
         ("GET", [root, "ping"]) => Ok(request.permit(Call::ShowCluster)?.ping(root).into()),
         ("GET", [root, "diag"]) => request.permit(Call::ShowRecords)?.diag(root).await,
         ("GET", ["slurmdb", "jobs" | "job", id @ ..]) => {
-            let failed = |problem| Answer::of(json!({"jobs": []})).failed(problem).into();
-            Ok(request.permit(Call::ShowRecords)?.records(id.first().copied()).await.unwrap_or_else(failed))
+            let result = request.permit(Call::ShowRecords)?.records(id.first().copied()).await;
+            Ok(result.unwrap_or_else(|problem| Answer::of(json!({"jobs": []})).failed(problem).into()))
         }
-        ("GET", ["slurmdb", rest @ ..]) => request.permit(Call::ShowRecords)?.read_book(rest).await,
+        ("GET", ["slurmdb", rest @ ..]) => request.permit(Call::ShowRecords)?.read_accounts(rest).await,
         (_, ["slurmdb", rest @ ..]) => {
-            request.permit(Call::ChangeAccounts)?.change_book(rest, (method == "POST").then_some(body)).await
+            request.permit(Call::ChangeAccounts)?.change_accounts(rest, (method == "POST").then_some(body)).await
         }
-        _ => Err(Problem::new(UNSUPPORTED, "This operation is not served")),
+        _ => Err(not_served()),
     }
 }
 
+fn not_served() -> Problem {
+    Problem::new(UNSUPPORTED, "This operation is not served")
+}
+
 impl Handler<'_> {
-    /// Reads a body off the runtime's threads, and keeps the warnings.
-    async fn read<T: Send + 'static>(
+    /// Parses a body outside the runtime's worker threads, and keeps the warnings for the answer.
+    async fn parse_body<T: Send + 'static>(
         &mut self,
         read: impl FnOnce(&Context<'_>, &Warnings) -> Result<T, Problem> + Send + 'static,
     ) -> Result<T, Problem> {
-        let around = self.request.around.clone();
+        let render = self.request.render.clone();
         let warnings = Warnings::default();
-        let (read, warnings) = blocking(move || (read(&around.context(), &warnings), warnings.into_list())).await?;
+        let (parsed, warnings) =
+            blocking(move || (read(&render.option_context(), &warnings), warnings.into_list())).await?;
         self.request.warnings.extend(warnings);
-        read
+        parsed
     }
 
-    /// Builds the fields of an answer off the runtime's threads.
-    async fn write(&self, write: impl FnOnce(&Shown<'_>) -> Value + Send + 'static) -> Answered {
-        let around = self.request.around.clone();
-        Ok(Answer::of(blocking(move || around.show(write)).await?).into())
+    /// Builds the fields of an answer outside the runtime's worker threads.
+    async fn build_answer(&self, write: impl FnOnce(&Shown<'_>) -> Value + Send + 'static) -> RestResult {
+        let render = self.request.render.clone();
+        Ok(Answer::of(blocking(move || render.show(write)).await?).into())
     }
 
-    /// Makes changes in their order, up to the first that is refused.
-    async fn act(&self, acts: Vec<Act>) -> Result<Option<Refusal>, Problem> {
+    /// Carries out acts in order. Stops at the first that is refused, and returns its refusal.
+    async fn apply_acts(&self, acts: Vec<Act>) -> Result<Option<Refusal>, Problem> {
         for act in acts {
             if let Outcome::Refused(refusal) = self.service.act(&self.request.caller, act).await? {
                 return Ok(Some(refusal));
@@ -277,28 +353,29 @@ impl Handler<'_> {
         Ok(None)
     }
 
-    /// True if the query has `update_time`, and nothing has changed since.
+    /// Returns whether the query has `update_time`, and nothing has changed since then.
     fn is_unchanged(&self) -> Result<bool, Problem> {
-        let since = self.request.query.time("update_time", self.request.around.now_s, &self.request.around.zone)?;
+        let since = self.request.query.time("update_time", self.request.render.now_s, &self.request.render.zone)?;
         let changed = self.service.view().now().max(self.service.volatile.plan.load().made_at);
         Ok(since.and_then(|since| u64::try_from(since).ok()) > Some(changed.as_s()))
     }
 
-    /// True if the query asks for what is hidden too.
+    /// Returns whether the query has the flag `ALL`, which includes hidden partitions and their jobs.
     fn wants_all(&self) -> Result<bool, Problem> {
         const FLAGS: [&str; 7] = ["ALL", "DETAIL", "MIXED", "LOCAL", "SIBLING", "FEDERATION", "FUTURE"];
         let warnings = Warnings::default();
-        Ok(Fields::of(json!({"flags": self.request.query.list("flags")}), &warnings)?
-            .words("flags", &FLAGS)?
-            .contains(&0))
+        let mut fields = Fields::of(json!({"flags": self.request.query.list("flags")}), &warnings)?;
+        let positions = fields.words("flags", &FLAGS)?;
+        Ok(positions.into_iter().any(|position| FLAGS[position] == "ALL"))
     }
 
-    /// `last_update`.
-    fn now(&self) -> Value {
-        number(Some(self.request.around.now_s))
+    /// Returns the value of the field `last_update`, which is always the present time.
+    fn last_update(&self) -> Value {
+        optional_number(Some(self.request.render.now_s))
     }
 }
 
-fn number(value: Option<i64>) -> Value {
+/// Returns Slurm's object for a number that may be unset.
+fn optional_number(value: Option<i64>) -> Value {
     json!({"set": value.is_some(), "infinite": false, "number": value.unwrap_or(0)})
 }

@@ -1,4 +1,5 @@
-//! Answers as bytes: fitted to their version, compressed on request, and in chunks if they can be long.
+//! Turns answers into responses: fitted to the version of the interface, compressed on request, and streamed if they
+//! can be long.
 
 use std::io::{self, Write};
 
@@ -12,17 +13,17 @@ use gpun_compat::rest::{Version, answer::Answer, shapes::Operation};
 use serde_json::{Map, Value};
 use tokio_stream::StreamExt;
 
-use super::{Handler, text};
+use super::{Handler, header_text};
 use crate::api::{
     Error, blocking,
     read::listing::{CHUNK_BYTES, Chunk, Listing, Slot},
 };
 
-/// What an operation gives.
+/// The result of an operation.
 pub enum Reply {
     Whole(Answer),
-    /// A list that is made while it is read.
-    Begun(Response),
+    /// A list that is produced while the client reads it.
+    Streamed(Response),
 }
 
 impl From<Answer> for Reply {
@@ -31,113 +32,161 @@ impl From<Answer> for Reply {
     }
 }
 
-/// How a client wants its answer.
+/// The form in which a client wants its answer.
 #[derive(Clone)]
-pub struct Form {
+pub struct ReplyFormat {
     version: Version,
     operation: Option<&'static Operation>,
     meta: Value,
-    kind: &'static str,
+    media_type: &'static str,
     gzip: bool,
 }
 
-impl Form {
-    /// None: it accepts nothing that is served.
+impl ReplyFormat {
+    /// Returns `None` if the client accepts no media type that is served.
     pub fn new(
         headers: &HeaderMap,
         version: Version,
         operation: Option<&'static Operation>,
         meta: Value,
     ) -> Option<Self> {
-        let accepts = |header, wanted: &[&str]| {
-            let all = text(headers, header).unwrap_or("*/*").split(',').map(|one| one.replace(' ', "").to_lowercase());
-            let mut all = all.filter(|one| !one.ends_with(";q=0"));
-            all.any(|one| wanted.contains(&one.split(';').next().unwrap_or_default()))
+        // Any JSON is valid YAML, so both get the same bytes.
+        let media_type = if accepts(headers, "accept", &["application/json", "*/*", "application/*", ""]) {
+            "application/json"
+        } else if accepts(headers, "accept", &["application/x-yaml", "application/yaml"]) {
+            "application/x-yaml"
+        } else {
+            return None;
         };
-        // JSON is YAML too.
-        let kinds: [&[&str]; 2] =
-            [&["application/json", "*/*", "application/*", ""], &["application/x-yaml", "application/yaml"]];
-        let kind = kinds.into_iter().find(|names| accepts("accept", names))?[0];
-        Some(Self { version, operation, meta, kind, gzip: accepts("accept-encoding", &["gzip"]) })
+        Some(Self { version, operation, meta, media_type, gzip: accepts(headers, "accept-encoding", &["gzip"]) })
     }
 
+    /// Adapts a document to the shape that the client's version of the operation has.
     fn fit(&self, mut document: Map<String, Value>) -> Map<String, Value> {
-        self.operation.inspect(|operation| operation.fit(self.version, &mut document));
+        if let Some(operation) = self.operation {
+            operation.fit(self.version, &mut document);
+        }
         document
     }
 
     fn response(&self, status: u16, body: Body) -> Response {
         let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        let mut response = (status, [(header::CONTENT_TYPE, self.kind)], body).into_response();
+        let mut response = (status, [(header::CONTENT_TYPE, self.media_type)], body).into_response();
         if self.gzip {
             response.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
         }
         response
     }
 
+    /// Returns the response for an answer that is complete in memory.
     pub async fn whole(self, answer: Answer) -> Response {
         let status = answer.status();
         if status == 304 {
             return StatusCode::NOT_MODIFIED.into_response();
         }
         let written = blocking(move || {
-            let mut packer = Packer::new(self.gzip);
-            let bytes = packer.pack(serde_json::to_vec(&self.fit(answer.document(self.meta.clone())))?, true)?;
+            let mut compressor = Compressor::new(self.gzip);
+            let document = self.fit(answer.document(self.meta.clone()));
+            let bytes = compressor.finish(serde_json::to_vec(&document)?)?;
             io::Result::Ok(self.response(status, bytes.into()))
         });
-        written.await.ok().and_then(Result::ok).unwrap_or_else(|| StatusCode::INTERNAL_SERVER_ERROR.into_response())
+        match written.await {
+            Ok(Ok(response)) => response,
+            _ => StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+        }
     }
 }
 
-/// Compresses the chunks of one answer, if that is wanted.
-struct Packer(Option<GzEncoder<Vec<u8>>>);
+/// Returns whether a header such as `Accept` lists one of `wanted` without `;q=0`. A missing header counts as `*/*`.
+fn accepts(headers: &HeaderMap, header: &str, wanted: &[&str]) -> bool {
+    header_text(headers, header).unwrap_or("*/*").split(',').any(|entry| {
+        let entry = entry.replace(' ', "").to_lowercase();
+        !entry.ends_with(";q=0") && wanted.contains(&entry.split(';').next().unwrap_or_default())
+    })
+}
 
-impl Packer {
+/// Compresses the chunks of one answer, or passes them through if the client does not accept gzip.
+struct Compressor(Option<GzEncoder<Vec<u8>>>);
+
+impl Compressor {
     fn new(gzip: bool) -> Self {
         Self(gzip.then(|| GzEncoder::new(Vec::new(), Compression::fast())))
     }
 
-    fn pack(&mut self, bytes: Vec<u8>, is_last: bool) -> io::Result<Vec<u8>> {
+    /// Returns the bytes to send for a chunk that more will follow.
+    fn part(&mut self, bytes: Vec<u8>) -> io::Result<Vec<u8>> {
+        self.write(bytes, GzEncoder::flush)
+    }
+
+    /// Returns the bytes to send for the last chunk.
+    fn finish(&mut self, bytes: Vec<u8>) -> io::Result<Vec<u8>> {
+        self.write(bytes, GzEncoder::try_finish)
+    }
+
+    fn write(&mut self, bytes: Vec<u8>, end: fn(&mut GzEncoder<Vec<u8>>) -> io::Result<()>) -> io::Result<Vec<u8>> {
         let Some(encoder) = &mut self.0 else { return Ok(bytes) };
         encoder.write_all(&bytes)?;
-        if is_last { encoder.try_finish() } else { encoder.flush() }?;
+        end(encoder)?;
         Ok(std::mem::take(encoder.get_mut()))
     }
 }
 
+/// Writes a document that begins with a non-empty list of jobs, a chunk at a time.
+struct JobsWriter<I> {
+    jobs: I,
+    format: ReplyFormat,
+    compressor: Compressor,
+    /// The bytes before the next job: the start of the document at first, and then a comma.
+    separator: &'static [u8],
+    /// The document's other fields, as a JSON object.
+    other_fields: Vec<u8>,
+}
+
+impl<I: Iterator<Item = Result<Value, Error>>> JobsWriter<I> {
+    fn next_chunk(&mut self) -> Result<Chunk<Vec<u8>>, Error> {
+        let mut bytes = Vec::new();
+        while bytes.len() < CHUNK_BYTES {
+            let Some(job) = self.jobs.next() else {
+                // The other fields continue the document, so their opening brace is skipped.
+                bytes.extend_from_slice(b"],");
+                bytes.extend_from_slice(&self.other_fields[1..]);
+                return self.compressor.finish(bytes).map(Chunk::Last).map_err(Error::internal);
+            };
+            // Only whole documents can be fitted, so each job is wrapped in one.
+            let fitted = self.format.fit(Map::from_iter([("jobs".to_owned(), Value::Array(vec![job?]))]));
+            bytes.extend_from_slice(self.separator);
+            self.separator = b",";
+            serde_json::to_writer(&mut bytes, &fitted["jobs"][0]).map_err(Error::internal)?;
+        }
+        self.compressor.part(bytes).map(Chunk::Part).map_err(Error::internal)
+    }
+}
+
 impl Handler<'_> {
-    /// Sends `jobs` as they are made, with the other fields of `rest`; none if there is no job. After an error in the middle the
-    /// connection is cut, so that the list does not look complete.
-    pub(super) async fn stream(
+    /// Streams a document with the list `jobs`, followed by the fields of `rest`. Returns `None` if there is no job.
+    ///
+    /// An error in the middle cuts the connection, so that the list does not look complete.
+    pub(super) async fn stream_jobs(
         &self,
         slot: Slot,
         jobs: impl Iterator<Item = Result<Value, Error>> + Send + 'static,
         rest: Answer,
     ) -> Result<Option<Reply>, Error> {
-        let form = self.request.form.clone();
+        let format = self.request.format.clone();
         let mut jobs = jobs.peekable();
-        let (is_any, mut jobs) = blocking(move || (jobs.peek().is_some(), jobs)).await?;
-        if !is_any {
+        let (has_jobs, jobs) = blocking(move || (jobs.peek().is_some(), jobs)).await?;
+        if !has_jobs {
             return Ok(None);
         }
-        let end = serde_json::to_vec(&form.fit(rest.document(form.meta.clone()))).map_err(Error::internal)?;
-        let (mut packer, mut before) = (Packer::new(form.gzip), &b"{\"jobs\":["[..]);
-        let next = move || {
-            let mut bytes = Vec::new();
-            while bytes.len() < CHUNK_BYTES {
-                let Some(job) = jobs.next() else {
-                    bytes.extend([b"],", &end[1..]].concat());
-                    return packer.pack(bytes, true).map(Chunk::Last).map_err(Error::internal);
-                };
-                let fitted = form.fit(Map::from_iter([("jobs".to_owned(), Value::Array(vec![job?]))]));
-                bytes.extend_from_slice(std::mem::replace(&mut before, b","));
-                serde_json::to_writer(&mut bytes, &fitted["jobs"][0]).map_err(Error::internal)?;
-            }
-            packer.pack(bytes, false).map(Chunk::Part).map_err(Error::internal)
-        };
-        let mut chunks = self.service.listings.send(Listing::new(slot, next), self.request.connection.clone());
+        let other_fields =
+            serde_json::to_vec(&format.fit(rest.document(format.meta.clone()))).map_err(Error::internal)?;
+        let compressor = Compressor::new(format.gzip);
+        let mut writer = JobsWriter { jobs, format, compressor, separator: b"{\"jobs\":[", other_fields };
+        let listing = Listing::new(slot, move || writer.next_chunk());
+        let mut chunks = self.service.listings.send(listing, self.request.connection.clone());
+        // The first chunk is awaited here, so that an error in it still becomes a proper answer.
         let first = chunks.next().await.transpose()?.map(Ok);
         let body = Body::from_stream(tokio_stream::iter(first).chain(chunks));
-        Ok(Some(Reply::Begun(self.request.form.response(200, body))))
+        Ok(Some(Reply::Streamed(self.request.format.response(200, body))))
     }
 }

@@ -1,4 +1,4 @@
-//! Keeps answers for a while.
+//! Caches expensive answers for a short time.
 
 use std::{
     collections::HashMap,
@@ -11,8 +11,13 @@ use tokio::sync::OnceCell;
 
 use crate::api::Error;
 
-/// Each value with the time until which it is used.
-pub struct Cache<K, V>(Mutex<HashMap<K, (Instant, Arc<OnceCell<V>>)>>);
+/// A map whose entries expire.
+pub struct Cache<K, V>(Mutex<HashMap<K, CacheEntry<V>>>);
+
+struct CacheEntry<V> {
+    expires: Instant,
+    value: Arc<OnceCell<V>>,
+}
 
 impl<K, V> Default for Cache<K, V> {
     fn default() -> Self {
@@ -21,12 +26,22 @@ impl<K, V> Default for Cache<K, V> {
 }
 
 impl<K: Eq + Hash, V: Clone> Cache<K, V> {
-    /// The value that is kept, or that `make` gives. Those who ask meanwhile wait for it. Errors are not kept.
-    pub async fn get(&self, key: K, keep: Duration, make: impl Future<Output = Result<V, Error>>) -> Result<V, Error> {
+    /// Returns the cached value, or else computes it with `make` and keeps it for `lifetime`.
+    ///
+    /// Concurrent callers wait for the same computation. Errors are not cached.
+    pub async fn get(
+        &self,
+        key: K,
+        lifetime: Duration,
+        make: impl Future<Output = Result<V, Error>>,
+    ) -> Result<V, Error> {
         let cell = {
-            let (mut all, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
-            all.retain(|_, (until, _)| *until > now);
-            all.entry(key).or_insert_with(|| (now + keep, Arc::default())).1.clone()
+            let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let now = Instant::now();
+            entries.retain(|_, entry| entry.expires > now);
+            let entry =
+                entries.entry(key).or_insert_with(|| CacheEntry { expires: now + lifetime, value: Arc::default() });
+            entry.value.clone()
         };
         cell.get_or_try_init(|| make).await.cloned()
     }

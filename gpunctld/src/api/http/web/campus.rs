@@ -1,139 +1,197 @@
-//! The page of the campus: GPUs, their use over time, and the queue.
+//! The dashboard's overview of the campus: the GPUs, their use over time, and the queue.
 
-use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use gpun_compat::names::node_state;
 use gpun_core::{
-    State,
+    State, TimeMs,
     authz::{Call, Caller},
-    history::Record,
     job::{Job, JobState, NodeAlloc},
     node::{Liveness, Node},
     view::NodeView,
 };
 use gpun_proto::pb;
-use serde_json::{Value, json};
 
-use super::{Answer, Browser, Json, LoggedIn, jobs};
+use super::{
+    Browser, Json, JsonResult, LoggedIn, jobs,
+    types::{self, GpuState},
+};
 use crate::{
-    api::{Error, blocking, service::may_see},
+    api::{
+        Error, blocking,
+        service::{Service, may_see},
+    },
     log::propose::clock_now,
 };
 
-/// The chart has this many steps of this many seconds.
-const STEPS: (usize, u64) = (96, 900);
+/// The usage chart has this many steps, which cover one day.
+const CHART_STEPS: usize = 96;
+const CHART_STEP_S: u64 = 900;
+const USAGE_CACHE_TIME: Duration = Duration::from_secs(60);
+/// Most GPUs that are shown for a node. A node reports its own number, and a lent one may report any.
+const GPUS_SHOWN_MAX: u32 = 256;
 
-pub async fn me(request: LoggedIn) -> Answer {
+/// Describes the caller, and the choices that the form for submitting offers.
+pub async fn me(request: LoggedIn) -> JsonResult {
     let Browser { service, caller, login, .. } = request.permit(Call::UseDashboard)?;
     let state = service.view();
     let owner = match caller.confined_to() {
         Some(_) => None,
         None => Some(service.owner(caller.identity().clone()).await?),
     };
-    let mut partitions: Vec<_> = state.partitions().filter(|one| !one.hidden).collect();
-    partitions.sort_by_key(|one| (!one.is_default, one.rank));
+    let mut partitions: Vec<_> = state.partitions().filter(|partition| !partition.hidden).collect();
+    partitions.sort_by_key(|partition| (!partition.is_default, partition.rank));
     let gres = state.nodes().flat_map(|node| &node.inventory.gres).filter(|gres| gres.name == "gpu");
-    Ok(Json(json!({
-        "cluster": state.settings().cluster_name,
-        "user": owner.as_ref().map(|owner| &owner.user),
-        "home": owner.as_ref().map_or("", |owner| &owner.home),
-        "machines": Vec::from_iter(login.tickets.keys()),
-        "partitions": Vec::from_iter(partitions.iter().map(|one| &one.name)),
-        "gpu_kinds": BTreeSet::from_iter(gres.filter_map(|gres| gres.kind.as_ref())),
-    })))
+    Ok(Json::of(&types::Me {
+        cluster: &state.settings().cluster_name,
+        user: owner.as_ref().map(|owner| owner.user.as_str()),
+        home: owner.as_ref().map_or("", |owner| &owner.home),
+        machines: login.tickets.keys().collect(),
+        partitions: partitions.iter().map(|partition| &partition.name).collect(),
+        gpu_kinds: gres.filter_map(|gres| gres.kind.as_ref()).collect(),
+    }))
 }
 
-pub async fn campus(request: LoggedIn) -> Answer {
+pub async fn campus(request: LoggedIn) -> JsonResult {
     let browser = request.permit(Call::UseDashboard)?;
     let nodes = browser.service.nodes(&[]).await?;
     let state = browser.service.view();
     let plan = browser.service.volatile.plan.load_full();
-    let around = browser.surroundings();
+    let render = browser.render_context();
     let caller = browser.caller.clone();
     blocking(move || {
         let mut queue: Vec<_> = state.jobs().filter(|job| !job.is_over() && may_see(&state, &caller, job)).collect();
-        let priority = |job: &Job| (job.state == JobState::Pending).then(|| plan.ranking.priority(&state, job));
-        queue.sort_by_cached_key(|job| (Reverse(priority(job)), job.id));
-        let nodes = nodes.iter().filter(|view| !view.node.is_gone()).map(|view| node(&state, &caller, view));
-        Json(json!({"nodes": Value::from_iter(nodes), "queue": jobs::table(&state, &plan, &queue, &around)}))
+        // Pending jobs come first, by descending priority.
+        queue.sort_by_cached_key(|job| {
+            let priority = (job.state == JobState::Pending).then(|| plan.ranking.priority(&state, job));
+            (Reverse(priority), job.id)
+        });
+        let present = nodes.iter().filter(|view| !view.node.is_gone());
+        Json::of(&types::Campus {
+            nodes: present.map(|view| describe_node(&state, &caller, view)).collect(),
+            queue: jobs::job_table(&state, &plan, &queue, &render),
+        })
     })
     .await
 }
 
-/// The positions of the GPUs that a job has on a node, whole or in shards.
+/// Returns the positions of the GPUs that a job has on a node, whole or in shards.
 pub fn gpus_of(node: &Node, alloc: &NodeAlloc) -> Vec<u32> {
     node.inventory.gpus_used(&alloc.gres).iter().collect()
 }
 
-fn node(state: &State, caller: &Caller, view: &NodeView) -> Value {
+fn describe_node<'a>(state: &'a State, caller: &Caller, view: &'a NodeView) -> types::Node<'a> {
     let node = &view.node;
     let note = node_state::mark(view).map(|mark| mark.reason).unwrap_or_default();
-    let mut holders = Vec::new();
+    let users_by_gpu = users_by_gpu(state, caller, node);
+    let gres = node.inventory.gres.iter().filter(|gres| gres.name == "gpu");
+    let kinds = gres.flat_map(|gres| (0..gres.count).map(|_| gres.kind.as_deref().unwrap_or("GPU")));
+
+    let mut gpus = Vec::new();
+    for (index, kind) in (0..GPUS_SHOWN_MAX).zip(kinds) {
+        let users = users_by_gpu.get(&index).cloned().unwrap_or_default();
+        let (state, gpu_note) = gpu_state(node, index, &users, &note);
+        let reading = view.readings.iter().find(|reading| reading.position == index);
+        let percent = reading.and_then(|reading| reading.percent);
+        gpus.push(types::Gpu { index, kind, state, users, percent, note: gpu_note.to_owned() });
+    }
+    types::Node {
+        name: &node.name,
+        state: node_state::of(view, false).long(),
+        note,
+        lab: node.inventory.lab.as_deref(),
+        cpus: node.inventory.cpus,
+        cpus_taken: view.cpus_taken,
+        gpus,
+    }
+}
+
+/// Returns the users of each busy GPU, by its position. The user of a job that the caller may not see is "a guest".
+fn users_by_gpu<'a>(state: &'a State, caller: &Caller, node: &Node) -> BTreeMap<u32, BTreeSet<&'a str>> {
+    let mut users: BTreeMap<u32, BTreeSet<&str>> = BTreeMap::new();
     for job in node.taken.jobs.iter().filter_map(|id| state.job(*id)) {
         let user = if may_see(state, caller, job) { job.owner.user.as_str() } else { "a guest" };
         let allocs = job.run.iter().flat_map(|run| &run.allocs).filter(|alloc| alloc.node == node.id);
-        holders.extend(allocs.flat_map(|alloc| gpus_of(node, alloc)).map(|index| (index, user)));
+        for index in allocs.flat_map(|alloc| gpus_of(node, alloc)) {
+            users.entry(index).or_default().insert(user);
+        }
     }
-    let kinds = node.inventory.gres.iter().filter(|gres| gres.name == "gpu");
-    let kinds = kinds.flat_map(|gres| (0..gres.count).map(|_| gres.kind.as_deref().unwrap_or("GPU")));
-    // A node states its own number, and a lent one may state any.
-    let tiles = (0..256).zip(kinds).map(|(index, kind)| {
-        let users = BTreeSet::from_iter(holders.iter().filter(|(one, _)| *one == index).map(|(_, user)| *user));
-        let taken =
-            node.inventory.taken_back.as_ref().filter(|taken| taken.gpus.is_empty() || taken.gpus.contains(index));
-        let fault = node.inventory.gpus.get(index as usize).and_then(|gpu| gpu.fault.as_ref());
-        let (state, note) = match (fault, taken) {
-            (Some(fault), _) => ("ill", fault.as_str()),
-            (_, Some(taken)) => ("taken_back", taken.reason.as_str()),
-            _ if node.liveness == Liveness::Up && !users.is_empty() => ("lent", ""),
-            _ if node.takes_jobs() => ("free", ""),
-            _ => ("away", note.as_str()),
+    users
+}
+
+/// Returns a GPU's state and the note that explains it. `node_note` says why the node is down or drained.
+fn gpu_state<'a>(node: &'a Node, index: u32, users: &BTreeSet<&str>, node_note: &'a str) -> (GpuState, &'a str) {
+    if let Some(fault) = node.inventory.gpus.get(index as usize).and_then(|gpu| gpu.fault.as_ref()) {
+        return (GpuState::Faulty, fault);
+    }
+    if let Some(taken) = &node.inventory.taken_back
+        && (taken.gpus.is_empty() || taken.gpus.contains(index))
+    {
+        return (GpuState::TakenBack, &taken.reason);
+    }
+    if node.liveness == Liveness::Up && !users.is_empty() {
+        (GpuState::Lent, "")
+    } else if node.takes_jobs() {
+        (GpuState::Free, "")
+    } else {
+        (GpuState::Away, node_note)
+    }
+}
+
+pub async fn usage(request: LoggedIn) -> JsonResult {
+    let browser = request.permit(Call::UseDashboard)?;
+    let compute = compute_usage(&browser.service, &browser.caller);
+    Ok(Json::of(&browser.http.page_cache.usage.get((), USAGE_CACHE_TIME, compute).await?))
+}
+
+/// Sums up the records of all jobs of the last day. The result names no job, so all callers share it.
+async fn compute_usage(service: &Service, caller: &Caller) -> Result<types::Usage, Error> {
+    let now = clock_now();
+    let state = service.view();
+    let start = now.as_s().saturating_sub(CHART_STEPS as u64 * CHART_STEP_S);
+    let request =
+        pb::ListRecordsRequest { from_ms: start * 1000, until_ms: now.0, duplicates: true, ..Default::default() };
+    let (_slot, records) = service.records_for_sums(caller, request).await?.records();
+    blocking(move || {
+        let mut usage = types::Usage {
+            start,
+            step: CHART_STEP_S,
+            gpus: vec![0.0; CHART_STEPS],
+            cpus: vec![0.0; CHART_STEPS],
+            gpus_total: 0,
+            cpus_total: 0,
         };
-        let percent = view.readings.iter().find(|one| one.position == index).and_then(|one| one.percent);
-        json!({"index": index, "kind": kind, "state": state, "users": users, "percent": percent, "note": note})
-    });
-    json!({
-        "name": node.name, "state": node_state::of(view, false).long(), "note": note, "lab": node.inventory.lab,
-        "cpus": node.inventory.cpus, "cpus_taken": view.cpus_taken, "gpus": Value::from_iter(tiles),
+        for record in records {
+            add_attempt(&mut usage, &record?.view.job, now.as_s());
+        }
+        for node in state.nodes().filter(|node| !node.is_gone()) {
+            usage.gpus_total += u64::from(node.gres_count("gpu", None));
+            usage.cpus_total += u64::from(node.inventory.cpus);
+        }
+        Ok(usage)
     })
+    .await?
 }
 
-pub async fn usage(request: LoggedIn) -> Answer {
-    let Browser { http, service, caller, _slot, .. } = request.permit(Call::UseDashboard)?;
-    let make = async {
-        let now = clock_now();
-        let state = service.view();
-        let start = now.as_s().saturating_sub(STEPS.0 as u64 * STEPS.1);
-        let request =
-            pb::ListRecordsRequest { from_ms: start * 1000, until_ms: now.0, duplicates: true, ..Default::default() };
-        let (_slot, records) = service.records_for_sums(&caller, request).await?.records();
-        blocking(move || {
-            let (mut gpus, mut cpus) = ([0.0; STEPS.0], [0.0; STEPS.0]);
-            for record in records {
-                let Record { view, .. } = record?;
-                let (Some(run), Some((from, until))) = (&view.job.run, jobs::stay(&view.job)) else { continue };
-                let (from, until) = (from.saturating_sub(start), until.unwrap_or(now.as_s()).saturating_sub(start));
-                let gres = run.allocs.iter().flat_map(|alloc| &alloc.gres).filter(|gres| gres.name == "gpu");
-                spread(&mut gpus, from, until, gres.map(|gres| gres.indexes.len()).sum());
-                spread(&mut cpus, from, until, run.allocs.iter().map(|alloc| alloc.cpus.len()).sum());
-            }
-            let nodes = || state.nodes().filter(|node| !node.is_gone());
-            Ok::<_, Error>(json!({
-                "start": start, "step": STEPS.1, "gpus": &gpus[..], "cpus": &cpus[..],
-                "gpus_total": nodes().map(|node| u64::from(node.gres_count("gpu", None))).sum::<u64>(),
-                "cpus_total": nodes().map(|node| u64::from(node.inventory.cpus)).sum::<u64>(),
-            }))
-        })
-        .await?
-    };
-    http.kept.usage.get((), Duration::from_secs(60), make).await.map(Json)
+fn add_attempt(usage: &mut types::Usage, job: &Job, now_s: u64) {
+    let Some(run) = &job.run else { return };
+    let from = jobs::started_s(run).saturating_sub(usage.start);
+    let until = job.ended.map_or(now_s, TimeMs::as_s).saturating_sub(usage.start);
+    let gpus = run.allocs.iter().flat_map(|alloc| &alloc.gres).filter(|gres| gres.name == "gpu");
+    spread(&mut usage.gpus, from, until, gpus.map(|gres| gres.indexes.len()).sum());
+    spread(&mut usage.cpus, from, until, run.allocs.iter().map(|alloc| alloc.cpus.len()).sum());
 }
 
-/// Adds to the mean of each step what was held between two times, in seconds since the first step began.
+/// Adds `held` resources to the mean of each step, by the part of the step that is between `from` and `until`. Both are
+/// in seconds since the first step began.
 fn spread(means: &mut [f64], from: u64, until: u64, held: u64) {
-    for (mean, begins) in means.iter_mut().zip((0..).step_by(STEPS.1 as usize)) {
-        let overlap = until.min(begins + STEPS.1).saturating_sub(from.max(begins));
-        *mean += (overlap * held) as f64 / STEPS.1 as f64;
+    for (mean, begins) in means.iter_mut().zip((0..).step_by(CHART_STEP_S as usize)) {
+        let overlap = until.min(begins + CHART_STEP_S).saturating_sub(from.max(begins));
+        *mean += (overlap * held) as f64 / CHART_STEP_S as f64;
     }
 }
 

@@ -1,4 +1,4 @@
-//! The pages of a user's jobs.
+//! The dashboard's pages about jobs: the caller's list, the details and output of one job, and actions on it.
 
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
@@ -18,6 +18,7 @@ use gpun_core::{
     history::{AttemptEnd, Record},
     job::{Job, JobState},
     node::Node,
+    run::Run,
     view::{JobView, WhyView},
 };
 use gpun_proto::{
@@ -26,9 +27,9 @@ use gpun_proto::{
 };
 use gpun_sched::Plan;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{super::Surroundings, Answer, Browser, Json, LoggedIn, Sent, campus::gpus_of};
+use super::{super::RenderContext, Browser, Json, JsonBody, JsonResult, LoggedIn, campus::gpus_of, types};
 use crate::{
     api::{Error, blocking, read::views::job_view},
     log::propose::clock_now,
@@ -36,54 +37,61 @@ use crate::{
 
 /// Most rows of a table.
 const ROWS_MAX: usize = 200;
-/// Jobs that have ended are listed for so long, in seconds.
-const ENDED_S: u64 = 7 * 86_400;
+/// How long jobs that have ended stay in the list, in seconds.
+const ENDED_LISTED_S: u64 = 7 * 86_400;
+const ENDED_CACHE_TIME: Duration = Duration::from_secs(30);
+const WHY_CACHE_TIME: Duration = Duration::from_secs(3);
 
-fn reference(job: JobId) -> JobRef {
-    JobRef { job, tasks: None, component: None }
+fn job_row(view: &JobView, render: &RenderContext) -> types::Job {
+    let job = &*view.job;
+    let row = JobRow::new(view);
+    // An expected start in the far future only means that some job has no time limit.
+    let has_times =
+        job.run.is_some() || view.start_estimate.is_none_or(|start| start.since_s(clock_now()) < why::FAR_S);
+    let tres = render.show(|shown| row.tres(shown));
+    types::Job {
+        id: job.id.0,
+        label: shown_id(job),
+        name: job.spec.name.clone(),
+        user: job.owner.user.clone(),
+        state: job_state::of(job).long,
+        is_over: job.state.is_final(),
+        reason: reason::word(view),
+        nodes: row.node_list(),
+        gpus: tres.gres.iter().filter(|(name, _)| name == "gpu").map(|(_, count)| count).sum(),
+        cpus: tres.cpus,
+        submitted: job.submitted.as_s(),
+        start: if has_times { row.start().map(TimeMs::as_s) } else { None },
+        end: if has_times { row.end().map(TimeMs::as_s) } else { None },
+    }
 }
 
-fn row(view: &JobView, around: &Surroundings) -> Value {
-    let (job, row) = (&*view.job, JobRow::new(view));
-    // A start that is far away only says that some job has no time limit.
-    let is_known = job.run.is_some() || view.start_estimate.is_none_or(|at| at.since_s(clock_now()) < why::FAR_S);
-    let time = |at: Option<TimeMs>| at.filter(|_| is_known).map(|at| at.as_s());
-    let tres = around.show(|shown| row.tres(shown));
-    json!({
-        "id": job.id.0, "label": shown_id(job), "name": job.spec.name, "user": job.owner.user,
-        "state": job_state::of(job).long, "is_over": job.state.is_final(), "reason": reason::word(view),
-        "nodes": row.node_list(), "cpus": tres.cpus,
-        "gpus": tres.gres.iter().filter(|(name, _)| name == "gpu").map(|(_, count)| count).sum::<u64>(),
-        "submitted": job.submitted.as_s(), "start": time(row.start()), "end": time(row.end()),
-    })
+/// Returns a table that counts all of `jobs`, and has rows for the first [`ROWS_MAX`].
+pub fn job_table(state: &State, plan: &Plan, jobs: &[&Shared<Job>], render: &RenderContext) -> types::Jobs {
+    types::Jobs {
+        now: render.now_s,
+        running: jobs.iter().filter(|job| job.state == JobState::Running).count(),
+        waiting: jobs.iter().filter(|job| job.state == JobState::Pending).count(),
+        total: jobs.len(),
+        jobs: jobs.iter().take(ROWS_MAX).map(|job| job_row(&job_view(state, plan, job), render)).collect(),
+    }
 }
 
-/// The first of these jobs, and how many there are.
-pub fn table(state: &State, plan: &Plan, jobs: &[&Shared<Job>], around: &Surroundings) -> Value {
-    let count = |wanted| jobs.iter().filter(|job| job.state == wanted).count();
-    let rows = jobs.iter().take(ROWS_MAX).map(|job| row(&job_view(state, plan, job), around));
-    json!({
-        "now": around.now_s, "running": count(JobState::Running), "waiting": count(JobState::Pending), "total": jobs.len(),
-        "jobs": Value::from_iter(rows),
-    })
-}
-
-/// From when and until when an attempt had its nodes.
-pub fn stay(job: &Job) -> Option<(u64, Option<u64>)> {
-    let run = job.run.as_ref()?;
-    Some((run.launched.unwrap_or(run.placed).as_s(), job.ended.map(|at| at.as_s())))
+/// Returns when an attempt was launched, or when it was placed if it has not been launched.
+pub fn started_s(run: &Run) -> u64 {
+    run.launched.unwrap_or(run.placed).as_s()
 }
 
 impl Browser {
-    /// The attempts of a job, oldest first, and how it is now.
-    async fn find(&self, id: u32) -> Result<(Vec<Record>, JobView), Error> {
+    /// Returns the records of a job's attempts, oldest first, and the view of the last.
+    async fn find_attempts(&self, id: u32) -> Result<(Vec<Record>, JobView), Error> {
         let request = pb::ListRecordsRequest {
-            jobs: vec![encode(&reference(JobId(id)))],
+            jobs: vec![encode(&JobRef { job: JobId(id), tasks: None, component: None })],
             duplicates: true,
             ..Default::default()
         };
         let (_slot, records) = self.service.records(&self.caller, request).await?.records();
-        // The number of an array also means its tasks.
+        // An array's id also selects its tasks, which are left out here.
         let own = records.filter(move |record| record.as_ref().ok().is_none_or(|record| record.view.job.id.0 == id));
         let mut all = blocking(move || own.collect::<Result<Vec<_>, _>>()).await??;
         all.sort_by_key(|record| (record.end == AttemptEnd::WithJob, record.view.job.attempt));
@@ -102,15 +110,17 @@ impl Browser {
         Ok(())
     }
 
-    /// Asks the web proxy of this machine, or else that of the machine where the job was submitted.
-    async fn app(&self, job: &Job, wants_link: bool) -> Result<Option<pb::Published>, Error> {
+    /// Looks up a job's notebook at the web proxy of this machine, or else at that of the machine where the job was
+    /// submitted. With `wants_link`, the answer has a new one-time link.
+    async fn find_notebook(&self, job: &Job, wants_link: bool) -> Result<Option<pb::Published>, Error> {
         self.require_output_of(job)?;
         let service = &self.service;
         let again = Some(pb::PublishAgain { uid: job.owner.uid, wants_link });
         let request =
             pb::Publish { name: gate::notebook_name(job.id.0), job_id: job.id.0, again, ..Default::default() };
-        let (dir, asked) = (service.about.cluster_dir.clone(), request.clone());
-        if let Ok(Some(published)) = blocking(move || gate::ask(dir.as_ref(), &asked)).await? {
+        let cluster_dir = service.about.cluster_dir.clone();
+        let local_request = request.clone();
+        if let Ok(Some(published)) = blocking(move || gate::ask(cluster_dir.as_ref(), &local_request)).await? {
             return Ok(Some(published));
         }
         let state = service.view();
@@ -120,141 +130,187 @@ impl Browser {
             _ => None,
         })
     }
-}
 
-fn submitted_on<'a>(state: &'a State, job: &Job) -> Option<&'a Node> {
-    let is_it = |node: &Node| job.spec.submit_host.as_ref() == Some(&node.inventory.host_name) && !node.inventory.apart;
-    state.nodes().map(|node| &**node).find(|node| is_it(node))
-}
-
-pub async fn list(request: LoggedIn) -> Answer {
-    let browser = request.permit(Call::ShowRecords)?;
-    let Browser { http, service, caller, .. } = &browser;
-    let uid = caller.uid();
-    let around = browser.surroundings();
-    let make = async {
-        let (now, around) = (clock_now(), around.clone());
-        let (users, from_ms) = (vec![uid.to_string()], now.0.saturating_sub(ENDED_S * 1000));
-        let request = pb::ListRecordsRequest { users, from_ms, until_ms: now.0, ..Default::default() };
-        let (_slot, records) = service.records(caller, request).await?.records();
+    /// Returns rows for the caller's jobs that have ended recently, highest id first.
+    async fn ended_jobs(&self, render: RenderContext) -> Result<Vec<types::Job>, Error> {
+        let now = clock_now();
+        let request = pb::ListRecordsRequest {
+            users: vec![self.caller.uid().to_string()],
+            from_ms: now.0.saturating_sub(ENDED_LISTED_S * 1000),
+            until_ms: now.0,
+            ..Default::default()
+        };
+        let (_slot, records) = self.service.records(&self.caller, request).await?.records();
         blocking(move || {
             let mut newest = BTreeMap::new();
             for record in records {
                 let view = record?.view;
-                newest.extend(view.job.state.is_final().then_some((view.job.id, view)));
-                (newest.len() > ROWS_MAX).then(|| newest.pop_first());
+                if view.job.state.is_final() {
+                    newest.insert(view.job.id, view);
+                }
+                if newest.len() > ROWS_MAX {
+                    newest.pop_first();
+                }
             }
-            Ok(newest.values().rev().map(|view| row(view, &around)).collect())
+            Ok(newest.values().rev().map(|view| job_row(view, &render)).collect())
         })
         .await?
-    };
-    let ended: Vec<Value> = http.kept.ended.get(uid, Duration::from_secs(30), make).await?;
-    let state = service.fresh_view().await?;
-    let plan = service.volatile.plan.load_full();
+    }
+
+    /// Returns the text of `gpun why` for a job, which may have left the state.
+    async fn explain(&self, view: &JobView) -> Result<String, Error> {
+        let answers = self.service.why(&self.caller, scancel::meant(&view.job, &[])).await?;
+        let answer = answers.into_iter().find(|answer| answer.job.job.id == view.job.id);
+        let answer = answer.unwrap_or_else(|| WhyView::of_history(view.clone()));
+        Ok(why::sentences(&answer, &self.http.zone))
+    }
+
+    /// Returns the GPUs that a job holds. As with `sstat`, their use is shown only if the caller may inspect the job.
+    fn held_gpus(&self, state: &State, job: &Job, may_inspect: bool) -> Vec<types::JobGpu> {
+        let mut gpus = Vec::new();
+        if !job.holds_resources() {
+            return gpus;
+        }
+        for alloc in job.run.iter().flat_map(|run| &run.allocs) {
+            let Some(node) = state.node(alloc.node) else { continue };
+            let readings = if may_inspect { self.service.volatile.readings_of(node) } else { Vec::new() };
+            for index in gpus_of(node, alloc) {
+                let reading = readings.iter().find(|reading| reading.position == index);
+                let entry = reading.and_then(|reading| reading.jobs.iter().find(|(id, _)| *id == job.id));
+                let usage = entry.map(|(_, usage)| usage);
+                // If the job's own utilisation is not known, that of the whole GPU is shown.
+                let percent = usage.and_then(|usage| usage.percent).or(reading.and_then(|reading| reading.percent));
+                let memory_mib = usage.map(|usage| usage.memory.0);
+                gpus.push(types::JobGpu { node: node.name.clone(), index, percent, memory_mib });
+            }
+        }
+        gpus
+    }
+
+    /// Returns a job's present time limit in seconds, or `None` if it is unlimited.
+    async fn time_limit_s(&self, id: JobId) -> Result<Option<u64>, Error> {
+        let state = self.service.fresh_view().await?;
+        Ok(state.job(id).ok_or(Refusal::UnknownJob)?.time_limit.seconds())
+    }
+}
+
+/// Returns the node on the machine where a job was submitted, provided that it has the users' homes.
+fn submitted_on<'a>(state: &'a State, job: &Job) -> Option<&'a Node> {
+    let host = job.spec.submit_host.as_ref()?;
+    state.nodes().map(|node| &**node).find(|node| node.inventory.host_name == *host && !node.inventory.apart)
+}
+
+/// Lists the caller's jobs: those in the state, followed by recent ones that are only in the history.
+pub async fn list(request: LoggedIn) -> JsonResult {
+    let browser = request.permit(Call::ShowRecords)?;
+    let uid = browser.caller.uid();
+    let render = browser.render_context();
+    let mut ended =
+        browser.http.page_cache.ended.get(uid, ENDED_CACHE_TIME, browser.ended_jobs(render.clone())).await?;
+    let state = browser.service.fresh_view().await?;
+    let plan = browser.service.volatile.plan.load_full();
     blocking(move || {
         let mut own: Vec<_> = state.jobs().filter(|job| job.owner.uid == uid).collect();
         own.sort_by_key(|job| (job.state.is_final(), Reverse(job.id)));
-        let mut table = table(&state, &plan, &own, &around);
-        let is_gone = |row: &Value| row["id"].as_u64().is_some_and(|id| state.job(JobId(id as u32)).is_none());
-        let gone: Vec<Value> = ended.into_iter().filter(is_gone).collect();
-        table["total"] = json!(own.len() + gone.len());
-        if let Value::Array(rows) = &mut table["jobs"] {
-            rows.extend(gone.into_iter().take(ROWS_MAX - rows.len()));
-        }
-        Json(table)
+        let mut table = job_table(&state, &plan, &own, &render);
+        ended.retain(|row| state.job(JobId(row.id)).is_none());
+        table.total += ended.len();
+        table.jobs.append(&mut ended);
+        table.jobs.truncate(ROWS_MAX);
+        Json::of(&table)
     })
     .await
 }
 
-pub async fn detail(request: LoggedIn, Path(id): Path<u32>) -> Answer {
+pub async fn detail(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let browser = request.permit(Call::ShowRecords)?;
-    let (attempts, view) = browser.find(id).await?;
-    let Browser { http, service, caller, .. } = &browser;
+    let (attempts, view) = browser.find_attempts(id).await?;
     let job = &*view.job;
-    let state = service.view();
-    let explain = async {
-        let answer =
-            service.why(caller, scancel::meant(job, &[])).await?.into_iter().find(|one| one.job.job.id == job.id);
-        let answer = answer.unwrap_or_else(|| WhyView::of_history(view.clone()));
-        Ok(why::sentences(&answer, &http.zone))
-    };
-    let why = http.kept.why.get((job.id, job.restarts, job.state.number()), Duration::from_secs(3), explain).await?;
-    let stays = attempts.iter().filter_map(|Record { view, .. }| {
-        let (start, end) = stay(&view.job)?;
-        Some(json!({"nodes": hostlist::compress(&view.nodes), "start": start, "end": end}))
-    });
+    let state = browser.service.view();
+    let cache_key = (job.id, job.restarts, job.state.number());
+    let why = browser.http.page_cache.why.get(cache_key, WHY_CACHE_TIME, browser.explain(&view)).await?;
     let is_yours = browser.may(Call::InspectJob, job);
-    let mut gpus = Vec::new();
-    for alloc in job.run.iter().filter(|_| job.holds_resources()).flat_map(|run| &run.allocs) {
-        let Some(node) = state.node(alloc.node) else { continue };
-        // As with sstat, what a job uses is not for others.
-        let readings = if is_yours { service.volatile.readings_of(node) } else { Vec::new() };
-        gpus.extend(gpus_of(node, alloc).into_iter().map(|index| {
-            let reading = readings.iter().find(|one| one.position == index);
-            let own = reading.and_then(|one| one.jobs.iter().find(|(id, _)| *id == job.id)).map(|(_, usage)| usage);
-            let percent = own.and_then(|usage| usage.percent).or(reading.and_then(|one| one.percent));
-            json!({"node": node.name, "index": index, "percent": percent, "memory_mib": own.map(|usage| usage.memory.0)})
-        }));
-    }
-    let has_notebook = !job.state.is_final() && matches!(browser.app(job, false).await, Ok(Some(_)));
-    let around = browser.surroundings();
-    Ok(Json(json!({
-        "now": around.now_s, "job": row(&view, &around), "comment": job.spec.comment.as_deref().unwrap_or_default(),
-        "why": Vec::from_iter(why.lines().map(str::trim)), "stays": Value::from_iter(stays), "gpus": gpus,
-        "is_yours": is_yours, "has_notebook": has_notebook,
-    })))
+    let gpus = browser.held_gpus(&state, job, is_yours);
+    let has_notebook = !job.state.is_final() && matches!(browser.find_notebook(job, false).await, Ok(Some(_)));
+    let render = browser.render_context();
+    Ok(Json::of(&types::JobDetail {
+        now: render.now_s,
+        job: job_row(&view, &render),
+        comment: job.spec.comment.as_deref().unwrap_or_default(),
+        why: why.lines().map(str::trim).collect(),
+        stays: attempts.iter().filter_map(|record| stay_of(&record.view)).collect(),
+        gpus,
+        is_yours,
+        has_notebook,
+    }))
 }
 
-pub async fn output(request: LoggedIn, Path(id): Path<u32>, RawQuery(query): RawQuery) -> Answer {
+/// Returns where and when an attempt ran, or `None` if it was never placed.
+fn stay_of(view: &JobView) -> Option<types::Stay> {
+    let start = started_s(view.job.run.as_ref()?);
+    Some(types::Stay { nodes: hostlist::compress(&view.nodes), start, end: view.job.ended.map(TimeMs::as_s) })
+}
+
+/// Reads a part of a job's standard output through a node that can reach the file.
+pub async fn output(request: LoggedIn, Path(id): Path<u32>, RawQuery(query): RawQuery) -> JsonResult {
     let browser = request.permit(Call::ReadOutput)?;
-    let (attempts, view) = browser.find(id).await?;
-    let service = &browser.service;
+    let (attempts, view) = browser.find_attempts(id).await?;
     let job = &*view.job;
     let row = JobRow::new(&view);
     browser.require_output_of(job)?;
-    let (state, path) = (service.view(), row.expanded(&row.std_out()));
+    let state = browser.service.view();
+    let path = row.expanded(&row.std_out());
     let from = query.and_then(|query| query.strip_prefix("from=")?.parse().ok());
-    let last = attempts.iter().rev().find_map(|record| state.node(record.view.job.run.as_ref()?.script_node()?));
-    let nodes = match &job.spec.workspace {
-        Some(workspace) => [state.node_named(&workspace.porter).map(|node| &**node), None],
-        None => [last.map(|node| &**node), submitted_on(&state, job)],
-    };
-    let mut why = Error::NotFound("The job has not started.".to_owned());
-    for node in nodes.into_iter().flatten() {
+
+    let mut failure = Error::NotFound("The job has not started.".to_owned());
+    for node in nodes_with_output(&state, job, &attempts).into_iter().flatten() {
         let ask = Ask::Output(pb::ReadOutput { owner: encode(&*job.owner), path: path.clone(), from });
-        match service.ask_node(node, ask).await {
+        match browser.service.ask_node(node, ask).await {
             Ok(node_answer::Answer::Output(part)) => {
                 let whole = whole_characters(&part.bytes);
                 let next = part.from.saturating_add(whole.len() as u64);
-                return Ok(Json(
-                    json!({"path": path, "from": part.from, "next": next, "text": String::from_utf8_lossy(whole)}),
-                ));
+                let text = String::from_utf8_lossy(whole).into_owned();
+                return Ok(Json::of(&types::Output { path, from: part.from, next, text }));
             }
             Ok(_) => {}
-            Err(error) => why = Error::NotFound(format!("{path} cannot be read. {error}")),
+            Err(error) => failure = Error::NotFound(format!("{path} cannot be read. {error}")),
         }
     }
-    Err(why)
+    Err(failure)
 }
 
-/// Without a last character that is not complete yet.
+/// Returns the nodes to ask for a job's output, in order. The output of a job with a workspace is on the node that
+/// delivers its files. For another job, ask the node that last ran its script, then the one where it was submitted.
+fn nodes_with_output<'a>(state: &'a State, job: &Job, attempts: &[Record]) -> [Option<&'a Node>; 2] {
+    if let Some(workspace) = &job.spec.workspace {
+        return [state.node_named(&workspace.porter).map(|node| &**node), None];
+    }
+    let last = attempts.iter().rev().find_map(|record| state.node(record.view.job.run.as_ref()?.script_node()?));
+    [last.map(|node| &**node), submitted_on(state, job)]
+}
+
+/// Cuts off a last UTF-8 character that is not complete yet.
 fn whole_characters(bytes: &[u8]) -> &[u8] {
     let rest = bytes.utf8_chunks().last().map_or(&[][..], |chunk| chunk.invalid());
-    let is_begun = str::from_utf8(rest).is_err_and(|error| error.error_len().is_none());
-    if is_begun { &bytes[..bytes.len() - rest.len()] } else { bytes }
+    let is_incomplete = str::from_utf8(rest).is_err_and(|error| error.error_len().is_none());
+    if is_incomplete { &bytes[..bytes.len() - rest.len()] } else { bytes }
 }
 
 #[derive(Deserialize)]
-pub struct Script {
+pub struct SubmitRequest {
     script: String,
     directory: String,
 }
 
-pub async fn submit(request: LoggedIn, Sent(Script { script, directory }): Sent<Script>) -> Answer {
+/// Submits a script as `sbatch` would, with a minimal login environment.
+pub async fn submit(
+    request: LoggedIn,
+    JsonBody(SubmitRequest { script, directory }): JsonBody<SubmitRequest>,
+) -> JsonResult {
     let browser = request.permit(Call::Submit)?;
     let Browser { service, caller, .. } = &browser;
     let owner = service.owner(caller.identity().clone()).await?;
-    let around = browser.surroundings();
+    let render = browser.render_context();
     let login = [
         ("HOME", &*owner.home),
         ("USER", &owner.user),
@@ -262,17 +318,18 @@ pub async fn submit(request: LoggedIn, Sent(Script { script, directory }): Sent<
         ("PATH", "/usr/local/bin:/usr/bin:/bin"),
     ];
     let variables = login.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-    let job =
-        blocking(move || of_script(script, &directory, variables, &around.context())).await?.map_err(Error::Invalid)?;
-    match service.submit_read(caller, RequestId(rand::random()), job).await {
+    let job = blocking(move || of_script(script, &directory, variables, &render.option_context()))
+        .await?
+        .map_err(Error::Invalid)?;
+    match service.submit_parsed(caller, RequestId(rand::random()), job).await {
         Err(Error::Refused(refusal)) if let Some(advice) = advice(&refusal) => Err(Error::Invalid(advice.to_owned())),
         submitted => Ok(Json(json!({"id": submitted?.0}))),
     }
 }
 
-pub async fn cancel(request: LoggedIn, Path(id): Path<u32>) -> Answer {
+pub async fn cancel(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let browser = request.permit(Call::ControlJob)?;
-    let (_, view) = browser.find(id).await?;
+    let (_, view) = browser.find_attempts(id).await?;
     match browser.service.act(&browser.caller, Act::Cancel(scancel::meant(&view.job, &[]))).await? {
         Outcome::Refused(refusal) => Err(refusal.into()),
         _ => Ok(Json(json!({}))),
@@ -280,19 +337,21 @@ pub async fn cancel(request: LoggedIn, Path(id): Path<u32>) -> Answer {
 }
 
 #[derive(Deserialize)]
-pub struct More {
+pub struct ExtendRequest {
     seconds: u64,
 }
 
-pub async fn extend(request: LoggedIn, Path(id): Path<u32>, Sent(More { seconds }): Sent<More>) -> Answer {
+pub async fn extend(
+    request: LoggedIn,
+    Path(id): Path<u32>,
+    JsonBody(ExtendRequest { seconds }): JsonBody<ExtendRequest>,
+) -> JsonResult {
     let browser = request.permit(Call::ControlJob)?;
-    let service = &browser.service;
-    let limit = async || {
-        Ok::<_, Error>(service.fresh_view().await?.job(JobId(id)).ok_or(Refusal::UnknownJob)?.time_limit.seconds())
-    };
-    let had_s = limit().await?.ok_or_else(|| Error::Invalid("The job has no time limit.".to_owned()))?;
-    let obstacle = service.extend(&browser.caller, JobId(id), had_s.saturating_add(seconds)).await?;
-    let got_s = limit().await?.unwrap_or(had_s).saturating_sub(had_s);
+    let id = JobId(id);
+    let had_s =
+        browser.time_limit_s(id).await?.ok_or_else(|| Error::Invalid("The job has no time limit.".to_owned()))?;
+    let obstacle = browser.service.extend(&browser.caller, id, had_s.saturating_add(seconds)).await?;
+    let got_s = browser.time_limit_s(id).await?.unwrap_or(had_s).saturating_sub(had_s);
     let message = match obstacle.as_ref().map(why::obstacle) {
         None => format!("The job gets {} more.", time::long(got_s)),
         Some(why) if got_s == 0 => format!("The job gets no more time: {why}."),
@@ -301,11 +360,14 @@ pub async fn extend(request: LoggedIn, Path(id): Path<u32>, Sent(More { seconds 
     Ok(Json(json!({"message": message})))
 }
 
-pub async fn notebook(request: LoggedIn, Path(id): Path<u32>) -> Answer {
+/// Returns a one-time link to a job's notebook.
+pub async fn notebook(request: LoggedIn, Path(id): Path<u32>) -> JsonResult {
     let browser = request.permit(Call::ReadOutput)?;
-    let (_, view) = browser.find(id).await?;
-    let none = || Error::NotFound(format!("The job has no notebook: `gpun notebook {id}` starts one."));
-    Ok(Json(json!({"link": browser.app(&view.job, true).await?.ok_or_else(none)?.link})))
+    let (_, view) = browser.find_attempts(id).await?;
+    match browser.find_notebook(&view.job, true).await? {
+        Some(published) => Ok(Json(json!({"link": published.link}))),
+        None => Err(Error::NotFound(format!("The job has no notebook: `gpun notebook {id}` starts one."))),
+    }
 }
 
 #[cfg(test)]

@@ -1,104 +1,145 @@
-//! The page of an owner's machine. The machine's own daemon decides, by the ticket that it gave to the owner.
+//! The dashboard's page for the owner of a machine.
+//!
+//! The controller only relays these requests. The machine's own daemon decides, by the ticket that it gave to the
+//! owner.
 
 use axum::extract::Path;
 use gpun_compat::policy;
-use gpun_core::{State, authz::Call, lending::InForce};
+use gpun_core::{JobId, State, authz::Call, lending::InForce};
 use gpun_proto::{
     EVICTION_GRACE_S, decode, encode,
     pb::{self, node_answer, node_ask, owner_ask::Ask},
 };
 use gpun_sched::Ranking;
 use serde::Deserialize;
-use serde_json::{Value, json};
 
-use super::{Answer, Browser, Json, LoggedIn, Sent};
+use super::{
+    Browser, Json, JsonBody, JsonResult, LoggedIn,
+    campus::gpus_of,
+    types::{self, GuestStage},
+};
 use crate::{
     api::{Error, blocking},
     log::propose::clock_now,
 };
 
 impl Browser {
+    /// Sends a request to a machine with the login's ticket for it. Returns the answer and the policy in force.
     async fn ask_as_owner(&self, name: &str, ask: Ask) -> Result<(pb::OwnerAnswer, InForce), Error> {
-        let not_yours = || Error::Denied(format!("Only its owner may do that: run `gpun web` on {name} itself."));
-        let ticket = self.login.tickets.get(name).ok_or_else(not_yours)?.clone();
+        let Some(ticket) = self.login.tickets.get(name).cloned() else {
+            return Err(Error::Denied(format!("Only its owner may do that: run `gpun web` on {name} itself.")));
+        };
         let state = self.service.view();
         let node = state.node_named(name).ok_or_else(|| Error::NotFound(format!("{name} is not in the cluster.")))?;
         let ask = node_ask::Ask::Owner(pb::ByTicket { ticket, ask: Some(pb::OwnerAsk { ask: Some(ask) }) });
-        let advice = |error| Error::Invalid(format!("{error} On the machine itself, `gpun drain --now` always works."));
-        match self.service.ask_node(node, ask).await.map_err(advice)? {
+        let answer = self.service.ask_node(node, ask).await.map_err(|error| {
+            Error::Invalid(format!("{error} On the machine itself, `gpun drain --now` always works."))
+        })?;
+        match answer {
             node_answer::Answer::Owner(answer) if answer.refused.is_empty() => {
-                let force = decode(&answer.policy).map_err(Error::unreadable)?;
-                Ok((answer, force))
+                let in_force = decode(&answer.policy).map_err(Error::unreadable)?;
+                Ok((answer, in_force))
             }
             node_answer::Answer::Owner(answer) => Err(Error::Invalid(format!("{name}: {}", answer.refused))),
-            _ => Err(Error::internal("the node has answered another question")),
+            _ => Err(Error::internal("the node sent an answer of the wrong kind")),
         }
     }
 
-    async fn machine(&self, name: String, ask: Ask) -> Answer {
+    /// Sends a request to a machine, and returns its page as it is afterwards.
+    async fn machine_page(&self, name: String, ask: Ask) -> JsonResult {
         let (answer, InForce { policy, .. }) = self.ask_as_owner(&name, ask).await?;
         let state = self.service.view();
-        let time = |ms: u64| (ms > 0).then_some(ms / 1000);
         blocking(move || {
-            let guest = |guest: &pb::Guest| {
-                let job = state.job(gpun_core::JobId(guest.job_id)).and_then(|job| job.run.as_ref());
-                let node = state.node_named(&name);
-                let here = job.zip(node).and_then(|(run, node)| Some((node, run.allocs.iter().find(|one| one.node == node.id)?)));
-                let stage = match guest.in_the_way || guest.sent_away {
-                    _ if guest.gone => "left",
-                    true => "leaving",
-                    false => "running",
-                };
-                json!({
-                    "job": guest.job_id, "user": guest.user, "since": time(guest.since_ms), "cpus": guest.cpus, "stage": stage,
-                    "gpus": here.map_or(0, |(node, alloc)| super::campus::gpus_of(node, alloc).len()),
-                })
-            };
-            Json(json!({
-                "now": clock_now().as_s(), "name": name, "guests": Value::from_iter(answer.guests.iter().map(guest)),
-                "taken": time(answer.taken_ms), "until": time(answer.until_ms), "taken_gpus": answer.gpus,
-                "withheld": answer.withheld, "hours": policy::hours_of(&policy), "hours_change": time(answer.hours_change_ms),
-                "earned": policy.lab.as_deref().map(|lab| earned(&state, lab)),
-            }))
+            Json::of(&types::Machine {
+                now: clock_now().as_s(),
+                name: &name,
+                guests: answer.guests.iter().map(|guest| describe_guest(&state, &name, guest)).collect(),
+                taken: optional_time_s(answer.taken_ms),
+                until: optional_time_s(answer.until_ms),
+                taken_gpus: &answer.gpus,
+                withheld: &answer.withheld,
+                hours: policy::hours_of(&policy),
+                hours_change: optional_time_s(answer.hours_change_ms),
+                earned: policy.lab.as_deref().map(|lab| earned_by(&state, lab)),
+            })
         })
         .await
     }
 }
 
-/// What a lab has lent, and what that adds to the priority of its jobs.
-fn earned(state: &State, lab: &str) -> Value {
-    let shares = Ranking::new(state, clock_now()).shares(state);
-    let accounts = || shares.iter().filter(|view| view.user.is_none() && view.uid.is_none());
-    let own = accounts().find(|view| view.account == lab).map_or(0, |view| view.lent_s) as f64;
-    let most = accounts().map(|view| view.lent_s).max().unwrap_or(0).max(1) as f64;
-    json!({"lab": lab, "gpu_hours": own / 3600.0, "priority": (own / most * f64::from(state.weights().lent)).round()})
+/// Converts a time of the protocol, in which 0 means none, to seconds.
+fn optional_time_s(time_ms: u64) -> Option<u64> {
+    if time_ms > 0 { Some(time_ms / 1000) } else { None }
 }
 
-pub async fn look(request: LoggedIn, Path(name): Path<String>) -> Answer {
+fn describe_guest<'a>(state: &State, node_name: &str, guest: &'a pb::Guest) -> types::Guest<'a> {
+    let stage = if guest.gone {
+        GuestStage::Left
+    } else if guest.in_the_way || guest.sent_away {
+        GuestStage::Leaving
+    } else {
+        GuestStage::Running
+    };
+    types::Guest {
+        job: guest.job_id,
+        user: &guest.user,
+        since: optional_time_s(guest.since_ms),
+        cpus: guest.cpus,
+        gpus: gpus_held(state, node_name, JobId(guest.job_id)).unwrap_or(0),
+        stage,
+    }
+}
+
+/// Returns how many GPUs a job has on a node, or `None` if the state does not place it there.
+fn gpus_held(state: &State, node_name: &str, job: JobId) -> Option<usize> {
+    let run = state.job(job)?.run.as_ref()?;
+    let node = state.node_named(node_name)?;
+    let alloc = run.allocs.iter().find(|alloc| alloc.node == node.id)?;
+    Some(gpus_of(node, alloc).len())
+}
+
+/// Returns what a lab has earned by lending. The lab that has lent the most gets the full weight as its priority.
+fn earned_by<'a>(state: &State, lab: &'a str) -> types::Earned<'a> {
+    let mut accounts = Ranking::new(state, clock_now()).shares(state);
+    accounts.retain(|share| share.user.is_none() && share.uid.is_none());
+    let own_s = accounts.iter().find(|share| share.account == lab).map_or(0, |share| share.lent_s) as f64;
+    let most_s = accounts.iter().map(|share| share.lent_s).max().unwrap_or(0).max(1) as f64;
+    types::Earned {
+        lab,
+        gpu_hours: own_s / 3600.0,
+        priority: (own_s / most_s * f64::from(state.weights().lent)).round(),
+    }
+}
+
+pub async fn show(request: LoggedIn, Path(name): Path<String>) -> JsonResult {
     let browser = request.permit(Call::OrderMachine)?;
-    browser.machine(name, Ask::Look(pb::OwnerLook {})).await
+    browser.machine_page(name, Ask::Look(pb::OwnerLook {})).await
 }
 
-pub async fn take_back(request: LoggedIn, Path(name): Path<String>) -> Answer {
+pub async fn take_back(request: LoggedIn, Path(name): Path<String>) -> JsonResult {
     let browser = request.permit(Call::OrderMachine)?;
     let drain =
         pb::OwnerDrain { leave: pb::OwnerLeave::Saved.into(), within_s: EVICTION_GRACE_S, ..Default::default() };
-    browser.machine(name, Ask::Drain(drain)).await
+    browser.machine_page(name, Ask::Drain(drain)).await
 }
 
-pub async fn lend(request: LoggedIn, Path(name): Path<String>) -> Answer {
+pub async fn lend(request: LoggedIn, Path(name): Path<String>) -> JsonResult {
     let browser = request.permit(Call::OrderMachine)?;
-    browser.machine(name, Ask::Resume(pb::OwnerResume {})).await
+    browser.machine_page(name, Ask::Resume(pb::OwnerResume {})).await
 }
 
 #[derive(Deserialize)]
-pub struct Hours {
+pub struct HoursRequest {
     hours: Vec<String>,
 }
 
-pub async fn hours(request: LoggedIn, Path(name): Path<String>, Sent(Hours { hours }): Sent<Hours>) -> Answer {
+pub async fn set_hours(
+    request: LoggedIn,
+    Path(name): Path<String>,
+    JsonBody(HoursRequest { hours }): JsonBody<HoursRequest>,
+) -> JsonResult {
     let browser = request.permit(Call::OrderMachine)?;
-    let (_, force) = browser.ask_as_owner(&name, Ask::Look(pb::OwnerLook {})).await?;
-    let policy = policy::with_hours(&force.policy, &hours).map_err(|error| Error::Invalid(error.to_string()))?;
-    browser.machine(name, Ask::Policy(pb::OwnerPolicy { policy: encode(&policy), is_test: false })).await
+    let (_, in_force) = browser.ask_as_owner(&name, Ask::Look(pb::OwnerLook {})).await?;
+    let policy = policy::with_hours(&in_force.policy, &hours).map_err(|error| Error::Invalid(error.to_string()))?;
+    browser.machine_page(name, Ask::Policy(pb::OwnerPolicy { policy: encode(&policy), is_test: false })).await
 }

@@ -1,4 +1,6 @@
-//! Copies of the state for backups: each call has its own, and what a call that was broken off has left is cleared away.
+//! Copies the state for backups.
+//!
+//! Each call gets a folder of its own. Folders left behind by interrupted calls are removed by a later call.
 
 use std::{
     fs,
@@ -14,30 +16,30 @@ use gpun_raft_store::Store;
 use super::read::listing::{CHUNK_BYTES, Chunk};
 use crate::log::app::App;
 
-/// No client reads a copy for longer.
-const KEPT: Duration = Duration::from_secs(24 * 3600);
+/// Age at which a copy counts as abandoned. No client takes this long to read one.
+const COPY_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 
-/// Copies everything into a new folder below `folder`; gives its path.
+/// Copies the store into a new folder below `folder`, and returns its path.
 pub(super) fn copy_state(store: &Store<App>, folder: &Path) -> io::Result<String> {
-    static COUNT: AtomicU64 = AtomicU64::new(0);
+    static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
     fs::create_dir_all(folder)?;
-    clear(folder, KEPT);
-    let name = format!("{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+    remove_old_copies(folder, COPY_MAX_AGE);
+    let name = format!("{}-{}", std::process::id(), NEXT_NUMBER.fetch_add(1, Ordering::Relaxed));
     let copy = folder.join(name);
-    // Of a process that had this one's number.
+    // An earlier process with the same pid may have left a folder of this name.
     let _ = fs::remove_dir_all(&copy);
     store.backup(&copy)?;
     Ok(copy.to_string_lossy().into_owned())
 }
 
-/// Reads the files of a copy one after the other, and removes it when it is dropped.
-pub(super) struct Reader {
+/// Reads the files of a copy one after the other. Dropping it removes the copy.
+pub(super) struct BackupReader {
     folder: PathBuf,
-    /// The last one is being read.
+    /// The unfinished files with their names. The last one is being read.
     files: Vec<(String, fs::File)>,
 }
 
-impl Reader {
+impl BackupReader {
     pub(super) fn open(folder: &Path) -> io::Result<Self> {
         let mut reader = Self { folder: folder.to_owned(), files: Vec::new() };
         for entry in fs::read_dir(folder)? {
@@ -47,32 +49,32 @@ impl Reader {
         Ok(reader)
     }
 
-    /// Every file has at least one part.
+    /// Returns the next part. Every file has at least one part, even an empty file.
     pub(super) fn next(&mut self) -> io::Result<Chunk<pb::BackupPart>> {
         let (name, file) = self.files.last_mut().ok_or_else(|| io::Error::other("the copy is empty"))?;
         let mut part = pb::BackupPart { name: name.clone(), bytes: Vec::new() };
-        if file.take(CHUNK_BYTES as u64).read_to_end(&mut part.bytes)? < CHUNK_BYTES {
+        let length = file.take(CHUNK_BYTES as u64).read_to_end(&mut part.bytes)?;
+        if length < CHUNK_BYTES {
             self.files.pop();
         }
         Ok(if self.files.is_empty() { Chunk::Last(part) } else { Chunk::Part(part) })
     }
 }
 
-impl Drop for Reader {
+impl Drop for BackupReader {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(&self.folder);
     }
 }
 
-/// Removes what is older.
-fn clear(folder: &Path, kept: Duration) {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let old = entries.filter(|entry| {
-        let made = entry.metadata().and_then(|found| found.modified());
-        made.is_ok_and(|made| made.elapsed().is_ok_and(|age| age >= kept))
-    });
-    for entry in old {
-        let _ = fs::remove_dir_all(entry.path());
+/// Removes the copies in `folder` that have reached `max_age`. Failures are ignored.
+fn remove_old_copies(folder: &Path, max_age: Duration) {
+    let Ok(entries) = fs::read_dir(folder) else { return };
+    for entry in entries.flatten() {
+        let Ok(modified) = entry.metadata().and_then(|metadata| metadata.modified()) else { continue };
+        if modified.elapsed().is_ok_and(|age| age >= max_age) {
+            let _ = fs::remove_dir_all(entry.path());
+        }
     }
 }
 
@@ -84,9 +86,9 @@ mod tests {
     fn only_what_is_old_is_cleared_away() {
         let folder = tempfile::tempdir().expect("a folder");
         fs::create_dir(folder.path().join("1-0")).expect("a copy");
-        clear(folder.path(), KEPT);
+        remove_old_copies(folder.path(), COPY_MAX_AGE);
         assert!(folder.path().join("1-0").exists());
-        clear(folder.path(), Duration::ZERO);
+        remove_old_copies(folder.path(), Duration::ZERO);
         assert!(!folder.path().join("1-0").exists());
     }
 }

@@ -1,0 +1,203 @@
+//! Decides which records a request for accounting selects, by the rules of `sacct`.
+
+use std::collections::BTreeSet;
+
+use gpun_core::{
+    Shared, State, TimeLimit, TimeMs,
+    history::{AttemptEnd, Record, RecordKey},
+    job::{Job, JobState},
+    run::Run,
+};
+use gpun_proto::pb;
+use gpun_raft_store::MirrorRead;
+
+use super::history;
+use crate::{
+    api::{
+        Error,
+        read::selection::{Selection, is_listed},
+    },
+    users::Users,
+};
+
+/// The conditions of a request, with names resolved to numbers.
+pub(super) struct RecordFilter {
+    selection: Selection,
+    gids: BTreeSet<u32>,
+    nodes: BTreeSet<String>,
+    window: Option<TimeWindow>,
+    request: pb::ListRecordsRequest,
+    default_partition: Option<String>,
+}
+
+impl RecordFilter {
+    /// Builds the filter. Unknown users and groups are reported in `reply`.
+    pub(super) fn new(
+        request: &pb::ListRecordsRequest,
+        users: &Users,
+        state: &State,
+        reply: &mut pb::ListRecordsReply,
+    ) -> Result<Self, Error> {
+        let mut selection = Selection::new(&request.jobs, &request.users, &request.names, &request.accounts, users)?;
+        reply.unknown_users = std::mem::take(&mut selection.unknown_users);
+        let mut gids = BTreeSet::new();
+        for name in &request.groups {
+            if let Some(gid) = users.group(name) {
+                gids.insert(gid);
+            } else {
+                reply.unknown_groups.push(name.clone());
+            }
+        }
+        Ok(Self {
+            selection,
+            gids,
+            nodes: request.nodes.iter().cloned().collect(),
+            window: TimeWindow::of(request),
+            request: request.clone(),
+            default_partition: state.default_partition().map(|partition| partition.name.clone()),
+        })
+    }
+
+    /// Returns the jobs in the state that have not ended and may match.
+    pub(super) fn live_candidates<'a>(&self, state: &'a State) -> Vec<&'a Shared<Job>> {
+        self.selection.candidates(state).filter(|job| !job.is_over()).collect()
+    }
+
+    /// Returns the keys of the records on disk that may match. Uses the narrowest index that the request allows: by
+    /// job, by user or by time.
+    pub(super) fn stored_candidates(&self, mirror: &dyn MirrorRead) -> Result<BTreeSet<RecordKey>, Error> {
+        let since = TimeMs(self.window.as_ref().map_or(0, |window| window.from_s.saturating_mul(1000)));
+        let mut keys = BTreeSet::new();
+        if !self.selection.jobs.is_empty() {
+            for wanted in &self.selection.jobs {
+                history::add_keys_of_job(mirror, wanted.job, &mut keys)?;
+            }
+        } else if let Some(uids) = &self.selection.uids {
+            for uid in uids {
+                history::add_keys_of_user(mirror, *uid, since, &mut keys)?;
+            }
+        } else {
+            history::add_keys_since(mirror, since, &mut keys)?;
+        }
+        Ok(keys)
+    }
+
+    pub(super) fn matches(&self, record: &Record) -> bool {
+        let job = &record.view.job;
+        let run = job.run.as_ref();
+        let node_count = run.map_or(0, |run| run.allocs.len() as u64);
+        let limit_minutes = match job.time_limit {
+            TimeLimit::Seconds(seconds) => seconds / 60,
+            _ => u64::MAX,
+        };
+        let request = &self.request;
+        let named = &self.selection.jobs;
+        (named.is_empty() || named.iter().any(|wanted| wanted.means(job)))
+            && self.selection.matches(job)
+            && (self.gids.is_empty() || self.gids.contains(&job.owner.gid))
+            && is_listed(&request.qos, job.spec.qos.as_deref().unwrap_or("normal"))
+            && self.partition_matches(record)
+            && (self.nodes.is_empty() || record.view.nodes.iter().any(|node| self.nodes.contains(node)))
+            && is_between(node_count, request.nodes_min, request.nodes_max)
+            && is_between(run.map_or(0, Run::cpus), request.cpus_min, request.cpus_max)
+            && is_between(limit_minutes, request.limit_min, request.limit_max)
+            && self.window.as_ref().is_none_or(|window| window.matches(record))
+    }
+
+    fn partition_matches(&self, record: &Record) -> bool {
+        let wanted = &self.request.partitions;
+        if wanted.is_empty() {
+            return true;
+        }
+        if record.view.partitions.is_empty() {
+            return self.default_partition.as_ref().is_some_and(|name| wanted.contains(name));
+        }
+        record.view.partitions.iter().any(|name| wanted.contains(name))
+    }
+}
+
+/// Returns whether `value` is within the bounds. A `max` of 0 means no upper bound.
+fn is_between(value: u64, min: u32, max: u32) -> bool {
+    value >= u64::from(min) && (max == 0 || value <= u64::from(max))
+}
+
+/// A span of time in whole seconds since 1970, and the states that a job must have had in it.
+#[derive(Debug, Clone)]
+struct TimeWindow {
+    from_s: u64,
+    until_s: u64,
+    states: Vec<u32>,
+    /// Attempts that ended by being requeued match too.
+    requeued: bool,
+    /// The jobs were asked for by their ids.
+    is_named: bool,
+}
+
+impl TimeWindow {
+    /// Returns `None` if the request has neither an end time nor states.
+    fn of(request: &pb::ListRecordsRequest) -> Option<Self> {
+        if request.until_ms == 0 && request.states.is_empty() && !request.requeued {
+            return None;
+        }
+        Some(Self {
+            from_s: request.from_ms / 1000,
+            until_s: if request.until_ms > 0 { request.until_ms / 1000 } else { u64::MAX },
+            states: request.states.clone(),
+            requeued: request.requeued,
+            is_named: !request.jobs.is_empty(),
+        })
+    }
+
+    /// Returns whether the job had one of the states at some time in the window. Without states, it only has to have
+    /// been in the queue.
+    fn matches(&self, record: &Record) -> bool {
+        if self.states.is_empty() && !self.requeued {
+            // A job that is named is shown even while it waits for its begin time.
+            let job = &record.view.job;
+            let had_arrived = self.was_eligible(job) || (self.is_named && job.submitted.as_s() <= self.until_s);
+            return had_arrived && !self.ended_before(record);
+        }
+        if self.requeued && self.ended_within(record) && record.end == AttemptEnd::Requeued {
+            return true;
+        }
+        JobState::ALL.into_iter().any(|state| self.states.contains(&state.number()) && self.had_state(record, state))
+    }
+
+    fn had_state(&self, record: &Record, state: JobState) -> bool {
+        let job = &record.view.job;
+        let started_s = job.run.as_ref().map(|run| run.launched.unwrap_or(run.placed).as_s());
+        let ran = started_s.is_some_and(|started_s| started_s < self.until_s) && !self.ended_before(record);
+        match state {
+            JobState::Pending => match started_s {
+                Some(started_s) => self.was_eligible(job) && started_s > self.from_s,
+                None => self.was_eligible(job) && !self.ended_before(record),
+            },
+            JobState::Running => ran,
+            JobState::Suspended => ran && job.state == state,
+            JobState::NodeFail => {
+                self.ended_within(record) && (job.state == state || record.end == AttemptEnd::NodeFail)
+            }
+            _ => self.ended_within(record) && job.state == state && record.end == AttemptEnd::WithJob,
+        }
+    }
+
+    /// Returns whether the job began to wait by the end of the window. A held job has waited since its submission.
+    fn was_eligible(&self, job: &Job) -> bool {
+        // The last second counts, because a window often ends now, and a job may come and go within this second.
+        job.eligible.unwrap_or(job.submitted).as_s() <= self.until_s
+    }
+
+    fn ended_before(&self, record: &Record) -> bool {
+        attempt_end_s(record).is_some_and(|end_s| end_s < self.from_s)
+    }
+
+    fn ended_within(&self, record: &Record) -> bool {
+        attempt_end_s(record).is_some_and(|end_s| (self.from_s..=self.until_s).contains(&end_s))
+    }
+}
+
+/// Returns when the attempt ended, if it has.
+fn attempt_end_s(record: &Record) -> Option<u64> {
+    let job = &record.view.job;
+    if job.state.is_final() || record.end != AttemptEnd::WithJob { job.ended.map(TimeMs::as_s) } else { None }
+}

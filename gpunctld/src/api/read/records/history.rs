@@ -1,0 +1,167 @@
+//! Reads the history on disk: the records of ended attempts, their steps, and the indexes that lead to them.
+//!
+//! A record's key is its job's id, the time at which it ended and its number of restarts. The indexes by user and by
+//! array put a uid or an array's id in front of such fields.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::{Bound, ControlFlow},
+};
+
+use gpun_core::{
+    JobId, Shared, TimeMs,
+    history::{Record, RecordKey, STEPS_KEPT, StepId, StepRecord, step_key},
+    job::Job,
+    mirror::Table,
+};
+use gpun_proto::decode;
+use gpun_raft_store::MirrorRead;
+
+use crate::api::Error;
+
+/// Length of a job's id or of a uid at the start of a key.
+const ID_BYTES: usize = 4;
+/// Length of a record's key.
+const KEY_BYTES: usize = 16;
+
+/// A range of keys that includes both ends.
+struct KeyRange {
+    first: Vec<u8>,
+    last: Vec<u8>,
+}
+
+impl KeyRange {
+    /// Returns the range of the records of all jobs from `first` to `last`.
+    fn of_jobs(first: JobId, last: JobId) -> Self {
+        Self {
+            first: [&first.key()[..], &[0; KEY_BYTES - ID_BYTES]].concat(),
+            last: [&last.key()[..], &[0xff; KEY_BYTES - ID_BYTES]].concat(),
+        }
+    }
+
+    /// Returns the range of an index's entries that begin with `id`, from those that continue with `start`.
+    fn in_index(id: &[u8], start: &[u8]) -> Self {
+        Self { first: [id, start].concat(), last: [id, &[0xff; KEY_BYTES]].concat() }
+    }
+
+    /// Calls `visit` with each key and value, in ascending order.
+    fn scan(
+        &self,
+        mirror: &dyn MirrorRead,
+        table: Table,
+        mut visit: impl FnMut(&[u8], &[u8]) -> ControlFlow<()>,
+    ) -> Result<(), Error> {
+        let visit = &mut |key: &[u8], value: &[u8]| visit(key, value).is_continue();
+        Ok(mirror.scan(table as u8, Bound::Included(&self.first), Bound::Included(&self.last), visit)?)
+    }
+
+    /// Adds to `keys` the record's key that `parse` finds in each key of the range.
+    fn collect_keys(
+        &self,
+        mirror: &dyn MirrorRead,
+        table: Table,
+        parse: fn(&[u8]) -> Option<RecordKey>,
+        keys: &mut BTreeSet<RecordKey>,
+    ) -> Result<(), Error> {
+        self.scan(mirror, table, |key, _| {
+            keys.extend(parse(key));
+            ControlFlow::Continue(())
+        })
+    }
+}
+
+/// Returns the error for a stored record that does not decode.
+pub(super) fn damaged_record(error: impl std::fmt::Display) -> Error {
+    Error::Internal(format!("cannot read a record of the history: {error}"))
+}
+
+/// Returns the encoded record with this key.
+pub(super) fn read_record(mirror: &dyn MirrorRead, key: RecordKey) -> Result<Option<Vec<u8>>, Error> {
+    Ok(mirror.get(Table::Record as u8, &key.key())?)
+}
+
+/// Returns a job as its most recent record shows it.
+pub fn last_recorded_job(mirror: &dyn MirrorRead, job: JobId) -> Result<Option<Shared<Job>>, Error> {
+    let range = KeyRange::of_jobs(job, job);
+    let mut found = None;
+    let take_first = &mut |_: &[u8], value: &[u8]| {
+        found = Some(decode::<Record>(value));
+        false
+    };
+    mirror.scan_back(Table::Record as u8, Bound::Included(&range.first), Bound::Included(&range.last), take_first)?;
+    let record = found.transpose().map_err(damaged_record)?;
+    Ok(record.map(|record| record.view.job))
+}
+
+/// Adds the stored steps of a job's attempt to `steps`. They replace entries with the same id.
+pub(super) fn add_steps(
+    mirror: &dyn MirrorRead,
+    job: &Job,
+    steps: &mut BTreeMap<StepId, StepRecord>,
+) -> Result<(), Error> {
+    let range = KeyRange {
+        first: step_key(job.id, job.restarts, 0).to_vec(),
+        last: step_key(job.id, job.restarts, STEPS_KEPT - 1).to_vec(),
+    };
+    let mut result = Ok(());
+    range.scan(mirror, Table::StepRecord, |_, value| match decode::<StepRecord>(value) {
+        Ok(step) => {
+            steps.insert(step.id, step);
+            ControlFlow::Continue(())
+        }
+        Err(error) => {
+            result = Err(damaged_record(error));
+            ControlFlow::Break(())
+        }
+    })?;
+    result
+}
+
+/// Adds the keys of a job's records. If it is an array or leads a heterogeneous job, also adds those of its tasks or
+/// components.
+pub(super) fn add_keys_of_job(
+    mirror: &dyn MirrorRead,
+    job: JobId,
+    keys: &mut BTreeSet<RecordKey>,
+) -> Result<(), Error> {
+    let mut components = 0;
+    KeyRange::of_jobs(job, job).scan(mirror, Table::Record, |key, value| {
+        keys.extend(RecordKey::from_key(key));
+        if let Ok(record) = decode::<Record>(value)
+            && let Some(het) = record.view.job.het
+            && het.leader == job
+        {
+            components = het.size.max(components);
+        }
+        ControlFlow::Continue(())
+    })?;
+    // The components have the ids that follow their leader's.
+    if components > 1 {
+        let first = JobId(job.0.saturating_add(1));
+        let last = JobId(job.0.saturating_add(components - 1));
+        KeyRange::of_jobs(first, last).collect_keys(mirror, Table::Record, RecordKey::from_key, keys)?;
+    }
+    let tasks = KeyRange::in_index(&job.key(), &[0; KEY_BYTES]);
+    tasks.collect_keys(mirror, Table::RecordByArray, |key| RecordKey::from_key(key.get(ID_BYTES..)?), keys)
+}
+
+/// Adds the keys of a user's records that ended at `since` or later.
+pub(super) fn add_keys_of_user(
+    mirror: &dyn MirrorRead,
+    uid: u32,
+    since: TimeMs,
+    keys: &mut BTreeSet<RecordKey>,
+) -> Result<(), Error> {
+    let range = KeyRange::in_index(&uid.to_be_bytes(), &since.key());
+    range.collect_keys(mirror, Table::RecordByUser, |key| RecordKey::from_time_key(key.get(ID_BYTES..)?), keys)
+}
+
+/// Adds the keys of all records that ended at `since` or later.
+pub(super) fn add_keys_since(
+    mirror: &dyn MirrorRead,
+    since: TimeMs,
+    keys: &mut BTreeSet<RecordKey>,
+) -> Result<(), Error> {
+    let range = KeyRange { first: since.key().to_vec(), last: vec![0xff; KEY_BYTES] };
+    range.collect_keys(mirror, Table::RecordByTime, RecordKey::from_time_key, keys)
+}
