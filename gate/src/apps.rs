@@ -1,24 +1,28 @@
-//! What is published, and which browsers may see it. Only digests of links and cookies are kept.
+//! Records which apps are published, and which browsers may see them.
+//!
+//! An app is known by its *label*, the first part of its host name. Publishing adds a link, and redeeming the link adds
+//! a cookie. Only the digests of their secrets are kept.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-/// For how long a link works, in seconds.
-const LINK_S: u64 = 60;
+/// How long a link works, in seconds.
+const LINK_LIFETIME_S: u64 = 60;
 
-/// Most apps of a user, and most links and browsers of an app. The oldest make room.
-const MOST: usize = 64;
+/// Most apps of a user, and most links and most browsers of an app. Beyond that, the oldest is removed.
+const ENTRIES_MAX: usize = 64;
 
-/// The longest name of an app, and of a user in a host name: together they have to fit into a label of the DNS.
+/// The longest name of an app, and of a user in a host name. Together they must fit into one label of the DNS.
 const NAME_MAX: usize = 31;
 
 /// The longest path of a Unix socket.
 const TARGET_MAX: usize = 107;
 
-/// Where an app is.
+/// The place at which an app listens, and the user as whom the proxy connects to it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+pub struct Endpoint {
     pub uid: u32,
     pub gid: u32,
     pub job: u32,
@@ -28,93 +32,130 @@ pub struct Place {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct App {
-    place: Place,
+    #[serde(rename = "place")]
+    endpoint: Endpoint,
     /// When a link was last made.
     since_s: u64,
-    /// With their last second.
+    /// The unused links, oldest first.
     #[serde(skip)]
-    links: VecDeque<(String, u64)>,
+    links: VecDeque<Link>,
+    /// The digests of the admitted browsers' cookies, oldest first.
     cookies: VecDeque<String>,
+}
+
+#[derive(Debug)]
+struct Link {
+    digest: String,
+    /// The last second in which the link works.
+    until_s: u64,
 }
 
 /// All apps, by their labels.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Apps(BTreeMap<String, App>);
 
+pub fn now_s() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+/// Returns a new secret for a link or a cookie.
+pub fn random_secret() -> String {
+    format!("{:032x}", rand::random::<u128>())
+}
+
 fn digest(secret: &str) -> String {
     blake3::hash(secret.as_bytes()).to_string()
 }
 
-fn push<T>(list: &mut VecDeque<T>, new: T) {
+/// Appends an entry, and removes the oldest ones beyond [`ENTRIES_MAX`].
+fn push_bounded<T>(list: &mut VecDeque<T>, new: T) {
     list.push_back(new);
-    list.drain(..list.len().saturating_sub(MOST));
+    list.drain(..list.len().saturating_sub(ENTRIES_MAX));
 }
 
-/// The first part of an app's host name. No two users can get the same: a browser keeps what a page has stored under it.
+/// Returns the label of a user's app: its name, a dash, and the user's name, or the uid if that name does not suit.
+///
+/// No two users may get the same label, because a browser keeps what a page has stored under its host name.
 pub fn label(name: &str, uid: u32, user: Option<&str>) -> Result<String, String> {
-    let is_plain = |text: &str, more: &str| {
-        (1..=NAME_MAX).contains(&text.len())
-            && text.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || more.contains(c))
-    };
-    if !is_plain(name, "") {
+    if !is_valid_name(name, "") {
         return Err(format!("the name of an app has 1 to {NAME_MAX} letters and digits, and nothing else"));
     }
-    let user =
-        user.filter(|user| is_plain(user, "-") && !user.ends_with('-') && !user.chars().all(|c| c.is_ascii_digit()));
-    Ok(format!("{name}-{}", user.map_or(uid.to_string(), str::to_owned)))
+    match user {
+        // A name of digits could be another user's uid.
+        Some(user) if is_valid_name(user, "-") && !user.ends_with('-') && !user.chars().all(|c| c.is_ascii_digit()) => {
+            Ok(format!("{name}-{user}"))
+        }
+        _ => Ok(format!("{name}-{uid}")),
+    }
+}
+
+/// Returns whether a name has an allowed length, and only lower-case letters, digits and the `extra` characters.
+fn is_valid_name(name: &str, extra: &str) -> bool {
+    (1..=NAME_MAX).contains(&name.len())
+        && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || extra.contains(c))
 }
 
 impl Apps {
-    /// Adds a link to an app. If its label stood for another place, the browsers that were let in there are shut out.
-    pub fn publish(&mut self, label: &str, place: Place, link: &str, now_s: u64) -> Result<(), String> {
-        let is_socket = place.target.starts_with('/') && place.target.len() <= TARGET_MAX;
-        if !is_socket && place.target.parse::<u16>().is_err() {
+    /// Publishes an app if it is new, and adds a link to it. If the label stood for another endpoint, the browsers that
+    /// were admitted there are shut out.
+    pub fn publish(&mut self, label: &str, endpoint: Endpoint, link: &str, now_s: u64) -> Result<(), String> {
+        let is_socket = endpoint.target.starts_with('/') && endpoint.target.len() <= TARGET_MAX;
+        if !is_socket && endpoint.target.parse::<u16>().is_err() {
             return Err(format!("an app is at a port, or at an absolute path of at most {TARGET_MAX} bytes"));
         }
-        let uid = place.uid;
+        let uid = endpoint.uid;
         let mut app = match self.0.remove(label) {
-            Some(app) if app.place == place => app,
-            _ => App { place, since_s: now_s, links: VecDeque::new(), cookies: VecDeque::new() },
+            Some(app) if app.endpoint == endpoint => app,
+            _ => App { endpoint, since_s: now_s, links: VecDeque::new(), cookies: VecDeque::new() },
         };
         app.since_s = now_s;
-        push(&mut app.links, (digest(link), now_s + LINK_S));
-        let own: Vec<_> = self
-            .0
-            .iter()
-            .filter(|(_, app)| app.place.uid == uid)
-            .map(|(label, app)| (app.since_s, label.clone()))
-            .collect();
-        if let Some((_, oldest)) = own.iter().min().filter(|_| own.len() >= MOST) {
-            self.0.remove(oldest);
-        }
+        push_bounded(&mut app.links, Link { digest: digest(link), until_s: now_s + LINK_LIFETIME_S });
+        self.make_room_for(uid);
         self.0.insert(label.to_owned(), app);
         Ok(())
     }
 
-    pub fn place(&self, label: &str) -> Option<Place> {
-        self.0.get(label).map(|app| app.place.clone())
+    /// Removes the app that a user has published least recently, if the user is at the limit.
+    fn make_room_for(&mut self, uid: u32) {
+        let own = self.0.iter().filter(|(_, app)| app.endpoint.uid == uid);
+        if own.clone().count() < ENTRIES_MAX {
+            return;
+        }
+        if let Some(oldest) = own.min_by_key(|(_, app)| app.since_s).map(|(label, _)| label.clone()) {
+            self.0.remove(&oldest);
+        }
     }
 
-    /// False: there is no such app.
+    pub fn endpoint(&self, label: &str) -> Option<Endpoint> {
+        self.0.get(label).map(|app| app.endpoint.clone())
+    }
+
+    /// Removes an app. Returns `false` if no app has this label.
     pub fn withdraw(&mut self, label: &str) -> bool {
         self.0.remove(label).is_some()
     }
 
-    /// Withdraws what a user has published of a job. False: that is nothing.
-    pub fn job_ended(&mut self, uid: u32, job: u32) -> bool {
-        self.0.extract_if(.., |_, app| (app.place.uid, app.place.job) == (uid, job)).count() > 0
+    /// Removes all apps that a user has published in a job. Returns `false` if there were none.
+    pub fn withdraw_job(&mut self, uid: u32, job: u32) -> bool {
+        self.0.extract_if(.., |_, app| app.endpoint.uid == uid && app.endpoint.job == job).count() > 0
     }
 
-    /// Uses a link up, and lets the browser with that cookie in. False: the link is not good.
+    /// Consumes a link, and admits the browser that gets `cookie`. Returns `false` if the link is unknown or has
+    /// expired.
     pub fn redeem(&mut self, label: &str, link: &str, cookie: &str, now_s: u64) -> bool {
-        let (Some(app), link) = (self.0.get_mut(label), digest(link)) else { return false };
-        let found = app.links.iter().position(|(known, until_s)| *known == link && now_s <= *until_s);
-        found.and_then(|at| app.links.remove(at)).map(|_| push(&mut app.cookies, digest(cookie))).is_some()
+        let Some(app) = self.0.get_mut(label) else { return false };
+        let wanted = digest(link);
+        let Some(position) = app.links.iter().position(|link| link.digest == wanted && now_s <= link.until_s) else {
+            return false;
+        };
+        app.links.remove(position);
+        push_bounded(&mut app.cookies, digest(cookie));
+        true
     }
 
-    /// Where the app is, for a browser that was let in.
-    pub fn admit(&self, label: &str, cookie: &str) -> Option<&Place> {
-        self.0.get(label).filter(|app| app.cookies.contains(&digest(cookie))).map(|app| &app.place)
+    /// Returns the app's endpoint if the browser with this cookie is admitted.
+    pub fn endpoint_for(&self, label: &str, cookie: &str) -> Option<&Endpoint> {
+        self.0.get(label).filter(|app| app.cookies.contains(&digest(cookie))).map(|app| &app.endpoint)
     }
 }
 
@@ -122,15 +163,15 @@ impl Apps {
 mod tests {
     use super::*;
 
-    fn place(uid: u32, job: u32) -> Place {
-        Place { uid, gid: uid, job, target: "80".to_owned() }
+    fn endpoint(uid: u32, job: u32) -> Endpoint {
+        Endpoint { uid, gid: uid, job, target: "80".to_owned() }
     }
 
     #[test]
     fn a_link_lets_one_browser_into_one_app_within_a_minute() {
         let mut apps = Apps::default();
         for (label, link) in [("a", "first"), ("a", "late"), ("b", "other")] {
-            apps.publish(label, place(1, 7), link, 100).unwrap();
+            apps.publish(label, endpoint(1, 7), link, 100).unwrap();
         }
         let tries = [("b", "first", 100), ("a", "first", 160), ("a", "first", 160), ("a", "late", 161), ("a", "", 100)];
         assert_eq!(
@@ -139,22 +180,27 @@ mod tests {
         );
         let mut apps: Apps = serde_json::from_str(&serde_json::to_string(&apps).unwrap()).unwrap();
         let asked = [("a", "c"), ("a", "d"), ("b", "c"), ("a", "first")];
-        assert_eq!(asked.map(|(label, cookie)| apps.admit(label, cookie).is_some()), [true, false, false, false]);
-        apps.publish("a", place(1, 7), "again", 200).unwrap();
-        assert!(apps.admit("a", "c").is_some(), "the same app");
-        apps.publish("a", place(1, 8), "moved", 200).unwrap();
-        assert!(apps.admit("a", "c").is_none(), "another one under its name");
+        assert_eq!(
+            asked.map(|(label, cookie)| apps.endpoint_for(label, cookie).is_some()),
+            [true, false, false, false]
+        );
+        apps.publish("a", endpoint(1, 7), "again", 200).unwrap();
+        assert!(apps.endpoint_for("a", "c").is_some(), "the same app");
+        apps.publish("a", endpoint(1, 8), "moved", 200).unwrap();
+        assert!(apps.endpoint_for("a", "c").is_none(), "another one under its name");
     }
 
     #[test]
     fn a_user_takes_only_so_much_room() {
         let mut apps = Apps::default();
-        apps.publish("bobs", place(2, 1), "link", 0).unwrap();
-        (0..200).for_each(|number| apps.publish(&number.to_string(), place(1, 7), "link", number).unwrap());
-        assert_eq!((apps.0.len(), apps.withdraw("0"), apps.withdraw("199")), (MOST + 1, false, true));
-        apps.job_ended(1, 7);
+        apps.publish("bobs", endpoint(2, 1), "link", 0).unwrap();
+        for number in 0..200 {
+            apps.publish(&number.to_string(), endpoint(1, 7), "link", number).unwrap();
+        }
+        assert_eq!((apps.0.len(), apps.withdraw("0"), apps.withdraw("199")), (ENTRIES_MAX + 1, false, true));
+        apps.withdraw_job(1, 7);
         assert_eq!(apps.0.keys().collect::<Vec<_>>(), ["bobs"]);
-        assert!(apps.publish("a", Place { target: "host:80".to_owned(), ..place(1, 7) }, "link", 0).is_err());
+        assert!(apps.publish("a", Endpoint { target: "host:80".to_owned(), ..endpoint(1, 7) }, "link", 0).is_err());
     }
 
     #[test]
@@ -169,8 +215,8 @@ mod tests {
             ("demo", Some("6"), Some("demo-5")),
             ("demo", None, Some("demo-5")),
         ];
-        for (name, user, right) in rows {
-            assert_eq!(label(name, 5, user).ok().as_deref(), right, "{name} {user:?}");
+        for (name, user, expected) in rows {
+            assert_eq!(label(name, 5, user).ok().as_deref(), expected, "{name} {user:?}");
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Which requests may pass, and what is changed in them.
+//! Decides which requests may pass, and rewrites the headers on their way to and from an app.
 
 use hyper::header::{CONNECTION, COOKIE, HeaderMap, HeaderValue, ORIGIN, SET_COOKIE, UPGRADE};
 
-/// They concern one connection, or tell an app of proxies that the browser has made up.
-const NOT_PASSED: [&str; 9] = [
+/// Headers that an app does not get. They concern only one connection, or they describe proxies and could be forged.
+const REMOVED_HEADERS: [&str; 9] = [
     "keep-alive",
     "proxy-authorization",
     "proxy-connection",
@@ -15,30 +15,34 @@ const NOT_PASSED: [&str; 9] = [
     "x-scheme",
 ];
 
-fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).map(|value| value.to_str().unwrap_or("?"))
 }
 
-/// True for a request that another page has made. All apps are one site to a browser, so it sends the cookie with those too. Only a
-/// link that the user follows may come from elsewhere.
+/// Returns whether another page has made the request.
+///
+/// To a browser all apps are one site, so it sends the cookie with such requests too. Only a link that the user follows
+/// may come from elsewhere.
 pub fn is_foreign(headers: &HeaderMap, is_get: bool, origin: &str) -> bool {
-    let is_followed = is_get && text(headers, "sec-fetch-dest") == Some("document");
-    let has_other_origin = headers.get(ORIGIN).is_some_and(|named| named != origin);
-    has_other_origin
-        || (!is_followed
-            && text(headers, "sec-fetch-site").is_some_and(|site| !["same-origin", "none"].contains(&site)))
+    if headers.get(ORIGIN).is_some_and(|named| named != origin) {
+        return true;
+    }
+    let is_followed_link = is_get && header_text(headers, "sec-fetch-dest") == Some("document");
+    let is_from_elsewhere = !matches!(header_text(headers, "sec-fetch-site"), None | Some("same-origin" | "none"));
+    is_from_elsewhere && !is_followed_link
 }
 
-/// Takes our cookie out, so that no app sees it. Gives its values: another host may have added one of that name.
+/// Removes the proxy's cookie, so that no app sees it, and returns its values. There can be several, because another
+/// host may have set a cookie of the same name.
 pub fn take_cookie(headers: &mut HeaderMap, name: &str) -> Vec<String> {
     let all = headers
         .get_all(COOKIE)
         .iter()
         .flat_map(|line| line.as_bytes().split(|byte| *byte == b';'))
         .map(<[u8]>::trim_ascii);
-    let start = format!("{name}=");
-    let (ours, others): (Vec<_>, Vec<_>) = all.partition(|cookie| cookie.starts_with(start.as_bytes()));
-    let ours = ours.iter().map(|cookie| String::from_utf8_lossy(&cookie[start.len()..]).into_owned()).collect();
+    let prefix = format!("{name}=");
+    let (ours, others): (Vec<_>, Vec<_>) = all.partition(|cookie| cookie.starts_with(prefix.as_bytes()));
+    let ours = ours.iter().map(|cookie| String::from_utf8_lossy(&cookie[prefix.len()..]).into_owned()).collect();
     match HeaderValue::from_bytes(&others.join(&b"; "[..])) {
         Ok(rest) if !rest.is_empty() => headers.insert(COOKIE, rest),
         _ => headers.remove(COOKIE),
@@ -46,9 +50,11 @@ pub fn take_cookie(headers: &mut HeaderMap, name: &str) -> Vec<String> {
     ours
 }
 
-/// Makes a browser's headers those of a request to the app.
-pub fn pass_on(headers: &mut HeaderMap, scheme: &'static str) {
-    NOT_PASSED.into_iter().for_each(|name| drop(headers.remove(name)));
+/// Turns a browser's headers into those of the request to the app.
+pub fn prepare_for_app(headers: &mut HeaderMap, scheme: &'static str) {
+    for name in REMOVED_HEADERS {
+        headers.remove(name);
+    }
     let connection = if headers.contains_key(UPGRADE) { "upgrade" } else { "close" };
     headers.insert(CONNECTION, HeaderValue::from_static(connection));
     headers.insert("x-forwarded-proto", HeaderValue::from_static(scheme));
@@ -78,20 +84,21 @@ mod tests {
 
     #[test]
     fn another_page_may_only_link_to_an_app() {
-        let (site, to) = ("sec-fetch-site", "sec-fetch-dest");
+        let site = "sec-fetch-site";
+        let dest = "sec-fetch-dest";
         let rows: [(&[_], bool, bool); 9] = [
             (&[], true, false),
             (&[("origin", "https://a"), (site, "same-origin")], false, false),
-            (&[(site, "none"), (to, "document")], true, false),
-            (&[(site, "cross-site"), (to, "document")], true, false),
-            (&[(site, "same-site"), (to, "document")], false, true),
-            (&[(site, "same-site"), (to, "iframe")], true, true),
-            (&[(site, "same-site"), (to, "script")], true, true),
+            (&[(site, "none"), (dest, "document")], true, false),
+            (&[(site, "cross-site"), (dest, "document")], true, false),
+            (&[(site, "same-site"), (dest, "document")], false, true),
+            (&[(site, "same-site"), (dest, "iframe")], true, true),
+            (&[(site, "same-site"), (dest, "script")], true, true),
             (&[("origin", "https://b")], true, true),
             (&[("origin", "null")], false, true),
         ];
-        for (lines, is_get, right) in rows {
-            assert_eq!(is_foreign(&headers(lines), is_get, "https://a"), right, "{lines:?}");
+        for (lines, is_get, expected) in rows {
+            assert_eq!(is_foreign(&headers(lines), is_get, "https://a"), expected, "{lines:?}");
         }
     }
 

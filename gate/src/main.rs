@@ -1,21 +1,28 @@
-//! The web proxy for apps in jobs (ADR 0017). It holds no key of the cluster: it reaches a job by `gpun ssh --stdio`, as the job's user.
+//! The web proxy for apps in jobs, such as notebooks (ADR 0017).
 //!
-//! | module | noun |
+//! A user publishes a port or socket of a job, and gets a link that works once. The browser that opens the link gets a
+//! cookie, and its requests are then forwarded into the job. The proxy holds no key of the cluster: it reaches a job by
+//! running `gpun ssh --stdio` as the job's user.
+//!
+//! | module | purpose |
 //! | --- | --- |
-//! | `site` | the wildcard address |
-//! | `apps` | what is published, and which browsers may see it; pure |
-//! | `headers` | which requests may pass, and what is changed in them; pure |
-//! | `desk` | the socket on which users publish |
+//! | `site` | the wildcard address, and each app's host name in it |
+//! | `apps` | what is published, and which browsers may see it; no I/O |
+//! | `store` | keeps the apps in memory and in a file |
+//! | `headers` | which requests may pass, and what is changed in them; no I/O |
+//! | `publish` | the socket on which users publish |
 //! | `proxy` | one request, from the browser to the job |
 //! | `tunnel` | one SSH connection for each job |
 
 mod apps;
-mod desk;
 mod headers;
 mod proxy;
+mod publish;
 mod site;
+mod store;
 mod tunnel;
 
+use std::convert::Infallible;
 use std::io::Read;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -25,32 +32,35 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use tokio::net::TcpListener;
+use gpun_proto::http::TlsAcceptor;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
-use crate::{desk::Desk, proxy::Gate, site::Site, tunnel::Tunnels};
+use crate::{proxy::Gate, publish::PublishSocket, site::Site, store::AppStore, tunnel::Tunnels};
 
-/// Browsers' connections at the same time. More wait.
+/// Most connections of browsers that are served at the same time. Further ones wait.
 const CONNECTIONS_MAX: usize = 8192;
+
+/// Pause after a connection could not be accepted, for example because no file descriptor is free.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Serve the notebooks and web apps of jobs, each under a host name of its own.
 ///
-/// Run it as root on a login node; users publish there with `gpun notebook` and `gpun publish`. It needs a wildcard name in the DNS,
-/// and either a certificate for it or a web server in front that has one.
+/// Run it as root on a login node; users publish there with `gpun notebook` and `gpun publish`. It needs a wildcard
+/// name in the DNS, and either a certificate for it or a web server in front that has one.
 #[derive(Parser)]
 #[command(version)]
 struct Options {
-    /// How browsers reach it, such as https://*.apps.example.edu
+    /// The address that browsers use, such as https://*.apps.example.edu
     #[arg(long, env = "GPUN_GATE_URL")]
     url: String,
-    /// Where it listens. Without a certificate that has to be on loopback
+    /// The address to listen on. Without a certificate it must be a loopback address
     #[arg(long, env = "GPUN_GATE_LISTEN", default_value = "[::]:443")]
     listen: SocketAddr,
     /// The certificate with its chain, in PEM
     #[arg(long, env = "GPUN_GATE_CERTIFICATE", requires = "key")]
     certificate: Option<PathBuf>,
-    /// Its private key, in PEM
+    /// The certificate's private key, in PEM
     #[arg(long, env = "GPUN_GATE_KEY", requires = "certificate")]
     key: Option<PathBuf>,
     /// The cluster's folder
@@ -69,30 +79,27 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-async fn serve(options: Options) -> anyhow::Result<std::convert::Infallible> {
-    let tls = options
-        .certificate
-        .as_deref()
-        .zip(options.key.as_deref())
-        .map(|(certificate, key)| gpun_proto::http::acceptor(certificate, key))
-        .transpose()?;
+async fn serve(options: Options) -> anyhow::Result<Infallible> {
+    let tls = match (&options.certificate, &options.key) {
+        (Some(certificate), Some(key)) => Some(gpun_proto::http::acceptor(certificate, key)?),
+        _ => None,
+    };
     ensure!(
         tls.is_some() || options.listen.ip().is_loopback(),
-        "without --certificate anybody on the way could take over a notebook: give one, or --listen on 127.0.0.1 behind a web server"
+        "without --certificate anybody on the way could take over a notebook: give one, or --listen on 127.0.0.1 \
+         behind a web server"
     );
     let listener =
         TcpListener::bind(options.listen).await.with_context(|| format!("cannot listen on {}", options.listen))?;
     let address = listener.local_addr()?;
     let site = Site::parse(&options.url, address.port())?;
-    ensure!(tls.is_none() || site.is_secure, "--url has to begin with https:// where there is a certificate");
-    let _ = getrlimit(Resource::RLIMIT_NOFILE).and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
-    let desk = match &options.private {
+    ensure!(tls.is_none() || site.is_secure, "--url must begin with https:// when a certificate is given");
+    let _ = gpun_proto::admission::raise_file_limit();
+
+    let (socket, apps) = match &options.private {
         Some(folder) => {
-            std::thread::spawn(|| {
-                let _ = std::io::stdin().read_to_end(&mut Vec::new());
-                std::process::exit(0)
-            });
-            Desk::open(folder, false)?
+            std::thread::spawn(exit_at_end_of_input);
+            (PublishSocket::bind(folder, 0o600)?, AppStore::default())
         }
         None => {
             ensure!(
@@ -100,32 +107,46 @@ async fn serve(options: Options) -> anyhow::Result<std::convert::Infallible> {
                 "it reaches each job as that job's user, and so has to run as root"
             );
             gpun_proto::log::start(false);
-            Desk::open(&options.dir, true)?
+            (PublishSocket::bind(&options.dir, 0o666)?, AppStore::load(&options.dir)?)
         }
     };
-    let gate = Arc::new(Gate { site, apps: desk.load()?, tunnels: Tunnels::new(options.dir) });
-    tokio::spawn(desk.serve(gate.clone()));
+    let gate = Arc::new(Gate { site, apps, tunnels: Tunnels::new(options.dir) });
+    tokio::spawn(socket.serve(gate.clone()));
     println!("gpun-gate listens on {address}");
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    accept_browsers(listener, tls, gate).await
+}
+
+/// Ends a private proxy together with the command that started it, which holds the other end of standard input.
+fn exit_at_end_of_input() {
+    let _ = std::io::stdin().read_to_end(&mut Vec::new());
+    std::process::exit(0)
+}
+
+async fn accept_browsers(
+    listener: TcpListener,
+    tls: Option<TlsAcceptor>,
+    gate: Arc<Gate>,
+) -> anyhow::Result<Infallible> {
+    let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        let place = room.clone().acquire_owned().await?;
+        let permit = connections.clone().acquire_owned().await?;
         let Ok((stream, _)) = listener.accept().await else {
-            // There may be no descriptor left just now.
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
             continue;
         };
         let _ = stream.set_nodelay(true);
-        let (gate, tls) = (gate.clone(), tls.clone());
+        let gate = gate.clone();
+        let tls = tls.clone();
         tokio::spawn(async move {
-            match tls {
-                None => gate.attend(stream).await,
-                Some(tls) => {
-                    if let Ok(Ok(stream)) = tokio::time::timeout(proxy::HEAD_WAIT, tls.accept(stream)).await {
-                        gate.attend(stream).await;
-                    }
-                }
-            }
-            drop(place);
+            serve_browser(stream, tls, gate).await;
+            drop(permit);
         });
+    }
+}
+
+async fn serve_browser(stream: TcpStream, tls: Option<TlsAcceptor>, gate: Arc<Gate>) {
+    let Some(tls) = tls else { return gate.serve_connection(stream).await };
+    if let Ok(Ok(stream)) = tokio::time::timeout(proxy::HEAD_TIMEOUT, tls.accept(stream)).await {
+        gate.serve_connection(stream).await;
     }
 }

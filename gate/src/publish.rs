@@ -1,145 +1,136 @@
-//! The socket on which users publish, and the file in which that outlives a restart.
+//! The Unix socket on which users publish and withdraw apps. Each connection carries one request and its answer.
+//!
+//! Whether the job belongs to the user is not checked here. The controller decides that when a tunnel is opened as this
+//! user.
 
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use gpun_proto::pb::{Publish, Published};
+use gpun_proto::pb::{Publish, PublishAgain, Published};
 use gpun_proto::step::{Frames, GATE_SOCKET, by_folder, frame};
 use nix::unistd::{Uid, User};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::unix::UCred;
 use tokio::net::{UnixListener, UnixStream};
 
-use crate::apps::{self, Apps, Place};
-use crate::proxy::{ENTER, Gate};
+use crate::ACCEPT_RETRY_INTERVAL;
+use crate::apps::{self, Endpoint};
+use crate::proxy::{Gate, LINK_PATH};
 
-/// How long a request may take to arrive, and its most bytes.
-const REQUEST_MAX: (Duration, usize) = (Duration::from_secs(5), 4096);
+/// How long a connection may last.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// A request that is not complete after this many bytes is dropped.
+const REQUEST_MAX_BYTES: usize = 4096;
 
-pub fn now_s() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
-}
+/// The listening socket.
+pub struct PublishSocket(UnixListener);
 
-/// For a link or a cookie.
-pub fn secret() -> String {
-    format!("{:032x}", rand::random::<u128>())
-}
-
-/// The apps, and their file.
-pub struct Kept {
-    apps: Mutex<Apps>,
-    file: Option<PathBuf>,
-}
-
-impl Kept {
-    pub fn look(&self) -> MutexGuard<'_, Apps> {
-        self.apps.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Writes them if `how` says that it has changed them, and passes that on.
-    pub fn change(&self, how: impl FnOnce(&mut Apps) -> bool) -> bool {
-        let mut apps = self.look();
-        let is_changed = how(&mut apps);
-        let write = |file: &PathBuf| gpun_proto::file::replace(file, &serde_json::to_vec(&*apps)?, 0o600);
-        if let Some(Err(error)) = self.file.as_ref().filter(|_| is_changed).map(write) {
-            tracing::error!(%error, "gate.json cannot be written: this change is lost at a restart");
-        }
-        is_changed
-    }
-}
-
-pub struct Desk {
-    listener: UnixListener,
-    file: Option<PathBuf>,
-}
-
-impl Desk {
-    /// Listens in that folder; for all users, and with a file there, if `is_shared`.
-    pub fn open(folder: &Path, is_shared: bool) -> anyhow::Result<Self> {
+impl PublishSocket {
+    /// Listens in `folder`. The permissions in `mode` decide who may publish.
+    pub fn bind(folder: &Path, mode: u32) -> anyhow::Result<Self> {
         let path = folder.join(GATE_SOCKET);
-        ensure!(
-            by_folder(&path, std::os::unix::net::UnixStream::connect).is_err(),
-            "another one listens on {}",
-            path.display()
-        );
+        let is_in_use = by_folder(&path, std::os::unix::net::UnixStream::connect).is_ok();
+        ensure!(!is_in_use, "another proxy already listens on {}", path.display());
         let _ = fs::remove_file(&path);
         let listener =
             by_folder(&path, UnixListener::bind).with_context(|| format!("cannot make {}", path.display()))?;
-        fs::set_permissions(&path, Permissions::from_mode(if is_shared { 0o666 } else { 0o600 }))?;
-        Ok(Self { listener, file: is_shared.then(|| folder.join("gate.json")) })
-    }
-
-    pub fn load(&self) -> anyhow::Result<Kept> {
-        let apps = match self.file.as_ref().filter(|file| file.exists()) {
-            Some(file) => serde_json::from_slice(&fs::read(file)?)
-                .with_context(|| format!("{} is damaged; remove it, and users publish again", file.display()))?,
-            None => Apps::default(),
-        };
-        Ok(Kept { apps: Mutex::new(apps), file: self.file.clone() })
+        fs::set_permissions(&path, Permissions::from_mode(mode))?;
+        Ok(Self(listener))
     }
 
     pub async fn serve(self, gate: Arc<Gate>) {
         loop {
-            match self.listener.accept().await {
-                Ok((user, _)) => drop(tokio::spawn(tokio::time::timeout(REQUEST_MAX.0, attend(user, gate.clone())))),
-                Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
-            }
+            let Ok((stream, _)) = self.0.accept().await else {
+                tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
+                continue;
+            };
+            tokio::spawn(tokio::time::timeout(REQUEST_TIMEOUT, serve_connection(stream, gate.clone())));
         }
     }
 }
 
-async fn attend(mut user: UnixStream, gate: Arc<Gate>) -> io::Result<()> {
-    let (who, mut frames, mut buffer) = (user.peer_cred()?, Frames::default(), [0; 512]);
-    let request = loop {
-        if let Some(request) = frames.next_message::<Publish>().map_err(io::Error::other)? {
-            break request;
-        }
-        match user.read(&mut buffer).await? {
-            count @ 1.. if frames.waiting() < REQUEST_MAX.1 => frames.push(&buffer[..count]),
-            _ => return Ok(()),
-        }
-    };
-    let answer = tokio::task::spawn_blocking(move || publish(&gate, (who.uid(), who.gid()), request)).await?;
-    user.write_all(&frame(&answer.unwrap_or_else(|refusal| Published { refusal, ..Published::default() }))).await
+async fn serve_connection(mut stream: UnixStream, gate: Arc<Gate>) -> io::Result<()> {
+    let caller = stream.peer_cred()?;
+    let Some(request) = read_request(&mut stream).await? else { return Ok(()) };
+    // Looking up the user's name and saving the apps both block.
+    let result = tokio::task::spawn_blocking(move || answer(&gate, caller, request)).await?;
+    let reply = result.unwrap_or_else(|refusal| Published { refusal, ..Published::default() });
+    stream.write_all(&frame(&reply)).await
 }
 
-/// Whose job it is, the controller decides when a tunnel is made as this user.
-fn publish(gate: &Gate, (uid, gid): (u32, u32), request: Publish) -> Result<Published, String> {
-    let uid = match request.again {
-        Some(again) if uid == 0 => again.uid,
-        Some(_) => return Err("only root may ask for the app of another user".to_owned()),
-        None => uid,
-    };
-    let user = User::from_uid(Uid::from_raw(uid)).ok().flatten();
-    let label = apps::label(&request.name, uid, user.as_ref().map(|user| user.name.as_str()))?;
+/// Returns `None` if the connection ends before the request does, or if the request is too long.
+async fn read_request(stream: &mut UnixStream) -> io::Result<Option<Publish>> {
+    let mut frames = Frames::default();
+    let mut buffer = [0; 512];
+    loop {
+        if let Some(request) = frames.next_message().map_err(io::Error::other)? {
+            return Ok(Some(request));
+        }
+        let count = stream.read(&mut buffer).await?;
+        if count == 0 || frames.waiting() >= REQUEST_MAX_BYTES {
+            return Ok(None);
+        }
+        frames.push(&buffer[..count]);
+    }
+}
+
+/// Carries out a request. An error is the text of the refusal.
+fn answer(gate: &Gate, caller: UCred, request: Publish) -> Result<Published, String> {
+    if let Some(again) = request.again {
+        if caller.uid() != 0 {
+            return Err("only root may ask for the app of another user".to_owned());
+        }
+        return look_up(gate, &request, again);
+    }
+    let label = label_of(&request.name, caller.uid())?;
+    if request.target.is_empty() {
+        return withdraw(gate, &label);
+    }
+    let endpoint = Endpoint { uid: caller.uid(), gid: caller.gid(), job: request.job_id, target: request.target };
+    publish(gate, &label, endpoint)
+}
+
+/// Finds an app that a user has published, for the dashboard, and makes a new link to it if one is wanted.
+fn look_up(gate: &Gate, request: &Publish, again: PublishAgain) -> Result<Published, String> {
+    let label = label_of(&request.name, again.uid)?;
     let address = gate.site.origin(&label);
-    let place = match request.again {
-        None => Place { uid, gid, job: request.job_id, target: request.target },
-        Some(again) => {
-            let place = gate.apps.look().place(&label).filter(|place| (place.uid, place.job) == (uid, request.job_id));
-            let place = place.ok_or_else(|| format!("{address} is not published"))?;
-            if !again.wants_link {
-                return Ok(Published { address, ..Published::default() });
-            }
-            place
-        }
+    let found = gate.apps.lock().endpoint(&label);
+    let Some(endpoint) = found.filter(|endpoint| endpoint.uid == again.uid && endpoint.job == request.job_id) else {
+        return Err(not_published(&address));
     };
-    if place.target.is_empty() {
-        let is_withdrawn = gate.apps.change(|apps| apps.withdraw(&label));
-        return if is_withdrawn {
-            Ok(Published { address, ..Published::default() })
-        } else {
-            Err(format!("{address} is not published"))
-        };
-    }
-    let (link, mut done) = (secret(), Ok(()));
+    if again.wants_link { publish(gate, &label, endpoint) } else { Ok(Published { address, ..Published::default() }) }
+}
+
+fn publish(gate: &Gate, label: &str, endpoint: Endpoint) -> Result<Published, String> {
+    let secret = apps::random_secret();
+    let mut result = Ok(());
     gate.apps.change(|apps| {
-        done = apps.publish(&label, place, &link, now_s());
-        done.is_ok()
+        result = apps.publish(label, endpoint, &secret, apps::now_s());
+        result.is_ok()
     });
-    done.map(|()| Published { link: format!("{address}{ENTER}{link}"), address, refusal: String::new() })
+    result?;
+    let address = gate.site.origin(label);
+    Ok(Published { link: format!("{address}{LINK_PATH}{secret}"), address, refusal: String::new() })
+}
+
+fn withdraw(gate: &Gate, label: &str) -> Result<Published, String> {
+    let address = gate.site.origin(label);
+    if !gate.apps.change(|apps| apps.withdraw(label)) {
+        return Err(not_published(&address));
+    }
+    Ok(Published { address, ..Published::default() })
+}
+
+fn label_of(app_name: &str, uid: u32) -> Result<String, String> {
+    let user = User::from_uid(Uid::from_raw(uid)).ok().flatten();
+    apps::label(app_name, uid, user.as_ref().map(|user| user.name.as_str()))
+}
+
+fn not_published(address: &str) -> String {
+    format!("{address} is not published")
 }

@@ -1,28 +1,36 @@
-//! The wildcard address. Each app has a host name of its own: pages under one name could act in each other.
+//! The wildcard address under which browsers reach the proxy.
+//!
+//! Each app has a host name of its own, because browsers let pages under one name act in each other.
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 
-/// How browsers reach the proxy.
+/// The parsed value of `--url`.
 #[derive(Debug)]
 pub struct Site {
     pub is_secure: bool,
-    /// What follows an app's label, with the dot and perhaps a port.
-    rest: String,
+    /// The part of a host name after the app's label: a dot, the domain, and the port unless it is the default.
+    suffix: String,
 }
 
 impl Site {
-    /// Reads `https://*.DOMAIN[:PORT]`. Under `localhost` the port is that of the listener, unless one is given.
+    /// Parses `https://*.DOMAIN[:PORT]`. Under `localhost`, `http` is allowed too, and the port defaults to `own_port`.
     pub fn parse(url: &str, own_port: u16) -> anyhow::Result<Self> {
-        let wrong = || format!("--url={url}: write it as https://*.apps.example.edu");
+        let usage = format!("--url={url}: write it as https://*.apps.example.edu");
         let url = url.trim().trim_end_matches('/').to_lowercase();
-        let (scheme, rest) = url.split_once("://*.").with_context(wrong)?;
-        let (domain, port) = rest.split_once(':').map_or((rest, None), |(domain, port)| (domain, Some(port)));
-        let port = port.map(str::parse::<u16>).transpose().with_context(wrong)?;
-        ensure!(!domain.is_empty() && domain.chars().all(|c| c.is_ascii_alphanumeric() || ".-".contains(c)), wrong());
-        let (is_secure, is_local) = (scheme == "https", domain.rsplit('.').next() == Some("localhost"));
-        ensure!(is_secure || (scheme == "http" && is_local), wrong());
-        let port = port.or(is_local.then_some(own_port)).filter(|port| *port != if is_secure { 443 } else { 80 });
-        Ok(Self { is_secure, rest: format!(".{domain}{}", port.map(|port| format!(":{port}")).unwrap_or_default()) })
+        let Some((scheme, authority)) = url.split_once("://*.") else { bail!(usage) };
+        let (domain, port) = match authority.split_once(':') {
+            Some((domain, port)) => (domain, Some(port.parse::<u16>().with_context(|| usage.clone())?)),
+            None => (authority, None),
+        };
+        ensure!(!domain.is_empty() && domain.chars().all(|c| c.is_ascii_alphanumeric() || ".-".contains(c)), usage);
+        let is_secure = scheme == "https";
+        let is_local = domain.rsplit('.').next() == Some("localhost");
+        ensure!(is_secure || (scheme == "http" && is_local), usage);
+
+        let default_port = if is_secure { 443 } else { 80 };
+        let port = port.unwrap_or(if is_local { own_port } else { default_port });
+        let suffix = if port == default_port { format!(".{domain}") } else { format!(".{domain}:{port}") };
+        Ok(Self { is_secure, suffix })
     }
 
     pub fn scheme(&self) -> &'static str {
@@ -30,16 +38,16 @@ impl Site {
     }
 
     pub fn origin(&self, label: &str) -> String {
-        format!("{}://{label}{}", self.scheme(), self.rest)
+        format!("{}://{label}{}", self.scheme(), self.suffix)
     }
 
-    /// The app that a `Host` header names.
+    /// Returns the label of the app that a `Host` header names.
     pub fn label(&self, host: &str) -> Option<String> {
-        host.to_lowercase().strip_suffix(&self.rest).map(str::to_owned)
+        host.to_lowercase().strip_suffix(&self.suffix).map(str::to_owned)
     }
 
-    /// With the prefix, a browser lets no other host set it.
-    pub fn cookie(&self) -> &'static str {
+    /// Returns the name of the proxy's cookie. With the prefix `__Host-`, browsers let no other host set it.
+    pub fn cookie_name(&self) -> &'static str {
         if self.is_secure { "__Host-gpun" } else { "gpun" }
     }
 }
@@ -61,10 +69,10 @@ mod tests {
             ("https://*.example.edu/apps", None),
             ("https://*.example.edu:x", None),
         ];
-        for (url, right) in rows {
+        for (url, expected) in rows {
             let site = Site::parse(url, 77).ok();
-            assert_eq!(site.as_ref().map(|site| site.origin("a")).as_deref(), right, "{url}");
-            if let Some((site, (_, host))) = site.zip(right.and_then(|origin| origin.split_once("//"))) {
+            assert_eq!(site.as_ref().map(|site| site.origin("a")).as_deref(), expected, "{url}");
+            if let Some((site, (_, host))) = site.zip(expected.and_then(|origin| origin.split_once("//"))) {
                 assert_eq!((site.label(&host.to_uppercase()).as_deref(), site.label("a.other")), (Some("a"), None));
             }
         }

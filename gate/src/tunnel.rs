@@ -1,4 +1,7 @@
-//! One SSH connection for each job, with a channel for each request. It follows the job, so a request just waits while that moves.
+//! Keeps one SSH connection to each job, with a channel for each request.
+//!
+//! The connection is carried by `gpun ssh --stdio`, which follows the job to other nodes. While the job moves, a
+//! request simply waits.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -14,42 +17,44 @@ use russh::keys::PublicKeyOrCertificate;
 use tokio::io::DuplexStream;
 use tokio::process::{Child, Command};
 
-use crate::apps::Place;
+use crate::apps::Endpoint;
 
-/// A tunnel is closed so long after its last stream. Until then its job counts as in use.
+/// How long a tunnel stays open after its last stream. Until then its job counts as in use.
 const LINGER: Duration = Duration::from_secs(30);
 
 /// Why an app cannot be reached.
 #[derive(Debug, PartialEq, Eq)]
-pub enum NoWay {
+pub enum TunnelError {
     /// The job has ended, or is not the user's.
     NoSuchJob,
-    /// Nothing listens there.
-    NoApp,
-    /// The job cannot be entered just now.
-    Broken,
+    /// Nothing listens at the app's port or socket.
+    NotListening,
+    /// The job cannot be entered at the moment.
+    Unreachable,
 }
 
-/// By user and job. Who makes a tunnel holds the inner lock meanwhile.
-type Slots = HashMap<(u32, u32), Arc<tokio::sync::Mutex<Weak<Tunnel>>>>;
+/// The tunnel of each user and job. The inner lock is held while a tunnel is being opened, so that requests share it.
+type TunnelSlots = HashMap<(u32, u32), Arc<tokio::sync::Mutex<Weak<Tunnel>>>>;
 
+/// The tunnels to all jobs. Each lives only as long as its streams hold it.
 pub struct Tunnels {
     cluster: PathBuf,
-    slots: Mutex<Slots>,
+    slots: Mutex<TunnelSlots>,
 }
 
 struct Tunnel {
-    ssh: Handle<Client>,
+    ssh: Handle<SshHandler>,
     flow: Flow,
+    /// The `gpun ssh` process, which is killed when the tunnel is dropped.
     _carrier: Child,
 }
 
-struct Client(Flow);
+struct SshHandler(Flow);
 
-impl client::Handler for Client {
+impl client::Handler for SshHandler {
     type Error = russh::Error;
 
-    /// The step has shown who is at its other end.
+    /// Accepts any key, because `gpun ssh` has already authenticated the step at the other end.
     async fn check_server_key(&mut self, _: &PublicKeyOrCertificate) -> Result<bool, russh::Error> {
         Ok(true)
     }
@@ -69,23 +74,25 @@ impl Tunnels {
         Self { cluster, slots: Mutex::default() }
     }
 
-    /// A stream to an app.
-    pub async fn open(&self, place: &Place) -> Result<DuplexStream, NoWay> {
-        match self.try_once(place).await {
+    /// Opens a stream to an app.
+    pub async fn open(&self, endpoint: &Endpoint) -> Result<DuplexStream, TunnelError> {
+        match self.open_once(endpoint).await {
             // The tunnel may have ended while this request waited for it.
-            Err(NoWay::Broken) => self.try_once(place).await,
+            Err(TunnelError::Unreachable) => self.open_once(endpoint).await,
             other => other,
         }
     }
 
-    async fn try_once(&self, place: &Place) -> Result<DuplexStream, NoWay> {
-        let tunnel = self.to(place).await?;
-        let channel = match place.target.parse::<u16>() {
+    async fn open_once(&self, endpoint: &Endpoint) -> Result<DuplexStream, TunnelError> {
+        let tunnel = self.tunnel_to(endpoint).await?;
+        let channel = match endpoint.target.parse::<u16>() {
             Ok(port) => tunnel.ssh.channel_open_direct_tcpip("localhost", port.into(), "127.0.0.1", 0).await,
-            Err(_) => tunnel.ssh.channel_open_direct_streamlocal(&place.target).await,
+            Err(_) => tunnel.ssh.channel_open_direct_streamlocal(&endpoint.target).await,
         };
-        let is_refused = |error: &russh::Error| matches!(error, russh::Error::ChannelOpenFailure(_));
-        let channel = channel.map_err(|error| if is_refused(&error) { NoWay::NoApp } else { NoWay::Broken })?;
+        let channel = channel.map_err(|error| match error {
+            russh::Error::ChannelOpenFailure(_) => TunnelError::NotListening,
+            _ => TunnelError::Unreachable,
+        })?;
         let (ours, theirs) = tokio::io::duplex(flow::PIECE);
         tokio::spawn(async move {
             tunnel.flow.clone().carry(channel, ours).await;
@@ -95,52 +102,60 @@ impl Tunnels {
         Ok(theirs)
     }
 
-    async fn to(&self, place: &Place) -> Result<Arc<Tunnel>, NoWay> {
+    /// Returns the open tunnel to the endpoint's job, or opens one.
+    async fn tunnel_to(&self, endpoint: &Endpoint) -> Result<Arc<Tunnel>, TunnelError> {
         let slot = {
             let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+            // Forget the slots that no request is using and whose tunnel has closed.
             slots.retain(|_, slot| {
                 Arc::strong_count(slot) > 1 || slot.try_lock().is_ok_and(|slot| slot.strong_count() > 0)
             });
-            slots.entry((place.uid, place.job)).or_default().clone()
+            slots.entry((endpoint.uid, endpoint.job)).or_default().clone()
         };
         let mut slot = slot.lock().await;
         if let Some(tunnel) = slot.upgrade().filter(|tunnel| !tunnel.ssh.is_closed()) {
             return Ok(tunnel);
         }
-        let tunnel = Arc::new(self.connect(place).await?);
+        let tunnel = Arc::new(self.connect(endpoint).await?);
         *slot = Arc::downgrade(&tunnel);
         Ok(tunnel)
     }
 
-    async fn connect(&self, place: &Place) -> Result<Tunnel, NoWay> {
+    /// Starts `gpun ssh --stdio`, as the endpoint's user if the proxy runs as root.
+    fn spawn_carrier(&self, endpoint: &Endpoint) -> Result<Child, TunnelError> {
         let mut command = Command::new(self.cluster.join("bin/gpun"));
         command
-            .args(["ssh", "--stdio", &place.job.to_string()])
+            .args(["ssh", "--stdio", &endpoint.job.to_string()])
             .env_clear()
             .env("GPUN_DIR", &self.cluster)
             .current_dir("/");
         if nix::unistd::geteuid().is_root() {
-            command.uid(place.uid).gid(place.gid);
+            command.uid(endpoint.uid).gid(endpoint.gid);
         }
         let spawned =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true).spawn();
-        let mut carrier = spawned.map_err(|error| {
-            tracing::error!(%error, cluster = %self.cluster.display(), "bin/gpun cannot be started");
-            NoWay::Broken
-        })?;
-        let (from, to) = carrier.stdout.take().zip(carrier.stdin.take()).ok_or(NoWay::Broken)?;
-        let (flow, config) = (Flow::default(), client::Config { window_size: flow::WINDOW, ..Default::default() });
+        spawned.map_err(|error| {
+            tracing::error!(%error, cluster = %self.cluster.display(), "cannot start bin/gpun");
+            TunnelError::Unreachable
+        })
+    }
+
+    async fn connect(&self, endpoint: &Endpoint) -> Result<Tunnel, TunnelError> {
+        let mut carrier = self.spawn_carrier(endpoint)?;
+        let (stdout, stdin) = carrier.stdout.take().zip(carrier.stdin.take()).ok_or(TunnelError::Unreachable)?;
+        let flow = Flow::default();
+        let config = client::Config { window_size: flow::WINDOW, ..Default::default() };
         let handshake = async {
-            let stream = tokio::io::join(flow::read_ahead(from), to);
-            let mut ssh = client::connect_stream(config.into(), stream, Client(flow.clone())).await?;
+            let stream = tokio::io::join(flow::read_ahead(stdout), stdin);
+            let mut ssh = client::connect_stream(config.into(), stream, SshHandler(flow.clone())).await?;
             ssh.authenticate_none("gpun").await.map(|_| ssh)
         };
         match handshake.await {
             Ok(ssh) => Ok(Tunnel { ssh, flow, _carrier: carrier }),
             Err(_) if carrier.wait().await.is_ok_and(|status| status.code() == Some(NO_SUCH_JOB.into())) => {
-                Err(NoWay::NoSuchJob)
+                Err(TunnelError::NoSuchJob)
             }
-            Err(_) => Err(NoWay::Broken),
+            Err(_) => Err(TunnelError::Unreachable),
         }
     }
 }

@@ -1,0 +1,54 @@
+//! Holds the published apps in memory, and in a file so that they outlive a restart.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use anyhow::Context;
+
+use crate::apps::Apps;
+
+/// The file's name in the cluster's folder.
+const APPS_FILE: &str = "gate.json";
+
+/// The published apps, shared by all connections.
+#[derive(Default)]
+pub struct AppStore {
+    apps: Mutex<Apps>,
+    /// `None` keeps the apps in memory only, which is the default.
+    file: Option<PathBuf>,
+}
+
+impl AppStore {
+    /// Reads the apps from their file in the cluster's folder, if it exists. Changes are written there.
+    pub fn load(cluster: &Path) -> anyhow::Result<Self> {
+        let file = cluster.join(APPS_FILE);
+        let mut apps = Apps::default();
+        if file.exists() {
+            apps = serde_json::from_slice(&fs::read(&file)?)
+                .with_context(|| format!("{} is damaged; remove it, and users publish again", file.display()))?;
+        }
+        Ok(Self { apps: Mutex::new(apps), file: Some(file) })
+    }
+
+    /// Locks the apps for reading. To change them, use [`AppStore::change`].
+    pub fn lock(&self) -> MutexGuard<'_, Apps> {
+        self.apps.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Calls `edit`, which returns whether it has changed the apps, and if so saves them. Returns what `edit` returned.
+    pub fn change(&self, edit: impl FnOnce(&mut Apps) -> bool) -> bool {
+        let mut apps = self.lock();
+        let is_changed = edit(&mut apps);
+        if is_changed && let Err(error) = self.save(&apps) {
+            tracing::error!(%error, "cannot write gate.json; this change will be lost at a restart");
+        }
+        is_changed
+    }
+
+    fn save(&self, apps: &Apps) -> io::Result<()> {
+        let Some(file) = &self.file else { return Ok(()) };
+        gpun_proto::file::replace(file, &serde_json::to_vec(apps)?, 0o600)
+    }
+}
