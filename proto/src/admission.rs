@@ -1,5 +1,8 @@
-//! Limits on the connections to a daemon's Unix socket, for each user and in all, and connections that close when nothing
-//! moves on them. Everybody on the machine may connect: no user may take the daemon's open files from the others.
+//! Limits the connections to a daemon, and closes those that are idle.
+//!
+//! Every user of the machine may connect, so none must be able to use up the daemon's file descriptors. A [`Gate`]
+//! counts connections for each user and in total, and keeps a reserve for root. A [`Connection`] fails when no bytes
+//! move for too long. [`Newcomers`] bounds the connections whose user is not known yet.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -23,17 +26,14 @@ use tokio::{
 };
 use tonic::transport::server::Connected;
 
-/// Between two log lines about refused connections.
-const TELL_EVERY: Duration = Duration::from_secs(60);
-/// After an error of `accept`, such as a lack of memory, the next try waits for this long.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// The least that a client of HTTP/2 sends at once: the preface and the head of its settings.
+/// Shortest time between two log lines about refused connections.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// Pause after `accept` has failed, for example because memory ran out.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The bytes that every HTTP/2 client sends at once: the preface and the header of its settings frame.
 const OPENING_BYTES: usize = 24 + 9;
 
-/// Raises this process's limit of open files as far as it may, and returns the new limit.
-///
-/// # Errors
-/// The system refuses it; the limit stays as it was.
+/// Raises this process's limit of open files to the hard limit, and returns it.
 pub fn raise_file_limit() -> io::Result<u64> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?;
@@ -43,16 +43,16 @@ pub fn raise_file_limit() -> io::Result<u64> {
 /// Most connections that may be open at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Of one user. Does not hold for root.
+    /// The limit for each user except root.
     pub per_user: usize,
-    /// Of all users together.
+    /// The limit for all users together.
     pub total: usize,
     /// The part of `total` that only root can use.
     pub reserve: usize,
 }
 
 impl Limits {
-    /// Limits for a process that may open this many files. Most of those are left for its other work.
+    /// Returns limits for a process that may open `files` files. Most of those are left for its other work.
     pub fn for_files(files: u64) -> Self {
         let total = usize::try_from(files / 4).unwrap_or(usize::MAX).clamp(8, 4096);
         let reserve = total / 8;
@@ -60,34 +60,31 @@ impl Limits {
     }
 }
 
-/// Why a connection is refused.
+/// The reason why a connection is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum Refused {
-    /// The user has too many.
     #[error("too many connections of user {uid}: at most {limit} may be open at a time; wait until some are closed")]
     User {
-        /// Who.
         uid: u32,
-        /// [`Limits::per_user`].
+        /// The value of [`Limits::per_user`].
         limit: usize,
     },
-    /// All users together have too many.
     #[error("too many connections of all users: at most {limit} may be open at a time; try again later")]
     All {
-        /// [`Limits::total`], without the reserve unless root asks.
+        /// The value of [`Limits::total`], less the reserve unless the user is root.
         limit: usize,
     },
 }
 
 /// Counts open connections by user.
 #[derive(Debug)]
-struct Tally {
+struct ConnectionCounts {
     limits: Limits,
     total: usize,
     users: BTreeMap<u32, usize>,
 }
 
-impl Tally {
+impl ConnectionCounts {
     fn new(limits: Limits) -> Self {
         Self { limits, total: 0, users: BTreeMap::new() }
     }
@@ -117,104 +114,100 @@ impl Tally {
     }
 }
 
-/// Lets connections in as long as there are not too many. Clones share one count.
+/// Admits connections as long as they are within the [`Limits`]. Clones share one count.
 #[derive(Debug, Clone)]
 pub struct Gate {
-    tally: Arc<Mutex<Tally>>,
-    told: Arc<Mutex<Option<Instant>>>,
+    counts: Arc<Mutex<ConnectionCounts>>,
+    last_logged: Arc<Mutex<Option<Instant>>>,
 }
 
-/// One connection that counts, until this is dropped.
+/// Counts one connection at a [`Gate`] until it is dropped.
 #[derive(Debug)]
 pub struct Pass {
-    tally: Arc<Mutex<Tally>>,
+    counts: Arc<Mutex<ConnectionCounts>>,
     uid: u32,
 }
 
 impl Drop for Pass {
     fn drop(&mut self) {
-        lock(&self.tally).remove(self.uid);
+        lock(&self.counts).remove(self.uid);
     }
 }
 
-/// What is locked here is plain data, whole after a panic too.
+/// Locks a mutex even if it is poisoned. The data in this module stays consistent after a panic.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Gate {
-    /// A gate that nobody has passed yet.
     pub fn new(limits: Limits) -> Self {
-        Self { tally: Arc::new(Mutex::new(Tally::new(limits))), told: Arc::default() }
+        Self { counts: Arc::new(Mutex::new(ConnectionCounts::new(limits))), last_logged: Arc::default() }
     }
 
-    /// Counts one more connection of a user.
-    ///
-    /// # Errors
-    /// There are too many.
+    /// Counts one more connection of a user, unless that would exceed a limit.
     pub fn enter(&self, uid: u32) -> Result<Pass, Refused> {
-        lock(&self.tally).add(uid)?;
-        Ok(Pass { tally: self.tally.clone(), uid })
+        lock(&self.counts).add(uid)?;
+        Ok(Pass { counts: self.counts.clone(), uid })
     }
 
-    /// Waits for a connection that may come in. One that may not is sent `refusal` and closed.
+    /// Waits for a connection that is within the limits. Any other is sent the bytes from `refusal`, and closed.
     pub async fn accept(&self, listener: &UnixListener, refusal: impl Fn(&str) -> Vec<u8>) -> (UnixStream, Pass) {
         loop {
             let Ok((stream, _)) = listener.accept().await else {
-                tokio::time::sleep(ACCEPT_RETRY).await;
+                tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
                 continue;
             };
-            // Without a known peer it is gone already.
+            // A connection without credentials has already been closed.
             let Ok(peer) = stream.peer_cred() else { continue };
             match self.enter(peer.uid()) {
                 Ok(pass) => return (stream, pass),
                 Err(refused) => {
-                    // It has room for these few bytes, as nothing was sent before; and it does not block.
+                    // This cannot block: nothing has been sent yet, so the socket has room for a few bytes.
                     let _ = stream.into_std().and_then(|mut stream| stream.write_all(&refusal(&refused.to_string())));
                 }
             }
         }
     }
 
-    /// True at most once a minute: when a refusal is worth a line in the log.
+    /// Returns whether a refusal should be logged, which is the case at most once a minute.
     pub fn should_tell(&self) -> bool {
-        let mut told = lock(&self.told);
-        let tell = told.is_none_or(|at| at.elapsed() >= TELL_EVERY);
-        if tell {
-            *told = Some(Instant::now());
+        let mut last_logged = lock(&self.last_logged);
+        let is_due = last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
+        if is_due {
+            *last_logged = Some(Instant::now());
         }
-        tell
+        is_due
     }
 }
 
 /// How long a connection may be silent.
 #[derive(Debug, Clone, Copy)]
 pub struct Patience {
-    /// From its start until the client's first frame is there.
+    /// The time from the connection's start until the client's first frame has arrived.
     pub opening: Duration,
-    /// Between two moments at which bytes move, in either direction.
+    /// The time for which no bytes may move in either direction after that.
     pub idle: Duration,
 }
 
-/// A connection of HTTP/2 that counts at a [`Gate`], and fails when nothing moves on it for too long.
+/// A connection that counts at a [`Gate`], and fails when no bytes move on it for too long.
 #[derive(Debug)]
 pub struct Connection<S> {
     stream: S,
     _pass: Pass,
     patience: Patience,
     begun: Instant,
-    moved: Instant,
+    last_activity: Instant,
     received: usize,
-    alarm: Pin<Box<Sleep>>,
+    timer: Pin<Box<Sleep>>,
     handle: Handle,
 }
 
-/// What others than its server know of a connection, and can do to it.
+/// Lets code other than a connection's server close it, or mark it as authenticated.
 #[derive(Debug, Clone, Default)]
-pub struct Handle(Arc<Shared>);
+pub struct Handle(Arc<HandleState>);
 
 #[derive(Debug, Default)]
-struct Shared {
+struct HandleState {
     ended: AtomicBool,
     trusted: AtomicBool,
     waker: Mutex<Option<Waker>>,
@@ -229,7 +222,7 @@ impl Handle {
         }
     }
 
-    /// The other side has proved who it is: see [`Newcomers`].
+    /// Records that the peer has proved who it is, so that [`Newcomers`] no longer closes the connection.
     pub fn trust(&self) {
         self.0.trusted.store(true, Ordering::SeqCst);
     }
@@ -239,6 +232,7 @@ impl Handle {
         poll_fn(|cx| if self.is_hung_up(cx) { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 
+    /// Also registers the task to be woken by [`Handle::hang_up`].
     fn is_hung_up(&self, cx: &Context<'_>) -> bool {
         let mut waker = lock(&self.0.waker);
         if !waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
@@ -248,7 +242,8 @@ impl Handle {
     }
 }
 
-/// Connections of which nobody knows yet whose they are. There is always room for one more: the oldest has to leave.
+/// Bounds the connections that are not authenticated yet. A new one is always accepted, and the oldest is closed for
+/// it.
 #[derive(Debug)]
 pub struct Newcomers {
     waiting: VecDeque<Handle>,
@@ -256,18 +251,17 @@ pub struct Newcomers {
 }
 
 impl Newcomers {
-    /// Room for this many.
+    /// Creates a set that holds at most `limit` connections.
     pub fn new(limit: usize) -> Self {
         Self { waiting: VecDeque::new(), limit }
     }
 
-    /// Adds a connection.
+    /// Adds a connection, and closes the oldest if that exceeds the limit.
     pub fn add(&mut self, connection: Handle) {
         self.waiting.push_back(connection);
         if self.waiting.len() > self.limit {
-            // The last handle is this one: the connection is closed.
-            let is_new = |known: &Handle| !known.0.trusted.load(Ordering::SeqCst) && Arc::strong_count(&known.0) > 1;
-            self.waiting.retain(is_new);
+            // Forget connections that are authenticated by now, or closed, in which case only this handle is left.
+            self.waiting.retain(|handle| !handle.0.trusted.load(Ordering::SeqCst) && Arc::strong_count(&handle.0) > 1);
         }
         if self.waiting.len() > self.limit
             && let Some(oldest) = self.waiting.pop_front()
@@ -277,30 +271,28 @@ impl Newcomers {
     }
 }
 
-/// What a request's extensions say of its connection.
+/// Describes a request's connection. The server puts it into the request's extensions.
 #[derive(Debug, Clone)]
 pub struct Peer<I> {
-    /// What the stream itself says.
+    /// The underlying stream's information, such as who the caller is.
     pub info: I,
-    /// The connection itself.
     pub connection: Handle,
 }
 
 impl<S> Connection<S> {
-    /// A connection that was just accepted.
+    /// Wraps a connection that has just been accepted.
     pub fn new(stream: S, pass: Pass, patience: Patience) -> Self {
         let now = Instant::now();
-        let alarm = Box::pin(sleep_until(now + patience.opening));
-        let (received, handle) = (0, Handle::default());
-        Self { stream, _pass: pass, patience, begun: now, moved: now, received, alarm, handle }
+        let timer = Box::pin(sleep_until(now + patience.opening));
+        let handle = Handle::default();
+        Self { stream, _pass: pass, patience, begun: now, last_activity: now, received: 0, timer, handle }
     }
 
-    /// The connection as others see it.
     pub fn handle(&self) -> Handle {
         self.handle.clone()
     }
 
-    /// Ready when the connection was silent for too long or is ended from outside.
+    /// Becomes ready when the connection has been silent for too long, or [`Handle::hang_up`] is called.
     fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         if self.handle.is_hung_up(cx) {
             return Poll::Ready(io::Error::new(io::ErrorKind::ConnectionAborted, "the connection was ended"));
@@ -309,24 +301,25 @@ impl<S> Connection<S> {
             let due = if self.received < OPENING_BYTES {
                 self.begun + self.patience.opening
             } else {
-                self.moved + self.patience.idle
+                self.last_activity + self.patience.idle
             };
             if Instant::now() >= due {
                 return Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, "nothing moved on the connection"));
             }
-            // An alarm that is too early is set again when it rings: that is cheaper than at each byte.
-            if self.alarm.is_elapsed() || self.alarm.deadline() > due {
-                self.alarm.as_mut().reset(due);
+            // A timer that is too early is reset only when it fires, which is cheaper than resetting it at each byte.
+            if self.timer.is_elapsed() || self.timer.deadline() > due {
+                self.timer.as_mut().reset(due);
             }
-            ready!(self.alarm.as_mut().poll(cx));
+            ready!(self.timer.as_mut().poll(cx));
         }
     }
 
-    fn after<T>(&mut self, result: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
+    /// Passes on the result of a read or write. Progress restarts the idle time, and waiting checks for the end.
+    fn track_activity<T>(&mut self, result: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         match result {
             Poll::Pending => self.poll_end(cx).map(Err),
             ready => {
-                self.moved = Instant::now();
+                self.last_activity = Instant::now();
                 ready
             }
         }
@@ -338,14 +331,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
         let before = buf.filled().len();
         let result = Pin::new(&mut self.stream).poll_read(cx, buf);
         self.received = self.received.saturating_add(buf.filled().len() - before);
-        self.after(result, cx)
+        self.track_activity(result, cx)
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(cx, buf);
-        self.after(result, cx)
+        self.track_activity(result, cx)
     }
 
     fn poll_write_vectored(
@@ -354,7 +347,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
-        self.after(result, cx)
+        self.track_activity(result, cx)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -390,7 +383,7 @@ mod tests {
     fn each_user_and_all_together_have_a_limit() {
         let user = |uid| Err(Refused::User { uid, limit: 3 });
         let all = |limit| Err(Refused::All { limit });
-        // Who comes (or, negative, goes), and what the answer is.
+        // Each row has a uid that connects, or disconnects if it is negative, and the expected result.
         let rows = [
             (7, Ok(())),
             (7, Ok(())),
@@ -410,19 +403,19 @@ mod tests {
             (-7, Ok(())),
             (9, all(6)),
             (0, Ok(())),
-            (-0xff, Ok(())), // Nobody of that number is there.
+            (-0xff, Ok(())), // This user has no connection.
             (0, all(8)),
         ];
-        let mut tally = Tally::new(LIMITS);
-        for (nth, (who, right)) in rows.into_iter().enumerate() {
+        let mut counts = ConnectionCounts::new(LIMITS);
+        for (nth, (who, expected)) in rows.into_iter().enumerate() {
             let uid = i32::unsigned_abs(who);
-            let got = if who >= 0 { tally.add(uid) } else { Ok(()) };
+            let got = if who >= 0 { counts.add(uid) } else { Ok(()) };
             if who < 0 {
-                tally.remove(uid);
+                counts.remove(uid);
             }
-            assert_eq!(got, right, "row {nth}: {who}");
+            assert_eq!(got, expected, "row {nth}: {who}");
         }
-        assert_eq!(tally.users.values().sum::<usize>(), tally.total);
+        assert_eq!(counts.users.values().sum::<usize>(), counts.total);
     }
 
     #[test]
@@ -435,7 +428,7 @@ mod tests {
         );
         drop(passes);
         gate.enter(7).unwrap();
-        assert!(lock(&gate.tally).users.is_empty());
+        assert!(lock(&gate.counts).users.is_empty());
     }
 
     #[test]
@@ -461,9 +454,12 @@ mod tests {
         let mut newcomers = Newcomers::new(2);
         let all: Vec<Handle> = (0..5).map(|_| Handle::default()).collect();
         all[0].trust();
-        let ended = || all.iter().map(|one| one.0.ended.load(Ordering::SeqCst)).collect::<Vec<_>>();
-        all[..3].iter().for_each(|one| newcomers.add(one.clone()));
-        newcomers.add(Handle::default()); // It is closed by now, but the last to come is still known here.
+        let ended = || all.iter().map(|handle| handle.0.ended.load(Ordering::SeqCst)).collect::<Vec<_>>();
+        for handle in &all[..3] {
+            newcomers.add(handle.clone());
+        }
+        // This connection is closed at once, so it takes no room.
+        newcomers.add(Handle::default());
         assert_eq!(ended(), [false; 5]);
         newcomers.add(all[3].clone());
         newcomers.add(all[4].clone());
@@ -486,9 +482,10 @@ mod tests {
         let (mut connection, mut peer) = connection(Patience { opening: LONG, idle });
         peer.write_all(&[1; OPENING_BYTES]).await.unwrap();
         connection.read_exact(&mut [0; OPENING_BYTES]).await.unwrap();
-        // More than the socket holds, read slowly: all of it takes longer than the connection may be silent.
+        // More than the socket holds is read slowly, so the whole transfer outlasts the idle timeout.
         let reader = tokio::spawn(async move {
-            let (mut got, mut buffer) = (0, vec![0; 64 << 10]);
+            let mut got = 0;
+            let mut buffer = vec![0; 64 << 10];
             while got < 4 << 20 {
                 tokio::time::sleep(idle / 40).await;
                 got += peer.read(&mut buffer).await.unwrap();

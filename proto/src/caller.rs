@@ -1,7 +1,7 @@
-//! A user's connection between machines: which socket it came to, and who calls.
+//! Describes a user's connection that is passed on between machines: which socket it arrived at, and who calls.
 //!
-//! A node says only which user calls, in an [`Errand`], and its certificate gives the kind of [`Caller`]. A controller that passes the
-//! connection on states the whole caller.
+//! A node states only the user, in an [`Errand`], and its certificate determines the kind of [`Caller`]. A controller
+//! that passes the connection on states the whole caller.
 
 use std::io;
 
@@ -13,7 +13,7 @@ use tokio::{
 
 use crate::{
     decode, encode,
-    errand::{ERRAND_WAIT, Errand},
+    errand::{ERRAND_TIMEOUT, Errand},
     known::User,
     trust::{Far, Purpose, Tls},
 };
@@ -24,9 +24,9 @@ const PASSED_ON: u8 = 32;
 /// The sockets that users have in the cluster's folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UserSocket {
-    /// gRPC.
+    /// The gRPC services.
     Calls = 0,
-    /// The way to a step on a node that `srun` cannot reach.
+    /// The relay to a step on a node that `srun` cannot reach.
     Relay = 1,
     /// The depot.
     Depot = 2,
@@ -37,7 +37,7 @@ pub enum UserSocket {
 impl UserSocket {
     const ALL: [Self; 4] = [Self::Calls, Self::Relay, Self::Depot, Self::Rest];
 
-    /// Returns the socket of an errand that is a user's, and that user.
+    /// Returns the socket and the user of an errand that passes on a user's connection.
     pub fn of(errand: Errand) -> Option<(Self, User)> {
         match errand {
             Errand::Calls(user) => Some((Self::Calls, user)),
@@ -48,7 +48,8 @@ impl UserSocket {
         }
     }
 
-    /// Returns the errand by which a controller before version 23 hears of this caller. It takes a sealed job for a lent machine.
+    /// Returns the errand that describes this caller to a controller before version 23. Such a controller treats a
+    /// sealed job as a lent machine.
     pub fn errand(self, caller: &Caller) -> Errand {
         let user = User { who: caller.identity().clone(), lent: caller.confined_to().map(str::to_owned) };
         match self {
@@ -68,8 +69,8 @@ pub fn caller_from_controller(user: User) -> Caller {
     }
 }
 
-/// Returns the user of an [`Errand::SealedCalls`]. The job's number takes the place of [`User::lent`], which controllers before
-/// version 23 ignore there.
+/// Returns the user of an [`Errand::SealedCalls`]. The job's number takes the place of [`User::lent`], which
+/// controllers before version 23 ignore there.
 pub fn sealed_job_as_user(who: Identity, job: JobId) -> User {
     User { who, lent: Some(job.0.to_string()) }
 }
@@ -85,7 +86,7 @@ pub fn sealed_job_from_node(user: User, machine: String) -> Caller {
 pub enum Opening {
     /// Every version understands this form.
     Errand(Errand),
-    /// From another controller, once all read version 23.
+    /// Controllers use this form among themselves once all of them read version 23.
     PassedOn(UserSocket, Caller),
 }
 
@@ -94,7 +95,7 @@ impl Opening {
         match self {
             Self::Errand(errand) => errand.to_bytes(),
             Self::PassedOn(socket, caller) => {
-                // A machine's name has at most 64 bytes.
+                // One byte is enough for the length, because a machine's name has at most 64 bytes.
                 let caller = encode(caller);
                 [&[PASSED_ON, *socket as u8, caller.len() as u8], &caller[..]].concat()
             }
@@ -107,7 +108,8 @@ impl Opening {
             return Errand::read(&mut [kind].as_slice().chain(from)).await.map(Self::Errand);
         }
         let socket = UserSocket::ALL.get(usize::from(from.read_u8().await?));
-        let socket = *socket.ok_or_else(|| io::Error::other("it names a socket that this version does not know"))?;
+        let socket =
+            *socket.ok_or_else(|| io::Error::other("the peer names a socket that this version does not know"))?;
         let mut caller = vec![0; from.read_u8().await?.into()];
         from.read_exact(&mut caller).await?;
         Ok(Self::PassedOn(socket, decode(&caller).map_err(io::Error::other)?))
@@ -115,7 +117,7 @@ impl Opening {
 
     /// Waits for the opening of a connection that TLS has accepted.
     pub async fn receive(stream: &mut Far) -> io::Result<Self> {
-        timeout(ERRAND_WAIT, Self::read(stream)).await?
+        timeout(ERRAND_TIMEOUT, Self::read(stream)).await?
     }
 
     /// Dials a controller, and sends the opening.

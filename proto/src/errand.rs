@@ -1,4 +1,7 @@
-//! What a connection to a controller is for, where it is not a node's own: the first bytes on it. TLS has shown who dials.
+//! The first bytes on a connection to a controller, which state its purpose. A node's own gRPC stream has none.
+//!
+//! TLS has already shown which machine dials. An errand is one byte for its kind. If it has a user, the uid and the gid
+//! follow in four big-endian bytes each, and then [`User::lent`] after one byte for its length.
 
 use std::{io, time::Duration};
 
@@ -15,41 +18,57 @@ use crate::{
     trust::{Far, Tls},
 };
 
-/// How long whoever dials may take to say what for.
-pub(crate) const ERRAND_WAIT: Duration = Duration::from_secs(2);
+/// How long a peer may take to send its errand.
+pub(crate) const ERRAND_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How much later the next controller is dialled.
-const STAGGER: Duration = Duration::from_millis(100);
+/// The delay before [`dial_any`] tries the next controller.
+const DIAL_STAGGER: Duration = Duration::from_millis(100);
 
-/// What a connection is for.
+/// The first byte of each kind of [`Errand`].
+mod tag {
+    pub const MESSAGES: u8 = 1;
+    pub const SNAPSHOT: u8 = 2;
+    pub const CALLS: u8 = 3;
+    pub const RELAY: u8 = 4;
+    pub const KEYS: u8 = 5;
+    pub const TERMS: u8 = 6;
+    pub const DEPOT: u8 = 7;
+    pub const SEALED_CALLS: u8 = 8;
+    pub const HTTP_OF_USER: u8 = 9;
+    pub const HTTP_ANONYMOUS: u8 = 10;
+}
+
+/// The purpose of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Errand {
-    /// Messages of the consensus, each with its answer.
+    /// Raft's messages, each with its answer.
     Messages,
-    /// A snapshot.
+    /// A snapshot of Raft's state.
     Snapshot,
-    /// A user's calls.
+    /// A user's gRPC calls.
     Calls(User),
-    /// A user's way to a step.
+    /// A user's relayed connection to a step.
     Relay(User),
-    /// A controller hands over the text of the cluster's key file, and hears whether it was taken.
+    /// A controller sends the text of the cluster's key file, and is told whether it was accepted.
     Keys,
-    /// A node waits: whenever the controller begins to lead, it sends its term in 8 bytes.
+    /// A node waits for elections. Whenever the controller becomes leader, it sends its term in 8 bytes.
     Terms,
-    /// A user's way to the depot. Root's is also that of the machine's jobs.
+    /// A user's connection to the depot. The machine's jobs connect as root.
     Depot(User),
     /// The calls of a sealed job. See [`crate::caller::sealed_job_as_user`].
     SealedCalls(User),
-    /// HTTP: of a user whom the kernel names, or of somebody who has to show a token.
+    /// HTTP, from a user whom the kernel has identified, or else from someone who must show a token.
     Http(Option<User>),
 }
 
-/// A user as a node passes it on. A controller knows from the certificate whether the node is lent, so the place of [`User::lent`]
-/// carries the user's name on that node instead; versions that do not know this ignore it.
+/// A user as a node passes it on.
+///
+/// The controller knows from the certificate whether the node is lent, so [`User::lent`] carries the user's name on
+/// that node instead. Versions that do not know this ignore it.
 pub struct Local {
-    /// Who, as the node's kernel says.
+    /// The identity that the node's kernel reports.
     pub who: Identity,
-    /// The name of that number there.
+    /// The name of that uid on the node.
     pub name: Option<String>,
 }
 
@@ -68,16 +87,16 @@ impl From<User> for Local {
 impl Errand {
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let (kind, user) = match self {
-            Self::Messages => (1, None),
-            Self::Snapshot => (2, None),
-            Self::Calls(user) => (3, Some(user)),
-            Self::Relay(user) => (4, Some(user)),
-            Self::Keys => (5, None),
-            Self::Terms => (6, None),
-            Self::Depot(user) => (7, Some(user)),
-            Self::SealedCalls(user) => (8, Some(user)),
-            Self::Http(Some(user)) => (9, Some(user)),
-            Self::Http(None) => (10, None),
+            Self::Messages => (tag::MESSAGES, None),
+            Self::Snapshot => (tag::SNAPSHOT, None),
+            Self::Calls(user) => (tag::CALLS, Some(user)),
+            Self::Relay(user) => (tag::RELAY, Some(user)),
+            Self::Keys => (tag::KEYS, None),
+            Self::Terms => (tag::TERMS, None),
+            Self::Depot(user) => (tag::DEPOT, Some(user)),
+            Self::SealedCalls(user) => (tag::SEALED_CALLS, Some(user)),
+            Self::Http(Some(user)) => (tag::HTTP_OF_USER, Some(user)),
+            Self::Http(None) => (tag::HTTP_ANONYMOUS, None),
         };
         let Some(User { who, lent }) = user else { return vec![kind] };
         let lent = lent.as_deref().unwrap_or_default();
@@ -88,72 +107,68 @@ impl Errand {
     pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
         let kind = from.read_u8().await?;
         match kind {
-            1 => return Ok(Self::Messages),
-            2 => return Ok(Self::Snapshot),
-            5 => return Ok(Self::Keys),
-            6 => return Ok(Self::Terms),
-            10 => return Ok(Self::Http(None)),
+            tag::MESSAGES => return Ok(Self::Messages),
+            tag::SNAPSHOT => return Ok(Self::Snapshot),
+            tag::KEYS => return Ok(Self::Keys),
+            tag::TERMS => return Ok(Self::Terms),
+            tag::HTTP_ANONYMOUS => return Ok(Self::Http(None)),
             _ => {}
         }
-        let who = Identity { uid: from.read_u32().await?, gid: from.read_u32().await? };
-        let mut lent = vec![0; from.read_u8().await?.into()];
-        from.read_exact(&mut lent).await?;
-        let lent = String::from_utf8(lent).map_err(io::Error::other)?;
-        let user = User { who, lent: Some(lent).filter(|lent| !lent.is_empty()) };
+        let user = read_user(from).await?;
         match kind {
-            3 => Ok(Self::Calls(user)),
-            4 => Ok(Self::Relay(user)),
-            7 => Ok(Self::Depot(user)),
-            8 => Ok(Self::SealedCalls(user)),
-            9 => Ok(Self::Http(Some(user))),
-            _ => Err(io::Error::other("it wants what this version does not know")),
+            tag::CALLS => Ok(Self::Calls(user)),
+            tag::RELAY => Ok(Self::Relay(user)),
+            tag::DEPOT => Ok(Self::Depot(user)),
+            tag::SEALED_CALLS => Ok(Self::SealedCalls(user)),
+            tag::HTTP_OF_USER => Ok(Self::Http(Some(user))),
+            _ => Err(io::Error::other("the peer asks for a kind of connection that this version does not know")),
         }
     }
 }
 
-/// Dials a controller.
-///
-/// # Errors
-/// Nobody is there, or somebody who is no controller of this cluster.
+async fn read_user(from: &mut (impl AsyncRead + Unpin)) -> io::Result<User> {
+    let who = Identity { uid: from.read_u32().await?, gid: from.read_u32().await? };
+    let mut lent = vec![0; from.read_u8().await?.into()];
+    from.read_exact(&mut lent).await?;
+    let lent = String::from_utf8(lent).map_err(io::Error::other)?;
+    Ok(User { who, lent: if lent.is_empty() { None } else { Some(lent) } })
+}
+
+/// Dials a controller and sends the errand.
 pub async fn dial(address: &str, tls: &Tls, errand: &Errand) -> io::Result<Far> {
     Opening::Errand(errand.clone()).dial(address, tls).await
 }
 
-/// Dials the first of the controllers that answers, and says which. One whose machine is gone delays the next by a moment only.
-///
-/// # Errors
-/// The last one's.
+/// Dials the controllers at short intervals, and returns the first that answers, with its address. An unreachable one
+/// delays the next only briefly. If all fail, returns the last error.
 pub async fn dial_any<'a>(addresses: &'a [String], tls: &Tls, errand: &Errand) -> io::Result<(&'a String, Far)> {
-    let tries = addresses.iter().zip(0..).map(|(address, before)| {
-        Box::pin(async move {
-            sleep(STAGGER * before).await;
-            Ok((address, dial(address, tls, errand).await?))
-        })
-    });
     if addresses.is_empty() {
         return Err(io::Error::other("no controller's address is known"));
     }
-    select_ok(tries).await.map(|(first, _)| first)
+    let attempts = addresses.iter().zip(0..).map(|(address, position)| {
+        Box::pin(async move {
+            sleep(DIAL_STAGGER * position).await;
+            Ok((address, dial(address, tls, errand).await?))
+        })
+    });
+    select_ok(attempts).await.map(|(first, _)| first)
 }
 
-/// Hears what somebody wants.
-///
-/// # Errors
-/// It says nothing, or something else.
+/// Waits for the errand on a connection that TLS has accepted.
 pub async fn errand_of(stream: &mut Far) -> io::Result<Errand> {
-    timeout(ERRAND_WAIT, Errand::read(stream)).await?
+    timeout(ERRAND_TIMEOUT, Errand::read(stream)).await?
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn user(lent: Option<&str>) -> User {
+        User { who: Identity { uid: 7001, gid: 4_000_000_000 }, lent: lent.map(str::to_owned) }
+    }
+
     #[tokio::test]
     async fn errands_read_back() {
-        let user = |lent: Option<&str>| User {
-            who: Identity { uid: 7001, gid: 4_000_000_000 },
-            lent: lent.map(str::to_owned),
-        };
         let all = [Errand::Messages, Errand::Snapshot, Errand::Calls(user(None)), Errand::Relay(user(Some("lab-1")))];
         for errand in all.into_iter().chain([
             Errand::Keys,

@@ -1,4 +1,4 @@
-//! Replaces a file as a whole: readers see the old contents or the new ones, and several processes may write at once.
+//! Replaces files atomically: readers see either the old contents or the new, and several processes may write at once.
 
 use std::{
     fs::{File, Permissions},
@@ -7,21 +7,26 @@ use std::{
     path::Path,
 };
 
-/// Writes a new file, whose name begins with `PATH.new`, with that mode less the umask, and renames it. The new contents are on
-/// disk when this returns.
+/// Replaces a file, and returns when the new contents are on disk.
+///
+/// The bytes go to a temporary file whose name begins with `PATH.new`, which is then renamed. The file gets `mode` less
+/// the umask.
 pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     write_and_rename(path, bytes, mode, File::sync_all)?;
     File::open(folder_of(path))?.sync_all()
 }
 
-/// Like [`replace`], without waiting for the disk. A power cut may leave the file empty.
+/// Replaces a file like [`replace`], but does not wait for the disk. A power cut may leave the file empty.
 pub fn replace_unsynced(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     write_and_rename(path, bytes, mode, |_| Ok(()))
 }
 
-/// Turns "it is not there" into success.
+/// Treats a `NotFound` error as success, for removing something that may not exist.
 pub fn gone_is_fine(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 fn write_and_rename(path: &Path, bytes: &[u8], mode: u32, sync: fn(&File) -> io::Result<()>) -> io::Result<()> {
@@ -50,7 +55,8 @@ mod tests {
     fn a_leftover_is_not_written_through_and_the_mode_is_the_new_one() {
         for replace in [replace, replace_unsynced] {
             let dir = tempfile::tempdir().unwrap();
-            let (path, other) = (dir.path().join("a.key"), dir.path().join("other"));
+            let path = dir.path().join("a.key");
+            let other = dir.path().join("other");
             for file in [&path, &other] {
                 fs::write(file, "before").unwrap();
             }

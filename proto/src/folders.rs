@@ -1,4 +1,8 @@
-//! Where the controllers of a cluster live on one machine, and where each daemon finds what it shows to others.
+//! The layout of a cluster's folder on one machine: the folders of its controllers, and the files with keys and
+//! addresses.
+//!
+//! The machine's *first* controller lives in the cluster's folder itself, and each other one in `controllers/NUMBER`. A
+//! machine without a controller has the file [`JOINED_FILE`] instead.
 
 use std::{
     fs, io,
@@ -9,113 +13,109 @@ use gpun_core::settings::SettingsSource;
 
 use crate::file::{self, gone_is_fine};
 
-/// Below the cluster's folder: a folder for each controller but the first, by number.
-const OTHERS: &str = "controllers";
+/// In the cluster's folder: holds a folder for each controller except the first, named by its number.
+const OTHER_CONTROLLERS_DIR: &str = "controllers";
 
-/// Below the cluster's folder: the number of the controller that lives there, if it is not 1; 0 if none does any more.
+/// In the cluster's folder: the number of the first controller. A missing file means 1, and 0 means that there is none.
 pub const NUMBER_FILE: &str = "number";
 
-/// Below the cluster's folder: see [`peers`].
+/// In the cluster's folder: see [`peers`].
 const PEERS_FILE: &str = "peers";
 
-/// Below the cluster's folder: see [`settings_base`]. The first line is [`REVISION_PREFIX`] and the revision.
+/// In the cluster's folder: see [`settings_base`]. The first line is [`REVISION_PREFIX`] and the revision.
 const SETTINGS_BASE_FILE: &str = "gpunion.toml.base";
 const REVISION_PREFIX: &str = "# revision ";
 
-/// Below the folder of a machine that has joined a cluster, and has no controller: where controllers were then.
+/// In the cluster's folder of a machine without a controller: the controllers' addresses at the time when it joined.
 pub const JOINED_FILE: &str = "joined";
 
-/// Below a controller's folder: the address that nodes and other controllers dial.
+/// In a controller's folder: the address that nodes and other controllers dial.
 pub const LINK_FILE: &str = "link.addr";
 
-/// Below a controller's folder: it is new, and the others have yet to take it in.
+/// In a controller's folder: marks a new controller that the others have not added yet.
 pub const JOINING_FILE: &str = "joining";
 
 /// Most controllers of a cluster.
 pub const CONTROLLERS_MAX: u64 = 7;
 
-/// Below a controller's `state`: it came out of a backup, and the controller it was taken of may still be elsewhere.
+/// In a controller's `state` folder: marks a state restored from a backup, whose original controller may still exist.
 pub const RESTORED_FILE: &str = "restored";
 
-/// Below the cluster's folder, where controllers are: the cluster's own key ([`crate::trust::Authority`]).
+/// In the cluster's folder of a machine with controllers: the cluster's secret key ([`crate::trust::Authority`]).
 pub const CLUSTER_KEY_FILE: &str = "cluster.key";
 
-/// Below the cluster's folder: the public half of that key, for everybody to read.
+/// In the cluster's folder: the public half of that key, readable by everybody.
 pub const CLUSTER_PUBLIC_FILE: &str = "cluster.pub";
 
-/// Below a node's folder: what it shows to others ([`crate::trust::Badge`]).
+/// In a node's folder: its key and certificate ([`crate::trust::Badge`]).
 pub const BADGE_FILE: &str = "badge";
 
-/// In a node's folder: what `gpun doctor --gpu` has found.
+/// In a node's folder: the results of `gpun doctor --gpu`.
 pub const GPU_PROOF_FILE: &str = "gpu-proof.json";
 
-/// Where an upgrade keeps the `gpun` of that size which it replaces, for saved jobs whose `srun` it is. `packaging/preinst` writes
-/// there too.
+/// Returns where an upgrade keeps the replaced `gpun` program of this size. Saved jobs that run it as `srun` need it to
+/// be restored. `packaging/preinst` writes there too.
 pub fn earlier_gpun(cluster: &Path, size: u64) -> PathBuf {
     cluster.join(format!("earlier/gpun-{size}"))
 }
 
-/// The number of the controller that lives in the cluster's own folder, if one does.
+/// Returns the number of the controller that lives in the cluster's own folder, if one does.
 pub fn first_controller(cluster: &Path) -> Option<u64> {
     let number = fs::read_to_string(cluster.join(NUMBER_FILE)).ok().and_then(|text| text.trim().parse().ok());
-    Some(number.unwrap_or(1)).filter(|number| *number > 0 && !cluster.join(JOINED_FILE).exists())
+    let number = number.unwrap_or(1);
+    if number == 0 || cluster.join(JOINED_FILE).exists() { None } else { Some(number) }
 }
 
-/// Sets that number.
-///
-/// # Errors
-/// It can't be written.
+/// Sets the number that [`first_controller`] returns.
 pub fn set_first_controller(cluster: &Path, number: Option<u64>) -> io::Result<()> {
     file::replace(&cluster.join(NUMBER_FILE), format!("{}\n", number.unwrap_or(0)).as_bytes(), 0o644)
 }
 
-/// The folder of a controller of this machine. The first one's is the cluster's own, and 1 means that one whatever its number.
+/// Returns the folder of one of this machine's controllers. The number 1 always means the first, whatever its real
+/// number.
 pub fn controller_dir(cluster: &Path, number: u64) -> PathBuf {
     let is_first = number <= 1 || first_controller(cluster) == Some(number);
-    if is_first { cluster.to_owned() } else { cluster.join(OTHERS).join(number.to_string()) }
+    if is_first { cluster.to_owned() } else { cluster.join(OTHER_CONTROLLERS_DIR).join(number.to_string()) }
 }
 
-/// Where a controller of this machine was dialled when it last ran.
+/// Returns the address at which one of this machine's controllers listened when it last ran.
 pub fn link_address(cluster: &Path, number: u64) -> Option<String> {
     let text = fs::read_to_string(controller_dir(cluster, number).join(LINK_FILE)).ok()?;
     Some(text.trim().to_owned()).filter(|text| !text.is_empty())
 }
 
-/// True for a controller of this machine that the others have yet to take in.
+/// Returns whether one of this machine's controllers has not been added by the others yet.
 pub fn is_joining(cluster: &Path, number: u64) -> bool {
     controller_dir(cluster, number).join(JOINING_FILE).exists()
 }
 
-/// The file that says that a controller other than the first has had a state. It lies outside of that controller's folder, which may
-/// be a disk of its own.
+/// Returns the file which records that a controller other than the first has had a state. It is outside that
+/// controller's folder, which may be a disk of its own.
 pub fn started_mark(cluster: &Path, number: u64) -> PathBuf {
     controller_dir(cluster, number).with_extension("started")
 }
 
-/// The controllers of this machine besides the first, by number.
+/// Returns the numbers and folders of this machine's controllers other than the first, sorted by number.
 pub fn other_controllers(cluster: &Path) -> Vec<(u64, PathBuf)> {
-    let entries = fs::read_dir(cluster.join(OTHERS)).into_iter().flatten().flatten();
+    let entries = fs::read_dir(cluster.join(OTHER_CONTROLLERS_DIR)).into_iter().flatten().flatten();
     let numbered = entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())));
     let mut others: Vec<_> = numbered.filter(|(number, folder)| *number > 1 && folder.is_dir()).collect();
     others.sort();
     others
 }
 
-/// The numbers of all controllers of this machine; the first one's first.
+/// Returns the numbers of all of this machine's controllers, beginning with the first.
 pub fn controllers(cluster: &Path) -> Vec<u64> {
     let others = other_controllers(cluster).into_iter().map(|(number, _)| number);
     first_controller(cluster).into_iter().chain(others).collect()
 }
 
-/// Where the controllers of other machines are dialled, if the cluster has several.
+/// Returns the addresses of the controllers on other machines.
 pub fn peers(cluster: &Path) -> Vec<String> {
     fs::read_to_string(cluster.join(PEERS_FILE)).unwrap_or_default().lines().map(str::to_owned).collect()
 }
 
-/// Keeps that, unless it is what is kept.
-///
-/// # Errors
-/// It can't be written.
+/// Sets the addresses that [`peers`] returns. The file is written only if they have changed.
 pub fn set_peers(cluster: &Path, addresses: &[String]) -> io::Result<()> {
     if peers(cluster) == addresses {
         return Ok(());
@@ -141,16 +141,16 @@ pub fn forget_settings_base(cluster: &Path) -> io::Result<()> {
     gone_is_fine(fs::remove_file(cluster.join(SETTINGS_BASE_FILE)))
 }
 
-/// True if another controller may answer when one does not.
+/// Returns whether the cluster has another controller that may answer when one does not.
 pub fn has_several_controllers(cluster: &Path) -> bool {
     !other_controllers(cluster).is_empty() || !peers(cluster).is_empty()
 }
 
-/// Takes away a controller of this machine that has left the cluster and ended. The first one's database stays as `state/removed`.
-/// A machine whose last controller it was is one that has joined, and gives up the cluster's key.
+/// Removes the files of a controller that has left the cluster and exited. The first controller's database is kept as
+/// `state/removed`.
 ///
-/// # Errors
-/// The folder can't be changed.
+/// If it was the machine's last controller, the machine becomes one that has merely joined, and gives up the cluster's
+/// key.
 pub fn retire_controller(cluster: &Path, number: u64) -> io::Result<()> {
     if first_controller(cluster) == Some(number) {
         set_first_controller(cluster, None)?;
@@ -167,14 +167,12 @@ pub fn retire_controller(cluster: &Path, number: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes the folder of a new controller: the cluster's own if none lives there, or only the one that it `replaces`.
-///
-/// # Errors
-/// The folder can't be changed.
+/// Prepares the folder of a new controller, and retires the one that it `replaces`. It gets the cluster's own folder if
+/// that is vacant or belongs to the replaced controller.
 pub fn prepare_controller(cluster: &Path, number: u64, replaces: Option<u64>) -> io::Result<()> {
     let first = first_controller(cluster);
     if first.is_none() || first == replaces {
-        // Vacant meanwhile: neither number may start with the other's state.
+        // The folder is marked as vacant meanwhile, so that neither controller can start with the other's state.
         set_first_controller(cluster, None)?;
         set_state_aside(cluster)?;
         file::replace(&cluster.join(JOINING_FILE), b"", 0o644)?;
@@ -184,12 +182,16 @@ pub fn prepare_controller(cluster: &Path, number: u64, replaces: Option<u64>) ->
     let folder = controller_dir(cluster, number);
     fs::create_dir_all(&folder)?;
     file::replace(&folder.join(JOINING_FILE), b"", 0o644)?;
-    replaces.map_or(Ok(()), |old| retire_controller(cluster, old))
+    if let Some(replaced) = replaces {
+        retire_controller(cluster, replaced)?;
+    }
+    Ok(())
 }
 
-/// Within `state`, which may be a disk of its own.
+/// Moves the first controller's database aside. It stays within `state`, which may be a disk of its own.
 fn set_state_aside(cluster: &Path) -> io::Result<()> {
-    let (database, aside) = (cluster.join("state/db"), cluster.join("state/removed"));
+    let database = cluster.join("state/db");
+    let aside = cluster.join("state/removed");
     if database.exists() {
         gone_is_fine(fs::remove_dir_all(&aside))?;
         fs::rename(database, aside)?;
@@ -206,7 +208,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert!(other_controllers(dir.path()).is_empty());
         for name in ["3", "2", "x", "0", "102"] {
-            std::fs::create_dir_all(dir.path().join(OTHERS).join(name)).unwrap();
+            std::fs::create_dir_all(dir.path().join(OTHER_CONTROLLERS_DIR).join(name)).unwrap();
         }
         let found: Vec<u64> = other_controllers(dir.path()).into_iter().map(|(number, _)| number).collect();
         assert_eq!(found, [2, 3, 102]);

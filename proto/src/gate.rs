@@ -1,4 +1,4 @@
-//! Asks the web proxy of this machine.
+//! The client of this machine's web proxy, `gpun-gate`.
 
 use std::{
     io::{self, Read, Write},
@@ -12,23 +12,22 @@ use crate::{
     step::{Frames, GATE_SOCKET, by_folder, frame},
 };
 
-const ANSWER_WAIT: Duration = Duration::from_secs(10);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The name under which a job's notebook is published.
+/// Returns the name under which a job's notebook is published.
 pub fn notebook_name(job_id: u32) -> String {
     format!("lab{job_id}")
 }
 
-/// Asks the proxy that listens in that folder; none: there is none.
-///
-/// # Errors
-/// It does not answer, or its refusal.
+/// Sends a request to the proxy that listens in `folder`. Returns `None` if none does. A refusal is returned as an
+/// error.
 pub fn ask(folder: &Path, request: &Publish) -> io::Result<Option<Published>> {
     let Ok(mut gate) = by_folder(&folder.join(GATE_SOCKET), UnixStream::connect) else { return Ok(None) };
-    let (mut bytes, mut frames) = (Vec::new(), Frames::default());
-    gate.set_read_timeout(Some(ANSWER_WAIT))?;
+    gate.set_read_timeout(Some(ANSWER_TIMEOUT))?;
+    let mut bytes = Vec::new();
     let asked = gate.write_all(&frame(request)).and_then(|()| gate.read_to_end(&mut bytes));
     asked.map_err(|error| io::Error::other(format!("the web proxy does not answer: {error}")))?;
+    let mut frames = Frames::default();
     frames.push(&bytes);
     match frames.next_message::<Published>().map_err(io::Error::other)? {
         Some(answer) if answer.refusal.is_empty() => Ok(Some(answer)),

@@ -1,9 +1,9 @@
-//! A node's generic resource as `--gres` of `gpun up`, `gpun join` and `gpund` states it.
+//! Parses a node's generic resources as the option `--gres` of `gpun up`, `gpun join` and `gpund` states them.
 
 use gpun_core::node::GresInventory;
 use thiserror::Error;
 
-/// Why a text is not a resource.
+/// The reason why a text is not a valid resource.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum BadGres {
     #[error("expected NAME:TYPE:COUNT[:FILES], such as gpu:a100:4:/dev/nvidia[0-3]")]
@@ -14,7 +14,7 @@ pub enum BadGres {
     Files { count: u32, files: usize },
 }
 
-/// Reads `NAME:COUNT` or `NAME:TYPE:COUNT[:FILES]`; the type may be empty.
+/// Parses `NAME:COUNT` or `NAME:TYPE:COUNT[:FILES]`. The type may be empty.
 pub fn parse(text: &str) -> Result<GresInventory, BadGres> {
     let parts: Vec<&str> = text.splitn(4, ':').collect();
     let (name, kind, count, files) = match *parts.as_slice() {
@@ -23,8 +23,7 @@ pub fn parse(text: &str) -> Result<GresInventory, BadGres> {
         [name, kind, count, files] => (name, Some(kind), count, Some(files)),
         _ => return Err(BadGres::Shape),
     };
-    let word = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-.".contains(&b));
-    if !word(name) || !kind.is_none_or(|kind| kind.is_empty() || word(kind)) {
+    if !is_word(name) || !kind.is_none_or(|kind| kind.is_empty() || is_word(kind)) {
         return Err(BadGres::Shape);
     }
     let count: u32 = count.parse().map_err(|_| BadGres::Shape)?;
@@ -36,43 +35,62 @@ pub fn parse(text: &str) -> Result<GresInventory, BadGres> {
     Ok(GresInventory { name: name.to_owned(), kind, count, files })
 }
 
-/// Device files as gres.conf writes them: separated by commas, with numbers in one pair of brackets each.
+fn is_word(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte))
+}
+
+/// Parses device files as `gres.conf` writes them: separated by commas, each with at most one pair of brackets for
+/// numbers.
 pub fn file_list(text: &str) -> Result<Vec<String>, BadGres> {
     let mut files = Vec::new();
     let mut rest = text;
     while !rest.is_empty() {
-        let mut in_brackets = false;
-        let end = rest.find(|c| {
-            in_brackets = c == '[' || in_brackets && c != ']';
-            c == ',' && !in_brackets
-        });
-        let (one, behind) = rest.split_at(end.unwrap_or(rest.len()));
-        if one.strip_prefix("/dev/").is_none_or(|below| below.split('/').any(|part| matches!(part, "" | "." | ".."))) {
-            return Err(BadGres::NotDevice(one.to_owned()));
+        let (pattern, after) = rest.split_at(first_pattern_length(rest));
+        if !is_below_dev(pattern) {
+            return Err(BadGres::NotDevice(pattern.to_owned()));
         }
-        files.extend(numbered(one).ok_or(BadGres::Shape)?);
-        rest = behind.strip_prefix(',').unwrap_or(behind);
+        files.extend(expand_brackets(pattern).ok_or(BadGres::Shape)?);
+        rest = after.strip_prefix(',').unwrap_or(after);
     }
     Ok(files)
 }
 
-/// The names that `/dev/nvidia[0,2-3]` stands for; zeros in front are kept.
-fn numbered(text: &str) -> Option<Vec<String>> {
+/// Returns the length of the text up to its first comma outside brackets.
+fn first_pattern_length(text: &str) -> usize {
+    let mut in_brackets = false;
+    for (position, character) in text.char_indices() {
+        match character {
+            '[' => in_brackets = true,
+            ']' => in_brackets = false,
+            ',' if !in_brackets => return position,
+            _ => {}
+        }
+    }
+    text.len()
+}
+
+fn is_below_dev(path: &str) -> bool {
+    path.strip_prefix("/dev/").is_some_and(|below| below.split('/').all(|part| !matches!(part, "" | "." | "..")))
+}
+
+/// Expands a pattern such as `/dev/nvidia[0,2-3]`. Leading zeros are kept.
+fn expand_brackets(text: &str) -> Option<Vec<String>> {
     const RANGE_MAX: u32 = 4096;
     let Some((before, rest)) = text.split_once('[') else { return Some(vec![text.to_owned()]) };
-    let (numbers, behind) = rest.split_once(']')?;
-    if behind.contains('[') || !numbers.bytes().all(|b| b.is_ascii_digit() || b"-,".contains(&b)) {
+    let (numbers, after) = rest.split_once(']')?;
+    if after.contains('[') || !numbers.bytes().all(|b| b.is_ascii_digit() || b"-,".contains(&b)) {
         return None;
     }
     let mut files = Vec::new();
     for range in numbers.split(',') {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         let width = first.len();
-        let (first, last): (u32, u32) = (first.parse().ok()?, last.parse().ok()?);
+        let first: u32 = first.parse().ok()?;
+        let last: u32 = last.parse().ok()?;
         if last < first || last - first >= RANGE_MAX {
             return None;
         }
-        files.extend((first..=last).map(|number| format!("{before}{number:0width$}{behind}")));
+        files.extend((first..=last).map(|number| format!("{before}{number:0width$}{after}")));
     }
     Some(files)
 }

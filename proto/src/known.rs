@@ -1,4 +1,4 @@
-//! A connection, and who is at its other end: found out before a service hears of it.
+//! Attaches the identity of a connection's peer to its stream, so that a gRPC service finds it in each request.
 
 use std::{
     io,
@@ -17,52 +17,48 @@ use tonic::transport::server::Connected;
 
 use crate::trust::{Far, Who};
 
-/// The connection. What a service hears of it is who it is.
+/// A stream whose peer has been identified as `I`.
 #[derive(Debug)]
 pub struct Known<S, I> {
     stream: S,
     who: I,
 }
 
-/// A user's.
+/// A connection from a user.
 pub type UserStream = Known<UnixStream, User>;
 
-/// A user who calls, as the kernel said: here, or on the machine that passes the connection on.
+/// A calling user as a kernel has identified it, either here or on the machine that passes the connection on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
-    /// Who.
     pub who: Identity,
-    /// The lent machine that says so. Its owner may say anything, so it is believed only about the jobs that run there.
+    /// The lent machine that vouches for the user. Its owner could claim anything, so it is believed only about the
+    /// jobs that run there.
     pub lent: Option<String>,
 }
 
-/// The name that this machine has for a user's number. It may wait for a directory server.
-///
-/// # Errors
-/// The directory cannot tell.
+/// Returns this machine's name for a uid, or `None` if it has none. This may wait for a directory server.
 pub fn local_name(uid: u32) -> io::Result<Option<String>> {
     match nix::unistd::User::from_uid(uid.into()) {
         Ok(user) => Ok(user.map(|user| user.name)),
-        // What some sources, and a missing file, answer for "not found".
+        // Some sources of users, and a missing file, report "not found" with these errors.
         Err(Errno::ENOENT | Errno::ESRCH) => Ok(None),
         Err(error) => Err(error.into()),
     }
 }
 
-/// A node's.
+/// A connection from a node.
 pub type NodeStream = Known<Far, Node>;
 
-/// A node that dials.
+/// A node that has connected to a controller.
 #[derive(Debug, Clone)]
 pub struct Node {
-    /// As its certificate says.
+    /// The identity in the node's certificate.
     pub who: Who,
-    /// Where it dials from.
+    /// The address that the node connects from.
     pub address: IpAddr,
 }
 
 impl<S, I> Known<S, I> {
-    /// The connection of whoever this is.
     pub fn new(stream: S, who: I) -> Self {
         Self { stream, who }
     }

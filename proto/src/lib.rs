@@ -1,12 +1,23 @@
-//! The wire: services, messages, conversions and versions.
+//! The protocols between gpunion's programs, and the conventions that they share on a machine.
 //!
-//! Nothing else in gpunion knows how bytes look between machines. [`pb`] is generated from `proto/gpunion/v1/*.proto`;
-//! [`client`] dials controllers, [`quick`] does so for a command that asks once; [`trust`] tells machines from each other;
-//! [`step`] frames what srun and a step's node say, [`outbox`] keeps it for another connection, [`seal`] keeps it from others;
-//! [`admission`] limits who may hold how many connections, [`meter`] how much memory; [`folders`] says where controllers are found, [`errand`] what others want of them.
-//! [`peers`] asks the leader in the name of a controller's machine. [`pieces`] keeps messages small.
-//! [`sockets`] passes users' sockets between a controller and a node's daemon.
-//! [`mod@file`], [`log`] and [`gres`] are what the daemons and the commands have to do in the same way.
+//! No other crate knows what the bytes between machines look like.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`pb`] | messages and services, generated from `proto/gpunion/v1/*.proto` |
+//! | [`client`], [`quick`] | clients of a controller: asynchronous, and blocking for short-lived commands |
+//! | [`peers`] | asks the leader on behalf of a controller's machine |
+//! | [`pieces`] | cuts large values into messages of a bounded size |
+//! | [`trust`] | keys, certificates and TLS between machines |
+//! | [`errand`], [`caller`] | the first bytes of a connection to a controller: its purpose and its caller |
+//! | [`known`] | a stream together with the identity of its peer |
+//! | [`admission`], [`meter`] | limits on each user's connections and memory |
+//! | [`step`] | frames between `srun` and a step's node |
+//! | [`outbox`], [`seal`], [`relay`] | resends those frames, encrypts them, and relays them through a controller |
+//! | [`folders`] | the files in a cluster's folder |
+//! | [`sockets`] | hands users' sockets over between a controller and a node's daemon |
+//! | [`http`], [`token`], [`gate`] | TLS for browsers, JSON Web Tokens, and the client of the web proxy |
+//! | [`mod@file`], [`log`], [`gres`] | helpers that daemons and commands share |
 
 pub mod admission;
 pub mod caller;
@@ -46,18 +57,19 @@ pub use gpun_core::mirror::{decode, encode};
 /// The names of the methods of the services `Controller`, `Members` and `Queue`.
 pub const CONTROLLER_CALLS: &[&str] = include!(concat!(env!("OUT_DIR"), "/controller_calls.rs"));
 
-/// This machine's name up to the first dot.
+/// Returns this machine's host name up to the first dot, or `localhost` if it has none.
 pub fn host_name() -> String {
     let name = nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     name.split('.').next().filter(|name| !name.is_empty()).unwrap_or("localhost").to_owned()
 }
 
-/// True for a path of a sealed job's output that stands for no file at home.
+/// Returns whether the path of a sealed job's output names a device, and so no file that could be delivered.
 pub fn is_device(path: &[u8]) -> bool {
     path.starts_with(b"/dev/") && !path.starts_with(b"/dev/shm/")
 }
 
-/// The version of the conversation between node and controller. A node of another version is told so, in words.
+/// The version of the protocol between node and controller. A node of an incompatible version is refused with a
+/// message.
 pub const WIRE_VERSION: u32 = 3;
 
 /// Largest message, in bytes: a submission's script and environment, or a chunk of a listing.
@@ -75,8 +87,9 @@ pub const DEPOT_SOCKET: &str = "depot.sock";
 /// The Unix socket of the REST interface, below a cluster's folder.
 pub const REST_SOCKET: &str = "rest.sock";
 
-/// Where a sealed job has its commands and sockets, in the place of the cluster's folder.
+/// The folder with a sealed job's commands and sockets. It takes the place of the cluster's folder.
 pub const SEALED_DIR: &str = "/opt/gpunion";
 
-/// Begins the comment behind the names in `/etc/hosts` that `gpun up` writes for nodes on its own machine. Containers replace them.
+/// Begins the comment that marks the lines which `gpun up` writes to `/etc/hosts` for nodes on its own machine.
+/// Containers replace those lines.
 pub const HOSTS_MARK: &str = "# gpunion in ";

@@ -1,5 +1,7 @@
-//! Limits what the calls of one user hold of a server's memory: requests while they arrive and until they are answered, and
-//! answers until they are read. A client decides how long either takes.
+//! Limits how much of a server's memory the calls of one user hold.
+//!
+//! A request counts from its first byte until its call ends, and an answer counts until it has been read. The client
+//! decides how long both take, so without a limit it could fill the server's memory.
 
 use std::{
     collections::BTreeMap,
@@ -24,41 +26,41 @@ use tonic::{
 
 use crate::{admission::Peer, known::User};
 
-/// Most bytes that the calls of one user hold at a time. Does not hold for root.
+/// Most bytes that the calls of one user may hold at a time. Root has no limit.
 pub const USER_BYTES_MAX: usize = 64 << 20;
 
-/// What a call costs beside its messages: its headers and what the server keeps of it.
+/// The cost of a call apart from its messages: its headers and the server's bookkeeping.
 const CALL_BYTES: usize = 16 << 10;
 
-/// The body of a request or answer as tonic has it.
 type Body = tonic::body::Body;
 
-/// What each user's calls hold now.
+/// The bytes that each user's calls hold at the moment, by uid.
 #[derive(Clone, Debug, Default)]
 struct Meter(Arc<Mutex<BTreeMap<u32, usize>>>);
 
-/// What one call holds. It is given back when the last part of the call is dropped.
+/// The bytes that one call holds. They are released when the last part of the call is dropped.
 #[derive(Debug)]
-struct Bill {
+struct CallCharge {
     meter: Meter,
     uid: u32,
     bytes: AtomicUsize,
 }
 
-impl Bill {
+impl CallCharge {
     fn new(meter: &Meter, uid: u32) -> Result<Arc<Self>, Status> {
-        let bill = Self { meter: meter.clone(), uid, bytes: AtomicUsize::new(0) };
-        bill.add(CALL_BYTES)?;
-        Ok(Arc::new(bill))
+        let charge = Self { meter: meter.clone(), uid, bytes: AtomicUsize::new(0) };
+        charge.add(CALL_BYTES)?;
+        Ok(Arc::new(charge))
     }
 
     fn add(&self, bytes: usize) -> Result<(), Status> {
         let mut users = self.meter.0.lock().unwrap_or_else(PoisonError::into_inner);
         let held = users.get(&self.uid).copied().unwrap_or(0).saturating_add(bytes);
         if self.uid != 0 && held > USER_BYTES_MAX {
-            // Nothing was done: trying again is fine.
+            // `UNAVAILABLE` tells the client that nothing was done, and that it may try again.
             return Err(Status::unavailable(format!(
-                "the calls of user {} hold too much of the controller's memory: at most {} MiB at a time; try again later",
+                "the calls of user {} hold too much of the controller's memory: at most {} MiB at a time; \
+                 try again later",
                 self.uid,
                 USER_BYTES_MAX >> 20
             )));
@@ -69,7 +71,7 @@ impl Bill {
     }
 }
 
-impl Drop for Bill {
+impl Drop for CallCharge {
     fn drop(&mut self) {
         let mut users = self.meter.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(held) = users.get_mut(&self.uid) else { return };
@@ -80,11 +82,11 @@ impl Drop for Bill {
     }
 }
 
-/// The size of an answer's message, beside the answer.
+/// The size of an answer's message, stored in the answer's extensions.
 #[derive(Clone, Copy)]
 struct AnswerBytes(usize);
 
-/// An answer that is made at once, and counts as long as the client does not read it.
+/// Returns a response whose size counts towards its user's limit until the client has read it.
 pub fn weighed<M: Message>(message: M) -> Response<M> {
     let bytes = AnswerBytes(message.encoded_len());
     let mut answer = Response::new(message);
@@ -92,7 +94,7 @@ pub fn weighed<M: Message>(message: M) -> Response<M> {
     answer
 }
 
-/// A service for users on this machine whose calls are counted.
+/// Wraps a gRPC service so that its calls count towards their users' limits.
 #[derive(Clone)]
 pub struct Metered<S> {
     service: S,
@@ -100,23 +102,23 @@ pub struct Metered<S> {
     watch: Arc<dyn Watch>,
 }
 
-/// Hears of every call.
+/// Observes every call, for statistics.
 pub trait Watch: Send + Sync {
-    /// One comes in.
+    /// Reports that a call has arrived.
     fn begun(&self);
-    /// The answer to it begins, after that time.
+    /// Reports that a call's answer has begun, or that the call was abandoned, `took` after it arrived.
     fn answered(&self, path: &str, uid: u32, took: Duration);
 }
 
-/// A call that is being answered, or given up.
-struct Watched {
+/// Reports a call's duration when it is dropped, whether the call was answered or abandoned.
+struct CallTimer {
     watch: Arc<dyn Watch>,
     path: String,
     uid: u32,
     begun: Instant,
 }
 
-impl Drop for Watched {
+impl Drop for CallTimer {
     fn drop(&mut self) {
         self.watch.answered(&self.path, self.uid, self.begun.elapsed());
     }
@@ -129,12 +131,12 @@ impl Watch for () {
 }
 
 impl<S> Metered<S> {
-    /// Counts the calls of this service.
+    /// Wraps a service, with a new count.
     pub fn new(service: S, watch: Arc<dyn Watch>) -> Self {
         Self { service, meter: Meter::default(), watch }
     }
 
-    /// Counts the calls of another service towards the same limit.
+    /// Wraps another service, whose calls count towards the same limit.
     pub fn beside<T>(&self, service: T) -> Metered<T> {
         Metered { service, meter: self.meter.clone(), watch: self.watch.clone() }
     }
@@ -146,7 +148,7 @@ impl<S: NamedService> NamedService for Metered<S> {
 
 impl<S> Service<http::Request<Body>> for Metered<S>
 where
-    S: Service<http::Request<Charged>, Response = http::Response<Body>, Error = Infallible>,
+    S: Service<http::Request<MeteredBody>, Response = http::Response<Body>, Error = Infallible>,
     S::Future: Send + 'static,
 {
     type Response = http::Response<Body>;
@@ -158,39 +160,42 @@ where
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
-        // Who is not known shares one account, and is turned away by the service.
+        // Unidentified callers share one limit. The service then refuses them.
         let uid = uid_of(request.extensions()).unwrap_or(u32::MAX);
-        let bill = match Bill::new(&self.meter, uid) {
-            Ok(bill) => bill,
+        let charge = match CallCharge::new(&self.meter, uid) {
+            Ok(charge) => charge,
             Err(status) => return Box::pin(async move { Ok(status.into_http()) }),
         };
         let path = request.uri().path().to_owned();
-        let watched = Watched { watch: self.watch.clone(), path, uid, begun: Instant::now() };
-        watched.watch.begun();
-        let held = bill.clone();
-        let answer = self.service.call(request.map(|body| Charged { body, bill: held, is_request: true }));
+        let timer = CallTimer { watch: self.watch.clone(), path, uid, begun: Instant::now() };
+        timer.watch.begun();
+        let answer =
+            self.service.call(request.map(|body| MeteredBody { body, charge: charge.clone(), is_request: true }));
         Box::pin(async move {
             let answer = answer.await?;
-            drop(watched);
+            drop(timer);
             let bytes = answer.extensions().get::<AnswerBytes>().map_or(0, |answer| answer.0);
-            Ok(match bill.add(bytes) {
-                Ok(()) => answer.map(|body| Body::new(Charged { body, bill, is_request: false })),
+            Ok(match charge.add(bytes) {
+                Ok(()) => answer.map(|body| Body::new(MeteredBody { body, charge, is_request: false })),
                 Err(status) => status.into_http(),
             })
         })
     }
 }
 
-/// A body that counts for as long as it is there.
+/// A body that keeps its call's bytes counted for as long as it exists.
 #[derive(Debug)]
-pub struct Charged {
+pub struct MeteredBody {
     body: Body,
-    bill: Arc<Bill>,
-    /// Its bytes are added as they arrive.
+    charge: Arc<CallCharge>,
+    /// A request's bytes are added as they arrive. An answer's were added in advance.
     is_request: bool,
 }
 
-impl HttpBody for Charged {
+#[doc(hidden)]
+pub use MeteredBody as Charged;
+
+impl HttpBody for MeteredBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -198,7 +203,7 @@ impl HttpBody for Charged {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         if let Some(Ok(frame)) = &frame
             && self.is_request
-            && let Err(status) = self.bill.add(frame.data_ref().map_or(0, Bytes::len))
+            && let Err(status) = self.charge.add(frame.data_ref().map_or(0, Bytes::len))
         {
             return Poll::Ready(Some(Err(status)));
         }
@@ -228,24 +233,24 @@ mod tests {
     #[test]
     fn a_users_calls_hold_no_more_than_their_share() {
         let meter = Meter::default();
-        let first = Bill::new(&meter, 7).unwrap();
+        let first = CallCharge::new(&meter, 7).unwrap();
         first.add(USER_BYTES_MAX - 2 * CALL_BYTES).unwrap();
-        let second = Bill::new(&meter, 7).unwrap();
+        let second = CallCharge::new(&meter, 7).unwrap();
         let refused = second.add(1).unwrap_err();
         assert_eq!(refused.code(), tonic::Code::Unavailable);
         assert!(refused.message().contains("user 7") && refused.message().contains("64 MiB"), "{refused}");
-        assert!(Bill::new(&meter, 7).is_err(), "not even an empty call");
+        assert!(CallCharge::new(&meter, 7).is_err(), "not even an empty call");
         for other in [8, 0] {
-            Bill::new(&meter, other).unwrap().add(USER_BYTES_MAX - CALL_BYTES).unwrap();
+            CallCharge::new(&meter, other).unwrap().add(USER_BYTES_MAX - CALL_BYTES).unwrap();
         }
-        Bill::new(&meter, 0).unwrap().add(2 * USER_BYTES_MAX).unwrap();
+        CallCharge::new(&meter, 0).unwrap().add(2 * USER_BYTES_MAX).unwrap();
         drop(first);
         second.add(USER_BYTES_MAX - CALL_BYTES).unwrap();
         drop(second);
         assert_eq!(*meter.0.lock().unwrap(), BTreeMap::new());
     }
 
-    /// A request of which some has arrived.
+    /// A body that delivers some bytes and then never ends.
     struct Unfinished(Option<Bytes>);
 
     impl HttpBody for Unfinished {
@@ -260,7 +265,7 @@ mod tests {
     #[tokio::test]
     async fn unfinished_requests_and_unread_answers_count() {
         // Reads a request to its end, or answers at once where the path says so.
-        let service = tower::service_fn(async |request: http::Request<Charged>| {
+        let service = tower::service_fn(async |request: http::Request<MeteredBody>| {
             if request.uri().path() == "/answer" {
                 let mut answer = http::Response::new(Body::new(Unfinished(None)));
                 answer.extensions_mut().insert(AnswerBytes(USER_BYTES_MAX / 2));

@@ -1,152 +1,165 @@
-//! What lets a conversation outlive its connections: each side keeps what it said until the other has dealt with it, and says the
-//! rest again on the next connection.
+//! Lets a conversation outlive its connections (ADR 0006).
+//!
+//! The sender keeps each frame in an [`Outbox`] until the receiver acknowledges it. The receiver counts the frames that
+//! it has processed in an [`Inbox`], and reports that count from time to time and at the start of each connection. The
+//! sender then resends the rest, so every frame is processed once and in order.
+//!
+//! Frames are kept unencrypted and are sealed only as they are written, because each connection has its own key.
 
 use std::collections::VecDeque;
 
 use crate::{seal::Seal, step::BadFrame};
 
-/// More than so many bytes are not to be under way, except for what must be said.
+/// Unacknowledged bytes at which the sender should hold back everything that can wait.
 pub const WINDOW_BYTES: usize = 1 << 20;
 
-/// After so many messages the other side is told that they were dealt with.
-const TELL_MESSAGES: u64 = 64;
+/// The receiver acknowledges after this many messages.
+const ACK_AFTER_MESSAGES: u64 = 64;
 
-/// The same in bytes.
-const TELL_BYTES: usize = WINDOW_BYTES / 4;
+/// The receiver also acknowledges after this many bytes.
+const ACK_AFTER_BYTES: usize = WINDOW_BYTES / 4;
 
-/// Frames on their way out.
+/// The sender's side: frames that are not written or not acknowledged yet.
 #[derive(Debug, Default)]
 pub struct Outbox {
-    /// Those that the other side may lack.
-    kept: VecDeque<Vec<u8>>,
-    kept_bytes: usize,
-    /// How many there were before those.
-    before: u64,
-    /// How many of the kept ones the connection has taken, or is taking.
-    taken: usize,
-    /// What the connection is taking, and how much of it is written.
+    /// The frames that the receiver may lack, oldest first.
+    unacked: VecDeque<Vec<u8>>,
+    unacked_bytes: usize,
+    /// The number of frames before those, since the conversation began.
+    acked: u64,
+    /// How many of the unacknowledged frames this connection has begun to write.
+    started: usize,
+    /// The frame that is being written, and how many of its bytes have been.
     current: Vec<u8>,
-    at: usize,
-    /// A frame that does not count, and goes next.
+    written: usize,
+    /// An uncounted frame that is written next.
     aside: Option<Vec<u8>>,
-    /// What frames are closed with on this connection.
+    /// Encrypts the frames of this connection.
     seal: Option<Seal>,
 }
 
 impl Outbox {
-    /// One that goes on where another was: after so many frames, with these unheard.
-    pub fn again(before: u64, kept: Vec<Vec<u8>>) -> Self {
-        let kept_bytes = kept.iter().map(Vec::len).sum();
-        // The other side may have heard any of them.
-        Self { before, taken: kept.len(), kept: kept.into(), kept_bytes, ..Self::default() }
+    /// Restores an outbox from the values that [`Self::left`] returned.
+    pub fn again(acked: u64, unacked: Vec<Vec<u8>>) -> Self {
+        let unacked_bytes = unacked.iter().map(Vec::len).sum();
+        // The receiver may have processed any of these frames.
+        Self { acked, started: unacked.len(), unacked: unacked.into(), unacked_bytes, ..Self::default() }
     }
 
-    /// What [`Self::again`] takes.
+    /// Returns the number of acknowledged frames and the frames after them, for [`Self::again`].
     pub fn left(&self) -> (u64, Vec<Vec<u8>>) {
-        (self.before, self.kept.iter().cloned().collect())
+        (self.acked, self.unacked.iter().cloned().collect())
     }
 
-    /// Says something that must not be lost.
+    /// Queues a frame that must not be lost.
     pub fn say(&mut self, frame: Vec<u8>) {
-        self.kept_bytes += frame.len();
-        self.kept.push_back(frame);
+        self.unacked_bytes += frame.len();
+        self.unacked.push_back(frame);
     }
 
-    /// Says something that concerns this connection only; a newer one takes the place of one that was not begun.
+    /// Queues an uncounted frame for this connection only. It replaces an earlier one whose writing has not begun.
     pub fn say_aside(&mut self, frame: Vec<u8>) {
         self.aside = Some(frame);
     }
 
-    /// The other side has dealt with so many frames, since the conversation began.
-    ///
-    /// # Errors
-    /// There were not so many.
+    /// Records that the receiver has processed `count` frames since the conversation began. Fails if fewer were sent.
     pub fn heard(&mut self, count: u64) -> Result<(), BadFrame> {
-        let new = count.saturating_sub(self.before);
-        if new > self.taken as u64 {
+        let new = count.saturating_sub(self.acked);
+        if new > self.started as u64 {
             return Err(BadFrame);
         }
-        for frame in self.kept.drain(..new as usize) {
-            self.kept_bytes -= frame.len();
+        for frame in self.unacked.drain(..new as usize) {
+            self.unacked_bytes -= frame.len();
         }
-        self.taken -= new as usize;
-        self.before += new;
+        self.started -= new as usize;
+        self.acked += new;
         Ok(())
     }
 
-    /// A new connection begins with this greeting; the other side has dealt with so many frames. What follows is closed with the
-    /// seal, if there is one.
+    /// Starts a new connection with `greeting`, and continues after the `heard` frames that the receiver has processed.
+    /// Everything after the greeting is encrypted with `seal`, if there is one.
     ///
-    /// # Errors
-    /// What it lacks is not there any more, or was never said.
+    /// Fails if the receiver lacks frames that were already discarded, or claims frames that were never sent.
     pub fn begin(&mut self, greeting: Vec<u8>, heard: u64, seal: Option<Seal>) -> Result<(), BadFrame> {
-        if heard < self.before {
+        if heard < self.acked {
             return Err(BadFrame);
         }
         self.heard(heard)?;
-        (self.taken, self.current, self.at, self.aside) = (0, greeting, 0, None);
+        self.started = 0;
+        self.current = greeting;
+        self.written = 0;
+        self.aside = None;
         self.seal = seal;
         Ok(())
     }
 
-    /// What is to be written next; empty: nothing.
+    /// Returns the bytes to write next, which are empty if there is nothing to send.
     pub fn rest(&mut self) -> &[u8] {
-        if self.at == self.current.len() {
-            self.at = 0;
-            self.current.clear();
-            if let Some(aside) = self.aside.take() {
-                self.current = aside;
-            } else if let Some(next) = self.kept.get(self.taken) {
-                self.current.extend_from_slice(next);
-                self.taken += 1;
-            }
-            if let Some(seal) = self.seal.as_mut().filter(|_| !self.current.is_empty()) {
-                seal.close(&mut self.current);
-            }
+        if self.written == self.current.len() {
+            self.start_next_frame();
         }
-        self.current.get(self.at..).unwrap_or_default()
+        self.current.get(self.written..).unwrap_or_default()
     }
 
-    /// So much of it was written.
+    fn start_next_frame(&mut self) {
+        self.written = 0;
+        self.current.clear();
+        if let Some(aside) = self.aside.take() {
+            self.current = aside;
+        } else if let Some(next) = self.unacked.get(self.started) {
+            self.current.extend_from_slice(next);
+            self.started += 1;
+        }
+        if !self.current.is_empty()
+            && let Some(seal) = &mut self.seal
+        {
+            seal.close(&mut self.current);
+        }
+    }
+
+    /// Records that the first `bytes` bytes of [`Self::rest`] were written.
     pub fn wrote(&mut self, bytes: usize) {
-        self.at = (self.at + bytes).min(self.current.len());
+        self.written = (self.written + bytes).min(self.current.len());
     }
 
-    /// Whether more may be said that can wait.
+    /// Returns whether the window has room for frames that could also wait.
     pub fn has_room(&self) -> bool {
-        self.kept_bytes < WINDOW_BYTES
+        self.unacked_bytes < WINDOW_BYTES
     }
 
-    /// Whether the other side has dealt with everything.
+    /// Returns whether the receiver has acknowledged everything.
     pub fn is_heard(&self) -> bool {
-        self.kept.is_empty()
+        self.unacked.is_empty()
     }
 }
 
-/// Counts what the other side said.
+/// The receiver's side: counts processed messages, and decides when to acknowledge them.
 #[derive(Debug, Default)]
 pub struct Inbox {
     count: u64,
-    told: u64,
+    acked: u64,
+    /// The bytes processed since the last acknowledgement.
     bytes: usize,
 }
 
 impl Inbox {
-    /// One that has counted so many.
+    /// Restores an inbox that has counted and acknowledged `count` messages.
     pub fn again(count: u64) -> Self {
-        Self { count, told: count, bytes: 0 }
+        Self { count, acked: count, bytes: 0 }
     }
 
-    /// A message of this size was dealt with. Gives the count when the other side is to be told it.
+    /// Counts a processed message of this size. Returns the count if an acknowledgement is due.
     pub fn took(&mut self, bytes: usize) -> Option<u64> {
         self.count += 1;
         self.bytes += bytes;
-        (self.count - self.told >= TELL_MESSAGES || self.bytes >= TELL_BYTES).then(|| self.tell())
+        let is_due = self.count - self.acked >= ACK_AFTER_MESSAGES || self.bytes >= ACK_AFTER_BYTES;
+        if is_due { Some(self.tell()) } else { None }
     }
 
-    /// The count, to be told at once.
+    /// Returns the count for an acknowledgement that is sent now.
     pub fn tell(&mut self) -> u64 {
-        (self.told, self.bytes) = (self.count, 0);
+        self.acked = self.count;
+        self.bytes = 0;
         self.count
     }
 }
@@ -165,13 +178,13 @@ mod tests {
         FromStep { message: Some(Message::Output(TaskBytes { task: number, bytes })) }
     }
 
-    /// A side that reads, and counts.
+    /// A receiver that collects and counts messages.
     #[derive(Default)]
     struct Reader {
         frames: Frames,
         inbox: Inbox,
         got: Vec<FromStep>,
-        /// What follows the greeting is closed with this.
+        /// The key of everything after the greeting.
         key: Option<Session>,
     }
 
@@ -193,16 +206,18 @@ mod tests {
         }
     }
 
-    /// Whatever happens when: everything arrives once, in order.
+    /// Everything arrives once and in order, however writes, acknowledgements and broken connections interleave.
     #[test]
     fn nothing_is_lost_or_heard_twice() {
         let sent: Vec<FromStep> = (0..9).map(output).collect();
         let greeting = || frame(&FromStep { message: Some(Message::Ready(StepReady::default())) });
         for seed in 0..3000_u32 {
             let mut chance = blake3::Hasher::new().update(&seed.to_be_bytes()).finalize_xof();
-            let (mut outbox, mut reader, mut to_say) = (Outbox::default(), Reader::default(), sent.iter());
-            // Every other conversation is closed, with another key for each connection.
-            let key = |number: u8| Session::read(&[number; 32]).filter(|_| seed % 2 == 0);
+            let mut outbox = Outbox::default();
+            let mut reader = Reader::default();
+            let mut to_say = sent.iter();
+            // Every other conversation is encrypted, with a new key for each connection.
+            let key = |number: u8| if seed % 2 == 0 { Session::read(&[number; 32]) } else { None };
             let seal = |key: Option<Session>| key.and_then(|key| key.seal(Side::Step));
             reader.key = key(0);
             outbox.begin(greeting(), 0, seal(reader.key)).unwrap();
@@ -211,7 +226,11 @@ mod tests {
                 chance.fill(&mut die);
                 let [what, size] = die;
                 match what % 8 {
-                    0 => to_say.next().into_iter().for_each(|message| outbox.say(frame(message))),
+                    0 => {
+                        if let Some(message) = to_say.next() {
+                            outbox.say(frame(message));
+                        }
+                    }
                     1 => {
                         outbox.heard(reader.inbox.tell()).unwrap();
                         outbox.say_aside(frame(&FromStep { message: Some(Message::Heard(1)) }));

@@ -1,5 +1,6 @@
-//! Asks the leader in the name of a controller's machine, over the network: this machine's own controller may be new, lost or
-//! removed, and so know of no leader.
+//! Asks the leader over the network, on behalf of a machine that has the cluster's key.
+//!
+//! This bypasses the machine's own controller, which may be new, lost or removed, and so know of no leader.
 
 use std::{
     io,
@@ -15,25 +16,25 @@ use crate::{
     folders::CLUSTER_KEY_FILE,
     known::User,
     quick::{CallError, Quick},
-    trust::{Authority, reach_by},
+    trust::{Authority, dial_blocking},
 };
 
-/// The name in the certificate of who asks so. Controllers have numbers there.
+/// The name in the certificate of such a client. Real controllers have their numbers as names.
 pub const NAME: &str = "gpun";
 
-/// How long a controller may take to be reached.
-const CONNECT_WAIT: Duration = Duration::from_secs(2);
-/// How long it may take to answer, unless the call says otherwise.
-const ANSWER_WAIT: Duration = Duration::from_secs(30);
+/// How long connecting to one controller may take.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a controller may take to answer, unless the call sets another timeout.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the controllers are tried in turn.
-const LEADER_WAIT: Duration = Duration::from_secs(20);
-/// Between two rounds.
-const PAUSE: Duration = Duration::from_millis(200);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Pause after all controllers have been tried.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Makes a call as root through the controllers at `addresses`, until the leader has answered. It has to be harmless twice.
+/// Makes a call as root through the controllers at `addresses` in turn, until the leader answers. The call must be
+/// harmless to repeat.
 ///
-/// # Errors
-/// The leader refuses, or the last reason why none was reached.
+/// Returns the leader's refusal, or else the last reason why it was not reached.
 pub fn ask<T>(
     cluster: &Path,
     addresses: &[String],
@@ -47,22 +48,22 @@ pub fn ask<T>(
     loop {
         let mut problem = CallError::Io(io::ErrorKind::NotConnected.into());
         for address in addresses {
-            let stream = reach_by(dial(address, &tls, &errand), CONNECT_WAIT);
+            let stream = dial_blocking(dial(address, &tls, &errand), CONNECT_TIMEOUT);
             let stream = stream.map_err(|source| CallError::Connect { at: address.into(), source });
             let answer = stream.map(Quick::over).and_then(|mut quick| {
-                quick.set_timeout(Some(ANSWER_WAIT))?;
+                quick.set_timeout(Some(ANSWER_TIMEOUT))?;
                 call(&mut quick)
             });
             match answer {
-                // What a controller says tells more than that the next one is away.
+                // A controller's answer is more informative than a failure to connect to the next one.
                 Err(CallError::Connect { .. }) if !matches!(problem, CallError::Io(_)) => {}
                 Err(error) if error.is_unreachable() => problem = error,
                 answer => return answer,
             }
         }
-        if begun.elapsed() >= LEADER_WAIT {
+        if begun.elapsed() >= LEADER_TIMEOUT {
             return Err(problem);
         }
-        thread::sleep(PAUSE);
+        thread::sleep(RETRY_INTERVAL);
     }
 }

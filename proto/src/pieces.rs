@@ -21,12 +21,12 @@ pub fn paced_request<T>(messages: T) -> Request<T> {
     request
 }
 
-/// True for a [`paced_request`].
+/// Returns whether a request was made by [`paced_request`].
 pub fn is_paced<T>(request: &Request<T>) -> bool {
     request.metadata().contains_key(PACED_HEADER)
 }
 
-/// Returns the pieces of a reply. Those of several replies in a row decode as one reply that has the entries of all.
+/// Returns the pieces of a reply. The pieces of several replies in a row decode as one reply with the entries of all.
 pub fn cut_reply<M: Message>(reply: M) -> impl Iterator<Item = pb::ReplyPiece> + use<M> {
     let mut rest = Bytes::from(reply.encode_to_vec());
     std::iter::from_fn(move || {
@@ -48,7 +48,7 @@ pub fn cut_sync(sync: &pb::PacedSync) -> Vec<pb::SyncPiece> {
     pieces
 }
 
-/// Why pieces do not make a [`pb::PacedSync`].
+/// The reason why pieces do not form a [`pb::PacedSync`].
 #[derive(Debug, Error)]
 pub enum SyncError {
     #[error("it has more than {} MiB", SYNC_MAX_BYTES >> 20)]
@@ -64,7 +64,7 @@ pub struct SyncReader {
 }
 
 impl SyncReader {
-    /// Adds a piece, and returns the whole if it was the last.
+    /// Adds a piece. Returns the whole message if this piece was the last.
     pub fn push(&mut self, piece: &pb::SyncPiece) -> Result<Option<pb::PacedSync>, SyncError> {
         if self.bytes.len() + piece.bytes.len() > SYNC_MAX_BYTES {
             return Err(SyncError::TooLarge);

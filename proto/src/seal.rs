@@ -1,5 +1,9 @@
-//! What srun and a step's process say to each other over a network is encrypted from end to end: both know the step's secret, and
-//! nobody on the way does, whether that is a network or a controller that passes their words on.
+//! Encrypts the frames between `srun` and a step's process from end to end, when they cross a network.
+//!
+//! Both ends know the step's secret, and nobody in between does, not even a controller that relays the frames. Each
+//! connection derives a [`Session`] key from that secret and from random bytes of both sides, and each direction
+//! derives an AES-256-GCM key from that. The nonce is the frame's number, so a frame that is dropped, repeated or
+//! reordered fails to decrypt.
 
 use std::fmt;
 
@@ -8,19 +12,19 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, MAX_TAG_LEN, NONCE_LEN, Nonce, U
 
 use crate::pb::StepHello;
 
-/// How many random bytes each side gives to the key of a connection.
+/// How many random bytes each side contributes to the key of a connection.
 pub const RANDOM_BYTES: usize = 32;
 
-/// Who speaks.
+/// The side that sends a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
-    /// srun, or who looks on.
+    /// `srun`, or a client that attaches to the step.
     Client,
     /// The step's process.
     Step,
 }
 
-/// The key of one connection: of the step's secret, and of a random number of each side.
+/// The key of one connection, derived from the step's secret and from random bytes of each side.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Session([u8; 32]);
 
@@ -31,7 +35,7 @@ impl fmt::Debug for Session {
 }
 
 impl Session {
-    /// The key, where the node has said this nonce and the hello has the random number of who dials.
+    /// Derives the key from the node's `nonce` and the client's random bytes in `hello`.
     pub fn new(secret: &Digest, nonce: &[u8], hello: &StepHello) -> Self {
         let mut hasher = blake3::Hasher::new_keyed(&secret.0);
         hasher.update(b"gpunion step: connection");
@@ -41,17 +45,18 @@ impl Session {
         Self(*hasher.finalize().as_bytes())
     }
 
-    /// Reads [`Session::bytes`]; `None` for nothing: the connection stays on this machine.
+    /// Reads the result of [`Session::bytes`]. Returns `None` for any other length; empty bytes stand for a local
+    /// connection, which is not encrypted.
     pub fn read(bytes: &[u8]) -> Option<Self> {
         bytes.try_into().ok().map(Self)
     }
 
-    /// For the step's own process.
+    /// Returns the key's bytes, for handing it to the step's process.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// What one side closes its words with, and the other opens them.
+    /// Returns the cipher for the frames that `side` sends. That side encrypts with it, and the other decrypts.
     pub fn seal(&self, side: Side) -> Option<Seal> {
         let context = match side {
             Side::Client => "gpunion step: from the client",
@@ -62,7 +67,7 @@ impl Session {
     }
 }
 
-/// Closes or opens the frames of one side, in their order.
+/// Encrypts or decrypts the frames of one direction, which must pass through it in order.
 pub struct Seal {
     key: LessSafeKey,
     count: u64,
@@ -75,9 +80,9 @@ impl fmt::Debug for Seal {
 }
 
 impl Seal {
-    /// Encrypts the body of a frame. One that can't be is emptied.
+    /// Encrypts the body of a frame in place, and updates its length. If that fails, the frame is emptied.
     pub fn close(&mut self, frame: &mut Vec<u8>) {
-        let nonce = self.next();
+        let nonce = self.next_nonce();
         let Some((length, body)) = frame.split_first_chunk_mut::<4>() else { return };
         *length = ((body.len() + MAX_TAG_LEN) as u32).to_le_bytes();
         match self.key.seal_in_place_separate_tag(nonce, Aad::empty(), body) {
@@ -86,13 +91,13 @@ impl Seal {
         }
     }
 
-    /// Decrypts the body of the next frame; `None`: somebody changed it, or it is another one.
+    /// Decrypts the body of the next frame. Returns `None` if it was changed, or is not the next one.
     pub fn open<'a>(&mut self, body: &'a mut [u8]) -> Option<&'a mut [u8]> {
-        let nonce = self.next();
+        let nonce = self.next_nonce();
         self.key.open_in_place(nonce, Aad::empty(), body).ok()
     }
 
-    fn next(&mut self) -> Nonce {
+    fn next_nonce(&mut self) -> Nonce {
         let mut nonce = [0; NONCE_LEN];
         nonce[NONCE_LEN - 8..].copy_from_slice(&self.count.to_be_bytes());
         self.count += 1;
@@ -105,28 +110,38 @@ mod tests {
     use super::*;
     use crate::{
         pb::{ToStep, to_step},
-        step::{Frames, frame},
+        step::{BadFrame, Frames, frame},
     };
+
+    fn hello(random: u8) -> StepHello {
+        StepHello { random: vec![random; RANDOM_BYTES], ..StepHello::default() }
+    }
+
+    fn message(number: u64) -> ToStep {
+        ToStep { message: Some(to_step::Message::Heard(number)) }
+    }
+
+    /// Decrypts and decodes `said` as frames that `side` has sent.
+    fn hear(session: Session, side: Side, said: &[&[u8]]) -> Result<Vec<ToStep>, BadFrame> {
+        let mut frames = Frames::default();
+        frames.open_with(session.seal(side));
+        for bytes in said {
+            frames.push(bytes);
+        }
+        std::iter::from_fn(|| frames.next_message().transpose()).take(4).collect()
+    }
 
     #[test]
     fn only_the_other_side_reads_and_in_order() {
-        let hello = |random: u8| StepHello { random: vec![random; RANDOM_BYTES], ..StepHello::default() };
         let session = Session::new(&Digest([1; 32]), b"nonce", &hello(1));
         assert_eq!(Session::read(session.bytes()), Some(session));
         assert_eq!(Session::read(b""), None);
-        let message = |number| ToStep { message: Some(to_step::Message::Heard(number)) };
         let mut seal = session.seal(Side::Client).unwrap();
         let said = [1, 2, 3].map(|number| {
             let mut frame = frame(&message(number));
             seal.close(&mut frame);
             frame
         });
-        let hear = |session: Session, side, said: &[&[u8]]| {
-            let mut frames = Frames::default();
-            frames.open_with(session.seal(side));
-            said.iter().for_each(|bytes| frames.push(bytes));
-            std::iter::from_fn(|| frames.next_message::<ToStep>().transpose()).take(4).collect::<Result<Vec<_>, _>>()
-        };
         let all = said.concat();
         assert_eq!(hear(session, Side::Client, &[&all[..9], &all[9..]]), Ok([1, 2, 3].map(message).to_vec()));
         let mut changed = said[0].clone();

@@ -1,7 +1,8 @@
-//! The sockets on which users reach the cluster. They are the controller's; while it is down, a node's daemon takes their place.
+//! Hands over the sockets on which users reach the cluster. They belong to the controller, and while it is down a
+//! node's daemon takes its place.
 //!
-//! A controller always replaces what it finds, and a node's daemon replaces only a socket on which nobody listens. Both hold a
-//! [`SocketsLock`], so a controller cannot come between the daemon's check and its replacement.
+//! A controller always replaces what it finds, and a node's daemon replaces only a socket on which nobody listens. Both
+//! hold a [`SocketsLock`], so a controller cannot come between the daemon's check and its replacement.
 
 use std::{
     fs::{self, File, OpenOptions, Permissions, TryLockError},
@@ -17,7 +18,7 @@ use tokio::net::UnixListener;
 
 use crate::{file::gone_is_fine, step::by_folder};
 
-/// Users cannot open it, and so cannot hold the lock.
+/// Users cannot open this file, and so cannot hold the lock.
 const LOCK_FILE: &str = "sockets.lock";
 
 /// The right to replace the sockets of a folder. Hold it only for that moment.
@@ -45,7 +46,8 @@ impl SocketsLock {
         }
     }
 
-    /// Listens under that name, for every user. A client finds either the former socket or the finished new one.
+    /// Listens on the socket `name`, open to every user. A client finds either the former socket or the finished new
+    /// one.
     pub fn listen(&self, name: &str) -> io::Result<UnixListener> {
         let path = self.folder.join(name);
         let unfinished = path.with_extension("new");
@@ -70,7 +72,8 @@ fn open_lock_file(folder: &Path) -> io::Result<File> {
 
 /// Returns whether the socket is missing, or was left by a process that has ended.
 pub fn is_abandoned(socket: &Path) -> bool {
-    // A listener would pass a real connection on to the leader. It never sees this one, which fails with EPROTOTYPE.
+    // A listener would pass a real connection on to the leader. It never sees this datagram connection, which fails
+    // with EPROTOTYPE.
     let tried = by_folder(socket, |path| UnixDatagram::unbound()?.connect(path));
     tried.is_err_and(|error| matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused))
 }

@@ -1,11 +1,14 @@
-//! Frames between srun and the node that runs its step.
+//! The protocol between `srun` and the node that runs its step: frames, proofs of the step's secret, and socket names.
+//!
+//! A frame is a length in four little-endian bytes, followed by a protobuf message. Between machines the message is
+//! encrypted, as [`crate::seal`] describes.
 
 use std::{
     fs::File,
     io,
     net::TcpStream,
     os::{
-        fd::{AsRawFd, OwnedFd},
+        fd::{AsFd, AsRawFd, OwnedFd},
         unix::net::UnixStream,
     },
     path::{Path, PathBuf},
@@ -24,70 +27,70 @@ use crate::{
 /// Largest frame, in bytes: a launch with all its environment.
 pub const FRAME_MAX_BYTES: usize = 16 << 20;
 
-/// Output and input go in pieces of at most so many bytes.
+/// Most bytes of output or input in one message.
 pub const PIECE_BYTES: usize = 64 << 10;
 
-/// So many pieces of input may be under way to a task.
+/// Most pieces of input that `srun` sends to a task before the node acknowledges one.
 pub const INPUT_WINDOW: u32 = 4;
 
 /// The folder of the nodes' step sockets, below the cluster's folder.
 pub const SOCKET_FOLDER: &str = "run";
 
-/// While this file is in a container, its job is being saved: what runs in it opens no way out, and closes those that it has.
+/// While this file exists in a container, its job is being saved. Programs in it must then open no connection to the
+/// outside, and close those that they have.
 pub const AWAY: &str = "/.gpun/away";
 
-/// Why a node puts a new step off for as long as that takes.
+/// The reason with which a node postpones a new step while its job is being saved. Clients compare this text.
 pub const BEING_SAVED: &str = "its job is being saved";
 
-/// The node's name, in the container of a job that was restored there.
+/// The file with the node's name, in the container of a job that was restored on that node.
 pub const HERE: &str = "/.gpun/node";
 
-/// In the cluster's folder: where the web proxy takes [`crate::pb::Publish`].
+/// The socket in the cluster's folder on which the web proxy accepts [`crate::pb::Publish`].
 pub const GATE_SOCKET: &str = "gate.sock";
 
 /// The exit status of `gpun ssh --stdio` for a job that has ended, or is not the caller's.
 pub const NO_SUCH_JOB: u8 = 3;
 
-/// The controller's socket for steps on nodes that can't be reached, in the cluster's folder.
+/// The controller's socket, in the cluster's folder, for relaying to steps on nodes that cannot be reached directly.
 pub const RELAY_SOCKET: &str = "relay.sock";
 
-/// Pieces that wait in a relay at most, each way.
+/// Most pieces that wait in a relay, in each direction.
 pub const RELAYED_MAX: usize = 4;
 
-/// The name of a node's step socket.
+/// Returns the name of a node's step socket.
 pub fn socket_name(node: &str) -> String {
     format!("step-{node}.sock")
 }
 
-/// The name of the socket, in the same folder, where a node hears its machine's owner.
+/// Returns the name of the socket, in the same folder, on which a node takes requests from its machine's owner.
 pub fn owner_socket_name(node: &str) -> String {
     format!("owner-{node}.sock")
 }
 
-/// Reaches a socket by way of its folder, as a socket's address takes no long path.
-///
-/// # Errors
-/// The folder can't be opened, or what `act` says.
+/// Calls `act` with a short path to a socket, because a socket's address cannot hold a long one. The path leads through
+/// an open descriptor of the socket's folder.
 pub fn by_folder<T>(path: &Path, act: impl FnOnce(PathBuf) -> io::Result<T>) -> io::Result<T> {
     let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
-        return Err(io::Error::other("it has no folder"));
+        return Err(io::Error::other("the socket's path has no folder"));
     };
     let folder = File::open(folder)?;
     act(Path::new(&format!("/proc/self/fd/{}", folder.as_raw_fd())).join(name))
 }
 
-/// Whether a connection made by [`across`] leads to another machine. Between machines connections break; within one, only who holds
-/// the other end can end them.
+/// Returns whether a stream leads to another machine, as one from [`across`] does. Such a connection can break by
+/// itself, whereas a local one ends only when its peer closes it.
 pub fn is_afar(stream: &impl AsRawFd) -> bool {
     getsockname::<UnixAddr>(stream.as_raw_fd()).is_err()
 }
 
-/// What is kept of a step's secret.
+/// Returns the digest of a step's token. Only the digest is stored.
 pub fn token_digest(token: &[u8]) -> Digest {
     Digest(*blake3::hash(token).as_bytes())
 }
 
-/// What shows a node that somebody knows the secret of a step, of which it has the digest; for this connection only.
+/// Returns the proof that a client knows a step's secret. The node checks it against its own `digest`, and the `nonce`
+/// makes it valid for one connection only.
 pub fn proof(digest: &Digest, nonce: &[u8], node: &str, job: u32, step: u32) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new_keyed(&digest.0);
     hasher.update(&(nonce.len() as u64).to_be_bytes()).update(nonce);
@@ -95,36 +98,42 @@ pub fn proof(digest: &Digest, nonce: &[u8], node: &str, job: u32, step: u32) -> 
     *hasher.finalize().as_bytes()
 }
 
-/// True if somebody knows the secret of a step: by its token on this machine, by a proof over a network.
+/// Returns whether a client knows the step's secret. On the same machine it shows the token. Over a network, where
+/// there is a `nonce`, it shows a [`proof`].
 pub fn opens(digest: &Digest, hello: &StepHello, nonce: Option<&[u8]>, node: &str) -> bool {
-    // Hashes are compared in constant time.
-    let same =
-        |a: [u8; 32], b: &[u8]| b.try_into().is_ok_and(|b| blake3::Hash::from_bytes(a) == blake3::Hash::from_bytes(b));
     match nonce {
-        // The digest is given to nobody but the step's user.
-        None if hello.attach => same(digest.0, &hello.token),
-        None => same(token_digest(&hello.token).0, &digest.0),
+        // A client that attaches shows the digest, which only the step's user is given.
+        None if hello.attach => is_same_hash(digest.0, &hello.token),
+        None => is_same_hash(token_digest(&hello.token).0, &digest.0),
         Some(_) if hello.random.len() != RANDOM_BYTES => false,
-        Some(nonce) => same(proof(digest, nonce, node, hello.job_id, hello.step), &hello.proof),
+        Some(nonce) => is_same_hash(proof(digest, nonce, node, hello.job_id, hello.step), &hello.proof),
     }
 }
 
-/// A connection between two machines, as the stream that one has within a machine. Who left without a word is noticed within a
-/// minute, as long as nothing is under way to them.
-///
-/// # Errors
-/// The socket can't be set up.
+/// Compares two hashes in constant time.
+fn is_same_hash(expected: [u8; 32], given: &[u8]) -> bool {
+    given.try_into().is_ok_and(|given| blake3::Hash::from_bytes(expected) == blake3::Hash::from_bytes(given))
+}
+
+/// Makes an idle TCP connection break within a minute after the other machine has vanished.
+pub(crate) fn enable_keepalive(socket: &impl AsFd) -> io::Result<()> {
+    setsockopt(socket, sockopt::KeepAlive, &true)?;
+    setsockopt(socket, sockopt::TcpKeepIdle, &30)?;
+    setsockopt(socket, sockopt::TcpKeepInterval, &10)?;
+    setsockopt(socket, sockopt::TcpKeepCount, &3)?;
+    Ok(())
+}
+
+/// Turns a TCP connection into the type of stream that is used within a machine. If the peer vanishes while nothing is
+/// being sent to it, the connection breaks within a minute.
 pub fn across(stream: TcpStream) -> io::Result<UnixStream> {
     stream.set_nodelay(true)?;
-    setsockopt(&stream, sockopt::KeepAlive, &true)?;
-    setsockopt(&stream, sockopt::TcpKeepIdle, &30)?;
-    setsockopt(&stream, sockopt::TcpKeepInterval, &10)?;
-    setsockopt(&stream, sockopt::TcpKeepCount, &3)?;
-    // Both are streams of bytes, and from here on nobody asks the socket for more.
+    enable_keepalive(&stream)?;
+    // Both are byte streams, and no later code uses anything specific to Unix sockets.
     Ok(UnixStream::from(OwnedFd::from(stream)))
 }
 
-/// A message as a frame.
+/// Encodes a message as a frame.
 pub fn frame(message: &impl Message) -> Vec<u8> {
     let length = message.encoded_len();
     let mut bytes = Vec::with_capacity(4 + length);
@@ -133,45 +142,42 @@ pub fn frame(message: &impl Message) -> Vec<u8> {
     bytes
 }
 
-/// A frame that can't be read: who sends such is no partner.
+/// A frame that is too long or does not decode. Close the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("cannot decode a message from the other side: do both run the same version?")]
 pub struct BadFrame;
 
-/// Bytes as they arrive, taken apart into frames.
+/// Splits incoming bytes into frames.
 #[derive(Debug, Default)]
 pub struct Frames {
     bytes: Vec<u8>,
-    at: usize,
+    consumed: usize,
     seal: Option<Seal>,
 }
 
 impl Frames {
-    /// From the next frame on, they are closed with this, or not at all.
+    /// Decrypts all further frames with `seal`, or none if it is `None`.
     pub fn open_with(&mut self, seal: Option<Seal>) {
         self.seal = seal;
     }
 
-    /// Takes in what arrived.
+    /// Appends bytes that have arrived.
     pub fn push(&mut self, bytes: &[u8]) {
-        if self.at > 0 {
-            self.bytes.drain(..self.at);
-            self.at = 0;
+        if self.consumed > 0 {
+            self.bytes.drain(..self.consumed);
+            self.consumed = 0;
         }
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// How many bytes were taken in and not yet read.
+    /// Returns how many bytes have been pushed but not read yet.
     pub fn waiting(&self) -> usize {
-        self.bytes.len() - self.at
+        self.bytes.len() - self.consumed
     }
 
-    /// The next whole message; none: more has to arrive.
-    ///
-    /// # Errors
-    /// [`BadFrame`].
+    /// Returns the next message, or `None` if its frame has not arrived completely.
     pub fn next_message<M: Message + Default>(&mut self) -> Result<Option<M>, BadFrame> {
-        let rest = self.bytes.get_mut(self.at..).unwrap_or_default();
+        let rest = self.bytes.get_mut(self.consumed..).unwrap_or_default();
         let Some((length, rest)) = rest.split_first_chunk_mut::<4>() else { return Ok(None) };
         let length = u32::from_le_bytes(*length) as usize;
         if length > FRAME_MAX_BYTES {
@@ -182,15 +188,13 @@ impl Frames {
             body = seal.open(body).ok_or(BadFrame)?;
         }
         let message = M::decode(&*body).map_err(|_| BadFrame)?;
-        self.at += 4 + length;
+        self.consumed += 4 + length;
         Ok(Some(message))
     }
 }
 
-/// Reads the first frame of a conversation, and not a byte more: what follows may be for somebody else.
-///
-/// # Errors
-/// It breaks, or the frame is longer than that, or is none.
+/// Reads the first frame of a conversation, of at most `longest` bytes. Reads not a byte more, because what follows may
+/// be meant for another process.
 pub async fn first_frame<M: Message + Default>(stream: &mut (impl AsyncRead + Unpin), longest: usize) -> io::Result<M> {
     let length = stream.read_u32_le().await? as usize;
     if length > longest {
@@ -215,7 +219,8 @@ mod tests {
         let sent = [output(0, b"a"), output(7, b""), output(1, &[0xff; 3000])];
         let bytes: Vec<u8> = sent.iter().flat_map(frame).collect();
         for piece in [1, 3, 5, 1000, bytes.len()] {
-            let (mut frames, mut got) = (Frames::default(), Vec::new());
+            let mut frames = Frames::default();
+            let mut got = Vec::new();
             for part in bytes.chunks(piece) {
                 frames.push(part);
                 while let Some(message) = frames.next_message::<FromStep>().unwrap() {
@@ -246,14 +251,14 @@ mod tests {
             (hello(b"", &right), Some(&b"once"[..]), true),
             (hello(b"", &right), Some(b"again"), false),
             (hello(&token, b""), Some(b"once"), false),
-            // What follows could not be closed.
+            // Without the client's random bytes, the connection could not be encrypted.
             (StepHello { random: Vec::new(), ..hello(b"", &right) }, Some(b"once"), false),
             (StepHello { step: 2, ..hello(b"", &right) }, Some(b"once"), false),
-            // Who knows the digest alone, as the state has it, has no token.
+            // The digest, which is in the state, is not accepted as the token.
             (hello(&digest.0, b""), None, false),
         ];
-        for (hello, nonce, right) in rows {
-            assert_eq!(opens(&digest, &hello, nonce, "n1"), right, "{hello:?} {nonce:?}");
+        for (hello, nonce, expected) in rows {
+            assert_eq!(opens(&digest, &hello, nonce, "n1"), expected, "{hello:?} {nonce:?}");
         }
         assert!(!opens(&digest, &hello(b"", &right), Some(b"once"), "n2"));
     }

@@ -1,45 +1,51 @@
-//! JSON Web Tokens with `HS256`, as Slurm makes and takes them.
+//! Signs and verifies JSON Web Tokens with `HS256`, compatibly with Slurm.
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
 use ring::hmac;
 use serde_json::{Value, json};
 use thiserror::Error;
 
-/// Why a token does not count.
+/// The reason why a token is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum Invalid {
-    /// It is something else, or of another key.
+    /// The text is not a token, or was signed with another key.
     #[error("the token is not one of this cluster")]
     Signature,
-    /// It is signed, and lacks what every token must have.
+    /// The signature is right, but the header or the claims are not.
     #[error("the token must be of the algorithm HS256 and have the claim exp")]
     Contents,
-    /// Its time is over, or has not begun.
     #[error("the token has expired, or is not valid yet")]
     Time,
 }
 
-/// Signs claims, which must have `exp`.
+/// Returns a signed token with these claims, which must include `exp`.
 pub fn sign(key: &[u8], claims: &Value) -> String {
-    let [header, claims] = [&json!({"alg": "HS256", "typ": "JWT"}), claims].map(|part| BASE64.encode(part.to_string()));
-    let signed = format!("{header}.{claims}");
-    format!("{signed}.{}", BASE64.encode(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), signed.as_bytes())))
+    let header = BASE64.encode(json!({"alg": "HS256", "typ": "JWT"}).to_string());
+    let signed = format!("{header}.{}", BASE64.encode(claims.to_string()));
+    let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), signed.as_bytes());
+    format!("{signed}.{}", BASE64.encode(signature))
 }
 
-/// The claims of a token. Nothing of it is parsed before its signature is checked.
-///
-/// # Errors
-/// [`Invalid`].
+/// Verifies a token and returns its claims. Nothing in it is parsed before its signature has been checked.
 pub fn verify(key: &[u8], token: &str, now_s: u64) -> Result<Value, Invalid> {
     let (signed, signature) = token.rsplit_once('.').ok_or(Invalid::Signature)?;
     let signature = BASE64.decode(signature).map_err(|_| Invalid::Signature)?;
     let key = hmac::Key::new(hmac::HMAC_SHA256, key);
     hmac::verify(&key, signed.as_bytes(), &signature).map_err(|_| Invalid::Signature)?;
-    let parse = |part: &str| serde_json::from_slice::<Value>(&BASE64.decode(part).ok()?).ok();
-    let parts = signed.split_once('.').and_then(|(header, claims)| parse(header).zip(parse(claims)));
-    let (_, claims) = parts.filter(|(header, _)| header["alg"] == "HS256").ok_or(Invalid::Contents)?;
-    let (begins, ends) = (claims["nbf"].as_f64().unwrap_or(0.0), claims["exp"].as_f64().ok_or(Invalid::Contents)?);
-    if (begins..ends).contains(&(now_s as f64)) { Ok(claims) } else { Err(Invalid::Time) }
+
+    let (header, claims) = signed.split_once('.').ok_or(Invalid::Contents)?;
+    if decode_part(header)?["alg"] != "HS256" {
+        return Err(Invalid::Contents);
+    }
+    let claims = decode_part(claims)?;
+    let begins_s = claims["nbf"].as_f64().unwrap_or(0.0);
+    let ends_s = claims["exp"].as_f64().ok_or(Invalid::Contents)?;
+    if (begins_s..ends_s).contains(&(now_s as f64)) { Ok(claims) } else { Err(Invalid::Time) }
+}
+
+fn decode_part(part: &str) -> Result<Value, Invalid> {
+    let bytes = BASE64.decode(part).map_err(|_| Invalid::Contents)?;
+    serde_json::from_slice(&bytes).map_err(|_| Invalid::Contents)
 }
 
 #[cfg(test)]

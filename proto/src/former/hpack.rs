@@ -1,33 +1,34 @@
-//! Reading HTTP/2 header blocks (HPACK, RFC 7541).
+//! Decodes HTTP/2 header blocks (HPACK, RFC 7541).
 //!
-//! Only what a peer may send that was told to keep no table of its own (`SETTINGS_HEADER_TABLE_SIZE` 0): static names,
-//! literals, Huffman texts.
+//! This covers only what a peer may send after it was told to keep no dynamic table (`SETTINGS_HEADER_TABLE_SIZE` 0):
+//! static names, literals and Huffman-coded texts.
 
 use thiserror::Error;
 
-/// A header block that can't be read.
+/// The reason why a header block cannot be decoded.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum HpackError {
-    /// It ends inside a field.
+    /// The block ends inside a field.
     #[error("a header block ends too early")]
     Short,
     /// A number is too large.
     #[error("a number in a header block is too large")]
     Number,
-    /// A name or value of a table that we asked not to be used.
+    /// The block refers to the dynamic table, which was declined.
     #[error("a header block refers to entry {0} of a table that was declined")]
     Declined(u64),
-    /// A text that is not Huffman code.
+    /// A text is not valid Huffman code.
     #[error("a text in a header block is not valid Huffman code")]
     Huffman,
 }
 
-/// Names of the static table whose values we look at; others are read as empty names.
+/// The entries of the static table for `:status`. All other entries are read as empty.
 const STATUS: std::ops::RangeInclusive<u64> = 8..=14;
 const STATUS_VALUES: [&str; 7] = ["200", "204", "206", "304", "400", "404", "500"];
 const STATIC_ENTRIES: u64 = 61;
 
-/// Lengths of the Huffman codes of bytes 0 to 255 (RFC 7541, appendix B). The codes are canonical, so lengths are enough.
+/// Lengths of the Huffman codes of bytes 0 to 255 (RFC 7541, appendix B). The codes are canonical, so lengths are
+/// enough.
 const CODE_LENGTHS: [u8; 256] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28, 28, 28, 28, 28, 28,
     28, 28, 28, 6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6, 5, 5, 5, 6, 6, 6, 6, 6, 6, 6, 7, 8, 15, 6, 12,
@@ -41,25 +42,22 @@ const CODE_LENGTHS: [u8; 256] = [
 ];
 const CODE_LENGTH_MAX: usize = 30;
 
-/// Calls `each` with every name and value of a block, in order. Names of the static table other than `:status` are given as
-/// empty text: nothing here reads them.
-///
-/// # Errors
-/// [`HpackError`].
+/// Calls `each` with every name and value of a block, in order. Names from the static table other than `:status` are
+/// passed as empty.
 pub fn read(block: &[u8], mut each: impl FnMut(&[u8], &[u8])) -> Result<(), HpackError> {
     let mut rest = block;
     while let Some(first) = rest.first().copied() {
         if first & 0x80 != 0 {
-            let index = number(&mut rest, 7)?;
+            let index = read_number(&mut rest, 7)?;
             let value = static_value(index)?;
             each(static_name(index)?.as_bytes(), value.as_bytes());
         } else if first & 0xe0 == 0x20 {
-            // The size of the table that is not used.
-            number(&mut rest, 5)?;
+            // This sets the size of the dynamic table, which is not used.
+            read_number(&mut rest, 5)?;
         } else {
-            let index = number(&mut rest, if first & 0x40 != 0 { 6 } else { 4 })?;
-            let name = if index == 0 { text(&mut rest)? } else { static_name(index)?.as_bytes().to_vec() };
-            let value = text(&mut rest)?;
+            let index = read_number(&mut rest, if first & 0x40 != 0 { 6 } else { 4 })?;
+            let name = if index == 0 { read_text(&mut rest)? } else { static_name(index)?.as_bytes().to_vec() };
+            let value = read_text(&mut rest)?;
             each(&name, &value);
         }
     }
@@ -84,15 +82,15 @@ fn static_value(index: u64) -> Result<&'static str, HpackError> {
     }
 }
 
-/// A number with a prefix of `bits` bits.
-fn number(rest: &mut &[u8], bits: u32) -> Result<u64, HpackError> {
+/// Reads a number with a prefix of `bits` bits.
+fn read_number(rest: &mut &[u8], bits: u32) -> Result<u64, HpackError> {
     let mask = (1u64 << bits) - 1;
-    let mut value = u64::from(byte(rest)?) & mask;
+    let mut value = u64::from(read_byte(rest)?) & mask;
     if value < mask {
         return Ok(value);
     }
     for shift in (0..28).step_by(7) {
-        let next = byte(rest)?;
+        let next = read_byte(rest)?;
         value += u64::from(next & 0x7f) << shift;
         if next & 0x80 == 0 {
             return Ok(value);
@@ -101,27 +99,33 @@ fn number(rest: &mut &[u8], bits: u32) -> Result<u64, HpackError> {
     Err(HpackError::Number)
 }
 
-fn byte(rest: &mut &[u8]) -> Result<u8, HpackError> {
+fn read_byte(rest: &mut &[u8]) -> Result<u8, HpackError> {
     let (first, tail) = rest.split_first().ok_or(HpackError::Short)?;
     *rest = tail;
     Ok(*first)
 }
 
-fn text(rest: &mut &[u8]) -> Result<Vec<u8>, HpackError> {
+fn read_text(rest: &mut &[u8]) -> Result<Vec<u8>, HpackError> {
     let coded = rest.first().ok_or(HpackError::Short)? & 0x80 != 0;
-    let len = usize::try_from(number(rest, 7)?).map_err(|_| HpackError::Number)?;
+    let len = usize::try_from(read_number(rest, 7)?).map_err(|_| HpackError::Number)?;
     let (bytes, tail) = rest.split_at_checked(len).ok_or(HpackError::Short)?;
     *rest = tail;
-    if coded { unhuffman(bytes) } else { Ok(bytes.to_vec()) }
+    if coded { decode_huffman(bytes) } else { Ok(bytes.to_vec()) }
 }
 
-/// Canonical Huffman decoding: codes of one length are consecutive numbers in the order of their bytes.
-fn unhuffman(bytes: &[u8]) -> Result<Vec<u8>, HpackError> {
+/// Decodes a canonical Huffman code, in which the codes of one length are consecutive numbers in the order of their
+/// bytes.
+fn decode_huffman(bytes: &[u8]) -> Result<Vec<u8>, HpackError> {
     let mut counts = [0u32; CODE_LENGTH_MAX + 1];
-    CODE_LENGTHS.iter().for_each(|len| counts[usize::from(*len)] += 1);
+    for len in CODE_LENGTHS {
+        counts[usize::from(len)] += 1;
+    }
     let mut out = Vec::with_capacity(bytes.len() * 8 / 5 + 1);
-    let (mut code, mut first, mut len) = (0u32, 0u32, 0usize);
-    let mut ones = true;
+    // `code` has the `len` bits that were read since the last symbol, and `first` is the lowest code of that length.
+    let mut code = 0u32;
+    let mut first = 0u32;
+    let mut len = 0usize;
+    let mut is_all_ones = true;
     for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |at| u32::from(byte >> at & 1))) {
         len += 1;
         if len > CODE_LENGTH_MAX {
@@ -129,18 +133,21 @@ fn unhuffman(bytes: &[u8]) -> Result<Vec<u8>, HpackError> {
         }
         code = code << 1 | bit;
         first <<= 1;
-        ones &= bit == 1;
+        is_all_ones &= bit == 1;
         let count = counts[len];
         if let Some(nth) = code.checked_sub(first).filter(|nth| *nth < count) {
             let found = (0u8..=255).filter(|b| usize::from(CODE_LENGTHS[usize::from(*b)]) == len).nth(nth as usize);
             out.push(found.ok_or(HpackError::Huffman)?);
-            (code, first, len, ones) = (0, 0, 0, true);
+            code = 0;
+            first = 0;
+            len = 0;
+            is_all_ones = true;
         } else {
             first += count;
         }
     }
-    // What is left is padding: fewer than 8 bits, all ones.
-    if ones && len < 8 { Ok(out) } else { Err(HpackError::Huffman) }
+    // The remaining bits must be padding: fewer than 8, and all ones.
+    if is_all_ones && len < 8 { Ok(out) } else { Err(HpackError::Huffman) }
 }
 
 #[cfg(test)]
@@ -178,8 +185,8 @@ mod tests {
             (b"\x40\x0acustom", Err(HpackError::Short)),
             (b"\x7f\xff\xff\xff\xff\xff", Err(HpackError::Number)),
         ];
-        for (block, right) in rows {
-            assert_eq!(fields(block), right, "{block:02x?}");
+        for (block, expected) in rows {
+            assert_eq!(fields(block), expected, "{block:02x?}");
         }
     }
 

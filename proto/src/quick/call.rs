@@ -1,4 +1,4 @@
-//! One gRPC call on an HTTP/2 stream: a request, then messages, then a status.
+//! Makes one gRPC call on an HTTP/2 stream: sends a request, then reads messages and finally a status.
 
 use bytes::{Buf, Bytes, BytesMut};
 use h2::{RecvStream, client::SendRequest};
@@ -11,11 +11,11 @@ use tonic::{
 use super::CallError;
 use crate::MESSAGE_MAX_BYTES;
 
-/// What a gRPC message has before it: whether it is compressed, and its length.
-const MESSAGE_HEAD: usize = 5;
+/// Length of the prefix of a gRPC message: a flag for compression, and the message's length.
+const PREFIX_BYTES: usize = 5;
 
-/// A message as it travels.
-pub(super) fn body_of(request: &impl Message) -> Bytes {
+/// Encodes a message with its gRPC prefix.
+pub(super) fn encode_message(request: &impl Message) -> Bytes {
     let message = request.encode_to_vec();
     [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into()
 }
@@ -29,7 +29,8 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// Sends a request to a method of the controller, and waits for the headers of the answer.
+    /// Sends a request and waits for the headers of the answer. `method` is `Service/Method`, or just the name of a
+    /// method of the service `Controller`.
     pub(super) async fn start(sender: SendRequest<Bytes>, method: &str, body: Bytes) -> Result<Self, CallError> {
         let service = if method.contains('/') { "" } else { "Controller/" };
         let request = Request::post(format!("http://controller/gpunion.v1.{service}{method}"))
@@ -45,14 +46,14 @@ impl Call {
         Ok(Self { headers: head.headers, stream, unread: BytesMut::new() })
     }
 
-    /// The next message; `None` after the last one of a call that succeeded.
+    /// Returns the next message, or `None` after the last one of a call that has succeeded.
     pub(super) async fn next<R: Message + Default>(&mut self) -> Result<Option<R>, CallError> {
         loop {
             if let Some(message) = self.take_message()? {
                 return Ok(Some(message));
             }
             if self.headers.contains_key(Status::GRPC_STATUS) {
-                return self.finish().map(|()| None);
+                return self.check_status().map(|()| None);
             }
             match self.stream.data().await.transpose().map_err(CallError::of_http2)? {
                 Some(data) => {
@@ -61,39 +62,39 @@ impl Call {
                 }
                 None => {
                     self.headers = self.stream.trailers().await.map_err(CallError::of_http2)?.unwrap_or_default();
-                    return self.finish().map(|()| None);
+                    return self.check_status().map(|()| None);
                 }
             }
         }
     }
 
-    /// The answer of a method that has one message.
-    pub(super) async fn only<R: Message + Default>(mut self) -> Result<R, CallError> {
-        let reply = self.next().await?.ok_or_else(|| CallError::unreadable("there is no message in it"))?;
+    /// Returns the reply of a method that answers with one message.
+    pub(super) async fn single_reply<R: Message + Default>(mut self) -> Result<R, CallError> {
+        let reply = self.next().await?.ok_or_else(|| CallError::unreadable("it contains no message"))?;
         while self.next::<R>().await?.is_some() {}
         Ok(reply)
     }
 
     fn take_message<R: Message + Default>(&mut self) -> Result<Option<R>, CallError> {
-        let Some(&[compressed, length @ ..]) = self.unread.first_chunk::<MESSAGE_HEAD>() else { return Ok(None) };
+        let Some(&[compressed, length @ ..]) = self.unread.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
         let length = u32::from_be_bytes(length) as usize;
         if compressed != 0 || length > MESSAGE_MAX_BYTES {
             return Err(CallError::unreadable("a message is compressed or too large"));
         }
-        if self.unread.len() < MESSAGE_HEAD + length {
+        if self.unread.len() < PREFIX_BYTES + length {
             return Ok(None);
         }
-        self.unread.advance(MESSAGE_HEAD);
+        self.unread.advance(PREFIX_BYTES);
         R::decode(self.unread.split_to(length)).map(Some).map_err(CallError::unreadable)
     }
 
-    fn finish(&mut self) -> Result<(), CallError> {
-        // We use no details, and tonic panics at some that are not base64.
+    fn check_status(&mut self) -> Result<(), CallError> {
+        // The details are not used here, and tonic panics at some that are not base64.
         self.headers.remove(Status::GRPC_STATUS_DETAILS);
         let status = Status::from_header_map(&self.headers).ok_or_else(|| CallError::unreadable("no gRPC status"))?;
         match status.code() {
             Code::Ok if self.unread.is_empty() => Ok(()),
-            Code::Ok => Err(CallError::unreadable("a message is cut")),
+            Code::Ok => Err(CallError::unreadable("a message is incomplete")),
             code => Err(CallError::Status { code: code as u32, message: status.message().to_owned() }),
         }
     }

@@ -1,4 +1,4 @@
-//! How a call fails, and how a server turns a client away before any call.
+//! The errors of a call, and the bytes by which a server turns a client away before any call.
 
 use std::{io, path::PathBuf};
 
@@ -6,19 +6,18 @@ use h2::Reason;
 use thiserror::Error;
 use tonic::Code;
 
-/// How a call failed.
+/// The reason why a call failed.
 #[derive(Debug, Error)]
 pub enum CallError {
     /// Nothing listens at the controller's socket, or the caller may not use it.
     #[error("no controller answers at {at}")]
     Connect {
-        /// Where it was looked for.
+        /// The socket, address or key file that was tried.
         at: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// The controller lets nobody in for now, in its words. Nothing was done.
+    /// The controller admits no more connections at the moment, for the reason in the text. Nothing was done.
     #[error("{0}")]
     Busy(String),
     /// The connection broke or the answer took too long. The request may have been done.
@@ -27,29 +26,28 @@ pub enum CallError {
     /// The controller refused the call as a whole.
     #[error("the controller refuses: {message}")]
     Status {
-        /// gRPC status code.
+        /// The gRPC status code.
         code: u32,
-        /// In words.
         message: String,
     },
-    /// What came is not what a controller says.
+    /// The answer does not follow the protocol.
     #[error("the controller's answer can't be read: {0}")]
     Protocol(String),
 }
 
 impl CallError {
-    /// True where trying again may help: nobody is there, or is not ready (gRPC `UNAVAILABLE`), or too many are connected, or the
-    /// leader changed (`ABORTED`). What was asked may have been done.
+    /// Returns whether trying again may help: no controller is there or ready (gRPC `UNAVAILABLE`), too many clients
+    /// are connected, or the leader changed (`ABORTED`). The request may have been carried out.
     pub fn is_unreachable(&self) -> bool {
         self.is_for_another() || matches!(self, Self::Io(_)) || self.code() == Some(Code::Aborted)
     }
 
-    /// True if the controller answered that the caller may not do this, or that what was named does not exist.
+    /// Returns whether the controller answered that the caller may not do this, or that the named thing does not exist.
     pub fn is_refusal(&self) -> bool {
         matches!(self.code(), Some(Code::PermissionDenied | Code::NotFound))
     }
 
-    /// The gRPC status, if the controller sent one.
+    /// Returns the gRPC status, if the controller sent one.
     pub fn code(&self) -> Option<Code> {
         match self {
             Self::Status { code, .. } => Some(Code::from_i32(*code as i32)),
@@ -57,12 +55,12 @@ impl CallError {
         }
     }
 
-    /// True if nothing was done, and another controller may do it.
+    /// Returns whether nothing was done, so that another controller may be asked.
     pub(super) fn is_for_another(&self) -> bool {
         matches!(self, Self::Connect { .. } | Self::Busy(_)) || self.code() == Some(Code::Unavailable)
     }
 
-    /// True if the request may have been carried out all the same.
+    /// Returns whether the request may have been carried out despite the error.
     pub(super) fn leaves_doubt(&self) -> bool {
         matches!(self, Self::Io(_) | Self::Protocol(_)) || self.code() == Some(Code::Aborted)
     }
@@ -75,22 +73,24 @@ impl CallError {
         if error.is_library() || error.is_reset() {
             return Self::unreadable(error);
         }
-        let stopping = || io::Error::new(io::ErrorKind::ConnectionAborted, "the controller closed the connection");
-        Self::Io(error.into_io().unwrap_or_else(stopping))
+        Self::Io(error.into_io().unwrap_or_else(|| {
+            io::Error::new(io::ErrorKind::ConnectionAborted, "the controller closed the connection")
+        }))
     }
 }
 
 /// An empty SETTINGS frame, with which every HTTP/2 server begins.
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-/// What follows the length of a GOAWAY frame that has served no stream, up to its error code.
+/// The bytes between the length and the error code of a GOAWAY frame that has served no stream.
 const GOAWAY: [u8; 10] = [7, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// What a server sends to a client that it does not let in: [`CallError::Busy`] with these words.
+/// Returns the bytes with which a server refuses a client for now. The client reports [`CallError::Busy`] with `why`.
 pub fn refusal(why: &str) -> Vec<u8> {
     go_away(Reason::ENHANCE_YOUR_CALM, why)
 }
 
-/// What a server sends to a client that need not try again: [`CallError::Status`] with these words.
+/// Returns the bytes with which a server refuses a client for good. The client reports [`CallError::Status`] with
+/// `why`.
 pub fn denial(why: &str) -> Vec<u8> {
     go_away(Reason::INADEQUATE_SECURITY, why)
 }
@@ -101,8 +101,8 @@ fn go_away(reason: Reason, why: &str) -> Vec<u8> {
     [&SETTINGS[..], &length, &GOAWAY, &u32::from(reason).to_be_bytes(), why.as_bytes()].concat()
 }
 
-/// The error that a [`refusal`] or a [`denial`] stands for, if that is what the server sent.
-pub(super) fn turned_away(sent: &[u8]) -> Option<CallError> {
+/// Returns the error that a [`refusal`] or a [`denial`] stands for, if the server sent one.
+pub(super) fn parse_rejection(sent: &[u8]) -> Option<CallError> {
     let (reason, why) = sent.strip_prefix(&SETTINGS)?.get(3..)?.strip_prefix(&GOAWAY)?.split_first_chunk()?;
     let message = String::from_utf8_lossy(why).into_owned();
     match Reason::from(u32::from_be_bytes(*reason)) {

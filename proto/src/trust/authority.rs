@@ -1,8 +1,12 @@
-//! The cluster's own key: who has it decides who belongs to the cluster.
+//! The cluster's secret key. Its holder decides which machines belong to the cluster.
 //!
-//! It is replaced in two steps, each of which all controllers take before the next: first they show certificates of the next key and
-//! still trust the present one, then the present one is a former one. Former keys certify the newest, so that a machine which was
-//! away still knows its controllers; they never make anybody a controller again.
+//! The key is replaced in two steps, and all controllers take the first before any takes the second:
+//!
+//! - Controllers show certificates from the next key, and still trust the present one.
+//! - The next key becomes the present one, and the old one becomes a *former* key.
+//!
+//! Former keys certify the newest, so a machine that was away during the change still recognises its controllers. A
+//! certificate from a former key never makes anyone a controller.
 
 use std::io;
 use std::path::Path;
@@ -14,12 +18,12 @@ use rcgen::{
 };
 use rustls::pki_types::{CertificateDer, Der, TrustAnchor};
 
-use super::{Key, Role, Tls, Who, file, wire::Roots};
+use super::{Key, Role, Tls, Who, file, wire::TrustedKeys};
 
-/// A machine that has missed more changes of the key has to join again.
-const FORMER_MAX: usize = 8;
+/// Most former keys that are kept. A machine that has missed more changes of the key must join again.
+const FORMER_KEYS_MAX: usize = 8;
 
-/// The first year that a certificate can name: machines whose clock has stopped begin there.
+/// Certificates are valid from this year on, because a machine whose clock was reset starts there.
 const FIRST_YEAR: i32 = 1970;
 
 /// The public half of a machine's key, or of the cluster's own.
@@ -37,25 +41,19 @@ impl PublicKeyData for PublicKey {
 }
 
 impl PublicKey {
-    /// Reads what [`PublicKey::to_string`] gives.
+    /// Parses the hexadecimal form that `Display` writes.
     pub fn parse(text: &str) -> Option<Self> {
         file::unhex(text)?.try_into().ok().map(Self)
     }
 
-    /// Reads the file in which everybody on a machine finds the cluster's key.
-    ///
-    /// # Errors
-    /// It can't be read, or holds something else.
+    /// Reads the file in which every user of a machine finds the cluster's public key.
     pub fn read(path: &Path) -> io::Result<Self> {
-        let wrong =
-            || io::Error::new(io::ErrorKind::InvalidData, format!("{} is not the key of a cluster", path.display()));
-        Self::parse(std::fs::read_to_string(path)?.trim()).ok_or_else(wrong)
+        Self::parse(std::fs::read_to_string(path)?.trim()).ok_or_else(|| {
+            io::Error::new(io::ErrorKind::InvalidData, format!("{} is not the key of a cluster", path.display()))
+        })
     }
 
-    /// Writes that file.
-    ///
-    /// # Errors
-    /// It can't be written.
+    /// Writes the file that [`PublicKey::read`] reads.
     pub fn write(&self, path: &Path) -> io::Result<()> {
         crate::file::replace(path, format!("{self}\n").as_bytes(), 0o644)
     }
@@ -64,9 +62,10 @@ impl PublicKey {
         key.public_key_raw().try_into().map(Self).map_err(|_| io::Error::other("it is not a valid key for a machine"))
     }
 
-    /// What checks certificates that the holder of this key gave.
+    /// Returns the trust anchor for certificates that this key has signed.
     pub(super) fn anchor(&self) -> TrustAnchor<'static> {
-        // As DER has them: an empty name; the number of Ed25519, and the bits of the key.
+        // The subject is empty. The key's information in DER is Ed25519's object identifier, then the key as a bit
+        // string.
         let info = [&[0x30, 5, 6, 3, 0x2b, 0x65, 0x70, 3, 33, 0][..], &self.0].concat();
         TrustAnchor { subject: Der::from_slice(&[]), subject_public_key_info: info.into(), name_constraints: None }
     }
@@ -78,7 +77,7 @@ impl std::fmt::Display for PublicKey {
     }
 }
 
-/// One key, whole.
+/// A secret key that can sign certificates.
 struct Signer {
     public: PublicKey,
     issuer: Issuer<'static, KeyPair>,
@@ -89,8 +88,16 @@ impl Signer {
         Ok(Self { public: PublicKey::of(&key)?, issuer: Issuer::new(issuer_params(), key) })
     }
 
+    fn from_der(der: Vec<u8>) -> io::Result<Arc<Self>> {
+        Self::new(KeyPair::try_from(der).map_err(io::Error::other)?).map(Arc::new)
+    }
+
     fn generate() -> io::Result<Self> {
         Self::new(KeyPair::generate_for(&PKCS_ED25519).map_err(io::Error::other)?)
+    }
+
+    fn secret(&self) -> &[u8] {
+        self.issuer.key().serialized_der()
     }
 
     fn sign(&self, params: &CertificateParams, key: &PublicKey) -> io::Result<CertificateDer<'static>> {
@@ -98,13 +105,13 @@ impl Signer {
     }
 }
 
-/// The cluster's own key, whole.
+/// The cluster's secret key, with its successor and its predecessors.
 #[derive(Clone)]
 pub struct Authority {
     key: Arc<Signer>,
-    /// The one that is about to replace it.
+    /// The key that is about to replace it, between the two steps of a change.
     next: Option<Arc<Signer>>,
-    /// Those that it has replaced, the latest first.
+    /// The keys that it has replaced, the latest first.
     former: Vec<Arc<Signer>>,
 }
 
@@ -115,10 +122,7 @@ impl std::fmt::Debug for Authority {
 }
 
 impl Authority {
-    /// Reads the key from its file; a missing one is made.
-    ///
-    /// # Errors
-    /// The file can't be read or written, or holds something else.
+    /// Reads the key from its file. If the file does not exist, generates a key and writes it there.
     pub fn open(path: &Path) -> io::Result<Self> {
         match Self::read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -130,142 +134,137 @@ impl Authority {
     }
 
     /// Reads the key from its file.
-    ///
-    /// # Errors
-    /// The file can't be read, or holds something else.
     pub fn read(path: &Path) -> io::Result<Self> {
         Self::parse(&std::fs::read_to_string(path)?)
     }
 
-    /// Reads what [`Authority::to_text`] gives.
-    ///
-    /// # Errors
-    /// It is something else.
+    /// Parses the text that [`Authority::to_text`] returns.
     pub fn parse(text: &str) -> io::Result<Self> {
-        let signer = |key: Vec<u8>| Signer::new(KeyPair::try_from(key).map_err(io::Error::other)?).map(Arc::new);
-        let missing = || io::Error::new(io::ErrorKind::InvalidData, "the cluster's key is damaged");
+        let Some(key) = file::values(text, "key").next() else {
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the cluster's key is damaged"));
+        };
         Ok(Self {
-            key: signer(file::values(text, "key").next().ok_or_else(missing)?)?,
-            next: file::values(text, "next").next().map(signer).transpose()?,
-            former: file::values(text, "former").map(signer).collect::<io::Result<_>>()?,
+            key: Signer::from_der(key)?,
+            next: file::values(text, "next").next().map(Signer::from_der).transpose()?,
+            former: file::values(text, "former").map(Signer::from_der).collect::<io::Result<_>>()?,
         })
     }
 
-    /// The secret itself.
+    /// Returns the text of the key file, which contains the secret keys.
     pub fn to_text(&self) -> String {
-        let next = self.next.iter().map(|one| ("next", one));
-        let all = [("key", &self.key)].into_iter().chain(next).chain(self.former.iter().map(|one| ("former", one)));
-        let values = all.map(|(name, one)| (name, one.issuer.key().serialized_der()));
+        let mut values = vec![("key", self.key.secret())];
+        values.extend(self.next.iter().map(|signer| ("next", signer.secret())));
+        values.extend(self.former.iter().map(|signer| ("former", signer.secret())));
         file::text("Decides who belongs to the cluster: keep it secret.", values)
     }
 
-    /// Writes its file.
-    ///
-    /// # Errors
-    /// It can't be written.
+    /// Writes the key to a file that only its owner can read.
     pub fn write(&self, path: &Path) -> io::Result<()> {
         crate::file::replace(path, self.to_text().as_bytes(), 0o600)
     }
 
-    /// The two steps to a new key; a change that was begun is taken up.
-    ///
-    /// # Errors
-    /// The system gives no random numbers.
+    /// Returns the authority after each of the two steps to a new key. A change that has begun is continued with its
+    /// key.
     pub fn steps_to_new_key(&self) -> io::Result<[Self; 2]> {
-        let next = self.next.clone().map_or_else(|| Signer::generate().map(Arc::new), Ok)?;
-        let former = [&self.key].into_iter().chain(&self.former).take(FORMER_MAX).cloned().collect();
+        let next = match &self.next {
+            Some(next) => next.clone(),
+            None => Arc::new(Signer::generate()?),
+        };
+        let former = [&self.key].into_iter().chain(&self.former).take(FORMER_KEYS_MAX).cloned().collect();
         Ok([Self { next: Some(next.clone()), ..self.clone() }, Self { key: next, next: None, former }])
     }
 
-    /// What everybody may know: by it the cluster's machines are told from others.
+    /// Returns the public key, by which the cluster's machines are told from others.
     pub fn public(&self) -> PublicKey {
         self.key.public
     }
 
-    /// The key of the REST interface's tokens. It is text, so that it can be kept wherever a service keeps its secrets.
+    /// Returns the key that signs the REST interface's tokens. It is text, so that it can be stored wherever a service
+    /// keeps its secrets.
     pub fn token_key(&self) -> Vec<u8> {
-        let key =
-            blake3::derive_key("gpunion 2026-12 tokens of the REST interface", self.key.issuer.key().serialized_der());
+        let key = blake3::derive_key("gpunion 2026-12 tokens of the REST interface", self.key.secret());
         blake3::Hash::from_bytes(key).to_string().into_bytes()
     }
 
-    /// The key of the dashboard's logins.
+    /// Returns the key that signs the dashboard's logins.
     pub fn login_key(&self) -> [u8; 32] {
-        blake3::derive_key("gpunion 2026-12 logins of the dashboard", self.key.issuer.key().serialized_der())
+        blake3::derive_key("gpunion 2026-12 logins of the dashboard", self.key.secret())
     }
 
-    /// The host key of the SSH servers in a user's jobs. It tells nothing of the cluster's key, or of another user's.
+    /// Returns the host key of the SSH servers in a user's jobs. It reveals nothing about the cluster's key or another
+    /// user's.
     pub fn ssh_key(&self, uid: u32) -> [u8; 32] {
-        let material = [self.key.issuer.key().serialized_der(), &uid.to_be_bytes()].concat();
+        let material = [self.key.secret(), &uid.to_be_bytes()].concat();
         blake3::derive_key("gpunion 2026-12 SSH host key of a user", &material)
     }
 
-    /// True for a key that the cluster has had before.
+    /// Returns whether `key` is one of the cluster's former keys.
     pub fn has_replaced(&self, key: PublicKey) -> bool {
-        self.former.iter().any(|one| one.public == key)
+        self.former.iter().any(|signer| signer.public == key)
     }
 
-    /// What a controller of that name speaks TLS with, by a new key of its own.
-    ///
-    /// # Errors
-    /// The system gives no random numbers.
+    /// Returns a TLS configuration for the controller `name`, with a newly generated key of its own.
     pub fn controller(&self, name: &str) -> io::Result<Tls> {
         let own = Key::new()?;
         let who = Who { role: Role::Controller, name: name.to_owned(), key: own.public()? };
         let newest = self.next.as_ref().unwrap_or(&self.key);
-        let older = [&self.key].into_iter().chain(&self.former).filter(|one| one.public != newest.public);
-        let bridges = older.map(|one| one.sign(&issuer_params(), &newest.public));
-        let chain = [newest.sign(&machine_params(&who)?, &who.key)].into_iter().chain(bridges);
-        let roots = Roots {
-            present: self.next.iter().chain([&self.key]).map(|one| one.public).collect(),
-            former: self.former.iter().map(|one| one.public).collect(),
+        let mut chain = vec![newest.sign(&machine_params(&who)?, &who.key)?];
+        // Each older key certifies the newest, for machines that trust only the older one.
+        for older in [&self.key].into_iter().chain(&self.former) {
+            if older.public != newest.public {
+                chain.push(older.sign(&issuer_params(), &newest.public)?);
+            }
+        }
+        let roots = TrustedKeys {
+            present: self.next.iter().chain([&self.key]).map(|signer| signer.public).collect(),
+            former: self.former.iter().map(|signer| signer.public).collect(),
         };
-        Tls::new(&roots, Some((chain.collect::<io::Result<_>>()?, own.into_der())))
+        Tls::new(&roots, Some((chain, own.into_der())))
     }
 
-    /// A certificate for a machine.
-    ///
-    /// # Errors
-    /// Its name can't stand in one.
+    /// Issues a certificate for a machine. Fails if its name cannot be encoded in one.
     pub fn certify(&self, who: &Who) -> io::Result<CertificateDer<'static>> {
         self.key.sign(&machine_params(who)?, &who.key)
     }
 }
 
 fn issuer_params() -> CertificateParams {
-    let mut params = params();
+    let mut params = base_params();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params
 }
 
 fn machine_params(who: &Who) -> io::Result<CertificateParams> {
-    let mut params = params();
-    let name = |text: String| text.try_into().map_err(|_| io::Error::other("it is not a valid name for a machine"));
-    params.subject_alt_names = vec![SanType::URI(name(uri(who.role, &who.name))?)];
+    let mut params = base_params();
+    params.subject_alt_names = vec![SanType::URI(identity_uri(who.role, &who.name).try_into().map_err(invalid_name)?)];
     if who.role == Role::Controller {
-        params.subject_alt_names.push(SanType::DnsName(name(CONTROLLER.to_owned())?));
+        params.subject_alt_names.push(SanType::DnsName(CONTROLLER_DNS_NAME.try_into().map_err(invalid_name)?));
     }
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
     Ok(params)
 }
 
-/// What every controller's certificate names, and no other.
-pub(super) const CONTROLLER: &str = "controller.gpunion";
+fn invalid_name(_: rcgen::Error) -> io::Error {
+    io::Error::other("it is not a valid name for a machine")
+}
 
-/// How a certificate says whose it is.
-fn uri(role: Role, name: &str) -> String {
+/// The DNS name that every controller's certificate has, and no other certificate.
+pub(super) const CONTROLLER_DNS_NAME: &str = "controller.gpunion";
+
+/// Returns the URI by which a certificate states its holder's role and name.
+fn identity_uri(role: Role, name: &str) -> String {
     format!("gpunion:{}/{name}", role.name())
 }
 
-/// Takes apart what [`uri`] made.
-pub(super) fn named(uri: &str) -> Option<(Role, &str)> {
+/// Parses the result of [`identity_uri`].
+pub(super) fn parse_uri(uri: &str) -> Option<(Role, &str)> {
     let (role, name) = uri.strip_prefix("gpunion:")?.split_once('/')?;
     Some((Role::named(role)?, name))
 }
 
-fn params() -> CertificateParams {
+fn base_params() -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.not_before = date_time_ymd(FIRST_YEAR, 1, 1);

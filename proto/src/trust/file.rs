@@ -1,13 +1,13 @@
-//! Keys and certificates in files that only root can read: a line each, as `name hexadecimal`.
+//! The format of files with keys and certificates: a comment, then one line `name hexadecimal` for each value.
 
 use std::{fmt::Write as _, fs, io, path::Path};
 
-/// Writes a file that is there whole or not at all.
+/// Replaces a file atomically with one that only its owner can read. `about` becomes the comment.
 pub fn write<const N: usize>(path: &Path, about: &str, values: [(&str, &[u8]); N]) -> io::Result<()> {
     crate::file::replace(path, text(about, values).as_bytes(), 0o600)
 }
 
-/// What such a file holds.
+/// Returns the contents of such a file.
 pub fn text<'a>(about: &str, values: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> String {
     let mut text = format!("# {about}\n");
     for (name, value) in values {
@@ -16,28 +16,35 @@ pub fn text<'a>(about: &str, values: impl IntoIterator<Item = (&'a str, &'a [u8]
     text
 }
 
-/// Reads the values of these names.
+/// Reads the first value of each name. Fails if one is missing.
 pub fn read<const N: usize>(path: &Path, names: [&str; N]) -> io::Result<[Vec<u8>; N]> {
     let text = fs::read_to_string(path)?;
     let found: Option<Vec<Vec<u8>>> = names.into_iter().map(|name| values(&text, name).next()).collect();
-    let wrong = || io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged", path.display()));
-    found.and_then(|found| found.try_into().ok()).ok_or_else(wrong)
+    found.and_then(|found| found.try_into().ok()).ok_or_else(|| damaged(path))
 }
 
-/// All values of that name.
+pub fn damaged(path: &Path) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged", path.display()))
+}
+
+/// Returns all values with this name.
 pub fn values(text: &str, name: &str) -> impl Iterator<Item = Vec<u8>> {
     text.lines().filter_map(move |line| unhex(line.strip_prefix(name)?.strip_prefix(' ')?.trim()))
 }
 
 pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
+    let mut text = String::with_capacity(bytes.len() * 2);
+    for byte in bytes {
         let _ = write!(text, "{byte:02x}");
-        text
-    })
+    }
+    text
 }
 
 pub fn unhex(text: &str) -> Option<Vec<u8>> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16).map(|digit| digit as u8);
     let (pairs, []) = text.as_bytes().as_chunks::<2>() else { return None };
-    pairs.iter().map(|[high, low]| Some(digit(high)? << 4 | digit(low)?)).collect()
+    pairs.iter().map(|&[high, low]| Some(hex_digit(high)? << 4 | hex_digit(low)?)).collect()
+}
+
+fn hex_digit(byte: u8) -> Option<u8> {
+    char::from(byte).to_digit(16).map(|digit| digit as u8)
 }

@@ -1,8 +1,10 @@
-//! How the machines of a cluster know each other. Whoever holds the cluster's own key ([`Authority`]) gives each machine a [`Badge`]:
-//! a key of its own and a certificate that says what it is. With it machines speak TLS 1.3, and each proves who it is.
+//! Authenticates the machines of a cluster to each other.
 //!
-//! Certificates do not end with time: the clocks of lent machines are wrong too often. The cluster's list of machines
-//! ([`gpun_core::machine`]) decides whose still counts.
+//! The holder of the cluster's key ([`Authority`]) gives each machine a [`Badge`]: a key of its own, and a certificate
+//! that states its name and role. Machines then use TLS 1.3, and both sides prove who they are.
+//!
+//! Certificates do not expire, because the clocks of lent machines are too often wrong. Instead, the cluster's list of
+//! machines ([`gpun_core::machine`]) decides which are still valid.
 
 mod authority;
 mod badge;
@@ -14,15 +16,13 @@ pub use badge::{Badge, Key};
 pub use gpun_core::machine::Role;
 pub use wire::{Far, Peer, Purpose, Tls, carry, carry_until, reach};
 
-pub(crate) use wire::reach_by;
+pub(crate) use wire::dial_blocking;
 
-/// Whom a certificate speaks of.
+/// The machine that a certificate identifies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Who {
-    /// What it may do.
     pub role: Role,
-    /// The name under which it was taken in. A node's own.
+    /// The name under which the machine was admitted. For a node, this is the node's name.
     pub name: String,
-    /// Its key.
     pub key: PublicKey,
 }

@@ -1,4 +1,4 @@
-//! TLS between machines.
+//! Makes and accepts TLS connections between machines, and bridges them to local streams for code that knows no TLS.
 
 use std::io;
 use std::os::unix::net::UnixStream as StdStream;
@@ -6,10 +6,13 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use nix::sys::socket::{setsockopt, sockopt};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{WebPkiClientVerifier, danger::ClientCertVerifier};
-use rustls::{ClientConfig, RootCertStore, ServerConfig, crypto::ring, version::TLS13};
+use rustls::{
+    ClientConfig, RootCertStore, ServerConfig,
+    crypto::{CryptoProvider, ring},
+    version::TLS13,
+};
 use tokio::io::{AsyncRead, AsyncWrite, copy_bidirectional};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::watch;
@@ -17,30 +20,31 @@ use tokio::time::timeout;
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use webpki::EndEntityCert;
 
-use super::authority::{CONTROLLER, named};
+use super::authority::{CONTROLLER_DNS_NAME, parse_uri};
 use super::{PublicKey, Role, Who};
+use crate::step::enable_keepalive;
 
-/// How long two machines may take until they know each other.
-const HANDSHAKE_WAIT: Duration = Duration::from_secs(5);
+/// How long connecting and the TLS handshake may take.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A connection to another machine.
 pub type Far = TlsStream<TcpStream>;
 
-/// What a connection is for. It is agreed on before anything else is said.
+/// The purpose of a connection. It is agreed on in the handshake, by ALPN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// A node's own stream to a controller, in gRPC.
     Node,
-    /// What controllers have to say to each other, and what submit hosts pass on for their users.
+    /// Traffic between controllers, and users' connections that other machines pass on.
     Peer,
-    /// Somebody wants to be taken in: whoever dials has no badge yet.
+    /// A machine asks to join, and so has no badge yet.
     Join,
 }
 
 impl Purpose {
     const ALL: [Self; 3] = [Self::Node, Self::Peer, Self::Join];
 
-    fn word(self) -> &'static [u8] {
+    fn alpn_name(self) -> &'static [u8] {
         match self {
             Self::Node => b"h2",
             Self::Peer => b"gpun-peer",
@@ -49,38 +53,86 @@ impl Purpose {
     }
 }
 
-/// Who is at the other end, and what for.
+/// The peer of an accepted connection, and its purpose.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// What for.
     pub purpose: Purpose,
-    /// Who; for whoever wants to join, perhaps nobody.
+    /// `None` if the peer has shown no valid certificate, which is allowed only for [`Purpose::Join`].
     pub who: Option<Who>,
 }
 
-/// The keys of a cluster.
-pub(super) struct Roots {
-    /// Their certificates count.
+/// The cluster's keys whose certificates a machine accepts.
+pub(super) struct TrustedKeys {
+    /// Certificates from these keys are valid for every role.
     pub present: Vec<PublicKey>,
-    /// Theirs count only for machines that the state lists by their own keys.
+    /// Certificates from these keys are never valid for controllers, and for other machines only if the state lists
+    /// their own keys.
     pub former: Vec<PublicKey>,
 }
 
-impl Roots {
+impl TrustedKeys {
     pub(super) fn of(cluster: PublicKey) -> Self {
         Self { present: vec![cluster], former: Vec::new() }
     }
 }
 
-/// What a machine speaks TLS with. Clones are the same, also after [`Tls::replace`].
+/// A machine's TLS configuration. Clones share it, so [`Tls::replace`] affects all of them.
 #[derive(Clone)]
-pub struct Tls(watch::Sender<Sides>);
+pub struct Tls(watch::Sender<TlsConfigs>);
 
 #[derive(Clone)]
-struct Sides {
+struct TlsConfigs {
     client: Arc<ClientConfig>,
-    /// With what checks the certificates of controllers once more.
-    server: Option<(TlsAcceptor, Arc<dyn ClientCertVerifier>)>,
+    /// `None` for a machine without a certificate.
+    server: Option<ServerSide>,
+}
+
+#[derive(Clone)]
+struct ServerSide {
+    /// Accepts certificates from present and former keys, and clients without any.
+    acceptor: TlsAcceptor,
+    /// Checks a controller's certificate once more, against the present keys only.
+    controller_verifier: Arc<dyn ClientCertVerifier>,
+}
+
+impl ServerSide {
+    fn new(
+        provider: &Arc<CryptoProvider>,
+        keys: &TrustedKeys,
+        chain: Vec<CertificateDer<'static>>,
+        key: PrivateKeyDer<'static>,
+    ) -> io::Result<Self> {
+        let all_keys = [&keys.present[..], &keys.former].concat();
+        let mut config = ServerConfig::builder_with_provider(provider.clone())
+            .with_protocol_versions(&[&TLS13])
+            .map_err(io::Error::other)?
+            .with_client_cert_verifier(client_verifier(provider, &all_keys)?)
+            .with_single_cert(chain, key)
+            .map_err(io::Error::other)?;
+        config.alpn_protocols = Purpose::ALL.map(|purpose| purpose.alpn_name().to_vec()).into();
+        let controller_verifier = client_verifier(provider, &keys.present)?;
+        Ok(Self { acceptor: TlsAcceptor::from(Arc::new(config)), controller_verifier })
+    }
+
+    /// Returns the identity in a chain that the handshake has accepted. Returns `None` for a controller's certificate
+    /// from a former key.
+    fn identify(&self, chain: &[CertificateDer<'_>]) -> Option<Who> {
+        let (own, intermediates) = chain.split_first()?;
+        let who = identity_in(own)?;
+        if who.role == Role::Controller {
+            self.controller_verifier.verify_client_cert(own, intermediates, UnixTime::now()).ok()?;
+        }
+        Some(who)
+    }
+}
+
+fn root_store(keys: &[PublicKey]) -> Arc<RootCertStore> {
+    Arc::new(RootCertStore { roots: keys.iter().map(PublicKey::anchor).collect() })
+}
+
+fn client_verifier(provider: &Arc<CryptoProvider>, keys: &[PublicKey]) -> io::Result<Arc<dyn ClientCertVerifier>> {
+    let builder = WebPkiClientVerifier::builder_with_provider(root_store(keys), provider.clone());
+    builder.allow_unauthenticated().build().map_err(io::Error::other)
 }
 
 impl std::fmt::Debug for Tls {
@@ -90,109 +142,96 @@ impl std::fmt::Debug for Tls {
 }
 
 impl Tls {
-    /// For a machine that has no badge of this cluster, or one that must not show it.
-    ///
-    /// # Errors
-    /// There are no ciphers.
+    /// Returns a configuration without a certificate, for a machine that has no badge of this cluster or must not show
+    /// it.
     pub fn stranger(cluster: PublicKey) -> io::Result<Self> {
-        Self::new(&Roots::of(cluster), None)
+        Self::new(&TrustedKeys::of(cluster), None)
     }
 
     #[expect(deprecated, reason = "the other provider needs cmake, and the tree has this one for all that it sends")]
     pub(super) fn new(
-        keys: &Roots,
+        keys: &TrustedKeys,
         badge: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
     ) -> io::Result<Self> {
         let provider = Arc::new(ring::default_provider());
-        let store =
-            |keys: &[PublicKey]| Arc::new(RootCertStore { roots: keys.iter().map(PublicKey::anchor).collect() });
         let client = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13]);
-        let client = client.map_err(io::Error::other)?.with_root_certificates(store(&keys.present));
+        let client = client.map_err(io::Error::other)?.with_root_certificates(root_store(&keys.present));
         let Some((chain, key)) = badge else {
-            return Ok(Self(watch::Sender::new(Sides {
+            return Ok(Self(watch::Sender::new(TlsConfigs {
                 client: Arc::new(client.with_no_client_auth()),
                 server: None,
             })));
         };
         let client = client.with_client_auth_cert(chain.clone(), key.clone_key()).map_err(io::Error::other)?;
-        let verifier = |keys: &[PublicKey]| {
-            let known = WebPkiClientVerifier::builder_with_provider(store(keys), provider.clone());
-            known.allow_unauthenticated().build().map_err(io::Error::other)
-        };
-        let server = ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&[&TLS13]);
-        let server = server.map_err(io::Error::other)?;
-        let server = server.with_client_cert_verifier(verifier(&[&keys.present[..], &keys.former].concat())?);
-        let mut server = server.with_single_cert(chain, key).map_err(io::Error::other)?;
-        server.alpn_protocols = Purpose::ALL.map(|purpose| purpose.word().to_vec()).into();
-        let server = Some((TlsAcceptor::from(Arc::new(server)), verifier(&keys.present)?));
-        Ok(Self(watch::Sender::new(Sides { client: Arc::new(client), server })))
+        let server = Some(ServerSide::new(&provider, keys, chain, key)?);
+        Ok(Self(watch::Sender::new(TlsConfigs { client: Arc::new(client), server })))
     }
 
-    /// New connections are made as by `other`.
+    /// Makes new connections use the configuration of `other`.
     pub fn replace(&self, other: &Self) {
-        let sides = other.0.borrow().clone();
-        self.0.send_replace(sides);
+        let configs = other.0.borrow().clone();
+        self.0.send_replace(configs);
     }
 
-    /// Ends at the next [`Tls::replace`].
+    /// Returns a future that completes at the next [`Tls::replace`].
     pub fn replaced(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut sides = self.0.subscribe();
+        let mut configs = self.0.subscribe();
         async move {
-            if sides.changed().await.is_err() {
+            if configs.changed().await.is_err() {
                 std::future::pending().await
             }
         }
     }
 
-    /// Dials a controller.
-    ///
-    /// # Errors
-    /// Nobody is there, or somebody who is no controller of the cluster.
+    /// Dials a controller. Fails with `PermissionDenied` if the server is not a controller of this cluster.
     pub async fn dial(&self, address: &str, purpose: Purpose) -> io::Result<Far> {
         let mut config = ClientConfig::clone(&self.0.borrow().client);
-        config.alpn_protocols = vec![purpose.word().to_vec()];
-        let name = ServerName::try_from(CONTROLLER).map_err(io::Error::other)?;
-        in_time(async {
-            let stream = patient(TcpStream::connect(address).await?)?;
-            TlsConnector::from(Arc::new(config)).connect(name, stream).await.map(TlsStream::Client).map_err(in_words)
+        config.alpn_protocols = vec![purpose.alpn_name().to_vec()];
+        let name = ServerName::try_from(CONTROLLER_DNS_NAME).map_err(io::Error::other)?;
+        within_handshake_timeout(async {
+            let stream = TcpStream::connect(address).await?;
+            stream.set_nodelay(true)?;
+            enable_keepalive(&stream)?;
+            TlsConnector::from(Arc::new(config))
+                .connect(name, stream)
+                .await
+                .map(TlsStream::Client)
+                .map_err(explain_certificate_error)
         })
         .await
     }
 
-    /// Finds out who dials.
-    ///
-    /// # Errors
-    /// They don't belong to the cluster, or want something that is not known here.
+    /// Performs the server's side of the handshake, and identifies the peer. Fails if the peer's purpose is unknown, or
+    /// if it does not belong to the cluster and is not asking to join.
     pub async fn welcome(&self, stream: TcpStream) -> io::Result<(Far, Peer)> {
         let server = self.0.borrow().server.clone();
-        let (server, controllers) =
-            server.ok_or_else(|| io::Error::other("a machine without a certificate accepts no connection"))?;
-        let stream = in_time(server.accept(patient(stream)?)).await?;
+        let server = server.ok_or_else(|| io::Error::other("a machine without a certificate accepts no connection"))?;
+        stream.set_nodelay(true)?;
+        enable_keepalive(&stream)?;
+        let stream = within_handshake_timeout(server.acceptor.accept(stream)).await?;
         let (_, session) = stream.get_ref();
-        let purpose = Purpose::ALL.into_iter().find(|purpose| session.alpn_protocol() == Some(purpose.word()));
-        let purpose = purpose.ok_or_else(|| io::Error::other("it does not say what it wants"))?;
-        let who = session.peer_certificates().and_then(<[_]>::split_first).and_then(|(own, above)| {
-            let is_present = || controllers.verify_client_cert(own, above, UnixTime::now()).is_ok();
-            read(own).filter(|who| who.role != Role::Controller || is_present())
-        });
+        let purpose = Purpose::ALL.into_iter().find(|purpose| session.alpn_protocol() == Some(purpose.alpn_name()));
+        let purpose = purpose.ok_or_else(|| io::Error::other("the peer names no known purpose for its connection"))?;
+        let who = session.peer_certificates().and_then(|chain| server.identify(chain));
         if who.is_none() && purpose != Purpose::Join {
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "it has no certificate of this cluster"));
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the peer has no certificate of this cluster"));
         }
         Ok((TlsStream::Server(stream), Peer { purpose, who }))
     }
 }
 
-/// Whose certificate it is. The cluster has given it: that was seen to before.
-fn read(certificate: &CertificateDer<'_>) -> Option<Who> {
+/// Returns the identity in a certificate, which must have been verified already.
+fn identity_in(certificate: &CertificateDer<'_>) -> Option<Who> {
     let certificate = EndEntityCert::try_from(certificate).ok()?;
-    let (role, name) = certificate.valid_uri_names().find_map(named)?;
+    let (role, name) = certificate.valid_uri_names().find_map(parse_uri)?;
     let info = certificate.subject_public_key_info();
+    // The encoded information ends with the 32 bytes of the Ed25519 key.
     let key = PublicKey(*info.last_chunk()?);
     Some(Who { role, name: name.to_owned(), key })
 }
 
-/// What a certificate of somebody else means.
-fn in_words(error: io::Error) -> io::Error {
+/// Replaces rustls's error about an invalid certificate with one that a user understands.
+fn explain_certificate_error(error: io::Error) -> io::Error {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
     if matches!(cause, Some(rustls::Error::InvalidCertificate(_))) {
         let why = "the server is not a controller of this cluster, so it is ignored";
@@ -201,39 +240,23 @@ fn in_words(error: io::Error) -> io::Error {
     error
 }
 
-async fn in_time<T>(talk: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(HANDSHAKE_WAIT, talk).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+async fn within_handshake_timeout<T>(handshake: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(HANDSHAKE_TIMEOUT, handshake).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// A connection on which small messages do not wait, and that breaks within a minute when the other machine is gone.
-fn patient(stream: TcpStream) -> io::Result<TcpStream> {
-    stream.set_nodelay(true)?;
-    setsockopt(&stream, sockopt::KeepAlive, &true)?;
-    setsockopt(&stream, sockopt::TcpKeepIdle, &30)?;
-    setsockopt(&stream, sockopt::TcpKeepInterval, &10)?;
-    setsockopt(&stream, sockopt::TcpKeepCount, &3)?;
-    Ok(stream)
-}
-
-/// The other end as a stream within this machine, for code and processes that know no TLS. This process carries the bytes.
-///
-/// # Errors
-/// There are no more file descriptors.
+/// Returns a local stream that is connected to `far`, for code and processes that know no TLS. A task copies the bytes.
 pub fn carry(far: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> io::Result<UnixStream> {
     carry_until(far, std::future::pending())
 }
 
-/// The same, but it breaks when `end` does.
-///
-/// # Errors
-/// There are no more file descriptors.
+/// Works like [`carry`], but breaks the connection when `end` completes.
 pub fn carry_until(
     mut far: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     end: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<UnixStream> {
     let (mut near, ours) = UnixStream::pair()?;
     tokio::spawn(async move {
-        // Whoever reads finds out that it broke.
+        // Errors are dropped, because the reader of the local stream notices that it has ended.
         tokio::select! {
             _ = copy_bidirectional(&mut far, &mut near) => {}
             () = end => {}
@@ -242,16 +265,13 @@ pub fn carry_until(
     Ok(ours)
 }
 
-/// Dials a controller for a program that knows neither TLS nor tokio, and wants to join. A thread carries the bytes.
-///
-/// # Errors
-/// Nobody is there within `wait`, or somebody who is no controller of the cluster.
+/// Dials a controller in order to join, for a program that knows neither TLS nor tokio. A thread copies the bytes.
 pub fn reach(cluster: PublicKey, address: &str, wait: Duration) -> io::Result<StdStream> {
-    reach_by(Tls::stranger(cluster)?.dial(address, Purpose::Join), wait)
+    dial_blocking(Tls::stranger(cluster)?.dial(address, Purpose::Join), wait)
 }
 
-/// The same for a connection of any kind.
-pub(crate) fn reach_by(dial: impl Future<Output = io::Result<Far>>, wait: Duration) -> io::Result<StdStream> {
+/// Runs `dial` on a runtime of its own, and returns a blocking local stream to the peer. A thread copies the bytes.
+pub(crate) fn dial_blocking(dial: impl Future<Output = io::Result<Far>>, wait: Duration) -> io::Result<StdStream> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut far = runtime.block_on(async { timeout(wait, dial).await? })?;
     let (near, ours) = StdStream::pair()?;
@@ -274,7 +294,7 @@ mod tests {
     use super::super::{Authority, Badge, Key};
     use super::*;
 
-    /// Only ends a hang.
+    /// This timeout is reached only if a test hangs.
     const HANG: Duration = Duration::from_secs(120);
 
     fn badge(authority: &Authority, role: Role, name: &str) -> (Badge, Who) {
@@ -329,7 +349,7 @@ mod tests {
         meet(foreign.clone(), controller.clone(), Purpose::Peer).await.unwrap_err();
         let refused = meet(node.clone(), foreign, Purpose::Node).await.unwrap_err();
         assert!(refused.contains("not a controller of this cluster"), "{refused}");
-        // A node gives no orders.
+        // A node is not accepted as a server.
         meet(node.clone(), node, Purpose::Node).await.unwrap_err();
     }
 
@@ -337,18 +357,19 @@ mod tests {
     async fn a_former_key_makes_no_controller_and_still_shows_machines_the_way() {
         let dir = tempfile::tempdir().unwrap();
         let first = Authority::open(&dir.path().join("key")).unwrap();
-        let [between, second] = first.steps_to_new_key().unwrap().map(|one| Authority::parse(&one.to_text()).unwrap());
+        let [between, second] =
+            first.steps_to_new_key().unwrap().map(|authority| Authority::parse(&authority.to_text()).unwrap());
         assert_eq!(between.steps_to_new_key().unwrap()[1].public(), second.public(), "a change is taken up");
         let [_, third] = second.steps_to_new_key().unwrap();
         let keys = [&first, &between, &second, &third];
         let controller = |at: usize| keys[at].controller("1").unwrap();
-        // Controllers that are one step apart speak with each other, and no others.
+        // Only controllers that are at most one step of a key change apart accept each other.
         for (dials, answers) in (0..4_usize).flat_map(|dials| (0..4).map(move |answers| (dials, answers))) {
             let is_near = dials == answers || (dials.abs_diff(answers) == 1 && dials.max(answers) < 3);
             let met = meet(controller(dials), controller(answers), Purpose::Peer).await;
             assert_eq!(met.is_ok(), is_near, "{dials} dials {answers}: {met:?}");
         }
-        // Whoever has the first key trusts the second one too, and is no controller for all that.
+        // The holder of a leaked first key may trust the second, but cannot pass as a controller.
         let leaked = Key::new().unwrap();
         let who = Who { role: Role::Controller, name: "1".to_owned(), key: leaked.public().unwrap() };
         let leaked = leaked.certified(second.public(), first.certify(&who).unwrap().to_vec()).tls().unwrap();
