@@ -1,0 +1,136 @@
+//! The Unix socket on which users publish and withdraw apps. Each connection carries one request and its answer.
+//!
+//! Whether the job belongs to the user is not checked here. The controller decides that when a tunnel is opened as this
+//! user.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use gpun_proto::pb::{Publish, PublishAgain, Published};
+use gpun_proto::step::{Frames, GATE_SOCKET, by_folder, frame};
+use nix::unistd::{Uid, User};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::unix::UCred;
+use tokio::net::{UnixListener, UnixStream};
+
+use crate::ACCEPT_RETRY_INTERVAL;
+use crate::apps::{self, Endpoint};
+use crate::proxy::{Gate, LINK_PATH};
+
+/// How long a connection may last.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// A request that is not complete after this many bytes is dropped.
+const REQUEST_MAX_BYTES: usize = 4096;
+
+/// The listening socket.
+pub struct PublishSocket(UnixListener);
+
+impl PublishSocket {
+    /// Listens in `folder`. The permissions in `mode` decide who may publish.
+    pub fn bind(folder: &Path, mode: u32) -> anyhow::Result<Self> {
+        let path = folder.join(GATE_SOCKET);
+        let is_in_use = by_folder(&path, std::os::unix::net::UnixStream::connect).is_ok();
+        ensure!(!is_in_use, "another proxy already listens on {}", path.display());
+        let _ = fs::remove_file(&path);
+        let listener =
+            by_folder(&path, UnixListener::bind).with_context(|| format!("cannot make {}", path.display()))?;
+        fs::set_permissions(&path, Permissions::from_mode(mode))?;
+        Ok(Self(listener))
+    }
+
+    pub async fn serve(self, gate: Arc<Gate>) {
+        loop {
+            let Ok((stream, _)) = self.0.accept().await else {
+                tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
+                continue;
+            };
+            tokio::spawn(tokio::time::timeout(REQUEST_TIMEOUT, serve_connection(stream, gate.clone())));
+        }
+    }
+}
+
+async fn serve_connection(mut stream: UnixStream, gate: Arc<Gate>) -> io::Result<()> {
+    let caller = stream.peer_cred()?;
+    let Some(request) = read_request(&mut stream).await? else { return Ok(()) };
+    // Looking up the user's name and saving the apps both block.
+    let result = tokio::task::spawn_blocking(move || answer(&gate, caller, request)).await?;
+    let reply = result.unwrap_or_else(|refusal| Published { refusal, ..Published::default() });
+    stream.write_all(&frame(&reply)).await
+}
+
+/// Returns `None` if the connection ends before the request does, or if the request is too long.
+async fn read_request(stream: &mut UnixStream) -> io::Result<Option<Publish>> {
+    let mut frames = Frames::default();
+    let mut buffer = [0; 512];
+    loop {
+        if let Some(request) = frames.next_message().map_err(io::Error::other)? {
+            return Ok(Some(request));
+        }
+        let count = stream.read(&mut buffer).await?;
+        if count == 0 || frames.waiting() >= REQUEST_MAX_BYTES {
+            return Ok(None);
+        }
+        frames.push(&buffer[..count]);
+    }
+}
+
+/// Carries out a request. An error is the text of the refusal.
+fn answer(gate: &Gate, caller: UCred, request: Publish) -> Result<Published, String> {
+    if let Some(again) = request.again {
+        if caller.uid() != 0 {
+            return Err("only root may ask for the app of another user".to_owned());
+        }
+        return look_up(gate, &request, again);
+    }
+    let label = label_of(&request.name, caller.uid())?;
+    if request.target.is_empty() {
+        return withdraw(gate, &label);
+    }
+    let endpoint = Endpoint { uid: caller.uid(), gid: caller.gid(), job: request.job_id, target: request.target };
+    publish(gate, &label, endpoint)
+}
+
+/// Finds an app that a user has published, for the dashboard, and makes a new link to it if one is wanted.
+fn look_up(gate: &Gate, request: &Publish, again: PublishAgain) -> Result<Published, String> {
+    let label = label_of(&request.name, again.uid)?;
+    let address = gate.site.origin(&label);
+    let found = gate.apps.lock().endpoint(&label);
+    let Some(endpoint) = found.filter(|endpoint| endpoint.uid == again.uid && endpoint.job == request.job_id) else {
+        return Err(not_published(&address));
+    };
+    if again.wants_link { publish(gate, &label, endpoint) } else { Ok(Published { address, ..Published::default() }) }
+}
+
+fn publish(gate: &Gate, label: &str, endpoint: Endpoint) -> Result<Published, String> {
+    let secret = apps::random_secret();
+    let mut result = Ok(());
+    gate.apps.change(|apps| {
+        result = apps.publish(label, endpoint, &secret, apps::now_s());
+        result.is_ok()
+    });
+    result?;
+    let address = gate.site.origin(label);
+    Ok(Published { link: format!("{address}{LINK_PATH}{secret}"), address, refusal: String::new() })
+}
+
+fn withdraw(gate: &Gate, label: &str) -> Result<Published, String> {
+    let address = gate.site.origin(label);
+    if !gate.apps.change(|apps| apps.withdraw(label)) {
+        return Err(not_published(&address));
+    }
+    Ok(Published { address, ..Published::default() })
+}
+
+fn label_of(app_name: &str, uid: u32) -> Result<String, String> {
+    let user = User::from_uid(Uid::from_raw(uid)).ok().flatten();
+    apps::label(app_name, uid, user.as_ref().map(|user| user.name.as_str()))
+}
+
+fn not_published(address: &str) -> String {
+    format!("{address} is not published")
+}
