@@ -1,6 +1,6 @@
-//! What a client may ask for on one connection.
+//! Handles the requests of a client on one connection.
 //!
-//! Everybody is let in: only the job's user can start the step by which a connection arrives.
+//! Every client is let in, because only the job's user can start the step by which a connection arrives.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -13,59 +13,56 @@ use russh::server::{Auth, ChannelOpenHandle, Handler, Msg, Session, VerifiedPubl
 use russh::{ChannelId, Error, Pty, Sig};
 use tokio::net::UnixStream;
 
-use crate::command::{Channel, What};
-use crate::forward::{self, Listening};
-use crate::home::Home;
+use crate::command::{PendingChannel, ProgramRequest, UNKNOWN_EXIT_STATUS};
+use crate::forward::{self, ForwardingListener, SocketPeer};
+use crate::home::LoginEnvironment;
 use crate::signals;
 use crate::terminal::Terminal;
 
-type Done = Result<(), Error>;
-
 pub struct Connection {
-    home: Arc<Home>,
+    login: Arc<LoginEnvironment>,
     flow: Flow,
-    /// Those on which nothing runs yet.
-    channels: HashMap<ChannelId, Channel>,
+    /// The session channels on which no program runs yet.
+    pending: HashMap<ChannelId, PendingChannel>,
     terminals: HashMap<ChannelId, Weak<Terminal>>,
+    /// The pid of the program on each channel, for as long as it runs.
     programs: HashMap<ChannelId, Weak<Pid>>,
-    /// By the address or path, and the port.
-    listening: HashMap<(String, u32), Listening>,
-    agent: Option<(PathBuf, Listening)>,
+    /// The forwarded ports by address and port, and the forwarded sockets by path and port 0.
+    listeners: HashMap<(String, u32), ForwardingListener>,
+    /// The socket through which programs reach the client's agent. All channels share it.
+    agent: Option<(PathBuf, ForwardingListener)>,
 }
 
 impl Connection {
-    pub fn new(home: Arc<Home>) -> Self {
+    pub fn new(login: Arc<LoginEnvironment>) -> Self {
         Self {
-            home,
+            login,
             flow: Flow::default(),
-            channels: HashMap::new(),
+            pending: HashMap::new(),
             terminals: HashMap::new(),
             programs: HashMap::new(),
-            listening: HashMap::new(),
+            listeners: HashMap::new(),
             agent: None,
         }
     }
 
-    fn start(&mut self, id: ChannelId, what: &What<'_>, session: &mut Session) -> Done {
-        let Some(channel) = self.channels.remove(&id) else { return session.channel_failure(id) };
+    /// Starts a program on a pending channel. If that fails, the client sees a program that has exited with a message.
+    fn start(&mut self, id: ChannelId, request: &ProgramRequest<'_>, session: &mut Session) -> Result<(), Error> {
+        let Some(channel) = self.pending.remove(&id) else { return session.channel_failure(id) };
         session.channel_success(id)?;
-        match channel.start(&self.home, what, session.handle()) {
+        match channel.start(&self.login, request, session.handle()) {
             Ok(pid) => {
                 self.programs.retain(|_, program| program.strong_count() > 0);
                 self.programs.insert(id, pid);
             }
             Err(error) => {
                 session.extended_data(id, 1, format!("gpun ssh: no process can be started in the job: {error}\r\n"))?;
-                session.exit_status_request(id, 255)?;
+                session.exit_status_request(id, UNKNOWN_EXIT_STATUS)?;
                 session.close(id)?;
             }
         }
         Ok(())
     }
-}
-
-fn answer(session: &mut Session, id: ChannelId, is_done: bool) -> Done {
-    if is_done { session.channel_success(id) } else { session.channel_failure(id) }
 }
 
 impl Handler for Connection {
@@ -87,26 +84,27 @@ impl Handler for Connection {
         self.flow.window(id)
     }
 
-    async fn data(&mut self, id: ChannelId, data: &[u8], _: &mut Session) -> Done {
+    async fn data(&mut self, id: ChannelId, data: &[u8], _: &mut Session) -> Result<(), Error> {
         self.flow.pace(id, data).await;
         Ok(())
     }
 
     async fn channel_open_session(
         &mut self,
-        new: russh::Channel<Msg>,
+        channel: russh::Channel<Msg>,
         reply: ChannelOpenHandle,
         _: &mut Session,
-    ) -> Done {
-        let (from, output) = new.split();
-        let (input, closed) = self.flow.read(output.id(), from);
-        self.channels.insert(output.id(), Channel { input, output, closed, variables: Vec::new(), terminal: None });
+    ) -> Result<(), Error> {
+        let (reader, output) = channel.split();
+        let (input, closed) = self.flow.read(output.id(), reader);
+        self.pending
+            .insert(output.id(), PendingChannel { input, output, closed, variables: Vec::new(), terminal: None });
         reply.accept().await;
         Ok(())
     }
 
-    async fn channel_close(&mut self, id: ChannelId, _: &mut Session) -> Done {
-        self.channels.remove(&id);
+    async fn channel_close(&mut self, id: ChannelId, _: &mut Session) -> Result<(), Error> {
+        self.pending.remove(&id);
         self.programs.remove(&id);
         self.terminals.retain(|_, terminal| terminal.strong_count() > 0);
         Ok(())
@@ -115,20 +113,23 @@ impl Handler for Connection {
     async fn pty_request(
         &mut self,
         id: ChannelId,
-        kind: &str,
+        term: &str,
         columns: u32,
         rows: u32,
         _: u32,
         _: u32,
         modes: &[(Pty, u32)],
         session: &mut Session,
-    ) -> Done {
-        let opened = self.channels.get_mut(&id).zip(Terminal::open(modes).ok()).map(|(channel, terminal)| {
-            terminal.resize(columns, rows);
-            channel.variables.extend([("TERM".into(), kind.into()), ("SSH_TTY".into(), terminal.path.clone().into())]);
-            self.terminals.insert(id, Arc::downgrade(channel.terminal.insert(Arc::new(terminal))));
-        });
-        answer(session, id, opened.is_some())
+    ) -> Result<(), Error> {
+        let Some(channel) = self.pending.get_mut(&id) else { return session.channel_failure(id) };
+        let Ok(terminal) = Terminal::open(modes) else { return session.channel_failure(id) };
+        terminal.resize(columns, rows);
+        channel.variables.push(("TERM".into(), term.into()));
+        channel.variables.push(("SSH_TTY".into(), terminal.path.clone().into()));
+        let terminal = Arc::new(terminal);
+        self.terminals.insert(id, Arc::downgrade(&terminal));
+        channel.terminal = Some(terminal);
+        session.channel_success(id)
     }
 
     async fn window_change_request(
@@ -139,91 +140,118 @@ impl Handler for Connection {
         _: u32,
         _: u32,
         _: &mut Session,
-    ) -> Done {
-        self.terminals.get(&id).and_then(Weak::upgrade).inspect(|terminal| terminal.resize(columns, rows));
+    ) -> Result<(), Error> {
+        if let Some(terminal) = self.terminals.get(&id).and_then(Weak::upgrade) {
+            terminal.resize(columns, rows);
+        }
         Ok(())
     }
 
-    async fn env_request(&mut self, id: ChannelId, name: &str, value: &str, session: &mut Session) -> Done {
-        let set = self.channels.get_mut(&id).map(|channel| channel.variables.push((name.into(), value.into())));
-        answer(session, id, set.is_some())
+    async fn env_request(
+        &mut self,
+        id: ChannelId,
+        name: &str,
+        value: &str,
+        session: &mut Session,
+    ) -> Result<(), Error> {
+        let Some(channel) = self.pending.get_mut(&id) else { return session.channel_failure(id) };
+        channel.variables.push((name.into(), value.into()));
+        session.channel_success(id)
     }
 
-    async fn signal(&mut self, id: ChannelId, name: Sig, session: &mut Session) -> Done {
+    async fn signal(&mut self, id: ChannelId, name: Sig, session: &mut Session) -> Result<(), Error> {
         let program = self.programs.get(&id).and_then(Weak::upgrade);
-        answer(session, id, program.is_some_and(|pid| signals::send(*pid, &name)))
+        let is_sent = program.is_some_and(|pid| signals::send(*pid, &name));
+        if is_sent { session.channel_success(id) } else { session.channel_failure(id) }
     }
 
-    async fn x11_request(&mut self, id: ChannelId, _: bool, _: &str, _: &str, _: u32, session: &mut Session) -> Done {
+    async fn x11_request(
+        &mut self,
+        id: ChannelId,
+        _: bool,
+        _: &str,
+        _: &str,
+        _: u32,
+        session: &mut Session,
+    ) -> Result<(), Error> {
         session.channel_failure(id)
     }
 
     async fn agent_request(&mut self, id: ChannelId, session: &mut Session) -> Result<bool, Error> {
-        static AGENTS: AtomicU32 = AtomicU32::new(0);
+        static NEXT_AGENT_NUMBER: AtomicU32 = AtomicU32::new(0);
         if self.agent.is_none() {
-            let path = crate::private(&format!("agent.{}", AGENTS.fetch_add(1, Ordering::Relaxed)));
-            let listening = Listening::socket(self.flow.clone(), session.handle(), &path, true);
-            self.agent = listening.ok().map(|listening| (path, listening));
+            let path = crate::private_file(&format!("agent.{}", NEXT_AGENT_NUMBER.fetch_add(1, Ordering::Relaxed)));
+            let listener = ForwardingListener::on_socket(self.flow.clone(), session.handle(), &path, SocketPeer::Agent);
+            self.agent = listener.ok().map(|listener| (path, listener));
         }
-        let both = self.channels.get_mut(&id).zip(self.agent.as_ref());
-        Ok(both.map(|(channel, (path, _))| channel.variables.push(("SSH_AUTH_SOCK".into(), path.into()))).is_some())
+        let Some(channel) = self.pending.get_mut(&id) else { return Ok(false) };
+        let Some((path, _)) = &self.agent else { return Ok(false) };
+        channel.variables.push(("SSH_AUTH_SOCK".into(), path.into()));
+        Ok(true)
     }
 
-    async fn shell_request(&mut self, id: ChannelId, session: &mut Session) -> Done {
-        self.start(id, &What::Shell, session)
+    async fn shell_request(&mut self, id: ChannelId, session: &mut Session) -> Result<(), Error> {
+        self.start(id, &ProgramRequest::Shell, session)
     }
 
-    async fn exec_request(&mut self, id: ChannelId, line: &[u8], session: &mut Session) -> Done {
-        self.start(id, &What::Command(line), session)
+    async fn exec_request(&mut self, id: ChannelId, line: &[u8], session: &mut Session) -> Result<(), Error> {
+        self.start(id, &ProgramRequest::Command(line), session)
     }
 
-    async fn subsystem_request(&mut self, id: ChannelId, name: &str, session: &mut Session) -> Done {
-        if name == "sftp" { self.start(id, &What::Sftp, session) } else { session.channel_failure(id) }
+    async fn subsystem_request(&mut self, id: ChannelId, name: &str, session: &mut Session) -> Result<(), Error> {
+        if name == "sftp" { self.start(id, &ProgramRequest::Sftp, session) } else { session.channel_failure(id) }
     }
 
     async fn channel_open_direct_tcpip(
         &mut self,
-        new: russh::Channel<Msg>,
+        channel: russh::Channel<Msg>,
         host: &str,
         port: u32,
         _: &str,
         _: u32,
         reply: ChannelOpenHandle,
         _: &mut Session,
-    ) -> Done {
-        forward::open(&self.flow, (new, reply), forward::connect(host.to_owned(), port));
+    ) -> Result<(), Error> {
+        forward::open(&self.flow, channel, reply, forward::connect(host.to_owned(), port));
         Ok(())
     }
 
     async fn channel_open_direct_streamlocal(
         &mut self,
-        new: russh::Channel<Msg>,
+        channel: russh::Channel<Msg>,
         path: &str,
         reply: ChannelOpenHandle,
         _: &mut Session,
-    ) -> Done {
-        forward::open(&self.flow, (new, reply), UnixStream::connect(self.home.folder.join(path)));
+    ) -> Result<(), Error> {
+        forward::open(&self.flow, channel, reply, UnixStream::connect(self.login.folder.join(path)));
         Ok(())
     }
 
     async fn tcpip_forward(&mut self, address: &str, port: &mut u32, session: &mut Session) -> Result<bool, Error> {
-        let made = Listening::port(self.flow.clone(), session.handle(), address.to_owned(), *port).await;
-        let Ok((listening, bound)) = made else { return Ok(false) };
+        let opened = ForwardingListener::on_port(self.flow.clone(), session.handle(), address.to_owned(), *port).await;
+        let Ok((listener, bound)) = opened else { return Ok(false) };
         *port = bound;
-        self.listening.insert((address.to_owned(), bound), listening);
+        self.listeners.insert((address.to_owned(), bound), listener);
         Ok(true)
     }
 
     async fn cancel_tcpip_forward(&mut self, address: &str, port: u32, _: &mut Session) -> Result<bool, Error> {
-        Ok(self.listening.remove(&(address.to_owned(), port)).is_some())
+        Ok(self.listeners.remove(&(address.to_owned(), port)).is_some())
     }
 
     async fn streamlocal_forward(&mut self, path: &str, session: &mut Session) -> Result<bool, Error> {
-        let made = Listening::socket(self.flow.clone(), session.handle(), Path::new(path), false);
-        Ok(made.map(|listening| self.listening.insert((path.to_owned(), 0), listening)).is_ok())
+        let opened = ForwardingListener::on_socket(
+            self.flow.clone(),
+            session.handle(),
+            Path::new(path),
+            SocketPeer::NamedSocket,
+        );
+        let Ok(listener) = opened else { return Ok(false) };
+        self.listeners.insert((path.to_owned(), 0), listener);
+        Ok(true)
     }
 
     async fn cancel_streamlocal_forward(&mut self, path: &str, _: &mut Session) -> Result<bool, Error> {
-        Ok(self.listening.remove(&(path.to_owned(), 0)).is_some())
+        Ok(self.listeners.remove(&(path.to_owned(), 0)).is_some())
     }
 }

@@ -1,9 +1,10 @@
-//! Shares between a user's sessions what editors download. In a session each editor's folder is the job's own, and links in it lead
-//! to a *store* in the home.
+//! Shares what editors download between a user's sessions. In a session each editor's folder is the job's own, and
+//! links in it lead to a *store* in the home.
 //!
-//! VS Code puts each version of its server into `cli/servers/VERSION/server`, and the running server's `pid.txt` and `log.txt` beside
-//! that. Only `server` may be shared, and VS Code skips the download if `VERSION` exists, so no link can be made in advance. Instead a
-//! downloaded server is copied into the store, and later sessions start with a link to each stored one.
+//! VS Code puts each version of its server into `cli/servers/VERSION/server`, and the running server's `pid.txt` and
+//! `log.txt` beside that. Only `server` may be shared, and VS Code skips the download if `VERSION` exists, so no link
+//! can be made in advance. Instead a downloaded server is copied into the store, and later sessions start with a link
+//! to each stored one.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -17,31 +18,33 @@ use gpun_init::door;
 use rustix::process::getuid;
 
 /// All sessions share these parts of an editor's folder: programs, extensions and settings.
-const SHARED: [&str; 3] = ["bin", "extensions", "data"];
+const SHARED_PARTS: [&str; 3] = ["bin", "extensions", "data"];
 
 /// The editors' stores, below the home.
-const STORES: &str = ".local/share/gpunion/editors";
+const STORES_FOLDER: &str = ".local/share/gpunion/editors";
 
-/// VS Code itself keeps as many.
+/// The most servers that a store keeps. VS Code itself keeps as many.
 const SERVERS_MAX: usize = 5;
 
-/// VS Code downloads into a folder with this suffix, and renames it when it is complete. Copies into the store do the same.
+/// VS Code downloads into a folder with this suffix, and renames it when it is complete. Copies into the store do the
+/// same.
 const STAGING_SUFFIX: &str = ".staging";
 
 /// An incomplete copy of this age was left by a session that has ended.
 const STAGING_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-const LOOK_INTERVAL: Duration = Duration::from_secs(3);
+const SCAN_INTERVAL: Duration = Duration::from_secs(3);
 
 struct EditorFolder {
-    /// The job's own.
+    /// The editor's folder in the home, which is a mount of this job's own.
     own: PathBuf,
     store: PathBuf,
-    /// The versions that were copied, or could not be. A home that is full is not filled again.
+    /// The versions that have been copied, or could not be. So a home that is full is not filled again and again.
     tried: BTreeSet<OsString>,
 }
 
-/// Links the editors' folders of this job to their stores, and keeps storing new servers. Outside a session it does nothing.
+/// Links the editors' folders of this job to their stores, and keeps storing new servers. Outside a session it does
+/// nothing.
 pub fn share(home: &Path, job: String) {
     let mut editors = Vec::new();
     for name in door::EDITORS {
@@ -55,10 +58,10 @@ pub fn share(home: &Path, job: String) {
     for editor in &editors {
         editor.link();
     }
-    // Without the thread, each session downloads its own server.
+    // If the thread cannot be started, each session downloads its own server.
     let _ = std::thread::Builder::new().spawn(move || {
         loop {
-            std::thread::sleep(LOOK_INTERVAL);
+            std::thread::sleep(SCAN_INTERVAL);
             for editor in &mut editors {
                 editor.store_new_servers(&job);
             }
@@ -66,17 +69,18 @@ pub fn share(home: &Path, job: String) {
     });
 }
 
+/// Returns whether a folder is a mount point and belongs to the job's user, as an editor's folder in a session does.
 fn is_own_mount(folder: &Path) -> bool {
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let folder = fs::canonicalize(folder).unwrap_or_default();
-    let is_own = fs::metadata(&folder).is_ok_and(|meta| meta.uid() == getuid().as_raw());
-    let mut points = mounts.lines().filter_map(|line| line.split(' ').nth(4));
-    is_own && points.any(|at| Path::new(&at.replace("\\040", " ")) == folder)
+    let is_own = fs::metadata(&folder).is_ok_and(|metadata| metadata.uid() == getuid().as_raw());
+    let mut mount_points = mounts.lines().filter_map(|line| line.split(' ').nth(4));
+    is_own && mount_points.any(|point| Path::new(&point.replace("\\040", " ")) == folder)
 }
 
 impl EditorFolder {
     fn new(home: &Path, name: &str) -> Self {
-        let store = home.join(STORES).join(name.trim_start_matches('.'));
+        let store = home.join(STORES_FOLDER).join(name.trim_start_matches('.'));
         Self { own: home.join(name), store, tried: BTreeSet::new() }
     }
 
@@ -90,7 +94,7 @@ impl EditorFolder {
 
     /// Links the shared parts. If a link cannot be made, the editor installs that part anew.
     fn link(&self) {
-        for name in SHARED {
+        for name in SHARED_PARTS {
             let stored = self.store.join(name);
             let _ = fs::create_dir_all(&stored).and_then(|()| symlink(&stored, self.own.join(name)));
         }
@@ -106,13 +110,14 @@ impl EditorFolder {
     fn store_new_servers(&mut self, job: &str) {
         for version in names_in(&self.own_servers()).filter(|name| !is_staging(name)) {
             let server = self.own_servers().join(&version).join("server");
-            let is_downloaded = fs::symlink_metadata(&server).is_ok_and(|meta| meta.is_dir());
+            let is_downloaded = fs::symlink_metadata(&server).is_ok_and(|metadata| metadata.is_dir());
             if is_downloaded && self.tried.insert(version.clone()) {
                 self.store_server(&server, &version, job);
             }
         }
     }
 
+    /// Copies a server into the store, unless that has this version. The copy appears there only when it is complete.
     fn store_server(&self, server: &Path, version: &OsStr, job: &str) {
         let stored = self.stored_servers().join(version);
         if stored.exists() {
@@ -127,11 +132,13 @@ impl EditorFolder {
         self.remove_old_servers();
     }
 
+    /// Removes all but the newest servers from the store, and incomplete copies that were abandoned.
     fn remove_old_servers(&self) {
         let mut complete = Vec::new();
         for name in names_in(&self.stored_servers()) {
             let path = self.stored_servers().join(&name);
-            let modified = fs::metadata(&path).and_then(|meta| meta.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
+            let modified =
+                fs::metadata(&path).and_then(|metadata| metadata.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
             if !is_staging(&name) {
                 complete.push((modified, path));
             } else if modified.elapsed().is_ok_and(|age| age > STAGING_AGE_MAX) {
@@ -149,6 +156,7 @@ fn is_staging(name: &OsStr) -> bool {
     name.as_encoded_bytes().ends_with(STAGING_SUFFIX.as_bytes())
 }
 
+/// Returns the names in a folder. One that cannot be read counts as empty.
 fn names_in(folder: &Path) -> impl Iterator<Item = OsString> + use<> {
     fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.file_name())
 }

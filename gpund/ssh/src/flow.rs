@@ -1,8 +1,11 @@
-//! Flow control for the channels of one connection.
+//! Flow control for the channels of one SSH connection.
 //!
-//! russh opens a channel's window again whether or not anybody has read from it, and stops the whole connection while one channel's
-//! queue is full. A program that writes while it reads, such as `cat`, would then wait for ever. So each channel is emptied into a
-//! queue of ours, and while that is long the window is opened by only [`TRICKLE`] bytes at a time.
+//! russh reopens a channel's window whether or not anybody has read from it, and stops the whole connection while one
+//! channel's queue is full. A program that writes while it reads, such as `cat`, would then wait for ever.
+//!
+//! So each channel is emptied at once into a queue of our own. While that queue is long, the channel's window is opened
+//! by only two bytes at a time, which slows down this channel and no other. All queues of a connection together hold at
+//! most 64 MiB. Beyond that, the whole connection stops.
 
 use std::collections::HashMap;
 use std::io;
@@ -20,142 +23,168 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 /// The window of a channel whose reader keeps up, in bytes.
 pub const WINDOW: u32 = 2 << 20;
 
-/// The smallest window that russh still opens again.
-const TRICKLE: u32 = 2;
-
-/// Between two of them.
-const PAUSE: Duration = Duration::from_millis(20);
-
-/// Unread bytes from which a channel is slowed down.
-const LONG: usize = 4 << 20;
-
-/// Unread bytes of a connection at which it is stopped. Only a peer that ignores windows, or many stalled channels, get there.
-const MOST: usize = 64 << 20;
-
-/// What a piece takes besides its bytes.
-const PIECE_COST: usize = 64;
-
-/// Bytes that are read at once.
+/// The most bytes that are read from a stream at once.
 pub const PIECE: usize = 64 << 10;
 
-/// A piece, and the room that it takes. Its channel's count of unread bytes falls when it is dropped.
-type Piece = (Bytes, [OwnedSemaphorePermit; 2]);
+/// The window of a channel whose reader is behind. It is the smallest that russh still reopens.
+const TRICKLE_WINDOW: u32 = 2;
 
-/// The queues of a connection.
+/// The delay after each packet of a channel whose reader is behind.
+const TRICKLE_DELAY: Duration = Duration::from_millis(20);
+
+/// A channel with more unread bytes than this is slowed down.
+const BEHIND_BYTES: usize = 4 << 20;
+
+/// The unread bytes at which a connection is stopped. Only a peer that ignores windows, or many stalled channels, get
+/// there.
+const QUEUED_BYTES_MAX: usize = 64 << 20;
+
+/// The memory that a queued piece takes in addition to its bytes.
+const PIECE_OVERHEAD_BYTES: usize = 64;
+
+/// The type code of standard error in SSH's extended data.
+const STDERR_CODE: u32 = 1;
+
+/// The queues of one connection. Clones share them.
+///
+/// Room is counted by semaphores that have one permit for each free byte.
 #[derive(Clone)]
 pub struct Flow {
-    room: Arc<Semaphore>,
-    channels: Arc<Mutex<HashMap<ChannelId, Arc<Semaphore>>>>,
+    connection_room: Arc<Semaphore>,
+    channel_rooms: Arc<Mutex<HashMap<ChannelId, Arc<Semaphore>>>>,
 }
 
-/// Reads from a queue.
-pub struct Input {
-    pieces: UnboundedReceiver<Piece>,
+/// Bytes in a queue. Dropping the piece frees the room that they take.
+struct QueuedPiece {
+    bytes: Bytes,
+    _channel_room: OwnedSemaphorePermit,
+    _connection_room: OwnedSemaphorePermit,
+}
+
+/// The reading end of a queue.
+pub struct QueueReader {
+    pieces: UnboundedReceiver<QueuedPiece>,
+    /// The unread part of the last piece.
     rest: Bytes,
 }
 
-struct Queue {
-    pieces: UnboundedSender<Piece>,
-    rooms: [Arc<Semaphore>; 2],
+#[doc(hidden)]
+pub use QueueReader as Input;
+
+/// The writing end of a queue. Dropping it ends the reader's stream.
+struct QueueWriter {
+    pieces: UnboundedSender<QueuedPiece>,
+    channel_room: Arc<Semaphore>,
+    connection_room: Arc<Semaphore>,
 }
 
-impl Queue {
-    fn new(shared: Arc<Semaphore>) -> (Self, Input) {
-        let (sender, pieces) = unbounded_channel();
-        (Self { pieces: sender, rooms: [Arc::new(Semaphore::new(MOST)), shared] }, Input { pieces, rest: Bytes::new() })
-    }
+fn new_room() -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(QUEUED_BYTES_MAX))
+}
 
-    /// What nobody reads any more is dropped.
+fn new_queue(connection_room: Arc<Semaphore>) -> (QueueWriter, QueueReader) {
+    let (sender, receiver) = unbounded_channel();
+    let writer = QueueWriter { pieces: sender, channel_room: new_room(), connection_room };
+    (writer, QueueReader { pieces: receiver, rest: Bytes::new() })
+}
+
+impl QueueWriter {
+    /// Waits for room, and appends `bytes`. They are discarded if the reader has been dropped.
     async fn push(&self, bytes: Bytes) {
-        let cost = (bytes.len() + PIECE_COST).min(MOST) as u32;
-        let [own, shared] = self.rooms.clone().map(|room| room.acquire_many_owned(cost));
-        if let (Ok(own), Ok(shared)) = (own.await, shared.await) {
-            let _ = self.pieces.send((bytes, [own, shared]));
-        }
+        let cost = (bytes.len() + PIECE_OVERHEAD_BYTES).min(QUEUED_BYTES_MAX) as u32;
+        let Ok(channel_room) = self.channel_room.clone().acquire_many_owned(cost).await else { return };
+        let Ok(connection_room) = self.connection_room.clone().acquire_many_owned(cost).await else { return };
+        let _ = self.pieces.send(QueuedPiece { bytes, _channel_room: channel_room, _connection_room: connection_room });
     }
 }
 
 impl Default for Flow {
     fn default() -> Self {
-        Self { room: Arc::new(Semaphore::new(MOST)), channels: Arc::default() }
+        Self { connection_room: new_room(), channel_rooms: Arc::default() }
     }
 }
 
 impl Flow {
-    fn channels(&self) -> MutexGuard<'_, HashMap<ChannelId, Arc<Semaphore>>> {
-        self.channels.lock().unwrap_or_else(PoisonError::into_inner)
+    fn channel_rooms(&self) -> MutexGuard<'_, HashMap<ChannelId, Arc<Semaphore>>> {
+        self.channel_rooms.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Empties a channel from now on. Gives its bytes, and a future that ends when the channel is closed.
-    pub fn read(&self, id: ChannelId, mut channel: ChannelReadHalf) -> (Input, oneshot::Receiver<()>) {
-        let ((queue, input), (closing, closed)) = (Queue::new(self.room.clone()), oneshot::channel());
-        self.channels().insert(id, queue.rooms[0].clone());
+    /// Starts a task that empties a channel into a queue. Returns the queue's reader, and a future that completes when
+    /// the channel is closed.
+    pub fn read(&self, id: ChannelId, mut channel: ChannelReadHalf) -> (QueueReader, oneshot::Receiver<()>) {
+        let (writer, reader) = new_queue(self.connection_room.clone());
+        let (closed_sender, closed) = oneshot::channel();
+        self.channel_rooms().insert(id, writer.channel_room.clone());
         let flow = self.clone();
         tokio::spawn(async move {
-            let mut queue = Some(queue);
+            let mut writer = Some(writer);
             loop {
-                match (channel.wait().await, &queue) {
-                    (Some(ChannelMsg::Data { data }), Some(queue)) => queue.push(data).await,
-                    (Some(ChannelMsg::Eof), _) => queue = None,
+                match (channel.wait().await, &writer) {
+                    (Some(ChannelMsg::Data { data }), Some(writer)) => writer.push(data).await,
+                    (Some(ChannelMsg::Eof), _) => writer = None,
                     (Some(ChannelMsg::Close) | None, _) => break,
                     _ => {}
                 }
             }
-            flow.channels().remove(&id);
-            drop(closing);
+            flow.channel_rooms().remove(&id);
+            drop(closed_sender);
         });
-        (input, closed)
+        (reader, closed)
     }
 
-    /// Joins a channel and a stream, until both directions have ended.
-    pub async fn carry(self, channel: Channel<impl Side>, stream: impl AsyncRead + AsyncWrite) {
-        let ((from, output), (reader, mut writer)) = (channel.split(), tokio::io::split(stream));
-        let (input, closed) = self.read(output.id(), from);
-        let inward = async {
-            let _ = tokio::io::copy_buf(&mut BufReader::with_capacity(PIECE, input), &mut writer).await;
-            let _ = writer.shutdown().await;
+    /// Copies between a channel and a stream until both directions have ended, and then closes the channel.
+    pub async fn carry(self, channel: Channel<impl ChannelSide>, stream: impl AsyncRead + AsyncWrite) {
+        let (channel_reader, output) = channel.split();
+        let (stream_reader, mut stream_writer) = tokio::io::split(stream);
+        let (input, closed) = self.read(output.id(), channel_reader);
+        let to_stream = async {
+            let _ = tokio::io::copy_buf(&mut BufReader::with_capacity(PIECE, input), &mut stream_writer).await;
+            let _ = stream_writer.shutdown().await;
         };
-        let outward = async {
+        let to_channel = async {
             tokio::select! {
-                sent = send(reader, &output, false) => drop(if sent.is_ok() { output.eof().await } else { output.close().await }),
+                sent = send(stream_reader, &output, false) => {
+                    let _ = if sent.is_ok() { output.eof().await } else { output.close().await };
+                }
                 _ = closed => {}
             }
         };
-        tokio::join!(inward, outward);
+        tokio::join!(to_stream, to_channel);
         let _ = output.close().await;
     }
 
     fn is_behind(&self, id: ChannelId) -> bool {
-        self.channels().get(&id).is_some_and(|room| MOST - room.available_permits() > LONG)
+        self.channel_rooms().get(&id).is_some_and(|room| QUEUED_BYTES_MAX - room.available_permits() > BEHIND_BYTES)
     }
 
-    /// The answer to russh's `adjust_window`.
+    /// Returns the size to which a channel's window is reopened. Call it from russh's `adjust_window`.
     pub fn window(&self, id: ChannelId) -> u32 {
-        if self.is_behind(id) { TRICKLE } else { WINDOW }
+        if self.is_behind(id) { TRICKLE_WINDOW } else { WINDOW }
     }
 
-    /// To be awaited when data has come, so that a channel that is slowed down does not keep both ends busy.
+    /// Waits briefly if the channel is being slowed down, so that its tiny packets do not keep both ends busy. Await it
+    /// whenever `data` has arrived.
     pub async fn pace(&self, id: ChannelId, data: &[u8]) {
-        if data.len() <= TRICKLE as usize && self.is_behind(id) {
-            tokio::time::sleep(PAUSE).await;
+        if data.len() <= TRICKLE_WINDOW as usize && self.is_behind(id) {
+            tokio::time::sleep(TRICKLE_DELAY).await;
         }
     }
 }
 
-/// russh's type of messages, of a server or of a client.
-pub trait Side: From<(ChannelId, ChannelMsg)> + Send + Sync + 'static {}
+/// russh's message type for either side of a connection, the server or the client.
+pub trait ChannelSide: From<(ChannelId, ChannelMsg)> + Send + Sync + 'static {}
 
-impl Side for russh::server::Msg {}
+#[doc(hidden)]
+pub use ChannelSide as Side;
 
-impl Side for russh::client::Msg {}
+impl ChannelSide for russh::server::Msg {}
 
-/// Sends all that can be read, as data or as standard error.
-///
-/// # Errors
-/// It cannot be read, or the channel is closed.
+impl ChannelSide for russh::client::Msg {}
+
+/// Sends all that can be read to a channel: as standard error if `is_error` is set, otherwise as ordinary data.
 pub async fn send(
     mut from: impl AsyncRead + Unpin,
-    to: &ChannelWriteHalf<impl Side>,
+    to: &ChannelWriteHalf<impl ChannelSide>,
     is_error: bool,
 ) -> io::Result<()> {
     let mut buffer = BytesMut::new();
@@ -165,31 +194,31 @@ pub async fn send(
             return Ok(());
         }
         let piece = buffer.split().freeze();
-        let sent = if is_error { to.extended_data_bytes(1, piece).await } else { to.data_bytes(piece).await };
+        let sent = if is_error { to.extended_data_bytes(STDERR_CODE, piece).await } else { to.data_bytes(piece).await };
         sent.map_err(io::Error::other)?;
     }
 }
 
-/// Reads ahead from the stream that carries a connection. A step's job cannot be saved while its input waits, and russh reads nothing
-/// while it cannot write.
-pub fn read_ahead(mut from: impl AsyncRead + Unpin + Send + 'static) -> Input {
-    let (queue, input) = Queue::new(Arc::new(Semaphore::new(MOST)));
+/// Starts a task that reads ahead from the stream that carries a connection. A job cannot be saved while input waits
+/// for one of its steps, and russh reads nothing while it cannot write.
+pub fn read_ahead(mut from: impl AsyncRead + Unpin + Send + 'static) -> QueueReader {
+    let (writer, reader) = new_queue(new_room());
     tokio::spawn(async move {
         let mut buffer = BytesMut::new();
-        while !queue.pieces.is_closed() {
+        while !writer.pieces.is_closed() {
             buffer.reserve(PIECE);
             let Ok(1..) = from.read_buf(&mut buffer).await else { break };
-            queue.push(buffer.split().freeze()).await;
+            writer.push(buffer.split().freeze()).await;
         }
     });
-    input
+    reader
 }
 
-impl AsyncRead for Input {
+impl AsyncRead for QueueReader {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         while self.rest.is_empty() {
-            let Some((bytes, _)) = ready!(self.pieces.poll_recv(context)) else { return Poll::Ready(Ok(())) };
-            self.rest = bytes;
+            let Some(piece) = ready!(self.pieces.poll_recv(context)) else { return Poll::Ready(Ok(())) };
+            self.rest = piece.bytes;
         }
         let count = self.rest.len().min(to.remaining());
         to.put_slice(&self.rest.split_to(count));

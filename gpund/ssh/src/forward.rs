@@ -1,4 +1,4 @@
-//! Forwarded ports and sockets, in both directions.
+//! Forwards ports and Unix sockets, in both directions.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -12,7 +12,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::task::JoinHandle;
 
-/// Has names looked up only in `/etc/hosts` and DNS. Other services are libraries of the image, which a static program cannot load safely.
+/// Restricts the lookup of host names to `/etc/hosts` and DNS. Other services are libraries of the image, which a
+/// static program cannot load safely.
 #[allow(unsafe_code)]
 pub fn limit_name_services() {
     unsafe extern "C" {
@@ -22,22 +23,25 @@ pub fn limit_name_services() {
     unsafe { __nss_configure_lookup(c"hosts".as_ptr(), c"files dns".as_ptr()) };
 }
 
-/// Connects as the job would. An image need not know the name `localhost`.
+/// Connects to a port from within the job. `localhost` is resolved here, because an image need not know that name.
 pub async fn connect(host: String, port: u32) -> io::Result<TcpStream> {
     let port = u16::try_from(port).map_err(io::Error::other)?;
-    let stream = match host.as_str() {
-        "localhost" => {
-            TcpStream::connect(&[(Ipv4Addr::LOCALHOST, port).into(), (Ipv6Addr::LOCALHOST, port).into()][..]).await
-        }
-        host => TcpStream::connect((host, port)).await,
-    }?;
-    stream.set_nodelay(true).map(|()| stream)
+    let stream = if host == "localhost" {
+        let loopbacks = [(Ipv4Addr::LOCALHOST, port).into(), (Ipv6Addr::LOCALHOST, port).into()];
+        TcpStream::connect(&loopbacks[..]).await?
+    } else {
+        TcpStream::connect((host.as_str(), port)).await?
+    };
+    stream.set_nodelay(true)?;
+    Ok(stream)
 }
 
-/// Answers the client's wish for a channel, once it is known whether there is anybody at its other end.
+/// Accepts the client's request for a channel if `connecting` succeeds, and then carries the stream. Rejects it
+/// otherwise.
 pub fn open<S: AsyncRead + AsyncWrite + Send + 'static>(
     flow: &Flow,
-    (channel, reply): (Channel<Msg>, ChannelOpenHandle),
+    channel: Channel<Msg>,
+    reply: ChannelOpenHandle,
     connecting: impl Future<Output = io::Result<S>> + Send + 'static,
 ) {
     let flow = flow.clone();
@@ -48,15 +52,25 @@ pub fn open<S: AsyncRead + AsyncWrite + Send + 'static>(
     });
 }
 
-/// A port or socket in the job whose callers are passed to the client. It is closed when this is dropped.
-pub struct Listening {
-    task: JoinHandle<()>,
-    file: Option<PathBuf>,
+/// The place on the client's side to which a forwarded Unix socket leads.
+#[derive(Clone, Copy)]
+pub enum SocketPeer {
+    /// The client's authentication agent.
+    Agent,
+    /// The socket that the client has associated with the path in the job.
+    NamedSocket,
 }
 
-impl Listening {
-    /// On loopback, whatever `address` the client has named. Gives the port too.
-    pub async fn port(flow: Flow, client: Handle, address: String, port: u32) -> io::Result<(Self, u32)> {
+/// A port or socket in the job whose connections are passed to the client. Dropping this closes it.
+pub struct ForwardingListener {
+    task: JoinHandle<()>,
+    socket_file: Option<PathBuf>,
+}
+
+impl ForwardingListener {
+    /// Listens on loopback, whatever `address` the client has named. Also returns the port, which the kernel picks if
+    /// it is 0.
+    pub async fn on_port(flow: Flow, client: Handle, address: String, port: u32) -> io::Result<(Self, u32)> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, u16::try_from(port).map_err(io::Error::other)?)).await?;
         let port = u32::from(listener.local_addr()?.port());
         let task = tokio::spawn(async move {
@@ -69,35 +83,38 @@ impl Listening {
                 }
             }
         });
-        Ok((Self { task, file: None }, port))
+        Ok((Self { task, socket_file: None }, port))
     }
 
-    /// At a path; for the client's agent, or else for the socket that the client has named with that path.
-    pub fn socket(flow: Flow, client: Handle, path: &Path, is_agent: bool) -> io::Result<Self> {
-        let is_left_over = path.symlink_metadata().is_ok_and(|meta| meta.file_type().is_socket())
+    /// Listens on a Unix socket at `path`. A socket there on which nobody listens is replaced.
+    pub fn on_socket(flow: Flow, client: Handle, path: &Path, peer: SocketPeer) -> io::Result<Self> {
+        let is_left_over = path.symlink_metadata().is_ok_and(|metadata| metadata.file_type().is_socket())
             && std::os::unix::net::UnixStream::connect(path).is_err();
         if is_left_over {
             std::fs::remove_file(path)?;
         }
-        let (listener, name) = (UnixListener::bind(path)?, path.to_string_lossy().into_owned());
+        let listener = UnixListener::bind(path)?;
+        let name = path.to_string_lossy().into_owned();
         let task = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let opened = match is_agent {
-                    true => client.channel_open_agent().await,
-                    false => client.channel_open_forwarded_streamlocal(&name).await,
+                let opened = match peer {
+                    SocketPeer::Agent => client.channel_open_agent().await,
+                    SocketPeer::NamedSocket => client.channel_open_forwarded_streamlocal(&name).await,
                 };
                 if let Ok(channel) = opened {
                     tokio::spawn(flow.clone().carry(channel, stream));
                 }
             }
         });
-        Ok(Self { task, file: Some(path.to_owned()) })
+        Ok(Self { task, socket_file: Some(path.to_owned()) })
     }
 }
 
-impl Drop for Listening {
+impl Drop for ForwardingListener {
     fn drop(&mut self) {
         self.task.abort();
-        let _ = self.file.as_ref().map(std::fs::remove_file);
+        if let Some(socket_file) = &self.socket_file {
+            let _ = std::fs::remove_file(socket_file);
+        }
     }
 }

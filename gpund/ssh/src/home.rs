@@ -1,17 +1,20 @@
-//! What a login finds: the job's variables, a folder to begin in, and a shell.
+//! Works out the environment of a login: the job's variables, the folder in which it begins, and its shell.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use gpun_init::{Task, door};
 use rustix::process::{Resource, Rlimit, getrlimit, getuid, setrlimit};
 
-/// Variables that describe the login from which the job was submitted. A name that ends with `_` stands for all that begin so.
-const STALE: [&str; 13] = [
+use crate::{editors, node_file, private_file};
+
+/// The variables that are not passed on: the host key, and those that describe the login from which the job was
+/// submitted. A name that ends with `_` is a prefix.
+const STALE_VARIABLES: [&str; 13] = [
     door::KEY,
     "SSH_",
     "VSCODE_",
@@ -27,60 +30,90 @@ const STALE: [&str; 13] = [
     "SLURM_TASK_PID",
 ];
 
-/// The same for all connections.
-pub struct Home {
+/// The soft limit on open files, if the hard limit allows it.
+const OPEN_FILES_LIMIT: u64 = 65_536;
+
+/// The environment that all connections to a job share.
+pub struct LoginEnvironment {
     pub variables: BTreeMap<OsString, OsString>,
+    /// The working directory of new programs.
     pub folder: PathBuf,
     pub shell: PathBuf,
 }
 
-impl Home {
-    /// From the job's script, and for a job without one from what this process was started with.
-    pub fn find() -> Self {
-        let task =
-            fs::read(crate::of_node("task")).ok().and_then(|bytes| Task::decode(&bytes).ok()).unwrap_or_default();
-        let of_script = task.env.iter().filter_map(|entry| {
-            let (name, value) = entry.split_at(entry.iter().position(|byte| *byte == b'=')?);
-            Some((OsStr::from_bytes(name).to_owned(), OsStr::from_bytes(&value[1..]).to_owned()))
-        });
-        let mut variables: BTreeMap<_, _> = std::env::vars_os().chain(of_script).collect();
+impl LoginEnvironment {
+    /// Derives the environment from that of the job's script, or from this process's own if the job has no script. Also
+    /// links the editors' folders, creates `XDG_RUNTIME_DIR`, and raises the limit on open files.
+    pub fn set_up() -> Self {
+        let task = fs::read(node_file("task")).ok().and_then(|bytes| Task::decode(&bytes).ok()).unwrap_or_default();
+        let script_variables = task.env.iter().filter_map(|entry| split_variable(entry));
+        let mut variables: BTreeMap<_, _> = std::env::vars_os().chain(script_variables).collect();
         variables.retain(|name, _| !is_stale(&name.to_string_lossy()));
-        let own = variables.get(OsStr::new("HOME")).map(PathBuf::from).filter(|home| home.is_dir());
-        if let Some(home) = &own {
+
+        let home = variables.get(OsStr::new("HOME")).map(PathBuf::from).filter(|home| home.is_dir());
+        if let Some(home) = &home {
             let job = variables.get(OsStr::new("SLURM_JOB_ID")).map(|id| id.to_string_lossy().into_owned());
-            crate::editors::share(home, job.unwrap_or_default());
+            editors::share(home, job.unwrap_or_default());
         }
-        // Only a sealed job has its output in the node's folder. Its home is empty, and only its workspace comes back.
-        let is_sealed = crate::of_node("stdout").exists();
-        let folder = match own {
-            Some(home) if !is_sealed => home,
-            _ => OsStr::from_bytes(&task.work_dir).into(),
-        };
-        let accounts = fs::read_to_string("/etc/passwd").unwrap_or_default();
-        let named = variables.get(OsStr::new("SHELL")).map(PathBuf::from);
-        let shells = named.into_iter().chain(shell_of(&accounts, getuid().as_raw())).chain(["/bin/bash".into()]);
-        let shell = shells.into_iter().find(|shell| shell.is_file()).unwrap_or_else(|| "/bin/sh".into());
-        let runtime = crate::private("run");
-        let _ = fs::DirBuilder::new().mode(0o700).create(&runtime);
-        variables.extend([("SHELL".into(), shell.clone().into()), ("XDG_RUNTIME_DIR".into(), runtime.into())]);
-        // Scripts and editors tell by it that they run on a remote machine.
+        let folder = start_folder(home, Path::new(OsStr::from_bytes(&task.work_dir)));
+        let shell = choose_shell(variables.get(OsStr::new("SHELL")).map(PathBuf::from));
+        let runtime_dir = private_file("run");
+        let _ = fs::DirBuilder::new().mode(0o700).create(&runtime_dir);
+
+        variables.insert("SHELL".into(), shell.clone().into());
+        variables.insert("XDG_RUNTIME_DIR".into(), runtime_dir.into());
+        // By this variable, scripts and editors recognise that they run on a remote machine.
         variables.insert("SSH_CONNECTION".into(), "127.0.0.1 0 127.0.0.1 22".into());
         variables.entry("PATH".into()).or_insert_with(|| "/usr/local/bin:/usr/bin:/bin".into());
-        // Editors watch many files, and each forwarded connection takes a descriptor.
-        let most = getrlimit(Resource::Nofile).maximum;
-        let _ = setrlimit(Resource::Nofile, Rlimit { current: most.map(|most| most.min(65_536)), maximum: most });
-        Self { variables, folder: if folder.is_dir() { folder } else { "/".into() }, shell }
+        raise_open_files_limit();
+        Self { variables, folder, shell }
     }
 }
 
-fn is_stale(name: &str) -> bool {
-    STALE.iter().any(|stale| name == *stale || (stale.ends_with('_') && name.starts_with(stale)))
+/// Splits `NAME=value`.
+fn split_variable(entry: &[u8]) -> Option<(OsString, OsString)> {
+    let equals = entry.iter().position(|byte| *byte == b'=')?;
+    Some((OsStr::from_bytes(&entry[..equals]).to_owned(), OsStr::from_bytes(&entry[equals + 1..]).to_owned()))
 }
 
-/// The login shell of a user, if it lets anybody in.
+fn is_stale(name: &str) -> bool {
+    STALE_VARIABLES.iter().any(|stale| name == *stale || (stale.ends_with('_') && name.starts_with(stale)))
+}
+
+/// Returns the folder in which a login begins. That is the home, except in a sealed job: its home is empty, and only
+/// its working folder is delivered to the user.
+fn start_folder(home: Option<PathBuf>, work_dir: &Path) -> PathBuf {
+    // Only a sealed job has its output in the node's folder.
+    let is_sealed = node_file("stdout").exists();
+    let folder = match home {
+        Some(home) if !is_sealed => home,
+        _ => work_dir.to_owned(),
+    };
+    if folder.is_dir() { folder } else { "/".into() }
+}
+
+/// Returns the first shell that exists: the one that `$SHELL` names, that of the user's account, bash, or sh.
+fn choose_shell(from_variable: Option<PathBuf>) -> PathBuf {
+    let accounts = fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let candidates = [from_variable, shell_of(&accounts, getuid().as_raw()), Some("/bin/bash".into())];
+    candidates.into_iter().flatten().find(|shell| shell.is_file()).unwrap_or_else(|| "/bin/sh".into())
+}
+
+/// Returns a user's shell from the text of `/etc/passwd`, unless it is one that refuses logins.
 fn shell_of(accounts: &str, uid: u32) -> Option<PathBuf> {
-    let own = accounts.lines().find(|line| line.split(':').nth(2).is_some_and(|id| id.parse() == Ok(uid)))?;
-    own.split(':').nth(6).filter(|shell| !shell.ends_with("nologin") && !shell.ends_with("false")).map(PathBuf::from)
+    let account = accounts.lines().find(|line| line.split(':').nth(2).is_some_and(|id| id.parse() == Ok(uid)))?;
+    let shell = account.split(':').nth(6)?;
+    if shell.ends_with("nologin") || shell.ends_with("false") {
+        return None;
+    }
+    Some(shell.into())
+}
+
+/// Raises the limit, because editors watch many files and each forwarded connection takes a descriptor.
+fn raise_open_files_limit() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let current = maximum.map(|maximum| maximum.min(OPEN_FILES_LIMIT));
+    let _ = setrlimit(Resource::Nofile, Rlimit { current, maximum });
 }
 
 #[cfg(test)]

@@ -1,4 +1,6 @@
-//! How a step's streams reach the server. Both processes are in the job, so a checkpoint holds all that is between them.
+//! Hands the streams of a connection's step to the server, over a Unix socket.
+//!
+//! Both processes are in the job, so a checkpoint holds all that is between them.
 
 use std::io::{self, IoSlice, IoSliceMut, Read};
 use std::mem::MaybeUninit;
@@ -10,39 +12,52 @@ use std::time::Duration;
 use rustix::net::{self, RecvAncillaryBuffer, RecvAncillaryMessage, SendAncillaryBuffer, SendAncillaryMessage};
 use tokio::io::Interest;
 
-/// The server may be starting: so many tries, so far apart.
-const TRIES: (u32, Duration) = (10_000, Duration::from_millis(2));
+/// How often a step tries to connect to the server, which may still be starting.
+const CONNECT_TRIES: u32 = 10_000;
+const CONNECT_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Where the server listens.
-pub fn socket() -> PathBuf {
-    crate::private("socket")
+/// Returns the path at which the server listens.
+pub fn server_socket() -> PathBuf {
+    crate::private_file("socket")
 }
 
-/// Hands standard input and output to the server, and waits until it closes.
+/// The role `join`: hands standard input and output to the server, and waits until it closes the connection.
 pub fn join() -> io::Result<()> {
-    let try_once = |_| UnixStream::connect(socket()).inspect_err(|_| std::thread::sleep(TRIES.1)).ok();
-    let server = (0..TRIES.0).find_map(try_once);
-    let mut server = server.ok_or_else(|| io::Error::other("the job's SSH server does not start"))?;
-    let (input, output) = (io::stdin(), io::stdout());
+    let mut server = connect_to_server()?;
+    let input = io::stdin();
+    let output = io::stdout();
     let streams = [input.as_fd(), output.as_fd()];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
-    let mut with = SendAncillaryBuffer::new(&mut space);
-    with.push(SendAncillaryMessage::ScmRights(&streams));
-    net::sendmsg(&server, &[IoSlice::new(b"j")], &mut with, net::SendFlags::empty())?;
-    server.read_to_end(&mut Vec::new()).map(drop)
+    let mut ancillary = SendAncillaryBuffer::new(&mut space);
+    ancillary.push(SendAncillaryMessage::ScmRights(&streams));
+    // Descriptors can be sent only together with at least one byte.
+    net::sendmsg(&server, &[IoSlice::new(b"j")], &mut ancillary, net::SendFlags::empty())?;
+    server.read_to_end(&mut Vec::new())?;
+    Ok(())
 }
 
-/// The other side: takes the two streams.
-pub async fn take(from: &tokio::net::UnixStream) -> io::Result<[OwnedFd; 2]> {
-    let receive = || {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
-        let mut with = RecvAncillaryBuffer::new(&mut space);
-        net::recvmsg(from, &mut [IoSliceMut::new(&mut [0])], &mut with, net::RecvFlags::CMSG_CLOEXEC)?;
-        let streams: Vec<OwnedFd> = match with.drain().next() {
-            Some(RecvAncillaryMessage::ScmRights(streams)) => streams.collect(),
-            _ => Vec::new(),
-        };
-        streams.try_into().map_err(|_| io::ErrorKind::InvalidData.into())
+fn connect_to_server() -> io::Result<UnixStream> {
+    for _ in 0..CONNECT_TRIES {
+        if let Ok(server) = UnixStream::connect(server_socket()) {
+            return Ok(server);
+        }
+        std::thread::sleep(CONNECT_INTERVAL);
+    }
+    Err(io::Error::other("the job's SSH server does not start"))
+}
+
+/// Receives the standard input and output that a step sends with [`join`].
+pub async fn receive_streams(step: &tokio::net::UnixStream) -> io::Result<[OwnedFd; 2]> {
+    step.async_io(Interest::READABLE, || try_receive_streams(step)).await
+}
+
+fn try_receive_streams(step: &tokio::net::UnixStream) -> io::Result<[OwnedFd; 2]> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
+    let mut ancillary = RecvAncillaryBuffer::new(&mut space);
+    net::recvmsg(step, &mut [IoSliceMut::new(&mut [0])], &mut ancillary, net::RecvFlags::CMSG_CLOEXEC)?;
+    let streams: Vec<OwnedFd> = match ancillary.drain().next() {
+        Some(RecvAncillaryMessage::ScmRights(streams)) => streams.collect(),
+        _ => Vec::new(),
     };
-    from.async_io(Interest::READABLE, receive).await
+    streams.try_into().map_err(|_| io::ErrorKind::InvalidData.into())
 }

@@ -1,3 +1,3 @@
-//! What both ends of an SSH connection into a job need. The server itself is this crate's program.
+//! The code that both ends of an SSH connection into a job share. The server itself is this crate's program.
 
 pub mod flow;

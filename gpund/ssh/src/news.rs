@@ -1,72 +1,95 @@
-//! What the job's terminals are told: at a login, before the end of its time, and when the node has something to say.
+//! Writes messages to the job's terminals: a greeting at login, warnings before the time limit, and the node's notices.
 
 use std::fs;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use gpun_init::door::{self, Stay};
 
-use crate::{of_node, terminal};
+use crate::{node_file, terminal};
 
 /// How often the node's files are read.
-pub const LOOK_EVERY: Duration = Duration::from_secs(1);
+pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// So many seconds before the end the terminals are warned.
+/// The remaining times at which the terminals are warned, in seconds.
 const WARNINGS_S: [u64; 2] = [600, 120];
 
-/// The node's lines: how the job came here or why it ends, and which processes could not be saved.
-const NOTICES: [&str; 2] = ["notice", door::ENDED];
+/// The files with the node's notices: how the job came here or why it ends, and which processes could not be saved.
+const NOTICE_FILES: [&str; 2] = ["notice", door::ENDED];
 
-fn read(name: &str) -> String {
-    fs::read_to_string(of_node(name)).unwrap_or_default()
+fn read_node_file(name: &str) -> String {
+    fs::read_to_string(node_file(name)).unwrap_or_default()
 }
 
-/// What a login shell begins with.
+fn read_stay() -> Option<Stay> {
+    Stay::decode(&read_node_file(door::STAY))
+}
+
+/// Returns the text that a login shell begins with.
 pub fn greeting() -> String {
-    let stay = Stay::decode(&read(door::STAY)).map(|Stay { job, node, end }| match end {
-        Some((_, shown)) => format!("Job {job} runs on {node} until {shown}. For more time: gpun extend {job} 1h\n"),
-        None => format!("Job {job} runs on {node}, without a time limit.\n"),
-    });
-    stay.into_iter().chain(NOTICES.map(read)).collect()
+    let mut text = match read_stay() {
+        Some(Stay { job, node, end: Some((_, local_end)) }) => {
+            format!("Job {job} runs on {node} until {local_end}. For more time: gpun extend {job} 1h\n")
+        }
+        Some(Stay { job, node, end: None }) => format!("Job {job} runs on {node}, without a time limit.\n"),
+        None => String::new(),
+    };
+    text.extend(NOTICE_FILES.map(read_node_file));
+    text
 }
 
-/// What was told.
-pub struct Watch {
+/// Remembers what the terminals have been told, so that each message is written once.
+pub struct Announcer {
+    /// The texts of [`NOTICE_FILES`] at the last poll.
     notices: [String; 2],
-    /// The least of [`WARNINGS_S`] that was passed at the last look.
-    passed_s: Option<u64>,
+    /// The least of [`WARNINGS_S`] that had been reached at the last poll.
+    reached_s: Option<u64>,
 }
 
-impl Default for Watch {
+impl Default for Announcer {
     fn default() -> Self {
-        Self { notices: NOTICES.map(read), passed_s: None }
+        Self { notices: NOTICE_FILES.map(read_node_file), reached_s: None }
     }
 }
 
-impl Watch {
-    /// Writes what is new to all terminals.
-    pub fn look(&mut self) {
+impl Announcer {
+    /// Reads the node's files, and writes what is new to all terminals.
+    pub fn poll(&mut self) {
         let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        let text = self.next(NOTICES.map(read), Stay::decode(&read(door::STAY)), now_s);
+        let text = self.advance(NOTICE_FILES.map(read_node_file), read_stay(), now_s);
         if !text.is_empty() {
             terminal::write_to_all(&format!("\n{text}"));
         }
     }
 
-    fn next(&mut self, notices: [String; 2], stay: Option<Stay>, now_s: u64) -> String {
-        let new =
-            notices.iter().zip(&self.notices).map(|(now, before)| now.strip_prefix(before.as_str()).unwrap_or(now));
-        let mut text: String = new.collect();
+    /// Takes the current state, and returns the text that is new since the last call.
+    fn advance(&mut self, notices: [String; 2], stay: Option<Stay>, now_s: u64) -> String {
+        let mut text = String::new();
+        for (current, previous) in notices.iter().zip(&self.notices) {
+            text.push_str(current.strip_prefix(previous.as_str()).unwrap_or(current));
+        }
         self.notices = notices;
-        // Between two nodes nothing is known.
-        let Some(Stay { job, end, .. }) = stay else { return text };
-        let left = end.map(|(at_s, shown)| (at_s.saturating_sub(now_s), shown));
-        let passed_s = left.as_ref().and_then(|(left_s, _)| WARNINGS_S.into_iter().filter(|at_s| left_s <= at_s).min());
-        let before_s = std::mem::replace(&mut self.passed_s, passed_s);
-        if let Some((left_s, shown)) = left.filter(|_| passed_s.unwrap_or(u64::MAX) < before_s.unwrap_or(u64::MAX)) {
-            let minutes = left_s.div_ceil(60);
-            text += &format!("Job {job} ends in {minutes} min, at {shown}. For more time: gpun extend {job} 1h\n");
+        // While the job moves between two nodes, its end is not known.
+        if let Some(stay) = stay
+            && let Some(warning) = self.time_warning(stay, now_s)
+        {
+            text.push_str(&warning);
         }
         text
+    }
+
+    /// Returns a warning if the remaining time has fallen to another of [`WARNINGS_S`]. An extension rearms them.
+    fn time_warning(&mut self, stay: Stay, now_s: u64) -> Option<String> {
+        let reached_before_s = self.reached_s.take();
+        let (end_s, local_end) = stay.end?;
+        let left_s = end_s.saturating_sub(now_s);
+        let reached_s = WARNINGS_S.into_iter().filter(|warning_s| left_s <= *warning_s).min()?;
+        self.reached_s = Some(reached_s);
+        if reached_before_s.is_some_and(|before_s| before_s <= reached_s) {
+            return None;
+        }
+        let job = stay.job;
+        let minutes = left_s.div_ceil(60);
+        Some(format!("Job {job} ends in {minutes} min, at {local_end}. For more time: gpun extend {job} 1h\n"))
     }
 }
 
@@ -76,9 +99,9 @@ mod tests {
 
     #[test]
     fn each_thing_is_told_once() {
-        let mut watch = Watch { notices: ["old\n".to_owned(), String::new()], passed_s: None };
+        let mut announcer = Announcer { notices: ["old\n".to_owned(), String::new()], reached_s: None };
         let warning = |minutes| format!("Job 7 ends in {minutes} min, at 17:12. For more time: gpun extend 7 1h\n");
-        // The notice, the ended processes, the end, the time; what is told.
+        // Each row has the notice, the list of ended processes, the job's end, the time, and the expected message.
         let rows = [
             ("old\n", "", Some(1000), 399, String::new()),
             ("old\n", "", Some(1000), 400, warning(10)),
@@ -90,9 +113,13 @@ mod tests {
             ("new\n", "a\nb\n", Some(5000), 4990, warning(1)),
             ("new\n", "a\nb\n", None, 4991, String::new()),
         ];
-        for (notice, ended, end_s, now_s, right) in rows {
+        for (notice, ended, end_s, now_s, expected) in rows {
             let stay = Stay { job: 7, node: "n1".to_owned(), end: end_s.map(|at_s| (at_s, "17:12".to_owned())) };
-            assert_eq!(watch.next([notice, ended].map(str::to_owned), Some(stay), now_s), right, "at {now_s}");
+            assert_eq!(
+                announcer.advance([notice, ended].map(str::to_owned), Some(stay), now_s),
+                expected,
+                "at {now_s}"
+            );
         }
     }
 }

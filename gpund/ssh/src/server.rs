@@ -1,4 +1,4 @@
-//! The server: one in each job that was entered. It lives as long as the job.
+//! The server's process. A job gets one at its first connection, and keeps it until it ends.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,28 +18,25 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::connection::Connection;
-use crate::home::Home;
-use crate::{forward, join, news, of_node};
+use crate::home::LoginEnvironment;
+use crate::{forward, join, news, node_file};
 
-/// Starts the server in a process group of its own, unless it runs. Process 1 takes this process for a task, and signals its group.
+/// The role `start`: starts the server unless it is running. The server gets a process group of its own, because
+/// process 1 takes this process for a task and signals its group.
 pub fn start() -> io::Result<()> {
-    let folder = File::open(of_node(door::FOLDER))?;
+    let folder = File::open(node_file(door::FOLDER))?;
+    // Two connections may arrive at once.
     folder.lock()?;
-    if std::os::unix::net::UnixStream::connect(join::socket()).is_ok() {
+    if std::os::unix::net::UnixStream::connect(join::server_socket()).is_ok() {
         return Ok(());
     }
-    let _ = fs::remove_file(join::socket());
-    let listener = OwnedFd::from(std::os::unix::net::UnixListener::bind(join::socket())?);
-    Command::new(of_node(door::PROGRAM))
-        .arg("serve")
-        .stdin(listener)
-        .current_dir("/")
-        .process_group(0)
-        .spawn()
-        .map(drop)
+    let _ = fs::remove_file(join::server_socket());
+    let listener = OwnedFd::from(std::os::unix::net::UnixListener::bind(join::server_socket())?);
+    Command::new(node_file(door::PROGRAM)).arg("serve").stdin(listener).current_dir("/").process_group(0).spawn()?;
+    Ok(())
 }
 
-/// Serves on the socket that is its standard input.
+/// The role `serve`: accepts the steps of connections on the socket that is its standard input.
 pub async fn serve() -> io::Result<()> {
     let listener = std::os::unix::net::UnixListener::from(rustix::io::fcntl_dupfd_cloexec(io::stdin(), 0)?);
     listener.set_nonblocking(true)?;
@@ -52,37 +49,45 @@ pub async fn serve() -> io::Result<()> {
         ..Config::default()
     });
     forward::limit_name_services();
-    let home = Arc::new(Home::find());
-    let mut news = news::Watch::default();
-    // `scancel --full --signal` is meant for the job's programs.
-    let others =
+    let login = Arc::new(LoginEnvironment::set_up());
+    let mut announcer = news::Announcer::default();
+    // These signals are ignored, because `scancel --full --signal` is meant for the job's programs.
+    let signals =
         [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::user_defined1(), SignalKind::user_defined2()];
-    let _ignored = others.map(signal);
-    let mut looks = tokio::time::interval(news::LOOK_EVERY);
-    looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let _ignored = signals.map(signal);
+    let mut polls = tokio::time::interval(news::POLL_INTERVAL);
+    polls.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            Ok((step, _)) = listener.accept() => drop(tokio::spawn(attend(step, config.clone(), home.clone()))),
-            _ = looks.tick() => news.look(),
+            Ok((step, _)) = listener.accept() => {
+                tokio::spawn(serve_connection(step, config.clone(), login.clone()));
+            }
+            _ = polls.tick() => announcer.poll(),
         }
     }
 }
 
+/// Returns the host key, whose seed the node passes in hexadecimal in the environment.
 fn host_key() -> Option<PrivateKey> {
-    let text = std::env::var(door::KEY).ok()?;
-    let bytes = (0..32).map(|at| u8::from_str_radix(text.get(2 * at..2 * at + 2)?, 16).ok());
-    let seed: [u8; 32] = bytes.collect::<Option<Vec<u8>>>()?.try_into().ok()?;
+    let hex = std::env::var(door::KEY).ok()?;
+    let mut seed = [0; 32];
+    for (index, byte) in seed.iter_mut().enumerate() {
+        *byte = u8::from_str_radix(hex.get(2 * index..2 * index + 2)?, 16).ok()?;
+    }
     Some(Ed25519Keypair::from_seed(&seed).into())
 }
 
-/// Runs one connection, until it or its step ends.
-async fn attend(mut step: UnixStream, config: Arc<Config>, home: Arc<Home>) -> io::Result<()> {
-    let [input, output] = join::take(&step).await?;
+/// Serves one connection, until it or its step ends.
+async fn serve_connection(mut step: UnixStream, config: Arc<Config>, login: Arc<LoginEnvironment>) -> io::Result<()> {
+    let [input, output] = join::receive_streams(&step).await?;
     let input = flow::read_ahead(pipe::Receiver::from_owned_fd(input)?);
     let stream = tokio::io::join(input, pipe::Sender::from_owned_fd(output)?);
-    let talk = async { russh::server::start_stream(config, stream, Connection::new(home)).await?.1.await };
+    let session = async {
+        let (_, running) = russh::server::start_stream(config, stream, Connection::new(login)).await?;
+        running.await
+    };
     tokio::select! {
-        ended = talk => ended.map_err(io::Error::other),
+        ended = session => ended.map_err(io::Error::other),
         _ = step.read_u8() => Ok(()),
     }
 }

@@ -1,4 +1,4 @@
-//! Terminals. Both of their sides are in the job, so they are saved with it.
+//! Pseudo-terminals. Both of their sides are in the job, so they are saved with it.
 
 use std::fs;
 use std::io;
@@ -8,63 +8,50 @@ use std::path::PathBuf;
 use russh::Pty;
 use rustix::fs::{Mode, OFlags};
 use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
-use rustix::termios::{self, InputModes, LocalModes, OptionalActions, SpecialCodeIndex as Key, Winsize};
+use rustix::termios::{self, InputModes, LocalModes, OptionalActions, SpecialCodeIndex, Termios, Winsize};
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
-/// Without `NOCTTY` a terminal could become the server's own, and Ctrl-C would end the server.
-const OPEN: OFlags = OFlags::NOCTTY.union(OFlags::CLOEXEC);
+/// The flags with which a terminal is opened. Without `NOCTTY` it could become the server's own, and Ctrl-C would end
+/// the server.
+const OPEN_FLAGS: OFlags = OFlags::NOCTTY.union(OFlags::CLOEXEC);
 
-/// The server's side of a terminal.
+/// The master side of a pseudo-terminal.
 pub struct Terminal {
     master: pipe::Receiver,
-    keys: pipe::Sender,
-    /// The other side.
+    /// A duplicate of `master`, for writing.
+    writer: pipe::Sender,
+    /// The path of the slave side, which programs use.
     pub path: PathBuf,
 }
 
 impl Terminal {
-    /// With the settings of the client's terminal.
+    /// Opens a terminal with those of the client's `modes` that are supported.
     pub fn open(modes: &[(Pty, u32)]) -> io::Result<Self> {
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
         unlockpt(&master)?;
         rustix::io::ioctl_fionbio(&master, true)?;
         let mut settings = termios::tcgetattr(&master)?;
-        for (mode, value) in modes {
-            // 255 stands for no key.
-            let mut bind = |key: Key| {
-                settings.special_codes[key] = u8::try_from(*value).ok().filter(|key| *key < 255).unwrap_or(0)
-            };
-            match mode {
-                Pty::VINTR => bind(Key::VINTR),
-                Pty::VQUIT => bind(Key::VQUIT),
-                Pty::VERASE => bind(Key::VERASE),
-                Pty::VKILL => bind(Key::VKILL),
-                Pty::VEOF => bind(Key::VEOF),
-                Pty::VSUSP => bind(Key::VSUSP),
-                Pty::IUTF8 => settings.input_modes.set(InputModes::IUTF8, *value != 0),
-                Pty::IXON => settings.input_modes.set(InputModes::IXON, *value != 0),
-                Pty::ECHO => settings.local_modes.set(LocalModes::ECHO, *value != 0),
-                _ => {}
-            }
+        for &(mode, value) in modes {
+            apply_mode(&mut settings, mode, value);
         }
         termios::tcsetattr(&master, OptionalActions::Now, &settings)?;
         let path = ptsname(&master, Vec::new())?.to_string_lossy().into_owned().into();
-        let keys = pipe::Sender::from_owned_fd_unchecked(master.try_clone()?)?;
-        Ok(Self { master: pipe::Receiver::from_owned_fd_unchecked(master)?, keys, path })
+        let writer = pipe::Sender::from_owned_fd_unchecked(master.try_clone()?)?;
+        Ok(Self { master: pipe::Receiver::from_owned_fd_unchecked(master)?, writer, path })
     }
 
-    /// Opens the other side.
-    pub fn other_side(&self) -> io::Result<OwnedFd> {
-        Ok(rustix::fs::open(&self.path, OFlags::RDWR | OPEN, Mode::empty())?)
+    pub fn open_slave(&self) -> io::Result<OwnedFd> {
+        Ok(rustix::fs::open(&self.path, OFlags::RDWR | OPEN_FLAGS, Mode::empty())?)
     }
 
     pub fn resize(&self, columns: u32, rows: u32) {
-        let [ws_col, ws_row] = [columns, rows].map(|count| u16::try_from(count).unwrap_or(u16::MAX));
+        let ws_col = u16::try_from(columns).unwrap_or(u16::MAX);
+        let ws_row = u16::try_from(rows).unwrap_or(u16::MAX);
         let _ = termios::tcsetwinsize(&self.master, Winsize { ws_row, ws_col, ws_xpixel: 0, ws_ypixel: 0 });
     }
 
-    /// What programs have written; an error once none has the terminal open.
+    /// Waits for output of the programs, and reads it. Fails once no program has the terminal open.
     pub async fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
             let ready = self.master.ready(Interest::READABLE).await?;
@@ -75,33 +62,56 @@ impl Terminal {
         }
     }
 
-    /// The same, without waiting.
-    pub fn read_now(&self, buffer: &mut [u8]) -> io::Result<usize> {
+    /// Reads output of the programs without waiting.
+    pub fn try_read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         Ok(rustix::io::read(&self.master, buffer)?)
     }
 
-    /// Types keys.
-    pub async fn write(&self, mut keys: &[u8]) -> io::Result<()> {
-        while !keys.is_empty() {
-            let ready = self.keys.ready(Interest::WRITABLE).await?;
-            match self.keys.try_write(keys) {
+    /// Writes input for the programs, as if it were typed.
+    pub async fn write(&self, mut input: &[u8]) -> io::Result<()> {
+        while !input.is_empty() {
+            let ready = self.writer.ready(Interest::WRITABLE).await?;
+            match self.writer.try_write(input) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && !ready.is_write_closed() => {}
-                written => keys = &keys[written?..],
+                written => input = &input[written?..],
             }
         }
         Ok(())
     }
 }
 
-/// Text for a terminal, whatever mode it is in.
-pub fn lines(text: &str) -> String {
+fn apply_mode(settings: &mut Termios, mode: Pty, value: u32) {
+    // For a special character, 255 means that it is disabled. Linux writes that as 0.
+    let character = if value < 255 { value as u8 } else { 0 };
+    let is_on = value != 0;
+    match mode {
+        Pty::VINTR => settings.special_codes[SpecialCodeIndex::VINTR] = character,
+        Pty::VQUIT => settings.special_codes[SpecialCodeIndex::VQUIT] = character,
+        Pty::VERASE => settings.special_codes[SpecialCodeIndex::VERASE] = character,
+        Pty::VKILL => settings.special_codes[SpecialCodeIndex::VKILL] = character,
+        Pty::VEOF => settings.special_codes[SpecialCodeIndex::VEOF] = character,
+        Pty::VSUSP => settings.special_codes[SpecialCodeIndex::VSUSP] = character,
+        Pty::IUTF8 => settings.input_modes.set(InputModes::IUTF8, is_on),
+        Pty::IXON => settings.input_modes.set(InputModes::IXON, is_on),
+        Pty::ECHO => settings.local_modes.set(LocalModes::ECHO, is_on),
+        _ => {}
+    }
+}
+
+/// Ends all lines with CR LF, so that they look right whatever mode a terminal is in.
+pub fn with_crlf(text: &str) -> String {
     text.replace('\n', "\r\n")
 }
 
-/// Writes to every terminal of the job, those of editors and notebooks too. One that takes nothing is passed over.
+/// Writes to every terminal of the job, including those of editors and notebooks. A terminal that is full is skipped.
 pub fn write_to_all(text: &str) {
-    for entry in fs::read_dir("/dev/pts").into_iter().flatten().flatten().filter(|entry| entry.file_name() != "ptmx") {
-        let opened = rustix::fs::open(entry.path(), OFlags::WRONLY | OFlags::NONBLOCK | OPEN, Mode::empty());
-        let _ = opened.and_then(|terminal| rustix::io::write(terminal, lines(text).as_bytes()));
+    let Ok(entries) = fs::read_dir("/dev/pts") else { return };
+    let text = with_crlf(text);
+    for entry in entries.flatten().filter(|entry| entry.file_name() != "ptmx") {
+        if let Ok(terminal) =
+            rustix::fs::open(entry.path(), OFlags::WRONLY | OFlags::NONBLOCK | OPEN_FLAGS, Mode::empty())
+        {
+            let _ = rustix::io::write(terminal, text.as_bytes());
+        }
     }
 }
