@@ -1,6 +1,8 @@
-//! Files that a checkpoint carries, since the next machine may not have them: the system's programs and libraries, small files that
-//! the job reads, and those that have lost their name. Where a restore finds another file or none, the job gets the copy, in its
-//! run folder.
+//! Copies files into a checkpoint that the next machine may not have: the system's programs and libraries, small files
+//! that the job reads, and deleted files that it still holds.
+//!
+//! A restore prefers the machine's own file. Only where it finds another file or none does it move the copy into the
+//! job's run folder, and point CRIU's images there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
@@ -12,96 +14,111 @@ use gpun_init::RUN_DIR;
 use gpun_proto::folders::earlier_gpun;
 use serde::{Deserialize, Serialize};
 
-use super::held::{HeldFile, Holdings};
-use super::images::{Image, Message, file, plain, remap};
-use super::view::{Origin, View};
+use super::held::{HeldFile, OpenFiles, is_nfs_placeholder};
+use super::images::{FILES_IMAGE, Image, Message, REMAPS_IMAGE, file, plain, remap};
+use super::view::{ContainerView, FileIdentity};
 use crate::container::hostroot::is_system;
+use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::text::RawText;
 
-/// Larger files of users are expected on every machine, and so are the small ones beyond [`SMALL_ALL_BYTES`].
-const SMALL_BYTES: u64 = 1 << 20;
-const SMALL_ALL_BYTES: u64 = 64 << 20;
+/// The size of the largest file of a user that is copied. Larger ones are expected on every machine.
+const USER_FILE_MAX: u64 = 1 << 20;
 
-/// The same for files of the system that are no code, such as a data set in `/opt`.
-const SYSTEM_DATA_BYTES: u64 = 256 << 20;
+/// The most bytes that are copied of all files of users together.
+const USER_FILES_TOTAL_MAX: u64 = 64 << 20;
 
-/// No more is carried, whatever a job holds: the copies lie on the node's disk.
-const ALL_BYTES: u64 = 8 << 30;
+/// The size of the largest system file that is copied although it is not code, such as a data set in `/opt`.
+const SYSTEM_DATA_FILE_MAX: u64 = 256 << 20;
 
-/// A file that the job reads, or one that has lost its name.
+/// The most bytes that are copied in all, whatever a job holds. The copies lie on the node's disk.
+const TOTAL_MAX: u64 = 8 << 30;
+
+/// A shared file that the job reads, or a deleted one that it holds.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Carried {
+pub struct CarriedFile {
     name: RawText,
     size: u64,
-    /// None: what counts is its content, also if that was changed in place.
-    origin: Option<Origin>,
+    /// `None` for code and system files: only their content counts, even if it was changed in place.
+    #[serde(rename = "origin")]
+    identity: Option<FileIdentity>,
     has_copy: bool,
     is_deleted: bool,
     is_written: bool,
 }
 
-fn copy_name(number: usize) -> String {
-    format!("carried-{number}")
+/// The bytes that may still be copied.
+struct CopyBudget(u64);
+
+impl CopyBudget {
+    /// Deducts `size` and returns `true` if that much is left.
+    fn try_spend(&mut self, size: u64) -> bool {
+        if size > self.0 {
+            return false;
+        }
+        self.0 -= size;
+        true
+    }
 }
 
-fn is_gpun(name: &Path) -> bool {
-    name.ends_with("gpun")
+/// Returns the name of the copy of the file at this index of the notes.
+fn copy_name(index: usize) -> String {
+    format!("carried-{index}")
 }
 
-/// The kinds of the files that have lost their name, by their ids.
-fn kinds(remaps: &Image) -> BTreeMap<u64, u64> {
-    let kind =
-        |record: &Message| Some((record.number(remap::ID)?, record.number(remap::KIND).unwrap_or(remap::LINKED)));
-    remaps.records.iter().filter_map(kind).collect()
+fn is_gpun(path: &Path) -> bool {
+    path.ends_with("gpun")
+}
+
+/// Returns the [`remap::KIND`] of each deleted file, by the file's id.
+fn remap_kinds(remaps: &Image) -> BTreeMap<u64, u64> {
+    let mut kinds = BTreeMap::new();
+    for record in &remaps.records {
+        if let Some(id) = record.number(remap::ID) {
+            kinds.insert(id, record.number(remap::KIND).unwrap_or(remap::LINKED));
+        }
+    }
+    kinds
 }
 
 fn name_of(file: &Message) -> RawText {
     RawText(file.bytes(plain::NAME).to_vec())
 }
 
-/// Copies what is carried beside CRIU's images.
-///
-/// # Errors
-/// There is no room, or a file that has lost its name cannot be carried.
-pub fn take(held: &Holdings, view: &View, images: &Path) -> io::Result<Vec<Carried>> {
-    let kinds = kinds(&Image::read(&images.join(super::REMAPS))?);
-    let is_linked = |file: &Message| file.number(plain::ID).and_then(|id| kinds.get(&id)) == Some(&remap::LINKED);
-    let files = Image::read(&images.join(super::FILES))?;
-    let mut linked: BTreeSet<RawText> = files.parts(file::PLAIN).filter(is_linked).map(|file| name_of(&file)).collect();
-    // CRIU saves that folder whole, with a link of its own to each such file.
-    linked.retain(|name| !name.as_path().starts_with("/dev/shm"));
-    let written = held.files.values().filter(|file| file.uses.is_written());
-    let written: BTreeSet<_> = written.map(|file| (file.meta.dev(), file.meta.ino())).collect();
-    let (mut carried, mut room, mut small_room) = (Vec::new(), ALL_BYTES, SMALL_ALL_BYTES);
-    for file in held.files.values() {
-        let (name, size, origin) = (file.name.as_path(), file.meta.len(), Origin::of(&file.meta));
-        let is_written = written.contains(&(file.meta.dev(), file.meta.ino()));
-        let is_wanted = match file.is_deleted {
-            true if linked.contains(&file.name) => true,
-            false if view.is_shared(name) && !is_written => is_worth(file, &mut small_room),
-            _ => continue,
-        };
-        // On NFS it has no other name, and only seems to.
-        let is_alone = name.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".nfs"));
-        let is_copied = is_wanted && (is_alone || !is_written) && take_room(&mut room, size);
-        let content = if is_copied { file.open(view).ok() } else { None };
-        let has_copy = content.is_some();
-        match content {
-            Some(content) => {
-                io::copy(&mut content.take(size), &mut File::create_new(images.join(copy_name(carried.len())))?)?;
-            }
-            None if file.is_deleted => {
-                let name = name.display();
-                return Err(io::Error::other(format!("{name} was deleted, has another name, and cannot be copied")));
-            }
-            None => {}
+/// Notes the files that the job reads, and copies those worth carrying into `images`. Fails if a deleted file is
+/// neither in CRIU's images nor can be copied.
+pub fn record(open: &OpenFiles, view: &ContainerView, images: &Path) -> io::Result<Vec<CarriedFile>> {
+    let linked_names = deleted_but_linked(images)?;
+    let written_files = open.files.values().filter(|file| file.usage.is_written());
+    let written_inodes: BTreeSet<_> = written_files.map(|file| (file.metadata.dev(), file.metadata.ino())).collect();
+    let mut total_budget = CopyBudget(TOTAL_MAX);
+    let mut user_budget = CopyBudget(USER_FILES_TOTAL_MAX);
+    let mut carried = Vec::new();
+    for file in open.files.values() {
+        let path = file.name.as_path();
+        let size = file.metadata.len();
+        let is_written = written_inodes.contains(&(file.metadata.dev(), file.metadata.ino()));
+        let is_noted =
+            if file.is_deleted { linked_names.contains(&file.name) } else { view.is_shared(path) && !is_written };
+        if !is_noted {
+            continue;
         }
-        let origin = Some(origin).filter(|_| !file.uses.runs && !is_system(name));
-        carried.push(Carried {
+        let is_wanted = file.is_deleted || is_worth_copying(file, &mut user_budget);
+        // A copy of a written file would part from its other name. A deleted file on NFS only seems to have one.
+        let may_copy = !is_written || is_nfs_placeholder(path);
+        let has_copy = is_wanted
+            && may_copy
+            && total_budget.try_spend(size)
+            && copy_if_readable(file, view, &images.join(copy_name(carried.len())))?;
+        if file.is_deleted && !has_copy {
+            let path = path.display();
+            return Err(io::Error::other(format!("{path} was deleted, has another name, and cannot be copied")));
+        }
+        let only_content_counts = file.usage.is_executed || is_system(path);
+        carried.push(CarriedFile {
             name: file.name.clone(),
             size,
-            origin,
+            identity: if only_content_counts { None } else { Some(FileIdentity::of(&file.metadata)) },
             has_copy,
             is_deleted: file.is_deleted,
             is_written,
@@ -110,108 +127,188 @@ pub fn take(held: &Holdings, view: &View, images: &Path) -> io::Result<Vec<Carri
     Ok(carried)
 }
 
-fn is_worth(file: &HeldFile, room: &mut u64) -> bool {
-    let (name, size) = (file.name.as_path(), file.meta.len());
-    if is_system(name) || is_gpun(name) {
-        return file.uses.runs || size <= SYSTEM_DATA_BYTES;
+/// Returns the names of the deleted files whose content CRIU has not saved, because they have another name.
+fn deleted_but_linked(images: &Path) -> io::Result<BTreeSet<RawText>> {
+    let kinds = remap_kinds(&Image::read(&images.join(REMAPS_IMAGE))?);
+    let mut names = BTreeSet::new();
+    for file in Image::read(&images.join(FILES_IMAGE))?.parts(file::PLAIN) {
+        let is_linked = file.number(plain::ID).and_then(|id| kinds.get(&id)) == Some(&remap::LINKED);
+        let name = name_of(&file);
+        // CRIU saves `/dev/shm` whole, with a link of its own to each such file.
+        if is_linked && !name.as_path().starts_with("/dev/shm") {
+            names.insert(name);
+        }
     }
-    size <= SMALL_BYTES && take_room(room, size)
+    Ok(names)
 }
 
-fn take_room(room: &mut u64, size: u64) -> bool {
-    room.checked_sub(size).map(|left| *room = left).is_some()
+fn is_worth_copying(file: &HeldFile, user_budget: &mut CopyBudget) -> bool {
+    let path = file.name.as_path();
+    let size = file.metadata.len();
+    if is_system(path) || is_gpun(path) {
+        return file.usage.is_executed || size <= SYSTEM_DATA_FILE_MAX;
+    }
+    size <= USER_FILE_MAX && user_budget.try_spend(size)
 }
 
-/// What a restore uses for a file.
-enum Use {
-    /// The very file, whatever others have done to it meanwhile.
-    Same,
-    /// That one in the run folder.
+/// Copies a file to `target`. Returns `false` if the job's user cannot open it.
+fn copy_if_readable(file: &HeldFile, view: &ContainerView, target: &Path) -> io::Result<bool> {
+    let Ok(source) = file.open(view) else { return Ok(false) };
+    io::copy(&mut source.take(file.metadata.len()), &mut File::create_new(target)?)?;
+    Ok(true)
+}
+
+/// The facts by which a file in CRIU's images is matched with a [`CarriedFile`].
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct FileKey {
+    name: RawText,
+    is_deleted: bool,
+    size: Option<u64>,
+}
+
+/// The file that a restore uses for a carried one.
+enum RestoreSource {
+    /// The very same file, whatever others have done to it meanwhile.
+    Original,
+    /// The copy with this name in the run folder.
     Copy(String),
 }
 
-/// Changes CRIU's lists so that the restore finds each file, and moves the copies that it needs to `run`.
-///
-/// # Errors
-/// The images are damaged, or `run` cannot be written.
-pub fn provide(
-    carried: &[Carried],
-    (files, remaps): (&mut Image, &mut Image),
-    (images, run): (&Path, &Path),
-    view: &View,
+/// Edits CRIU's lists so that the restore finds each file, and moves the copies that it needs into the run folder.
+pub fn restore(
+    carried: &[CarriedFile],
+    files: &mut Image,
+    remaps: &mut Image,
+    dir: &JobDir,
+    view: &ContainerView,
     spec: &LaunchSpec,
 ) -> io::Result<()> {
-    let mut uses = BTreeMap::new();
-    for (number, file) in carried.iter().enumerate() {
-        let (copy, key) = (images.join(copy_name(number)), (file.name.clone(), file.is_deleted, Some(file.size)));
-        let here = view.open(file.name.as_path(), File::options().read(true)).ok().filter(|_| !file.is_deleted);
-        let origin = here.as_ref().and_then(|here| here.metadata().ok()).map(|meta| Origin::of(&meta));
-        if file.origin.zip(origin).is_some_and(|(was, is)| was.is(&is)) {
-            uses.insert(key, Use::Same);
-        } else if file.has_copy && !here.map_or(Ok(false), |here| are_equal(here, File::open(&copy)?))? {
-            let name = format!("{}.{}", copy_name(number), spec.attempt);
-            // Only root writes in `run`, and only the job sees it.
-            fs::set_permissions(&copy, Permissions::from_mode(if file.is_written { 0o700 } else { 0o555 }))?;
-            chown(&copy, Some(if file.is_written { spec.identity.uid } else { 0 }), None)?;
-            fs::rename(&copy, run.join(&name))?;
-            uses.insert(key, Use::Copy(name));
-        }
-    }
-    let is_written = |file: &Message| file.number(plain::FLAGS).unwrap_or(0) as i32 & libc::O_ACCMODE != libc::O_RDONLY;
-    let written: BTreeSet<RawText> = files.parts(file::PLAIN).filter(is_written).map(|file| name_of(&file)).collect();
-    // The program of process 1 is always in the list, and lies in the run folder.
-    let init = files.parts(file::PLAIN).find(|file| file.bytes(plain::NAME) == format!("{RUN_DIR}/init").as_bytes());
-    let (mount, kinds, mut found) = (init.and_then(|init| init.number(plain::MOUNT)), kinds(remaps), BTreeSet::new());
+    let sources = choose_sources(carried, dir, view, spec)?;
+    let written_names: BTreeSet<RawText> =
+        files.parts(file::PLAIN).filter(is_open_for_writing).map(|file| name_of(&file)).collect();
+    let run_mount = run_folder_mount(files);
+    let kinds = remap_kinds(remaps);
+    let mut replaced_ids = BTreeSet::new();
     files.edit(file::PLAIN, |file| {
-        let (id, name, size) = (file.number(plain::ID).unwrap_or(0), name_of(file), file.number(plain::SIZE));
+        let id = file.number(plain::ID).unwrap_or(0);
         let kind = kinds.get(&id).copied();
-        let moved = match uses.get(&(name.clone(), kind.is_some(), size)) {
-            // CRIU makes it again for a moment, as root, and the folder may be read-only, gone, or closed to root by a file server.
-            _ if kind == Some(remap::GHOST) => view.is_shared(name.as_path()).then(|| format!("deleted-{id}")),
-            Some(Use::Copy(copy)) => {
-                found.insert(id);
+        let key = FileKey { name: name_of(file), is_deleted: kind.is_some(), size: file.number(plain::SIZE) };
+        let name_in_run_folder = match sources.get(&key) {
+            // CRIU recreates such a file for a moment, as root. A shared folder may be read-only, missing, or closed to
+            // root by a file server.
+            _ if kind == Some(remap::GHOST) => view.is_shared(key.name.as_path()).then(|| format!("deleted-{id}")),
+            Some(RestoreSource::Copy(copy)) => {
+                replaced_ids.insert(id);
                 Some(copy.clone())
             }
-            Some(Use::Same) => {
+            Some(RestoreSource::Original) => {
                 file.remove(plain::SIZE);
                 None
             }
-            None if carried.is_empty() => kept_gpun(name.as_path(), size, run, spec)?,
+            None if carried.is_empty() => copy_earlier_gpun(&key, &dir.run(), spec)?,
             None => None,
         };
-        if let Some(moved) = moved {
-            file.set_bytes(plain::NAME, format!("{RUN_DIR}/{moved}"));
-            file.set_numbers(plain::MOUNT, mount);
+        if let Some(name) = name_in_run_folder {
+            file.set_bytes(plain::NAME, format!("{RUN_DIR}/{name}"));
+            file.set_numbers(plain::MOUNT, run_mount);
         }
-        // `written` has looked at those, and `chmod` disturbs no running program.
-        if written.contains(&name) {
+        // CRIU refuses a file whose size or mode differs from the image. The module `written` has checked the written
+        // files, and `chmod` disturbs no running program.
+        if written_names.contains(&key.name) {
             file.remove(plain::SIZE);
         }
         file.remove(plain::MODE);
         Ok(())
     })?;
-    remaps.records.retain(|record| record.number(remap::ID).is_none_or(|id| !found.contains(&id)));
+    remaps.records.retain(|record| record.number(remap::ID).is_none_or(|id| !replaced_ids.contains(&id)));
     Ok(())
 }
 
-/// Checkpoints of earlier versions carry nothing. The upgrade has kept the `gpun` that is their `srun` in the cluster's folder.
-fn kept_gpun(name: &Path, size: Option<u64>, run: &Path, spec: &LaunchSpec) -> io::Result<Option<String>> {
-    let kept = spec.cluster_dir().zip(size).filter(|_| is_gpun(name)).map(|(dir, size)| earlier_gpun(dir, size));
-    let Some(kept) = kept.filter(|kept| kept.is_file()) else { return Ok(None) };
+/// Compares each carried file with this machine's, and moves its copy into the run folder if they differ. A file is
+/// left out of the result if it has no copy or its content is equal.
+fn choose_sources(
+    carried: &[CarriedFile],
+    dir: &JobDir,
+    view: &ContainerView,
+    spec: &LaunchSpec,
+) -> io::Result<BTreeMap<FileKey, RestoreSource>> {
+    let mut sources = BTreeMap::new();
+    for (index, file) in carried.iter().enumerate() {
+        let key = FileKey { name: file.name.clone(), is_deleted: file.is_deleted, size: Some(file.size) };
+        let local =
+            if file.is_deleted { None } else { view.open(file.name.as_path(), File::options().read(true)).ok() };
+        if local.as_ref().is_some_and(|local| file.is_same_file(local)) {
+            sources.insert(key, RestoreSource::Original);
+            continue;
+        }
+        if !file.has_copy {
+            continue;
+        }
+        let copy = dir.images().join(copy_name(index));
+        if let Some(local) = local
+            && have_equal_content(local, File::open(&copy)?)?
+        {
+            continue;
+        }
+        let name = format!("{}.{}", copy_name(index), spec.attempt);
+        // Only root writes in the run folder, and only the job sees it.
+        let (mode, owner) = if file.is_written { (0o700, spec.identity.uid) } else { (0o555, 0) };
+        fs::set_permissions(&copy, Permissions::from_mode(mode))?;
+        chown(&copy, Some(owner), None)?;
+        fs::rename(&copy, dir.run().join(&name))?;
+        sources.insert(key, RestoreSource::Copy(name));
+    }
+    Ok(sources)
+}
+
+impl CarriedFile {
+    fn is_same_file(&self, local: &File) -> bool {
+        let Some(noted) = self.identity else { return false };
+        local.metadata().is_ok_and(|metadata| noted.is_same_file(&FileIdentity::of(&metadata)))
+    }
+}
+
+fn is_open_for_writing(file: &Message) -> bool {
+    let flags = file.number(plain::FLAGS).unwrap_or(0) as i32;
+    flags & libc::O_ACCMODE != libc::O_RDONLY
+}
+
+/// Returns CRIU's id of the run folder's mount. The program of process 1 is always in the list, and lies there.
+fn run_folder_mount(files: &Image) -> Option<u64> {
+    let init_path = format!("{RUN_DIR}/init");
+    let init = files.parts(file::PLAIN).find(|file| file.bytes(plain::NAME) == init_path.as_bytes())?;
+    init.number(plain::MOUNT)
+}
+
+/// Copies an earlier version's `gpun` into the run folder if `file` is that program, and returns the copy's name.
+///
+/// Checkpoints of earlier versions carry no files, but their `srun` is the `gpun` of their time. The upgrade has kept
+/// it in the cluster's folder.
+fn copy_earlier_gpun(file: &FileKey, run: &Path, spec: &LaunchSpec) -> io::Result<Option<String>> {
+    if !is_gpun(file.name.as_path()) {
+        return Ok(None);
+    }
+    let Some((cluster_dir, size)) = spec.cluster_dir().zip(file.size) else { return Ok(None) };
+    let kept = earlier_gpun(cluster_dir, size);
+    if !kept.is_file() {
+        return Ok(None);
+    }
     let name = kept.file_name().unwrap_or_default().to_string_lossy().into_owned();
     fs::copy(&kept, run.join(&name))?;
     Ok(Some(name))
 }
 
-fn are_equal(one: File, other: File) -> io::Result<bool> {
-    let [mut one, mut other] = [one, other].map(|file| BufReader::with_capacity(1 << 18, file));
+fn have_equal_content(left: File, right: File) -> io::Result<bool> {
+    let mut left = BufReader::with_capacity(1 << 18, left);
+    let mut right = BufReader::with_capacity(1 << 18, right);
     loop {
-        let (these, those) = (one.fill_buf()?, other.fill_buf()?);
-        let length = these.len().min(those.len());
-        if length == 0 || these[..length] != those[..length] {
-            return Ok(these.is_empty() && those.is_empty());
+        let left_bytes = left.fill_buf()?;
+        let right_bytes = right.fill_buf()?;
+        let length = left_bytes.len().min(right_bytes.len());
+        if length == 0 || left_bytes[..length] != right_bytes[..length] {
+            return Ok(left_bytes.is_empty() && right_bytes.is_empty());
         }
-        one.consume(length);
-        other.consume(length);
+        left.consume(length);
+        right.consume(length);
     }
 }

@@ -1,7 +1,9 @@
-//! A job's TCP connections. Those between its own processes are made anew at a restore, with the bytes that were under way; those to
-//! others end as if the other side had reset them.
+//! Saves and restores a job's TCP connections.
 //!
-//! CRIU cannot restore a connection in a user namespace on the machine's network. It takes ours as files that it inherits (ADR 0011).
+//! CRIU cannot restore a connection in a user namespace on the machine's network (ADR 0011). So [`record`] reads the
+//! bytes that are under way on each connection. [`restore`] makes new connections, fills them with those bytes, and
+//! edits the images so that CRIU takes the sockets as inherited files. A connection between two of the job's processes
+//! continues. One that leads out of the job ends as if the other side had reset it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -17,14 +19,14 @@ use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockType, Sockad
 use nix::sys::time::TimeVal;
 use serde::{Deserialize, Serialize};
 
-use super::held::Holdings;
+use super::held::OpenFiles;
 use super::images::{Image, Message, descriptor, file, inet, plain};
 use super::ports::{self, loopback_like, state};
-use super::view::View;
+use super::view::ContainerView;
 use crate::sys::{Held, raw};
 
-/// The options that a connection keeps. The sizes of its buffers are left to the kernel.
-const OPTIONS: [(i32, i32); 11] = [
+/// The level and name of each socket option that a connection keeps. The sizes of its buffers are left to the kernel.
+const SAVED_OPTIONS: [(i32, i32); 11] = [
     (libc::SOL_SOCKET, libc::SO_KEEPALIVE),
     (libc::SOL_SOCKET, libc::SO_LINGER),
     (libc::SOL_SOCKET, libc::SO_RCVLOWAT),
@@ -38,24 +40,28 @@ const OPTIONS: [(i32, i32); 11] = [
     (libc::SOL_TCP, libc::TCP_USER_TIMEOUT),
 ];
 
-/// Values of `TCP_REPAIR_QUEUE`.
-const RECEIVED: i32 = 1;
-const SENT: i32 = 2;
+/// How long it may take to make a connection within this machine.
+const CONNECT_TIMEOUT_S: u16 = 2;
 
-/// How long a connection within this machine may take to be made.
-const CONNECT_WAIT_S: u16 = 2;
+/// The values of `TCP_REPAIR_QUEUE`.
+#[derive(Clone, Copy)]
+enum TcpQueue {
+    Receive = 1,
+    Send = 2,
+}
 
-/// One socket of the job's. What it has still to read lies in a file beside the images.
+/// One of the job's connected sockets. The bytes that it has not read yet lie in a file beside the images.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct End {
+pub struct SavedSocket {
     inode: u64,
     address: SocketAddr,
-    /// The socket at the other end, if the job has that too.
-    other: Option<u64>,
-    /// Nothing follows what it has still to read.
+    /// The inode of the socket at the other end, if the job holds that too.
+    #[serde(rename = "other")]
+    peer_inode: Option<u64>,
+    /// The stream ends after the unread bytes.
     is_ended: bool,
     is_blocking: bool,
-    /// Those of [`OPTIONS`].
+    /// The values of [`SAVED_OPTIONS`], in that order.
     options: Vec<Vec<u8>>,
 }
 
@@ -63,199 +69,303 @@ fn unread_file(images: &Path, inode: u64) -> PathBuf {
     images.join(format!("unread-{inode}"))
 }
 
+/// Turns an IPv4 address that is mapped into IPv6 into a plain one, so that both ends of a connection agree.
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// A connected socket of a frozen job.
-struct Live(TcpStream);
+/// This process's duplicate of a socket of a frozen job.
+struct FrozenSocket {
+    stream: TcpStream,
+    local: SocketAddr,
+    /// The peer's [`canonical`] address, or `None` if the socket is not connected any more.
+    peer: Option<SocketAddr>,
+}
 
-impl Live {
-    fn number(&self, level: i32, name: i32) -> io::Result<u32> {
-        let value = raw::socket_option(self.0.as_fd(), level, name)?;
-        Ok(value.first_chunk().copied().map_or(0, u32::from_ne_bytes))
+impl FrozenSocket {
+    fn option(&self, level: i32, name: i32) -> io::Result<Vec<u8>> {
+        raw::socket_option(self.stream.as_fd(), level, name)
+    }
+
+    fn number_option(&self, level: i32, name: i32) -> io::Result<u32> {
+        Ok(self.option(level, name)?.first_chunk().copied().map_or(0, u32::from_ne_bytes))
+    }
+
+    fn set_tcp_option(&self, name: i32, value: i32) -> io::Result<()> {
+        raw::set_socket_option(self.stream.as_fd(), libc::SOL_TCP, name, &value.to_ne_bytes())
     }
 
     fn state(&self) -> io::Result<u8> {
-        Ok(raw::socket_option(self.0.as_fd(), libc::SOL_TCP, libc::TCP_INFO)?.first().copied().unwrap_or(0))
+        Ok(self.option(libc::SOL_TCP, libc::TCP_INFO)?.first().copied().unwrap_or(0))
     }
 
-    fn has_sent_end(&self) -> io::Result<bool> {
+    fn has_sent_fin(&self) -> io::Result<bool> {
         Ok([state::FIN_WAIT1, state::FIN_WAIT2, state::LAST_ACK, state::CLOSING].contains(&self.state()?))
     }
 
-    fn has_got_end(&self) -> io::Result<bool> {
-        let has_end = [state::CLOSE_WAIT, state::LAST_ACK, state::CLOSING, state::CLOSE].contains(&self.state()?);
-        Ok(has_end && !self.has_error())
+    fn has_received_fin(&self) -> io::Result<bool> {
+        let is_closed = [state::CLOSE_WAIT, state::LAST_ACK, state::CLOSING, state::CLOSE].contains(&self.state()?);
+        Ok(is_closed && !self.has_pending_error())
     }
 
-    /// It was reset, and the job has not heard of that yet.
-    fn has_error(&self) -> bool {
-        let mut asked = [PollFd::new(self.0.as_fd(), PollFlags::empty())];
-        poll(&mut asked, PollTimeout::ZERO).is_ok()
-            && asked[0].revents().is_some_and(|is| is.contains(PollFlags::POLLERR))
+    /// Returns whether the connection was reset, and the job has not noticed yet.
+    fn has_pending_error(&self) -> bool {
+        let mut polled = [PollFd::new(self.stream.as_fd(), PollFlags::empty())];
+        poll(&mut polled, PollTimeout::ZERO).is_ok()
+            && polled[0].revents().is_some_and(|events| events.contains(PollFlags::POLLERR))
     }
 
-    /// At most so many bytes of what a read would give, which stay there.
-    fn peek(&self, most: usize) -> io::Result<Vec<u8>> {
-        let mut bytes = vec![0; most];
-        if most > 0 {
-            let got = socket::recv(self.0.as_raw_fd(), &mut bytes, MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT)?;
-            bytes.truncate(got);
+    /// Returns whether the socket is connected, or is closed but still has an error or bytes for the job to read.
+    fn needs_saving(&self) -> io::Result<bool> {
+        if self.peer.is_some() {
+            return Ok(true);
+        }
+        Ok(self.state()? == state::CLOSE && (self.has_pending_error() || !self.peek_received()?.is_empty()))
+    }
+
+    /// Returns at most `limit` bytes of what a read would return, without consuming them.
+    fn peek(&self, limit: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; limit];
+        if limit > 0 {
+            let length =
+                socket::recv(self.stream.as_raw_fd(), &mut bytes, MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT)?;
+            bytes.truncate(length);
         }
         Ok(bytes)
     }
 
-    fn received(&self) -> io::Result<Vec<u8>> {
-        self.peek(raw::queued(self.0.as_fd(), libc::FIONREAD)?)
+    fn peek_received(&self) -> io::Result<Vec<u8>> {
+        self.peek(raw::queued(self.stream.as_fd(), libc::FIONREAD)?)
     }
 
-    /// The bytes of a queue, and the sequence number behind the last of them. Only the kernel's repair mode tells these.
-    fn queue(&self, which: i32) -> io::Result<(Vec<u8>, u32)> {
-        let set = |name, value: i32| raw::set_socket_option(self.0.as_fd(), libc::SOL_TCP, name, &value.to_ne_bytes());
-        let read = || {
-            set(libc::TCP_REPAIR_QUEUE, which)?;
-            let next = self.number(libc::SOL_TCP, libc::TCP_QUEUE_SEQ)?;
-            let (bytes, has_end) = match which {
-                // The first packet is given whole, also if a part of it was acknowledged.
-                SENT => (self.peek(raw::queued(self.0.as_fd(), libc::TIOCOUTQ)? + (1 << 20))?, self.has_sent_end()?),
-                _ => (self.received()?, self.has_got_end()?),
-            };
-            let is_still = next == self.number(libc::SOL_TCP, libc::TCP_QUEUE_SEQ)?;
-            is_still.then_some((bytes, next.wrapping_sub(has_end.into()))).ok_or_else(under_way)
+    fn send_queue_length(&self) -> io::Result<usize> {
+        raw::queued(self.stream.as_fd(), libc::TIOCOUTQ)
+    }
+
+    /// Returns the bytes in a queue, and the sequence number that follows the last of them. The kernel reveals these
+    /// only in repair mode, which is switched off again in any case.
+    fn peek_queue(&self, queue: TcpQueue) -> io::Result<(Vec<u8>, u32)> {
+        self.set_tcp_option(libc::TCP_REPAIR, 1)?;
+        let contents = self.peek_queue_in_repair_mode(queue);
+        self.set_tcp_option(libc::TCP_REPAIR, 0)?;
+        contents
+    }
+
+    fn peek_queue_in_repair_mode(&self, queue: TcpQueue) -> io::Result<(Vec<u8>, u32)> {
+        self.set_tcp_option(libc::TCP_REPAIR_QUEUE, queue as i32)?;
+        let next_sequence = self.number_option(libc::SOL_TCP, libc::TCP_QUEUE_SEQ)?;
+        let (bytes, has_fin) = match queue {
+            // The kernel returns the first packet whole, even if a part of it was acknowledged. Hence the margin.
+            TcpQueue::Send => (self.peek(self.send_queue_length()? + (1 << 20))?, self.has_sent_fin()?),
+            TcpQueue::Receive => (self.peek_received()?, self.has_received_fin()?),
         };
-        set(libc::TCP_REPAIR, 1)?;
-        let queue = read();
-        set(libc::TCP_REPAIR, 0).and(queue)
+        if self.number_option(libc::SOL_TCP, libc::TCP_QUEUE_SEQ)? != next_sequence {
+            return Err(bytes_under_way());
+        }
+        // A FIN takes up a sequence number of its own.
+        let end_sequence = if has_fin { next_sequence.wrapping_sub(1) } else { next_sequence };
+        Ok((bytes, end_sequence))
     }
 
-    /// All that `sender` has written and this one has not read. The kernel may move bytes from there to here meanwhile.
-    fn unread(&self, sender: Option<&Self>) -> io::Result<Vec<u8>> {
+    /// Returns all that `sender` has written and this socket has not read. The kernel may move bytes from one queue to
+    /// the other meanwhile, so the two are joined by their sequence numbers.
+    fn unread_bytes(&self, sender: Option<&Self>) -> io::Result<Vec<u8>> {
         let sender = match sender {
-            Some(sender) if raw::queued(sender.0.as_fd(), libc::TIOCOUTQ)? > 0 => sender,
-            _ => return self.received(),
+            Some(sender) if sender.send_queue_length()? > 0 => sender,
+            _ => return self.peek_received(),
         };
-        let ((sent, sent_to), (mut bytes, received_to)) = (sender.queue(SENT)?, self.queue(RECEIVED)?);
-        let from = sent.len().checked_sub(sent_to.wrapping_sub(received_to) as usize).ok_or_else(under_way)?;
-        bytes.extend_from_slice(&sent[from..]);
-        Ok(bytes)
+        let (sent, sent_end) = sender.peek_queue(TcpQueue::Send)?;
+        let (mut unread, received_end) = self.peek_queue(TcpQueue::Receive)?;
+        let not_received = sent_end.wrapping_sub(received_end) as usize;
+        let start = sent.len().checked_sub(not_received).ok_or_else(bytes_under_way)?;
+        unread.extend_from_slice(&sent[start..]);
+        Ok(unread)
     }
 }
 
-fn under_way() -> io::Error {
+fn bytes_under_way() -> io::Error {
     io::Error::other("bytes are under way on a connection between its processes")
 }
 
-/// Notes the connections of a frozen job. They stay as they are.
-///
-/// # Errors
-/// Not all that is under way can be read just now.
-pub fn take(held: &Holdings, images: &Path) -> io::Result<Vec<End>> {
-    let (mut all, mut by_addresses, mut listening) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
-    for (inode, (pid, fd)) in &held.sockets {
-        let socket = Live(Held::open(*pid)?.descriptor(*fd)?.into());
-        let Ok(address) = socket.0.local_addr() else { continue };
-        if socket.number(libc::SOL_SOCKET, libc::SO_PROTOCOL)? != libc::IPPROTO_TCP as u32 {
-            continue;
-        }
-        listening.extend((socket.state()? == state::LISTEN).then_some(address.port()));
-        let peer = socket.0.peer_addr().ok().map(canonical);
-        if peer.is_some() || (socket.state()? == state::CLOSE && (socket.has_error() || !socket.received()?.is_empty()))
-        {
-            by_addresses.insert((Some(canonical(address)), peer), *inode);
-            all.insert(*inode, (socket, address, peer));
-        }
-    }
-    // Sockets that are not accepted yet, or were closed with bytes that only the kernel has.
-    let mut orphans = if all.is_empty() && listening.is_empty() { Vec::new() } else { ports::table() };
-    orphans
-        .retain(|row| row.is_orphan && [state::ESTABLISHED, state::FIN_WAIT1, state::CLOSE_WAIT].contains(&row.state));
-    if orphans.iter().any(|row| {
-        row.local.ip() == row.peer.ip() && row.state == state::CLOSE_WAIT && listening.contains(&row.local.port())
-    }) {
-        return Err(under_way());
-    }
-    let orphans: BTreeSet<_> = orphans.iter().map(|row| (Some(row.local), Some(row.peer))).collect();
-    let mut ends = Vec::new();
-    for (inode, (socket, address, peer)) in &all {
-        let reverse = (*peer, Some(canonical(*address)));
-        let other = by_addresses.get(&reverse).copied();
-        let sender = other.and_then(|other| all.get(&other)).map(|(sender, ..)| sender);
-        let is_ended = socket.has_got_end()? || sender.map_or(Ok(false), Live::has_sent_end)?;
-        if !is_ended && orphans.contains(&reverse) {
-            return Err(under_way());
-        }
-        fs::write(unread_file(images, *inode), socket.unread(sender)?)?;
-        let options = OPTIONS.iter().map(|(level, name)| raw::socket_option(socket.0.as_fd(), *level, *name));
-        let is_blocking = fcntl(&socket.0, FcntlArg::F_GETFL)? & libc::O_NONBLOCK == 0;
-        let options = options.collect::<io::Result<_>>()?;
-        ends.push(End { inode: *inode, address: *address, other, is_ended, is_blocking, options });
-    }
-    // Else what is left of them would keep the job from its own ports for a minute, if it continues on this machine.
-    all.values().try_for_each(|(socket, ..)| setsockopt(&socket.0, sockopt::ReuseAddr, &true))?;
-    Ok(ends)
+/// The TCP sockets of a frozen job.
+#[derive(Default)]
+struct JobSockets {
+    /// The sockets that have to be saved, by inode.
+    connected: BTreeMap<u64, FrozenSocket>,
+    /// Their inodes, by the canonical addresses of the socket and of its peer.
+    inodes: BTreeMap<(SocketAddr, Option<SocketAddr>), u64>,
+    listening_ports: BTreeSet<u16>,
 }
 
-/// Makes the connections, and changes CRIU's images to take them. Gives each socket with the name by which CRIU asks for it.
+impl JobSockets {
+    fn duplicate(open: &OpenFiles) -> io::Result<Self> {
+        let mut sockets = Self::default();
+        for (&inode, held) in &open.sockets {
+            let stream = TcpStream::from(Held::open(held.pid)?.descriptor(held.descriptor)?);
+            let Ok(local) = stream.local_addr() else { continue };
+            let peer = stream.peer_addr().ok().map(canonical);
+            let socket = FrozenSocket { stream, local, peer };
+            if socket.number_option(libc::SOL_SOCKET, libc::SO_PROTOCOL)? != libc::IPPROTO_TCP as u32 {
+                continue;
+            }
+            if socket.state()? == state::LISTEN {
+                sockets.listening_ports.insert(local.port());
+            }
+            if socket.needs_saving()? {
+                sockets.inodes.insert((canonical(local), peer), inode);
+                sockets.connected.insert(inode, socket);
+            }
+        }
+        Ok(sockets)
+    }
+
+    /// Returns the inode of the other end of a connection, if the job holds it.
+    fn peer_inode(&self, socket: &FrozenSocket) -> Option<u64> {
+        self.inodes.get(&(socket.peer?, Some(canonical(socket.local)))).copied()
+    }
+
+    /// Returns the local and peer addresses of the machine's sockets that no process holds: those that are not accepted
+    /// yet, or were closed with bytes that only the kernel has. Their bytes cannot be read.
+    ///
+    /// Fails if one of them waits for a listener of the job, and its client on this machine has already closed it.
+    fn find_orphans(&self) -> io::Result<BTreeSet<(SocketAddr, SocketAddr)>> {
+        let mut orphans = BTreeSet::new();
+        if self.connected.is_empty() && self.listening_ports.is_empty() {
+            return Ok(orphans);
+        }
+        for entry in ports::read_tcp_table() {
+            if !entry.is_orphan || ![state::ESTABLISHED, state::FIN_WAIT1, state::CLOSE_WAIT].contains(&entry.state) {
+                continue;
+            }
+            let is_local = entry.local.ip() == entry.peer.ip();
+            if is_local && entry.state == state::CLOSE_WAIT && self.listening_ports.contains(&entry.local.port()) {
+                return Err(bytes_under_way());
+            }
+            orphans.insert((entry.local, entry.peer));
+        }
+        Ok(orphans)
+    }
+}
+
+/// Notes the connections of a frozen job without disturbing them, and writes their unread bytes into `images`.
 ///
 /// # Errors
-/// One cannot be made.
-pub fn provide(ends: &[End], files: &mut Image, images: &Path, view: &View) -> io::Result<Vec<(String, OwnedFd)>> {
-    let by_inode: BTreeMap<u64, &End> = ends.iter().map(|end| (end.inode, end)).collect();
-    let mut made = BTreeMap::new();
-    for end in ends.iter().filter(|end| end.other.is_none_or(|other| end.inode <= other)) {
-        let other = end.other.and_then(|other| by_inode.get(&other));
-        let anywhere = |address: SocketAddr| SocketAddr::new(loopback_like(address.ip()), 0);
-        let there = other.map_or(end.address, |other| other.address);
-        // As the user, whose they are to a firewall.
-        let (ours, theirs) = view.as_user(|| {
-            let as_before = other.and_then(|other| connect(end.address, other.address).ok());
-            as_before.map_or_else(|| connect(anywhere(end.address), anywhere(there)), Ok)
-        })?;
-        end.fill(&theirs, &ours, images)?;
-        match other {
-            Some(other) => {
-                other.fill(&ours, &theirs, images)?;
-                made.insert(other.inode, other.configure(theirs)?);
-            }
-            None if end.is_ended => {}
-            None => setsockopt(&theirs, sockopt::Linger, &libc::linger { l_onoff: 1, l_linger: 0 })?,
+/// Some bytes that are under way cannot be read just now. Another try may succeed after the job has run for a moment.
+pub fn record(open: &OpenFiles, images: &Path) -> io::Result<Vec<SavedSocket>> {
+    let sockets = JobSockets::duplicate(open)?;
+    let orphans = sockets.find_orphans()?;
+    let mut saved = Vec::new();
+    for (&inode, socket) in &sockets.connected {
+        let peer_inode = sockets.peer_inode(socket);
+        let sender = peer_inode.and_then(|inode| sockets.connected.get(&inode));
+        let is_ended = socket.has_received_fin()? || sender.map_or(Ok(false), FrozenSocket::has_sent_fin)?;
+        let is_peer_orphan = socket.peer.is_some_and(|peer| orphans.contains(&(peer, canonical(socket.local))));
+        if !is_ended && is_peer_orphan {
+            return Err(bytes_under_way());
         }
-        made.insert(end.inode, end.configure(ours)?);
+        fs::write(unread_file(images, inode), socket.unread_bytes(sender)?)?;
+        let is_blocking = fcntl(&socket.stream, FcntlArg::F_GETFL)? & libc::O_NONBLOCK == 0;
+        let options =
+            SAVED_OPTIONS.iter().map(|&(level, name)| socket.option(level, name)).collect::<io::Result<_>>()?;
+        saved.push(SavedSocket { inode, address: socket.local, peer_inode, is_ended, is_blocking, options });
     }
+    // Without this, the closed connections would block the job's ports for a minute if it continues on this machine.
+    for socket in sockets.connected.values() {
+        setsockopt(&socket.stream, sockopt::ReuseAddr, &true)?;
+    }
+    Ok(saved)
+}
+
+/// Recreates the connections, and edits the images so that CRIU inherits them. Returns each socket with the name by
+/// which CRIU asks for it.
+pub fn restore(
+    saved: &[SavedSocket],
+    files: &mut Image,
+    images: &Path,
+    view: &ContainerView,
+) -> io::Result<Vec<(String, OwnedFd)>> {
+    let mut new_sockets = recreate_connections(saved, images, view)?;
     let mut inherited = BTreeMap::new();
     for record in &mut files.records {
-        let (Some(id), Some(socket)) = (record.number(file::ID), record.part(file::INET)) else { continue };
-        let Some(new) = socket.number(inet::INODE).and_then(|inode| made.remove(&inode)) else { continue };
-        let (name, mut file) = (format!("gpun-connection-{id}"), Message::default());
-        for (field, value) in [(plain::ID, id), (plain::FLAGS, libc::O_RDWR as u64), (plain::POSITION, 0)] {
-            file.set_numbers(field, [value]);
-        }
-        file.set_bytes(plain::SIGNALS, socket.bytes(inet::SIGNALS));
-        file.set_bytes(plain::NAME, format!("/{name}"));
+        let Some(id) = record.number(file::ID) else { continue };
+        let Some(socket) = record.part(file::INET) else { continue };
+        let Some(new_socket) = socket.number(inet::INODE).and_then(|inode| new_sockets.remove(&inode)) else {
+            continue;
+        };
+        let name = format!("gpun-connection-{id}");
         record.remove(file::INET);
         record.set_numbers(file::KIND, [file::KIND_PLAIN]);
-        record.set_bytes(file::PLAIN, file.encode());
-        inherited.insert(id, (name, new));
+        record.set_bytes(file::PLAIN, plain_file_for_socket(id, &name, &socket).encode());
+        inherited.insert(id, (name, new_socket));
     }
-    let tables =
-        fs::read_dir(images)?.flatten().filter(|file| file.file_name().to_string_lossy().starts_with("fdinfo-"));
-    for path in tables.map(|file| file.path()).filter(|_| !inherited.is_empty()) {
-        let mut table = Image::read(&path)?;
-        let is_ours =
-            |record: &&mut Message| record.number(descriptor::ID).is_some_and(|id| inherited.contains_key(&id));
-        table
-            .records
-            .iter_mut()
-            .filter(is_ours)
-            .for_each(|record| record.set_numbers(descriptor::KIND, [file::KIND_PLAIN]));
-        table.write(&path)?;
+    if !inherited.is_empty() {
+        mark_descriptors_as_plain(images, |id| inherited.contains_key(&id))?;
     }
     Ok(inherited.into_values().collect())
 }
 
-/// A connection between two addresses of this machine. Their ports stay open to the job's listeners.
-fn connect(from: SocketAddr, to: SocketAddr) -> io::Result<(TcpStream, TcpStream)> {
+/// Returns a new, filled socket for each saved one, by the saved one's inode.
+fn recreate_connections(
+    saved: &[SavedSocket],
+    images: &Path,
+    view: &ContainerView,
+) -> io::Result<BTreeMap<u64, OwnedFd>> {
+    let by_inode: BTreeMap<u64, &SavedSocket> = saved.iter().map(|socket| (socket.inode, socket)).collect();
+    let mut new_sockets = BTreeMap::new();
+    for socket in saved {
+        // A connection within the job is made once, for the end with the lower inode.
+        if socket.peer_inode.is_some_and(|peer_inode| peer_inode < socket.inode) {
+            continue;
+        }
+        let peer = socket.peer_inode.and_then(|inode| by_inode.get(&inode).copied());
+        // A firewall must see the sockets as the user's.
+        let (ours, theirs) = view.as_user(|| socket.reconnect(peer))?;
+        socket.refill(&theirs, &ours, images)?;
+        match peer {
+            Some(peer) => {
+                peer.refill(&ours, &theirs, images)?;
+                new_sockets.insert(peer.inode, peer.restore_options(theirs)?);
+            }
+            None if socket.is_ended => {}
+            // With this option, dropping the other end resets the connection.
+            None => setsockopt(&theirs, sockopt::Linger, &libc::linger { l_onoff: 1, l_linger: 0 })?,
+        }
+        new_sockets.insert(socket.inode, socket.restore_options(ours)?);
+    }
+    Ok(new_sockets)
+}
+
+/// Returns the description of a regular file that takes the place of a socket in `files.img`.
+fn plain_file_for_socket(id: u64, name: &str, socket: &Message) -> Message {
+    let mut file = Message::default();
+    file.set_numbers(plain::ID, [id]);
+    file.set_numbers(plain::FLAGS, [libc::O_RDWR as u64]);
+    file.set_numbers(plain::POSITION, [0]);
+    file.set_bytes(plain::SIGNALS, socket.bytes(inet::SIGNALS));
+    file.set_bytes(plain::NAME, format!("/{name}"));
+    file
+}
+
+/// Changes the kind of the inherited files in the descriptor tables too, which repeat it.
+fn mark_descriptors_as_plain(images: &Path, is_inherited: impl Fn(u64) -> bool) -> io::Result<()> {
+    for entry in fs::read_dir(images)?.flatten() {
+        if !entry.file_name().to_string_lossy().starts_with("fdinfo-") {
+            continue;
+        }
+        let mut table = Image::read(&entry.path())?;
+        for record in &mut table.records {
+            if record.number(descriptor::ID).is_some_and(&is_inherited) {
+                record.set_numbers(descriptor::KIND, [file::KIND_PLAIN]);
+            }
+        }
+        table.write(&entry.path())?;
+    }
+    Ok(())
+}
+
+/// Connects two addresses of this machine, and returns the sockets at `from` and at `to`. The job's listeners can still
+/// bind to their ports.
+fn connect_pair(from: SocketAddr, to: SocketAddr) -> io::Result<(TcpStream, TcpStream)> {
     let listener = TcpListener::bind(to)?;
     let to = match (from, canonical(listener.local_addr()?)) {
         (SocketAddr::V6(_), SocketAddr::V4(to)) => SocketAddr::new(to.ip().to_ipv6_mapped().into(), to.port()),
@@ -264,12 +374,12 @@ fn connect(from: SocketAddr, to: SocketAddr) -> io::Result<(TcpStream, TcpStream
     let family = if from.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     let ours = TcpStream::from(socket::socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?);
     setsockopt(&ours, sockopt::ReuseAddr, &true)?;
-    setsockopt(&listener, sockopt::ReceiveTimeout, &TimeVal::new(CONNECT_WAIT_S.into(), 0))?;
-    ours.set_write_timeout(Some(Duration::from_secs(CONNECT_WAIT_S.into())))?;
+    setsockopt(&listener, sockopt::ReceiveTimeout, &TimeVal::new(CONNECT_TIMEOUT_S.into(), 0))?;
+    ours.set_write_timeout(Some(Duration::from_secs(CONNECT_TIMEOUT_S.into())))?;
     socket::bind(ours.as_raw_fd(), &SockaddrStorage::from(from))?;
     socket::connect(ours.as_raw_fd(), &SockaddrStorage::from(to))?;
     loop {
-        // Anybody on this machine may have called meanwhile.
+        // Anybody on this machine may have connected to the listener meanwhile.
         let (theirs, peer) = listener.accept()?;
         if canonical(peer) == canonical(ours.local_addr()?) {
             return Ok((ours, theirs));
@@ -277,11 +387,27 @@ fn connect(from: SocketAddr, to: SocketAddr) -> io::Result<(TcpStream, TcpStream
     }
 }
 
-impl End {
-    /// Sends what it has still to read, from the other end.
-    fn fill(&self, mut sender: &TcpStream, receiver: &TcpStream, images: &Path) -> io::Result<()> {
+fn any_loopback_port(like: SocketAddr) -> SocketAddr {
+    SocketAddr::new(loopback_like(like.ip()), 0)
+}
+
+impl SavedSocket {
+    /// Makes a new connection, and returns this socket's end and the other. It has the old addresses if it lies within
+    /// the job and they are available, otherwise loopback addresses.
+    fn reconnect(&self, peer: Option<&Self>) -> io::Result<(TcpStream, TcpStream)> {
+        if let Some(peer) = peer
+            && let Ok(pair) = connect_pair(self.address, peer.address)
+        {
+            return Ok(pair);
+        }
+        let peer_address = peer.map_or(self.address, |peer| peer.address);
+        connect_pair(any_loopback_port(self.address), any_loopback_port(peer_address))
+    }
+
+    /// Sends this socket's unread bytes from `sender` to `receiver`, which takes its place.
+    fn refill(&self, mut sender: &TcpStream, receiver: &TcpStream, images: &Path) -> io::Result<()> {
         let bytes = fs::read(unread_file(images, self.inode))?;
-        // This makes its buffer large enough without fixing its size. The option is set back with the others.
+        // This makes the receive buffer large enough without fixing its size. `restore_options` resets the option.
         let length = i32::try_from(bytes.len()).unwrap_or(i32::MAX);
         raw::set_socket_option(receiver.as_fd(), libc::SOL_SOCKET, libc::SO_RCVLOWAT, &length.to_ne_bytes())?;
         sender.set_nonblocking(true)?;
@@ -293,11 +419,12 @@ impl End {
         if self.is_ended { sender.shutdown(Shutdown::Write) } else { Ok(()) }
     }
 
-    fn configure(&self, socket: TcpStream) -> io::Result<OwnedFd> {
-        for ((level, name), value) in OPTIONS.iter().zip(&self.options) {
-            raw::set_socket_option(socket.as_fd(), *level, *name, value)?;
+    fn restore_options(&self, socket: TcpStream) -> io::Result<OwnedFd> {
+        for (&(level, name), value) in SAVED_OPTIONS.iter().zip(&self.options) {
+            raw::set_socket_option(socket.as_fd(), level, name, value)?;
         }
-        fcntl(&socket, FcntlArg::F_SETFL(if self.is_blocking { OFlag::empty() } else { OFlag::O_NONBLOCK }))?;
+        let flags = if self.is_blocking { OFlag::empty() } else { OFlag::O_NONBLOCK };
+        fcntl(&socket, FcntlArg::F_SETFL(flags))?;
         Ok(socket.into())
     }
 }

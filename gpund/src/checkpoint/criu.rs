@@ -1,37 +1,86 @@
-//! The `criu` that the runtime finds first in its `PATH`: the node's, with `gpun-preload` in it for the job's user.
+//! Prepares runs of CRIU, and reads its log.
+//!
+//! The OCI runtime runs the first `criu` in its `PATH`. That is a wrapper script in the job's folder, which starts the
+//! node's CRIU with `gpun-preload`, so that files which are closed to root are opened as the job's user.
 
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
+use crate::container::runtime_error;
 use crate::launch::folder::JobDir;
 use crate::sys::Sys;
 use crate::sys::identity::Identity;
 
-static PRELOAD: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libgpun_preload.so"));
+pub const DUMP_LOG: &str = "dump.log";
+pub const RESTORE_LOG: &str = "restore.log";
 
-/// CRIU has tar compress `/dev/shm` while the owner waits, at 5 to 30 MB/s; the vault compresses it anyway. What an earlier version
-/// has compressed is still unpacked.
-const GZIP: &str = "#!/bin/sh\n[ \"$1\" = -d ] && PATH=/usr/bin:/bin exec gzip -dcf\nexec cat\n";
+static PRELOAD_LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/libgpun_preload.so"));
 
-/// Fills [`JobDir::programs`], which must not exist yet.
-///
-/// # Errors
-/// The job's folder cannot be written.
-pub fn provide(sys: &dyn Sys, dir: &JobDir, criu: &Path, who: &Identity) -> io::Result<()> {
+/// A `gzip` that does not compress. CRIU has tar compress `/dev/shm` at 5 to 30 MB/s while the machine's owner waits,
+/// and the vault compresses it anyway. Archives that an earlier version compressed are still unpacked.
+const GZIP_SCRIPT: &str = "#!/bin/sh\n[ \"$1\" = -d ] && PATH=/usr/bin:/bin exec gzip -dcf\nexec cat\n";
+
+/// Creates [`JobDir::programs`] with the wrapper around `criu` and its helpers. The folder must not exist yet.
+pub fn install_wrapper(sys: &dyn Sys, dir: &JobDir, criu: &Path, user: &Identity) -> io::Result<()> {
     let folder = dir.programs();
     sys.make_dir(&folder, 0o700, None)?;
     sys.symlink(criu, &folder.join("criu-program"))?;
-    sys.create(&folder.join("preload.so"), PRELOAD, 0o500, None)?;
-    // CRIU's plugins for GPUs would thaw the job, and do again what `gpu::mover` has done.
+    sys.create(&folder.join("preload.so"), PRELOAD_LIBRARY, 0o500, None)?;
+    // This folder stays empty. CRIU's plugins for GPUs would thaw the job, and repeat what `gpu` has done.
     sys.make_dir(&folder.join("plugins"), 0o700, None)?;
-    let ids: Vec<String> = [who.uid, who.gid].iter().chain(&who.groups).map(u32::to_string).collect();
+    let ids: Vec<String> = [user.uid, user.gid].iter().chain(&user.groups).map(u32::to_string).collect();
     let script = format!(
         "#!/bin/sh\nexport GPUN_JOB_USER='{}' LD_PRELOAD=\"${{0%/*}}/preload.so\" CRIU_LIBS_DIR=\"${{0%/*}}/plugins\"\n\
          exec \"$0-program\" \"$@\"\n",
         ids.join(" ")
     );
-    sys.create(&folder.join("gzip"), GZIP.as_bytes(), 0o500, None)?;
+    sys.create(&folder.join("gzip"), GZIP_SCRIPT.as_bytes(), 0o500, None)?;
     sys.create(&folder.join("criu"), script.as_bytes(), 0o500, None)
+}
+
+/// Returns the arguments that tell the OCI runtime where CRIU's images and logs are.
+pub fn folder_arguments(dir: &JobDir) -> [String; 4] {
+    [
+        "--image-path".to_owned(),
+        dir.checkpoint().join("img").to_string_lossy().into_owned(),
+        "--work-path".to_owned(),
+        dir.checkpoint().join("work").to_string_lossy().into_owned(),
+    ]
+}
+
+/// Returns the text of [`DUMP_LOG`] or [`RESTORE_LOG`], which is empty if CRIU wrote none.
+pub fn read_log(dir: &JobDir, log_name: &str) -> String {
+    let bytes = fs::read(dir.checkpoint().join("work").join(log_name)).unwrap_or_default();
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// Returns why a dump or a restore failed, for the job's user. CRIU's first error is the cause of the others. If it
+/// logged none, the runtime failed before or after CRIU.
+pub fn explain_failure(dir: &JobDir, log_name: &str) -> String {
+    let log = read_log(dir, log_name);
+    if let Some(message) = first_error(&log) {
+        let is_automounted = message.contains("has unreachable sharing");
+        let cause = if is_automounted { "it sees a folder that an automounter has mounted; " } else { "" };
+        return format!("{cause}CRIU says `{}`", message.trim());
+    }
+    let message = runtime_error::message(&dir.log_from(0));
+    if message.is_empty() {
+        return "neither the OCI runtime nor CRIU said why".to_owned();
+    }
+    format!("the OCI runtime says `{message}`")
+}
+
+/// Returns the message of the first line of the form `Error (FILE:LINE): MESSAGE`.
+fn first_error(log: &str) -> Option<&str> {
+    let line = log.lines().find(|line| is_error_line(line))?;
+    let (_, location_and_message) = line.split_once("Error (")?;
+    let (_, message) = location_and_message.split_once("): ")?;
+    Some(message)
+}
+
+pub fn is_error_line(line: &str) -> bool {
+    // CRIU complains about resource limits even when all goes well.
+    line.contains("Error (") && !line.contains("rlimit: Can't setup")
 }
 
 #[cfg(test)]
@@ -43,7 +92,7 @@ mod tests {
     use super::*;
     use crate::sys::Linux;
 
-    /// Stands in for CRIU: Python calls the same functions for these.
+    /// A Python script that stands in for CRIU. It calls the same functions of the C library.
     const SWRK: &str = "import os\nhere = os.open('.', os.O_PATH)\nhome = os.open('home', os.O_RDONLY, dir_fd=here)\n\
                         os.stat('out', dir_fd=home)\nos.write(os.open('out', os.O_WRONLY, dir_fd=home), b'on')\nos.fchdir(home)\n\
                         print(os.getgroups(), os.access('out', os.R_OK), os.environ.get('LD_PRELOAD'))\n";
@@ -61,17 +110,17 @@ mod tests {
         }
         fs::set_permissions(temp.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let rows = [(61003, vec![], ""), (61002, vec![], "[] False None\n"), (61003, vec![61100], "[] False None\n")];
-        for (number, (uid, groups, right)) in rows.into_iter().enumerate() {
+        for (number, (uid, groups, expected)) in rows.into_iter().enumerate() {
             let dir = JobDir::new(temp.path().join(number.to_string()));
             fs::create_dir_all(dir.programs().parent().unwrap()).unwrap();
             let who = Identity { uid, gid: uid, groups, ..crate::container::tests::spec().identity };
-            provide(&Linux, &dir, Path::new("/usr/bin/python3"), &who).unwrap();
-            // Without these capabilities root is refused here as by a file server.
+            install_wrapper(&Linux, &dir, Path::new("/usr/bin/python3"), &who).unwrap();
+            // Without these capabilities, root is refused here as it would be by a file server.
             let mut squashed = Command::new("setpriv");
             squashed.args(["--clear-groups", "--bounding-set=-dac_override,-dac_read_search"]);
             let ran = squashed.arg(dir.programs().join("criu")).arg("swrk").current_dir(temp.path()).output().unwrap();
-            assert_eq!(String::from_utf8_lossy(&ran.stdout), right, "{ran:?}");
-            assert_eq!(fs::read(home.join("out")).unwrap().is_empty(), right.is_empty());
+            assert_eq!(String::from_utf8_lossy(&ran.stdout), expected, "{ran:?}");
+            assert_eq!(fs::read(home.join("out")).unwrap().is_empty(), expected.is_empty());
         }
     }
 
@@ -80,7 +129,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = JobDir::new(temp.path());
         fs::create_dir_all(dir.programs().parent().unwrap()).unwrap();
-        provide(&Linux, &dir, Path::new("/bin/true"), &crate::container::tests::spec().identity).unwrap();
+        install_wrapper(&Linux, &dir, Path::new("/bin/true"), &crate::container::tests::spec().identity).unwrap();
         for line in ["echo data | \"$0\"", "echo data | \"$0\" -d", "echo data | gzip | \"$0\" -d"] {
             let ran = Command::new("sh").args(["-c", line]).arg(dir.programs().join("gzip")).output().unwrap();
             assert_eq!(ran.stdout, b"data\n", "{line}: {ran:?}");

@@ -1,5 +1,8 @@
-//! A sealed job's checkpoint comes from another lab, and CRIU reads it as root. The node writes the map of users itself, and refuses
-//! images that would leave the job in a namespace of the machine, or give it a mount that its container lacks.
+//! Checks the images of a sealed job before they are restored.
+//!
+//! Such a checkpoint comes from another lab, and CRIU reads it as root. So the node writes the map of user ids itself,
+//! and refuses images that would leave the job in a namespace of the machine or give it a mount that its container
+//! lacks.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -8,83 +11,119 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use super::images::{Image, Message};
-use super::view::View;
+use super::view::ContainerView;
 use crate::sys::slot::Slot;
 
-/// Of a record of `inventory.img`: the namespaces of the machine on which it was taken.
-const MACHINES_SPACES: u64 = 3;
-/// Of that, and of a record of `ids-PID.img`: the numbers of the namespaces of processes, IPC, host names, mounts and users.
-const SPACES: [u64; 5] = [5, 7, 8, 9, 10];
-const USERS: u64 = 10;
-/// Of a record of `pstree.img`.
+/// The field of a record of `inventory.img` with the namespaces of the machine on which the dump was taken.
+const HOST_NAMESPACES: u64 = 3;
+/// The fields of [`HOST_NAMESPACES`], and of a record of `ids-PID.img`, with the ids of the PID, IPC, UTS, mount and
+/// user namespaces.
+const NAMESPACES: [u64; 5] = [5, 7, 8, 9, USER_NAMESPACE];
+const USER_NAMESPACE: u64 = 10;
+/// The field of a record of `pstree.img` with the process's id.
 const PID: u64 = 1;
+/// The field of a record of `pstree.img` with the parent's id, which is 0 for the root of the tree.
 const PARENT: u64 = 2;
-/// Of a record of `mountpoints-N.img`.
+/// The field of a record of `mountpoints-N.img` with the mount's path.
 const MOUNT_POINT: u64 = 7;
 
-fn refused(why: &str) -> io::Error {
+/// Checks that the images are those of a sealed job, and maps the job's users and groups to `slot`.
+pub fn check_and_remap(images: &Path, slot: &Slot, view: &ContainerView) -> io::Result<()> {
+    let user_namespace =
+        own_user_namespace(images)?.ok_or_else(|| refusal("it shares a namespace with its machine"))?;
+    check_mounts(images, view)?;
+    let id_maps = encode_id_maps(slot);
+    let path = images.join(format!("userns-{user_namespace}.img"));
+    let mut image = Image::read(&path)?;
+    for file in files_with_prefix(images, "userns-")? {
+        fs::remove_file(file)?;
+    }
+    image.records = vec![id_maps];
+    image.write(&path)
+}
+
+fn refusal(why: &str) -> io::Error {
     io::Error::other(format!("its checkpoint is not that of a sealed job: {why}"))
 }
 
-/// The number in a field that stands once.
-fn one(message: &Message, field: u64) -> Option<u64> {
-    message.number(field).filter(|_| message.count(field) == 1)
-}
-
-fn named(images: &Path, start: &str) -> io::Result<Vec<PathBuf>> {
-    let all = fs::read_dir(images)?.flatten();
-    Ok(all.filter(|file| file.file_name().as_bytes().starts_with(start.as_bytes())).map(|file| file.path()).collect())
-}
-
-/// The number of the job's user namespace, if its first process has all its namespaces to itself.
-fn own_users(images: &Path) -> io::Result<Option<u64>> {
-    let (inventory, tree) = (Image::read(&images.join("inventory.img"))?, Image::read(&images.join("pstree.img"))?);
-    let machines = inventory.records.first().filter(|first| first.count(MACHINES_SPACES) == 1);
-    let mut roots = tree.records.iter().filter(|process| one(process, PARENT).is_none_or(|parent| parent == 0));
-    let (Some(machines), Some(1), None) = (
-        machines.and_then(|first| first.part(MACHINES_SPACES)),
-        roots.next().and_then(|root| one(root, PID)),
-        roots.next(),
-    ) else {
+/// Returns the id of the job's user namespace, or `None` unless its process 1 shares no namespace with the machine.
+fn own_user_namespace(images: &Path) -> io::Result<Option<u64>> {
+    let inventory = Image::read(&images.join("inventory.img"))?;
+    let process_tree = Image::read(&images.join("pstree.img"))?;
+    let Some(host) = host_namespaces(&inventory) else { return Ok(None) };
+    if only_root_pid(&process_tree) != Some(1) {
         return Ok(None);
-    };
+    }
     let ids = Image::read(&images.join("ids-1.img"))?;
-    let is_own = |own: &Message, space| {
-        one(own, space).zip(one(&machines, space)).is_some_and(|(own, other)| own as u32 != other as u32)
-    };
-    Ok(ids.records.first().filter(|own| SPACES.iter().all(|space| is_own(own, *space))).and_then(|own| one(own, USERS)))
+    let Some(job) = ids.records.first() else { return Ok(None) };
+    for namespace in NAMESPACES {
+        match (unique_number(job, namespace), unique_number(&host, namespace)) {
+            // CRIU reads only the low 32 bits.
+            (Some(job_id), Some(host_id)) if job_id as u32 != host_id as u32 => {}
+            _ => return Ok(None),
+        }
+    }
+    Ok(unique_number(job, USER_NAMESPACE))
 }
 
-/// Checks the images, and gives them this slot.
-///
-/// # Errors
-/// They are not those of a sealed job.
-pub fn fit(images: &Path, slot: &Slot, view: &View) -> io::Result<()> {
-    let users = own_users(images)?.ok_or_else(|| refused("it shares a namespace with its machine"))?;
-    for file in named(images, "mountpoints-")? {
+fn host_namespaces(inventory: &Image) -> Option<Message> {
+    let record = inventory.records.first()?;
+    if record.count(HOST_NAMESPACES) != 1 {
+        return None;
+    }
+    record.part(HOST_NAMESPACES)
+}
+
+/// Returns the id of the process without a parent, or `None` unless there is exactly one.
+fn only_root_pid(process_tree: &Image) -> Option<u64> {
+    let mut roots = process_tree.records.iter().filter(|process| unique_number(process, PARENT).unwrap_or(0) == 0);
+    let root = roots.next()?;
+    if roots.next().is_some() {
+        return None;
+    }
+    unique_number(root, PID)
+}
+
+/// Returns the number in a field that occurs exactly once. Of a repeated field, CRIU would read another value than the
+/// one that was checked.
+fn unique_number(message: &Message, field: u64) -> Option<u64> {
+    if message.count(field) == 1 { message.number(field) } else { None }
+}
+
+fn check_mounts(images: &Path, view: &ContainerView) -> io::Result<()> {
+    for file in files_with_prefix(images, "mountpoints-")? {
         for mount in Image::read(&file)?.records {
-            let at = Path::new(OsStr::from_bytes(mount.bytes(MOUNT_POINT)));
+            let path = Path::new(OsStr::from_bytes(mount.bytes(MOUNT_POINT)));
             // The runtime hides some files of `/proc`, and binds devices.
-            let is_runtimes = ["/proc", "/dev"].iter().any(|folder| at.parent() == Some(Path::new(folder)));
-            let is_known = at == Path::new("/") || is_runtimes || view.has_mount(at);
+            let is_from_runtime = ["/proc", "/dev"].iter().any(|folder| path.parent() == Some(Path::new(folder)));
+            let is_known = path == Path::new("/") || is_from_runtime || view.has_mount(path);
             if !is_known || mount.count(MOUNT_POINT) != 1 {
-                return Err(refused(&format!("it has a mount at {}, which it cannot have here", at.display())));
+                return Err(refusal(&format!("it has a mount at {}, which it cannot have here", path.display())));
             }
         }
     }
-    let mut maps = Message::default();
+    Ok(())
+}
+
+/// Returns the record of `userns-N.img` for a slot. Field 1 holds the extents of user ids, field 2 those of group ids.
+fn encode_id_maps(slot: &Slot) -> Message {
+    let mut record = Message::default();
     for (field, map) in (1..).zip(slot.maps()) {
         for (inside, outside, count) in map {
             let mut extent = Message::default();
-            (1..).zip([inside, outside, count]).for_each(|(field, number)| extent.set_numbers(field, [number.into()]));
-            maps.add_bytes(field, extent.encode());
+            extent.set_numbers(1, [inside.into()]);
+            extent.set_numbers(2, [outside.into()]);
+            extent.set_numbers(3, [count.into()]);
+            record.add_bytes(field, extent.encode());
         }
     }
-    let own = images.join(format!("userns-{users}.img"));
-    let mut image = Image::read(&own)?;
-    named(images, "userns-")?.into_iter().try_for_each(fs::remove_file)?;
-    image.records = vec![maps];
-    image.write(&own)
+    record
+}
+
+fn files_with_prefix(folder: &Path, prefix: &str) -> io::Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(folder)?.flatten();
+    let matching = entries.filter(|entry| entry.file_name().as_bytes().starts_with(prefix.as_bytes()));
+    Ok(matching.map(|entry| entry.path()).collect())
 }
 
 #[cfg(test)]
@@ -94,9 +133,10 @@ mod tests {
 
     fn message(numbers: &[(u64, u64)]) -> Message {
         let mut message = Message::default();
-        numbers.iter().for_each(|(field, number)| {
-            message.set_numbers(*field, message.numbers(*field).chain([*number]).collect::<Vec<_>>())
-        });
+        for &(field, number) in numbers {
+            let values: Vec<u64> = message.numbers(field).chain([number]).collect();
+            message.set_numbers(field, values);
+        }
         message
     }
 
@@ -110,27 +150,35 @@ mod tests {
 
     #[test]
     fn a_forged_checkpoint_gets_no_more_than_the_slot() {
-        let own: Vec<(u64, u64)> = SPACES.map(|space| (space, 20 + space)).into();
+        let own: Vec<(u64, u64)> = NAMESPACES.map(|space| (space, 20 + space)).into();
         let with =
             |field, number| own.iter().copied().filter(|(have, _)| *have != field).chain([(field, number)]).collect();
-        // The first process's namespaces, other processes, a mount → the words of the refusal.
+        // Each row has the namespaces of process 1, a second process, a mount, and words of the expected refusal.
         let rows: [(Vec<_>, &[(u64, u64)], &str, &str); 7] = [
             (own.clone(), &[(PID, 2), (PARENT, 1)], "/w", ""),
-            (with(USERS, USERS), &[(PID, 2), (PARENT, 1)], "/w", "shares a namespace"),
+            (with(USER_NAMESPACE, USER_NAMESPACE), &[(PID, 2), (PARENT, 1)], "/w", "shares a namespace"),
             (with(9, (1 << 32) + 9), &[(PID, 2), (PARENT, 1)], "/w", "shares a namespace"),
-            ([&own[..], &[(USERS, USERS)]].concat(), &[(PID, 2), (PARENT, 1)], "/w", "shares a namespace"),
+            (
+                [&own[..], &[(USER_NAMESPACE, USER_NAMESPACE)]].concat(),
+                &[(PID, 2), (PARENT, 1)],
+                "/w",
+                "shares a namespace",
+            ),
             (own[..4].to_vec(), &[(PID, 2), (PARENT, 1)], "/w", "shares a namespace"),
             (own.clone(), &[(PID, 2), (PARENT, 0)], "/w", "shares a namespace"),
             (own.clone(), &[(PID, 2), (PARENT, 1)], "/host", "a mount at /host"),
         ];
         for (spaces, other, at, words) in rows {
             let temp = tempfile::tempdir().unwrap();
-            let (dir, images) = (JobDir::new(temp.path()), temp.path());
+            let dir = JobDir::new(temp.path());
+            let images = temp.path();
             fs::create_dir(dir.bundle()).unwrap();
             fs::write(dir.bundle().join("config.json"), r#"{"mounts": [{"destination": "/w", "source": "/s"}]}"#)
                 .unwrap();
-            let (mut inventory, mut mount, mut map) = (Message::default(), Message::default(), Message::default());
-            inventory.set_bytes(MACHINES_SPACES, message(&SPACES.map(|space| (space, space))).encode());
+            let mut inventory = Message::default();
+            let mut mount = Message::default();
+            let mut map = Message::default();
+            inventory.set_bytes(HOST_NAMESPACES, message(&NAMESPACES.map(|space| (space, space))).encode());
             mount.set_bytes(MOUNT_POINT, at);
             map.set_bytes(1, message(&[(1, 0), (2, 0), (3, 1000)]).encode());
             let files = [
@@ -140,9 +188,11 @@ mod tests {
                 ("mountpoints-29", image(8, &[mount])),
                 ("userns-30", image(8, &[map])),
             ];
-            files.iter().for_each(|(name, bytes)| fs::write(images.join(format!("{name}.img")), bytes).unwrap());
-            let view = View::of(&dir, &crate::container::tests::spec()).unwrap();
-            match fit(images, &Slot { first: 1 << 30, uid: 5, gid: 5 }, &view) {
+            for (name, bytes) in files {
+                fs::write(images.join(format!("{name}.img")), bytes).unwrap();
+            }
+            let view = ContainerView::read(&dir, &crate::container::tests::spec()).unwrap();
+            match check_and_remap(images, &Slot { first: 1 << 30, uid: 5, gid: 5 }, &view) {
                 Err(error) => assert!(error.to_string().contains(words) && !words.is_empty(), "{error}"),
                 Ok(()) => {
                     let maps = Image::read(&images.join("userns-30.img")).unwrap();

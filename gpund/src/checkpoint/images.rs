@@ -1,10 +1,16 @@
-//! CRIU's image files, as far as a restore needs them changed.
+//! Reads and edits CRIU's image files, as far as a restore needs them changed.
 //!
-//! The format is that of CRIU 4: eight bytes that say what the file is, then each record behind its length, in protobuf. Fields that
-//! are not known here are copied as they are.
+//! The format is that of CRIU 4: a header of eight bytes that identifies the file, then protobuf records, each preceded
+//! by its length. Fields that are not known here are copied as they are. The submodules name the known field numbers.
 
 use std::path::Path;
 use std::{fs, io};
+
+/// CRIU's list of the files that are open or mapped.
+pub const FILES_IMAGE: &str = "files.img";
+
+/// CRIU's list of those files in [`FILES_IMAGE`] that have been deleted.
+pub const REMAPS_IMAGE: &str = "remap-fpath.img";
 
 /// Fields of a record of `files.img`. A record of `fdinfo-N.img` repeats the kind of the file that it names.
 pub mod file {
@@ -43,67 +49,78 @@ pub mod descriptor {
     pub const KIND: u64 = 3;
 }
 
-/// Fields of a record of `remap-fpath.img`: a file that has lost its name.
+/// Fields of a record of `remap-fpath.img`, which describes a file that was deleted while open.
 pub mod remap {
     pub const ID: u64 = 1;
     pub const KIND: u64 = 3;
-    /// It has another name, and its content is not in CRIU's images. The default.
+    /// The file has another name, and its content is not in CRIU's images. This is the default.
     pub const LINKED: u64 = 0;
-    /// Its content is in CRIU's images.
+    /// The file's content is in CRIU's images.
     pub const GHOST: u64 = 1;
 }
 
-const HEAD_BYTES: usize = 8;
+const HEADER_BYTES: usize = 8;
 
-/// One image file.
+// The wire types of protobuf, which fill the low three bits of a field's key.
+const WIRE_VARINT: u64 = 0;
+const WIRE_FIXED64: u64 = 1;
+const WIRE_BYTES: u64 = 2;
+const WIRE_FIXED32: u64 = 5;
+
+/// The contents of an image file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Image {
-    head: Vec<u8>,
+    /// Empty if the file was missing.
+    header: Vec<u8>,
     pub records: Vec<Message>,
 }
 
 impl Image {
-    /// Reads it. One that CRIU did not write has no records.
+    /// Reads an image. A file that CRIU did not write counts as an image without records.
     pub fn read(path: &Path) -> io::Result<Self> {
-        // That one has half a head.
-        let head = if path.ends_with("inventory.img") { HEAD_BYTES / 2 } else { HEAD_BYTES };
-        let bad = || io::Error::new(io::ErrorKind::InvalidData, format!("{} is not of CRIU 4", path.display()));
-        match fs::read(path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
-            bytes => Self::behind(head, &bytes?).ok_or_else(bad),
-        }
+        let bytes = match fs::read(path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
+            Err(error) => return Err(error),
+        };
+        let header_bytes = if path.ends_with("inventory.img") { HEADER_BYTES / 2 } else { HEADER_BYTES };
+        Self::parse(header_bytes, &bytes).ok_or_else(|| {
+            io::Error::new(io::ErrorKind::InvalidData, format!("{} is not an image of CRIU 4", path.display()))
+        })
     }
 
-    /// Writes it, if it was there.
+    /// Writes the image, unless it was read from a missing file.
     pub fn write(&self, path: &Path) -> io::Result<()> {
-        if self.head.is_empty() { Ok(()) } else { fs::write(path, self.encode()) }
+        if self.header.is_empty() { Ok(()) } else { fs::write(path, self.encode()) }
     }
 
-    fn behind(head: usize, bytes: &[u8]) -> Option<Self> {
-        let ((head, mut rest), mut records) = (bytes.split_at_checked(head)?, Vec::new());
+    fn parse(header_bytes: usize, bytes: &[u8]) -> Option<Self> {
+        let (header, mut rest) = bytes.split_at_checked(header_bytes)?;
+        let mut records = Vec::new();
         while !rest.is_empty() {
-            let (length, behind) = rest.split_first_chunk::<4>()?;
-            let (record, behind) = behind.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+            let (length, after_length) = rest.split_first_chunk::<4>()?;
+            let (record, after_record) = after_length.split_at_checked(u32::from_le_bytes(*length) as usize)?;
             records.push(Message::parse(record)?);
-            rest = behind;
+            rest = after_record;
         }
-        Some(Self { head: head.to_vec(), records })
+        Some(Self { header: header.to_vec(), records })
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut out = self.head.clone();
+        let mut out = self.header.clone();
         for record in self.records.iter().map(Message::encode) {
-            out.extend((record.len() as u32).to_le_bytes().into_iter().chain(record));
+            out.extend((record.len() as u32).to_le_bytes());
+            out.extend(record);
         }
         out
     }
 
-    /// That part of each record that has it.
+    /// Returns the nested message in `field` of each record that has one.
     pub fn parts(&self, field: u64) -> impl Iterator<Item = Message> {
         self.records.iter().filter_map(move |record| record.part(field))
     }
 
-    /// Changes that part of each record that has it.
+    /// Applies `change` to the nested message in `field` of each record that has one.
     pub fn edit(&mut self, field: u64, mut change: impl FnMut(&mut Message) -> io::Result<()>) -> io::Result<()> {
         for record in &mut self.records {
             if let Some(mut part) = record.part(field) {
@@ -115,15 +132,15 @@ impl Image {
     }
 }
 
-/// A protobuf message: its fields by number, in order.
+/// A protobuf message without a schema: its field numbers and values, in their original order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Message(Vec<(u64, Value)>);
+pub struct Message(Vec<(u64, FieldValue)>);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Value {
+enum FieldValue {
     Number(u64),
     Bytes(Vec<u8>),
-    /// Its wire type, and four or eight bytes.
+    /// The wire type, and a value of four or eight bytes.
     Fixed(u64, Vec<u8>),
 }
 
@@ -131,14 +148,15 @@ impl Message {
     fn parse(mut rest: &[u8]) -> Option<Self> {
         let mut fields = Vec::new();
         while !rest.is_empty() {
-            let key = varint(&mut rest)?;
+            let key = take_varint(&mut rest)?;
             let value = match key & 7 {
-                0 => Value::Number(varint(&mut rest)?),
-                2 => {
-                    let length = usize::try_from(varint(&mut rest)?).ok()?;
-                    Value::Bytes(rest.split_off(..length)?.to_vec())
+                WIRE_VARINT => FieldValue::Number(take_varint(&mut rest)?),
+                WIRE_BYTES => {
+                    let length = usize::try_from(take_varint(&mut rest)?).ok()?;
+                    FieldValue::Bytes(rest.split_off(..length)?.to_vec())
                 }
-                wire @ (1 | 5) => Value::Fixed(wire, rest.split_off(..if wire == 1 { 8 } else { 4 })?.to_vec()),
+                WIRE_FIXED64 => FieldValue::Fixed(WIRE_FIXED64, rest.split_off(..8)?.to_vec()),
+                WIRE_FIXED32 => FieldValue::Fixed(WIRE_FIXED32, rest.split_off(..4)?.to_vec()),
                 _ => return None,
             };
             fields.push((key >> 3, value));
@@ -149,70 +167,86 @@ impl Message {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for (field, value) in &self.0 {
-            let (wire, number, bytes) = match value {
-                Value::Number(number) => (0, Some(*number), &[][..]),
-                Value::Bytes(bytes) => (2, Some(bytes.len() as u64), bytes.as_slice()),
-                Value::Fixed(wire, bytes) => (*wire, None, bytes.as_slice()),
-            };
-            std::iter::once(field << 3 | wire).chain(number).for_each(|number| put_varint(&mut out, number));
-            out.extend_from_slice(bytes);
+            match value {
+                FieldValue::Number(number) => {
+                    put_varint(&mut out, field << 3 | WIRE_VARINT);
+                    put_varint(&mut out, *number);
+                }
+                FieldValue::Bytes(bytes) => {
+                    put_varint(&mut out, field << 3 | WIRE_BYTES);
+                    put_varint(&mut out, bytes.len() as u64);
+                    out.extend_from_slice(bytes);
+                }
+                FieldValue::Fixed(wire_type, bytes) => {
+                    put_varint(&mut out, field << 3 | wire_type);
+                    out.extend_from_slice(bytes);
+                }
+            }
         }
         out
     }
 
-    fn values(&self, field: u64) -> impl Iterator<Item = &Value> {
-        self.0.iter().filter(move |(have, _)| *have == field).map(|(_, value)| value)
+    fn values(&self, field: u64) -> impl Iterator<Item = &FieldValue> {
+        self.0.iter().filter(move |(number, _)| *number == field).map(|(_, value)| value)
     }
 
     pub fn numbers(&self, field: u64) -> impl Iterator<Item = u64> {
-        self.values(field).filter_map(|value| if let Value::Number(number) = value { Some(*number) } else { None })
+        self.values(field).filter_map(|value| if let FieldValue::Number(number) = value { Some(*number) } else { None })
     }
 
     pub fn number(&self, field: u64) -> Option<u64> {
         self.numbers(field).next()
     }
 
-    /// Empty where it is missing.
+    /// Returns the first value of a field of bytes, which is empty if the field is missing.
     pub fn bytes(&self, field: u64) -> &[u8] {
-        if let Some(Value::Bytes(bytes)) = self.values(field).next() { bytes } else { &[] }
+        if let Some(FieldValue::Bytes(bytes)) = self.values(field).next() { bytes } else { &[] }
     }
 
+    /// Returns the nested message in a field, or `None` if it is missing, empty or malformed.
     pub fn part(&self, field: u64) -> Option<Self> {
-        Self::parse(Some(self.bytes(field)).filter(|bytes| !bytes.is_empty())?)
+        Self::parse_nested(self.values(field).next()?)
     }
 
-    /// Those of a repeated field.
+    /// Returns the nested messages in a repeated field, without those that are empty or malformed.
     pub fn parts(&self, field: u64) -> impl Iterator<Item = Self> {
-        let one = |entry: &(u64, Value)| Self(vec![entry.clone()]).part(entry.0);
-        self.0.iter().filter(move |(number, _)| *number == field).filter_map(one)
+        self.values(field).filter_map(Self::parse_nested)
     }
 
-    /// How often it has that field. CRIU takes the last, and this module the first.
+    fn parse_nested(value: &FieldValue) -> Option<Self> {
+        match value {
+            FieldValue::Bytes(bytes) if !bytes.is_empty() => Self::parse(bytes),
+            _ => None,
+        }
+    }
+
+    /// Returns how often a field occurs. Of a field that is wrongly repeated, CRIU takes the last value, and this
+    /// module the first.
     pub fn count(&self, field: u64) -> usize {
         self.values(field).count()
     }
 
-    /// Adds one more of a repeated field.
+    /// Appends a value to a repeated field.
     pub fn add_bytes(&mut self, field: u64, bytes: Vec<u8>) {
-        self.0.push((field, Value::Bytes(bytes)));
+        self.0.push((field, FieldValue::Bytes(bytes)));
     }
 
     pub fn remove(&mut self, field: u64) {
-        self.0.retain(|(have, _)| *have != field);
+        self.0.retain(|(number, _)| *number != field);
     }
 
     pub fn set_numbers(&mut self, field: u64, numbers: impl IntoIterator<Item = u64>) {
         self.remove(field);
-        self.0.extend(numbers.into_iter().map(|number| (field, Value::Number(number))));
+        self.0.extend(numbers.into_iter().map(|number| (field, FieldValue::Number(number))));
     }
 
     pub fn set_bytes(&mut self, field: u64, bytes: impl Into<Vec<u8>>) {
         self.remove(field);
-        self.0.push((field, Value::Bytes(bytes.into())));
+        self.0.push((field, FieldValue::Bytes(bytes.into())));
     }
 }
 
-fn varint(bytes: &mut &[u8]) -> Option<u64> {
+fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {
         let byte = bytes.split_off_first()?;
@@ -238,7 +272,8 @@ mod tests {
 
     use super::*;
 
-    /// An image as CRIU writes it, of one plain file: flags, position, signals, name, mount, a mode, and perhaps a size of 300.
+    /// Returns an image of one regular file, as CRIU writes it: flags, position, signals, name, mount, perhaps a size
+    /// of 300, and a mode.
     fn image(has_size: bool) -> Vec<u8> {
         let size: &[u8] = if has_size { &[8 << 3, 0xac, 2] } else { &[] };
         let start = [1 << 3, 9, 2 << 3, 1, 3 << 3, 4, 5 << 3 | 2, 2, 1 << 3, 0, 6 << 3 | 2, 2, b'/', b'x', 7 << 3, 3];
@@ -249,7 +284,7 @@ mod tests {
 
     #[test]
     fn only_what_is_changed_changes() {
-        let mut read = Image::behind(HEAD_BYTES, &image(true)).unwrap();
+        let mut read = Image::parse(HEADER_BYTES, &image(true)).unwrap();
         assert_eq!(read.encode(), image(true));
         let file = read.parts(file::PLAIN).next().unwrap();
         assert_eq!((file.bytes(plain::NAME), file.number(plain::SIZE)), (&b"/x"[..], Some(300)));
@@ -259,8 +294,8 @@ mod tests {
         };
         read.edit(file::PLAIN, without_size).unwrap();
         assert_eq!(read.encode(), image(false));
-        for cut in (0..image(true).len()).filter(|cut| *cut != HEAD_BYTES) {
-            assert_eq!(Image::behind(HEAD_BYTES, &image(true)[..cut]), None, "cut at {cut}");
+        for cut in (0..image(true).len()).filter(|cut| *cut != HEADER_BYTES) {
+            assert_eq!(Image::parse(HEADER_BYTES, &image(true)[..cut]), None, "cut at {cut}");
         }
     }
 

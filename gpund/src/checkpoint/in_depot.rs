@@ -1,16 +1,17 @@
-//! A sealed job's checkpoints count against its user's quota in the depot, and its results need that room too. So the job keeps only
-//! its last two, and a periodic one is skipped rather than take the share of results.
+//! Limits the room that a sealed job's checkpoints take in the depot.
+//!
+//! They count against the user's quota, which the job's results need too. So the job keeps only its last two
+//! checkpoints, and a periodic one is skipped rather than take the share that is reserved for results.
 
 use std::io;
 use std::path::Path;
 
 use gpun_depot::error::DepotError;
 use gpun_depot::size;
-use gpun_node::phase::Leaving;
 use gpun_proto::pb::{DepotNeeds, DepotOccasion, depot_ask::Ask};
 
+use super::save::{kept, manifest_of, saved};
 use super::vault::Vault;
-use super::{kept, saved};
 use crate::launch::folder::JobDir;
 use crate::launch::parcel::running_attempt;
 use crate::launch::spec::LaunchSpec;
@@ -21,21 +22,22 @@ fn uses_depot(spec: &LaunchSpec) -> bool {
 }
 
 /// Returns the manifests of the job's last checkpoints, at most `count`, the newest last.
-fn newest(dir: &JobDir, spec: &LaunchSpec, count: usize) -> Vec<String> {
+fn newest_manifests(dir: &JobDir, spec: &LaunchSpec, count: usize) -> Vec<String> {
     let mut manifests: Vec<String> = spec.resume_before.iter().chain(&spec.resume).cloned().collect();
-    for checkpoint in kept(dir).into_iter().chain(saved(&Linux, dir)) {
-        if let Leaving::Saved { manifest, .. } = checkpoint {
-            manifests.retain(|known| *known != manifest);
-            manifests.push(manifest);
-        }
+    for manifest in kept(dir).into_iter().chain(saved(&Linux, dir)).filter_map(manifest_of) {
+        manifests.retain(|known| *known != manifest);
+        manifests.push(manifest);
     }
     manifests.split_off(manifests.len().saturating_sub(count))
 }
 
-/// Removes from the depot what only the job's earlier checkpoints hold. What stays goes at the next try, or with the job.
+/// Removes all but the job's last two checkpoints from the depot. Failure is ignored: what is left is removed by the
+/// next call, or together with the job.
 pub(super) fn prune(dir: &JobDir, spec: &LaunchSpec) {
-    if uses_depot(spec) {
-        let _ = Vault::open(&spec.means.vault).and_then(|vault| vault.keep_only(&newest(dir, spec, 2)));
+    if uses_depot(spec)
+        && let Ok(vault) = Vault::open(&spec.means.vault)
+    {
+        let _ = vault.keep_only(&newest_manifests(dir, spec, 2));
     }
 }
 
@@ -45,8 +47,8 @@ pub(super) fn make_room(dir: &JobDir, spec: &LaunchSpec, vault: &Vault, bytes: u
         return Ok(());
     }
     let mut room = spare_room(spec, bytes)?;
-    if room < bytes && newest(dir, spec, 2).len() == 2 {
-        vault.keep_only(&newest(dir, spec, 1))?;
+    if room < bytes && newest_manifests(dir, spec, 2).len() == 2 {
+        vault.keep_only(&newest_manifests(dir, spec, 1))?;
         room = spare_room(spec, bytes)?;
     }
     if room < bytes {
@@ -59,15 +61,16 @@ pub(super) fn make_room(dir: &JobDir, spec: &LaunchSpec, vault: &Vault, bytes: u
     Ok(())
 }
 
+/// Returns the bytes of the quota that are not reserved for results. A depot too old to tell counts as unlimited.
 fn spare_room(spec: &LaunchSpec, wanted: u64) -> io::Result<u64> {
     match spec.open_depot()?.call::<DepotNeeds>(Ask::SpareRoom(wanted)) {
         Err(DepotError::UnknownRequest) => Ok(u64::MAX),
-        answered => Ok(answered?.room_for_others),
+        answer => Ok(answer?.room_for_others),
     }
 }
 
-/// Sends the files of a periodic checkpoint as files too, because the depot cannot read a checkpoint. They come home if the
-/// machine is lost and the job does not continue.
+/// Sends the files of a periodic checkpoint as plain files too, because the depot cannot read a checkpoint. They are
+/// delivered to the user if the machine is lost and the job does not continue.
 pub(super) fn deposit_files(dir: &JobDir, spec: &LaunchSpec, copy: &Path, log: fn(&str)) {
     if uses_depot(spec)
         && let Err(error) = running_attempt(dir, spec, copy).deposit(DepotOccasion::Checkpoint)

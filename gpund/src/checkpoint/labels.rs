@@ -1,7 +1,8 @@
 //! Removes the labels of AppArmor and SELinux from a checkpoint.
 //!
-//! Debian 13 and Ubuntu 24.04 label runc, and so its jobs. CRIU saves that label, and fails on a machine that has no such profile.
-//! Without a label a restored job inherits that of the new machine's runtime, as a job that starts there does.
+//! Debian 13 and Ubuntu 24.04 label runc, and so its jobs. CRIU saves that label, and fails on a machine that has no
+//! such profile. Without a label a restored job inherits that of the new machine's runtime, as a job that starts there
+//! does.
 
 use std::path::Path;
 use std::{fs, io};
@@ -15,7 +16,7 @@ const CREDENTIALS: u64 = 10;
 /// The fields of [`CREDENTIALS`] with the labels of the thread and of its new sockets.
 const LABELS: [u64; 2] = [15, 16];
 
-/// Removes them from the images in that folder.
+/// Removes the labels from all threads in the folder `images`.
 pub(super) fn remove(images: &Path) -> io::Result<()> {
     for entry in fs::read_dir(images)? {
         let entry = entry?;

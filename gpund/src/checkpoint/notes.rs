@@ -1,120 +1,161 @@
-//! What a checkpoint says beside CRIU's images: noted while the job is frozen, and used just before it is restored.
+//! The notes that a checkpoint holds beside CRIU's images (ADR 0011).
+//!
+//! [`record`] writes them while the job is still frozen after its dump. [`apply`] uses them just before the restore, to
+//! edit the images so that they fit the new machine.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::time::Instant;
 
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
-use super::carried::{self, Carried};
-use super::connections::{self, End};
-use super::held::Holdings;
-use super::images::{Image, file, plain};
-use super::view::View;
-use super::written::{self, Written};
-use super::{FILES, REMAPS, foreign, labels, ports, watches};
+use super::carried::{self, CarriedFile};
+use super::connections::{self, SavedSocket};
+use super::held::OpenFiles;
+use super::images::{FILES_IMAGE, Image, REMAPS_IMAGE, file, plain};
+use super::view::ContainerView;
+use super::written::{self, WrittenFile};
+use super::{DumpPurpose, foreign, gpu, labels, ports, watches};
 use crate::container::bundle::{CRIU_OPTIONS, CRIU_OPTIONS_TEXT};
 use crate::launch::folder::{JobDir, write_json};
 use crate::launch::spec::LaunchSpec;
 
-const NAME: &str = "gpun.json";
+/// The name of the notes in the folder of images.
+const NOTES_FILE: &str = "gpun.json";
 
-/// The runtime gives the first descriptors of CRIU to files of its own.
-const FIRST_INHERITED: i32 = 32;
+/// The lowest descriptor through which CRIU inherits a socket. The runtime uses the first ones for its own files.
+const FIRST_INHERITED_DESCRIPTOR: i32 = 32;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Notes {
-    written: Vec<Written>,
-    carried: Vec<Carried>,
-    connections: Vec<End>,
+struct CheckpointNotes {
+    written: Vec<WrittenFile>,
+    carried: Vec<CarriedFile>,
+    connections: Vec<SavedSocket>,
 }
 
-/// One descriptor for each of a job's connections is held at once.
-fn allow_descriptors() -> io::Result<()> {
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    Ok(setrlimit(Resource::RLIMIT_NOFILE, most, most)?)
+/// Raises the limit on open files as far as possible: a descriptor for each of the job's connections is held at once.
+fn raise_descriptor_limit() -> io::Result<()> {
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    Ok(setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit)?)
 }
 
-/// Adds them to the images of a frozen job, which has these processes.
-///
-/// # Errors
-/// Why the job could not be restored from these images.
-pub fn take(dir: &JobDir, spec: &LaunchSpec, pids: &[i32], stays: bool, until: Instant) -> io::Result<()> {
-    allow_descriptors()?;
-    let (images, view) = (dir.images(), View::of(dir, spec)?);
-    let held = Holdings::of(pids, dir.read_running()?.map_or(0, |running| running.init_pid), &view)?;
-    let shared = held.files.values().filter(|file| !file.is_deleted && view.is_shared(file.name.as_path()));
-    let written = shared.filter(|file| file.uses.is_written()).map(|file| match Instant::now() < until {
-        true => Written::note(file, &view, stays),
-        false => Err(io::Error::other("the files that it writes to were not read in time")),
-    });
-    let notes = Notes {
-        connections: connections::take(&held, &images)?,
-        written: written.collect::<io::Result<_>>()?,
-        carried: carried::take(&held, &view, &images)?,
+/// Adds the notes to the images of a frozen job that has these processes. After an error the images cannot be restored.
+pub fn record(
+    dir: &JobDir,
+    spec: &LaunchSpec,
+    pids: &[i32],
+    purpose: DumpPurpose,
+    deadline: Instant,
+) -> io::Result<()> {
+    raise_descriptor_limit()?;
+    let images = dir.images();
+    let view = ContainerView::read(dir, spec)?;
+    let init_pid = dir.read_running()?.map_or(0, |running| running.init_pid);
+    let open = OpenFiles::scan(pids, init_pid, &view)?;
+    let notes = CheckpointNotes {
+        connections: connections::record(&open, &images)?,
+        written: record_written_files(&open, &view, purpose, deadline)?,
+        carried: carried::record(&open, &view, &images)?,
     };
-    watches::rename(dir, &view)?;
-    write_json(&images.join(NAME), &notes, false)
+    watches::use_container_paths(dir, &view)?;
+    write_json(&images.join(NOTES_FILE), &notes, false)
 }
 
-/// Fits the images to this machine, and the job's files to the images. Makes its connections: see [`inherited`].
+fn record_written_files(
+    open: &OpenFiles,
+    view: &ContainerView,
+    purpose: DumpPurpose,
+    deadline: Instant,
+) -> io::Result<Vec<WrittenFile>> {
+    let mut written = Vec::new();
+    for file in open.files.values() {
+        if file.is_deleted || !view.is_shared(file.name.as_path()) || !file.usage.is_written() {
+            continue;
+        }
+        if Instant::now() >= deadline {
+            return Err(io::Error::other("the files that it writes to were not read in time"));
+        }
+        written.push(WrittenFile::record(file, view, purpose)?);
+    }
+    Ok(written)
+}
+
+/// Adapts the images to this machine, rolls the job's files back to the images, and recreates its connections. Their
+/// sockets stay open in this process, for CRIU to inherit.
 ///
 /// # Errors
-/// Why the job cannot continue here; with [`written::Changed`], anywhere.
+/// The job cannot continue on this node, or on any if the error wraps [`written::FilesChanged`].
 pub fn apply(dir: &JobDir, spec: &LaunchSpec) -> io::Result<()> {
-    allow_descriptors()?;
-    let (images, view) = (dir.images(), View::of(dir, spec)?);
+    raise_descriptor_limit()?;
+    let images = dir.images();
+    let view = ContainerView::read(dir, spec)?;
     if let Some(slot) = spec.slot() {
-        foreign::fit(&images, &slot, &view)?;
+        foreign::check_and_remap(&images, &slot, &view)?;
     }
     labels::remove(&images)?;
-    let (mut files, mut remaps) = (Image::read(&images.join(FILES))?, Image::read(&images.join(REMAPS))?);
-    let notes = match fs::read(images.join(NAME)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            if spec.identity.uid == 0 {
-                // Earlier versions had CRIU itself save the connections of root's jobs.
-                fs::write(dir.bundle().join(CRIU_OPTIONS), CRIU_OPTIONS_TEXT.replace("tcp-close\n", ""))?;
-            }
-            Notes { written: streams(&files, spec, &view), ..Notes::default() }
-        }
-        bytes => serde_json::from_slice(&bytes?)?,
+    let mut files = Image::read(&images.join(FILES_IMAGE))?;
+    let mut remaps = Image::read(&images.join(REMAPS_IMAGE))?;
+    let notes = match fs::read(images.join(NOTES_FILE)) {
+        Ok(bytes) => serde_json::from_slice(&bytes)?,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => adopt_old_checkpoint(dir, spec, &files, &view)?,
+        Err(error) => return Err(error),
     };
     ports::adapt(&mut files, spec)?;
-    if let Some(told) = written::align(&notes.written, &view, spec)? {
-        writeln!(append_to(&dir.notice())?, "{}: {told}", spec.signature())?;
+    if let Some(notice) = written::roll_back(&notes.written, &view, spec)? {
+        let mut notice_file = File::options().append(true).create(true).open(dir.notice())?;
+        writeln!(notice_file, "{}: {notice}", spec.signature())?;
     }
-    carried::provide(&notes.carried, (&mut files, &mut remaps), (&images, &dir.run()), &view, spec)?;
-    let sockets = connections::provide(&notes.connections, &mut files, &images, &view)?;
-    files.write(&images.join(FILES))?;
-    remaps.write(&images.join(REMAPS))?;
-    let mut options = File::create(inherited(dir))?;
-    if super::gpu::is_off(dir) {
+    carried::restore(&notes.carried, &mut files, &mut remaps, dir, &view, spec)?;
+    let sockets = connections::restore(&notes.connections, &mut files, &images, &view)?;
+    files.write(&images.join(FILES_IMAGE))?;
+    remaps.write(&images.join(REMAPS_IMAGE))?;
+    write_restore_options(dir, &sockets)
+}
+
+/// Returns the file with CRIU's options for this restore, which name the inherited sockets. They cannot be among the
+/// bundle's options: CRIU 4.1 reads those twice, and closes each socket the first time.
+pub fn restore_options_file(dir: &JobDir) -> PathBuf {
+    dir.checkpoint().join("inherit.conf")
+}
+
+fn write_restore_options(dir: &JobDir, sockets: &[(String, OwnedFd)]) -> io::Result<()> {
+    let mut options = File::create(restore_options_file(dir))?;
+    if gpu::is_off(dir) {
         writeln!(options, "leave-stopped")?;
     }
-    for (name, socket) in &sockets {
-        // The copy stays open in the runtime, and in CRIU.
-        writeln!(options, "inherit-fd fd[{}]:{name}", fcntl(socket, FcntlArg::F_DUPFD(FIRST_INHERITED))?)?;
+    for (name, socket) in sockets {
+        // The duplicate is not closed on exec, so it stays open in the runtime and in CRIU.
+        let descriptor = fcntl(socket, FcntlArg::F_DUPFD(FIRST_INHERITED_DESCRIPTOR))?;
+        writeln!(options, "inherit-fd fd[{descriptor}]:{name}")?;
     }
     Ok(())
 }
 
-/// The options of this restore, which name the sockets for CRIU. They are not among the bundle's: CRIU 4.1 reads those twice, and closes each socket
-/// the first time.
-pub fn inherited(dir: &JobDir) -> PathBuf {
-    dir.checkpoint().join("inherit.conf")
-}
-
-fn append_to(path: &Path) -> io::Result<File> {
-    File::options().append(true).create(true).open(path)
-}
-
-/// What a checkpoint of an earlier version, which has no notes, says of the job's output.
-fn streams(files: &Image, spec: &LaunchSpec, view: &View) -> Vec<Written> {
-    let size = |name: &[u8]| files.parts(file::PLAIN).find(|file| file.bytes(plain::NAME) == name)?.number(plain::SIZE);
-    let names = [&spec.stdio.stdout, &spec.stdio.stderr].into_iter().filter(|name| view.is_shared(name.as_path()));
-    names.filter_map(|name| Some(Written::stream(name.clone(), size(name.as_bytes())?))).collect()
+/// Prepares the restore of a checkpoint of an earlier version, which has no notes. Returns notes that hold what CRIU's
+/// images say about the job's output files.
+fn adopt_old_checkpoint(
+    dir: &JobDir,
+    spec: &LaunchSpec,
+    files: &Image,
+    view: &ContainerView,
+) -> io::Result<CheckpointNotes> {
+    if spec.identity.uid == 0 {
+        // Those versions had CRIU itself save the connections of root's jobs.
+        fs::write(dir.bundle().join(CRIU_OPTIONS), CRIU_OPTIONS_TEXT.replace("tcp-close\n", ""))?;
+    }
+    let mut notes = CheckpointNotes::default();
+    for name in [&spec.stdio.stdout, &spec.stdio.stderr] {
+        if view.is_shared(name.as_path())
+            && let Some(file) = files.parts(file::PLAIN).find(|file| file.bytes(plain::NAME) == name.as_bytes())
+            && let Some(size) = file.number(plain::SIZE)
+        {
+            notes.written.push(WrittenFile::stream(name.clone(), size));
+        }
+    }
+    Ok(notes)
 }

@@ -1,4 +1,4 @@
-//! The addresses and ports to which a job's sockets are bound, on a machine that has other addresses.
+//! Adapts the addresses to which a job's sockets are bound to a machine that has other addresses.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::images::{Image, Message, file, inet};
 use crate::launch::spec::LaunchSpec;
 
-/// States of a TCP socket, as the kernel counts them.
+/// The kernel's numbers for the states of a TCP socket.
 pub mod state {
     pub const ESTABLISHED: u8 = 1;
     pub const FIN_WAIT1: u8 = 4;
@@ -19,53 +19,65 @@ pub mod state {
     pub const CLOSING: u8 = 11;
 }
 
-/// A connection that was closed keeps its port for a minute.
-const PORT_WAIT: Duration = Duration::from_secs(65);
+/// How long a restore waits for the job's ports. A connection that was closed keeps its port for a minute.
+const PORT_TIMEOUT: Duration = Duration::from_secs(65);
 
-/// A TCP socket of this machine.
+/// A TCP socket of this machine, as listed in `/proc/net`.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Row {
+pub struct TcpTableEntry {
     pub local: SocketAddr,
     pub peer: SocketAddr,
     pub state: u8,
-    /// No process has it.
+    /// No process holds the socket.
     pub is_orphan: bool,
 }
 
-/// All of them.
-pub fn table() -> Vec<Row> {
-    let texts = ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| std::fs::read_to_string(path).unwrap_or_default());
-    texts.iter().flat_map(|text| text.lines().filter_map(row)).collect()
+/// Returns all TCP sockets of this machine.
+pub fn read_tcp_table() -> Vec<TcpTableEntry> {
+    let mut entries = Vec::new();
+    for path in ["/proc/net/tcp", "/proc/net/tcp6"] {
+        let text = std::fs::read_to_string(path).unwrap_or_default();
+        entries.extend(text.lines().filter_map(parse_table_line));
+    }
+    entries
 }
 
-fn row(line: &str) -> Option<Row> {
-    let address = |text: &str| {
-        let (host, port) = text.split_once(':')?;
-        let word = |at| u64::from_str_radix(host.get(at..at + 8)?, 16).ok();
-        let host = from_words((0..host.len()).step_by(8).map_while(word))?;
-        Some(SocketAddr::new(host.to_canonical(), u16::from_str_radix(port, 16).ok()?))
-    };
-    let mut words = line.split_whitespace().skip(1);
-    let (local, peer) = (address(words.next()?)?, address(words.next()?)?);
-    Some(Row { local, peer, state: u8::from_str_radix(words.next()?, 16).ok()?, is_orphan: words.nth(5)? == "0" })
+fn parse_table_line(line: &str) -> Option<TcpTableEntry> {
+    let mut columns = line.split_whitespace().skip(1);
+    let local = parse_table_address(columns.next()?)?;
+    let peer = parse_table_address(columns.next()?)?;
+    let state = u8::from_str_radix(columns.next()?, 16).ok()?;
+    let inode = columns.nth(5)?;
+    Some(TcpTableEntry { local, peer, state, is_orphan: inode == "0" })
 }
 
-/// The kernel and CRIU give an address as words of 32 bits.
-fn from_words(words: impl Iterator<Item = u64>) -> Option<IpAddr> {
+/// Parses an address like `0100007F:1F90`.
+fn parse_table_address(text: &str) -> Option<SocketAddr> {
+    let (host, port) = text.split_once(':')?;
+    let words = (0..host.len()).step_by(8).map_while(|start| u64::from_str_radix(host.get(start..start + 8)?, 16).ok());
+    let host = address_from_words(words)?;
+    Some(SocketAddr::new(host.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+}
+
+/// Builds an address from 32-bit words in native byte order, which is how the kernel and CRIU write it.
+fn address_from_words(words: impl Iterator<Item = u64>) -> Option<IpAddr> {
     let bytes: Vec<u8> = words.flat_map(|word| (word as u32).to_ne_bytes()).collect();
-    let v4 = <[u8; 4]>::try_from(bytes.as_slice()).map(IpAddr::from);
-    v4.or_else(|_| <[u8; 16]>::try_from(bytes.as_slice()).map(IpAddr::from)).ok()
+    if let Ok(octets) = <[u8; 4]>::try_from(bytes.as_slice()) {
+        return Some(octets.into());
+    }
+    <[u8; 16]>::try_from(bytes.as_slice()).ok().map(IpAddr::from)
 }
 
-fn words(address: IpAddr) -> Vec<u64> {
+fn address_to_words(address: IpAddr) -> Vec<u64> {
     let bytes = match address {
         IpAddr::V4(address) => address.octets().to_vec(),
         IpAddr::V6(address) => address.octets().to_vec(),
     };
-    bytes.as_chunks().0.iter().map(|word| u32::from_ne_bytes(*word).into()).collect()
+    let (words, _) = bytes.as_chunks();
+    words.iter().map(|word| u32::from_ne_bytes(*word).into()).collect()
 }
 
-/// The loopback address that a socket which has that address can have instead.
+/// Returns the loopback address of the same form as `address`: IPv4, IPv4 mapped into IPv6, or IPv6.
 pub fn loopback_like(address: IpAddr) -> IpAddr {
     match (address, address.to_canonical()) {
         (IpAddr::V4(_), _) => Ipv4Addr::LOCALHOST.into(),
@@ -74,41 +86,53 @@ pub fn loopback_like(address: IpAddr) -> IpAddr {
     }
 }
 
-/// What takes the place of an address of the job's last node. A listener gets this node's, and so is open to the same network.
-fn instead(old: IpAddr, own: Option<IpAddr>, listens: bool) -> IpAddr {
+/// Returns the address that replaces one of the job's previous node. A listener gets this node's `own` address, and so
+/// is open to the same network as before.
+fn replacement_address(old: IpAddr, own: Option<IpAddr>, is_listener: bool) -> IpAddr {
     match (old, own) {
-        (IpAddr::V4(_), _) if !listens => Ipv4Addr::UNSPECIFIED.into(),
-        (IpAddr::V6(_), _) if !listens => Ipv6Addr::UNSPECIFIED.into(),
+        (IpAddr::V4(_), _) if !is_listener => Ipv4Addr::UNSPECIFIED.into(),
+        (IpAddr::V6(_), _) if !is_listener => Ipv6Addr::UNSPECIFIED.into(),
         (IpAddr::V6(_), Some(IpAddr::V4(own))) => own.to_ipv6_mapped().into(),
         (_, Some(own)) if own.is_ipv4() == old.is_ipv4() => own,
         _ => loopback_like(old),
     }
 }
 
-/// Gives the job's sockets addresses of this machine, and waits for ports that will be free soon.
-///
-/// # Errors
-/// Another program has a port on which the job listens.
+/// Gives the sockets in `files` addresses of this machine, and waits for ports that will be free soon. Fails if another
+/// program has a port on which the job listens.
 pub fn adapt(files: &mut Image, spec: &LaunchSpec) -> io::Result<()> {
-    let until = Instant::now() + PORT_WAIT;
-    files.edit(file::INET, |socket: &mut Message| {
-        let port = socket.number(inet::PORT).and_then(|port| u16::try_from(port).ok()).unwrap_or(0);
-        let Some(mut address) = from_words(socket.numbers(inet::ADDRESS)) else { return Ok(()) };
-        let listens = socket.number(inet::STATE) == Some(state::LISTEN.into());
-        if UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable) {
-            address = instead(address, spec.own_address(), listens);
-            socket.set_numbers(inet::ADDRESS, words(address));
+    let deadline = Instant::now() + PORT_TIMEOUT;
+    files.edit(file::INET, |socket| adapt_socket(socket, spec, deadline))
+}
+
+fn adapt_socket(socket: &mut Message, spec: &LaunchSpec, deadline: Instant) -> io::Result<()> {
+    let port = socket.number(inet::PORT).and_then(|port| u16::try_from(port).ok()).unwrap_or(0);
+    let Some(mut address) = address_from_words(socket.numbers(inet::ADDRESS)) else { return Ok(()) };
+    let is_listener = socket.number(inet::STATE) == Some(state::LISTEN.into());
+    let is_foreign = UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable);
+    if is_foreign {
+        address = replacement_address(address, spec.own_address(), is_listener);
+        socket.set_numbers(inet::ADDRESS, address_to_words(address));
+    }
+    if is_listener {
+        wait_for_port(address, port, deadline)?;
+    }
+    Ok(())
+}
+
+fn wait_for_port(address: IpAddr, port: u16, deadline: Instant) -> io::Result<()> {
+    while TcpListener::bind((address, port)).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
+        // A closed connection frees the port soon, but a listener does not.
+        if Instant::now() > deadline || has_listener(port) {
+            return Err(io::Error::other(format!("another program has port {port}, on which it listens")));
         }
-        while listens && TcpListener::bind((address, port)).is_err_and(|e| e.kind() == io::ErrorKind::AddrInUse) {
-            if Instant::now() > until
-                || table().iter().any(|row| row.state == state::LISTEN && row.local.port() == port)
-            {
-                return Err(io::Error::other(format!("another program has port {port}, on which it listens")));
-            }
-            std::thread::sleep(Duration::from_millis(500));
-        }
-        Ok(())
-    })
+        std::thread::sleep(Duration::from_millis(500));
+    }
+    Ok(())
+}
+
+fn has_listener(port: u16) -> bool {
+    read_tcp_table().iter().any(|entry| entry.state == state::LISTEN && entry.local.port() == port)
 }
 
 #[cfg(test)]
@@ -118,13 +142,14 @@ mod tests {
     #[test]
     fn the_table_has_what_this_process_listens_on() {
         let listener = TcpListener::bind("127.0.0.2:0").unwrap();
-        let (local, peer) = (listener.local_addr().unwrap(), "0.0.0.0:0".parse().unwrap());
-        assert!(table().contains(&Row { local, peer, state: state::LISTEN, is_orphan: false }));
+        let local = listener.local_addr().unwrap();
+        let peer = "0.0.0.0:0".parse().unwrap();
+        assert!(read_tcp_table().contains(&TcpTableEntry { local, peer, state: state::LISTEN, is_orphan: false }));
     }
 
     #[test]
     fn an_address_of_the_last_node_becomes_one_of_this_node() {
-        for (old, own, listens, right) in [
+        for (old, own, listens, expected) in [
             ("10.0.0.1", Some("10.0.0.2"), true, "10.0.0.2"),
             ("::ffff:10.0.0.1", Some("10.0.0.2"), true, "::ffff:10.0.0.2"),
             ("fd00::1", Some("fd00::2"), true, "fd00::2"),
@@ -132,9 +157,9 @@ mod tests {
             ("fd00::1", None, true, "::1"),
             ("10.0.0.1", Some("10.0.0.2"), false, "0.0.0.0"),
         ] {
-            let new = instead(old.parse().unwrap(), own.map(|own| own.parse().unwrap()), listens);
-            assert_eq!(new.to_string(), right);
-            assert_eq!(from_words(words(new).into_iter()), Some(new));
+            let new = replacement_address(old.parse().unwrap(), own.map(|own| own.parse().unwrap()), listens);
+            assert_eq!(new.to_string(), expected);
+            assert_eq!(address_from_words(address_to_words(new).into_iter()), Some(new));
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Disk space for dumps. A dump is begun only if it leaves the reserve free that the node keeps for its owner and for running jobs.
+//! Reserves disk space for dumps. A dump begins only if it leaves free what the node keeps for its owner and for
+//! running jobs.
 //!
-//! A drain dumps all jobs at once, so each dumper writes the size that it expects into `dump.room` in its job's folder. The file counts
-//! for as long as the dumper holds its lock, so one that is killed leaves no reservation behind.
+//! A drain dumps all jobs at once, so each dumper writes the size that it expects into `dump.room` in its job's folder.
+//! The file counts for as long as the dumper holds its lock, so a dumper that is killed leaves no reservation behind.
 
 use std::fs::{self, File};
 use std::io;
@@ -12,12 +13,13 @@ use std::process::{Command, Stdio};
 use crate::launch::folder::JobDir;
 use crate::sys::tree::{self, Amount};
 
-const FILE: &str = "dump.room";
+const RESERVATION_FILE: &str = "dump.room";
 
 /// The most of a disk that is kept free, in bytes.
 const KEPT_FREE_MAX: u64 = 2 << 30;
 
-/// The bytes of a disk of that size that neither dumps take, nor jobs beyond what they asked for.
+/// Returns how many bytes of a disk of that size are kept free: neither dumps may take them, nor jobs beyond what they
+/// asked for.
 pub(crate) fn kept_free(disk_bytes: u64) -> u64 {
     (disk_bytes / 20).min(KEPT_FREE_MAX)
 }
@@ -35,9 +37,9 @@ struct NoRoom {
 struct DumpSpace {
     size: u64,
     free: u64,
-    /// The job's earlier dump, which is removed first.
+    /// The size of the job's earlier dump, which is removed first.
     replaced: u64,
-    /// Reserved for other dumps, and not written yet.
+    /// The space that other dumps have reserved and not written yet.
     promised: u64,
 }
 
@@ -58,20 +60,21 @@ pub(super) struct Reservation<'a> {
 impl<'a> Reservation<'a> {
     /// Opens a claim of no bytes.
     pub(super) fn open(dir: &'a JobDir) -> io::Result<Self> {
-        // A new file: the last dumper may have been killed in the kernel, and still hold its lock.
-        let path = dir.path().join(FILE);
+        // The file is created anew, because a dumper that was killed may be stuck in the kernel and still hold its
+        // lock.
+        let path = dir.path().join(RESERVATION_FILE);
         crate::sys::gone_is_fine(fs::remove_file(&path))?;
         let file = File::create_new(path)?;
         file.lock()?;
         Ok(Self { dir, file })
     }
 
-    /// Claims room for a dump of this size, in place of what was claimed before.
+    /// Claims room for a dump of this size, in place of the earlier claim. Fails with `StorageFull` if it does not fit.
     pub(super) fn reserve(&self, bytes: u64) -> io::Result<()> {
         let jobs = self.dir.path().parent().unwrap_or(self.dir.path());
         // Dumpers decide one after the other.
-        let turn = File::open(jobs)?;
-        turn.lock()?;
+        let jobs_lock = File::open(jobs)?;
+        jobs_lock.lock()?;
         let mut promised: u64 = 0;
         for entry in fs::read_dir(jobs)? {
             let other = JobDir::new(entry?.path());
@@ -93,9 +96,9 @@ impl<'a> Reservation<'a> {
     }
 }
 
-/// The bytes that a job's dumper has reserved; `None` if it has no dumper, or that has reserved nothing yet.
+/// Returns the bytes that a job's dumper has reserved, or `None` if there is no dumper or it has reserved nothing yet.
 fn reserved_bytes(dir: &JobDir) -> Option<u64> {
-    let file = File::open(dir.path().join(FILE)).ok()?;
+    let file = File::open(dir.path().join(RESERVATION_FILE)).ok()?;
     if file.try_lock_shared().is_ok() {
         return None;
     }
@@ -104,18 +107,18 @@ fn reserved_bytes(dir: &JobDir) -> Option<u64> {
     Some(u64::from_le_bytes(bytes))
 }
 
-/// The bytes that a dump in progress takes on the disk.
+/// Returns the bytes that a dump in progress takes on the disk.
 pub(crate) fn in_use(dir: &JobDir) -> u64 {
     if reserved_bytes(dir).is_some() { bytes_below(&dir.checkpoint()) } else { 0 }
 }
 
-/// The bytes that a copy of these folders of a job takes on the disk.
+/// Returns the bytes that a copy of these folders of a job would take on the disk.
 pub(super) fn copy_bytes(dir: &JobDir, folders: &[&str]) -> u64 {
     let bytes = folders.iter().map(|name| bytes_below(&dir.path().join(name))).fold(0, u64::saturating_add);
     if shares_blocks(dir) { 0 } else { bytes }
 }
 
-/// True if the file system copies a file without taking room, as Btrfs and XFS do.
+/// Returns whether the file system copies a file without taking room, as Btrfs and XFS do.
 fn shares_blocks(dir: &JobDir) -> bool {
     let trial = dir.path().join("reflink.trial");
     let copied =
@@ -124,10 +127,10 @@ fn shares_blocks(dir: &JobDir) -> bool {
     copied.is_ok_and(|status| status.success())
 }
 
-/// A folder that is missing or cannot be measured counts as empty.
+/// Returns the size of a tree. A folder that is missing or cannot be measured counts as empty.
 fn bytes_below(folder: &Path) -> u64 {
-    let all = Amount { bytes: u64::MAX, files: u64::MAX };
-    tree::measure(folder, all).ok().flatten().map_or(0, |amount| amount.bytes)
+    let no_limit = Amount { bytes: u64::MAX, files: u64::MAX };
+    tree::measure(folder, no_limit).ok().flatten().map_or(0, |amount| amount.bytes)
 }
 
 #[cfg(test)]

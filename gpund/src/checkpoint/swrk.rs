@@ -1,16 +1,19 @@
-//! Has CRIU dump a container that the runtime does not know, with the request that runc sends for its own. runc restores the result.
+//! Has CRIU dump a container that the OCI runtime did not start. The request is the one that runc sends for its own
+//! containers, so runc can restore the result.
 //!
-//! `criu swrk` takes its options as protobuf on a socket. Its command line could not name a mount with `:` in its path.
+//! `criu swrk` takes its options as protobuf on a socket. CRIU's command line could not name a mount with `:` in its
+//! path.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 
+use super::criu;
 use super::images::Message;
 use crate::container::{bundle, direct};
 use crate::launch::folder::JobDir;
@@ -38,58 +41,72 @@ mod option {
     pub const CONFIG_FILE: u64 = 51;
 }
 
-/// The command that dumps a frozen job and exits with 0 if it did. The files have to stay open until it has ended.
-pub fn dump(dir: &JobDir, spec: &LaunchSpec) -> io::Result<(Command, [File; 3])> {
-    const DUMP: u64 = 1;
-    let pid = dir.read_running()?.ok_or_else(|| io::Error::other("it does not run"))?.init_pid;
+/// Fields of `criu_req`.
+mod request {
+    pub const KIND: u64 = 1;
+    pub const OPTIONS: u64 = 2;
+    /// The value of [`KIND`] that asks for a dump.
+    pub const KIND_DUMP: u64 = 1;
+}
+
+/// The boolean options that are switched on.
+const ENABLED_OPTIONS: [u64; 5] = [
+    option::LEAVE_RUNNING,
+    option::TCP_ESTABLISHED,
+    option::FILE_LOCKS,
+    option::MANAGE_CGROUPS,
+    option::ORPHAN_PTS_MASTER,
+];
+
+/// Returns the command that dumps a frozen job and exits with 0 on success, and files that must stay open until then.
+pub fn dump_command(dir: &JobDir, spec: &LaunchSpec) -> io::Result<(Command, [File; 3])> {
+    let init_pid = dir.read_running()?.ok_or_else(|| io::Error::other("it does not run"))?.init_pid;
     let config = direct::read(dir)?;
-    let (images, work) = (File::open(dir.images())?, File::open(dir.checkpoint().join("work"))?);
-    // runc reads it at a restore, and looks for pipes.
+    let images = File::open(dir.images())?;
+    let work = File::open(dir.checkpoint().join("work"))?;
+    // runc reads this file at a restore, and looks for pipes in it.
     fs::write(dir.images().join("descriptors.json"), r#"["/dev/null","/dev/null","/dev/null"]"#)?;
+
     let mut options = Message::default();
-    let numbers = [
-        // CRIU opens them in the process at the socket's other end.
-        (option::IMAGES, images.as_raw_fd() as u64),
-        (option::WORK, work.as_raw_fd() as u64),
-        (option::PID, pid as u64),
-        (option::LOG_LEVEL, 4),
-        (option::EMPTY_NAMESPACES, libc::CLONE_NEWNET as u64),
-    ];
-    let switches = [
-        option::LEAVE_RUNNING,
-        option::TCP_ESTABLISHED,
-        option::FILE_LOCKS,
-        option::MANAGE_CGROUPS,
-        option::ORPHAN_PTS_MASTER,
-    ];
-    for (field, number) in numbers.into_iter().chain(switches.map(|field| (field, 1))) {
-        options.set_numbers(field, [number]);
+    // CRIU looks these descriptors up in the process at the socket's other end.
+    options.set_numbers(option::IMAGES, [images.as_raw_fd() as u64]);
+    options.set_numbers(option::WORK, [work.as_raw_fd() as u64]);
+    options.set_numbers(option::PID, [init_pid as u64]);
+    options.set_numbers(option::LOG_LEVEL, [4]);
+    options.set_numbers(option::EMPTY_NAMESPACES, [libc::CLONE_NEWNET as u64]);
+    for field in ENABLED_OPTIONS {
+        options.set_numbers(field, [1]);
     }
     let freezer = Cgroups::detect(&Linux)?.folder("freezer", &spec.cgroup()).unwrap_or_default();
-    for (field, path) in [
-        (option::LOG_FILE, Path::new("dump.log")),
-        (option::ROOT, &config.root.path),
-        (option::FREEZE_CGROUP, &freezer),
-        (option::CONFIG_FILE, &dir.bundle().join(bundle::CRIU_OPTIONS)),
-    ] {
-        options.set_bytes(field, path.as_os_str().as_bytes());
+    options.set_bytes(option::LOG_FILE, criu::DUMP_LOG);
+    options.set_bytes(option::ROOT, config.root.path.as_os_str().as_bytes());
+    options.set_bytes(option::FREEZE_CGROUP, freezer.as_os_str().as_bytes());
+    options.set_bytes(option::CONFIG_FILE, dir.bundle().join(bundle::CRIU_OPTIONS).as_os_str().as_bytes());
+    for mount in config.mounts.iter().filter(|mount| mount.kind == "bind") {
+        add_external_mount(&mut options, &mount.destination, &mount.destination);
     }
-    let binds = config.mounts.into_iter().filter(|mount| mount.kind == "bind").map(|mount| mount.destination);
-    let own = binds.chain(Device::usual().map(|device| device.path)).map(|at| (at.clone(), at));
-    let masked = config.linux.masked_paths.into_iter().filter(|path| path.is_file());
-    for (at, name) in own.chain(masked.map(|at| (at, PathBuf::from("/dev/null")))) {
-        let mut mount = Message::default();
-        mount.set_bytes(1, at.as_os_str().as_bytes());
-        mount.set_bytes(2, name.as_os_str().as_bytes());
-        options.add_bytes(option::EXTERNAL_MOUNT, mount.encode());
+    for device in Device::usual() {
+        add_external_mount(&mut options, &device.path, &device.path);
     }
-    let mut request = Message::default();
-    request.set_numbers(1, [DUMP]);
-    request.set_bytes(2, options.encode());
+    for masked in config.linux.masked_paths.iter().filter(|path| path.is_file()) {
+        add_external_mount(&mut options, masked, Path::new("/dev/null"));
+    }
+
+    let mut message = Message::default();
+    message.set_numbers(request::KIND, [request::KIND_DUMP]);
+    message.set_bytes(request::OPTIONS, options.encode());
     let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
     let mut ours = File::from(ours);
-    ours.write_all(&request.encode())?;
+    ours.write_all(&message.encode())?;
     let mut command = Command::new(dir.programs().join("criu"));
     command.args(["swrk", "0"]).stdin(theirs);
     Ok((command, [ours, images, work]))
+}
+
+/// Tells CRIU that a mount comes from outside the container, and under which name the restore will supply it.
+fn add_external_mount(options: &mut Message, mount_point: &Path, name: &Path) {
+    let mut mount = Message::default();
+    mount.set_bytes(1, mount_point.as_os_str().as_bytes());
+    mount.set_bytes(2, name.as_os_str().as_bytes());
+    options.add_bytes(option::EXTERNAL_MOUNT, mount.encode());
 }

@@ -1,5 +1,7 @@
-//! What keeps a job that has to leave from being saved, and may be ended so that the rest is: an SSH connection that is stuck, and in a
-//! session any process. Its user is told which, and why.
+//! Ends the parts of a job that keep it from being saved, so that the rest can be.
+//!
+//! This is done only to a job that has to leave its node. In any such job, a stuck SSH connection may be ended. In a
+//! session, any step and any process except process 1 may be. The job's user is told what was ended, and why.
 
 use std::fs;
 use std::io;
@@ -9,173 +11,221 @@ use std::time::{Duration, Instant};
 
 use gpun_init::door;
 
+use super::{DumpPurpose, criu};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::step::record::StepFiles;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{Held, Linux, gone_is_fine};
 
-/// Between SIGTERM and SIGKILL, and after that.
-const END_WAIT: Duration = Duration::from_secs(3);
+/// How long processes have to exit after SIGTERM, and again after SIGKILL.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// CRIU saves no process that has another one of these than its container.
-const SPACES: [&str; 6] = ["user", "mnt", "net", "pid", "ipc", "uts"];
+/// CRIU cannot save a process that differs from its container in one of these namespaces.
+const NAMESPACES: [&str; 6] = ["user", "mnt", "net", "pid", "ipc", "uts"];
 
-/// So many are named, and the others counted.
-const NAMED_MAX: usize = 4;
+/// A message names at most this many processes, and counts the others.
+const NAMES_MAX: usize = 4;
 
-/// Ends processes of one job, and notes them.
-pub(super) struct Ending<'a> {
+/// Ends the processes of one job that are in the way of its dump, and records them.
+pub(super) struct ObstacleRemover<'a> {
     dir: &'a JobDir,
     spec: &'a LaunchSpec,
     cgroups: &'a Cgroups,
-    /// The job has to leave its node. For a checkpoint after which it runs on, nothing is ended.
-    leaves: bool,
-    /// What CRIU has failed at in the last try.
+    /// Nothing is ended for a periodic checkpoint.
+    purpose: DumpPurpose,
+    /// The processes on which CRIU failed in the previous try.
     suspects: Vec<i32>,
 }
 
-fn list(dir: &JobDir) -> PathBuf {
+fn ended_file(dir: &JobDir) -> PathBuf {
     dir.path().join(door::ENDED)
 }
 
-/// What was ended so that the job could be saved, in one line.
+/// Returns one line that says what was ended so that the job could be saved, or `None` if nothing was.
 pub(crate) fn ended(dir: &JobDir) -> Option<String> {
-    Some(fs::read_to_string(list(dir)).ok()?.lines().collect::<Vec<_>>().join("; "))
+    let text = fs::read_to_string(ended_file(dir)).ok()?;
+    Some(text.lines().collect::<Vec<_>>().join("; "))
 }
 
-impl<'a> Ending<'a> {
-    pub(super) fn new(dir: &'a JobDir, spec: &'a LaunchSpec, cgroups: &'a Cgroups, leaves: bool) -> io::Result<Self> {
-        gone_is_fine(fs::remove_file(list(dir)))?;
-        Ok(Self { dir, spec, cgroups, leaves, suspects: Vec::new() })
+impl<'a> ObstacleRemover<'a> {
+    /// Removes the record of an earlier dump.
+    pub(super) fn new(
+        dir: &'a JobDir,
+        spec: &'a LaunchSpec,
+        cgroups: &'a Cgroups,
+        purpose: DumpPurpose,
+    ) -> io::Result<Self> {
+        gone_is_fine(fs::remove_file(ended_file(dir)))?;
+        Ok(Self { dir, spec, cgroups, purpose, suspects: Vec::new() })
     }
 
     fn processes(&self) -> Vec<i32> {
         self.cgroups.processes(&Linux, &self.spec.cgroup())
     }
 
-    /// Ends a step that does not stand still, if that may be done; else gives the error back.
-    pub(super) fn step(&self, step: u32, files: &StepFiles, error: io::Error) -> io::Result<()> {
-        if !(self.leaves && (self.spec.moves.session || files.is_connection())) {
+    /// Ends a step that could not be paused because of `error`. Returns that error if the step may not be ended.
+    pub(super) fn end_stuck_step(&self, step: u32, files: &StepFiles, error: io::Error) -> io::Result<()> {
+        let may_end = self.purpose == DumpPurpose::Leaving && (self.spec.moves.session || files.is_connection());
+        if !may_end {
             return Err(error);
         }
         let group = format!("{}/step_{step}", self.spec.cgroup());
-        self.cgroups.kill(&Linux, &group, END_WAIT)?;
+        self.cgroups.kill(&Linux, &group, EXIT_TIMEOUT)?;
         let what = if files.is_connection() { "an SSH connection" } else { "a step" };
-        self.note(&format!("{what} could not be saved and was ended ({error})"))
+        self.record(&format!("{what} could not be saved and was ended ({error})"))
     }
 
-    /// Ends the processes that have left a namespace of the job's.
-    pub(super) fn strangers(&self) -> io::Result<()> {
-        let Some(init) = self.dir.read_running()?.filter(|_| self.spec.moves.session) else { return Ok(()) };
-        let space = |pid: i32, name| fs::metadata(format!("/proc/{pid}/ns/{name}")).ok().map(|meta| meta.ino());
-        let differs =
-            |pid: i32, name| space(pid, name).zip(space(init.init_pid, name)).is_some_and(|(its, own)| its != own);
-        let strangers = self.processes().into_iter().filter(|pid| SPACES.into_iter().any(|name| differs(*pid, name)));
-        self.end(&strangers.collect::<Vec<_>>(), "it has namespaces of its own").map(drop)
+    /// Ends the processes of a session that have left one of the job's namespaces.
+    pub(super) fn end_processes_in_other_namespaces(&self) -> io::Result<()> {
+        let Some(running) = self.dir.read_running()? else { return Ok(()) };
+        if !self.spec.moves.session {
+            return Ok(());
+        }
+        let mut pids = self.processes();
+        pids.retain(|pid| differs_in_namespace(*pid, running.init_pid));
+        self.end_processes(&pids, "it has namespaces of its own")?;
+        Ok(())
     }
 
-    /// After a dump has failed with this log, and the job runs again: ends the process at which CRIU has failed twice in a row. Once
-    /// may be a command that was speaking with the controller. True: something was ended.
-    pub(super) fn culprits(&mut self, log: &str, why: &str) -> io::Result<bool> {
+    /// Ends the processes on which CRIU has failed twice in a row, and returns whether there were any. A single failure
+    /// may come from a command that was just talking to the controller.
+    ///
+    /// Call it with the log of a failed dump, once the job runs again.
+    pub(super) fn end_culprits(&mut self, log: &str, why: &str) -> io::Result<bool> {
         let members = self.processes();
-        let holds = |pid: &i32, inode: u64| {
-            let open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-            open.filter_map(|fd| fs::read_link(fd.path()).ok())
-                .any(|to| to.as_os_str() == &*format!("socket:[{inode}]"))
-        };
-        let found = match blamed(log) {
-            Some(Blamed::Process(pid)) => vec![pid],
-            Some(Blamed::Socket(inode)) => members.iter().copied().filter(|pid| holds(pid, inode)).collect(),
+        let blamed = match find_culprit(log) {
+            Some(Culprit::Process(pid)) => vec![pid],
+            Some(Culprit::Socket(inode)) => members.iter().copied().filter(|pid| holds_socket(*pid, inode)).collect(),
             None => Vec::new(),
         };
-        // A debugger keeps CRIU from the process that it traces.
+        // CRIU cannot attach to a process that a debugger traces. The debugger is to blame then.
         let tracers: Vec<i32> =
-            members.iter().filter_map(|pid| tracer(*pid)).filter(|pid| members.contains(pid)).collect();
-        let (found, why) = if tracers.is_empty() { (found, why) } else { (tracers, "it traces another process") };
-        let before = std::mem::replace(&mut self.suspects, found.clone());
-        self.end(&found.into_iter().filter(|pid| before.contains(pid)).collect::<Vec<_>>(), why)
+            members.iter().filter_map(|pid| tracer_of(*pid)).filter(|pid| members.contains(pid)).collect();
+        let (mut culprits, why) =
+            if tracers.is_empty() { (blamed, why) } else { (tracers, "it traces another process") };
+        let earlier_suspects = std::mem::replace(&mut self.suspects, culprits.clone());
+        culprits.retain(|pid| earlier_suspects.contains(pid));
+        self.end_processes(&culprits, why)
     }
 
-    /// Ends those of these processes that are the session's, but never process 1. True: there were some.
-    pub(super) fn end(&self, pids: &[i32], why: &str) -> io::Result<bool> {
-        let Some(init) = self.dir.read_running()?.filter(|_| self.leaves && self.spec.moves.session) else {
+    /// Ends those of these processes that belong to the job, except process 1, and returns whether there were any. Does
+    /// nothing unless the job is a session that has to leave.
+    pub(super) fn end_processes(&self, pids: &[i32], why: &str) -> io::Result<bool> {
+        let Some(running) = self.dir.read_running()? else { return Ok(false) };
+        if self.purpose != DumpPurpose::Leaving || !self.spec.moves.session {
             return Ok(false);
-        };
-        let mut held: Vec<(i32, Held)> = pids.iter().filter_map(|pid| Some((*pid, Held::open(*pid).ok()?))).collect();
-        // After they are held: a number may have become another's.
+        }
+        let mut victims: Vec<(i32, Held)> = pids.iter().filter_map(|&pid| Some((pid, Held::open(pid).ok()?))).collect();
+        // Membership is checked only once the processes are held, because a pid may have been reused.
         let members = self.processes();
-        held.retain(|(pid, _)| *pid != init.init_pid && members.contains(pid));
-        if held.is_empty() {
+        victims.retain(|(pid, _)| *pid != running.init_pid && members.contains(pid));
+        if victims.is_empty() {
             return Ok(false);
         }
-        let mut names: Vec<String> = held.iter().take(NAMED_MAX).map(|(pid, _)| name(*pid)).collect();
-        names.extend((held.len() > NAMED_MAX).then(|| format!("{} more", held.len() - NAMED_MAX)));
-        self.note(&format!("{} could not be saved and was ended ({why})", names.join(", ")))?;
-        for signals in [&[libc::SIGTERM, libc::SIGCONT][..], &[libc::SIGKILL]] {
-            signals.iter().for_each(|signal| held.iter().for_each(|(_, process)| drop(process.signal(*signal))));
-            let begun = Instant::now();
-            while begun.elapsed() < END_WAIT
-                && self.processes().iter().any(|pid| held.iter().any(|(one, _)| one == pid))
-            {
-                std::thread::sleep(Duration::from_millis(10));
-            }
+        let mut names: Vec<String> = victims.iter().take(NAMES_MAX).map(|(pid, _)| program_name(*pid)).collect();
+        if victims.len() > NAMES_MAX {
+            names.push(format!("{} more", victims.len() - NAMES_MAX));
         }
+        self.record(&format!("{} could not be saved and was ended ({why})", names.join(", ")))?;
+        self.signal_and_wait(&victims, &[libc::SIGTERM, libc::SIGCONT]);
+        self.signal_and_wait(&victims, &[libc::SIGKILL]);
         Ok(true)
     }
 
-    /// For the controller, and for the job's terminals.
-    fn note(&self, line: &str) -> io::Result<()> {
-        let all = fs::read_to_string(list(self.dir)).unwrap_or_default() + &line.replace(char::is_control, " ") + "\n";
-        fs::write(list(self.dir), &all)?;
-        let told: String = all
+    /// Sends the signals, and waits at most [`EXIT_TIMEOUT`] for the processes to exit.
+    fn signal_and_wait(&self, victims: &[(i32, Held)], signals: &[i32]) {
+        for &signal in signals {
+            for (_, process) in victims {
+                let _ = process.signal(signal);
+            }
+        }
+        let started = Instant::now();
+        while started.elapsed() < EXIT_TIMEOUT {
+            let members = self.processes();
+            if !victims.iter().any(|(pid, _)| members.contains(pid)) {
+                return;
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    /// Adds a line to two files: one in the job's folder for the controller, one in the run folder for the terminals.
+    fn record(&self, line: &str) -> io::Result<()> {
+        let mut lines = fs::read_to_string(ended_file(self.dir)).unwrap_or_default();
+        lines.push_str(&line.replace(char::is_control, " "));
+        lines.push('\n');
+        fs::write(ended_file(self.dir), &lines)?;
+        let notice: String = lines
             .lines()
             .map(|line| format!("When job {} had to leave {}, {line}.\n", self.spec.job_id, self.spec.node_name))
             .collect();
-        gpun_proto::file::replace_unsynced(&self.dir.run().join(door::ENDED), told.as_bytes(), 0o644)
+        gpun_proto::file::replace_unsynced(&self.dir.run().join(door::ENDED), notice.as_bytes(), 0o644)
     }
 }
 
-/// Only the program's name: others read this too, and arguments may be secret.
-fn name(pid: i32) -> String {
-    format!("`{}`", String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/comm")).unwrap_or_default()).trim_end())
+fn differs_in_namespace(pid: i32, init_pid: i32) -> bool {
+    NAMESPACES.iter().any(|kind| match (namespace_id(pid, kind), namespace_id(init_pid, kind)) {
+        (Some(id), Some(init_id)) => id != init_id,
+        _ => false,
+    })
 }
 
-fn tracer(pid: i32) -> Option<i32> {
+fn namespace_id(pid: i32, kind: &str) -> Option<u64> {
+    Some(fs::metadata(format!("/proc/{pid}/ns/{kind}")).ok()?.ino())
+}
+
+fn holds_socket(pid: i32, inode: u64) -> bool {
+    let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
+    let socket = PathBuf::from(format!("socket:[{inode}]"));
+    descriptors.flatten().any(|entry| fs::read_link(entry.path()).is_ok_and(|target| target == socket))
+}
+
+/// Returns the program's name in backticks. Its arguments are left out: others read this too, and they may be secret.
+fn program_name(pid: i32) -> String {
+    let name = fs::read(format!("/proc/{pid}/comm")).unwrap_or_default();
+    format!("`{}`", String::from_utf8_lossy(&name).trim_end())
+}
+
+fn tracer_of(pid: i32) -> Option<i32> {
     let status = fs::read(format!("/proc/{pid}/status")).ok()?;
     let status = String::from_utf8_lossy(&status);
     status.lines().find_map(|line| line.strip_prefix("TracerPid:")?.trim().parse().ok()).filter(|pid| *pid > 0)
 }
 
-/// What CRIU was at when it failed.
+/// The thing that CRIU was dumping when it failed.
 #[derive(Debug, PartialEq, Eq)]
-enum Blamed {
+enum Culprit {
     Process(i32),
-    /// A socket, by its inode, that leads out of the job.
+    /// The inode of a socket that leads out of the job.
     Socket(u64),
 }
 
-/// Reads CRIU's log. Names of the job's files are in it, so what is found may be made up.
-fn blamed(log: &str) -> Option<Blamed> {
-    let after = |line: &str, mark: &str| {
-        line.split_once(mark)?.1.trim_start().split(|c: char| !c.is_ascii_digit()).next()?.parse::<u64>().ok()
-    };
-    let mut at = None;
+/// Finds the culprit in CRIU's log. The log contains names of the job's files, so the job can forge the result.
+fn find_culprit(log: &str) -> Option<Culprit> {
+    let mut current = None;
     for line in log.lines() {
-        if super::is_error(line) {
-            return at;
-        } else if let Some(pid) = after(line, "Dumping task (pid:") {
-            at = i32::try_from(pid).ok().map(Blamed::Process);
+        if criu::is_error_line(line) {
+            return current;
+        } else if let Some(pid) = number_after(line, "Dumping task (pid:") {
+            current = i32::try_from(pid).ok().map(Culprit::Process);
         } else if line.contains("Dumping external sockets") {
-            at = None;
+            current = None;
         } else if let Some(inode) =
-            after(line, "Runaway socket: ino").or_else(|| after(line, "Ext stream not supported: ino"))
+            number_after(line, "Runaway socket: ino").or_else(|| number_after(line, "Ext stream not supported: ino"))
         {
-            // That is the end outside of the job.
-            at = Some(Blamed::Socket(after(line, "peer_ino").filter(|peer| *peer > 0).unwrap_or(inode)));
+            // CRIU names the end outside of the job. The job holds its peer.
+            let peer = number_after(line, "peer_ino").filter(|peer| *peer > 0);
+            current = Some(Culprit::Socket(peer.unwrap_or(inode)));
         }
     }
     None
+}
+
+fn number_after(line: &str, marker: &str) -> Option<u64> {
+    let (_, rest) = line.split_once(marker)?;
+    let digits = rest.trim_start().split(|c: char| !c.is_ascii_digit()).next()?;
+    digits.parse().ok()
 }
 
 #[cfg(test)]
@@ -190,15 +240,15 @@ mod tests {
         let outside =
             "(00.02) unix: Dumping external sockets\n(00.02) unix: Runaway socket: ino 71 peer_ino 70 family 1\n";
         let rows = [
-            (format!("{harmless}{}{}{error}{}", task(5), task(6), task(7)), Some(Blamed::Process(6))),
-            (format!("{}{outside}{error}", task(5)), Some(Blamed::Socket(70))),
+            (format!("{harmless}{}{}{error}{}", task(5), task(6), task(7)), Some(Culprit::Process(6))),
+            (format!("{}{outside}{error}", task(5)), Some(Culprit::Socket(70))),
             (format!("{}(00.02) unix: Dumping external sockets\n{error}", task(5)), None),
             (format!("{error}{}", task(5)), None),
             (task(5), None),
             (format!("Dumping task (pid: 99999999999999999999999)\n{error}"), None),
         ];
-        for (log, right) in rows {
-            assert_eq!(blamed(&log), right, "{log}");
+        for (log, expected) in rows {
+            assert_eq!(find_culprit(&log), expected, "{log}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The files that a job shares with its machine, reached from outside by their paths in the container, and as the job's user.
+//! Opens the files that a job shares with its machine from outside the container: by their paths in the container, with
+//! the rights of the job's user, and without following links.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io;
@@ -9,6 +10,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
+use super::PRIVATE_FOLDERS;
 use crate::container::editors;
 use crate::container::pin::named;
 use crate::launch::folder::JobDir;
@@ -16,12 +18,19 @@ use crate::launch::spec::LaunchSpec;
 use crate::sys::identity::Identity;
 use crate::sys::{as_user, raw};
 
-/// The container's mounts. Their sources exist only in the supervisor's mount namespace.
-pub struct View {
+/// The file system as a job sees it. The sources of its mounts exist only in the supervisor's mount namespace.
+pub struct ContainerView {
+    /// In the order of mounting, so a later one covers an earlier one.
     mounts: Vec<Mount>,
-    /// Sources whose files are part of a checkpoint.
-    private: Vec<PathBuf>,
-    who: Identity,
+    /// The mount sources whose files are part of a checkpoint.
+    private_sources: Vec<PathBuf>,
+    user: Identity,
+}
+
+/// The part of a bundle's `config.json` that is needed here.
+#[derive(Deserialize)]
+struct BundleConfig {
+    mounts: Vec<Mount>,
 }
 
 #[derive(Deserialize)]
@@ -30,104 +39,115 @@ struct Mount {
     source: PathBuf,
 }
 
-impl View {
-    /// Of the container that is prepared in that folder.
-    pub fn of(dir: &JobDir, spec: &LaunchSpec) -> io::Result<Self> {
-        #[derive(Deserialize)]
-        struct Config {
-            mounts: Vec<Mount>,
+impl ContainerView {
+    /// Reads the mounts of the container that is prepared in `dir`.
+    pub fn read(dir: &JobDir, spec: &LaunchSpec) -> io::Result<Self> {
+        let BundleConfig { mounts } = serde_json::from_slice(&fs::read(dir.bundle().join("config.json"))?)?;
+        let mut private_sources: Vec<PathBuf> = PRIVATE_FOLDERS.iter().map(|name| dir.path().join(name)).collect();
+        for Mount { source, .. } in &mounts {
+            let is_staged = spec.sealed.is_some() && source.starts_with(named(spec));
+            if is_staged || editors::is_one(dir, source) {
+                private_sources.push(source.clone());
+            }
         }
-        let Config { mounts } = serde_json::from_slice(&fs::read(dir.bundle().join("config.json"))?)?;
-        let staged = mounts.iter().map(|mount| mount.source.clone());
-        let is_staged = |source: &Path| spec.sealed.is_some() && source.starts_with(named(spec));
-        let staged = staged.filter(|source| is_staged(source) || editors::is_one(dir, source));
-        let private = super::PRIVATE.into_iter().map(|name| dir.path().join(name)).chain(staged).collect();
-        Ok(Self { mounts, private, who: spec.identity.clone() })
+        Ok(Self { mounts, private_sources, user: spec.identity.clone() })
     }
 
-    /// Whether the container has a mount there, other than its root.
-    pub fn has_mount(&self, at: &Path) -> bool {
-        self.mounts.iter().any(|mount| mount.destination == at)
+    /// Returns whether something is mounted at `path`. The container's root does not count as a mount.
+    pub fn has_mount(&self, path: &Path) -> bool {
+        self.mounts.iter().any(|mount| mount.destination == path)
     }
 
-    /// The container's path of a private file, from its path on the machine.
-    pub fn inside(&self, dir: &JobDir, outside: &Path) -> Option<PathBuf> {
-        let depth = if outside.strip_prefix(dir.path()).ok()?.starts_with(editors::FOLDER) { 2 } else { 1 };
-        // Only root can change these parts.
-        let top: PathBuf = outside.components().take(dir.path().components().count() + depth).collect();
-        let mut own = self.mounts.iter().filter(|mount| self.private.contains(&mount.source));
-        let mount = own.find(|mount| editors::is_same(&top, &mount.source))?;
-        Some(mount.destination.join(outside.strip_prefix(&top).ok()?))
+    /// Translates the path of a private file on the machine into its path in the container.
+    pub fn container_path(&self, dir: &JobDir, host_path: &Path) -> Option<PathBuf> {
+        let in_job_folder = host_path.strip_prefix(dir.path()).ok()?;
+        let depth = if in_job_folder.starts_with(editors::FOLDER) { 2 } else { 1 };
+        // Only root can change these components of the path.
+        let mounted_folder: PathBuf = host_path.components().take(dir.path().components().count() + depth).collect();
+        let mut private_mounts = self.mounts.iter().filter(|mount| self.private_sources.contains(&mount.source));
+        let mount = private_mounts.find(|mount| editors::is_same(&mounted_folder, &mount.source))?;
+        Some(mount.destination.join(host_path.strip_prefix(&mounted_folder).ok()?))
     }
 
-    /// A bind's source, and the way from there. None: it is the kernel's, the image's or the job's own.
-    fn place<'a>(&'a self, name: &'a Path) -> Option<(&'a Path, &'a Path)> {
-        let on = |mount: &'a Mount| Some((mount.source.as_path(), name.strip_prefix(&mount.destination).ok()?));
-        let (source, rest) = self.mounts.iter().rev().find_map(on)?;
-        let is_shared = source.is_absolute() && !self.private.iter().any(|own| own == source);
-        (is_shared && !name.starts_with("/sys")).then_some((source, rest))
+    /// Returns the source of the bind mount on which a shared file lies, and the file's path below that source. Returns
+    /// `None` for files of the kernel, of the image and of the job's private folders.
+    fn locate_shared<'a>(&'a self, path: &'a Path) -> Option<(&'a Path, &'a Path)> {
+        for mount in self.mounts.iter().rev() {
+            let Ok(below) = path.strip_prefix(&mount.destination) else { continue };
+            let is_shared = mount.source.is_absolute() && !self.private_sources.contains(&mount.source);
+            return (is_shared && !path.starts_with("/sys")).then_some((mount.source.as_path(), below));
+        }
+        None
     }
 
-    /// Whether it lies outside of what a checkpoint holds.
-    pub fn is_shared(&self, name: &Path) -> bool {
-        self.place(name).is_some()
+    /// Returns whether the file is shared with the machine, and so lies outside of what a checkpoint holds.
+    pub fn is_shared(&self, path: &Path) -> bool {
+        self.locate_shared(path).is_some()
     }
 
-    /// Finds it through no link; nothing is opened yet.
-    fn find(&self, name: &Path) -> io::Result<File> {
-        let (source, rest) = self.place(name).ok_or(io::ErrorKind::NotFound)?;
+    /// Returns an `O_PATH` descriptor of a shared file. No link is followed below the mount's source.
+    fn pin_shared(&self, path: &Path) -> io::Result<File> {
+        let (source, below) = self.locate_shared(path).ok_or(io::ErrorKind::NotFound)?;
         let source = pin(source)?;
-        if rest.as_os_str().is_empty() { Ok(source) } else { self.as_user(|| raw::open_below(&source, rest, 0)) }
+        if below.as_os_str().is_empty() {
+            return Ok(source);
+        }
+        self.as_user(|| raw::open_below(&source, below, 0))
     }
 
-    /// Opens a plain file.
-    pub fn open(&self, name: &Path, how: &OpenOptions) -> io::Result<File> {
-        self.reopen(&self.find(name)?, how)
+    /// Opens a shared regular file.
+    pub fn open(&self, path: &Path, options: &OpenOptions) -> io::Result<File> {
+        self.open_pinned(&self.pin_shared(path)?, options)
     }
 
-    /// Opens a plain file that was found with [`pin`].
-    pub fn reopen(&self, found: &File, how: &OpenOptions) -> io::Result<File> {
-        self.as_user(|| match found.metadata()?.is_file() {
-            true => how.open(again(found)),
-            false => Err(io::Error::other("it is not a regular file")),
+    /// Opens a regular file that was found with [`pin`].
+    pub fn open_pinned(&self, pinned: &File, options: &OpenOptions) -> io::Result<File> {
+        self.as_user(|| {
+            if !pinned.metadata()?.is_file() {
+                return Err(io::Error::other("it is not a regular file"));
+            }
+            options.open(proc_link(pinned))
         })
     }
 
-    /// Makes a file that only the user can read.
+    /// Creates a file in a shared folder. Only the job's user can read it.
     pub fn create(&self, folder: &Path, name: &str) -> io::Result<File> {
-        let folder = self.find(folder)?;
-        self.as_user(|| File::options().write(true).create_new(true).mode(0o600).open(again(&folder).join(name)))
+        let folder = self.pin_shared(folder)?;
+        self.as_user(|| File::options().write(true).create_new(true).mode(0o600).open(proc_link(&folder).join(name)))
     }
 
-    pub fn as_user<T>(&self, act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        as_user(self.who.uid, self.who.gid, &self.who.groups, act)
+    pub fn as_user<T>(&self, action: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        as_user(self.user.uid, self.user.gid, &self.user.groups, action)
     }
 }
 
-/// Holds what a path leads to, without opening it.
+/// Returns an `O_PATH` descriptor, which holds on to a file without opening it.
 pub fn pin(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_PATH).open(path)
 }
 
-fn again(found: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", found.as_raw_fd()).into()
+fn proc_link(pinned: &File) -> PathBuf {
+    format!("/proc/self/fd/{}", pinned.as_raw_fd()).into()
 }
 
-/// Tells a file from another of its name, also on another client of its file server.
+/// Distinguishes a file from another of the same name, also on another client of its file server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Origin {
+pub struct FileIdentity {
     inode: u64,
-    /// A new file often gets the number of the one that it replaces.
+    /// The time of creation, if known. A new file often gets the inode number of the one that it replaces.
     born: Option<SystemTime>,
 }
 
-impl Origin {
-    pub fn of(meta: &Metadata) -> Self {
-        Self { inode: meta.ino(), born: meta.created().ok() }
+impl FileIdentity {
+    pub fn of(metadata: &Metadata) -> Self {
+        Self { inode: metadata.ino(), born: metadata.created().ok() }
     }
 
-    pub fn is(&self, other: &Self) -> bool {
-        self.inode == other.inode && self.born.zip(other.born).is_none_or(|(one, other)| one == other)
+    pub fn is_same_file(&self, other: &Self) -> bool {
+        match (self.born, other.born) {
+            (Some(born), Some(other_born)) => self.inode == other.inode && born == other_born,
+            _ => self.inode == other.inode,
+        }
     }
 }
 
@@ -146,8 +166,12 @@ mod tests {
             ("/tmp/out", "/places/3"),
         ];
         let mounts = mounts.map(|(at, source)| Mount { destination: at.into(), source: source.into() }).into();
-        let view = View { mounts, private: vec!["/job/tmp".into()], who: crate::container::tests::spec().identity };
-        for (name, right) in [
+        let view = ContainerView {
+            mounts,
+            private_sources: vec!["/job/tmp".into()],
+            user: crate::container::tests::spec().identity,
+        };
+        for (name, expected) in [
             ("/usr/lib/x", Some(("/places/1", "lib/x"))),
             ("/tmp/work/x", Some(("/places/2", "x"))),
             ("/tmp/out", Some(("/places/3", ""))),
@@ -156,8 +180,8 @@ mod tests {
             ("/sys/x", None),
             ("/of/the/image", None),
         ] {
-            let right = right.map(|(source, rest)| (Path::new(source), Path::new(rest)));
-            assert_eq!(view.place(Path::new(name)), right, "{name}");
+            let expected = expected.map(|(source, rest)| (Path::new(source), Path::new(rest)));
+            assert_eq!(view.locate_shared(Path::new(name)), expected, "{name}");
         }
     }
 
@@ -174,8 +198,9 @@ mod tests {
         symlink("open", at("link")).unwrap();
         symlink(".", at("folder")).unwrap();
         let mounts = vec![Mount { destination: "/data".into(), source: shared.path().into() }];
-        let view = View { mounts, private: Vec::new(), who: crate::container::tests::spec().identity };
-        // The name, and whether it is opened for writing → whether it opens.
+        let view =
+            ContainerView { mounts, private_sources: Vec::new(), user: crate::container::tests::spec().identity };
+        // Each row has a name, whether it is opened for writing, and whether that succeeds.
         let rows = [
             ("open", false, true),
             ("open", true, false),

@@ -1,41 +1,50 @@
-//! inotify watches on a job's private files. CRIU names such a file by its path on the machine, which the job sees through the
-//! cluster's folder and which no next attempt has.
+//! Corrects the paths of inotify watches on a job's private files.
+//!
+//! CRIU records such a file by its path on the machine, which the job sees through the cluster's folder. That path
+//! belongs to one attempt, so the next attempt would not find it.
 
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use super::FILES;
-use super::images::{Image, Message};
-use super::view::View;
+use super::images::{FILES_IMAGE, Image, Message};
+use super::view::ContainerView;
 use crate::launch::folder::JobDir;
 
-/// Fields: of a file, of an inotify descriptor, of a watch, and of its handle.
+/// The field of a record of `files.img` that describes an inotify descriptor.
 const INOTIFY: u64 = 13;
+/// The repeated field of [`INOTIFY`] with its watches.
 const WATCH: u64 = 5;
+/// The field of [`WATCH`] with the handle of the watched file.
 const HANDLE: u64 = 7;
+/// The field of [`HANDLE`] with the file's path.
 const PATH: u64 = 4;
 
-/// Gives them their paths in the container.
-pub fn rename(dir: &JobDir, view: &View) -> io::Result<()> {
-    let (file, mut is_changed) = (dir.images().join(FILES), false);
-    let mut files = Image::read(&file)?;
+/// Replaces the paths of watched private files in the job's images by their paths in the container.
+pub fn use_container_paths(dir: &JobDir, view: &ContainerView) -> io::Result<()> {
+    let image_path = dir.images().join(FILES_IMAGE);
+    let mut files = Image::read(&image_path)?;
+    let mut is_changed = false;
     for record in &mut files.records {
         let Some(mut inotify) = record.part(INOTIFY) else { continue };
         let watches: Vec<Message> = inotify.parts(WATCH).collect();
         inotify.remove(WATCH);
         for mut watch in watches {
-            if let Some(mut handle) = watch.part(HANDLE)
-                && let Some(inside) = view.inside(dir, &Path::new("/").join(OsStr::from_bytes(handle.bytes(PATH))))
-            {
-                handle.set_bytes(PATH, inside.as_os_str().as_bytes());
-                watch.set_bytes(HANDLE, handle.encode());
-                is_changed = true;
-            }
+            is_changed |= correct_watch(&mut watch, dir, view);
             inotify.add_bytes(WATCH, watch.encode());
         }
         record.set_bytes(INOTIFY, inotify.encode());
     }
-    if is_changed { files.write(&file) } else { Ok(()) }
+    if is_changed { files.write(&image_path) } else { Ok(()) }
+}
+
+/// Returns whether the watch was on a private file, and so has been changed.
+fn correct_watch(watch: &mut Message, dir: &JobDir, view: &ContainerView) -> bool {
+    let Some(mut handle) = watch.part(HANDLE) else { return false };
+    let host_path = Path::new("/").join(OsStr::from_bytes(handle.bytes(PATH)));
+    let Some(container_path) = view.container_path(dir, &host_path) else { return false };
+    handle.set_bytes(PATH, container_path.as_os_str().as_bytes());
+    watch.set_bytes(HANDLE, handle.encode());
+    true
 }

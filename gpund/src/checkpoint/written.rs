@@ -1,7 +1,9 @@
-//! The files outside of a job that it had open for writing. They are not in its checkpoint, and must fit the memory that is.
+//! Checks the shared files that a job had open for writing. They are not in its checkpoint, but must fit the memory
+//! that is.
 //!
-//! What was only added at a file's end is cut off again. No copy is ever put back: other jobs may have written to a database since,
-//! and a journal beside it would be of another moment.
+//! A dump notes the size and a digest of each such file. A restore compares the file with that note, and cuts off what
+//! was only added at its end. No copy is ever put back: other jobs may have written to a database since, and a journal
+//! beside it would belong to another moment.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -9,240 +11,278 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::held::{HeldFile, Uses};
-use super::view::{Origin, View};
+use super::DumpPurpose;
+use super::held::{FileUsage, HeldFile};
+use super::view::{ContainerView, FileIdentity};
 use crate::launch::spec::LaunchSpec;
 use crate::sys::text::RawText;
 
-/// Of a longer file, only so much of its beginning is compared, and [`END_BYTES`].
-const START_BYTES: u64 = 64 << 20;
-const END_BYTES: u64 = 1 << 20;
+/// A digest covers at most this much of a file's beginning, and [`DIGEST_TAIL_BYTES`] of its end.
+const DIGEST_HEAD_BYTES: u64 = 64 << 20;
+const DIGEST_TAIL_BYTES: u64 = 1 << 20;
 
-/// So many files are named in a message.
-const NAMED_MAX: usize = 5;
+/// A message names at most this many files, and counts the others.
+const NAMES_MAX: usize = 5;
 
-/// A file as it was at a checkpoint.
+/// A written file as it was at a checkpoint.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Written {
+pub struct WrittenFile {
     name: RawText,
     size: u64,
-    origin: Option<Origin>,
+    #[serde(rename = "origin")]
+    identity: Option<FileIdentity>,
     modified: Option<SystemTime>,
-    /// None: it could not be read.
+    /// `None` if the file could not be read.
     digest: Option<String>,
-    manner: Manner,
+    #[serde(rename = "manner")]
+    mode: WriteMode,
     is_locked: bool,
     is_stream: bool,
 }
 
-/// How the job writes.
+/// How the job writes to a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Manner {
-    /// From its own position on, and never reads.
+enum WriteMode {
+    /// The job writes from its own position on, and never reads.
     Forward,
-    /// At the end.
+    /// The job appends.
     Append,
-    /// At the end, and somebody else was seen to do so too.
+    /// The job appends, and somebody else was seen to do so too.
     AppendWithOthers,
-    /// Anywhere, and reads it.
+    /// The job reads and writes anywhere.
     Update,
 }
 
-impl Manner {
-    fn of(uses: &Uses, size: u64) -> Self {
-        if uses.updates {
+impl WriteMode {
+    fn of(usage: &FileUsage, size: u64) -> Self {
+        let positions = &usage.append_positions;
+        if usage.is_read_write {
             Self::Update
-        } else if uses.appends.is_empty() {
+        } else if positions.is_empty() {
             Self::Forward
-        } else if uses.writes || uses.appends.contains(&size) || uses.appends.iter().all(|at| *at == 0) {
+        } else if usage.is_write_only || positions.contains(&size) || positions.iter().all(|position| *position == 0) {
             Self::Append
         } else {
+            // The job has appended, but the file ends beyond all of its positions.
             Self::AppendWithOthers
         }
     }
 }
 
-/// What has become of a file.
+/// How a file differs from its note.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Found {
-    Same,
-    /// It begins as it did, and is longer.
-    Longer,
-    Changed,
+enum FileChange {
+    Unchanged,
+    /// The file begins as it did, and is longer.
+    Grown,
+    Modified,
     /// Another file, with other contents, has its name.
-    Other,
+    Replaced,
 }
 
-/// What is done about it.
+/// The action that a restore takes on a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum FileAction {
     Leave,
-    /// The job will write the same again.
+    /// Truncates the file to its noted size. The job will write the rest again.
     Cut,
-    /// The same, but others may have written there, so that the end is kept in another file.
+    /// Truncates the file too, but keeps the end in another file, because others may have written there.
     MoveEnd,
+    /// Refuses the checkpoint.
     Refuse,
 }
 
-impl Written {
-    /// Notes it. For a job that `stays`, it is flushed: it has to outlive a power cut as the checkpoint does.
-    pub fn note(held: &HeldFile, view: &View, stays: bool) -> io::Result<Self> {
-        let (size, mut file) = (held.meta.len(), held.open(view).ok());
-        file.iter().filter(|_| stays).try_for_each(File::sync_data)?;
+impl WrittenFile {
+    /// Notes the state of a file. A periodic checkpoint also flushes the file, which has to survive a power cut just as
+    /// the checkpoint does.
+    pub fn record(held: &HeldFile, view: &ContainerView, purpose: DumpPurpose) -> io::Result<Self> {
+        let size = held.metadata.len();
+        let mut digest = None;
+        if let Ok(mut file) = held.open(view) {
+            if purpose == DumpPurpose::Periodic {
+                file.sync_data()?;
+            }
+            digest = Some(digest_of(&mut file, size)?);
+        }
         Ok(Self {
             name: held.name.clone(),
             size,
-            origin: Some(Origin::of(&held.meta)),
-            modified: held.meta.modified().ok(),
-            digest: file.as_mut().map(|file| digest(file, size)).transpose()?,
-            manner: Manner::of(&held.uses, size),
-            is_locked: held.uses.locks,
-            is_stream: held.uses.is_stream,
+            identity: Some(FileIdentity::of(&held.metadata)),
+            modified: held.metadata.modified().ok(),
+            digest,
+            mode: WriteMode::of(&held.usage, size),
+            is_locked: held.usage.is_locked,
+            is_stream: held.usage.is_stream,
         })
     }
 
-    /// A standard stream in a checkpoint of an earlier version, which noted no more than its size.
+    /// Describes a standard stream in a checkpoint of an earlier version, which noted only its size.
     pub fn stream(name: RawText, size: u64) -> Self {
-        let manner = Manner::Forward;
-        Self { name, size, origin: None, modified: None, digest: None, manner, is_locked: false, is_stream: true }
+        let mode = WriteMode::Forward;
+        Self { name, size, identity: None, modified: None, digest: None, mode, is_locked: false, is_stream: true }
     }
 
-    fn look(&self, view: &View) -> io::Result<Found> {
+    /// Compares the file on this machine with the note. Fails if the job's user cannot open it for writing.
+    fn compare(&self, view: &ContainerView) -> io::Result<FileChange> {
         let mut file = view.open(self.name.as_path(), File::options().read(self.digest.is_some()).write(true))?;
-        let meta = file.metadata()?;
+        let metadata = file.metadata()?;
         let begins_alike = match &self.digest {
-            _ if meta.len() < self.size => false,
-            Some(was) => digest(&mut file, self.size)? == *was,
+            _ if metadata.len() < self.size => false,
+            Some(noted) => digest_of(&mut file, self.size)? == *noted,
             None => true,
         };
-        let is_all_compared = self.digest.is_some() && self.size <= START_BYTES;
-        Ok(match meta.len() == self.size {
-            true if begins_alike && (is_all_compared || meta.modified().ok() == self.modified) => Found::Same,
-            _ if self.origin.is_some_and(|origin| !origin.is(&Origin::of(&meta))) => Found::Other,
-            false if begins_alike => Found::Longer,
-            _ => Found::Changed,
-        })
+        let has_same_size = metadata.len() == self.size;
+        let is_fully_compared = self.digest.is_some() && self.size <= DIGEST_HEAD_BYTES;
+        if has_same_size && begins_alike && (is_fully_compared || metadata.modified().ok() == self.modified) {
+            Ok(FileChange::Unchanged)
+        } else if self.identity.is_some_and(|noted| !noted.is_same_file(&FileIdentity::of(&metadata))) {
+            Ok(FileChange::Replaced)
+        } else if !has_same_size && begins_alike {
+            Ok(FileChange::Grown)
+        } else {
+            Ok(FileChange::Modified)
+        }
     }
 
-    /// `is_latest`: the job has not run since the checkpoint, so that whatever has changed is the work of others.
-    fn verdict(&self, found: Found, is_latest: bool) -> Verdict {
-        match (found, self.manner) {
-            (Found::Same, _) => Verdict::Leave,
-            (Found::Longer, Manner::Forward | Manner::Append) if self.is_stream && !is_latest => Verdict::Cut,
-            _ if self.is_stream => Verdict::Leave,
-            (Found::Other, Manner::Update) => Verdict::Refuse,
-            // As if the job had only been slow; but its locks were free meanwhile.
-            _ if is_latest && !self.is_locked => Verdict::Leave,
-            (Found::Longer, Manner::Forward) if !is_latest => Verdict::Cut,
-            (Found::Longer, Manner::Append) if !is_latest => Verdict::MoveEnd,
-            _ => Verdict::Refuse,
+    /// Decides what to do about a change. `is_latest` says that the job has not run since the checkpoint, so that every
+    /// change is the work of others.
+    fn action_for(&self, change: FileChange, is_latest: bool) -> FileAction {
+        match (change, self.mode) {
+            (FileChange::Unchanged, _) => FileAction::Leave,
+            (FileChange::Grown, WriteMode::Forward | WriteMode::Append) if self.is_stream && !is_latest => {
+                FileAction::Cut
+            }
+            _ if self.is_stream => FileAction::Leave,
+            (FileChange::Replaced, WriteMode::Update) => FileAction::Refuse,
+            // It is as if the job had only been slow, unless it held a lock: that was free in the meantime.
+            _ if is_latest && !self.is_locked => FileAction::Leave,
+            (FileChange::Grown, WriteMode::Forward) if !is_latest => FileAction::Cut,
+            (FileChange::Grown, WriteMode::Append) if !is_latest => FileAction::MoveEnd,
+            _ => FileAction::Refuse,
         }
     }
 }
 
-fn digest(file: &mut File, size: u64) -> io::Result<String> {
+/// Hashes the head and the tail of the first `size` bytes of a file.
+fn digest_of(file: &mut File, size: u64) -> io::Result<String> {
+    let head_length = size.min(DIGEST_HEAD_BYTES);
+    let tail_start = size.saturating_sub(DIGEST_TAIL_BYTES).max(DIGEST_HEAD_BYTES).min(size);
     let mut hasher = blake3::Hasher::new();
-    let (start, end) = (size.min(START_BYTES), size.saturating_sub(END_BYTES).max(START_BYTES).min(size));
-    for (from, length) in [(0, start), (end, size - end)] {
-        file.seek(SeekFrom::Start(from))?;
+    for (start, length) in [(0, head_length), (tail_start, size - tail_start)] {
+        file.seek(SeekFrom::Start(start))?;
         hasher.update_reader(Read::by_ref(file).take(length))?;
     }
     Ok(hasher.finalize().to_string())
 }
 
-/// The job cannot use its checkpoint, on any node.
+/// The job cannot use its checkpoint on any node, because the named files have changed.
 #[derive(Debug, thiserror::Error)]
 #[error("files that it had open for writing have changed since its checkpoint: {0}")]
-pub struct Changed(String);
+pub struct FilesChanged(String);
 
-/// Makes the files what they were at the checkpoint, or changes none. Gives what the job's user has to be told.
+/// Brings the files back to their state at the checkpoint. Changes none if any of them rules out the checkpoint.
+/// Returns a notice for the job's user if data was moved.
 ///
 /// # Errors
-/// [`Changed`], or one cannot be opened here.
-pub fn align(files: &[Written], view: &View, spec: &LaunchSpec) -> io::Result<Option<String>> {
-    let mut verdicts = Vec::new();
+/// An error that wraps [`FilesChanged`] holds on every node. After any other, the job may continue elsewhere.
+pub fn roll_back(files: &[WrittenFile], view: &ContainerView, spec: &LaunchSpec) -> io::Result<Option<String>> {
+    let mut to_cut = Vec::new();
+    let mut to_move = Vec::new();
+    let mut refused = Vec::new();
     for file in files {
-        let failed = |error| io::Error::other(format!("{}, which it writes to: {error}", file.name.lossy()));
-        verdicts.push((file, file.verdict(file.look(view).map_err(failed)?, spec.moves.is_latest)));
+        let change = file
+            .compare(view)
+            .map_err(|error| io::Error::other(format!("{}, which it writes to: {error}", file.name.lossy())))?;
+        match file.action_for(change, spec.moves.is_latest) {
+            FileAction::Leave => {}
+            FileAction::Cut => to_cut.push(file),
+            FileAction::MoveEnd => to_move.push(file),
+            FileAction::Refuse => refused.push(file),
+        }
     }
-    let with = |wanted| verdicts.iter().filter(move |(_, verdict)| *verdict == wanted).map(|(file, _)| *file);
-    if let Some(names) = named(with(Verdict::Refuse)) {
-        return Err(io::Error::other(Changed(names)));
+    if !refused.is_empty() {
+        return Err(io::Error::other(FilesChanged(list_names(&refused))));
     }
-    let mut told = None;
-    if let Some(names) = named(with(Verdict::MoveEnd)) {
-        let (folder, name) = (spec.work_dir.as_path(), format!("gpun-{}.{}.cut", spec.job_id, spec.attempt));
-        let at = folder.join(&name).display().to_string();
-        let failed = |error| io::Error::other(format!("what was appended to {names} cannot be kept in {at}: {error}"));
-        view.create(folder, &name).and_then(|ends| keep_ends(with(Verdict::MoveEnd), view, ends)).map_err(failed)?;
-        told = Some(format!("What was appended to {names} since the checkpoint has been moved to {at}."));
+    let notice = if to_move.is_empty() { None } else { Some(preserve_ends(&to_move, view, spec)?) };
+    for file in to_cut.iter().chain(&to_move) {
+        let opened = view.open(file.name.as_path(), File::options().write(true))?;
+        view.as_user(|| opened.set_len(file.size))?;
     }
-    for file in with(Verdict::Cut).chain(with(Verdict::MoveEnd)) {
-        let open = view.open(file.name.as_path(), File::options().write(true))?;
-        view.as_user(|| open.set_len(file.size))?;
-    }
-    Ok(told)
+    Ok(notice)
 }
 
-fn keep_ends<'a>(files: impl Iterator<Item = &'a Written>, view: &View, mut ends: File) -> io::Result<()> {
-    for file in files {
-        let mut from = view.open(file.name.as_path(), File::options().read(true))?;
-        from.seek(SeekFrom::Start(file.size))?;
-        writeln!(ends, "==> {} <==", file.name.lossy())?;
-        // As the user, whose quota counts; and no more than is there now.
-        let length = from.metadata()?.len().saturating_sub(file.size);
-        view.as_user(|| io::copy(&mut from.take(length), &mut ends))?;
-    }
-    ends.sync_all()
+/// Copies what was appended to the files into a new file in the job's working folder. Returns the notice for the user.
+fn preserve_ends(files: &[&WrittenFile], view: &ContainerView, spec: &LaunchSpec) -> io::Result<String> {
+    let names = list_names(files);
+    let folder = spec.work_dir.as_path();
+    let file_name = format!("gpun-{}.{}.cut", spec.job_id, spec.attempt);
+    let path = folder.join(&file_name).display().to_string();
+    view.create(folder, &file_name)
+        .and_then(|target| copy_ends(files, view, target))
+        .map_err(|error| io::Error::other(format!("what was appended to {names} cannot be kept in {path}: {error}")))?;
+    Ok(format!("What was appended to {names} since the checkpoint has been moved to {path}."))
 }
 
-fn named<'a>(mut files: impl Iterator<Item = &'a Written>) -> Option<String> {
-    let names: Vec<String> = files.by_ref().take(NAMED_MAX).map(|file| file.name.lossy().replace('\n', " ")).collect();
-    match (names.join(", "), files.count()) {
-        (names, _) if names.is_empty() => None,
-        (names, 0) => Some(names),
-        (names, more) => Some(format!("{names} and {more} more")),
+fn copy_ends(files: &[&WrittenFile], view: &ContainerView, mut target: File) -> io::Result<()> {
+    for file in files {
+        let mut source = view.open(file.name.as_path(), File::options().read(true))?;
+        source.seek(SeekFrom::Start(file.size))?;
+        writeln!(target, "==> {} <==", file.name.lossy())?;
+        // The file may still grow, so the length is fixed first. The copy counts against the user's quota.
+        let length = source.metadata()?.len().saturating_sub(file.size);
+        view.as_user(|| io::copy(&mut source.take(length), &mut target))?;
+    }
+    target.sync_all()
+}
+
+/// Returns the files' names on one line, for a message.
+fn list_names(files: &[&WrittenFile]) -> String {
+    let names: Vec<String> = files.iter().take(NAMES_MAX).map(|file| file.name.lossy().replace('\n', " ")).collect();
+    match files.len() - names.len() {
+        0 => names.join(", "),
+        more => format!("{} and {more} more", names.join(", ")),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use Verdict::{Cut, Leave, MoveEnd, Refuse};
+    use FileAction::{Cut, Leave, MoveEnd, Refuse};
 
     use super::*;
 
     #[test]
     fn a_file_is_cut_back_only_where_that_undoes_all_that_happened() {
-        // Manner, locked, stream; for a longer, a changed and another file: going back, then continuing.
+        // Each row has the mode, whether the file is locked and whether it is a stream. Then come the actions for a
+        // grown, a modified and a replaced file: first if the job has run since the checkpoint, then if it has not.
         let rows = [
-            (Manner::Forward, false, false, [Cut, Refuse, Refuse], [Leave; 3]),
-            (Manner::Append, false, false, [MoveEnd, Refuse, Refuse], [Leave; 3]),
-            (Manner::AppendWithOthers, false, false, [Refuse; 3], [Leave; 3]),
-            (Manner::Update, false, false, [Refuse; 3], [Leave, Leave, Refuse]),
-            (Manner::Update, true, false, [Refuse; 3], [Refuse; 3]),
-            (Manner::Append, true, false, [MoveEnd, Refuse, Refuse], [Refuse; 3]),
-            (Manner::Append, false, true, [Cut, Leave, Leave], [Leave; 3]),
-            (Manner::AppendWithOthers, false, true, [Leave; 3], [Leave; 3]),
+            (WriteMode::Forward, false, false, [Cut, Refuse, Refuse], [Leave; 3]),
+            (WriteMode::Append, false, false, [MoveEnd, Refuse, Refuse], [Leave; 3]),
+            (WriteMode::AppendWithOthers, false, false, [Refuse; 3], [Leave; 3]),
+            (WriteMode::Update, false, false, [Refuse; 3], [Leave, Leave, Refuse]),
+            (WriteMode::Update, true, false, [Refuse; 3], [Refuse; 3]),
+            (WriteMode::Append, true, false, [MoveEnd, Refuse, Refuse], [Refuse; 3]),
+            (WriteMode::Append, false, true, [Cut, Leave, Leave], [Leave; 3]),
+            (WriteMode::AppendWithOthers, false, true, [Leave; 3], [Leave; 3]),
         ];
-        for (manner, is_locked, is_stream, back, latest) in rows {
-            let file = Written { manner, is_locked, is_stream, ..Written::stream("/x".into(), 5) };
-            for (is_latest, right) in [(false, back), (true, latest)] {
-                let found = [Found::Longer, Found::Changed, Found::Other];
-                assert_eq!(found.map(|found| file.verdict(found, is_latest)), right, "{file:?} {is_latest}");
-                assert_eq!(file.verdict(Found::Same, is_latest), Leave);
+        for (mode, is_locked, is_stream, back, latest) in rows {
+            let file = WrittenFile { mode, is_locked, is_stream, ..WrittenFile::stream("/x".into(), 5) };
+            for (is_latest, expected) in [(false, back), (true, latest)] {
+                let change = [FileChange::Grown, FileChange::Modified, FileChange::Replaced];
+                assert_eq!(change.map(|change| file.action_for(change, is_latest)), expected, "{file:?} {is_latest}");
+                assert_eq!(file.action_for(FileChange::Unchanged, is_latest), Leave);
             }
         }
     }
 
     #[test]
     fn a_position_before_the_end_shows_that_others_append_too() {
-        for (appends, right) in [
-            (vec![9], Manner::Append),
-            (vec![0], Manner::Append),
-            (vec![4, 9], Manner::Append),
-            (vec![0, 4], Manner::AppendWithOthers),
+        for (append_positions, expected) in [
+            (vec![9], WriteMode::Append),
+            (vec![0], WriteMode::Append),
+            (vec![4, 9], WriteMode::Append),
+            (vec![0, 4], WriteMode::AppendWithOthers),
         ] {
-            assert_eq!(Manner::of(&Uses { appends, ..Uses::default() }, 9), right);
+            assert_eq!(WriteMode::of(&FileUsage { append_positions, ..FileUsage::default() }, 9), expected);
         }
     }
 }

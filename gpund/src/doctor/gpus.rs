@@ -1,82 +1,95 @@
-//! `gpun doctor --gpu`: a real job of an ordinary user computes on an idle GPU of each model, and is saved, restored and moved.
+//! `gpun doctor --gpu`: proves that programs on a node's GPUs can be saved.
+//!
+//! For each model of GPU, a real job of an ordinary user computes on an idle one, and is saved, restored and moved. The
+//! outcome is recorded in the node's folder, and decides whether the node saves jobs on that model.
 
-use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read, Write, stderr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use gpun_node::phase::Leaving;
 use gpun_node::shimlink::ShimCommand;
 use serde::Serialize;
 
 use super::Finding;
-use super::trial::{self, Job, PATIENCE};
+use super::trial::{self, TrialJob};
 use crate::checkpoint::gpu;
 use crate::config::Machine;
-use crate::gpu::monitor::guests;
-use crate::gpu::proof::{Outcome, Proofs, never_saved};
-use crate::gpu::{Gpus, program};
+use crate::gpu::Gpus;
+use crate::gpu::monitor::GpuJobCache;
+use crate::gpu::program::{self, ProgramMode};
+use crate::gpu::proof::{TrialOutcome, TrialResults, why_never_saved};
 use crate::launch::folder::JobDir;
 use crate::launch::gpus::{Found, Given, Permit, Sort, Unit};
-use crate::launch::spec::{LaunchSpec, Mount};
+use crate::launch::spec::Mount;
 use crate::sys::cuda::raw_uuid;
 use crate::sys::raw::open_in_root;
 use crate::sys::text::to_hex;
 
-/// The job's memory limit: less than what it has on a GPU of 8 GiB or more, so that the limit has to be raised.
+/// The job's memory limit. It is less than the job has on a GPU of 8 GiB or more, so saving has to raise it.
 const MEMORY_MIB: u64 = 900;
 
-/// Where the job finds the program.
+/// The path at which `gpund-shim` is mounted in the job, to run as its CUDA program.
 const PROGRAM: &str = "/run/gpunion-trial";
 
-/// What `gpun doctor --gpu` prints.
+const USE_ADVICE: &str = "no job gets this model until this passes; see whether `nvidia-smi` works";
+const SAVE_ADVICE: &str = "programs on this model start again at a drain; report this with `gpun doctor --gpu --json`";
+const FORK_ADVICE: &str = "programs with forked children, such as data loaders, start again at a drain";
+
+/// The result that `gpun doctor --gpu` prints.
 #[derive(Debug, Default, Serialize)]
-pub struct Report {
-    /// What was checked.
+pub struct GpuReport {
     pub checks: Vec<Finding>,
-    /// Each checkpoint call of the driver: its name, its time in milliseconds, and its result.
+    /// One line for each checkpoint call of the driver: its name, its duration in milliseconds, and its result.
     pub calls: Vec<String>,
 }
 
-/// Tries the GPUs of the nodes in a cluster's folder, or of one, and notes there what came of it. `settle` is how long the machine has
-/// to stay well after a restored program was killed.
-///
-/// # Errors
-/// There is no GPU to try.
-pub fn run(machine: &Machine, cluster_dir: &Path, shim: &Path, node: Option<&str>, settle: Duration) -> Result<Report> {
+#[doc(hidden)]
+pub use GpuReport as Report;
+
+/// Tries the GPUs of all nodes in a cluster's folder, or of the named one, and records the outcomes there. Fails if
+/// there is no GPU to try. `settle` is how long the machine has to stay healthy after a restored program was killed.
+pub fn run(
+    machine: &Machine,
+    cluster_dir: &Path,
+    shim: &Path,
+    node: Option<&str>,
+    settle: Duration,
+) -> Result<GpuReport> {
     ensure!(nix::unistd::geteuid().is_root(), "only root can start containers");
-    // So that Ctrl-C ends only who asked, and the trial's job is taken off the GPU.
+    // Ctrl-C must end only the process that asked for the trial, so that this one can take its job off the GPU.
     crate::sys::become_session_leader();
-    let mut report = Report::default();
-    let nodes = fs::read_dir(cluster_dir.join("nodes")).into_iter().flatten().flatten();
-    let nodes: BTreeMap<_, _> = nodes.map(|entry| (entry.file_name(), entry.path())).collect();
-    for (_, node_dir) in nodes.iter().filter(|(name, _)| node.is_none_or(|node| *name == node)) {
-        let found = Gpus::of_node(node_dir);
-        let models: BTreeMap<_, _> =
-            found.units.iter().filter(|unit| unit.sort != Sort::Amd).map(|unit| (&unit.chip, unit)).collect();
-        for model in models.into_values() {
+    let mut report = GpuReport::default();
+    for node_dir in node_folders(cluster_dir, node) {
+        let found = Gpus::of_node(&node_dir);
+        let nvidia_gpus = found.units.iter().filter(|unit| unit.sort != Sort::Amd);
+        let one_per_model: BTreeMap<_, _> = nvidia_gpus.map(|unit| (&unit.chip, unit)).collect();
+        for model in one_per_model.into_values() {
             ensure!(!trial::is_abandoned(), "the trial was broken off");
-            let one_at_a_time = Proofs::lock_file(node_dir)?;
-            one_at_a_time.lock()?;
-            let gpus = idle(node_dir, &found, model, shim)?;
+            let lock = TrialResults::lock_file(&node_dir)?;
+            lock.lock()?;
+            let gpus = idle_gpus(&node_dir, &found, model, shim)?;
             if gpus.is_empty() {
                 let advice = "wait until one is, or send its guests away with `gpun drain --now`";
-                report.checks.push(Finding::new("use", format!("no {} is idle", model.chip.name), false, advice));
+                report.checks.push(Finding::failed("use", format!("no {} is idle", model.chip.name), advice));
                 continue;
             }
-            let [mut proofs, before] = [(); 2].map(|()| Proofs::read(node_dir, machine.criu().as_deref()));
-            proofs.note(&model.chip, Outcome::Begun)?;
-            let outcome = trial::apart(machine, cluster_dir, trial::FOLDER, |machine, dir| {
-                let (attempts, calls) = (Cell::new(0), RefCell::default());
-                let trial = Trial { machine, dir, shim, found: &found, settle, attempts, calls };
-                let outcome = trial.all(&gpus, &mut report.checks);
-                report.calls.extend(trial.calls.take());
-                Ok(outcome)
+            let mut results = TrialResults::read(&node_dir, machine.criu().as_deref());
+            let earlier_results = results.clone();
+            results.record(&model.chip, TrialOutcome::Begun)?;
+            let outcome = trial::in_scratch_folder(machine, cluster_dir, trial::FOLDER, |machine, dir| {
+                let mut trial =
+                    ModelTrial { machine, dir, shim, found: &found, settle, attempts: 0, report: &mut report };
+                Ok(trial.run_checks(&gpus))
             })?;
-            if trial::is_abandoned() { before.write() } else { proofs.note(&model.chip, outcome) }?;
+            if trial::is_abandoned() {
+                earlier_results.write()?;
+            } else {
+                results.record(&model.chip, outcome)?;
+            }
         }
     }
     ensure!(
@@ -86,179 +99,241 @@ pub fn run(machine: &Machine, cluster_dir: &Path, shim: &Path, node: Option<&str
     Ok(report)
 }
 
-/// The GPUs of a model that no job has and on which nobody computes.
-fn idle<'a>(node_dir: &Path, found: &'a Found, model: &Unit, shim: &Path) -> Result<Vec<&'a Unit>> {
-    let sample = Gpus::sample_once(shim, node_dir).context("the driver does not answer")?;
-    let mut known = BTreeMap::new();
-    let taken: Vec<&Unit> = guests(node_dir, &mut known).flat_map(|(.., given)| &given.found.units).collect();
-    let units = found.units.iter().zip(sample).filter(|(unit, seen)| {
-        let computes = seen.processes.iter().flatten().any(|(_, process)| !process.draws);
-        unit.chip == model.chip && !seen.is_lost && !computes && taken.iter().all(|other| other.uuid != unit.uuid)
-    });
-    Ok(units.map(|(unit, _)| unit).collect())
+/// Returns the folders of the machine's nodes in the order of their names, or only that of the node `only`.
+fn node_folders(cluster_dir: &Path, only: Option<&str>) -> Vec<PathBuf> {
+    let Ok(entries) = fs::read_dir(cluster_dir.join("nodes")) else { return Vec::new() };
+    let wanted = entries.flatten().filter(|entry| only.is_none_or(|name| entry.file_name() == name));
+    let mut folders: Vec<PathBuf> = wanted.map(|entry| entry.path()).collect();
+    folders.sort();
+    folders
 }
 
-/// The trial of one model.
-struct Trial<'a> {
+/// Returns the GPUs of a model that no job has and on which nobody computes.
+fn idle_gpus<'a>(node_dir: &Path, found: &'a Found, model: &Unit, shim: &Path) -> Result<Vec<&'a Unit>> {
+    let samples = Gpus::sample_once(shim, node_dir).context("the driver does not answer")?;
+    let mut jobs = GpuJobCache::default();
+    let taken: Vec<&Unit> = jobs.current(node_dir).flat_map(|job| &job.given.found.units).collect();
+    let mut idle = Vec::new();
+    for (unit, sample) in found.units.iter().zip(samples) {
+        let is_busy = sample.computing_pids().next().is_some() || taken.iter().any(|other| other.uuid == unit.uuid);
+        if unit.chip == model.chip && !sample.is_lost && !is_busy {
+            idle.push(unit);
+        }
+    }
+    Ok(idle)
+}
+
+/// Returns how much GPU memory the trial's program takes: 1 GiB, or an eighth of a small GPU.
+fn program_mib(gpu: &Unit) -> u64 {
+    gpu.memory_mib.map_or(1024, |total| (total / 8).clamp(1, 1024))
+}
+
+/// The trial of one model of GPU.
+struct ModelTrial<'a> {
     machine: &'a Machine,
+    /// The trial's scratch folder.
     dir: &'a Path,
     shim: &'a Path,
     found: &'a Found,
     settle: Duration,
-    attempts: Cell<u32>,
-    calls: RefCell<Vec<String>>,
+    /// The number of jobs started so far. Each gets the next number as its attempt.
+    attempts: u32,
+    report: &'a mut GpuReport,
 }
 
-/// 1 GiB, or less of a small GPU.
-fn mib_of(gpu: &Unit) -> u64 {
-    gpu.memory_mib.map_or(1024, |all| (all / 8).clamp(1, 1024))
-}
-
-impl Trial<'_> {
-    fn all(&self, gpus: &[&Unit], findings: &mut Vec<Finding>) -> Outcome {
-        const ADVICE: &str =
-            "programs on this model start again at a drain; report this with `gpun doctor --gpu --json`";
+impl ModelTrial<'_> {
+    /// Runs the checks in order on the first of these idle GPUs. Only `fork` may fail without ending the trial.
+    fn run_checks(&mut self, gpus: &[&Unit]) -> TrialOutcome {
         let gpu = gpus[0];
-        let mut step = |check: &'static str, advice: &str, work: &dyn Fn() -> Result<String>| {
-            let _ = writeln!(stderr(), "{} at {}: trying `{check}`", gpu.chip.name, gpu.pci);
-            let result = work().map_err(|error| format!("{error:#}"));
-            let found = format!("{}: {}", gpu.chip.name, result.as_ref().unwrap_or_else(|why| why));
-            findings.push(Finding::new(check, found, result.is_ok(), advice));
-            result.map(drop)
-        };
-        if let Err(why) =
-            step("use", "no job gets this model until this passes; see whether `nvidia-smi` works", &|| {
-                self.compute(gpu)
-            })
-        {
-            return Outcome::Unusable(why);
+        if let Err(why) = self.check("use", USE_ADVICE, gpu, |trial| trial.try_computing(gpu)) {
+            return TrialOutcome::Unusable(why);
         }
-        let bytes_s = Cell::new(0);
-        let saved =
-            step("free", ADVICE, &|| self.free(gpu, &bytes_s)).and_then(|()| step("save", ADVICE, &|| self.save(gpu)));
-        if let Err(why) = saved {
-            return Outcome::Failed(why);
+        match self.run_saving_checks(gpu, gpus.get(1).copied()) {
+            Ok(permit) => TrialOutcome::Passed(permit),
+            Err(why) => TrialOutcome::Failed(why),
         }
-        let with_child =
-            || self.travel("fork", &[gpu, gpu]).map(|()| "a program with a forked child was saved".to_owned());
-        let forks =
-            step("fork", "programs with forked children, such as data loaders, start again at a drain", &with_child)
-                .is_ok();
-        let moves = || match gpus.get(1) {
-            Some(other) => {
-                self.travel("compute", &[gpu, other, gpu]).map(|()| format!("it moved to {} and back", other.pci))
-            }
-            None => Ok("not proven: there is no second idle GPU of this model".to_owned()),
-        };
-        step("move", ADVICE, &moves)
-            .map_or_else(Outcome::Failed, |()| Outcome::Passed(Permit { bytes_s: bytes_s.get(), forks }))
     }
 
-    fn compute(&self, gpu: &Unit) -> Result<String> {
-        let job = self.start(gpu, "compute", None)?;
-        let uuid = private(&job.dir, program::UUID).unwrap_or_default();
+    fn run_saving_checks(&mut self, gpu: &Unit, second_gpu: Option<&Unit>) -> Result<Permit, String> {
+        let mut bytes_s = 0;
+        self.check("free", SAVE_ADVICE, gpu, |trial| {
+            bytes_s = trial.measure_checkpoint(gpu)?;
+            Ok(format!(
+                "{} MiB left the GPU at {} MiB/s and came back, every word right",
+                program_mib(gpu),
+                bytes_s >> 20
+            ))
+        })?;
+        self.check("save", SAVE_ADVICE, gpu, |trial| trial.try_saving(gpu))?;
+        let forks = self.check("fork", FORK_ADVICE, gpu, |trial| trial.try_forking(gpu)).is_ok();
+        self.check("move", SAVE_ADVICE, gpu, |trial| trial.try_moving(gpu, second_gpu))?;
+        Ok(Permit { bytes_s, forks })
+    }
+
+    /// Announces a check, runs it, and adds its finding to the report. `work` returns the text for a success.
+    fn check(
+        &mut self,
+        name: &'static str,
+        advice: &str,
+        gpu: &Unit,
+        work: impl FnOnce(&mut Self) -> Result<String>,
+    ) -> Result<(), String> {
+        let model = &gpu.chip.name;
+        let _ = writeln!(stderr(), "{model} at {}: trying `{name}`", gpu.pci);
+        match work(self) {
+            Ok(success) => {
+                self.report.checks.push(Finding::passed(name, format!("{model}: {success}")));
+                Ok(())
+            }
+            Err(error) => {
+                let why = format!("{error:#}");
+                self.report.checks.push(Finding::failed(name, format!("{model}: {why}"), advice));
+                Err(why)
+            }
+        }
+    }
+
+    fn try_computing(&mut self, gpu: &Unit) -> Result<String> {
+        let job = self.start_job(gpu, ProgramMode::Compute, None)?;
+        let uuid = read_job_file(&job.dir, program::UUID_FILE).unwrap_or_default();
         ensure!(uuid == to_hex(&raw_uuid(&gpu.uuid)?), "the job was given {} and sees another GPU", gpu.uuid);
         job.end_by(ShimCommand::Kill)?;
         Ok("a job sees its GPU and no other, and computes right".to_owned())
     }
 
-    fn free(&self, gpu: &Unit, bytes_s: &Cell<u64>) -> Result<String> {
-        never_saved(gpu).map_or(Ok(()), |why| Err(anyhow!(why)))?;
-        let mut job = self.start(gpu, "compute", None)?;
+    /// Takes a checkpoint of a job that runs on, and returns how many bytes a second the driver copied off the GPU.
+    fn measure_checkpoint(&mut self, gpu: &Unit) -> Result<u64> {
+        if let Some(why) = why_never_saved(gpu) {
+            bail!(why);
+        }
+        let mut job = self.start_job(gpu, ProgramMode::Compute, None)?;
         let saved = job.checkpoint();
-        self.note_calls(&job.dir);
-        saved.and_then(|()| steps_on(&job.dir))?;
+        let calls = read_driver_calls(&job.dir);
+        let copy_ms = calls.iter().rev().find_map(|call| checkpoint_duration_ms(call)).unwrap_or(0);
+        self.report.calls.extend(calls);
+        saved?;
+        wait_for_new_step(&job.dir)?;
         job.end_by(ShimCommand::Kill)?;
-        let calls = self.calls.borrow();
-        let ms = calls
-            .iter()
-            .rev()
-            .find_map(|call| call.strip_prefix("Checkpoint ")?.split(' ').next()?.parse::<u64>().ok());
-        bytes_s.set((mib_of(gpu) << 20) * 1000 / ms.unwrap_or(0).max(1));
-        Ok(format!("{} MiB left the GPU at {} MiB/s and came back, every word right", mib_of(gpu), bytes_s.get() >> 20))
+        Ok((program_mib(gpu) << 20) * 1000 / copy_ms.max(1))
     }
 
-    fn save(&self, gpu: &Unit) -> Result<String> {
-        self.travel("compute", &[gpu, gpu, gpu])?;
-        let _ = writeln!(
-            stderr(),
-            "a restored program was killed; waiting {} s for the machine to stay well",
-            self.settle.as_secs()
-        );
-        let begun = Instant::now();
-        while begun.elapsed() < self.settle && !trial::is_abandoned() {
+    fn try_saving(&mut self, gpu: &Unit) -> Result<String> {
+        self.move_along(ProgramMode::Compute, &[gpu, gpu, gpu])?;
+        let settle_s = self.settle.as_secs();
+        let _ = writeln!(stderr(), "a restored program was killed; waiting {settle_s} s for the machine to stay well");
+        let started = Instant::now();
+        while started.elapsed() < self.settle && !trial::is_abandoned() {
             std::thread::sleep(Duration::from_millis(100));
         }
         Ok("it was saved twice and continued in a new container, every word right".to_owned())
     }
 
-    /// Starts the program on the first GPU, moves it to each of the others, and kills it while it computes.
-    fn travel(&self, what: &str, gpus: &[&Unit]) -> Result<()> {
-        let mut job = self.start(gpus[0], what, None)?;
-        for gpu in &gpus[1..] {
+    fn try_forking(&mut self, gpu: &Unit) -> Result<String> {
+        self.move_along(ProgramMode::Fork, &[gpu, gpu])?;
+        Ok("a program with a forked child was saved".to_owned())
+    }
+
+    fn try_moving(&mut self, gpu: &Unit, second_gpu: Option<&Unit>) -> Result<String> {
+        let Some(second_gpu) = second_gpu else {
+            return Ok("not proven: there is no second idle GPU of this model".to_owned());
+        };
+        self.move_along(ProgramMode::Compute, &[gpu, second_gpu, gpu])?;
+        Ok(format!("it moved to {} and back", second_gpu.pci))
+    }
+
+    /// Starts the program on the first GPU of `route`, moves it to each of the others, and kills it while it computes.
+    fn move_along(&mut self, mode: ProgramMode, route: &[&Unit]) -> Result<()> {
+        let mut job = self.start_job(route[0], mode, None)?;
+        for gpu in &route[1..] {
             let dir = job.dir.clone();
-            let exit = job.end_by(ShimCommand::Release { within_s: PATIENCE.as_secs() / 2 });
-            self.note_calls(&dir);
+            let exit = job.save_and_end();
+            self.report_driver_calls(&dir);
             let exit = exit?;
             let Some(Leaving::Saved { manifest, bytes, .. }) = exit.leaving else {
                 bail!("the job was not saved: {}", exit.reason.or(exit.drain).unwrap_or_default())
             };
-            ensure!(exit.drain.is_none(), "the GPU was not freed: {}", exit.drain.unwrap_or_default());
-            ensure!(bytes >> 20 >= mib_of(gpu), "its checkpoint is smaller than its GPU memory");
-            // So that nothing can be right only because it was still there.
-            self.start(gpu, "compute", None)?.end_by(ShimCommand::Kill)?;
-            job = self.start(gpu, what, Some(manifest))?;
+            if let Some(why) = exit.drain {
+                bail!("the GPU was not freed: {why}");
+            }
+            ensure!(bytes >> 20 >= program_mib(gpu), "its checkpoint is smaller than its GPU memory");
+            // Another job overwrites the GPU's memory, so that nothing is right only because it was still there.
+            self.start_job(gpu, ProgramMode::Compute, None)?.end_by(ShimCommand::Kill)?;
+            job = self.start_job(gpu, mode, Some(manifest))?;
         }
-        self.note_calls(&job.dir);
-        job.end_by(ShimCommand::Kill).map(drop)
+        self.report_driver_calls(&job.dir);
+        job.end_by(ShimCommand::Kill)?;
+        Ok(())
     }
 
-    /// A job that has checked its memory since it was started or restored.
-    fn start(&self, gpu: &Unit, what: &str, resume: Option<String>) -> Result<Job> {
-        self.attempts.set(self.attempts.get() + 1);
-        let mut spec = LaunchSpec {
-            attempt: self.attempts.get(),
-            resume,
-            ..trial::spec(self.machine, self.dir, trial::NODES[0])?
-        };
+    /// Starts a job, or restores it from the checkpoint `resume`. Returns once it has verified its GPU memory.
+    fn start_job(&mut self, gpu: &Unit, mode: ProgramMode, resume: Option<String>) -> Result<TrialJob> {
+        self.attempts += 1;
+        let mut spec = trial::spec(self.machine, self.dir, trial::NODES[0])?;
+        spec.attempt = self.attempts;
+        spec.resume = resume;
         spec.limits.memory_mib = Some(MEMORY_MIB);
-        let (source, target) = (self.shim.into(), PROGRAM.into());
-        spec.mounts.push(Mount { source, target, read_only: true, optional: false, by_user: false });
-        let found = Found { units: vec![gpu.clone()], ..self.found.clone() };
+        spec.mounts.push(Mount {
+            source: self.shim.into(),
+            target: PROGRAM.into(),
+            read_only: true,
+            optional: false,
+            by_user: false,
+        });
         spec.gpus = Some(Given {
-            found,
+            found: Found { units: vec![gpu.clone()], ..self.found.clone() },
             permit: Ok(Permit { bytes_s: 0, forks: true }),
             node_dir: self.dir.to_owned(),
             is_equipped: true,
         });
-        let mut job =
-            Job::start(self.dir, &spec, self.shim, &format!("#!/bin/sh\nexec {PROGRAM} gpu {what} {}\n", mib_of(gpu)))?;
-        job.until_running().and_then(|_| steps_on(&job.dir)).inspect_err(|_| self.note_calls(&job.dir))?;
+        let script = format!("#!/bin/sh\nexec {PROGRAM} gpu {} {}\n", mode.word(), program_mib(gpu));
+        let mut job = TrialJob::start(self.dir, &spec, self.shim, &script)?;
+        if let Err(error) = job.wait_until_running().and_then(|_| wait_for_new_step(&job.dir)) {
+            self.report_driver_calls(&job.dir);
+            return Err(error);
+        }
         Ok(job)
     }
 
-    fn note_calls(&self, dir: &JobDir) {
-        self.calls
-            .borrow_mut()
-            .extend(fs::read_to_string(gpu::log_file(dir)).unwrap_or_default().lines().map(str::to_owned));
+    fn report_driver_calls(&mut self, dir: &JobDir) {
+        self.report.calls.extend(read_driver_calls(dir));
     }
 }
 
-/// The beginning of a file in the job's own `/tmp`.
-fn private(dir: &JobDir, path: &str) -> Option<String> {
+fn read_driver_calls(dir: &JobDir) -> Vec<String> {
+    fs::read_to_string(gpu::log_file(dir)).unwrap_or_default().lines().map(str::to_owned).collect()
+}
+
+/// Returns the duration in a logged call like `Checkpoint 812 ok`, or `None` for any other call.
+fn checkpoint_duration_ms(call: &str) -> Option<u64> {
+    call.strip_prefix("Checkpoint ")?.split(' ').next()?.parse().ok()
+}
+
+/// Returns at most 1 MiB of a file in the job's private `/tmp`.
+fn read_job_file(dir: &JobDir, path: &str) -> Option<String> {
+    let below_tmp = Path::new(path).strip_prefix("/tmp").ok()?;
+    let file = open_in_root(&dir.path().join("tmp"), below_tmp).ok()?;
     let mut text = String::new();
-    open_in_root(&dir.path().join("tmp"), Path::new(path).strip_prefix("/tmp").ok()?)
-        .ok()?
-        .take(1 << 20)
-        .read_to_string(&mut text)
-        .ok()?;
+    file.take(1 << 20).read_to_string(&mut text).ok()?;
     Some(text)
 }
 
-/// Waits for a step that has begun after now.
-fn steps_on(dir: &JobDir) -> Result<()> {
-    let steps = || private(dir, program::STEPS).map_or(0, |steps| steps.len());
-    let (before, problem) = (steps(), || private(dir, program::PROBLEM).filter(|why| !why.is_empty()));
-    trial::wait(dir, "its program does not compute", || steps() >= before + 2 || problem().is_some())?;
-    problem().map_or(Ok(()), |why| Err(anyhow!(why)))
+fn completed_steps(dir: &JobDir) -> usize {
+    read_job_file(dir, program::STEPS_FILE).map_or(0, |steps| steps.len())
+}
+
+fn reported_problem(dir: &JobDir) -> Option<String> {
+    read_job_file(dir, program::PROBLEM_FILE).filter(|why| !why.is_empty())
+}
+
+/// Waits until the program has completed a step that began after this call. Fails if it reports a problem instead.
+fn wait_for_new_step(dir: &JobDir) -> Result<()> {
+    // The next step to be completed may have begun already.
+    let wanted = completed_steps(dir) + 2;
+    trial::wait_for(dir, "its program does not compute", || {
+        completed_steps(dir) >= wanted || reported_problem(dir).is_some()
+    })?;
+    match reported_problem(dir) {
+        Some(why) => bail!(why),
+        None => Ok(()),
+    }
 }

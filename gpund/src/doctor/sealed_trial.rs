@@ -1,6 +1,7 @@
-//! Starts and moves a sealed job without a cluster. It has user numbers of its own, an image, the firewall and pasta, but no depot.
+//! Starts and moves a sealed job without a cluster. The job has user ids of its own, an image, the firewall and pasta,
+//! but no depot.
 //!
-//! The job's image has nothing but links to the machine's programs and libraries, which the job gets as offered folders.
+//! Its image holds only links to the machine's programs and libraries, which the job gets as offered folders.
 
 use std::fs::{self, File, Permissions};
 use std::net::{Ipv4Addr, UdpSocket};
@@ -23,33 +24,34 @@ use crate::launch::spec::LaunchSpec;
 use crate::sys::slot::Slot;
 use crate::sys::text::to_hex;
 
-/// The trial's folder in the cluster's. It is not that of the GPUs' trial, for which a node that starts would wait minutes.
+/// The trial's folder within the cluster's. It differs from that of the GPU trial, for which a starting node would wait
+/// minutes.
 pub(super) const FOLDER: &str = "doctor-sealed";
 
 /// The folders of the machine that a shell needs.
-const OFFERED: [&str; 4] = ["usr", "bin", "lib", "lib64"];
+const OFFERED_FOLDERS: [&str; 4] = ["usr", "bin", "lib", "lib64"];
 
-/// How long pasta may take to answer. It only ends a hang.
-const ANSWER_WAIT: Duration = Duration::from_secs(30);
+/// How long pasta may take to answer. It is generous, and only ends a hang.
+const GATEWAY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts a job in the trial's folder, and checks its network.
 pub(super) fn start(machine: &Machine, dir: &Path, shim: &Path) -> Result<()> {
     let job = ScriptJob::start(dir, shim, &prepare(machine, dir, NODES[0])?)?;
-    check_network(job.init)?;
-    job.answer()
+    check_network(job.init_pid)?;
+    job.verify_and_end()
 }
 
-/// Moves a job in the trial's folder to other user numbers, and checks its network there.
+/// Moves a job in the trial's folder to other user ids, and checks its network there.
 pub(super) fn move_job(machine: &Machine, dir: &Path, shim: &Path) -> Result<()> {
     let [from, to] = NODES.map(|node| prepare(machine, dir, node));
     let job = trial::move_job(dir, shim, &from?, to?)?;
-    check_network(job.init)?;
-    job.answer()
+    check_network(job.init_pid)?;
+    job.verify_and_end()
 }
 
-/// Makes what a node and the depot would provide, and returns the launch.
+/// Creates what a node and the depot would provide, and returns the launch.
 fn prepare(machine: &Machine, dir: &Path, node: &str) -> Result<LaunchSpec> {
-    // The runtime and the unpacker work under the job's numbers.
+    // The runtime and the unpacker work under the job's ids.
     fs::set_permissions(dir, Permissions::from_mode(0o711))?;
     let image = dir.join(format!("{node}.tar"));
     fs::write(&image, image_archive()?)?;
@@ -64,15 +66,16 @@ fn prepare(machine: &Machine, dir: &Path, node: &str) -> Result<LaunchSpec> {
     for socket in SOCKETS {
         File::create(site.node_dir.join(socket))?;
     }
-    let plain = LaunchSpec { depot: PathBuf::new(), ..site.spec(&launch)? };
-    let job_dir = JobDir::new(trial::job_folder(dir, &plain));
+    let unsealed = LaunchSpec { depot: PathBuf::new(), ..site.spec(&launch)? };
+    let job_dir = JobDir::new(trial::job_folder(dir, &unsealed));
     fs::create_dir_all(job_dir.workspace())?;
-    let slot = Slot::take(job_dir.path(), plain.identity.uid, plain.identity.gid)?;
-    let mut spec = site.in_slot(plain, slot);
+    let slot = Slot::take(job_dir.path(), unsealed.identity.uid, unsealed.identity.gid)?;
+    let mut spec = site.in_slot(unsealed, slot);
     if let Some(sealed) = &mut spec.sealed {
-        // The script calls no command, and `gpun` may have to be copied from another disk.
+        // The script never calls `gpun`, which might have to be copied from another disk. So a small program stands in
+        // for it.
         sealed.gpun.clone_from(&site.init);
-        for name in OFFERED {
+        for name in OFFERED_FOLDERS {
             if let Ok(folder) = fs::canonicalize(Path::new("/").join(name)) {
                 sealed.offers.push((name.to_owned(), folder.to_string_lossy().into_owned()));
             }
@@ -84,7 +87,7 @@ fn prepare(machine: &Machine, dir: &Path, node: &str) -> Result<LaunchSpec> {
 /// Returns the image in the format of `docker save`.
 fn image_archive() -> Result<Vec<u8>> {
     let mut layer = tar::Builder::new(Vec::new());
-    for name in OFFERED {
+    for name in OFFERED_FOLDERS {
         layer.append_link(&mut header(tar::EntryType::Symlink, 0), name, format!("offers/{name}"))?;
     }
     let layer = layer.into_inner()?;
@@ -114,28 +117,30 @@ fn sha256(bytes: &[u8]) -> String {
     to_hex(&Sha256::digest(bytes))
 }
 
-/// Checks that pasta serves the job with that process 1. It sets the route first and confines itself afterwards, which may still fail.
-fn check_network(init: i32) -> Result<()> {
-    // Without a route of the machine's no pasta is started.
+/// Checks that pasta answers the job with that process 1. A route alone proves nothing: pasta confines itself after it
+/// has set the route, and that may still fail.
+fn check_network(init_pid: i32) -> Result<()> {
+    // pasta is not started if the machine has no route.
     if way_out().is_none() {
         return Ok(());
     }
-    let network = File::open(format!("/proc/{init}/ns/net"))?;
-    let inside = std::thread::Builder::new().spawn(move || {
+    let network = File::open(format!("/proc/{init_pid}/ns/net"))?;
+    let prober = std::thread::Builder::new().spawn(move || {
         setns(network, CloneFlags::CLONE_NEWNET)?;
         wait_for_gateway()
     })?;
-    let answered = inside.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    let answered = prober.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
     answered.context("the job starts, and has no network")
 }
 
-/// Has the kernel ask for the gateway's hardware address, and waits for pasta's answer. The firewall refuses the datagram itself.
+/// Has the kernel ask for the gateway's hardware address, and waits for pasta's answer. The firewall refuses the
+/// datagram itself.
 fn wait_for_gateway() -> Result<()> {
     const DISCARD_PORT: u16 = 9;
     /// The flags of a complete entry in the ARP table.
     const COMPLETE: &str = "0x2";
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
         socket.send_to(b"trial", (GATEWAY, DISCARD_PORT)).context("pasta has ended")?;
         std::thread::sleep(Duration::from_millis(5));
@@ -144,6 +149,6 @@ fn wait_for_gateway() -> Result<()> {
                 return Ok(());
             }
         }
-        ensure!(begun.elapsed() < ANSWER_WAIT, "pasta does not answer");
+        ensure!(started.elapsed() < GATEWAY_TIMEOUT, "pasta does not answer");
     }
 }

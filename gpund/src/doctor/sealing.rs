@@ -1,8 +1,9 @@
 //! Decides whether a node offers to run sealed jobs: only if such a job has started on its machine.
 //!
-//! A trial that passes leaves a proof in the cluster's folder, which names its conditions: the boot, the programs, and whether the
-//! machine had a route. All nodes of the machine share it, so neither a second node nor a restart costs a trial. A node tries again
-//! when the conditions change, when a job gets no network, when `gpun doctor` comes to another result, and some minutes after a failure.
+//! A trial that passes leaves a proof in the cluster's folder, which names its conditions: the boot, the programs, and
+//! whether the machine had a route. All nodes of the machine share the proof, so neither a second node nor a restart
+//! costs a trial. A node tries again when the conditions change, when a job gets no network, when `gpun doctor` comes
+//! to another result, and some minutes after a failure.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -23,7 +24,8 @@ use crate::launch::attempts::boot_id;
 use crate::launch::spec::SEALING_PROOF;
 use crate::sys::program;
 
-/// How long a node that starts waits for the first trial. It then continues without the offer, so that its other jobs keep their lease.
+/// How long a starting node waits for the first trial. It then continues without the offer, so that its other jobs keep
+/// their lease.
 const FIRST_TRIAL_WAIT: Duration = Duration::from_secs(15);
 
 /// The time between two comparisons of the conditions.
@@ -36,14 +38,14 @@ fn proof_file(cluster_dir: &Path) -> PathBuf {
     cluster_dir.join(SOCKET_FOLDER).join(SEALING_PROOF)
 }
 
-/// The conditions of a trial now, and those of the last one that has passed.
+/// The conditions under which a trial would run now, and those of the last one that passed.
 #[derive(PartialEq, Eq)]
-struct Evidence {
+struct SealingEvidence {
     conditions: String,
     proof: Option<String>,
 }
 
-impl Evidence {
+impl SealingEvidence {
     fn read(machine: &Machine, cluster_dir: &Path) -> Self {
         let has_route = network::way_out().is_some();
         let mut conditions = format!("version {}\nboot {}\nroute {has_route}\n", env!("CARGO_PKG_VERSION"), boot_id());
@@ -60,18 +62,18 @@ impl Evidence {
     }
 }
 
-/// Whether a proof spares the trial.
+/// Says whether a trial runs although there is a valid proof.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Repeat {
+pub(super) enum RepeatTrial {
     Always,
     UnlessProven,
 }
 
 /// Starts a sealed job, and writes or removes the proof.
-pub(super) fn try_start(machine: &Machine, cluster_dir: &Path, shim: &Path, repeat: Repeat) -> Result<()> {
-    trial::apart(machine, cluster_dir, sealed_trial::FOLDER, |machine, dir| {
-        let evidence = Evidence::read(machine, cluster_dir);
-        if repeat == Repeat::UnlessProven && evidence.is_proven() {
+pub(super) fn try_start(machine: &Machine, cluster_dir: &Path, shim: &Path, repeat: RepeatTrial) -> Result<()> {
+    trial::in_scratch_folder(machine, cluster_dir, sealed_trial::FOLDER, |machine, dir| {
+        let evidence = SealingEvidence::read(machine, cluster_dir);
+        if repeat == RepeatTrial::UnlessProven && evidence.is_proven() {
             return Ok(());
         }
         let started = sealed_trial::start(machine, dir, shim);
@@ -87,10 +89,11 @@ pub(super) fn try_start(machine: &Machine, cluster_dir: &Path, shim: &Path, repe
 
 /// Starts a sealed job unless one has started under the same conditions. `gpund try-sealing` calls it.
 pub fn prove(machine: &Machine, cluster_dir: &Path, shim: &Path) -> Result<()> {
-    try_start(machine, cluster_dir, shim, Repeat::UnlessProven)
+    try_start(machine, cluster_dir, shim, RepeatTrial::UnlessProven)
 }
 
-/// Starts a thread that keeps the returned value true while sealed jobs start here. It waits for the first result.
+/// Starts a thread that keeps the returned value `true` while sealed jobs start here, and waits briefly for its first
+/// result.
 pub fn watch(machine: &Machine, cluster_dir: &Path) -> io::Result<watch::Receiver<bool>> {
     let watcher = SealingWatcher {
         machine: machine.clone(),
@@ -98,27 +101,8 @@ pub fn watch(machine: &Machine, cluster_dir: &Path) -> io::Result<watch::Receive
         gpund: std::env::current_exe()?,
     };
     let (offer, receiver) = watch::channel(false);
-    let (tried, first_trial) = mpsc::channel();
-    thread::Builder::new().name("sealing".to_owned()).spawn(move || {
-        loop {
-            let conditions = watcher.evidence().conditions;
-            let checked = watcher.check();
-            let can_seal = checked.is_ok();
-            if let Err(error) = checked {
-                tracing::warn!("jobs with --workspace=sync do not run here: {error:#}");
-            }
-            // Conditions that have changed during the trial lead to another.
-            let evidence = Evidence { conditions, ..watcher.evidence() };
-            if *offer.borrow() != can_seal {
-                offer.send_replace(can_seal);
-            }
-            let _ = tried.send(());
-            let begun = Instant::now();
-            while watcher.evidence() == evidence && (can_seal || begun.elapsed() < RETRY_INTERVAL) {
-                thread::sleep(CHECK_INTERVAL);
-            }
-        }
-    })?;
+    let (trial_done, first_trial) = mpsc::channel();
+    thread::Builder::new().name("sealing".to_owned()).spawn(move || watcher.run(&offer, &trial_done))?;
     let _ = first_trial.recv_timeout(FIRST_TRIAL_WAIT);
     Ok(receiver)
 }
@@ -130,11 +114,34 @@ struct SealingWatcher {
 }
 
 impl SealingWatcher {
-    fn evidence(&self) -> Evidence {
-        Evidence::read(&self.machine, &self.cluster_dir)
+    /// Checks again and again, publishes each result in `offer`, and then signals `trial_done`.
+    fn run(&self, offer: &watch::Sender<bool>, trial_done: &mpsc::Sender<()>) {
+        loop {
+            let conditions = self.evidence().conditions;
+            let checked = self.check();
+            let can_seal = checked.is_ok();
+            if let Err(error) = checked {
+                tracing::warn!("jobs with --workspace=sync do not run here: {error:#}");
+            }
+            // The conditions are those from before the trial, so that a change during it leads to another.
+            let evidence = SealingEvidence { conditions, ..self.evidence() };
+            if *offer.borrow() != can_seal {
+                offer.send_replace(can_seal);
+            }
+            let _ = trial_done.send(());
+            let finished = Instant::now();
+            while self.evidence() == evidence && (can_seal || finished.elapsed() < RETRY_INTERVAL) {
+                thread::sleep(CHECK_INTERVAL);
+            }
+        }
     }
 
-    /// Returns why no sealed job starts. The trial has a process of its own, which cleans up also if the daemon ends.
+    fn evidence(&self) -> SealingEvidence {
+        SealingEvidence::read(&self.machine, &self.cluster_dir)
+    }
+
+    /// Fails with the reason why no sealed job starts. The trial runs in a process of its own, which cleans up even if
+    /// the daemon exits.
     fn check(&self) -> Result<()> {
         if let Some(lacking) = network::lacking() {
             bail!(lacking);
@@ -142,8 +149,9 @@ impl SealingWatcher {
         if self.evidence().is_proven() {
             return Ok(());
         }
-        let ran = Command::new(&self.gpund).arg("try-sealing").arg(&self.cluster_dir).stdin(Stdio::null()).output()?;
-        ensure!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr).trim());
+        let output =
+            Command::new(&self.gpund).arg("try-sealing").arg(&self.cluster_dir).stdin(Stdio::null()).output()?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
         Ok(())
     }
 }

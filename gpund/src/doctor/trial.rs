@@ -1,4 +1,7 @@
-//! Moves a small job between two nodes that exist only for that, by the supervisor that real jobs have.
+//! Runs trial jobs without a cluster, under the same supervisor that real jobs have.
+//!
+//! The basic trial moves a small job between two nodes that exist only for that. The trials of GPUs and of sealed jobs
+//! build on the same parts.
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
@@ -24,31 +27,29 @@ use crate::sys::cgroup::Cgroups;
 use crate::sys::{Linux, Sys, firewall, slot, tree};
 
 pub(super) const NODES: [&str; 2] = ["from", "to"];
-/// The folder, in the cluster's, of the trials of plain jobs and of GPUs.
+/// The folder, within the cluster's, for the trials of plain jobs and of GPUs.
 pub(super) const FOLDER: &str = "doctor";
 const NOBODY: u32 = 65_534;
 const MEMORY_MIB: u64 = 256;
-/// For each thing that is waited for. It only ends a hang.
-pub(super) const PATIENCE: Duration = Duration::from_secs(120);
+/// The timeout of each wait. It is generous, and only ends a hang.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Answers SIGUSR1 with a number from its memory. It ends by itself if the trial is broken off.
+/// A script that answers SIGUSR1 by exiting with a number from its memory. It ends by itself if the trial is broken
+/// off.
 const SCRIPT: &str = "#!/bin/sh\nanswer=42\ntrap 'exit $answer' USR1\n: >/tmp/ready\n\
                       i=0; while [ $((i += 1)) -le 3000 ]; do sleep 0.1; done\n";
 
-/// Runs the trial, and leaves nothing behind.
-///
-/// # Errors
-/// What failed, as a job's user would be told.
+/// Moves a plain job from one node to the other, and leaves nothing behind.
 pub fn run(machine: &Machine, cluster_dir: &Path, shim: &Path) -> Result<()> {
-    apart(machine, cluster_dir, FOLDER, |machine, dir| {
+    in_scratch_folder(machine, cluster_dir, FOLDER, |machine, dir| {
         let [from, to] = NODES.map(|node| spec(machine, dir, node));
-        move_job(dir, shim, &from?, to?)?.answer()
+        move_job(dir, shim, &from?, to?)?.verify_and_end()
     })
 }
 
-/// Calls `work` with a machine without hooks and a folder for its nodes, and removes what it leaves. Trials with the same `folder`
-/// take turns.
-pub(super) fn apart<T>(
+/// Calls `work` with a copy of the machine's settings that has no hooks, and with an empty folder for its nodes.
+/// Removes whatever `work` leaves there. Trials with the same `folder` take turns.
+pub(super) fn in_scratch_folder<T>(
     machine: &Machine,
     cluster_dir: &Path,
     folder: &str,
@@ -61,25 +62,28 @@ pub(super) fn apart<T>(
     }
     let dir = fs::canonicalize(cluster_dir)?.join(folder);
     let lock_path = dir.with_extension("lock");
-    let _one_at_a_time = Linux.lock_file(&lock_path)?;
+    let _lock = Linux.lock_file(&lock_path)?;
     clean(&dir)?;
     DirBuilder::new().mode(0o700).create(&dir)?;
-    let own = Machine {
+    let plain_machine = Machine {
         runc: machine.runc.clone(),
         criu: machine.criu.clone(),
         direct_start: machine.direct_start,
         writable: machine.writable.clone(),
         ..Machine::default()
     };
-    let result = work(&own, &dir);
+    let result = work(&plain_machine, &dir);
     let cleaned = clean(&dir).with_context(|| format!("cannot remove {}", dir.display()));
     let _ = fs::remove_file(lock_path);
     if is_new {
         let _ = fs::remove_dir(cluster_dir);
     }
-    result.and_then(|result| cleaned.map(|()| result))
+    let value = result?;
+    cleaned?;
+    Ok(value)
 }
 
+/// Kills the processes of the trial's nodes, and removes their firewalls, their slots and the folder.
 fn clean(dir: &Path) -> std::io::Result<()> {
     for node in NODES {
         recover::end_node_cgroup(&Linux, &cgroup_parent(dir, node))?;
@@ -96,28 +100,27 @@ pub(super) fn site(machine: &Machine, dir: &Path, node: &str) -> Result<Site> {
     Ok(Site { apart: false, ..Site::new(machine, dir, node, &inventory)? })
 }
 
-/// The launch on one of [`NODES`].
+/// Returns the launch of a plain job on one of [`NODES`].
 pub(super) fn spec(machine: &Machine, dir: &Path, node: &str) -> Result<LaunchSpec> {
     Ok(site(machine, dir, node)?.spec(&launch())?)
 }
 
-/// The folder of a launch.
 pub(super) fn job_folder(dir: &Path, spec: &LaunchSpec) -> PathBuf {
     dir.join(&spec.node_name).join(spec.attempt.to_string())
 }
 
-/// True once the process that asked for the trial is gone, as seen since the first call.
+/// Returns whether the process that asked for the trial has exited since the first call of this function.
 pub(super) fn is_abandoned() -> bool {
     static PARENT: LazyLock<u32> = LazyLock::new(parent_id);
     *PARENT != parent_id()
 }
 
-/// Waits for something that a running job does.
-pub(super) fn wait(dir: &JobDir, or_else: &'static str, is_done: impl Fn() -> bool) -> Result<()> {
-    let begun = Instant::now();
+/// Waits until `is_done` holds. Fails with `failure` if the job ends or takes too long.
+pub(super) fn wait_for(dir: &JobDir, failure: &'static str, is_done: impl Fn() -> bool) -> Result<()> {
+    let started = Instant::now();
     while !is_done() {
         ensure!(!is_abandoned(), "the trial was broken off");
-        ensure!(dir.shim_alive()? && begun.elapsed() < PATIENCE, or_else);
+        ensure!(dir.shim_alive()? && started.elapsed() < WAIT_TIMEOUT, failure);
         std::thread::sleep(Duration::from_millis(5));
     }
     Ok(())
@@ -125,23 +128,22 @@ pub(super) fn wait(dir: &JobDir, or_else: &'static str, is_done: impl Fn() -> bo
 
 /// A job that runs [`SCRIPT`].
 pub(super) struct ScriptJob {
-    job: Job,
-    /// The container's process 1.
-    pub init: i32,
+    job: TrialJob,
+    pub init_pid: i32,
 }
 
 impl ScriptJob {
-    /// Starts it, and waits until its script runs.
+    /// Starts the job, and waits until its script runs.
     pub fn start(dir: &Path, shim: &Path, spec: &LaunchSpec) -> Result<Self> {
-        let mut job = Job::start(dir, spec, shim, SCRIPT)?;
-        let init = job.until_running().context("a user's job does not start")?;
-        let ready = PathBuf::from(format!("/proc/{init}/root/tmp/ready"));
-        wait(&job.dir, "a user's job starts, and its script does not run", || ready.exists())?;
-        Ok(Self { job, init })
+        let mut job = TrialJob::start(dir, spec, shim, SCRIPT)?;
+        let init_pid = job.wait_until_running().context("a user's job does not start")?;
+        let ready = PathBuf::from(format!("/proc/{init_pid}/root/tmp/ready"));
+        wait_for(&job.dir, "a user's job starts, and its script does not run", || ready.exists())?;
+        Ok(Self { job, init_pid })
     }
 
-    /// Ends it, and checks the number in its memory.
-    pub fn answer(self) -> Result<()> {
+    /// Ends the job, and checks that it still had the number in its memory.
+    pub fn verify_and_end(self) -> Result<()> {
         let exit = self.job.end_by(ShimCommand::Signal { signal: libc::SIGUSR1, to: Target::Script })?;
         ensure!(exit.code == 42, "the job ended with {}:{} instead of continuing", exit.code, exit.signal);
         Ok(())
@@ -150,30 +152,35 @@ impl ScriptJob {
 
 /// Starts a job as `from`, saves it, and returns it once it continues as `to`.
 pub(super) fn move_job(dir: &Path, shim: &Path, from: &LaunchSpec, to: LaunchSpec) -> Result<ScriptJob> {
-    let exit =
-        ScriptJob::start(dir, shim, from)?.job.end_by(ShimCommand::Release { within_s: PATIENCE.as_secs() / 2 })?;
+    let exit = ScriptJob::start(dir, shim, from)?.job.save_and_end()?;
     let Some(Leaving::Saved { manifest, .. }) = exit.leaving else {
         bail!("the job was not saved: {}", exit.reason.unwrap_or_default())
     };
 
     let spec = LaunchSpec { resume: Some(manifest), ..to };
-    let mut job = Job::start(dir, &spec, shim, SCRIPT)?;
-    let init = job.until_running().context("the job was saved, and cannot continue here")?;
-    let limit = Cgroups::detect(&Linux)?.memory_limit_of(&Linux, &spec.cgroup(), init);
+    let mut job = TrialJob::start(dir, &spec, shim, SCRIPT)?;
+    let init_pid = job.wait_until_running().context("the job was saved, and cannot continue here")?;
+    let limit = Cgroups::detect(&Linux)?.memory_limit_of(&Linux, &spec.cgroup(), init_pid);
     ensure!(limit == Some(MEMORY_MIB << 20), "the job was restored without its memory limit");
-    Ok(ScriptJob { job, init })
+    Ok(ScriptJob { job, init_pid })
 }
 
+/// Returns what a controller would send for the trial's job.
 pub(super) fn launch() -> pb::Launch {
-    let (root, null) = (|| b"/".to_vec(), || b"/dev/null".to_vec());
     pb::Launch {
         job_id: 1,
         attempt: 1,
-        user: Some(pb::User { uid: NOBODY, gid: NOBODY, groups: Vec::new(), name: "nobody".into(), home: root() }),
-        work_dir: root(),
+        user: Some(pb::User {
+            uid: NOBODY,
+            gid: NOBODY,
+            groups: Vec::new(),
+            name: "nobody".into(),
+            home: b"/".to_vec(),
+        }),
+        work_dir: b"/".to_vec(),
         environment: vec![b"PATH=/usr/bin:/bin".to_vec()],
-        std_in: null(),
-        std_out: null(),
+        std_in: b"/dev/null".to_vec(),
+        std_out: b"/dev/null".to_vec(),
         limits: Some(pb::Limits { cpus: 1, memory_mib: MEMORY_MIB, ..pb::Limits::default() }),
         // Every real job has the cluster's folder.
         mounts: vec![pb::Mount { target: b"/mnt".to_vec(), cluster: true, ..pb::Mount::default() }],
@@ -181,23 +188,23 @@ pub(super) fn launch() -> pb::Launch {
     }
 }
 
-/// A job and its supervisor; both end when this is dropped.
-pub(super) struct Job {
+/// A job with its supervisor. Dropping this kills the supervisor.
+pub(super) struct TrialJob {
     pub dir: JobDir,
     client: ShimClient,
     shim: Child,
 }
 
-impl Job {
+impl TrialJob {
     pub fn start(dir: &Path, spec: &LaunchSpec, shim: &Path, script: &str) -> Result<Self> {
         let dir = JobDir::prepare(job_folder(dir, spec), spec, script.as_bytes())?;
         let mut command = dir.shim_command(shim)?;
         let client = ShimClient::connect(dir.path())?;
-        client.set_timeout(PATIENCE)?;
+        client.set_timeout(WAIT_TIMEOUT)?;
         Ok(Self { dir, client, shim: command.spawn()? })
     }
 
-    /// `None`: a checkpoint was taken.
+    /// Waits for the job's next phase. Returns `None` if a checkpoint was taken instead.
     fn next_phase(&mut self) -> Result<Option<Phase>> {
         loop {
             match self.client.next_event().context("the job's supervisor does not answer")? {
@@ -210,8 +217,8 @@ impl Job {
         }
     }
 
-    /// Returns the container's process 1.
-    pub fn until_running(&mut self) -> Result<i32> {
+    /// Waits until the job runs, and returns the pid of its process 1.
+    pub fn wait_until_running(&mut self) -> Result<i32> {
         loop {
             match self.next_phase()? {
                 None | Some(Phase::Creating) => {}
@@ -221,15 +228,21 @@ impl Job {
         }
     }
 
-    /// Takes a checkpoint, after which it runs on.
+    /// Takes a checkpoint, after which the job runs on.
     pub fn checkpoint(&mut self) -> Result<()> {
         self.client.send(ShimCommand::Save)?;
         while self.next_phase()?.is_some() {}
         Ok(())
     }
 
-    pub fn end_by(mut self, act: ShimCommand) -> Result<ExitRecord> {
-        self.client.send(act)?;
+    /// Saves the job as a drain would, and waits until it has ended.
+    pub fn save_and_end(self) -> Result<ExitRecord> {
+        self.end_by(ShimCommand::Release { within_s: WAIT_TIMEOUT.as_secs() / 2 })
+    }
+
+    /// Sends a command to the supervisor, and waits until the job has ended.
+    pub fn end_by(mut self, command: ShimCommand) -> Result<ExitRecord> {
+        self.client.send(command)?;
         loop {
             if let Some(Phase::Ended(exit)) = self.next_phase()? {
                 return Ok(exit);
@@ -238,9 +251,9 @@ impl Job {
     }
 }
 
-impl Drop for Job {
+impl Drop for TrialJob {
     fn drop(&mut self) {
-        // What it leaves goes with the node's control group and folder.
+        // Whatever the job leaves is removed with the node's control group and folder.
         let _ = self.shim.kill();
         let _ = self.shim.wait();
     }

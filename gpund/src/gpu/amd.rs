@@ -1,27 +1,31 @@
 //! Finds AMD's GPUs in the topology that the kernel's driver shows in sysfs, and reads how they are used.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use gpun_core::gpu::GPUS_MAX;
 use gpun_node::phase::Chip;
 
-use super::sample::Seen;
-use super::{character_device, link};
+use super::sample::GpuSample;
+use super::{LinkedGpu, character_device, number_link_groups};
 use crate::launch::gpus::{Sort, Unit};
 use crate::sys::device::Device;
 
+/// The major number of `/dev/dri/renderDN`.
 const RENDER_MAJOR: u32 = 226;
 
 /// The `type` of an XGMI link.
 const XGMI: u64 = 11;
 
-/// The numbers in a folder's `properties`; 0 for one that is missing.
-struct Properties(BTreeMap<String, u64>);
+/// The `heap_type`s of a GPU's own memory: the public and the private frame buffer.
+const VRAM_HEAPS: [u64; 2] = [1, 2];
 
-impl Properties {
-    fn of(folder: &Path) -> Self {
+/// The named numbers in a folder's `properties` file. One that is missing counts as 0.
+struct TopologyProperties(BTreeMap<String, u64>);
+
+impl TopologyProperties {
+    fn read(folder: &Path) -> Self {
         let text = fs::read_to_string(folder.join("properties")).unwrap_or_default();
         let pairs = text.lines().filter_map(|line| line.split_once(' '));
         Self(pairs.filter_map(|(key, value)| Some((key.to_owned(), value.trim().parse().ok()?))).collect())
@@ -32,60 +36,77 @@ impl Properties {
     }
 }
 
-/// The folders in a folder that have a number for a name, by it.
-fn numbered(folder: &Path) -> BTreeMap<u64, PathBuf> {
+/// Returns the entries of a folder that have a number for a name, by that number.
+fn numbered_entries(folder: &Path) -> BTreeMap<u64, PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path()))).collect()
+}
+
+/// Returns the properties of each numbered folder in `folder`.
+fn properties_below(folder: &Path) -> Vec<TopologyProperties> {
+    numbered_entries(folder).values().map(|child| TopologyProperties::read(child)).collect()
 }
 
 pub(super) fn find(root: &Path) -> io::Result<Vec<Unit>> {
     let driver = fs::read_to_string(root.join("sys/module/amdgpu/version")).unwrap_or_else(|_| "amdgpu".to_owned());
     let mut gpus = Vec::new();
-    for (number, folder) in numbered(&root.join("sys/class/kfd/kfd/topology/nodes")) {
-        let node = Properties::of(&folder);
+    for (number, folder) in numbered_entries(&root.join("sys/class/kfd/kfd/topology/nodes")) {
+        let node = TopologyProperties::read(&folder);
+        // The topology lists the CPUs too.
         if node.get("simd_count") == 0 {
             continue;
         }
-        let all = |part: &str| numbered(&folder.join(part)).into_values().map(|folder| Properties::of(&folder));
-        let banks = all("mem_banks").filter(|bank| matches!(bank.get("heap_type"), 1 | 2));
-        let bytes = banks.map(|bank| bank.get("size_in_bytes")).reduce(u64::saturating_add);
-        let peers = all("io_links").filter(|link| link.get("type") == XGMI).map(|link| link.get("node_to"));
-        let (domain, location, version) = (node.get("domain"), node.get("location_id"), node.get("gfx_target_version"));
-        let render = node.get("drm_render_minor") as u32;
         let kfd =
             Device::find(&root.join("dev/kfd")).map_err(|error| io::Error::other(format!("/dev/kfd: {error}")))?;
-        let unit = Unit {
-            // Partitions of one GPU share the id.
-            uuid: format!("AMD-{:016x}-{domain:04x}-{location:04x}", node.get("unique_id")),
-            pci: format!("{domain:04x}:{:02x}:{:02x}.{}", location >> 8, location >> 3 & 31, location & 7),
-            chip: Chip {
-                name: format!("gfx{}{:x}{:x}", version / 10_000, version / 100 % 100, version % 100),
-                device_id: node.get("device_id") as u32,
-                driver: driver.trim().to_owned(),
-            },
-            memory_mib: bytes.map(|bytes| bytes >> 20),
-            sort: Sort::Amd,
-            devices: vec![
-                character_device(format!("/dev/dri/renderD{render}"), RENDER_MAJOR, render),
-                Device { path: "/dev/kfd".into(), ..kfd },
-            ],
-            ..Unit::default()
-        };
-        gpus.push((unit, peers.chain([number]).collect::<BTreeSet<_>>()));
+        let links = properties_below(&folder.join("io_links"));
+        let peers = links.iter().filter(|link| link.get("type") == XGMI).map(|link| link.get("node_to"));
+        let unit = describe_gpu(&node, &folder, driver.trim(), kfd);
+        gpus.push(LinkedGpu { unit, endpoints: peers.chain([number]).collect() });
     }
-    // Above the numbers of NVIDIA's groups.
-    Ok(link(gpus, GPUS_MAX))
+    // The numbers below `GPUS_MAX` are left to the groups of NVIDIA's GPUs.
+    Ok(number_link_groups(gpus, GPUS_MAX))
 }
 
-/// How a GPU is used. The driver does not say by whom.
-pub(super) fn look(root: &Path, unit: &Unit) -> Seen {
+/// Describes the GPU that is the topology's `node` in `folder`.
+fn describe_gpu(node: &TopologyProperties, folder: &Path, driver: &str, kfd: Device) -> Unit {
+    let banks = properties_below(&folder.join("mem_banks"));
+    let vram_banks = banks.iter().filter(|bank| VRAM_HEAPS.contains(&bank.get("heap_type")));
+    let vram_bytes = vram_banks.map(|bank| bank.get("size_in_bytes")).reduce(u64::saturating_add);
+    let domain = node.get("domain");
+    let location = node.get("location_id");
+    let version = node.get("gfx_target_version");
+    let render_minor = node.get("drm_render_minor") as u32;
+    Unit {
+        // The partitions of one GPU share its unique id, so the location is added.
+        uuid: format!("AMD-{:016x}-{domain:04x}-{location:04x}", node.get("unique_id")),
+        pci: format!("{domain:04x}:{:02x}:{:02x}.{}", location >> 8, location >> 3 & 31, location & 7),
+        chip: Chip {
+            name: format!("gfx{}{:x}{:x}", version / 10_000, version / 100 % 100, version % 100),
+            device_id: node.get("device_id") as u32,
+            driver: driver.to_owned(),
+        },
+        memory_mib: vram_bytes.map(|bytes| bytes >> 20),
+        sort: Sort::Amd,
+        devices: vec![
+            character_device(format!("/dev/dri/renderD{render_minor}"), RENDER_MAJOR, render_minor),
+            Device { path: "/dev/kfd".into(), ..kfd },
+        ],
+        ..Unit::default()
+    }
+}
+
+/// Reads how a GPU is used. The driver does not say by which processes.
+pub(super) fn sample(root: &Path, unit: &Unit) -> GpuSample {
     let name = unit.devices.first().and_then(|device| device.path.file_name()).unwrap_or_default();
     let folder = root.join("sys/class/drm").join(name);
-    let number = |file: &str| fs::read_to_string(folder.join("device").join(file)).ok()?.trim().parse::<u64>().ok();
-    Seen {
+    GpuSample {
         is_lost: !folder.exists(),
-        percent: number("gpu_busy_percent").map(|percent| percent as u32),
-        used_mib: number("mem_info_vram_used").map(|bytes| bytes >> 20),
-        ..Seen::default()
+        percent: read_number(&folder.join("device/gpu_busy_percent")).map(|percent| percent as u32),
+        used_mib: read_number(&folder.join("device/mem_info_vram_used")).map(|bytes| bytes >> 20),
+        ..GpuSample::default()
     }
+}
+
+fn read_number(file: &Path) -> Option<u64> {
+    fs::read_to_string(file).ok()?.trim().parse().ok()
 }

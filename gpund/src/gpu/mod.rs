@@ -1,7 +1,7 @@
-//! A node's GPUs: finding, offering and watching them (ADR 0012). `checkpoint::gpu` saves the programs on them.
+//! Finds, offers and watches a node's GPUs (ADR 0012). `checkpoint::gpu` saves the programs on them.
 //!
-//! A driver may hang or crash whoever calls it. So NVIDIA's libraries are loaded only by children with a deadline:
-//! `gpund-shim gpu WHAT PATH`, which is [`run`].
+//! A driver may hang or crash the process that calls it. So NVIDIA's libraries are loaded only by child processes with
+//! a deadline. Each is started as `gpund-shim gpu WHAT PATH`, which calls [`run`].
 
 pub(crate) mod account;
 mod amd;
@@ -29,41 +29,43 @@ pub(crate) use sample::Sampler;
 
 /// Carries out `gpund-shim gpu WHAT PATH`.
 ///
-/// # Errors
-/// What failed, for the job's user or the machine's owner.
+/// - `find ROOT` prints the GPUs below that folder as JSON.
+/// - `sample LIST` prints a sample of each GPU in that file, and `watch LIST` does so for ever.
+/// - `empty JOB_FOLDER` waits until the driver has forgotten the job's processes.
+/// - `compute MIB` and `fork MIB` run the test program of `gpun doctor --gpu`.
 pub fn run(what: &str, path: &Path) -> io::Result<()> {
-    /// Between two samples, unless the driver reports an error.
-    const SAMPLE_EVERY: Duration = Duration::from_secs(1);
+    /// The time between two samples, unless the driver reports an error.
+    const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
     match what {
         "find" => Ok(serde_json::to_writer(io::stdout(), &find(path))?),
         "sample" => Ok(serde_json::to_writer(io::stdout(), &Sampler::open(&read_json(path)?)?.sample())?),
         "watch" => {
             let found = read_json(path)?;
             let sampler = Sampler::open(&found)?;
-            sampler.watch(SAMPLE_EVERY, |sample| writeln!(io::stdout(), "{}", serde_json::to_string(sample)?))
+            sampler.watch(SAMPLE_INTERVAL, |sample| writeln!(io::stdout(), "{}", serde_json::to_string(sample)?))
         }
         "empty" => sample::wait_until_empty(&JobDir::new(path)),
         _ => program::run(what, path),
     }
 }
 
-/// The command for [`run`].
-pub(crate) fn child(shim: &Path, what: &str, path: &Path) -> Command {
+/// Returns the command for a child that calls [`run`]. The child is killed when its parent exits.
+pub(crate) fn driver_command(shim: &Path, what: &str, path: &Path) -> Command {
     let mut command = Command::new(shim);
     command.arg(ShimMode::Gpu.word()).arg(what).arg(path).env_clear().stdin(Stdio::null());
     die_with_parent(&mut command);
     command
 }
 
-/// All GPUs of a machine, by their PCI addresses.
+/// Returns all GPUs of a machine, ordered by their PCI addresses.
 fn find(root: &Path) -> Found {
     let mut found = nvidia::find(root);
     match amd::find(root) {
         Ok(units) => found.units.extend(units),
         Err(error) => found.problem = Some(format!("AMD's GPUs cannot be used: {error}")),
     }
-    // Stable: MIG instances keep their order.
-    found.units.sort_by(|one, other| one.pci.cmp(&other.pci));
+    // The sort is stable, so the MIG instances of a GPU keep their order.
+    found.units.sort_by(|left, right| left.pci.cmp(&right.pci));
     for unit in &mut found.units {
         let numa = std::fs::read_to_string(root.join("sys/bus/pci/devices").join(&unit.pci).join("numa_node"));
         unit.numa = numa.ok().and_then(|text| text.trim().parse().ok());
@@ -71,18 +73,30 @@ fn find(root: &Path) -> Found {
     found
 }
 
-/// Gives the same number, from `first` on, to GPUs that reach each other. Each comes with its own name and those of its peers, which
-/// may be switches.
-fn link<T: Ord + Clone>(gpus: Vec<(Unit, BTreeSet<T>)>, first: u32) -> Vec<Unit> {
+/// A GPU and what it is wired to by NVLink or XGMI.
+struct LinkedGpu<T> {
+    unit: Unit,
+    /// The GPU's own name and those of its peers, which may be switches.
+    endpoints: BTreeSet<T>,
+}
+
+/// Sets [`Unit::link`]: GPUs that reach each other get the same number, counted from `first`. A GPU that reaches no
+/// other GPU gets none.
+fn number_link_groups<T: Ord + Clone>(gpus: Vec<LinkedGpu<T>>, first: u32) -> Vec<Unit> {
     let mut groups: Vec<BTreeSet<T>> = Vec::new();
-    for (_, names) in &gpus {
-        let joined: Vec<_> = groups.extract_if(.., |group| !group.is_disjoint(names)).flatten().collect();
-        groups.push(joined.into_iter().chain(names.iter().cloned()).collect());
+    for gpu in &gpus {
+        let mut merged = gpu.endpoints.clone();
+        merged.extend(groups.extract_if(.., |group| !group.is_disjoint(&gpu.endpoints)).flatten());
+        groups.push(merged);
     }
-    groups.retain(|group| gpus.iter().filter(|(_, names)| !group.is_disjoint(names)).count() > 1);
+    groups.retain(|group| gpus.iter().filter(|gpu| !group.is_disjoint(&gpu.endpoints)).count() > 1);
     groups.sort();
-    let number = |names| (first..).zip(&groups).find(|(_, group)| !group.is_disjoint(names)).map(|(number, _)| number);
-    gpus.iter().map(|(unit, names)| Unit { link: number(names), ..unit.clone() }).collect()
+    let mut units = Vec::new();
+    for LinkedGpu { unit, endpoints } in gpus {
+        let index = groups.iter().position(|group| !group.is_disjoint(&endpoints));
+        units.push(Unit { link: index.map(|index| first + index as u32), ..unit });
+    }
+    units
 }
 
 pub(crate) fn character_device(path: String, major: u32, minor: u32) -> Device {

@@ -1,6 +1,11 @@
-//! Watches a node's GPUs, in a thread of its own: reads the samples of a child, notes what jobs use, and acts on faults and idle jobs.
+//! Watches a node's GPUs, in a thread of its own.
+//!
+//! A child process samples the GPUs and prints one line each time. For each line, the monitor records faults, adds to
+//! the usage of each job, evicts jobs from failed GPUs, and warns or ends jobs that leave their GPUs idle. If the child
+//! dies or falls silent, all GPUs count as faulty until a new child delivers samples.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::fs;
 use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -10,45 +15,46 @@ use std::time::{Duration, Instant};
 
 use gpun_core::gpu::Reading;
 use gpun_core::{JobId, MemoryMib};
-use gpun_node::shimlink::ShimCommand;
+use gpun_node::shimlink::{Event, ShimCommand};
 use serde::{Deserialize, Serialize};
 
-use super::account::{self, Used};
-use super::offer::list_file;
-use super::proof::Proofs;
-use super::sample::{EMPTY_WITHIN, Seen};
-use super::{Gpus, child};
+use super::account::{self, GpuUsageTotals};
+use super::offer::{LatestSamples, list_file};
+use super::sample::{EMPTY_TIMEOUT, GpuSample};
+use super::{Gpus, driver_command};
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::gpus::{Given, Sort, Unit};
 use crate::launch::shim_client::ShimClient;
 use crate::launch::spec::LaunchSpec;
-use crate::notice;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::clock::boot_ms;
 use crate::sys::{Linux, gone_is_fine, wait_until};
+use crate::{eviction, notice};
 
-/// A driver that gives no sample for so long hangs.
-const SILENCE: Duration = Duration::from_secs(30);
+/// A driver that delivers no sample for this long counts as hung.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Before the child is started again.
-const AGAIN: Duration = Duration::from_secs(5);
+/// How long the monitor waits before it starts a new sampler.
+const RESTART_DELAY: Duration = Duration::from_secs(5);
 
-/// Before `gpun doctor --gpu` is started again, if it found no GPU idle.
-const TRIAL_AGAIN: Duration = Duration::from_secs(3600);
+/// How long the monitor waits before it starts `gpun doctor --gpu` again, which may have found no idle GPU.
+const TRIAL_RETRY_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// What is done about a job that leaves its GPUs idle.
+/// The policy for jobs that leave their GPUs idle.
 #[derive(Clone, Copy, Debug)]
 pub struct Idle {
-    /// It is told after so many seconds; 0: never.
+    /// The idle time after which the job is told. 0 means never.
     pub after_s: u64,
-    /// It is ended then.
+    /// The job is also ended then.
     pub ends: bool,
 }
 
-/// The GPUs that have failed since the machine was started.
+/// The GPUs that have failed since the machine was booted.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Faults {
+    /// The kernel's id of the boot to which the faults belong.
     boot: String,
+    /// The reason of each fault.
     by_uuid: BTreeMap<String, String>,
 }
 
@@ -57,15 +63,16 @@ impl Faults {
         node_dir.join("gpu-faults.json")
     }
 
+    /// Reads the faults that a node has recorded. Those of an earlier boot are dropped.
     pub(crate) fn read(node_dir: &Path) -> Self {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
-        read_json(&Self::file(node_dir))
-            .ok()
-            .filter(|kept: &Self| kept.boot == boot)
-            .unwrap_or(Self { boot, ..Self::default() })
+        match read_json::<Self>(&Self::file(node_dir)) {
+            Ok(faults) if faults.boot == boot => faults,
+            _ => Self { boot, by_uuid: BTreeMap::new() },
+        }
     }
 
-    /// Offers all GPUs again.
+    /// Forgets all faults, so that the node offers those GPUs again.
     pub(crate) fn clear(node_dir: &Path) -> io::Result<()> {
         gone_is_fine(fs::remove_file(Self::file(node_dir)))
     }
@@ -74,204 +81,255 @@ impl Faults {
         self.by_uuid.get(&unit.uuid).map(String::as_str)
     }
 
-    /// Why a job with these GPUs cannot stay.
+    /// Returns why a job with these GPUs cannot stay, or `None` if none of them has failed.
     pub(crate) fn against(&self, given: &Given) -> Option<String> {
-        given
-            .found
-            .units
-            .iter()
-            .find_map(|unit| Some(format!("{} at {}: {}", unit.chip.name, unit.pci, self.of(unit)?)))
-    }
-}
-
-/// The jobs of a node that have GPUs that were found. `known` spares reading a launch twice.
-pub(crate) fn guests<'a>(
-    node_dir: &Path,
-    known: &'a mut BTreeMap<PathBuf, Option<LaunchSpec>>,
-) -> impl Iterator<Item = (JobDir, &'a LaunchSpec, &'a Given)> + use<'a> {
-    let mut before = std::mem::take(known);
-    for path in fs::read_dir(node_dir.join("jobs")).into_iter().flatten().flatten().map(|entry| entry.path()) {
-        if let Some(spec) = before.remove(&path).or_else(|| read_if_on_gpus(&path).ok()) {
-            known.insert(path, spec);
+        for unit in &given.found.units {
+            if let Some(fault) = self.of(unit) {
+                return Some(format!("{} at {}: {fault}", unit.chip.name, unit.pci));
+            }
         }
+        None
     }
-    let all = known
-        .iter()
-        .filter_map(|(path, spec)| Some((JobDir::new(path), spec.as_ref()?, spec.as_ref()?.gpus.as_ref()?)));
-    all.filter(|(dir, ..)| !dir.exit().exists())
 }
 
-fn read_if_on_gpus(job_dir: &Path) -> io::Result<Option<LaunchSpec>> {
+/// A job that has some of the GPUs which its node has found.
+pub(crate) struct GpuJob<'a> {
+    pub dir: JobDir,
+    pub spec: &'a LaunchSpec,
+    pub given: &'a Given,
+}
+
+/// Finds the [`GpuJob`]s of a node, and reads each job's launch only once.
+#[derive(Default)]
+pub(crate) struct GpuJobCache {
+    /// The launch in each job folder, or `None` if the job has no GPUs.
+    launches: BTreeMap<PathBuf, Option<LaunchSpec>>,
+}
+
+impl GpuJobCache {
+    /// Rescans the node's job folders, and returns the jobs with GPUs that have not ended.
+    pub(crate) fn current<'a>(&'a mut self, node_dir: &Path) -> impl Iterator<Item = GpuJob<'a>> + use<'a> {
+        let mut previous = std::mem::take(&mut self.launches);
+        if let Ok(entries) = fs::read_dir(node_dir.join("jobs")) {
+            for path in entries.flatten().map(|entry| entry.path()) {
+                if let Some(launch) = previous.remove(&path).or_else(|| read_launch_with_gpus(&path).ok()) {
+                    self.launches.insert(path, launch);
+                }
+            }
+        }
+        let jobs = self.launches.iter().filter_map(|(path, launch)| {
+            let spec = launch.as_ref()?;
+            Some(GpuJob { dir: JobDir::new(path), spec, given: spec.gpus.as_ref()? })
+        });
+        jobs.filter(|job| !job.dir.exit().exists())
+    }
+}
+
+fn read_launch_with_gpus(job_dir: &Path) -> io::Result<Option<LaunchSpec>> {
     let spec = JobDir::new(job_dir).read_launch_outline()?;
     Ok(spec.gpus.is_some().then_some(spec))
 }
 
-fn used_file(dir: &JobDir) -> PathBuf {
+fn usage_file(dir: &JobDir) -> PathBuf {
     dir.path().join("gpu-used.json")
 }
 
-/// What a job has used of its GPUs, if they were ever sampled.
-pub(crate) fn used(dir: &JobDir) -> Option<Used> {
-    read_json(&used_file(dir)).ok()
+/// Returns what a job has used of its GPUs, or `None` if they were never sampled.
+pub(crate) fn used(dir: &JobDir) -> Option<GpuUsageTotals> {
+    read_json(&usage_file(dir)).ok()
 }
 
-/// Waits until a job that has ended is off its GPUs. False if the driver still lists a process of it; the log says which.
+/// Waits until a job that has ended is off its GPUs. Returns `false` if the driver still lists one of its processes,
+/// which the job's log then names. A driver that does not answer is left to the monitor, and yields `true`.
 pub(crate) fn wait_until_empty(dir: &JobDir, given: &Given) -> bool {
+    // AMD's driver lists no processes.
     if given.found.units.iter().all(|unit| unit.sort == Sort::Amd) {
         return true;
     }
-    let started = child(Path::new("/proc/self/exe"), "empty", dir.path()).stdout(Stdio::null()).spawn();
-    let ended =
-        started.and_then(|mut waiter| wait_until(&mut waiter, Instant::now() + EMPTY_WITHIN + Duration::from_secs(1)));
-    !matches!(ended, Ok(Some(status)) if status.code() == Some(1))
+    let Ok(mut waiter) = driver_command(Path::new("/proc/self/exe"), "empty", dir.path()).stdout(Stdio::null()).spawn()
+    else {
+        return true;
+    };
+    match wait_until(&mut waiter, Instant::now() + EMPTY_TIMEOUT + Duration::from_secs(1)) {
+        Ok(Some(status)) => status.code() != Some(1),
+        Ok(None) | Err(_) => true,
+    }
 }
 
-/// Starts the thread, if the node has GPUs. `trial` is the command that repeats `gpun doctor --gpu`.
-///
-/// # Errors
-/// It cannot be started.
+/// Starts the monitor's thread, if the node has GPUs. `trial` is the command that repeats `gpun doctor --gpu`.
 pub fn start(gpus: Arc<Gpus>, shim: PathBuf, idle: Idle, trial: Command) -> io::Result<()> {
     if gpus.found.units.is_empty() {
         return Ok(());
     }
-    let mut monitor =
-        Monitor { gpus, idle, cgroups: Cgroups::detect(&Linux)?, known: BTreeMap::new(), trial, tried: None };
-    let watch = move || loop {
-        let Err(error) = monitor.follow(&shim);
-        tracing::error!(%error, "the GPUs cannot be watched, and no job gets one meanwhile");
-        monitor.gpus.describe(Some(&error.to_string()));
-        monitor.publish(Vec::new(), Vec::new());
-        std::thread::sleep(AGAIN);
-    };
-    std::thread::Builder::new().name("gpus".to_owned()).spawn::<_, ()>(watch).map(drop)
+    let cgroups = Cgroups::detect(&Linux)?;
+    let monitor = GpuMonitor { gpus, idle, cgroups, jobs: GpuJobCache::default(), trial, trial_started: None };
+    std::thread::Builder::new().name("gpus".to_owned()).spawn(move || monitor.run(&shim))?;
+    Ok(())
 }
 
-struct Monitor {
+struct GpuMonitor {
     gpus: Arc<Gpus>,
     idle: Idle,
     cgroups: Cgroups,
-    known: BTreeMap<PathBuf, Option<LaunchSpec>>,
+    jobs: GpuJobCache,
     trial: Command,
-    /// When it was last started.
-    tried: Option<Instant>,
+    /// When `trial` was last started.
+    trial_started: Option<Instant>,
 }
 
-impl Monitor {
-    /// Takes the samples of one child.
-    fn follow(&mut self, shim: &Path) -> io::Result<std::convert::Infallible> {
-        let (output, input) = io::pipe()?;
-        let mut sampler =
-            child(shim, "watch", &list_file(&self.gpus.node_dir)).stdout(input.try_clone()?).stderr(input).spawn()?;
-        let (lines, heard) = mpsc::channel();
+impl GpuMonitor {
+    fn run(mut self, shim: &Path) {
+        loop {
+            let Err(error) = self.follow_sampler(shim);
+            tracing::error!(%error, "the GPUs cannot be watched, and no job gets one meanwhile");
+            self.gpus.refresh_descriptions(Some(&error.to_string()));
+            self.publish(LatestSamples::default());
+            std::thread::sleep(RESTART_DELAY);
+        }
+    }
+
+    /// Starts a sampler, and handles its samples until it exits or falls silent.
+    fn follow_sampler(&mut self, shim: &Path) -> io::Result<Infallible> {
+        let (reader, writer) = io::pipe()?;
+        let mut sampler = driver_command(shim, "watch", &list_file(&self.gpus.node_dir))
+            .stdout(writer.try_clone()?)
+            .stderr(writer)
+            .spawn()?;
+        // The lines pass through a channel, because a pipe cannot be read with a timeout.
+        let (line_sender, lines) = mpsc::channel();
         std::thread::Builder::new().spawn(move || {
-            BufReader::new(output).lines().map_while(Result::ok).try_for_each(|line| lines.send(line))
+            BufReader::new(reader).lines().map_while(Result::ok).try_for_each(|line| line_sender.send(line))
         })?;
-        let mut last_words = "the driver does not answer".to_owned();
-        while let Ok(line) = heard.recv_timeout(SILENCE) {
+        let mut last_error = "the driver does not answer".to_owned();
+        while let Ok(line) = lines.recv_timeout(SAMPLE_TIMEOUT) {
             match serde_json::from_str(&line) {
-                Ok(sample) => self.take(sample),
-                Err(_) => last_words = line.trim_start_matches("gpund-shim: ").to_owned(),
+                Ok(samples) => self.handle_samples(samples),
+                Err(_) => last_error = line.trim_start_matches("gpund-shim: ").to_owned(),
             }
         }
         let _ = sampler.kill();
-        reap(sampler);
-        Err(io::Error::other(last_words))
+        reap_in_background(sampler);
+        Err(io::Error::other(last_error))
     }
 
-    fn take(&mut self, sample: Vec<Seen>) {
-        let (gpus, units) = (&self.gpus, &self.gpus.found.units);
-        let faults = self.note_faults(&sample);
-        gpus.describe(None);
-        let readings = (0..).zip(&sample).map(|(position, seen)| Reading {
-            position,
-            percent: seen.percent,
-            memory: seen.used_mib.map(MemoryMib),
-            celsius: seen.celsius,
-            watts: seen.watts,
-            jobs: Vec::new(),
-        });
-        let mut readings: Vec<Reading> = readings.collect();
-        let mut has_guests = false;
-        for (dir, spec, given) in guests(&gpus.node_dir, &mut self.known) {
-            has_guests = true;
-            let pids = self.cgroups.processes(&Linux, &spec.cgroup());
+    /// Handles one sample of each GPU, in the order of their positions.
+    fn handle_samples(&mut self, samples: Vec<GpuSample>) {
+        let faults = self.record_faults(&samples);
+        self.gpus.refresh_descriptions(None);
+        let mut readings: Vec<Reading> =
+            (0..).zip(&samples).map(|(position, sample)| to_reading(position, sample)).collect();
+        let mut has_jobs = false;
+        for job in self.jobs.current(&self.gpus.node_dir) {
+            has_jobs = true;
+            let pids = self.cgroups.processes(&Linux, &job.spec.cgroup());
             let mut shares = Vec::new();
-            for ((unit, seen), reading) in units.iter().zip(&sample).zip(&mut readings) {
-                if given.found.units.iter().any(|own| own.uuid == unit.uuid) {
-                    let share = account::share(seen, &pids);
-                    reading.jobs.push((JobId(spec.job_id), share));
+            for ((unit, sample), reading) in self.gpus.found.units.iter().zip(&samples).zip(&mut readings) {
+                if job.given.found.units.iter().any(|own| own.uuid == unit.uuid) {
+                    let share = account::job_share(sample, &pids);
+                    reading.jobs.push((JobId(job.spec.job_id), share));
                     shares.push(share);
                 }
             }
-            let mut so_far = used(&dir).unwrap_or_default();
-            let may_run = !pids.is_empty() && !self.cgroups.is_frozen(&Linux, &spec.cgroup());
-            let is_idle = so_far.add(&shares, may_run, boot_ms(), self.idle.after_s);
-            // The job may end at any moment.
-            let _ = write_json(&used_file(&dir), &so_far, false);
-            let acts = match faults.against(given) {
-                Some(reason) => vec![ShimCommand::Evict { reason }],
-                None if is_idle => on_idle(spec, self.idle),
-                None => continue,
-            };
-            let _ = order(&dir, acts);
+            let mut totals = used(&job.dir).unwrap_or_default();
+            let can_run = !pids.is_empty() && !self.cgroups.is_frozen(&Linux, &job.spec.cgroup());
+            let has_become_idle = totals.add(&shares, can_run, boot_ms(), self.idle.after_s);
+            // Failures are ignored from here on, because the job may end at any moment.
+            let _ = write_json(&usage_file(&job.dir), &totals, false);
+            if let Some(reason) = faults.against(job.given) {
+                let _ = send_to_supervisor(&job.dir, ShimCommand::Evict { reason });
+            } else if has_become_idle {
+                let _ = warn_or_end_idle_job(&job, self.idle);
+            }
         }
-        let is_stale = || Proofs::read(&gpus.node_dir, gpus.criu.as_deref()).is_stale(units);
-        let is_lent = || matches!(crate::eviction::read(&gpus.node_dir), Ok(None));
-        if !has_guests && self.tried.is_none_or(|at| at.elapsed() > TRIAL_AGAIN) && is_stale() && is_lent() {
-            self.tried = Some(Instant::now());
-            tracing::info!("something was updated since `gpun doctor --gpu` passed; repeating it");
-            self.trial.spawn().map_or_else(|error| tracing::error!(%error, "it cannot be repeated"), reap);
+        if !has_jobs {
+            self.repeat_trial_if_stale();
         }
-        self.publish(sample, readings);
+        self.publish(LatestSamples { samples, readings });
     }
 
-    fn note_faults(&self, sample: &[Seen]) -> Faults {
+    /// Adds the faults that these samples show to the node's file, and returns all faults.
+    fn record_faults(&self, samples: &[GpuSample]) -> Faults {
         let mut faults = Faults::read(&self.gpus.node_dir);
-        for (unit, seen) in self.gpus.found.units.iter().zip(sample) {
-            let Some(fault) = account::fault(seen).filter(|_| faults.of(unit).is_none()) else { continue };
+        for (unit, sample) in self.gpus.found.units.iter().zip(samples) {
+            if faults.of(unit).is_some() {
+                continue;
+            }
+            let Some(fault) = account::fault(sample) else { continue };
             tracing::error!(gpu = unit.uuid, fault, "a GPU has failed; a reboot or `gpun resume` offers it again");
             faults.by_uuid.insert(unit.uuid.clone(), fault);
             if let Err(error) = write_json(&Faults::file(&self.gpus.node_dir), &faults, false) {
-                tracing::error!(%error, "that cannot be noted");
+                tracing::error!(%error, "cannot record the GPU's fault");
             }
         }
         faults
     }
 
-    fn publish(&self, sample: Vec<Seen>, readings: Vec<Reading>) {
+    /// Starts `gpun doctor --gpu` if something was updated since it passed, unless the owner has taken the node back.
+    fn repeat_trial_if_stale(&mut self) {
+        let is_due = self.trial_started.is_none_or(|started| started.elapsed() > TRIAL_RETRY_INTERVAL);
+        if !is_due || !self.gpus.trial_results().is_stale(&self.gpus.found.units) {
+            return;
+        }
+        if !matches!(eviction::read(&self.gpus.node_dir), Ok(None)) {
+            return;
+        }
+        self.trial_started = Some(Instant::now());
+        tracing::info!("something was updated since `gpun doctor --gpu` passed; repeating it");
+        match self.trial.spawn() {
+            Ok(trial) => reap_in_background(trial),
+            Err(error) => tracing::error!(%error, "cannot start `gpun doctor --gpu`"),
+        }
+    }
+
+    fn publish(&self, newest: LatestSamples) {
         if let Ok(mut latest) = self.gpus.latest.lock() {
-            *latest = (sample, readings);
+            *latest = newest;
         }
     }
 }
 
-/// In a thread: one that hangs in the driver never ends.
-fn reap(mut child: Child) {
+/// Returns a GPU's reading for the controller, as yet without the shares of its jobs.
+fn to_reading(position: u32, sample: &GpuSample) -> Reading {
+    Reading {
+        position,
+        percent: sample.percent,
+        memory: sample.used_mib.map(MemoryMib),
+        celsius: sample.celsius,
+        watts: sample.watts,
+        jobs: Vec::new(),
+    }
+}
+
+/// Waits for a child on a thread of its own, because one that hangs in the driver never exits.
+fn reap_in_background(mut child: Child) {
     let _ = std::thread::Builder::new().spawn(move || child.wait());
 }
 
-fn on_idle(spec: &LaunchSpec, idle: Idle) -> Vec<ShimCommand> {
+fn warn_or_end_idle_job(job: &GpuJob<'_>, idle: Idle) -> io::Result<()> {
     let time =
         if idle.after_s < 120 { format!("{} s", idle.after_s) } else { format!("{} minutes", idle.after_s / 60) };
     let reason = format!("it has not used its GPUs for {time}");
-    let then = if idle.ends { "it is ended" } else { "others may be waiting for them" };
+    let consequence = if idle.ends { "it is ended" } else { "others may be waiting for them" };
+    let signature = job.spec.signature();
     let text =
-        notice::line(&format!("{}: *** JOB {} AT {{time}}: {reason}; {then} ***", spec.signature(), spec.job_id));
+        notice::line(&format!("{signature}: *** JOB {} AT {{time}}: {reason}; {consequence} ***", job.spec.job_id));
     if !idle.ends {
-        return vec![ShimCommand::Notice { text }];
+        return send_to_supervisor(&job.dir, ShimCommand::Notice { text });
     }
-    // From outside: process 1 may be killed before it has written a notice.
-    notice::append_apart(spec, text);
-    vec![ShimCommand::Fail { reason }]
+    // The notice is written from outside, because process 1 may be killed before it has written one.
+    notice::append_apart(job.spec, text);
+    send_to_supervisor(&job.dir, ShimCommand::Fail { reason })
 }
 
-/// Waits for each answer: a supervisor does not read from one who has left.
-fn order(dir: &JobDir, acts: Vec<ShimCommand>) -> io::Result<()> {
+/// Sends a command, and waits for its answer: a supervisor does not read from a client that has disconnected.
+fn send_to_supervisor(dir: &JobDir, command: ShimCommand) -> io::Result<()> {
     let mut client = ShimClient::connect(dir.path())?;
     client.set_timeout(Duration::from_secs(1))?;
-    for act in acts {
-        client.send(act)?;
-        while client.next_event()?.is_some_and(|event| !matches!(event, gpun_node::shimlink::Event::Done { .. })) {}
+    client.send(command)?;
+    while let Some(event) = client.next_event()? {
+        if matches!(event, Event::Done { .. }) {
+            break;
+        }
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! Which of a machine's GPUs a node offers, and under which types.
+//! Decides which of a machine's GPUs a node offers and under which types, and shares their state within the daemon.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -15,45 +15,91 @@ use gpun_core::node::GresInventory;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-use super::child;
-use super::monitor::{Faults, guests};
-use super::proof::Proofs;
-use super::sample::Seen;
+use super::driver_command;
+use super::monitor::{Faults, GpuJobCache};
+use super::proof::TrialResults;
+use super::sample::GpuSample;
 use crate::launch::folder::{read_json, write_json};
 use crate::launch::gpus::{Found, Given, Sort, Unit};
 use crate::sys::wait_until;
 
-/// A machine with many GPUs and no persistence daemon takes its time.
-const FIND_WITHIN: Duration = Duration::from_secs(45);
+/// How long a child may take to query the driver. A machine with many GPUs and no persistence daemon is slow.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// The GPUs of a node, as all its parts see them.
+/// The GPUs of a node. All parts of the daemon share this; the monitor keeps it up to date.
 #[derive(Debug, Default)]
 pub struct Gpus {
-    /// What it offers.
+    /// The GPUs that the node offers. A GPU's *position* is its index in `found.units`.
     pub found: Found,
-    /// What the controller is told of each.
+    /// The description of each GPU for the controller, by position.
     pub described: watch::Sender<Vec<Gpu>>,
     pub(super) node_dir: PathBuf,
     pub(super) criu: Option<PathBuf>,
-    /// The last sample, and what the controller is told of it.
-    pub(super) latest: Mutex<(Vec<Seen>, Vec<Reading>)>,
+    pub(super) latest: Mutex<LatestSamples>,
 }
 
-/// Where a node notes the GPUs that it offers.
+/// The newest measurements, by position. Both lists are empty while the GPUs cannot be watched.
+#[derive(Debug, Default)]
+pub(super) struct LatestSamples {
+    pub samples: Vec<GpuSample>,
+    /// The part of the samples that is reported to the controller.
+    pub readings: Vec<Reading>,
+}
+
+/// A GPU that the node offers.
+struct OfferedGpu {
+    /// The type by which jobs ask for it, as in `--gres=gpu:TYPE:1`.
+    gres_type: Option<String>,
+    unit: Unit,
+}
+
+/// Returns the file in which a node lists the GPUs that it offers.
 pub(super) fn list_file(node_dir: &Path) -> PathBuf {
     node_dir.join("gpus.json")
 }
 
-/// True for a process that lives, and is neither a job's nor a helper of a node.
-fn is_anothers(pid: i32) -> bool {
-    let is_helper =
-        |program: PathBuf| program.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"gpund"));
-    std::fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|groups| !groups.contains("/gpun_"))
-        && std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|program| !is_helper(program))
-}
-
 impl Gpus {
-    /// Returns the names by which CUDA selects them, by position; empty for a GPU of another vendor.
+    /// Finds the GPUs below `root`, or none without a `root`, and decides which are offered.
+    ///
+    /// `gres` holds the resources that the node's configuration states. If it states no GPUs, all that were found are
+    /// offered. If it states GPUs that were all found, they are offered and removed from `gres`. The offered GPUs are
+    /// returned as resources in the second value.
+    pub fn open(
+        (shim, criu): (&Path, Option<PathBuf>),
+        node_dir: &Path,
+        root: Option<&Path>,
+        gres: &mut Vec<GresInventory>,
+    ) -> io::Result<(Self, Vec<GresInventory>)> {
+        let mut found = find_machine_gpus(shim, node_dir, root);
+        let stated: Vec<&GresInventory> = gres.iter().filter(|resource| resource.name == GPU).collect();
+        let chosen = choose(&found.units, &stated);
+        if chosen.is_none() && !found.units.is_empty() {
+            let types: Vec<String> = found.units.iter().map(|unit| default_type(&unit.chip.name)).collect();
+            found.problem = Some(format!("its `gres` names other GPUs than those found: {}", types.join(", ")));
+        }
+        let chosen = chosen.unwrap_or_default();
+        if !chosen.is_empty() {
+            gres.retain(|resource| resource.name != GPU);
+        }
+        let resources = to_resources(&chosen);
+        found.units = chosen.into_iter().map(|gpu| gpu.unit).collect();
+        write_json(&list_file(node_dir), &found, false)?;
+        let gpus = Self { found, node_dir: node_dir.to_owned(), criu, ..Self::default() };
+        gpus.refresh_descriptions(None);
+        Ok((gpus, resources))
+    }
+
+    /// Returns the GPUs that a node offered when it last started.
+    pub(crate) fn of_node(node_dir: &Path) -> Found {
+        read_json(&list_file(node_dir)).unwrap_or_default()
+    }
+
+    /// Takes one sample of each GPU that a node offers.
+    pub(crate) fn sample_once(shim: &Path, node_dir: &Path) -> io::Result<Vec<GpuSample>> {
+        query_driver(driver_command(shim, "sample", &list_file(node_dir)), &node_dir.join("gpus-seen.json"))
+    }
+
+    /// Returns the names by which CUDA selects the GPUs, by position. That of another vendor's GPU is empty.
     pub(crate) fn nvidia_uuids(&self) -> Vec<String> {
         let described = self.described.borrow();
         described
@@ -62,94 +108,64 @@ impl Gpus {
             .collect()
     }
 
-    /// Positions of those on which a program of the machine's own computes. A desktop does not count.
+    /// Returns the positions of the GPUs on which a program from outside gpunion computes. A desktop does not count.
     pub fn used_by_others(&self) -> Vec<u32> {
         let Ok(latest) = self.latest.lock() else { return Vec::new() };
-        let is_used = |seen: &Seen| seen.processes.iter().flatten().any(|(pid, one)| !one.draws && is_anothers(*pid));
-        (0..).zip(&latest.0).filter(|(_, seen)| is_used(seen)).map(|(position, _)| position).collect()
-    }
-
-    /// Finds the GPUs below `root`. `gres` is what is stated of the node; where its GPUs are among those found, or it names none, they
-    /// are taken out of it and come back as the second value.
-    ///
-    /// # Errors
-    /// The node's folder cannot be written.
-    pub fn open(
-        (shim, criu): (&Path, Option<PathBuf>),
-        node_dir: &Path,
-        root: Option<&Path>,
-        gres: &mut Vec<GresInventory>,
-    ) -> io::Result<(Self, Vec<GresInventory>)> {
-        let machine_file = node_dir.join("gpus-found.json");
-        // Positions must not shift under jobs that have them, whatever has become of a GPU.
-        let is_in_use = guests(node_dir, &mut BTreeMap::new()).any(|(dir, ..)| dir.shim_alive().unwrap_or(false));
-        let mut found = match root {
-            None => Found::default(),
-            Some(_) if is_in_use => read_json(&machine_file).unwrap_or_default(),
-            Some(root) => ask(child(shim, "find", root), &machine_file).unwrap_or_else(|error| Found {
-                problem: Some(format!("GPUs cannot be looked for: {error}")),
-                ..Found::default()
-            }),
-        };
-        let stated: Vec<&GresInventory> = gres.iter().filter(|one| one.name == GPU).collect();
-        let chosen = choose(&found.units, &stated).unwrap_or_else(|| {
-            if !found.units.is_empty() {
-                let kinds: Vec<String> = found.units.iter().map(|unit| kind(&unit.chip.name)).collect();
-                found.problem = Some(format!("its `gres` names other GPUs than those found: {}", kinds.join(", ")));
+        let mut positions = Vec::new();
+        for (position, sample) in (0..).zip(&latest.samples) {
+            if sample.computing_pids().any(is_foreign_process) {
+                positions.push(position);
             }
-            Vec::new()
+        }
+        positions
+    }
+
+    pub(super) fn trial_results(&self) -> TrialResults {
+        TrialResults::read(&self.node_dir, self.criu.as_deref())
+    }
+
+    /// Brings [`Gpus::described`] up to date. `common_fault` is a fault that affects all GPUs.
+    pub(super) fn refresh_descriptions(&self, common_fault: Option<&str>) {
+        let faults = Faults::read(&self.node_dir);
+        let trials = self.trial_results();
+        let mut descriptions = Vec::new();
+        for unit in &self.found.units {
+            descriptions.push(Gpu {
+                uuid: unit.uuid.clone(),
+                pci: unit.pci.clone(),
+                vendor: if unit.sort == Sort::Amd { Vendor::Amd } else { Vendor::Nvidia },
+                model: (&unit.chip).into(),
+                memory: unit.memory_mib.map(MemoryMib),
+                numa: unit.numa,
+                link: unit.link,
+                is_mig: unit.sort == Sort::Mig,
+                is_named: unit.is_named,
+                unsaved: trials.permit(unit).err(),
+                fault: faults.of(unit).or(common_fault).map(str::to_owned).or_else(|| trials.fault(unit)),
+            });
+        }
+        self.described.send_if_modified(|current| {
+            let is_changed = *current != descriptions;
+            *current = descriptions;
+            is_changed
         });
-        gres.retain(|one| one.name != GPU || chosen.is_empty());
-        let offered = resources(&chosen);
-        found.units = chosen.into_iter().map(|(_, unit)| unit).collect();
-        write_json(&list_file(node_dir), &found, false)?;
-        let gpus = Self { found, node_dir: node_dir.to_owned(), criu, ..Self::default() };
-        gpus.describe(None);
-        Ok((gpus, offered))
     }
 
-    /// The GPUs that a node offered when it last started.
-    pub(crate) fn of_node(node_dir: &Path) -> Found {
-        read_json(&list_file(node_dir)).unwrap_or_default()
-    }
-
-    /// How those are used now.
-    pub(crate) fn sample_once(shim: &Path, node_dir: &Path) -> io::Result<Vec<Seen>> {
-        ask(child(shim, "sample", &list_file(node_dir)), &node_dir.join("gpus-seen.json"))
-    }
-
-    /// Brings [`Gpus::described`] up to date. `trouble` holds for all of them.
-    pub(super) fn describe(&self, trouble: Option<&str>) {
-        let (faults, proofs) = (Faults::read(&self.node_dir), Proofs::read(&self.node_dir, self.criu.as_deref()));
-        let one = |unit: &Unit| Gpu {
-            uuid: unit.uuid.clone(),
-            pci: unit.pci.clone(),
-            vendor: if unit.sort == Sort::Amd { Vendor::Amd } else { Vendor::Nvidia },
-            model: (&unit.chip).into(),
-            memory: unit.memory_mib.map(MemoryMib),
-            numa: unit.numa,
-            link: unit.link,
-            is_mig: unit.sort == Sort::Mig,
-            is_named: unit.is_named,
-            unsaved: proofs.permit(unit).err(),
-            fault: faults.of(unit).or(trouble).map(str::to_owned).or_else(|| proofs.fault(unit)),
-        };
-        let now: Vec<Gpu> = self.found.units.iter().map(one).collect();
-        self.described.send_if_modified(|before| std::mem::replace(before, now.clone()) != now);
-    }
-
-    /// What a job gets that has these positions; `None` if they were not found.
+    /// Returns the GPUs at these positions for a job's launch, or `None` if the node has found none of them.
+    /// `is_unsavable` says that saving the job's GPU program has ended an earlier attempt.
     pub(crate) fn give(&self, positions: impl Iterator<Item = u32>, is_unsavable: bool) -> Option<Given> {
         let mut positions: Vec<u32> = positions.collect();
         positions.sort_unstable();
         positions.dedup();
-        let units: Vec<Unit> = positions.iter().filter_map(|at| self.found.units.get(*at as usize).cloned()).collect();
-        let permit = match units.first()? {
-            _ if is_unsavable => Err("an attempt to save its GPU program has ended it before".to_owned()),
-            first if units.iter().any(|unit| unit.chip != first.chip) => {
-                Err("its GPUs are of different models".to_owned())
-            }
-            first => Proofs::read(&self.node_dir, self.criu.as_deref()).permit(first),
+        let units: Vec<Unit> =
+            positions.iter().filter_map(|position| self.found.units.get(*position as usize).cloned()).collect();
+        let first = units.first()?;
+        let permit = if is_unsavable {
+            Err("an attempt to save its GPU program has ended it before".to_owned())
+        } else if units.iter().any(|unit| unit.chip != first.chip) {
+            Err("its GPUs are of different models".to_owned())
+        } else {
+            self.trial_results().permit(first)
         };
         Some(Given {
             found: Found { units, ..self.found.clone() },
@@ -159,78 +175,139 @@ impl Gpus {
         })
     }
 
-    /// How each is used.
+    /// Returns the newest reading of each GPU.
     pub(crate) fn readings(&self) -> Vec<Reading> {
-        self.latest.lock().map(|latest| latest.1.clone()).unwrap_or_default()
+        self.latest.lock().map(|latest| latest.readings.clone()).unwrap_or_default()
     }
 
-    /// The bytes and the utilisation of a process over all GPUs.
+    /// Returns the GPU memory of a process in bytes, and its utilisation in percent, each summed over all GPUs.
     pub(crate) fn used_by(&self, pid: i32) -> (u64, u64) {
         let Ok(latest) = self.latest.lock() else { return (0, 0) };
-        let all = latest.0.iter().filter_map(|seen| seen.processes.as_ref()?.get(&pid));
-        all.fold((0, 0), |sum, one| (sum.0 + one.bytes.unwrap_or(0), sum.1 + u64::from(one.percent.unwrap_or(0))))
+        let mut bytes = 0;
+        let mut percent = 0;
+        for process in latest.samples.iter().filter_map(|sample| sample.processes.as_ref()?.get(&pid)) {
+            bytes += process.bytes.unwrap_or(0);
+            percent += u64::from(process.percent.unwrap_or(0));
+        }
+        (bytes, percent)
     }
 }
 
-/// The answer of a child, which stays in that file.
-fn ask<T: DeserializeOwned>(mut command: Command, file: &Path) -> io::Result<T> {
-    let mut finder = command.stdout(File::create(file)?).spawn()?;
-    match wait_until(&mut finder, Instant::now() + FIND_WITHIN)? {
-        Some(status) if status.success() => read_json(file),
+/// Returns whether a process is alive, and is neither part of a job nor a helper of a node.
+fn is_foreign_process(pid: i32) -> bool {
+    let Ok(cgroups) = fs::read_to_string(format!("/proc/{pid}/cgroup")) else { return false };
+    if cgroups.contains("/gpun_") {
+        return false;
+    }
+    let Ok(program) = fs::read_link(format!("/proc/{pid}/exe")) else { return false };
+    !program.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"gpund"))
+}
+
+/// Returns all GPUs of the machine. While jobs have GPUs, the previous result is reused: positions must not shift under
+/// those jobs, whatever has become of a GPU.
+fn find_machine_gpus(shim: &Path, node_dir: &Path, root: Option<&Path>) -> Found {
+    let result_file = node_dir.join("gpus-found.json");
+    let is_in_use = GpuJobCache::default().current(node_dir).any(|job| job.dir.shim_alive().unwrap_or(false));
+    let Some(root) = root else { return Found::default() };
+    if is_in_use {
+        return read_json(&result_file).unwrap_or_default();
+    }
+    match query_driver(driver_command(shim, "find", root), &result_file) {
+        Ok(found) => found,
+        Err(error) => Found { problem: Some(format!("GPUs cannot be looked for: {error}")), ..Found::default() },
+    }
+}
+
+/// Runs a child that prints JSON, and parses its output. The output stays in `output_file`.
+fn query_driver<T: DeserializeOwned>(mut command: Command, output_file: &Path) -> io::Result<T> {
+    let mut child = command.stdout(File::create(output_file)?).spawn()?;
+    match wait_until(&mut child, Instant::now() + QUERY_TIMEOUT)? {
+        Some(status) if status.success() => read_json(output_file),
         Some(status) => Err(io::Error::other(format!("the process that asks the driver ended with {status}"))),
         None => Err(io::Error::other("the driver does not answer")),
     }
 }
 
-/// The type by which users ask for a GPU of that name: `a100`, `rtx_4090`, or a MIG profile such as `1g.5gb`.
-fn kind(name: &str) -> String {
+/// Returns the type by which users ask for a GPU of that name: `a100`, `rtx_4090`, or a MIG profile such as `1g.5gb`.
+fn default_type(name: &str) -> String {
+    const BRANDS: [&str; 3] = ["nvidia", "geforce", "tesla"];
+    const VARIANTS: [&str; 3] = ["ti", "super", "ada"];
     let name = name.to_ascii_lowercase();
     if let Some((_, profile)) = name.split_once(" mig ") {
-        return profile.replace(|sign: char| !sign.is_ascii_alphanumeric() && sign != '.', "_");
+        return profile.replace(|c: char| !c.is_ascii_alphanumeric() && c != '.', "_");
     }
-    let words = name.split(|sign: char| !sign.is_ascii_alphanumeric());
-    let words: Vec<&str> = words.filter(|word| !["", "nvidia", "geforce", "tesla"].contains(word)).collect();
-    let number = words.iter().position(|word| word.contains(|sign: char| sign.is_ascii_digit())).unwrap_or(words.len());
-    let kept = words.iter().enumerate().filter(|(at, word)| *at <= number || ["ti", "super", "ada"].contains(word));
-    Some(kept.map(|(_, word)| *word).collect::<Vec<_>>().join("_"))
-        .filter(|kind| !kind.is_empty())
-        .unwrap_or_else(|| GPU.to_owned())
+    // After the model's number, only the words that name a variant are kept.
+    let mut kept = Vec::new();
+    let mut is_past_number = false;
+    for word in name.split(|c: char| !c.is_ascii_alphanumeric()) {
+        if word.is_empty() || BRANDS.contains(&word) {
+            continue;
+        }
+        if !is_past_number || VARIANTS.contains(&word) {
+            kept.push(word);
+        }
+        is_past_number |= word.contains(|c: char| c.is_ascii_digit());
+    }
+    if kept.is_empty() { GPU.to_owned() } else { kept.join("_") }
 }
 
-/// The GPUs that are offered, each with its type: all, or those that are stated. `None` if one that is stated was not found. As in
-/// Slurm, a stated type may be a part of the GPU's name.
-fn choose(found: &[Unit], stated: &[&GresInventory]) -> Option<Vec<(Option<String>, Unit)>> {
+/// The order in which stated GPUs get their positions.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum OfferOrder {
+    /// GPUs that are named by their files come first, in the order of naming: an owner may refer to them as `--gpu 0`.
+    Named(usize),
+    /// The others keep the order in which they were found.
+    Found(usize),
+}
+
+/// Returns the GPUs to offer: those that are stated, or all if none is. Returns `None` if a stated one was not found.
+fn choose(found: &[Unit], stated: &[&GresInventory]) -> Option<Vec<OfferedGpu>> {
     if stated.is_empty() {
-        return Some(found.iter().map(|unit| (Some(kind(&unit.chip.name)), unit.clone())).collect());
+        let all =
+            found.iter().map(|unit| OfferedGpu { gres_type: Some(default_type(&unit.chip.name)), unit: unit.clone() });
+        return Some(all.collect());
     }
-    let plain = |text: &str| text.to_ascii_lowercase().replace(|sign: char| !sign.is_ascii_alphanumeric(), "");
-    let mut left: Vec<Option<&Unit>> = found.iter().map(Some).collect();
+    let mut unclaimed: Vec<Option<&Unit>> = found.iter().map(Some).collect();
     let mut chosen = BTreeMap::new();
-    for one in stated {
-        for nth in 0..one.count as usize {
-            let is_meant = |unit: &Unit| match one.files.get(nth) {
-                Some(file) => {
-                    unit.sort != Sort::Mig && unit.devices.first().is_some_and(|own| own.path == Path::new(file))
-                }
-                None => plain(&unit.chip.name).contains(&plain(one.kind.as_deref().unwrap_or_default())),
-            };
-            let at = left.iter().position(|unit| unit.is_some_and(is_meant))?;
-            let unit = Unit { is_named: !one.files.is_empty(), ..left[at].take()?.clone() };
-            // Files keep the order in which they are named; an owner may have said `--gpu 0` of them.
-            chosen.insert(if unit.is_named { (0, chosen.len()) } else { (1, at) }, (one.kind.clone(), unit));
+    for resource in stated {
+        let is_named = !resource.files.is_empty();
+        for nth in 0..resource.count as usize {
+            let index =
+                unclaimed.iter().position(|unit| unit.is_some_and(|unit| matches_stated(unit, resource, nth)))?;
+            let unit = Unit { is_named, ..unclaimed[index].take()?.clone() };
+            let order = if is_named { OfferOrder::Named(chosen.len()) } else { OfferOrder::Found(index) };
+            chosen.insert(order, OfferedGpu { gres_type: resource.kind.clone(), unit });
         }
     }
     Some(chosen.into_values().collect())
 }
 
-fn resources(chosen: &[(Option<String>, Unit)]) -> Vec<GresInventory> {
-    let runs = chosen.chunk_by(|one, other| one.0 == other.0).map(|run| GresInventory {
-        name: GPU.to_owned(),
-        kind: run[0].0.clone(),
-        count: run.len() as u32,
-        files: run.iter().filter_map(|(_, unit)| Some(unit.devices.first()?.path.display().to_string())).collect(),
-    });
-    runs.collect()
+/// Returns whether a GPU can be the `nth` of a stated resource. As in Slurm, a stated type may be a part of its name.
+fn matches_stated(unit: &Unit, resource: &GresInventory, nth: usize) -> bool {
+    match resource.files.get(nth) {
+        Some(file) => unit.sort != Sort::Mig && unit.devices.first().is_some_and(|own| own.path == Path::new(file)),
+        None => normalize(&unit.chip.name).contains(&normalize(resource.kind.as_deref().unwrap_or_default())),
+    }
+}
+
+/// Returns only the letters and digits of a name, in lower case.
+fn normalize(name: &str) -> String {
+    name.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "")
+}
+
+/// Returns one resource for each run of neighbouring GPUs that have the same type.
+fn to_resources(chosen: &[OfferedGpu]) -> Vec<GresInventory> {
+    let mut resources = Vec::new();
+    for run in chosen.chunk_by(|left, expected| left.gres_type == expected.gres_type) {
+        let own_devices = run.iter().filter_map(|gpu| gpu.unit.devices.first());
+        resources.push(GresInventory {
+            name: GPU.to_owned(),
+            kind: run[0].gres_type.clone(),
+            count: run.len() as u32,
+            files: own_devices.map(|device| device.path.display().to_string()).collect(),
+        });
+    }
+    resources
 }
 
 #[cfg(test)]
@@ -241,7 +318,7 @@ mod tests {
 
     #[test]
     fn types_are_what_people_call_the_cards() {
-        for (name, right) in [
+        for (name, expected) in [
             ("NVIDIA A100-SXM4-80GB", "a100"),
             ("NVIDIA H100 80GB HBM3", "h100"),
             ("NVIDIA GeForce RTX 4070 Ti SUPER", "rtx_4070_ti_super"),
@@ -252,7 +329,7 @@ mod tests {
             ("gfx90a", "gfx90a"),
             ("NVIDIA", "gpu"),
         ] {
-            assert_eq!(kind(name), right);
+            assert_eq!(default_type(name), expected);
         }
     }
 
@@ -271,15 +348,15 @@ mod tests {
             (&["gpu:a100:3"], None),
             (&["gpu:t:1:/dev/fuse"], None),
         ];
-        for (stated, right) in rows {
+        for (stated, expected) in rows {
             let stated: Vec<GresInventory> = stated.iter().map(|text| crate::sys::probe::gres(text).unwrap()).collect();
             let offered = choose(&found, &stated.iter().collect::<Vec<_>>()).map(|chosen| {
-                let each = resources(&chosen)
+                let each = to_resources(&chosen)
                     .into_iter()
                     .map(|one| format!("{}={}", one.kind.unwrap_or_default(), one.files.join(",")));
                 each.collect::<Vec<_>>().join(" ").replace("/dev/nvidia", "")
             });
-            assert_eq!(offered.as_deref(), right, "{stated:?}");
+            assert_eq!(offered.as_deref(), expected, "{stated:?}");
         }
     }
 }

@@ -1,4 +1,6 @@
-//! What `gpun doctor --gpu` has found on a node, for each model of GPU. Programs on GPUs are saved only where it has passed.
+//! Records the outcome of `gpun doctor --gpu` on a node, for each model of GPU.
+//!
+//! Programs on GPUs are saved only where that trial has passed with the current driver, kernel, CRIU and gpunion.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,100 +13,106 @@ use serde::{Deserialize, Serialize};
 use crate::launch::folder::{read_json, write_json};
 use crate::launch::gpus::{Permit, Sort, Unit};
 
-/// The first driver that restores a program on another GPU.
+/// The first major version of the driver that restores a program on another GPU.
 const DRIVER_MIN: u32 = 580;
 
 /// How a trial ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Outcome {
-    /// Not yet. It stays so if the trial takes the machine down.
+pub(crate) enum TrialOutcome {
+    /// The trial has not ended. This outcome remains if the trial takes the machine down.
     Begun,
-    /// A job cannot even compute on it.
+    /// A job cannot even compute on the GPU.
     Unusable(String),
+    /// Jobs can compute on the GPU, but cannot be saved.
     Failed(String),
     Passed(Permit),
 }
 
-#[derive(Debug, Serialize, Deserialize)]
-struct Proof {
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct TrialRecord {
     chip: Chip,
     software: String,
-    outcome: Outcome,
+    outcome: TrialOutcome,
 }
 
 /// The last trial of each model.
-pub(crate) struct Proofs {
-    all: Vec<Proof>,
-    /// Tells kernel, CRIU and gpunion from others.
+#[derive(Clone)]
+pub(crate) struct TrialResults {
+    records: Vec<TrialRecord>,
+    /// A fingerprint of the installed kernel, CRIU and gpunion.
     software: String,
     node_dir: PathBuf,
 }
 
-impl Proofs {
+impl TrialResults {
     pub(crate) fn read(node_dir: &Path, criu: Option<&Path>) -> Self {
         let kernel = nix::sys::utsname::uname().map(|names| names.release().to_string_lossy().into_owned());
-        let criu = criu.and_then(|criu| fs::metadata(criu).ok()).map(|meta| (meta.len(), meta.mtime()));
+        let criu = criu.and_then(|criu| fs::metadata(criu).ok()).map(|metadata| (metadata.len(), metadata.mtime()));
         let software =
             format!("{} {:?} {}", kernel.unwrap_or_default(), criu.unwrap_or_default(), env!("CARGO_PKG_VERSION"));
-        Self { all: read_json(&Self::file(node_dir)).unwrap_or_default(), software, node_dir: node_dir.to_owned() }
+        Self { records: read_json(&Self::file(node_dir)).unwrap_or_default(), software, node_dir: node_dir.to_owned() }
     }
 
     fn file(node_dir: &Path) -> PathBuf {
         node_dir.join(gpun_proto::folders::GPU_PROOF_FILE)
     }
 
-    /// The file that is locked while a trial runs.
+    /// Opens the file that is locked while a trial runs.
     pub(crate) fn lock_file(node_dir: &Path) -> io::Result<File> {
         File::create(Self::file(node_dir).with_extension("lock"))
     }
 
-    /// It is on disk when this returns.
-    pub(crate) fn note(&mut self, chip: &Chip, outcome: Outcome) -> io::Result<()> {
-        self.all.retain(|proof| proof.chip.name != chip.name);
-        self.all.push(Proof { chip: chip.clone(), software: self.software.clone(), outcome });
+    /// Replaces the outcome for a model. It is on disk when this returns.
+    pub(crate) fn record(&mut self, chip: &Chip, outcome: TrialOutcome) -> io::Result<()> {
+        self.records.retain(|record| record.chip.name != chip.name);
+        self.records.push(TrialRecord { chip: chip.clone(), software: self.software.clone(), outcome });
         self.write()
     }
 
     pub(crate) fn write(&self) -> io::Result<()> {
-        write_json(&Self::file(&self.node_dir), &self.all, true)
+        write_json(&Self::file(&self.node_dir), &self.records, true)
     }
 
-    fn current(&self, unit: &Unit) -> Option<&Outcome> {
-        self.all
+    /// Returns the outcome of the trial with this GPU's driver and the installed software.
+    fn current(&self, unit: &Unit) -> Option<&TrialOutcome> {
+        self.records
             .iter()
-            .find(|proof| proof.chip == unit.chip && proof.software == self.software)
-            .map(|proof| &proof.outcome)
+            .find(|record| record.chip == unit.chip && record.software == self.software)
+            .map(|record| &record.outcome)
     }
 
-    /// True if a trial has passed, and something was updated since.
+    /// Returns whether a trial has passed for one of these GPUs, but something was updated since.
     pub(super) fn is_stale(&self, units: &[Unit]) -> bool {
-        let passed = |unit: &Unit| {
-            self.all
-                .iter()
-                .any(|proof| proof.chip.name == unit.chip.name && matches!(proof.outcome, Outcome::Passed(_)))
-        };
-        units.iter().any(|unit| passed(unit) && self.current(unit).is_none())
+        units.iter().any(|unit| self.has_passed_with_any_software(unit) && self.current(unit).is_none())
     }
 
-    /// Whether programs on a GPU may be saved, or why not.
+    fn has_passed_with_any_software(&self, unit: &Unit) -> bool {
+        self.records
+            .iter()
+            .any(|record| record.chip.name == unit.chip.name && matches!(record.outcome, TrialOutcome::Passed(_)))
+    }
+
+    /// Returns the terms on which programs on a GPU may be saved, or why they may not.
     pub(super) fn permit(&self, unit: &Unit) -> Result<Permit, String> {
-        never_saved(unit).map_or(Ok(()), Err)?;
+        if let Some(why) = why_never_saved(unit) {
+            return Err(why);
+        }
         match self.current(unit) {
-            Some(Outcome::Passed(permit)) => Ok(*permit),
-            Some(Outcome::Failed(why) | Outcome::Unusable(why)) => {
+            Some(TrialOutcome::Passed(permit)) => Ok(*permit),
+            Some(TrialOutcome::Failed(why) | TrialOutcome::Unusable(why)) => {
                 Err(format!("`gpun doctor --gpu` has failed on its node: {why}"))
             }
-            Some(Outcome::Begun) => Err("`gpun doctor --gpu` has not finished on its node".to_owned()),
+            Some(TrialOutcome::Begun) => Err("`gpun doctor --gpu` has not finished on its node".to_owned()),
             None => Err("`gpun doctor --gpu` has not passed on its node".to_owned()),
         }
     }
 
-    /// Why no job is to get a GPU.
+    /// Returns why no job may get a GPU: it has failed the most basic check, or a trial is running on its model.
     pub(super) fn fault(&self, unit: &Unit) -> Option<String> {
         match self.current(unit)? {
-            Outcome::Unusable(why) => Some(format!("`gpun doctor --gpu` could not use it: {why}")),
-            Outcome::Begun if Self::lock_file(&self.node_dir).ok()?.try_lock().is_err() => {
+            TrialOutcome::Unusable(why) => Some(format!("`gpun doctor --gpu` could not use it: {why}")),
+            TrialOutcome::Begun if Self::lock_file(&self.node_dir).ok()?.try_lock().is_err() => {
                 Some("`gpun doctor --gpu` is trying it".to_owned())
             }
             _ => None,
@@ -112,15 +120,10 @@ impl Proofs {
     }
 }
 
-/// Why no trial could pass on a GPU.
-pub(crate) fn never_saved(unit: &Unit) -> Option<String> {
-    let is_old = unit
-        .chip
-        .driver
-        .split('.')
-        .next()
-        .and_then(|major| major.parse::<u32>().ok())
-        .is_none_or(|major| major < DRIVER_MIN);
+/// Returns why programs on a GPU cannot be saved whatever a trial finds, or `None` if they might be.
+pub(crate) fn why_never_saved(unit: &Unit) -> Option<String> {
+    let driver_major = unit.chip.driver.split('.').next().and_then(|major| major.parse::<u32>().ok());
+    let is_old = driver_major.is_none_or(|major| major < DRIVER_MIN);
     match unit.sort {
         Sort::Amd => Some("AMD's GPUs have no checkpoints in containers".to_owned()),
         Sort::Mig => Some("MIG instances have no checkpoints".to_owned()),
@@ -138,21 +141,23 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let unit =
             |driver: &str| Unit { chip: Chip { driver: driver.to_owned(), ..Chip::default() }, ..Unit::default() };
-        let (gpu, updated, read) = (unit("595.1"), [unit("595.2")], || Proofs::read(dir.path(), None));
+        let gpu = unit("595.1");
+        let updated = [unit("595.2")];
+        let read = || TrialResults::read(dir.path(), None);
         assert!(read().permit(&gpu).unwrap_err().contains("has not passed") && !read().is_stale(&updated));
         assert!(read().permit(&unit("575.9")).unwrap_err().contains("older than 580"));
 
-        let lock = Proofs::lock_file(dir.path()).unwrap();
+        let lock = TrialResults::lock_file(dir.path()).unwrap();
         lock.lock().unwrap();
-        read().note(&gpu.chip, Outcome::Begun).unwrap();
+        read().record(&gpu.chip, TrialOutcome::Begun).unwrap();
         assert!(read().fault(&gpu).is_some());
         lock.unlock().unwrap();
         assert!(read().fault(&gpu).is_none() && read().permit(&gpu).is_err() && !read().is_stale(&updated));
 
         let permit = Permit { bytes_s: 1, forks: true };
-        read().note(&gpu.chip, Outcome::Passed(permit)).unwrap();
+        read().record(&gpu.chip, TrialOutcome::Passed(permit)).unwrap();
         assert_eq!(read().permit(&gpu), Ok(permit));
         assert!(read().permit(&updated[0]).is_err() && read().is_stale(&updated));
-        assert!(Proofs::read(dir.path(), Some(Path::new("/bin/sh"))).is_stale(&[gpu]), "another CRIU");
+        assert!(TrialResults::read(dir.path(), Some(Path::new("/bin/sh"))).is_stale(&[gpu]), "another CRIU");
     }
 }

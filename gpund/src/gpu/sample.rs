@@ -1,4 +1,6 @@
-//! Asks the drivers how GPUs are used, by whom, and whether they are well. Only a child with a deadline does.
+//! Asks the drivers how the GPUs are used, by whom, and whether they are healthy.
+//!
+//! This code calls NVML, so it runs only in child processes with a deadline.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -11,7 +13,8 @@ use nvml_wrapper::enum_wrappers::device::TemperatureSensor;
 use nvml_wrapper::enums::device::UsedGpuMemory;
 use nvml_wrapper::enums::event::XidError;
 use nvml_wrapper::error::NvmlError;
-use nvml_wrapper::{EventSet, Nvml};
+use nvml_wrapper::struct_wrappers::device::ProcessUtilizationSample;
+use nvml_wrapper::{Device as NvmlDevice, EventSet, Nvml};
 use serde::{Deserialize, Serialize};
 
 use super::{amd, nvidia};
@@ -20,145 +23,204 @@ use crate::launch::gpus::{Found, Sort, Unit};
 use crate::sys::Linux;
 use crate::sys::cgroup::Cgroups;
 
-/// How long the driver may take to forget a job's processes.
-pub(super) const EMPTY_WITHIN: Duration = Duration::from_secs(4);
+/// How long the driver may take to forget the processes of a job that has ended.
+pub(super) const EMPTY_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// One GPU at one moment. What it does not tell is `None`.
+/// The state of one GPU at one moment. A value that the driver does not report is `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seen {
-    /// It has vanished.
+pub struct GpuSample {
+    /// The GPU has vanished.
     pub is_lost: bool,
-    /// The errors that the driver has reported since the last sample.
+    /// The error codes that the driver has reported since the last sample.
     pub xids: Vec<u64>,
     pub percent: Option<u32>,
     pub used_mib: Option<u64>,
     pub free_mib: Option<u64>,
     pub celsius: Option<u32>,
     pub watts: Option<u32>,
-    /// By pid.
-    pub processes: Option<BTreeMap<i32, Process>>,
+    /// The processes on the GPU, by pid.
+    pub processes: Option<BTreeMap<i32, GpuProcess>>,
 }
 
-/// A process on a GPU.
+impl GpuSample {
+    /// Returns the processes that use the GPU for something other than graphics.
+    pub fn computing_pids(&self) -> impl Iterator<Item = i32> {
+        self.processes.iter().flatten().filter(|(_, process)| !process.draws).map(|(pid, _)| *pid)
+    }
+}
+
+/// The share of one process in a GPU.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Process {
+pub struct GpuProcess {
     pub bytes: Option<u64>,
     pub percent: Option<u32>,
-    /// It is in the list of graphics processes, as a desktop or a browser is.
+    /// The driver lists it as a graphics process, like a desktop or a browser.
     pub draws: bool,
 }
 
-/// Takes samples of some GPUs.
+/// An error that the driver has reported for the GPU at a PCI address.
+struct XidEvent {
+    pci: String,
+    xid: u64,
+}
+
+/// Takes samples of a list of GPUs.
 pub struct Sampler<'a> {
     found: &'a Found,
+    /// `None` if all GPUs are AMD's.
     nvml: Option<Nvml>,
-    /// The time of the driver's last figure of utilisation, by UUID.
-    seen_until: RefCell<BTreeMap<&'a str, u64>>,
+    /// For each UUID, the driver's timestamp of the newest utilisation that has been read.
+    read_until: RefCell<BTreeMap<&'a str, u64>>,
 }
 
 impl<'a> Sampler<'a> {
     pub fn open(found: &'a Found) -> io::Result<Self> {
-        let nvml = found.units.iter().any(|unit| unit.sort != Sort::Amd).then(|| nvidia::open(&found.root)).transpose();
-        let nvml = nvml.map_err(|error| io::Error::other(nvidia::advice(&error)))?;
-        Ok(Self { found, nvml, seen_until: RefCell::default() })
+        let has_nvidia = found.units.iter().any(|unit| unit.sort != Sort::Amd);
+        let nvml = if has_nvidia { Some(nvidia::load_nvml(&found.root).map_err(nvidia::explain)?) } else { None };
+        Ok(Self { found, nvml, read_until: RefCell::default() })
     }
 
-    /// Of each GPU, in order.
-    pub fn sample(&self) -> Vec<Seen> {
-        let one = |unit: &'a Unit| match self.nvml.as_ref().filter(|_| unit.sort != Sort::Amd) {
-            None => amd::look(&self.found.root, unit),
-            Some(nvml) => self.look(nvml, unit).unwrap_or_else(|error| Seen {
-                is_lost: matches!(error, NvmlError::GpuLost | NvmlError::NotFound),
-                ..Seen::default()
-            }),
+    /// Returns a sample of each GPU, in the order of the list.
+    pub fn sample(&self) -> Vec<GpuSample> {
+        self.found.units.iter().map(|unit| self.sample_gpu(unit)).collect()
+    }
+
+    fn sample_gpu(&self, unit: &'a Unit) -> GpuSample {
+        let nvml = match &self.nvml {
+            Some(nvml) if unit.sort != Sort::Amd => nvml,
+            _ => return amd::sample(&self.found.root, unit),
         };
-        self.found.units.iter().map(one).collect()
+        match self.sample_nvidia(nvml, unit) {
+            Ok(sample) => sample,
+            Err(error) => {
+                GpuSample { is_lost: matches!(error, NvmlError::GpuLost | NvmlError::NotFound), ..GpuSample::default() }
+            }
+        }
     }
 
-    fn look(&self, nvml: &Nvml, unit: &'a Unit) -> Result<Seen, NvmlError> {
+    fn sample_nvidia(&self, nvml: &Nvml, unit: &'a Unit) -> Result<GpuSample, NvmlError> {
         let gpu = nvml.device_by_uuid(unit.uuid.as_str())?;
         let memory = match gpu.memory_info() {
             Err(NvmlError::GpuLost) => return Err(NvmlError::GpuLost),
             other => other.ok(),
         };
-        let mut seen_until = self.seen_until.borrow_mut();
-        let until = seen_until.entry(&unit.uuid).or_default();
-        let figures = match gpu.process_utilization_stats(*until) {
-            // Nobody has used it.
-            Err(NvmlError::NotFound) => Some(Vec::new()),
-            other => other.ok(),
-        };
-        *until = figures.iter().flatten().map(|figure| figure.timestamp).fold(*until, u64::max);
-        let percent =
-            |pid| Some(figures.as_ref()?.iter().filter(|one| one.pid == pid).map(|one| one.sm_util).fold(0, u32::max));
-        let processes = gpu.running_compute_processes().ok().map(|computing| {
-            let drawing = gpu.running_graphics_processes().unwrap_or_default();
-            let all = computing.iter().map(|one| (one, false)).chain(drawing.iter().map(|one| (one, true)));
-            let all = all.map(|(one, draws)| {
-                let bytes = if let UsedGpuMemory::Used(bytes) = one.used_gpu_memory { Some(bytes) } else { None };
-                (one.pid as i32, Process { bytes, percent: percent(one.pid), draws })
-            });
-            all.collect()
-        });
-        Ok(Seen {
+        let utilization = self.read_new_utilization(&gpu, &unit.uuid);
+        let processes = list_processes(&gpu, utilization.as_deref());
+        Ok(GpuSample {
             percent: gpu.utilization_rates().ok().map(|rates| rates.gpu),
             used_mib: memory.as_ref().map(|memory| memory.used >> 20),
             free_mib: memory.as_ref().map(|memory| memory.free >> 20),
             celsius: gpu.temperature(TemperatureSensor::Gpu).ok(),
             watts: gpu.power_usage().ok().map(|milliwatts| milliwatts / 1000),
             processes,
-            ..Seen::default()
+            ..GpuSample::default()
         })
     }
 
-    /// Hands over a sample so often, and at once after an error of a GPU, until `tell` fails.
-    pub fn watch(&self, every: Duration, mut tell: impl FnMut(&[Seen]) -> io::Result<()>) -> io::Result<()> {
-        // A set for each GPU would need a thread for each. One that refuses takes the set with it, so it is asked first.
-        let events = self.nvml.as_ref().and_then(|nvml| {
-            let gpus = (0..nvml.device_count().ok()?).filter_map(|index| nvml.device_by_index(index).ok());
-            let xids = EventTypes::CRITICAL_XID_ERROR;
-            let mut gpus = gpus.filter(|gpu| gpu.supported_event_types().is_ok_and(|types| types.contains(xids)));
-            gpus.try_fold(nvml.create_event_set().ok()?, |set, gpu| gpu.register_events(xids, set).ok())
-        });
-        let mut error: Option<(String, u64)> = None;
+    /// Returns what the driver has measured for each process since the last call, or `None` if it does not measure.
+    fn read_new_utilization(&self, gpu: &NvmlDevice<'_>, uuid: &'a str) -> Option<Vec<ProcessUtilizationSample>> {
+        let mut read_until = self.read_until.borrow_mut();
+        let newest = read_until.entry(uuid).or_default();
+        let measurements = match gpu.process_utilization_stats(*newest) {
+            Ok(measurements) => measurements,
+            // No process has used the GPU.
+            Err(NvmlError::NotFound) => Vec::new(),
+            Err(_) => return None,
+        };
+        *newest = measurements.iter().map(|measurement| measurement.timestamp).fold(*newest, u64::max);
+        Some(measurements)
+    }
+
+    /// Passes samples to `report` at this interval, and at once after an error of a GPU, until `report` fails.
+    pub fn watch(&self, interval: Duration, mut report: impl FnMut(&[GpuSample]) -> io::Result<()>) -> io::Result<()> {
+        let events = self.nvml.as_ref().and_then(subscribe_to_xids);
+        let mut last_event: Option<XidEvent> = None;
         loop {
-            let mut sample = self.sample();
-            for (unit, seen) in self.found.units.iter().zip(&mut sample) {
-                seen.xids.extend(error.iter().filter(|(pci, _)| *pci == unit.pci).map(|(_, xid)| xid));
+            let mut samples = self.sample();
+            for (unit, sample) in self.found.units.iter().zip(&mut samples) {
+                if let Some(event) = &last_event
+                    && event.pci == unit.pci
+                {
+                    sample.xids.push(event.xid);
+                }
             }
-            tell(&sample)?;
-            let begun = Instant::now();
-            error = events.as_ref().and_then(|events| next_error(events, every));
-            if error.is_none() {
-                // The wait ends at once while a GPU is lost.
-                std::thread::sleep(every.saturating_sub(begun.elapsed()));
+            report(&samples)?;
+            let started = Instant::now();
+            last_event = events.as_ref().and_then(|events| wait_for_xid(events, interval));
+            if last_event.is_none() {
+                // While a GPU is lost, the wait for an event returns at once.
+                std::thread::sleep(interval.saturating_sub(started.elapsed()));
             }
         }
     }
 }
 
-/// The PCI address of a GPU, and its XID.
-fn next_error(events: &EventSet<'_>, within: Duration) -> Option<(String, u64)> {
-    let event = events.wait(within.as_millis() as u32).ok()?;
-    let XidError::Value(xid) = event.event_data? else { return None };
-    Some((nvidia::address(&event.device.pci_info().ok()?.bus_id), xid))
+/// Returns the processes on a GPU, each with its highest utilisation. One that both computes and draws counts as
+/// drawing.
+fn list_processes(
+    gpu: &NvmlDevice<'_>,
+    utilization: Option<&[ProcessUtilizationSample]>,
+) -> Option<BTreeMap<i32, GpuProcess>> {
+    let computing = gpu.running_compute_processes().ok()?;
+    let drawing = gpu.running_graphics_processes().unwrap_or_default();
+    let mut processes = BTreeMap::new();
+    for (listed, draws) in [(computing, false), (drawing, true)] {
+        for process in listed {
+            let bytes = match process.used_gpu_memory {
+                UsedGpuMemory::Used(bytes) => Some(bytes),
+                UsedGpuMemory::Unavailable => None,
+            };
+            let percent = utilization.map(|measurements| peak_percent(measurements, process.pid));
+            processes.insert(process.pid as i32, GpuProcess { bytes, percent, draws });
+        }
+    }
+    Some(processes)
 }
 
-/// Waits until the driver lists no process of a job that has ended. Those that it lists and that exist no more count as the job's.
+fn peak_percent(measurements: &[ProcessUtilizationSample], pid: u32) -> u32 {
+    let own = measurements.iter().filter(|measurement| measurement.pid == pid);
+    own.map(|measurement| measurement.sm_util).max().unwrap_or(0)
+}
+
+/// Returns one event set for the errors of all GPUs. A set for each GPU would need a thread for each.
+fn subscribe_to_xids(nvml: &Nvml) -> Option<EventSet<'_>> {
+    let xids = EventTypes::CRITICAL_XID_ERROR;
+    let count = nvml.device_count().ok()?;
+    let mut events = nvml.create_event_set().ok()?;
+    for index in 0..count {
+        let Ok(gpu) = nvml.device_by_index(index) else { continue };
+        // A GPU that refuses the registration destroys the set, so it is asked first.
+        if gpu.supported_event_types().is_ok_and(|types| types.contains(xids)) {
+            events = gpu.register_events(xids, events).ok()?;
+        }
+    }
+    Some(events)
+}
+
+fn wait_for_xid(events: &EventSet<'_>, timeout: Duration) -> Option<XidEvent> {
+    let event = events.wait(timeout.as_millis() as u32).ok()?;
+    let XidError::Value(xid) = event.event_data? else { return None };
+    Some(XidEvent { pci: nvidia::sysfs_address(&event.device.pci_info().ok()?.bus_id), xid })
+}
+
+/// Waits until the driver lists no process of a job that has ended. A listed process that no longer exists counts as
+/// the job's.
 pub(super) fn wait_until_empty(dir: &JobDir) -> io::Result<()> {
-    let (begun, spec, cgroups) = (Instant::now(), dir.read_launch()?, Cgroups::detect(&Linux)?);
-    // A driver that does not answer is the monitor's matter.
-    let Some(sampler) = spec.gpus.as_ref().and_then(|given| Sampler::open(&given.found).ok()) else { return Ok(()) };
+    let started = Instant::now();
+    let spec = dir.read_launch()?;
+    let cgroups = Cgroups::detect(&Linux)?;
+    let Some(given) = &spec.gpus else { return Ok(()) };
+    // A driver that does not answer is left to the monitor.
+    let Ok(sampler) = Sampler::open(&given.found) else { return Ok(()) };
     loop {
         let members = cgroups.processes(&Linux, &spec.cgroup());
-        let is_guest = |pid: &i32| members.contains(pid) || !Path::new(&format!("/proc/{pid}")).exists();
-        let listed = sampler.sample().into_iter().flat_map(|seen| seen.processes.unwrap_or_default());
-        match listed.map(|(pid, _)| pid).find(is_guest) {
-            None => return Ok(()),
-            Some(pid) if begun.elapsed() > EMPTY_WITHIN => {
-                return Err(io::Error::other(format!("process {pid} of job {} is still on its GPU", spec.job_id)));
-            }
-            Some(_) => std::thread::sleep(Duration::from_millis(50)),
+        let mut listed =
+            sampler.sample().into_iter().flat_map(|sample| sample.processes.unwrap_or_default().into_keys());
+        let remaining = listed.find(|pid| members.contains(pid) || !Path::new(&format!("/proc/{pid}")).exists());
+        let Some(pid) = remaining else { return Ok(()) };
+        if started.elapsed() > EMPTY_TIMEOUT {
+            return Err(io::Error::other(format!("process {pid} of job {} is still on its GPU", spec.job_id)));
         }
+        std::thread::sleep(Duration::from_millis(50));
     }
 }

@@ -1,15 +1,28 @@
 //! Takes a job's CUDA programs off their GPUs, into their own memory where CRIU can dump them, and puts them on again.
 //!
-//! [`off`] and [`on`] each run in a child, the mover, which may be killed at any moment. What it is about to do is in a [`Record`] first;
-//! while that exists the job is frozen or held, and only [`on`] lets it run. A thread inside the job does the driver's work, so no call
-//! is made while the job is frozen.
+//! # Method
+//!
+//! The driver does the copying through its checkpoint API, on a *restore thread* that it runs inside each program. A
+//! call can hang or crash, so [`off`] and [`on`] each run in a child process, the *mover*, which has a deadline. The
+//! restore thread cannot work in a frozen job. So the mover holds all other threads of the programs with ptrace, and
+//! then thaws the job.
+//!
+//! # Invariants
+//!
+//! - The mover may be killed at any moment. It writes each stage into `gpu.json` in the job's folder before it begins
+//!   that stage, so that the next mover knows what to undo.
+//! - While that record exists the job is frozen or held, and only [`on`] lets it run.
+//!
+//! # Limits
+//!
+//! A checkpoint needs the same number and model of GPUs, and the same driver. The module `obstacle` lists the jobs that
+//! are not tried at all.
 
 mod hold;
+mod mover;
 mod obstacle;
 
-use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -18,121 +31,135 @@ use std::time::{Duration, Instant};
 use gpun_node::phase::Chip;
 use serde::{Deserialize, Serialize};
 
-use super::freeze;
 use crate::container::bundle;
 use crate::container::runtime_error::last_line;
-use crate::gpu::{Sampler, child};
+use crate::gpu::driver_command;
 use crate::launch::folder::{JobDir, read_json, write_json};
 use crate::launch::gpus::{Found, Given};
 use crate::launch::spec::LaunchSpec;
 use crate::sys::cgroup::Cgroups;
-use crate::sys::cuda::{Cuda, State};
-use crate::sys::{Held, Linux, probe, wait_until};
-use hold::{detach, hold};
-use obstacle::{Facts, Holder};
+use crate::sys::{Linux, probe, wait_until};
+use mover::Mover;
+use obstacle::GpuHolder;
 
 pub(crate) use obstacle::is_stopped;
 
-/// In the job's folder, and among the images of its checkpoint.
-const RECORD: &str = "gpu.json";
+/// The name of the [`MoveRecord`], both in the job's folder and among the images of its checkpoint.
+const RECORD_FILE: &str = "gpu.json";
 
-/// The time that the mover has for [`off`], in milliseconds.
+/// The environment variable that tells the mover how long [`off`] may take, in milliseconds.
 const TIME_VARIABLE: &str = "GPUN_WITHIN_MS";
 
-/// How long [`on`] may take, beside four times what the copy took in `gpun doctor --gpu`.
-const ON_WITHIN_S: u64 = 120;
+/// How long [`on`] may take, in addition to four times the copy at the speed that `gpun doctor --gpu` measured.
+const ON_BASE_TIMEOUT_S: u64 = 120;
 
-/// A restore needs this much more GPU memory than the program had.
-const MARGIN_MIB: u64 = 512;
-
+/// How far a move has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Stage {
-    /// Nothing has left a GPU.
+enum MoveStage {
+    /// The programs are being locked. Nothing has left a GPU yet.
     #[default]
     Locking,
+    /// The driver copies GPU memory into host memory.
     Copying,
-    /// Registers of a forked process are not its own: if the mover dies now, the job is lost.
+    /// The mover has overwritten the registers of a forked process. If it dies now, the job is lost.
     Detaching,
     Off,
-    /// CRIU restores the job, and leaves it stopped.
+    /// CRIU restores the job on its new node, and leaves it stopped.
     Arriving,
 }
 
-/// Processes are named as the job sees them, which holds on any node.
+/// All that is needed to put a job back on its GPUs. Pids are those of the job's namespace, which hold on any node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Record {
-    stage: Stage,
+struct MoveRecord {
+    stage: MoveStage,
+    /// The processes that use CUDA.
     programs: Vec<i32>,
-    /// Others that a signal has stopped.
+    /// Other processes that a signal had stopped. They stay stopped after a restore.
     stopped: Vec<i32>,
     chip: Chip,
-    /// Each GPU that the job had, used or not, with the bytes that it had there.
+    /// The UUID of each GPU that the job had, used or not, and the bytes that it used there.
     gpus: Vec<(String, u64)>,
-    /// Control groups whose memory limits are raised, with what they were.
+    /// The control groups whose memory limits are raised, and their original limits in bytes.
     limits: Vec<(String, u64)>,
 }
 
-impl Record {
-    fn bytes(&self) -> u64 {
+impl MoveRecord {
+    fn gpu_bytes(&self) -> u64 {
         self.gpus.iter().map(|(_, bytes)| bytes).sum()
     }
 
-    fn enter(&mut self, stage: Stage, dir: &JobDir) -> io::Result<()> {
+    /// Writes the record with a new stage into the job's folder.
+    fn enter(&mut self, stage: MoveStage, dir: &JobDir) -> io::Result<()> {
         self.stage = stage;
         write_json(&record_file(dir), self, false)
     }
 }
 
 fn record_file(dir: &JobDir) -> PathBuf {
-    dir.path().join(RECORD)
+    dir.path().join(RECORD_FILE)
 }
 
-/// Where each call of the driver is noted, with its result and its time in milliseconds.
+/// Returns the file that logs each call of the driver, with its duration in milliseconds and its result.
 pub(crate) fn log_file(dir: &JobDir) -> PathBuf {
     dir.path().join("gpu.log")
 }
 
-/// True while a job may not run before [`on`] has.
+/// Returns whether the job is wholly or partly off its GPUs, and so must not run before [`on`] has succeeded.
 pub(crate) fn is_off(dir: &JobDir) -> bool {
     record_file(dir).exists()
 }
 
-/// The model and number of the GPUs that the checkpoint with these images needs.
-pub(crate) fn needs(images: &Path) -> Option<(Chip, u32)> {
-    let record: Record = read_json(&images.join(RECORD)).ok()?;
-    (!record.programs.is_empty()).then_some((record.chip, record.gpus.len() as u32))
+/// Returns the model and number of the GPUs that the checkpoint with these images needs, if any.
+pub(super) fn required_gpus(images: &Path) -> Option<(Chip, u32)> {
+    let record: MoveRecord = read_json(&images.join(RECORD_FILE)).ok()?;
+    if record.programs.is_empty() {
+        return None;
+    }
+    Some((record.chip, record.gpus.len() as u32))
 }
 
-/// Adds the record to a dump. It also says that the job's `/dev` is the node's, so a job without a program on its GPUs has one too.
-pub(crate) fn note(dir: &JobDir) -> io::Result<()> {
-    let record: Record = if is_off(dir) { read_json(&record_file(dir))? } else { Record::default() };
-    write_json(&dir.images().join(RECORD), &record, false)
+/// Adds the record to a dump. Its presence also says that the job's `/dev` is filled by the node, so a job without a
+/// program on its GPUs gets an empty one.
+pub(super) fn add_record_to_dump(dir: &JobDir) -> io::Result<()> {
+    let record = if is_off(dir) { read_json(&record_file(dir))? } else { MoveRecord::default() };
+    write_json(&dir.images().join(RECORD_FILE), &record, false)
 }
 
-/// Has a mover do [`off`], if the job has anything on its GPUs. An error of kind `Interrupted` is worth another try.
-pub(crate) fn take_off(dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups, until: Instant) -> io::Result<()> {
-    let Some(given) = spec.gpus.as_ref().filter(|given| !holders(cgroups, spec, &given.found).is_empty()) else {
+/// Runs [`off`] in a mover, if any process of the job holds its GPUs.
+///
+/// # Errors
+/// An error of kind `Interrupted` is worth another try.
+pub(super) fn take_off(dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups, deadline: Instant) -> io::Result<()> {
+    let Some(given) = &spec.gpus else { return Ok(()) };
+    if find_holders(cgroups, spec, &given.found).is_empty() {
         return Ok(());
-    };
-    given.permit.clone().map_err(io::Error::other)?;
-    // The rest is for CRIU, or for the job's last words.
-    supervise(dir, "off", until.saturating_duration_since(Instant::now()) * 3 / 4)
+    }
+    if let Err(why) = &given.permit {
+        return Err(io::Error::other(why.clone()));
+    }
+    // The last quarter of the time is for CRIU, or for the job to end in order.
+    run_mover(dir, "off", deadline.saturating_duration_since(Instant::now()) * 3 / 4)
 }
 
-/// The job's processes that have anything of its GPUs.
-pub(super) fn users(spec: &LaunchSpec, cgroups: &Cgroups) -> Vec<i32> {
-    spec.gpus.iter().flat_map(|given| holders(cgroups, spec, &given.found)).map(|holder| holder.pid).collect()
+/// Returns the job's processes that have one of its GPUs open or mapped.
+pub(super) fn user_pids(spec: &LaunchSpec, cgroups: &Cgroups) -> Vec<i32> {
+    let Some(given) = &spec.gpus else { return Vec::new() };
+    find_holders(cgroups, spec, &given.found).iter().map(|holder| holder.pid).collect()
 }
 
-/// Has a mover do [`on`], if that is needed.
-pub(crate) fn put_on(dir: &JobDir, until: Instant) -> io::Result<()> {
-    if is_off(dir) { supervise(dir, "on", until.saturating_duration_since(Instant::now())) } else { Ok(()) }
+/// Runs [`on`] in a mover, if the job is off its GPUs.
+pub(super) fn put_on(dir: &JobDir, deadline: Instant) -> io::Result<()> {
+    if !is_off(dir) {
+        return Ok(());
+    }
+    run_mover(dir, "on", deadline.saturating_duration_since(Instant::now()))
 }
 
-fn supervise(dir: &JobDir, what: &str, within: Duration) -> io::Result<()> {
-    let mut command = child(Path::new("/proc/self/exe"), what, dir.path());
+/// Starts a mover for `task`, and waits for it. If it fails while the job is off its GPUs, the job is frozen.
+fn run_mover(dir: &JobDir, task: &str, within: Duration) -> io::Result<()> {
+    let mut command = driver_command(Path::new("/proc/self/exe"), task, dir.path());
     let mut mover = command.env(TIME_VARIABLE, within.as_millis().to_string()).stdout(Stdio::null()).spawn()?;
     let error = match wait_until(&mut mover, Instant::now() + within)? {
         Some(status) if status.success() => return Ok(()),
@@ -143,267 +170,105 @@ fn supervise(dir: &JobDir, what: &str, within: Duration) -> io::Result<()> {
         Some(_) => io::Error::other(last_line(&dir.log_from(0)).trim_start_matches("gpund-shim: ").to_owned()),
         None => io::Error::other("the GPU's driver did not answer in time"),
     };
-    // Nothing holds its threads any more.
+    // Without the mover, nothing holds the job's threads.
     if is_off(dir) {
         Cgroups::detect(&Linux)?.freeze(&Linux, &dir.read_launch()?.cgroup(), true)?;
     }
     Err(error)
 }
 
-/// Fits the launch of a job that is restored to its checkpoint, which has been fetched. Gives the launch from which its container is
-/// made: that has room for the GPUs' memory.
+/// Adapts the launch of a job to its fetched checkpoint, and checks that this node's GPUs fit. Returns the launch from
+/// which the container must be made: its memory limit includes room for the contents of the GPUs.
 ///
 /// # Errors
-/// Why the job cannot continue here.
+/// The message says why the job cannot continue here.
 pub(crate) fn arrive(dir: &JobDir, spec: &mut LaunchSpec) -> io::Result<LaunchSpec> {
-    let file = dir.images().join(RECORD);
-    let record: Option<Record> = if file.exists() { Some(read_json(&file)?) } else { None };
-    // A container gets the mounts that it had.
+    let file = dir.images().join(RECORD_FILE);
+    let record: Option<MoveRecord> = if file.exists() { Some(read_json(&file)?) } else { None };
     if record.is_some() != spec.gpus.is_some() {
-        let mut given = spec.gpus.take().unwrap_or_else(|| Given {
-            found: Found { root: "/".into(), ..Found::default() },
-            permit: Err(String::new()),
-            node_dir: PathBuf::new(),
-            is_equipped: true,
-        });
-        given.permit = Err("it has run on GPUs that their node had not found".to_owned());
-        spec.gpus = Some(Given { is_equipped: record.is_some(), ..given });
+        keep_earlier_mounts(spec, record.is_some());
         write_json(&dir.launch(), spec, false)?;
     }
-    let Some((mut record, given)) = record.filter(|record| !record.programs.is_empty()).zip(spec.gpus.as_ref()) else {
+    let (Some(mut record), Some(given)) = (record, &spec.gpus) else { return Ok(spec.clone()) };
+    if record.programs.is_empty() {
         return Ok(spec.clone());
-    };
-    let units = &given.found.units;
-    if units.len() != record.gpus.len() || units.iter().any(|unit| unit.chip != record.chip) {
-        let Chip { name, driver, .. } = &record.chip;
-        return Err(io::Error::other(format!(
-            "its checkpoint needs {} x {name} with driver {driver}",
-            record.gpus.len()
-        )));
     }
-    obstacle::lacks_room(record.bytes(), available()).map_or(Ok(()), |why| Err(io::Error::other(why)))?;
-    record.limits = spec.limits.memory_mib.map(|mib| (spec.cgroup(), bundle::memory_bytes(mib))).into_iter().collect();
-    record.enter(Stage::Arriving, dir)?;
-    let mut roomy = spec.clone();
-    roomy.limits.memory_mib =
-        spec.limits.memory_mib.map(|mib| mib.saturating_add(obstacle::room(record.bytes()) >> 20));
-    Ok(roomy)
+    check_same_gpus(&record, &given.found)?;
+    obstacle::check_host_memory(record.gpu_bytes(), available_memory_bytes()).map_err(io::Error::other)?;
+
+    let mut enlarged = spec.clone();
+    record.limits.clear();
+    if let Some(mib) = spec.limits.memory_mib {
+        record.limits.push((spec.cgroup(), bundle::memory_bytes(mib)));
+        enlarged.limits.memory_mib = Some(mib.saturating_add(obstacle::host_bytes_for(record.gpu_bytes()) >> 20));
+    }
+    record.enter(MoveStage::Arriving, dir)?;
+    Ok(enlarged)
 }
 
-fn available() -> u64 {
+/// Changes a launch so that the container gets the mounts that it had, when only one of its two nodes has found GPUs
+/// for it. Programs on the GPUs of such a job cannot be saved.
+fn keep_earlier_mounts(spec: &mut LaunchSpec, was_equipped: bool) {
+    let (found, node_dir) = match spec.gpus.take() {
+        Some(given) => (given.found, given.node_dir),
+        None => (Found { root: "/".into(), ..Found::default() }, PathBuf::new()),
+    };
+    let permit = Err("it has run on GPUs that their node had not found".to_owned());
+    spec.gpus = Some(Given { found, permit, node_dir, is_equipped: was_equipped });
+}
+
+fn check_same_gpus(record: &MoveRecord, found: &Found) -> io::Result<()> {
+    let count = record.gpus.len();
+    if found.units.len() != count || found.units.iter().any(|unit| unit.chip != record.chip) {
+        let Chip { name, driver, .. } = &record.chip;
+        return Err(io::Error::other(format!("its checkpoint needs {count} x {name} with driver {driver}")));
+    }
+    Ok(())
+}
+
+fn available_memory_bytes() -> u64 {
     probe::health().memory_unused_mib << 20
 }
 
-fn holders(cgroups: &Cgroups, spec: &LaunchSpec, found: &Found) -> Vec<Holder> {
-    cgroups.processes(&Linux, &spec.cgroup()).into_iter().filter_map(|pid| Holder::of(pid, found)).collect()
+fn find_holders(cgroups: &Cgroups, spec: &LaunchSpec, found: &Found) -> Vec<GpuHolder> {
+    cgroups.processes(&Linux, &spec.cgroup()).into_iter().filter_map(|pid| GpuHolder::inspect(pid, found)).collect()
 }
 
-/// A process's number in the job's pid namespace.
-fn inner_pid(pid: i32) -> Option<i32> {
-    let status = fs::read(format!("/proc/{pid}/status")).ok()?;
-    String::from_utf8_lossy(&status)
-        .lines()
-        .find_map(|line| line.strip_prefix("NSpid:")?.split_whitespace().nth(1)?.parse().ok())
-}
-
-/// The mover.
-struct Mover<'a> {
-    dir: &'a JobDir,
-    spec: LaunchSpec,
-    given: Given,
-    cgroups: Cgroups,
-    cuda: Cuda,
-    /// Locked: one that was killed may still be in the driver, and hold threads.
-    log: File,
-}
-
-impl<'a> Mover<'a> {
-    /// Does some work. If that fails, the job is frozen before its threads are let go.
-    fn run(dir: &'a JobDir, work: fn(&Self) -> io::Result<()>) -> io::Result<()> {
-        let log = File::options().create(true).append(true).open(log_file(dir))?;
-        log.lock()?;
-        let spec = dir.read_launch()?;
-        let given = spec.gpus.clone().ok_or_else(|| io::Error::other("it has no GPU"))?;
-        let mover =
-            Self { dir, cuda: Cuda::load(&given.found.root)?, cgroups: Cgroups::detect(&Linux)?, given, spec, log };
-        work(&mover).inspect_err(|_| drop(is_off(dir).then(|| mover.freeze())))
-    }
-
-    fn freeze(&self) -> io::Result<()> {
-        freeze(&self.cgroups, &self.spec.cgroup())
-    }
-
-    fn call<T>(&self, name: &str, call: impl FnOnce(&Cuda) -> io::Result<T>) -> io::Result<T> {
-        let begun = Instant::now();
-        let result = call(&self.cuda);
-        let said = result.as_ref().map_or_else(ToString::to_string, |_| "ok".to_owned());
-        writeln!(&self.log, "{name} {} {said}", begun.elapsed().as_millis())?;
-        result
-    }
-
-    /// The thread that does the driver's work, for those of these processes that use CUDA.
-    fn restore_threads(&self, pids: impl Iterator<Item = i32>) -> io::Result<BTreeMap<i32, i32>> {
-        let threads = pids.map(|pid| {
-            Ok(self.call("GetRestoreThreadId", |cuda| cuda.restore_thread(pid))?.map(|thread| (pid, thread)))
-        });
-        threads.filter_map(Result::transpose).collect()
-    }
-
-    fn hold(&self, pids: &[i32], threads: &BTreeMap<i32, i32>) -> io::Result<()> {
-        hold(&self.cgroups, &self.spec.cgroup(), pids, &threads.values().copied().collect::<Vec<_>>())
-    }
-
-    /// Looks at the job, and says why it is not tried or what will be done.
-    fn plan(&self, holders: &[Holder], threads: &BTreeMap<i32, i32>, time: Duration) -> io::Result<Record> {
-        let (units, group) = (&self.given.found.units, self.spec.cgroup());
-        let sample = Sampler::open(&self.given.found)?.sample();
-        let members = self.cgroups.processes(&Linux, &group);
-        let bytes = sample.iter().map(|seen| crate::gpu::account::share(seen, &members).memory.0 << 20);
-        let record = Record {
-            stage: Stage::Locking,
-            programs: threads.keys().filter_map(|pid| inner_pid(*pid)).collect(),
-            stopped: members.iter().filter(|pid| is_stopped(**pid)).filter_map(|pid| inner_pid(*pid)).collect(),
-            chip: units.first().map(|unit| unit.chip.clone()).unwrap_or_default(),
-            gpus: units.iter().map(|unit| unit.uuid.clone()).zip(bytes).collect(),
-            limits: self.cgroups.memory_limits(&Linux, &group),
-        };
-        let mut listed = sample.iter().flat_map(|seen| seen.processes.iter().flatten());
-        let facts = Facts {
-            programs: threads.len(),
-            children: holders.len() - threads.len(),
-            gpus: record.gpus.iter().filter(|(_, bytes)| *bytes > 0).count(),
-            bytes: record.bytes(),
-            draws: listed.any(|(pid, process)| process.draws && members.contains(pid)),
-            available: available(),
-            time,
-        };
-        let permit = self.given.permit.clone().map_err(io::Error::other)?;
-        let why = holders.iter().find_map(|holder| holder.flaw.clone()).or_else(|| obstacle::against(&facts, permit));
-        why.map_or(Ok(record), |why| Err(io::Error::other(why)))
-    }
-
-    fn off(&self) -> io::Result<()> {
-        let time =
-            Duration::from_millis(std::env::var(TIME_VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(0));
-        if is_off(self.dir) {
-            self.on()?;
-        }
-        // It may be suspended.
-        self.cgroups.freeze(&Linux, &self.spec.cgroup(), false)?;
-        let holders = holders(&self.cgroups, &self.spec, &self.given.found);
-        let pids: Vec<i32> = holders.iter().map(|holder| holder.pid).collect();
-        let threads = self.restore_threads(pids.iter().copied())?;
-        let mut record = self.plan(&holders, &threads, time)?;
-        record.enter(Stage::Locking, self.dir)?;
-        for (group, bytes) in &record.limits {
-            self.cgroups.set_memory(&Linux, group, bytes.saturating_add(obstacle::room(record.bytes())))?;
-        }
-        threads.keys().try_for_each(|pid| self.call("Lock", |cuda| cuda.lock(*pid, time / 3)))?;
-        self.freeze()?;
-        self.hold(&pids, &threads)?;
-        record.enter(Stage::Copying, self.dir)?;
-        for pid in threads.keys() {
-            self.call("Checkpoint", |cuda| cuda.checkpoint(*pid)).map_err(|error| {
-                io::Error::other(format!(
-                    "{error}; the driver cannot save managed memory, or memory that is shared by cuIpc"
-                ))
-            })?;
-            if self.call("GetState", |cuda| cuda.state(*pid))? != State::Checkpointed {
-                return Err(io::Error::other("the GPU's driver has not saved its program"));
-            }
-        }
-        // Looked at again: only now they cannot change.
-        let children = pids.iter().filter(|pid| !threads.contains_key(pid));
-        for child in children.filter_map(|pid| Holder::of(*pid, &self.given.found)) {
-            record.enter(Stage::Detaching, self.dir)?;
-            detach(&child)?;
-        }
-        record.enter(Stage::Off, self.dir)?;
-        self.freeze()
-    }
-
-    fn on(&self) -> io::Result<()> {
-        let record: Record = read_json(&record_file(self.dir))?;
-        if record.stage == Stage::Detaching {
-            return Err(io::Error::other("a forked process of it was damaged while it was made to let go of the GPU"));
-        }
-        let group = self.spec.cgroup();
-        self.cgroups.freeze_and_wait(&Linux, &group)?;
-        let members = self.cgroups.processes(&Linux, &group).into_iter().filter_map(|pid| Some((inner_pid(pid)?, pid)));
-        let members: BTreeMap<i32, i32> = members.collect();
-        let threads = self.restore_threads(record.programs.iter().filter_map(|inner| members.get(inner).copied()))?;
-        if record.stage != Stage::Locking {
-            if threads.len() < record.programs.len() {
-                return Err(io::Error::other("its GPU program has ended while it was off the GPU"));
-            }
-            self.call("Init", Cuda::init)?;
-        }
-        if record.stage == Stage::Arriving {
-            // While all are frozen, so that no parent sees its child stopped.
-            for (_, pid) in members.iter().filter(|(inner, _)| !record.stopped.contains(inner)) {
-                Held::open(*pid)?.signal(libc::SIGCONT)?;
-            }
-        }
-        let pids: Vec<i32> = threads.keys().copied().collect();
-        self.hold(&pids, &threads)?;
-        let states =
-            pids.iter().map(|pid| self.call("GetState", |cuda| cuda.state(*pid))).collect::<io::Result<Vec<_>>>()?;
-        if states.contains(&State::Failed) {
-            return Err(io::Error::other("the GPU's driver has lost its program"));
-        }
-        if record.stage == Stage::Arriving && states.iter().all(|state| *state == State::Checkpointed) {
-            self.check_free(&record)?;
-        }
-        let now: Vec<&str> = self.given.found.units.iter().map(|unit| unit.uuid.as_str()).collect();
-        let pairs = pairs(&record.gpus.iter().map(|(uuid, _)| uuid.as_str()).collect::<Vec<_>>(), &now);
-        let that_are = |wanted: &'static [State]| pids.iter().zip(&states).filter(|(_, state)| wanted.contains(state));
-        that_are(&[State::Checkpointed])
-            .try_for_each(|(pid, _)| self.call("Restore", |cuda| cuda.restore(*pid, &pairs)))?;
-        that_are(&[State::Checkpointed, State::Locked])
-            .try_for_each(|(pid, _)| self.call("Unlock", |cuda| cuda.unlock(*pid)))?;
-        for (group, bytes) in &record.limits {
-            // That of a step may be gone.
-            if let Err(error) = self.cgroups.lower_memory(&Linux, group, *bytes) {
-                writeln!(&self.log, "the memory limit of {group} stays raised: {error}")?;
-            }
-        }
-        fs::remove_file(record_file(self.dir))
-    }
-
-    /// The driver allows one try, and somebody else may have the memory.
-    fn check_free(&self, record: &Record) -> io::Result<()> {
-        let needed_mib = record.gpus.iter().map(|(_, bytes)| bytes >> 20).max().unwrap_or(0) + MARGIN_MIB;
-        let sample = Sampler::open(&self.given.found)?.sample();
-        let shared = sample.iter().filter(|seen| seen.processes.as_ref().is_some_and(|all| !all.is_empty()));
-        match shared.filter_map(|seen| seen.free_mib).find(|free_mib| *free_mib < needed_mib) {
-            Some(free_mib) => {
-                Err(io::Error::other(format!("it needs {needed_mib} MiB of GPU memory, and {free_mib} MiB are free")))
-            }
-            None => Ok(()),
-        }
-    }
-}
-
-/// Leaves the job frozen, and off its GPUs.
+/// Takes the job off its GPUs, and leaves it frozen. Runs in the mover.
 pub fn off(dir: &JobDir) -> io::Result<()> {
-    Mover::run(dir, Mover::off)
+    Mover::run(dir, Mover::take_off)
 }
 
-/// Leaves the job running, from wherever an earlier mover has come. After an error the job is lost.
+/// Puts the job back on its GPUs from whichever stage an earlier mover reached, and leaves it running. Runs in the
+/// mover.
+///
+/// # Errors
+/// After an error the job is lost.
 pub fn on(dir: &JobDir) -> io::Result<()> {
-    let (record, given) = (read_json::<Record>(&record_file(dir))?, dir.read_launch()?.gpus);
-    let copy_s = given.and_then(|given| record.bytes().checked_div(given.permit.ok()?.bytes_s));
-    nix::unistd::alarm::set(u32::try_from(ON_WITHIN_S + 4 * copy_s.unwrap_or(0)).unwrap_or(u32::MAX));
-    Mover::run(dir, Mover::on)
+    let record: MoveRecord = read_json(&record_file(dir))?;
+    let permit = dir.read_launch()?.gpus.and_then(|given| given.permit.ok());
+    let copy_s = permit.and_then(|permit| record.gpu_bytes().checked_div(permit.bytes_s)).unwrap_or(0);
+    // SIGALRM kills a mover that hangs in the driver.
+    nix::unistd::alarm::set(u32::try_from(ON_BASE_TIMEOUT_S + 4 * copy_s).unwrap_or(u32::MAX));
+    Mover::run(dir, Mover::put_on)
 }
 
-/// Which GPU takes the place of which: one that stays its own, the others in order. None if all stay.
-fn pairs<'a>(before: &[&'a str], now: &[&'a str]) -> Vec<(&'a str, &'a str)> {
-    let mut new = now.iter().filter(|uuid| !before.contains(uuid)).peekable();
-    if new.peek().is_none() {
-        return Vec::new();
+/// Returns which GPU takes the place of which, as pairs of old and new UUID. A GPU that the job still has is paired
+/// with itself, the others in order. The result is empty if all stay.
+fn pair_gpus<'a>(before: &[&'a str], now: &[&'a str]) -> Vec<(&'a str, &'a str)> {
+    let mut pairs = Vec::new();
+    let mut added = now.iter().filter(|uuid| !before.contains(uuid)).peekable();
+    if added.peek().is_none() {
+        return pairs;
     }
-    before.iter().filter_map(|old| Some((*old, *if now.contains(old) { old } else { new.next()? }))).collect()
+    for &old in before {
+        if now.contains(&old) {
+            pairs.push((old, old));
+        } else if let Some(&new) = added.next() {
+            pairs.push((old, new));
+        }
+    }
+    pairs
 }
 
 #[cfg(test)]
@@ -412,8 +277,8 @@ mod tests {
 
     #[test]
     fn every_gpu_is_paired_and_one_that_stays_with_itself() {
-        assert_eq!(pairs(&["a", "b"], &["a", "b"]), []);
-        assert_eq!(pairs(&["a", "b"], &["c", "d"]), [("a", "c"), ("b", "d")]);
-        assert_eq!(pairs(&["a", "b"], &["b", "c"]), [("a", "c"), ("b", "b")]);
+        assert_eq!(pair_gpus(&["a", "b"], &["a", "b"]), []);
+        assert_eq!(pair_gpus(&["a", "b"], &["c", "d"]), [("a", "c"), ("b", "d")]);
+        assert_eq!(pair_gpus(&["a", "b"], &["b", "c"]), [("a", "c"), ("b", "b")]);
     }
 }

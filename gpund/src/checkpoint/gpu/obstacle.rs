@@ -1,4 +1,4 @@
-//! What a job's processes have of GPUs, and the cases in which the driver is not even asked to save them.
+//! Finds the processes that hold a job's GPUs, and the cases in which the driver is not even asked to save them.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -6,120 +6,153 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::launch::gpus::{Found, Permit};
+use crate::sys::device::Device;
 
-/// What one process has, as `/proc` tells it.
+/// A process that has one of the job's GPU devices open or mapped, according to `/proc`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Holder {
+pub(super) struct GpuHolder {
     pub pid: i32,
-    /// Its descriptors of the job's GPU devices.
+    /// The process's descriptors of the devices.
     pub descriptors: Vec<u64>,
-    /// Its mappings of them: address and length.
+    /// The address and length of each of its mappings of the devices.
     pub mappings: Vec<(u64, u64)>,
-    /// Something of it that cannot be saved.
-    pub flaw: Option<String>,
+    /// A reason why the process cannot be saved.
+    pub obstacle: Option<&'static str>,
 }
 
-impl Holder {
-    /// `None` if it has nothing of these GPUs.
-    pub(super) fn of(pid: i32, found: &Found) -> Option<Self> {
-        let devices = || found.units.iter().flat_map(|unit| &unit.devices);
-        let (process, mut holder) = (Path::new("/proc").join(pid.to_string()), Self { pid, ..Self::default() });
-        for entry in fs::read_dir(process.join("fd")).into_iter().flatten().flatten() {
-            // Others may lie on a file server that hangs.
-            let Some(to) = fs::read_link(entry.path()).ok().filter(|to| to.starts_with("/dev")) else { continue };
-            let number = fs::metadata(entry.path())
-                .ok()
-                .filter(|meta| meta.file_type().is_char_device())
-                .map(|meta| meta.rdev());
-            if devices().any(|device| Some(libc::makedev(device.major, device.minor)) == number) {
-                holder.descriptors.extend(entry.file_name().to_str().and_then(|name| name.parse::<u64>().ok()));
-            } else if to.starts_with("/dev/infiniband") || to == Path::new("/dev/gdrdrv") {
-                holder.flaw = Some("it has an InfiniBand or GDRCopy device open".to_owned());
-            }
-        }
+impl GpuHolder {
+    /// Inspects a process. Returns `None` if it holds none of these GPUs.
+    pub(super) fn inspect(pid: i32, found: &Found) -> Option<Self> {
+        let process = Path::new("/proc").join(pid.to_string());
+        let mut holder = Self { pid, ..Self::default() };
+        holder.read_descriptors(&process.join("fd"), found);
         holder.read_maps(&String::from_utf8_lossy(&fs::read(process.join("maps")).unwrap_or_default()), found);
         if is_stopped(pid) {
-            holder.flaw = Some("its GPU program is stopped by a signal".to_owned());
+            holder.obstacle = Some("its GPU program is stopped by a signal");
         }
         if fs::read(process.join("comm")).is_ok_and(|name| name.starts_with(b"nvidia-cuda-mps")) {
-            holder.flaw = Some("it uses MPS".to_owned());
+            holder.obstacle = Some("it uses MPS");
         }
-        (!holder.descriptors.is_empty() || !holder.mappings.is_empty()).then_some(holder)
+        if holder.descriptors.is_empty() && holder.mappings.is_empty() {
+            return None;
+        }
+        Some(holder)
+    }
+
+    fn read_descriptors(&mut self, fd_folder: &Path, found: &Found) {
+        let Ok(entries) = fs::read_dir(fd_folder) else { return };
+        for entry in entries.flatten() {
+            let Ok(target) = fs::read_link(entry.path()) else { continue };
+            // Other files are not touched, because they may lie on a file server that hangs.
+            if !target.starts_with("/dev") {
+                continue;
+            }
+            if is_gpu_device(&entry.path(), found) {
+                if let Ok(descriptor) = entry.file_name().to_string_lossy().parse() {
+                    self.descriptors.push(descriptor);
+                }
+            } else if target.starts_with("/dev/infiniband") || target == Path::new("/dev/gdrdrv") {
+                self.obstacle = Some("it has an InfiniBand or GDRCopy device open");
+            }
+        }
     }
 
     fn read_maps(&mut self, maps: &str, found: &Found) {
         for line in maps.lines() {
             let Some(path) = line.split_whitespace().nth(5).map(Path::new) else { continue };
-            let version = path.file_name().and_then(|name| name.to_str()?.strip_prefix("libcuda.so."));
-            if version.is_some_and(|version| found.units.iter().all(|unit| unit.chip.driver != version)) {
-                self.flaw = Some("it has loaded a libcuda that is not the machine's".to_owned());
+            let libcuda_version = path.file_name().and_then(|name| name.to_str()?.strip_prefix("libcuda.so."));
+            if libcuda_version.is_some_and(|version| found.units.iter().all(|unit| unit.chip.driver != version)) {
+                self.obstacle = Some("it has loaded a libcuda that is not the machine's");
             }
-            if found.units.iter().flat_map(|unit| &unit.devices).any(|device| device.path == path) {
-                let mut ends = line.split(['-', ' ']).map(|end| u64::from_str_radix(end, 16).ok());
-                self.mappings
-                    .extend(ends.next().flatten().zip(ends.next().flatten()).map(|(from, to)| (from, to - from)));
+            if devices(found).any(|device| device.path == path)
+                && let Some(mapping) = parse_address_range(line)
+            {
+                self.mappings.push(mapping);
             }
         }
     }
 }
 
-/// True for a process that a signal has stopped. A frozen one does not show it.
+fn devices(found: &Found) -> impl Iterator<Item = &Device> {
+    found.units.iter().flat_map(|unit| &unit.devices)
+}
+
+fn is_gpu_device(path: &Path, found: &Found) -> bool {
+    let Ok(metadata) = fs::metadata(path) else { return false };
+    metadata.file_type().is_char_device()
+        && devices(found).any(|device| libc::makedev(device.major, device.minor) == metadata.rdev())
+}
+
+/// Returns the address and length of the mapping in a line of `/proc/PID/maps`.
+fn parse_address_range(line: &str) -> Option<(u64, u64)> {
+    let mut words = line.split(['-', ' ']);
+    let start = u64::from_str_radix(words.next()?, 16).ok()?;
+    let end = u64::from_str_radix(words.next()?, 16).ok()?;
+    Some((start, end - start))
+}
+
+/// Returns whether a signal has stopped the process. A frozen process does not show it.
 pub(crate) fn is_stopped(pid: i32) -> bool {
     let stat = fs::read(format!("/proc/{pid}/stat")).unwrap_or_default();
     String::from_utf8_lossy(&stat).rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with('T'))
 }
 
-/// What is known of a job before anything is done to it.
+/// The facts that decide whether a job is taken off its GPUs, gathered before anything is done to it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Facts {
-    /// Its processes that use CUDA.
+pub(super) struct GpuWorkload {
+    /// The number of processes that use CUDA.
     pub programs: usize,
-    /// Those that have only inherited a GPU from one.
-    pub children: usize,
-    /// GPUs on which it has memory.
+    /// The number of processes that have only inherited a GPU from one of those.
+    pub forked: usize,
+    /// The number of GPUs on which the job has memory.
     pub gpus: usize,
-    /// That memory, in bytes.
+    /// The size of that memory.
     pub bytes: u64,
-    /// One of its processes draws.
+    /// A process of the job uses a GPU for graphics.
     pub draws: bool,
-    /// `MemAvailable`, in bytes.
-    pub available: u64,
+    /// The machine's `MemAvailable`.
+    pub available_bytes: u64,
     /// How long the copy may take.
     pub time: Duration,
 }
 
-/// The host memory that so many bytes of GPU memory take, with a margin.
-pub(super) fn room(bytes: u64) -> u64 {
-    bytes.saturating_add(bytes / 10).saturating_add(1 << 30)
+impl GpuWorkload {
+    /// Fails with the reason why the driver is not asked to save this job.
+    pub(super) fn check(&self, permit: Permit) -> Result<(), String> {
+        if self.programs > 1 && self.gpus > 1 {
+            return Err("it has several processes on several GPUs, and the driver hangs on NCCL".to_owned());
+        }
+        if self.draws {
+            return Err("it uses its GPU for graphics".to_owned());
+        }
+        if self.forked > 0 && !permit.forks {
+            return Err(
+                "forked processes hold its GPU, with which `gpun doctor --gpu` has failed on its node".to_owned()
+            );
+        }
+        let copy_s = self.bytes.checked_div(permit.bytes_s).unwrap_or(0);
+        let time_s = self.time.as_secs();
+        if copy_s > time_s {
+            let mib = self.bytes >> 20;
+            return Err(format!("its {mib} MiB of GPU memory take {copy_s} s to copy, and there are {time_s} s"));
+        }
+        check_host_memory(self.bytes, self.available_bytes)
+    }
 }
 
-/// Why the machine cannot hold so many bytes of GPU memory.
-pub(super) fn lacks_room(bytes: u64, available: u64) -> Option<String> {
-    let (needed, free) = (room(bytes) >> 20, available >> 20);
-    (needed > free).then(|| format!("its GPU memory needs {needed} MiB of the machine's, and {free} MiB are free"))
+/// Returns the host memory that is needed to hold `gpu_bytes` of GPU memory, with a margin.
+pub(super) fn host_bytes_for(gpu_bytes: u64) -> u64 {
+    gpu_bytes.saturating_add(gpu_bytes / 10).saturating_add(1 << 30)
 }
 
-/// Why it is not tried.
-pub(super) fn against(facts: &Facts, permit: Permit) -> Option<String> {
-    let seconds = facts.bytes.checked_div(permit.bytes_s).unwrap_or(0);
-    let why = match *facts {
-        Facts { programs: 2.., gpus: 2.., .. } => {
-            "it has several processes on several GPUs, and the driver hangs on NCCL".to_owned()
-        }
-        Facts { draws: true, .. } => "it uses its GPU for graphics".to_owned(),
-        Facts { children: 1.., .. } if !permit.forks => {
-            "forked processes hold its GPU, with which `gpun doctor --gpu` has failed on its node".to_owned()
-        }
-        _ if seconds > facts.time.as_secs() => {
-            format!(
-                "its {} MiB of GPU memory take {seconds} s to copy, and there are {} s",
-                facts.bytes >> 20,
-                facts.time.as_secs()
-            )
-        }
-        _ => return lacks_room(facts.bytes, facts.available),
-    };
-    Some(why)
+/// Fails with a reason for the job's user if the machine cannot hold `gpu_bytes` of GPU memory.
+pub(super) fn check_host_memory(gpu_bytes: u64, available_bytes: u64) -> Result<(), String> {
+    let needed_mib = host_bytes_for(gpu_bytes) >> 20;
+    let free_mib = available_bytes >> 20;
+    if needed_mib > free_mib {
+        return Err(format!("its GPU memory needs {needed_mib} MiB of the machine's, and {free_mib} MiB are free"));
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -132,21 +165,28 @@ mod tests {
     #[test]
     fn each_case_is_named() {
         let time = Duration::from_secs(30);
-        let plain =
-            Facts { programs: 1, children: 0, gpus: 1, bytes: 10 << 30, draws: false, available: 12 << 30, time };
+        let plain = GpuWorkload {
+            programs: 1,
+            forked: 0,
+            gpus: 1,
+            bytes: 10 << 30,
+            draws: false,
+            available_bytes: 12 << 30,
+            time,
+        };
         let rows = [
             (plain, ""),
-            (Facts { programs: 4, ..plain }, ""),
-            (Facts { gpus: 4, ..plain }, ""),
-            (Facts { programs: 2, gpus: 2, ..plain }, "NCCL"),
-            (Facts { draws: true, ..plain }, "graphics"),
-            (Facts { children: 2, ..plain }, "forked"),
-            (Facts { available: 11 << 30, ..plain }, "needs 12288 MiB of the machine's, and 11264 MiB"),
-            (Facts { time: Duration::from_secs(9), ..plain }, "take 10 s to copy, and there are 9 s"),
+            (GpuWorkload { programs: 4, ..plain }, ""),
+            (GpuWorkload { gpus: 4, ..plain }, ""),
+            (GpuWorkload { programs: 2, gpus: 2, ..plain }, "NCCL"),
+            (GpuWorkload { draws: true, ..plain }, "graphics"),
+            (GpuWorkload { forked: 2, ..plain }, "forked"),
+            (GpuWorkload { available_bytes: 11 << 30, ..plain }, "needs 12288 MiB of the machine's, and 11264 MiB"),
+            (GpuWorkload { time: Duration::from_secs(9), ..plain }, "take 10 s to copy, and there are 9 s"),
         ];
-        for (facts, right) in rows {
-            let why = against(&facts, Permit { bytes_s: 1 << 30, forks: false }).unwrap_or_default();
-            assert!(why.contains(right) && why.is_empty() == right.is_empty(), "{facts:?}: {why}");
+        for (workload, expected) in rows {
+            let why = workload.check(Permit { bytes_s: 1 << 30, forks: false }).err().unwrap_or_default();
+            assert!(why.contains(expected) && why.is_empty() == expected.is_empty(), "{workload:?}: {why}");
         }
     }
 
@@ -155,15 +195,15 @@ mod tests {
         let chip = Chip { driver: "595.1".to_owned(), ..Chip::default() };
         let unit = Unit { chip, devices: vec![character_device("/dev/nvidia3".to_owned(), 195, 3)], ..Unit::default() };
         let found = Found { units: vec![unit], ..Found::default() };
-        for (path, mappings, is_flawed) in [
+        for (path, mappings, has_obstacle) in [
             ("/dev/nvidia3", vec![(0x7000, 0x2000)], false),
             ("/usr/lib/libcuda.so.595.1", vec![], false),
             ("/usr/local/cuda/compat/libcuda.so.610.2", vec![], true),
             ("", vec![], false),
         ] {
-            let mut holder = Holder::default();
+            let mut holder = GpuHolder::default();
             holder.read_maps(&format!("7000-9000 rw-s 00000000 00:05 9    {path}\n"), &found);
-            assert_eq!((holder.mappings, holder.flaw.is_some()), (mappings, is_flawed), "{path}");
+            assert_eq!((holder.mappings, holder.obstacle.is_some()), (mappings, has_obstacle), "{path}");
         }
     }
 }

@@ -1,8 +1,8 @@
-//! A sealed job's vault in the depot: labs have firewalls, and switch their machines off.
+//! Keeps a sealed job's checkpoints in the depot, because labs have firewalls and switch their machines off.
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use blake3::Hash;
@@ -10,58 +10,86 @@ use gpun_depot::client::{Depot, patiently};
 use gpun_proto::pb::depot_object::Act;
 use gpun_proto::pb::{DepotAnswer, DepotObject, depot_ask::Ask};
 
-/// How long a request is sent again to a depot that is away: an owner waits for it.
-const AGAIN: Duration = Duration::from_secs(15);
+/// How long a request is repeated while the depot is unreachable. It is short, because a machine's owner is waiting.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The way there, with the connections that are free.
+/// A client for the objects of one job in the depot. Its clones share a pool of connections.
 #[derive(Clone, Debug)]
-pub struct JobShelf {
+pub struct DepotObjects {
     socket: PathBuf,
-    job: (u32, u32),
-    free: Arc<Mutex<Vec<Depot>>>,
+    job: u32,
+    attempt: u32,
+    idle_connections: Arc<Mutex<Vec<Depot>>>,
 }
 
-impl JobShelf {
-    /// For a job and its attempt. Nothing is asked yet.
-    pub fn new(socket: PathBuf, job: (u32, u32)) -> Self {
-        Self { socket, job, free: Arc::default() }
+/// The depot's answer, and the bytes that followed it.
+pub struct DepotReply {
+    pub answer: DepotAnswer,
+    pub body: Vec<u8>,
+}
+
+impl DepotObjects {
+    /// Creates a client without connecting yet.
+    pub fn new(socket: PathBuf, job: u32, attempt: u32) -> Self {
+        Self { socket, job, attempt, idle_connections: Arc::default() }
     }
 
-    /// Sends one request with `bytes`, and gives the answer with at most `longest` bytes.
-    pub fn ask(
+    /// Sends a request followed by `bytes`, and returns a reply whose body has at most `limit` bytes.
+    pub fn call_blocking(
         &self,
-        act: Act,
-        (kind, name): (&str, Option<&Hash>),
+        action: Act,
+        kind: &str,
+        name: Option<&Hash>,
         bytes: &[u8],
-        longest: u64,
-    ) -> io::Result<(DepotAnswer, Vec<u8>)> {
+        limit: u64,
+    ) -> io::Result<DepotReply> {
         let name = name.map(|name| name.as_bytes().to_vec()).unwrap_or_default();
-        let object = DepotObject { act: act.into(), kind: kind.to_owned(), name, size: bytes.len() as u64 };
-        let free = || self.free.lock().unwrap_or_else(PoisonError::into_inner);
-        patiently(AGAIN, || {
-            let known = free().pop();
-            let mut depot = known.map_or_else(|| Depot::for_job(&self.socket, self.job.0, self.job.1), Ok)?;
-            let answer = depot.ask_with(Ask::Object(object.clone()), bytes);
-            let answer = answer
-                .and_then(|answer| Ok((depot.body(&answer, longest)?, answer)))
-                .map(|(body, answer)| (answer, body));
-            if answer.as_ref().err().is_none_or(|error| error.kind() == io::ErrorKind::NotFound) {
-                free().push(depot);
+        let request = DepotObject { act: action.into(), kind: kind.to_owned(), name, size: bytes.len() as u64 };
+        patiently(RETRY_TIMEOUT, || {
+            let mut connection = self.take_connection()?;
+            let reply = exchange(&mut connection, &request, bytes, limit);
+            let is_reusable = match &reply {
+                Ok(_) => true,
+                Err(error) => error.kind() == io::ErrorKind::NotFound,
+            };
+            if is_reusable {
+                self.idle_connections().push(connection);
             }
-            answer
+            reply
         })
     }
 
-    /// The same, beside other work.
+    /// Runs [`DepotObjects::call_blocking`] on a thread of its own.
     pub async fn call(
         &self,
-        act: Act,
+        action: Act,
         kind: &str,
         name: Option<&Hash>,
         bytes: Vec<u8>,
-        longest: u64,
-    ) -> io::Result<(DepotAnswer, Vec<u8>)> {
-        let (shelf, kind, name) = (self.clone(), kind.to_owned(), name.copied());
-        super::blocking(move || shelf.ask(act, (&kind, name.as_ref()), &bytes, longest)).await
+        limit: u64,
+    ) -> io::Result<DepotReply> {
+        let client = self.clone();
+        let kind = kind.to_owned();
+        let name = name.copied();
+        super::run_blocking(move || client.call_blocking(action, &kind, name.as_ref(), &bytes, limit)).await
     }
+
+    fn take_connection(&self) -> io::Result<Depot> {
+        // The pool must not stay locked while a connection is made.
+        let idle = self.idle_connections().pop();
+        match idle {
+            Some(connection) => Ok(connection),
+            None => Depot::for_job(&self.socket, self.job, self.attempt),
+        }
+    }
+
+    fn idle_connections(&self) -> MutexGuard<'_, Vec<Depot>> {
+        self.idle_connections.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn exchange(connection: &mut Depot, request: &DepotObject, bytes: &[u8], limit: u64) -> io::Result<DepotReply> {
+    let answer = connection.ask_with(Ask::Object(request.clone()), bytes)?;
+    let body = connection.body(&answer, limit)?;
+    Ok(DepotReply { answer, body })
 }

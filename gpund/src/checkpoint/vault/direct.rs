@@ -1,6 +1,9 @@
-//! Checkpoints go from node to node where the vault is a folder that the nodes don't share: whoever goes on with a job asks the node
-//! that saved it. Who knows an object's name may have it; what is in it can be read only with the checkpoint's own name.
+//! Transfers checkpoints from node to node, where the vault is a folder that the nodes do not share.
+//!
+//! The node that continues a job asks the node that saved it, with one connection for each object. Anybody who knows an
+//! object's public name may fetch it, because it can be read only with its secret name.
 
+use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,107 +16,105 @@ use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::place::Shelf;
-use super::secret::Secret;
-use super::{CHUNKS, LISTS, OVERHEAD, longest, split};
+use super::place::VaultBackend;
+use super::secret::SecretName;
+use super::{CHUNKS, LISTS, ObjectParts, object_limit};
 use crate::launch::spec::Place;
 
 /// How long the other node may take for one object.
-const ANSWER: Duration = Duration::from_secs(60);
+const OBJECT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The longest first frame of a node.
+/// The size of the longest challenge, which is the first frame that a node sends.
 const CHALLENGE_MAX: usize = 1024;
 
-/// Begins an answer: the object follows.
-const HERE: u8 = 1;
+/// The first byte of an answer when the object follows.
+const OBJECT_FOLLOWS: u8 = 1;
 
-/// All of an answer: there is no such object.
-const NOT_HERE: u8 = 0;
+/// The whole answer when no object follows.
+const NO_OBJECT: u8 = 0;
 
-/// The part of a node's vault that other nodes may ask for.
+/// Serves the objects in a node's vault to other nodes.
 #[derive(Clone, Debug)]
-pub struct Desk(Arc<Shelf>);
+pub struct Desk(Arc<VaultBackend>);
 
 impl Desk {
-    /// None: everybody reaches that vault.
-    ///
-    /// # Errors
-    /// The folder can't be made.
+    /// Opens the vault for serving. Returns `None` if it is not a folder, because then every node reaches it.
     pub fn open(place: &Place) -> io::Result<Option<Self>> {
-        let shelf = Shelf::open(place)?;
-        Ok(shelf.is_folder().then(|| Self(Arc::new(shelf))))
+        let backend = VaultBackend::open(place)?;
+        Ok(backend.is_folder().then(|| Self(Arc::new(backend))))
     }
 
-    /// Answers somebody.
-    ///
-    /// # Errors
-    /// They are gone, or take too long.
-    pub async fn answer(&self, asked: &StepObject, to: impl AsyncWrite + Unpin) -> io::Result<()> {
-        timeout(ANSWER, self.tell(asked, to)).await?
+    /// Answers one request, and closes the connection.
+    pub async fn answer(&self, request: &StepObject, to: impl AsyncWrite + Unpin) -> io::Result<()> {
+        timeout(OBJECT_TIMEOUT, self.write_answer(request, to)).await?
     }
 
-    async fn tell(&self, asked: &StepObject, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
-        let name: [u8; 32] = asked.name.as_slice().try_into().map_err(io::Error::other)?;
-        let (kind, name) = (if asked.list { LISTS } else { CHUNKS }, Hash::from_bytes(name));
-        let found = self.0.get(kind, &name, longest(kind) + OVERHEAD).await;
-        match found {
-            Ok(object) if asked.forget.is_empty() => {
-                to.write_all(&[HERE]).await?;
+    async fn write_answer(&self, request: &StepObject, mut to: impl AsyncWrite + Unpin) -> io::Result<()> {
+        let name: [u8; 32] = request.name.as_slice().try_into().map_err(io::Error::other)?;
+        let name = Hash::from_bytes(name);
+        let kind = if request.list { LISTS } else { CHUNKS };
+        match self.0.get(kind, &name, object_limit(kind)).await {
+            Ok(object) if request.forget.is_empty() => {
+                to.write_all(&[OBJECT_FOLLOWS]).await?;
                 to.write_all(&object).await?;
             }
             Ok(mut object) => {
-                let may = split(&mut object)?.0.contains(&blake3::hash(&asked.forget));
-                if asked.list && may {
+                // A list refers to the hash of its own removal token.
+                let has_token = ObjectParts::split(&mut object)?.references.contains(&blake3::hash(&request.forget));
+                if request.list && has_token {
                     self.0.delete(kind, &name).await?;
                 }
-                to.write_all(&[NOT_HERE]).await?;
+                to.write_all(&[NO_OBJECT]).await?;
             }
-            Err(_) => to.write_all(&[NOT_HERE]).await?,
+            Err(_) => to.write_all(&[NO_OBJECT]).await?,
         }
         to.shutdown().await
     }
 }
 
-/// Asks a node for an object.
+/// Fetches an object from the node at `at`.
 ///
 /// # Errors
-/// `NotFound`: it has none. `TimedOut`: it doesn't answer, and may later.
+/// `NotFound` means that the node does not have it. `TimedOut` means that it does not answer, but may later.
 pub async fn ask(at: SocketAddr, kind: &str, name: &Hash) -> io::Result<Vec<u8>> {
-    let asked = StepObject { name: name.as_bytes().to_vec(), list: kind == LISTS, forget: Vec::new() };
-    let away = |why: String| io::Error::new(io::ErrorKind::TimedOut, format!("the node that saved it, at {at}: {why}"));
-    let mut answer = match timeout(ANSWER, talk(at, asked, longest(kind) + OVERHEAD)).await {
-        Ok(answer) => answer.map_err(|error| away(error.to_string()))?,
-        Err(_) => return Err(away("it takes too long".to_owned())),
+    let request = StepObject { name: name.as_bytes().to_vec(), list: kind == LISTS, forget: Vec::new() };
+    let mut answer = match timeout(OBJECT_TIMEOUT, exchange(at, request, object_limit(kind))).await {
+        Ok(Ok(answer)) => answer,
+        Ok(Err(error)) => return Err(node_unreachable(at, error)),
+        Err(_) => return Err(node_unreachable(at, "it takes too long")),
     };
     match answer.first() {
-        Some(&HERE) => Ok(answer.split_off(1)),
+        Some(&OBJECT_FOLLOWS) => Ok(answer.split_off(1)),
         Some(_) => {
-            Err(io::Error::new(io::ErrorKind::NotFound, format!("the node that saved it, at {at}, has it no more")))
+            Err(io::Error::new(io::ErrorKind::NotFound, format!("the node that saved it, at {at}, no longer has it")))
         }
-        None => Err(away("it is busy".to_owned())),
+        None => Err(node_unreachable(at, "it is busy")),
     }
 }
 
-/// Tells a node that nobody needs a checkpoint any more.
-///
-/// # Errors
-/// It doesn't answer.
-pub async fn forget(at: SocketAddr, list: &Secret) -> io::Result<()> {
-    let asked = StepObject { name: list.place().as_bytes().to_vec(), list: true, forget: list.end().to_vec() };
-    timeout(ANSWER, talk(at, asked, 1)).await?.map(drop)
+fn node_unreachable(at: SocketAddr, why: impl Display) -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, format!("the node that saved it, at {at}: {why}"))
 }
 
-async fn talk(at: SocketAddr, asked: StepObject, longest: u64) -> io::Result<Vec<u8>> {
+/// Tells the node at `at` to remove a list that nobody needs any more.
+pub async fn forget(at: SocketAddr, list: &SecretName) -> io::Result<()> {
+    let request =
+        StepObject { name: list.public_name().as_bytes().to_vec(), list: true, forget: list.removal_token().to_vec() };
+    timeout(OBJECT_TIMEOUT, exchange(at, request, 1)).await?.map(drop)
+}
+
+/// Sends one request, and returns the first byte of the answer and at most `limit` more.
+async fn exchange(at: SocketAddr, request: StepObject, limit: u64) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(at).await?;
     let length = stream.read_u32_le().await? as usize;
     if length > CHALLENGE_MAX {
         return Err(io::Error::other("it is not a node of this version"));
     }
-    // Nothing has to be proved.
+    // The challenge is skipped, because a request for an object needs no authentication.
     stream.read_exact(&mut vec![0; length]).await?;
-    stream.write_all(&frame(&ToStep { message: Some(to_step::Message::Object(asked)) })).await?;
+    stream.write_all(&frame(&ToStep { message: Some(to_step::Message::Object(request)) })).await?;
     let mut answer = Vec::new();
-    stream.take(longest + 1).read_to_end(&mut answer).await?;
+    stream.take(limit + 1).read_to_end(&mut answer).await?;
     Ok(answer)
 }
 
@@ -156,10 +157,10 @@ mod tests {
         assert_eq!(fetch(&ours, "first", Some(node)).unwrap(), data);
         assert_eq!(fetch(&ours, "second", None).unwrap(), data, "it is here now");
 
-        let list = Secret::parse(&saved).unwrap();
-        let name = list.place().as_bytes().to_vec();
+        let list = SecretName::parse(&saved).unwrap();
+        let name = list.public_name().as_bytes().to_vec();
         for forget in [name.clone(), vec![0; 32], vec![0]] {
-            runtime.block_on(talk(node, StepObject { name: name.clone(), list: true, forget }, 1)).unwrap();
+            runtime.block_on(exchange(node, StepObject { name: name.clone(), list: true, forget }, 1)).unwrap();
         }
         assert_eq!(fetch(&theirs, "third", None).unwrap(), data, "only who can read it gives it back");
         ours.forget(&saved, Some(node)).unwrap();

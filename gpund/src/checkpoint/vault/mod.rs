@@ -1,14 +1,35 @@
-//! The vault: where checkpoints lie until their job goes on.
+//! The vault: the store in which checkpoints lie until their job continues. It is a folder, an S3 bucket or the depot.
 //!
-//! Contents are cut into chunks that are named by their BLAKE3, so that what a job stored before is not stored again, and what is read
-//! is proved to be what was written. A checkpoint is a list of files with their chunks, itself a chunk; whoever has its name, which
-//! is in the replicated log, can read and prove all of it, and nobody else can ([`secret`]). It counts once everything is on disk.
-//! What was stored before a process was killed is found again by the next try.
+//! # Method
 //!
-//! Lists are kept until their job has no more use for them, at most [`KEPT`]. Chunks that no list names go with the next sweep.
+//! The vault holds two kinds of objects. A *chunk* is at most 1 MiB of a file, or a pack of small files. A *list*
+//! describes one checkpoint: its files, and the chunks of each. Both are named by a keyed BLAKE3 hash of their
+//! contents. So what a job has stored before is not stored again, a try that was killed leaves work that the next one
+//! can reuse, and whatever is read is verified against its name.
+//!
+//! The name of an object is secret. The key that encrypts the object is derived from it, and so is the *public name*
+//! under which it is stored (see `secret`). The name of a list, the *manifest*, is kept in the replicated log. Whoever
+//! knows it can read and verify the whole checkpoint, and nobody else can.
+//!
+//! An object begins with a count and that many public names, unencrypted: those of the chunks that it refers to. So any
+//! node can collect garbage without being able to read a checkpoint. The nonce and the compressed, encrypted contents
+//! follow.
+//!
+//! # Invariants
+//!
+//! - A list is written only after its chunks are durable, and [`Vault::store`] returns only after the list is.
+//! - A sweep removes a chunk only if no list refers to it and it is older than a day. A writer relies on an existing
+//!   chunk only if the job's previous list refers to it or it is younger than half a day. So neither needs a lock.
+//! - A fetched list is not trusted: another machine wrote it, and root creates its files (see `tree`).
+//!
+//! # Limits
+//!
+//! Files are cut at fixed offsets, so data that shifts within a file is stored again. Jobs share no chunks with each
+//! other. A list is kept until its job has no more use for it, but at most for 30 days.
 
 mod depot;
 pub mod direct;
+mod list;
 mod pace;
 mod place;
 mod secret;
@@ -17,8 +38,7 @@ mod tree;
 use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::net::SocketAddr;
-use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use blake3::Hash;
@@ -26,380 +46,442 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
 
-use self::place::Shelf;
-use self::secret::Secret;
-use self::tree::{CHUNK, Entry, Part, What};
+use self::list::{ChunkTarget, ContentList};
+use self::place::VaultBackend;
+use self::secret::SecretName;
+use self::tree::{CHUNK_BYTES, ChunkSource, EntryKind};
 
 pub use crate::launch::spec::Pace;
 pub use crate::launch::spec::Place;
 use crate::sys::slot::Slot;
 
-/// Names of the two kinds of objects.
+// The kinds of objects. Each is a folder or a prefix in the vault.
 const LISTS: &str = "lists";
 const CHUNKS: &str = "chunks";
+/// The kind of the short-lived objects that test the vault.
+const TRIALS: &str = "trials";
+/// The kind of the one object whose age tells when the vault was last swept.
+const SWEEP_MARKS: &str = "swept";
 
-/// How long a list is kept that nobody gives back: that of a job which was cancelled while it waited.
-const KEPT: Duration = Duration::from_secs(30 * 86_400);
+/// How long a list is kept if nobody removes it, as happens when a job is cancelled while it waits.
+const LIST_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 
-/// A chunk that is younger may belong to a list that is being written.
-const SWEPT_AFTER: Duration = Duration::from_secs(86_400);
+/// How long a chunk is kept although no list refers to it. It may belong to a list that is being written.
+const CHUNK_GRACE: Duration = Duration::from_secs(86_400);
 
-/// One node sweeps for all, so often.
-const SWEEP_EVERY: Duration = Duration::from_secs(12 * 3600);
+/// How often the vault is swept. One node does it for all.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(12 * 3600);
 
-/// The part of the free room that is kept for jobs which have to leave their nodes.
-const SPARED: u64 = 5;
+/// The free space divided by this is reserved for jobs that have to leave their nodes.
+const RESERVE_DIVISOR: u64 = 5;
 
-/// The longest list of contents that is read: that of a checkpoint of some terabytes.
-const MANIFEST_MAX: u64 = 1 << 30;
+/// The size of the longest list that is read, which describes a checkpoint of some terabytes.
+const LIST_BYTES_MAX: u64 = 1 << 30;
 
-fn longest(kind: &str) -> u64 {
-    if kind == LISTS { MANIFEST_MAX } else { CHUNK as u64 }
+/// The salt of the names of lists. It need not be random, because each list contains its job's random salt.
+const LIST_SALT: [u8; 32] = [0; 32];
+
+/// The most bytes that encryption adds to the contents of an object.
+const OVERHEAD_BYTES: u64 = 1 << 16;
+
+/// Returns the size of the longest contents that an object of this kind can have.
+fn contents_limit(kind: &str) -> u64 {
+    if kind == LISTS { LIST_BYTES_MAX } else { CHUNK_BYTES as u64 }
 }
 
-/// The salt of lists: each holds a random number of its own.
-const OF_LISTS: [u8; 32] = [0; 32];
-
-/// What encryption adds to contents at most.
-const OVERHEAD: u64 = 1 << 16;
-
-/// A checkpoint.
-#[derive(Debug, Serialize, Deserialize)]
-struct List {
-    /// Of all checkpoints of a job, and of no others.
-    salt: [u8; 32],
-    entries: Vec<Entry>,
-    /// The chunks that hold small files.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    packs: Vec<String>,
+/// Returns the size of the longest object of this kind, as it is stored.
+fn object_limit(kind: &str) -> u64 {
+    contents_limit(kind) + OVERHEAD_BYTES
 }
 
-impl List {
-    /// All chunks with something in them.
-    fn chunks(&self) -> impl Iterator<Item = &str> {
-        self.entries
-            .iter()
-            .flat_map(Entry::chunks)
-            .chain(&self.packs)
-            .map(String::as_str)
-            .filter(|name| !name.is_empty())
-    }
-
-    /// Where each chunk with something in it goes, given the files that were made of the entries.
-    fn places(&self, files: Vec<Option<PathBuf>>) -> Vec<(&str, Vec<Piece>)> {
-        let mut all: Vec<_> = self.packs.iter().map(|name| (name.as_str(), Vec::new())).collect();
-        for (entry, file) in self.entries.iter().zip(files).filter_map(|(entry, file)| Some((entry, file?))) {
-            if let What::Packed { pack, at, size } = entry.what
-                && let Some((_, pieces)) = all[..self.packs.len()].get_mut(pack)
-            {
-                pieces.push(Piece { file: file.clone(), number: 0, within: Some(at..at.saturating_add(size)) });
-            }
-            let piece = |number| vec![Piece { file: file.clone(), number, within: None }];
-            all.extend(entry.chunks().iter().enumerate().map(|(number, name)| (name.as_str(), piece(number))));
-        }
-        all.retain(|(name, _)| !name.is_empty());
-        all
-    }
-}
-
-/// A part of a file, by its number, and where it lies in its chunk; none: it is all of that.
-struct Piece {
-    file: PathBuf,
-    number: usize,
-    within: Option<Range<usize>>,
-}
-
-impl Piece {
-    fn write(&self, chunk: &[u8]) -> io::Result<()> {
-        let bytes = self.within.clone().map_or(Some(chunk), |within| chunk.get(within));
-        tree::write(&self.file, self.number, bytes.ok_or_else(|| io::Error::other("its list is damaged"))?)
-    }
-}
-
-/// A checkpoint as it lies in the vault.
+/// A checkpoint that has been stored in the vault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stored {
-    /// The name of its list.
+pub struct StoredCheckpoint {
+    /// The secret name of the checkpoint's list.
     pub manifest: String,
-    /// What it holds, in bytes.
+    /// The size of its files together, before compression.
     pub bytes: u64,
 }
 
-/// The vault, for root only.
+#[doc(hidden)]
+pub use StoredCheckpoint as Stored;
+
+/// A chunk that has been read from its files and stored.
+struct StoredChunk {
+    /// The index of its file in the list, or `None` for a pack.
+    entry: Option<usize>,
+    bytes: u64,
+    /// Empty for a chunk of zeros, which is not stored.
+    name: String,
+}
+
+/// A blocking client of the vault. Only root can use it.
 #[derive(Debug)]
 pub struct Vault {
-    shelf: Shelf,
+    backend: VaultBackend,
     runtime: Runtime,
     /// See [`Place::slot`].
     slot: Option<Slot>,
 }
 
 impl Vault {
-    /// The vault at that place. An S3 service is not asked yet.
-    ///
-    /// # Errors
-    /// The folder can't be made, or the address or an option is none.
+    /// Opens the vault at `place`, and creates it if it is a folder. An S3 service or the depot is not contacted yet.
     pub fn open(place: &Place) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        Ok(Self { shelf: Shelf::open(place)?, runtime, slot: place.slot })
+        Ok(Self { backend: VaultBackend::open(place)?, runtime, slot: place.slot })
     }
 
-    /// Looks whether so many bytes could be stored, before anything depends on it. `spare` leaves a part of the room for others.
-    ///
-    /// # Errors
-    /// It can't be written, or is full.
+    /// Checks that the vault works and has room for `bytes`, before a job depends on it. With `spare`, a part of the
+    /// free space is left for jobs that have to leave. Only a folder's free space is known.
     pub fn expect(&self, bytes: u64, spare: bool) -> io::Result<()> {
         self.time()?;
-        let Some(free) = self.shelf.room()? else { return Ok(()) };
-        let reserved = if spare { free / SPARED } else { 0 };
+        let Some(free) = self.backend.free_bytes()? else { return Ok(()) };
+        let reserved = if spare { free / RESERVE_DIVISOR } else { 0 };
         if free - reserved < bytes { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
     }
 
-    /// The time that the vault gives to objects now; a node's own clock may be far from it. It does all that saving a job does.
+    /// Returns the time that the vault stamps on objects now. A node's own clock may be far from it.
     ///
-    /// # Errors
-    /// The vault does not answer, or refuses.
+    /// This writes, looks up and deletes a trial object, and so also tests the rights that saving a job needs.
     pub fn time(&self) -> io::Result<SystemTime> {
         let trial = Hash::from_bytes(rand::random());
         self.runtime.block_on(async {
-            self.shelf.put("trials", &trial, b"trial".to_vec()).await?;
-            let written = self.shelf.written("trials", &trial).await;
-            self.shelf.delete("trials", &trial).await?;
-            self.shelf.written("trials", &trial).await.map_err(|error| {
+            self.backend.put(TRIALS, &trial, b"trial".to_vec()).await?;
+            let written = self.backend.written_at(TRIALS, &trial).await;
+            self.backend.delete(TRIALS, &trial).await?;
+            if let Err(error) = self.backend.written_at(TRIALS, &trial).await {
                 let why = format!("the vault does not say that an object is missing (S3 needs s3:ListBucket): {error}");
-                io::Error::new(error.kind(), why)
-            })?;
+                return Err(io::Error::new(error.kind(), why));
+            }
             written?.ok_or_else(|| io::Error::other("the vault does not keep what is written"))
         })
     }
 
-    /// Stores those names of a folder with all below them. What the job's checkpoint `before` holds is not stored again. It outlives a
-    /// power cut when this returns.
-    ///
-    /// # Errors
-    /// Something cannot be read, or there is no room.
-    pub fn store(&self, base: &Path, names: &[&str], before: Option<&str>) -> io::Result<Stored> {
-        self.store_and(base, names, before, || Ok(()))
+    /// Stores the trees with these names in the folder `base`. What the job's checkpoint `before` holds is not stored
+    /// again. Once this returns, the checkpoint survives a power cut.
+    pub fn store(&self, base: &Path, names: &[&str], before: Option<&str>) -> io::Result<StoredCheckpoint> {
+        self.store_with_cleanup(base, names, before, || Ok(()))
     }
 
-    /// The same. `when_read` may remove what was stored: where the vault is on the same disk, that would be flushed with it.
-    pub(crate) fn store_and(
+    /// Works like [`Vault::store`], and calls `cleanup` once all files are read, before the vault is flushed. It should
+    /// remove files that are no longer needed: if they lie on the vault's disk, they would be flushed too.
+    pub(crate) fn store_with_cleanup(
         &self,
         base: &Path,
         names: &[&str],
         before: Option<&str>,
-        when_read: impl FnOnce() -> io::Result<()>,
-    ) -> io::Result<Stored> {
-        let before = before.and_then(|before| self.runtime.block_on(self.list(before, None)).ok());
-        let salt = before.as_ref().map_or_else(rand::random, |list| list.salt);
-        // They stay while that checkpoint does, which is until this one counts.
-        let named: BTreeSet<&str> = before.iter().flat_map(List::chunks).collect();
-        let (mut entries, parts) = tree::look(base, names, self.slot)?;
-        let stored = |part: Part| {
-            let named = &named;
-            async move {
-                let entry = part.entry;
-                let (bytes, secret) = blocking(move || {
-                    let bytes = part.read()?;
-                    let secret = (!tree::is_zero(&bytes)).then(|| Secret::of(&salt, &bytes));
-                    Ok((bytes, secret))
-                })
-                .await?;
-                let got = bytes.len() as u64;
-                let name = secret.map(|secret| secret.text()).unwrap_or_default();
-                if let Some(secret) = secret {
-                    self.put(CHUNKS, secret, bytes, &[], named.contains(name.as_str())).await?;
-                }
-                Ok::<_, io::Error>((entry, got, name))
-            }
-        };
-        let (mut bytes, mut packs) = (0, Vec::new());
-        self.runtime.block_on(async {
-            let mut parts = stream::iter(parts).map(stored).buffered(self.shelf.at_once());
-            while let Some((entry, got, name)) = parts.try_next().await? {
-                bytes += got;
-                match entry.and_then(|entry| entries.get_mut(entry)).map(|entry| &mut entry.what) {
-                    Some(What::File { chunks, .. }) => chunks.push(name),
-                    _ => packs.push(name),
-                }
-            }
-            Ok::<_, io::Error>(())
-        })?;
-        when_read()?;
-        Ok(Stored { manifest: self.enter(&List { salt, entries, packs })?, bytes })
+        cleanup: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<StoredCheckpoint> {
+        let previous = before.and_then(|manifest| self.runtime.block_on(self.read_list(manifest, None)).ok());
+        let salt = previous.as_ref().map_or_else(rand::random, |list| list.salt);
+        // These chunks stay as long as the previous checkpoint does, which is until this one has replaced it.
+        let referenced: BTreeSet<&str> = previous.iter().flat_map(ContentList::chunk_names).collect();
+        let (entries, sources) = tree::scan(base, names, self.slot)?;
+        let mut list = ContentList { salt, entries, packs: Vec::new() };
+        let bytes = self.runtime.block_on(self.store_chunks(sources, &mut list, &referenced))?;
+        cleanup()?;
+        Ok(StoredCheckpoint { manifest: self.commit_list(&list)?, bytes })
     }
 
-    /// Stores a list whose chunks are there, and gives its name.
-    fn enter(&self, list: &List) -> io::Result<String> {
-        let place = |name| Secret::parse(name).map(|name| name.place());
-        let places: HashSet<Hash> = list.chunks().map(place).collect::<io::Result<_>>()?;
-        let text = serde_json::to_vec(&list)?;
-        let secret = Secret::of(&OF_LISTS, &text);
-        // With the name of no chunk, by which [`direct`] knows who may give it back.
-        let places: Vec<Hash> = places.into_iter().chain([blake3::hash(&secret.end())]).collect();
-        // Nothing may name what a power cut can still take.
-        self.shelf.settle()?;
-        self.runtime.block_on(self.put(LISTS, secret, text, &places, false))?;
-        self.shelf.settle()?;
-        Ok(secret.text())
-    }
-
-    /// Puts a stored checkpoint into an empty folder. What this node's vault doesn't have comes from the node that saved it, if it is
-    /// known, and is stored here too.
-    ///
-    /// # Errors
-    /// A chunk is missing or damaged, or there is no room.
-    pub fn fetch(&self, manifest: &str, into: &Path, from: Option<SocketAddr>) -> io::Result<()> {
-        let from = from.filter(|_| self.shelf.is_folder());
-        let place = Secret::parse(manifest)?.place();
-        let is_here = self.runtime.block_on(self.shelf.written(LISTS, &place))?.is_some();
-        let mut list = self.runtime.block_on(self.list(manifest, from))?;
-        tree::admit(&mut list.entries, self.slot)?;
-        let files = list.entries.iter().map(|entry| entry.make(into)).collect::<io::Result<Vec<_>>>()?;
-        let salt = &list.salt;
-        let written = |(name, pieces): (_, Vec<Piece>)| async move {
-            let bytes = self.get(CHUNKS, salt, name, from).await?;
-            blocking(move || pieces.iter().try_for_each(|piece| piece.write(&bytes))).await
-        };
-        let parts = stream::iter(list.places(files.clone())).map(written).buffer_unordered(self.shelf.at_once());
-        self.runtime.block_on(parts.try_collect::<()>())?;
-        list.entries.iter().zip(files).try_for_each(|(entry, file)| file.map_or(Ok(()), |file| entry.finish(&file)))?;
-        if is_here { Ok(()) } else { self.enter(&list).map(drop) }
-    }
-
-    async fn list(&self, manifest: &str, from: Option<SocketAddr>) -> io::Result<List> {
-        Ok(serde_json::from_slice(&self.get(LISTS, &OF_LISTS, manifest, from).await?)?)
-    }
-
-    /// Gives a checkpoint back that its job needs no more, also to the node that saved it.
-    ///
-    /// # Errors
-    /// The vault cannot be written. A node that doesn't answer finds out by itself, after a month.
-    pub fn forget(&self, manifest: &str, from: Option<SocketAddr>) -> io::Result<()> {
-        let secret = Secret::parse(manifest)?;
-        self.runtime.block_on(async {
-            if let Some(at) = from.filter(|_| self.shelf.is_folder()) {
-                let _ = direct::forget(at, &secret).await;
-            }
-            self.shelf.delete(LISTS, &secret.place()).await
-        })
-    }
-
-    /// Removes chunks that no list names. Gives how many; nothing is done where a node did it lately. `now` is
-    /// [`Vault::time`].
-    ///
-    /// # Errors
-    /// The vault cannot be read: without all lists nothing is removed.
-    pub fn sweep(&self, now: SystemTime) -> io::Result<usize> {
-        self.runtime.block_on(async {
-            let is_older = |at: SystemTime, than: Duration| now.duration_since(at).is_ok_and(|age| age > than);
-            let mark = Hash::from_bytes([0; 32]);
-            if self.shelf.written("swept", &mark).await?.is_some_and(|at| !is_older(at, SWEEP_EVERY)) {
-                return Ok(0);
-            }
-            self.shelf.put("swept", &mark, Vec::new()).await?;
-            let removed = self.remove(|_, at| is_older(at, KEPT), |at| is_older(at, SWEPT_AFTER)).await?;
-            self.shelf.clear(|at| is_older(at, SWEPT_AFTER)).map(|()| removed)
-        })
-    }
-
-    /// Removes all but these checkpoints from a vault in which nobody else writes.
-    pub(crate) fn keep_only(&self, manifests: &[String]) -> io::Result<()> {
-        let kept = manifests.iter().map(|name| Ok(Secret::parse(name)?.place())).collect::<io::Result<Vec<_>>>()?;
-        self.runtime.block_on(self.remove(|list, _| !kept.contains(list), |_| true)).map(drop)
-    }
-
-    /// Removes the lists that are over, and of the chunks that no other list names those that may go. Gives how many chunks.
-    async fn remove(
+    /// Stores several chunks at a time, adds their names to `list` in order, and returns their total size.
+    async fn store_chunks(
         &self,
-        is_over: impl Fn(&Hash, SystemTime) -> bool,
-        may_go: impl Fn(SystemTime) -> bool,
-    ) -> io::Result<usize> {
-        let mut named = HashSet::new();
-        for (list, at) in self.shelf.all(LISTS).await? {
-            if is_over(&list, at) {
-                self.shelf.delete(LISTS, &list).await?;
-            } else {
-                // One that was given back meanwhile names nothing.
-                match self.shelf.get(LISTS, &list, MANIFEST_MAX).await {
-                    Ok(mut bytes) => named.extend(split(&mut bytes)?.0),
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                    Err(error) => return Err(error),
-                }
+        sources: Vec<ChunkSource>,
+        list: &mut ContentList,
+        referenced: &BTreeSet<&str>,
+    ) -> io::Result<u64> {
+        let salt = list.salt;
+        let stores = stream::iter(sources).map(|source| self.store_chunk(source, salt, referenced));
+        let mut stored = stores.buffered(self.backend.concurrency());
+        let mut total_bytes = 0;
+        while let Some(chunk) = stored.try_next().await? {
+            total_bytes += chunk.bytes;
+            let entry = chunk.entry.and_then(|index| list.entries.get_mut(index));
+            match entry.map(|entry| &mut entry.kind) {
+                Some(EntryKind::File { chunks, .. }) => chunks.push(chunk.name),
+                _ => list.packs.push(chunk.name),
             }
         }
+        Ok(total_bytes)
+    }
+
+    async fn store_chunk(
+        &self,
+        source: ChunkSource,
+        salt: [u8; 32],
+        referenced: &BTreeSet<&str>,
+    ) -> io::Result<StoredChunk> {
+        let entry = source.entry;
+        let (contents, secret) = run_blocking(move || {
+            let contents = source.read()?;
+            let secret = if tree::is_all_zeros(&contents) { None } else { Some(SecretName::of(&salt, &contents)) };
+            Ok((contents, secret))
+        })
+        .await?;
+        let bytes = contents.len() as u64;
+        let Some(secret) = secret else { return Ok(StoredChunk { entry, bytes, name: String::new() }) };
+        let name = secret.to_hex();
+        let is_referenced = referenced.contains(name.as_str());
+        let written = self.backend.written_at(CHUNKS, &secret.public_name()).await?;
+        if !written.is_some_and(|written| is_referenced || is_safe_from_sweep(written)) {
+            self.write_object(CHUNKS, secret, contents, &[]).await?;
+        }
+        Ok(StoredChunk { entry, bytes, name })
+    }
+
+    /// Durably stores a list whose chunks have been written, and returns its manifest.
+    fn commit_list(&self, list: &ContentList) -> io::Result<String> {
+        let mut chunks = HashSet::new();
+        for name in list.chunk_names() {
+            chunks.insert(SecretName::parse(name)?.public_name());
+        }
+        let json = serde_json::to_vec(list)?;
+        let secret = SecretName::of(&LIST_SALT, &json);
+        let mut references: Vec<Hash> = chunks.into_iter().collect();
+        // This reference names no chunk. By it, `direct` recognises who may remove the list.
+        references.push(blake3::hash(&secret.removal_token()));
+        // No list may refer to a chunk that a power cut can still destroy.
+        self.backend.flush()?;
+        let written = self.runtime.block_on(self.backend.written_at(LISTS, &secret.public_name()))?;
+        if !written.is_some_and(is_safe_from_sweep) {
+            self.runtime.block_on(self.write_object(LISTS, secret, json, &references))?;
+        }
+        self.backend.flush()?;
+        Ok(secret.to_hex())
+    }
+
+    /// Unpacks a checkpoint into an empty folder. If the vault is a folder and lacks something, that is fetched from
+    /// the node that saved the checkpoint, at `from`, and stored here too.
+    ///
+    /// # Errors
+    /// An error of kind `TimedOut` means that the vault or that node is unreachable. Another try may succeed.
+    pub fn fetch(&self, manifest: &str, into: &Path, from: Option<SocketAddr>) -> io::Result<()> {
+        let from = if self.backend.is_folder() { from } else { None };
+        let public_name = SecretName::parse(manifest)?.public_name();
+        let has_list = self.runtime.block_on(self.backend.written_at(LISTS, &public_name))?.is_some();
+        let mut list = self.runtime.block_on(self.read_list(manifest, from))?;
+        tree::sanitize(&mut list.entries, self.slot)?;
+        let files = list.entries.iter().map(|entry| entry.create(into)).collect::<io::Result<Vec<_>>>()?;
+        let fetches = stream::iter(list.chunk_targets(&files))
+            .map(|(name, targets)| self.fetch_chunk(name, &list.salt, targets, from))
+            .buffer_unordered(self.backend.concurrency());
+        self.runtime.block_on(fetches.try_collect::<()>())?;
+        for (entry, file) in list.entries.iter().zip(&files) {
+            if let Some(file) = file {
+                entry.restore_modified_time(file)?;
+            }
+        }
+        if !has_list {
+            self.commit_list(&list)?;
+        }
+        Ok(())
+    }
+
+    async fn fetch_chunk(
+        &self,
+        name: &str,
+        salt: &[u8; 32],
+        targets: Vec<ChunkTarget>,
+        from: Option<SocketAddr>,
+    ) -> io::Result<()> {
+        let contents = self.read_object(CHUNKS, salt, name, from).await?;
+        run_blocking(move || targets.iter().try_for_each(|target| target.write(&contents))).await
+    }
+
+    async fn read_list(&self, manifest: &str, from: Option<SocketAddr>) -> io::Result<ContentList> {
+        Ok(serde_json::from_slice(&self.read_object(LISTS, &LIST_SALT, manifest, from).await?)?)
+    }
+
+    /// Removes the list of a checkpoint that its job no longer needs, also on the node that saved it, at `from`. If
+    /// that node does not answer, its own sweep removes the list after a month.
+    pub fn forget(&self, manifest: &str, from: Option<SocketAddr>) -> io::Result<()> {
+        let secret = SecretName::parse(manifest)?;
+        self.runtime.block_on(async {
+            if let Some(node) = from
+                && self.backend.is_folder()
+            {
+                let _ = direct::forget(node, &secret).await;
+            }
+            self.backend.delete(LISTS, &secret.public_name()).await
+        })
+    }
+
+    /// Removes expired lists and the chunks that no list refers to, and returns the number of those chunks. Does
+    /// nothing if some node has swept recently. `now` must come from [`Vault::time`].
+    ///
+    /// No chunk is removed unless all lists can be read.
+    pub fn sweep(&self, now: SystemTime) -> io::Result<usize> {
+        self.runtime.block_on(async {
+            let mark = Hash::from_bytes([0; 32]);
+            if let Some(swept) = self.backend.written_at(SWEEP_MARKS, &mark).await?
+                && !is_older(swept, now, SWEEP_INTERVAL)
+            {
+                return Ok(0);
+            }
+            self.backend.put(SWEEP_MARKS, &mark, Vec::new()).await?;
+            let referenced = self.remove_lists(|_, written| is_older(written, now, LIST_LIFETIME)).await?;
+            let removed = self.remove_chunks(&referenced, |written| is_older(written, now, CHUNK_GRACE)).await?;
+            self.backend.remove_partial_files(|written| is_older(written, now, CHUNK_GRACE))?;
+            Ok(removed)
+        })
+    }
+
+    /// Removes all checkpoints except these. Nobody else may be writing to the vault.
+    pub(crate) fn keep_only(&self, manifests: &[String]) -> io::Result<()> {
+        let mut kept = Vec::new();
+        for manifest in manifests {
+            kept.push(SecretName::parse(manifest)?.public_name());
+        }
+        self.runtime.block_on(async {
+            let referenced = self.remove_lists(|list, _| !kept.contains(list)).await?;
+            self.remove_chunks(&referenced, |_| true).await?;
+            Ok(())
+        })
+    }
+
+    /// Removes the lists that `is_obsolete` selects by public name and time of writing. Returns the chunks that the
+    /// other lists refer to.
+    async fn remove_lists(&self, is_obsolete: impl Fn(&Hash, SystemTime) -> bool) -> io::Result<HashSet<Hash>> {
+        let mut referenced = HashSet::new();
+        for (list, written) in self.backend.list(LISTS).await? {
+            if is_obsolete(&list, written) {
+                self.backend.delete(LISTS, &list).await?;
+                continue;
+            }
+            match self.backend.get(LISTS, &list, LIST_BYTES_MAX).await {
+                Ok(mut object) => referenced.extend(ObjectParts::split(&mut object)?.references),
+                // Somebody has removed the list meanwhile.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(referenced)
+    }
+
+    /// Removes the chunks that are not `referenced` and whose time of writing `may_remove` accepts. Returns how many.
+    async fn remove_chunks(
+        &self,
+        referenced: &HashSet<Hash>,
+        may_remove: impl Fn(SystemTime) -> bool,
+    ) -> io::Result<usize> {
         let mut removed = 0;
-        for (chunk, at) in self.shelf.all(CHUNKS).await? {
-            if !named.contains(&chunk) && may_go(at) {
-                self.shelf.delete(CHUNKS, &chunk).await?;
+        for (chunk, written) in self.backend.list(CHUNKS).await? {
+            if !referenced.contains(&chunk) && may_remove(written) {
+                self.backend.delete(CHUNKS, &chunk).await?;
                 removed += 1;
             }
         }
         Ok(removed)
     }
 
-    /// Stores contents that are not there; `chunks` are those that they name, for who collects what nobody needs. What is there stays
-    /// only for certain if it is `named` by a list or young.
-    async fn put(&self, kind: &str, secret: Secret, bytes: Vec<u8>, chunks: &[Hash], named: bool) -> io::Result<()> {
-        let name = secret.place();
-        let is_young = |at: SystemTime| at.elapsed().is_ok_and(|age| age < SWEPT_AFTER / 2);
-        if self.shelf.written(kind, &name).await?.is_some_and(|at| named || is_young(at)) {
-            return Ok(());
+    /// Encrypts `contents`, and stores them behind the public names of the chunks that they refer to.
+    async fn write_object(
+        &self,
+        kind: &str,
+        secret: SecretName,
+        contents: Vec<u8>,
+        references: &[Hash],
+    ) -> io::Result<()> {
+        let mut header = u32::try_from(references.len()).map_err(io::Error::other)?.to_le_bytes().to_vec();
+        for reference in references {
+            header.extend_from_slice(reference.as_bytes());
         }
-        let mut object = u32::try_from(chunks.len()).map_err(io::Error::other)?.to_le_bytes().to_vec();
-        chunks.iter().for_each(|chunk| object.extend_from_slice(chunk.as_bytes()));
-        self.shelf.put(kind, &name, blocking(move || secret.close(object, &bytes)).await?).await
+        let object = run_blocking(move || secret.encrypt(header, &contents)).await?;
+        self.backend.put(kind, &secret.public_name(), object).await
     }
 
-    /// Contents by their name, proved.
-    async fn get(&self, kind: &str, salt: &[u8; 32], name: &str, from: Option<SocketAddr>) -> io::Result<Vec<u8>> {
-        let (secret, salt) = (Secret::parse(name)?, *salt);
-        let place = secret.place();
-        let problem = |error: io::Error| io::Error::new(error.kind(), format!("{kind} {}: {error}", place.to_hex()));
-        let longest = longest(kind);
-        let open = |mut object: Vec<u8>| {
-            blocking(move || {
-                let bytes = secret.open(split(&mut object)?.1, longest)?;
-                let is_right = Secret::of(&salt, &bytes) == secret;
-                is_right.then_some(bytes).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "it is damaged"))
-            })
+    /// Returns the verified contents with this secret name. Asks the node at `from` if the vault cannot supply them.
+    async fn read_object(
+        &self,
+        kind: &str,
+        salt: &[u8; 32],
+        name: &str,
+        from: Option<SocketAddr>,
+    ) -> io::Result<Vec<u8>> {
+        let secret = SecretName::parse(name)?;
+        let public_name = secret.public_name();
+        let local = self.read_local_object(kind, salt, secret).await;
+        let node = match (local, from) {
+            (Ok(contents), _) => return Ok(contents),
+            (Err(error), None) => return Err(object_error(kind, &public_name, &error)),
+            (Err(_), Some(node)) => node,
         };
-        let opened = match self.shelf.get(kind, &place, longest + OVERHEAD).await {
-            Ok(object) => match open(object).await {
-                Err(error) => {
-                    // The next to store it shall not rely on it.
-                    let _ = self.shelf.delete(kind, &place).await;
-                    Err(error)
-                }
-                opened => opened,
-            },
-            Err(error) => Err(error),
-        };
-        let (Err(_), Some(from)) = (&opened, from) else { return opened.map_err(problem) };
-        let object = direct::ask(from, kind, &place).await.map_err(problem)?;
-        self.shelf.wait(object.len()).await?;
-        let bytes = open(object.clone()).await.map_err(problem)?;
-        // Lists follow when all that they name is here.
+        let object =
+            direct::ask(node, kind, &public_name).await.map_err(|error| object_error(kind, &public_name, &error))?;
+        self.backend.throttle(object.len()).await?;
+        let contents = decode_object(kind, *salt, secret, object.clone())
+            .await
+            .map_err(|error| object_error(kind, &public_name, &error))?;
+        // A list is stored only at the end of the fetch, when all its chunks are here.
         if kind == CHUNKS {
-            self.shelf.put(kind, &place, object).await?;
+            self.backend.put(kind, &public_name, object).await?;
         }
-        Ok(bytes)
+        Ok(contents)
+    }
+
+    async fn read_local_object(&self, kind: &str, salt: &[u8; 32], secret: SecretName) -> io::Result<Vec<u8>> {
+        let public_name = secret.public_name();
+        let object = self.backend.get(kind, &public_name, object_limit(kind)).await?;
+        let contents = decode_object(kind, *salt, secret, object).await;
+        if contents.is_err() {
+            // The next writer of these contents must not rely on the damaged object.
+            let _ = self.backend.delete(kind, &public_name).await;
+        }
+        contents
     }
 }
 
-/// Runs what takes a processor for a while beside the rest.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+/// Decrypts an object, and verifies that its contents have the name `secret`.
+async fn decode_object(kind: &str, salt: [u8; 32], secret: SecretName, mut object: Vec<u8>) -> io::Result<Vec<u8>> {
+    let limit = contents_limit(kind);
+    run_blocking(move || {
+        let contents = secret.decrypt(ObjectParts::split(&mut object)?.encrypted, limit)?;
+        if SecretName::of(&salt, &contents) != secret {
+            return Err(damaged());
+        }
+        Ok(contents)
+    })
+    .await
+}
+
+/// Adds the object's name to an error, and keeps its kind.
+fn object_error(kind: &str, public_name: &Hash, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{kind} {}: {error}", public_name.to_hex()))
+}
+
+fn damaged() -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, "it is damaged")
+}
+
+fn is_older(written: SystemTime, now: SystemTime, limit: Duration) -> bool {
+    now.duration_since(written).is_ok_and(|age| age > limit)
+}
+
+/// Returns whether an object is so young that no sweep removes it before the list that is being written refers to it.
+fn is_safe_from_sweep(written: SystemTime) -> bool {
+    written.elapsed().is_ok_and(|age| age < CHUNK_GRACE / 2)
+}
+
+/// Runs work that blocks or computes for a while on a thread of its own.
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-/// An object's two parts: the chunks that it names, for everybody to see, and its contents.
-fn split(object: &mut [u8]) -> io::Result<(Vec<Hash>, &mut [u8])> {
-    let damaged = || io::Error::new(io::ErrorKind::InvalidData, "it is damaged");
-    let (count, rest) = object.split_first_chunk_mut::<4>().ok_or_else(damaged)?;
-    let names = (u32::from_le_bytes(*count) as usize).checked_mul(blake3::OUT_LEN).ok_or_else(damaged)?;
-    let (names, contents) = rest.split_at_mut_checked(names).ok_or_else(damaged)?;
-    let names = names.chunks_exact(blake3::OUT_LEN).filter_map(|name| name.first_chunk().copied());
-    Ok((names.map(Hash::from_bytes).collect(), contents))
+/// The two parts of a stored object.
+struct ObjectParts<'a> {
+    /// The public names of the chunks that the object refers to. Everybody can read these.
+    references: Vec<Hash>,
+    encrypted: &'a mut [u8],
+}
+
+impl<'a> ObjectParts<'a> {
+    fn split(object: &'a mut [u8]) -> io::Result<Self> {
+        let (count, rest) = object.split_first_chunk_mut::<4>().ok_or_else(damaged)?;
+        let names_length = (u32::from_le_bytes(*count) as usize).checked_mul(blake3::OUT_LEN).ok_or_else(damaged)?;
+        let (names, encrypted) = rest.split_at_mut_checked(names_length).ok_or_else(damaged)?;
+        let (names, _) = names.as_chunks::<{ blake3::OUT_LEN }>();
+        Ok(Self { references: names.iter().copied().map(Hash::from_bytes).collect(), encrypted })
+    }
 }
 
 #[cfg(test)]
@@ -412,14 +494,13 @@ mod tests {
     #[test]
     fn what_is_stored_comes_back_and_damage_is_seen() {
         let dir = tempfile::tempdir().unwrap();
-        let (from, to, vault) = (
-            dir.path().join("from"),
-            dir.path().join("to"),
-            Vault::open(&Place::folder(dir.path().join("vault"))).unwrap(),
-        );
+        let from = dir.path().join("from");
+        let to = dir.path().join("to");
+        let vault = Vault::open(&Place::folder(dir.path().join("vault"))).unwrap();
         fs::create_dir_all(from.join("tmp/deep/empty")).unwrap();
         fs::create_dir(&to).unwrap();
-        let big: Vec<u8> = (0..CHUNK * 2 + 5).map(|i| if i < CHUNK { 0 } else { (i % 251) as u8 }).collect();
+        let big: Vec<u8> =
+            (0..CHUNK_BYTES * 2 + 5).map(|i| if i < CHUNK_BYTES { 0 } else { (i % 251) as u8 }).collect();
         fs::write(from.join("tmp/big"), &big).unwrap();
         fs::write(from.join("tmp/none"), b"").unwrap();
         fs::hard_link(from.join("tmp/big"), from.join("tmp/deep/again")).unwrap();
@@ -441,10 +522,10 @@ mod tests {
         assert_eq!(fs::metadata(to.join("tmp")).unwrap().mode() & 0o7777, 0o1777);
         assert!(to.join("tmp/deep/empty").is_dir() && to.join("tmp/none").is_file() && !to.join("other").exists());
 
-        let list = vault.runtime.block_on(vault.list(&stored.manifest, None)).unwrap();
-        let chunk = Secret::of(&list.salt, &big[CHUNK..CHUNK * 2]);
-        let other = chunk.close(vec![0; 4], b"something else").unwrap();
-        vault.runtime.block_on(vault.shelf.put(CHUNKS, &chunk.place(), other)).unwrap();
+        let list = vault.runtime.block_on(vault.read_list(&stored.manifest, None)).unwrap();
+        let chunk = SecretName::of(&list.salt, &big[CHUNK_BYTES..CHUNK_BYTES * 2]);
+        let other = chunk.encrypt(vec![0; 4], b"something else").unwrap();
+        vault.runtime.block_on(vault.backend.put(CHUNKS, &chunk.public_name(), other)).unwrap();
         let second = dir.path().join("second");
         fs::create_dir(&second).unwrap();
         assert!(vault.fetch(&stored.manifest, &second, None).unwrap_err().to_string().contains("damaged"));
@@ -501,23 +582,29 @@ mod tests {
         let [from, to] = ["from", "to"].map(|name| dir.path().join(name));
         let vault = Vault::open(&Place::folder(dir.path().join("vault"))).unwrap();
         fs::create_dir_all(from.join("tmp")).and(fs::create_dir(&to)).unwrap();
-        let files = || (0..300_usize).map(|number| (format!("tmp/{number}"), vec![number as u8; number * 50]));
-        files().for_each(|(name, bytes)| fs::write(from.join(name), bytes).unwrap());
+        let files: Vec<_> =
+            (0..300_usize).map(|number| (format!("tmp/{number}"), vec![number as u8; number * 50])).collect();
+        for (name, bytes) in &files {
+            fs::write(from.join(name), bytes).unwrap();
+        }
         let stored = vault.store(&from, &["tmp"], None).unwrap();
-        assert_eq!(vault.runtime.block_on(vault.shelf.all(CHUNKS)).unwrap().len(), 3, "of {} bytes", stored.bytes);
+        assert_eq!(vault.runtime.block_on(vault.backend.list(CHUNKS)).unwrap().len(), 3, "of {} bytes", stored.bytes);
         vault.fetch(&stored.manifest, &to, None).unwrap();
-        files().for_each(|(name, bytes)| assert_eq!(fs::read(to.join(&name)).unwrap(), bytes, "{name}"));
+        for (name, bytes) in files {
+            assert_eq!(fs::read(to.join(&name)).unwrap(), bytes, "{name}");
+        }
     }
 
     #[test]
     fn chunks_go_when_no_list_names_them() {
         let dir = tempfile::tempdir().unwrap();
-        let (from, vault) = (dir.path().join("from"), Vault::open(&Place::folder(dir.path().join("vault"))).unwrap());
+        let from = dir.path().join("from");
+        let vault = Vault::open(&Place::folder(dir.path().join("vault"))).unwrap();
         fs::create_dir_all(from.join("a")).unwrap();
         fs::create_dir_all(from.join("b")).unwrap();
-        fs::write(from.join("a/x"), b"of both".repeat(CHUNK / 8)).unwrap();
+        fs::write(from.join("a/x"), b"of both".repeat(CHUNK_BYTES / 8)).unwrap();
         fs::write(from.join("a/y"), b"of the first").unwrap();
-        fs::write(from.join("b/x"), b"of both".repeat(CHUNK / 8)).unwrap();
+        fs::write(from.join("b/x"), b"of both".repeat(CHUNK_BYTES / 8)).unwrap();
         let first = vault.store(&from, &["a"], None).unwrap();
         let second = vault.store(&from, &["b"], Some(&first.manifest)).unwrap();
         let later = |days: u64| SystemTime::now() + Duration::from_secs(days * 86_400 + 60);

@@ -1,5 +1,7 @@
-//! How fast a node may send to the vault and fetch from it: all its jobs' processes share one file that says until when the line is
-//! taken.
+//! Limits how fast a node sends to the vault and fetches from it.
+//!
+//! The processes of all its jobs share one file, which says until when the line is booked, in microseconds on the boot
+//! clock. Each transfer books the next free period, and waits for it to begin.
 
 use std::fs::OpenOptions;
 use std::io::{self, Read, Seek, Write};
@@ -9,14 +11,11 @@ use std::time::Duration;
 use crate::launch::spec::Pace;
 use crate::sys::clock::boot_ms;
 
-/// The line is never taken for longer: a file that says so is wrong.
-const LONGEST_MS: u64 = 3_600_000;
+/// The line is never booked further ahead than this. A file that says so is wrong, as after a reboot.
+const BOOKING_MAX_MS: u64 = 3_600_000;
 
 impl Pace {
-    /// Takes the line for so many bytes. Gives how long to wait before they are sent.
-    ///
-    /// # Errors
-    /// The file cannot be written.
+    /// Books the line for `bytes`, and returns how long to wait before they are transferred.
     pub fn take(&self, bytes: u64) -> io::Result<Duration> {
         let mut file =
             OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(0o600).open(&self.file)?;
@@ -24,19 +23,20 @@ impl Pace {
         let mut text = String::new();
         Read::take(&mut file, 32).read_to_string(&mut text)?;
         let now_us = boot_ms().saturating_mul(1000);
-        let (until_us, wait) = self.after(text.trim().parse().unwrap_or(0), now_us, bytes);
+        let (until_us, wait) = self.book(text.trim().parse().unwrap_or(0), now_us, bytes);
         file.rewind()?;
-        // Always as long as before.
+        // The width is fixed, so that the new number overwrites all of the old one.
         write!(file, "{until_us:020}")?;
         Ok(wait)
     }
 
-    fn after(&self, until_us: u64, now_us: u64, bytes: u64) -> (u64, Duration) {
-        let is_sound = until_us <= now_us.saturating_add(LONGEST_MS * 1000);
-        let begin_us = if is_sound { until_us.max(now_us) } else { now_us };
-        let rate = u64::from(self.mib_s.max(1)) << 20;
-        let takes_us = u128::from(bytes) * 1_000_000 / u128::from(rate);
-        let end_us = begin_us.saturating_add(u64::try_from(takes_us).unwrap_or(u64::MAX));
+    /// Returns until when the line is booked after this transfer, and how long the transfer has to wait.
+    fn book(&self, until_us: u64, now_us: u64, bytes: u64) -> (u64, Duration) {
+        let is_plausible = until_us <= now_us.saturating_add(BOOKING_MAX_MS * 1000);
+        let begin_us = if is_plausible { until_us.max(now_us) } else { now_us };
+        let bytes_per_s = u64::from(self.mib_s.max(1)) << 20;
+        let duration_us = u128::from(bytes) * 1_000_000 / u128::from(bytes_per_s);
+        let end_us = begin_us.saturating_add(u64::try_from(duration_us).unwrap_or(u64::MAX));
         (end_us, Duration::from_micros(begin_us - now_us))
     }
 }
@@ -56,8 +56,8 @@ mod tests {
             ("taken", 1_500_000, 1_000_000, 1 << 20, (2_000_000, ms(500))),
             ("after a restart of the machine", u64::MAX, 1_000_000, 1 << 20, (1_500_000, ms(0))),
         ];
-        for (what, until_us, now_us, bytes, right) in rows {
-            assert_eq!(pace.after(until_us, now_us, bytes), right, "{what}");
+        for (what, until_us, now_us, bytes, expected) in rows {
+            assert_eq!(pace.book(until_us, now_us, bytes), expected, "{what}");
         }
         let dir = tempfile::tempdir().unwrap();
         let pace = Pace { mib_s: 1, file: dir.path().join("pace") };

@@ -1,4 +1,5 @@
-//! Where the vault lies: a folder that the nodes share, a bucket of an S3 service, or the depot.
+//! Reads and writes the vault's raw objects, wherever they lie: in a folder, in a bucket of an S3 service, or in the
+//! depot.
 
 use std::error::Error as _;
 use std::fs::{self, DirBuilder, File};
@@ -17,58 +18,56 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ClientOptions, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{ClientOptions, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
 
-use super::depot::JobShelf;
+use super::depot::DepotObjects;
 use crate::launch::spec::{Pace, Place};
 use crate::sys::gone_is_fine;
 
-/// How long an S3 service may take to take a connection.
-const CONNECT: Duration = Duration::from_secs(5);
+/// How long an S3 service may take to accept a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long it may take for one object.
-const ANSWER: Duration = Duration::from_secs(60);
+/// How long an S3 service may take for one object.
+const OBJECT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a request is sent again to a service that refuses it or is away: an owner waits for it.
-const AGAIN: Duration = Duration::from_secs(15);
+/// How long a request is repeated while the service refuses it or is unreachable. It is short, because a machine's
+/// owner is waiting.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What begins the address of a bucket.
-const S3: &str = "s3://";
+const S3_SCHEME: &str = "s3://";
 
 impl Place {
-    /// A vault in a folder.
+    /// Returns the location of a vault in this folder.
     pub fn folder(path: impl Into<PathBuf>) -> Self {
         Self { at: path.into().to_string_lossy().into_owned(), ..Self::default() }
     }
 }
 
-/// The objects of the vault. Each lies at a kind's name and its own.
+/// A store of objects, each addressed by its kind and its public name.
 #[derive(Debug)]
-pub struct Shelf {
-    store: Store,
-    /// The folder, if it is one.
+pub struct VaultBackend {
+    store: Storage,
+    /// The vault's folder, or `None` for a bucket or the depot.
     folder: Option<PathBuf>,
     pace: Option<Pace>,
 }
 
 #[derive(Debug)]
-enum Store {
+enum Storage {
     Objects(Arc<dyn ObjectStore>),
-    Depot(JobShelf),
+    Depot(DepotObjects),
 }
 
-impl Shelf {
-    /// Nothing is asked of an S3 service yet.
-    ///
-    /// # Errors
-    /// The folder can't be made, or the address or an option is none.
+impl VaultBackend {
+    /// Creates the folder or checks the address. An S3 service or the depot is not contacted yet.
     pub fn open(place: &Place) -> io::Result<Self> {
         let pace = place.pace.clone();
-        if let Some(job) = place.job {
-            return Ok(Self { store: Store::Depot(JobShelf::new(place.at.clone().into(), job)), folder: None, pace });
+        if let Some((job, attempt)) = place.job {
+            let depot = DepotObjects::new(place.at.clone().into(), job, attempt);
+            return Ok(Self { store: Storage::Depot(depot), folder: None, pace });
         }
-        if place.at.starts_with(S3) {
-            return Ok(Self { store: Store::Objects(bucket(place)?), folder: None, pace });
+        if place.at.starts_with(S3_SCHEME) {
+            return Ok(Self { store: Storage::Objects(open_bucket(place)?), folder: None, pace });
         }
         if !place.at.starts_with('/') {
             let why = format!("`{}` is neither a folder's path nor s3://BUCKET/PREFIX", place.at);
@@ -76,32 +75,29 @@ impl Shelf {
         }
         let folder = PathBuf::from(&place.at);
         DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
-        let store = LocalFileSystem::new_with_prefix(&folder).map_err(plain)?;
-        Ok(Self { store: Store::Objects(Arc::new(store)), folder: Some(folder), pace })
+        let store = LocalFileSystem::new_with_prefix(&folder).map_err(to_io_error)?;
+        Ok(Self { store: Storage::Objects(Arc::new(store)), folder: Some(folder), pace })
     }
 
-    /// Whether it is a folder, which other nodes may not have.
+    /// Returns whether the vault is a folder, which other nodes may not share.
     pub fn is_folder(&self) -> bool {
         self.folder.is_some()
     }
 
-    /// How many objects are worth sending at once.
-    pub fn at_once(&self) -> usize {
-        if self.folder.is_some() || matches!(self.store, Store::Depot(_)) { 8 } else { 32 }
+    /// Returns how many objects are worth transferring at once.
+    pub fn concurrency(&self) -> usize {
+        if self.folder.is_some() || matches!(self.store, Storage::Depot(_)) { 8 } else { 32 }
     }
 
-    /// When an object was written; none: it is not there.
-    ///
-    /// # Errors
-    /// The vault does not answer.
-    pub async fn written(&self, kind: &str, name: &Hash) -> io::Result<Option<SystemTime>> {
+    /// Returns when an object was written, or `None` if it does not exist.
+    pub async fn written_at(&self, kind: &str, name: &Hash) -> io::Result<Option<SystemTime>> {
         let found = match &self.store {
-            Store::Objects(store) => {
-                store.head(&path(kind, name)).await.map(|meta| meta.last_modified.into()).map_err(plain)
+            Storage::Objects(store) => {
+                store.head(&object_path(kind, name)).await.map(|meta| meta.last_modified.into()).map_err(to_io_error)
             }
-            Store::Depot(depot) => {
-                let answered = depot.call(Act::Head, kind, Some(name), Vec::new(), 0).await;
-                answered.map(|(answer, _)| SystemTime::UNIX_EPOCH + Duration::from_millis(answer.written_ms))
+            Storage::Depot(depot) => {
+                let reply = depot.call(Act::Head, kind, Some(name), Vec::new(), 0).await;
+                reply.map(|reply| SystemTime::UNIX_EPOCH + Duration::from_millis(reply.answer.written_ms))
             }
         };
         match found {
@@ -110,122 +106,111 @@ impl Shelf {
         }
     }
 
-    /// Writes an object.
-    ///
-    /// # Errors
-    /// There is no room, or the vault does not answer.
+    /// Writes an object, or replaces it. It is durable only after [`VaultBackend::flush`].
     pub async fn put(&self, kind: &str, name: &Hash, bytes: Vec<u8>) -> io::Result<()> {
-        self.wait(bytes.len()).await?;
+        self.throttle(bytes.len()).await?;
         match &self.store {
-            Store::Objects(store) => drop(store.put(&path(kind, name), bytes.into()).await.map_err(plain)?),
-            Store::Depot(depot) => drop(depot.call(Act::Put, kind, Some(name), bytes, 0).await?),
+            Storage::Objects(store) => {
+                store.put(&object_path(kind, name), bytes.into()).await.map_err(to_io_error)?;
+            }
+            Storage::Depot(depot) => {
+                depot.call(Act::Put, kind, Some(name), bytes, 0).await?;
+            }
         }
-        self.uncache(kind, name).await;
+        self.drop_from_cache(kind, name).await;
         Ok(())
     }
 
-    /// Tells the kernel that an object of a folder is not needed in memory. One that was just written starts for the disk now, beside
-    /// the work on the next ones; one that was read leaves its memory to the job.
-    async fn uncache(&self, kind: &str, name: &Hash) {
-        let Some(file) = self.folder.as_ref().map(|folder| folder.join(path(kind, name).as_ref())) else { return };
-        let advise = move || Ok(posix_fadvise(File::open(file)?, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?);
-        let _ = super::blocking(advise).await;
+    /// Tells the kernel that an object in a folder need not stay in the page cache. One that was just written is sent
+    /// to the disk now, while the next ones are prepared. One that was read leaves its memory to the job.
+    async fn drop_from_cache(&self, kind: &str, name: &Hash) {
+        let Some(folder) = &self.folder else { return };
+        let file = folder.join(object_path(kind, name).as_ref());
+        let _ = super::run_blocking(move || {
+            Ok(posix_fadvise(File::open(file)?, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?)
+        })
+        .await;
     }
 
-    /// Reads an object of at most so many bytes.
-    ///
-    /// # Errors
-    /// It is not there or longer, or the vault does not answer.
-    pub async fn get(&self, kind: &str, name: &Hash, longest: u64) -> io::Result<Vec<u8>> {
+    /// Reads an object. Fails if it is missing, or longer than `limit` bytes.
+    pub async fn get(&self, kind: &str, name: &Hash, limit: u64) -> io::Result<Vec<u8>> {
         let found = match &self.store {
-            Store::Objects(store) => store.get(&path(kind, name)).await.map_err(plain)?,
-            Store::Depot(depot) => {
-                let (_, bytes) = depot.call(Act::Get, kind, Some(name), Vec::new(), longest).await?;
-                return self.wait(bytes.len()).await.map(|()| bytes);
+            Storage::Objects(store) => store.get(&object_path(kind, name)).await.map_err(to_io_error)?,
+            Storage::Depot(depot) => {
+                let reply = depot.call(Act::Get, kind, Some(name), Vec::new(), limit).await?;
+                self.throttle(reply.body.len()).await?;
+                return Ok(reply.body);
             }
         };
-        if found.meta.size > longest {
+        if found.meta.size > limit {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "it is longer than it can be"));
         }
-        self.wait(usize::try_from(found.meta.size).unwrap_or(usize::MAX)).await?;
-        let bytes = found.bytes().await.map_err(plain)?;
-        self.uncache(kind, name).await;
+        self.throttle(usize::try_from(found.meta.size).unwrap_or(usize::MAX)).await?;
+        let bytes = found.bytes().await.map_err(to_io_error)?;
+        self.drop_from_cache(kind, name).await;
         Ok(bytes.into())
     }
 
-    /// Removes an object, which may be gone already.
-    ///
-    /// # Errors
-    /// The vault does not answer.
+    /// Removes an object, if it exists.
     pub async fn delete(&self, kind: &str, name: &Hash) -> io::Result<()> {
         gone_is_fine(match &self.store {
-            Store::Objects(store) => store.delete(&path(kind, name)).await.map_err(plain),
-            Store::Depot(depot) => depot.call(Act::Delete, kind, Some(name), Vec::new(), 0).await.map(drop),
+            Storage::Objects(store) => store.delete(&object_path(kind, name)).await.map_err(to_io_error),
+            Storage::Depot(depot) => depot.call(Act::Delete, kind, Some(name), Vec::new(), 0).await.map(drop),
         })
     }
 
-    /// All objects of a kind, with when each was written. The depot does not say when.
-    ///
-    /// # Errors
-    /// The vault does not answer.
-    pub async fn all(&self, kind: &str) -> io::Result<Vec<(Hash, SystemTime)>> {
-        let all: Vec<_> = match &self.store {
-            Store::Objects(store) => store.list(Some(&Path::from(kind))).try_collect().await.map_err(plain)?,
-            Store::Depot(depot) => {
-                let (answer, _) = depot.call(Act::List, kind, None, Vec::new(), 0).await?;
-                return Ok(names(&answer.names).map(|name| (Hash::from_bytes(name.0), SystemTime::now())).collect());
+    /// Returns all objects of a kind, and when each was written. The depot does not say when, so its objects count as
+    /// new.
+    pub async fn list(&self, kind: &str) -> io::Result<Vec<(Hash, SystemTime)>> {
+        match &self.store {
+            Storage::Objects(store) => {
+                let objects: Vec<_> = store.list(Some(&Path::from(kind))).try_collect().await.map_err(to_io_error)?;
+                Ok(objects.iter().filter_map(name_and_time).collect())
             }
-        };
-        let of = |meta: object_store::ObjectMeta| {
-            Some((Hash::from_hex(meta.location.filename()?).ok()?, meta.last_modified.into()))
-        };
-        Ok(all.into_iter().filter_map(of).collect())
+            Storage::Depot(depot) => {
+                let reply = depot.call(Act::List, kind, None, Vec::new(), 0).await?;
+                Ok(names(&reply.answer.names).map(|name| (Hash::from_bytes(name.0), SystemTime::now())).collect())
+            }
+        }
     }
 
-    /// Returns once all that was written would outlive a power cut. An S3 service says so of each object itself.
-    ///
-    /// # Errors
-    /// The disk cannot be written.
-    pub fn settle(&self) -> io::Result<()> {
+    /// Waits until all that was written would survive a power cut. An S3 service guarantees that for each object by
+    /// itself.
+    pub fn flush(&self) -> io::Result<()> {
         match (&self.folder, &self.store) {
             (Some(folder), _) => Ok(nix::unistd::syncfs(File::open(folder)?)?),
-            (_, Store::Depot(depot)) => depot.ask(Act::Settle, ("all", None), &[], 0).map(drop),
+            (_, Storage::Depot(depot)) => depot.call_blocking(Act::Settle, "all", None, &[], 0).map(drop),
             _ => Ok(()),
         }
     }
 
-    /// How many bytes have room, where that is known.
-    ///
-    /// # Errors
-    /// The folder is gone.
-    pub fn room(&self) -> io::Result<Option<u64>> {
+    /// Returns the free space, which is known only for a folder.
+    pub fn free_bytes(&self) -> io::Result<Option<u64>> {
         let Some(folder) = &self.folder else { return Ok(None) };
         let disk = nix::sys::statvfs::statvfs(folder)?;
         Ok(Some(disk.blocks_available().saturating_mul(disk.fragment_size())))
     }
 
-    /// Removes what was being written to a folder when its writer was killed.
-    ///
-    /// # Errors
-    /// The folder cannot be read.
-    pub fn clear(&self, is_old: impl Fn(SystemTime) -> bool) -> io::Result<()> {
+    /// Removes the temporary files that killed writers have left in a folder, if `is_old` accepts their time of
+    /// writing.
+    pub fn remove_partial_files(&self, is_old: impl Fn(SystemTime) -> bool) -> io::Result<()> {
         let Some(folder) = &self.folder else { return Ok(()) };
-        for kind in fs::read_dir(folder)?.flatten().filter_map(|kind| fs::read_dir(kind.path()).ok()) {
-            for file in kind.flatten().filter_map(|part| fs::read_dir(part.path()).ok()).flat_map(Iterator::flatten) {
-                let is_half = file.file_name().to_string_lossy().contains('#');
-                if is_half && file.metadata()?.modified().is_ok_and(&is_old) {
-                    fs::remove_file(file.path())?;
+        for kind_folder in fs::read_dir(folder)?.flatten() {
+            for prefix_folder in readable_entries(kind_folder.path()) {
+                for file in readable_entries(prefix_folder.path()) {
+                    // `object_store` writes to `NAME#N`, and then renames the file.
+                    let is_partial = file.file_name().to_string_lossy().contains('#');
+                    if is_partial && file.metadata()?.modified().is_ok_and(&is_old) {
+                        fs::remove_file(file.path())?;
+                    }
                 }
             }
         }
         Ok(())
     }
 
-    /// Waits until so many bytes may come or go.
-    ///
-    /// # Errors
-    /// The file that says so cannot be written.
-    pub async fn wait(&self, bytes: usize) -> io::Result<()> {
+    /// Waits until the node's rate limit allows a transfer of `bytes`.
+    pub async fn throttle(&self, bytes: usize) -> io::Result<()> {
         if let Some(pace) = &self.pace {
             tokio::time::sleep(pace.take(bytes as u64)?).await;
         }
@@ -233,18 +218,30 @@ impl Shelf {
     }
 }
 
-fn path(kind: &str, name: &Hash) -> Path {
+/// Returns where an object lies. The first two digits of its name spread the objects over 256 folders.
+fn object_path(kind: &str, name: &Hash) -> Path {
     let name = name.to_hex();
     Path::from(format!("{kind}/{}/{name}", &name[..2]))
 }
 
-fn bucket(place: &Place) -> io::Result<Arc<dyn ObjectStore>> {
+/// Returns an object's public name and time of writing, or `None` if it is not one of the vault's.
+fn name_and_time(object: &ObjectMeta) -> Option<(Hash, SystemTime)> {
+    let name = Hash::from_hex(object.location.filename()?).ok()?;
+    Some((name, object.last_modified.into()))
+}
+
+/// Returns the entries of a folder. One that cannot be read counts as empty.
+fn readable_entries(folder: PathBuf) -> impl Iterator<Item = fs::DirEntry> {
+    fs::read_dir(folder).into_iter().flatten().flatten()
+}
+
+fn open_bucket(place: &Place) -> io::Result<Arc<dyn ObjectStore>> {
     #[expect(deprecated, reason = "the other one needs cmake, and what is sent is encrypted already")]
     let provider = rustls::crypto::ring::default_provider();
-    // Failing, there is one already.
+    // This fails only if a provider is installed already.
     let _ = provider.install_default();
-    let retry = RetryConfig { retry_timeout: AGAIN, ..RetryConfig::default() };
-    let client = ClientOptions::new().with_connect_timeout(CONNECT).with_timeout(ANSWER);
+    let retry = RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
+    let client = ClientOptions::new().with_connect_timeout(CONNECT_TIMEOUT).with_timeout(OBJECT_TIMEOUT);
     let mut builder = AmazonS3Builder::new().with_client_options(client).with_retry(retry).with_url(&place.at);
     for (name, value) in &place.options {
         let key: AmazonS3ConfigKey = name.parse().map_err(|_| {
@@ -252,16 +249,18 @@ fn bucket(place: &Place) -> io::Result<Arc<dyn ObjectStore>> {
         })?;
         builder = builder.with_config(key, value);
     }
-    let prefix = place.at.strip_prefix(S3).and_then(|rest| rest.split_once('/')).map_or("", |(_, prefix)| prefix);
-    let wrong = |error| io::Error::new(io::ErrorKind::InvalidInput, plain(error));
-    Ok(Arc::new(PrefixStore::new(builder.build().map_err(wrong)?, prefix)))
+    let prefix =
+        place.at.strip_prefix(S3_SCHEME).and_then(|rest| rest.split_once('/')).map_or("", |(_, prefix)| prefix);
+    let bucket_store =
+        builder.build().map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, to_io_error(error)))?;
+    Ok(Arc::new(PrefixStore::new(bucket_store, prefix)))
 }
 
-/// With all causes: the last one says what to do.
-fn plain(error: object_store::Error) -> io::Error {
+/// Converts an error, and keeps all its causes in the message, because the last one says what to do.
+fn to_io_error(error: object_store::Error) -> io::Error {
     let kind = match &error {
         object_store::Error::NotFound { .. } => io::ErrorKind::NotFound,
-        // It was asked again for a while, and is away or busy.
+        // The request was repeated for a while, so the service is unreachable or busy.
         object_store::Error::Generic { store: "S3", .. } => io::ErrorKind::TimedOut,
         _ => io::ErrorKind::Other,
     };
@@ -294,10 +293,11 @@ mod tests {
             ("gs://bucket", "", Err("`gs://bucket` is neither a folder's path nor s3://BUCKET/PREFIX")),
             ("s3://", "", Err("")),
         ];
-        for (at, option, right) in rows {
+        for (at, option, expected) in rows {
             let options = [(option.to_owned(), "x".to_owned())].into_iter().filter(|(name, _)| !name.is_empty());
-            let opened = Shelf::open(&Place { at: at.to_owned(), options: options.collect(), ..Place::default() });
-            match (opened, right) {
+            let opened =
+                VaultBackend::open(&Place { at: at.to_owned(), options: options.collect(), ..Place::default() });
+            match (opened, expected) {
                 (Ok(_), Ok(())) => {}
                 (Err(error), Err(text)) => {
                     assert_eq!(error.kind(), io::ErrorKind::InvalidInput);

@@ -1,7 +1,11 @@
-//! A folder's tree as a checkpoint holds it: what is there by name, and contents in parts.
+//! Converts between a tree of files and the entries of a checkpoint's list.
+//!
+//! [`scan`] lists a tree and plans its chunks. [`sanitize`] checks a list that was fetched, and [`Entry::create`]
+//! recreates each of its files. Owners, modes, hard links and an overlay's markers are kept. Sockets, devices and other
+//! extended attributes are not, and times of modification only for sealed jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{DirBuilderExt, FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
@@ -14,131 +18,150 @@ use crate::sys::slot::Slot;
 use crate::sys::text::RawText;
 use crate::sys::{has_xattr, set_xattr};
 
-/// Contents are cut at multiples of this.
-pub const CHUNK: usize = 1 << 20;
+/// Files are cut into chunks at multiples of this size.
+pub const CHUNK_BYTES: usize = 1 << 20;
 
-/// Smaller files share a chunk: each object in the vault costs as much as many kilobytes.
-const PACKED_BELOW: u64 = CHUNK as u64 / 4;
+/// Files below this size share a chunk, because each object in the vault costs as much as many kilobytes.
+const PACKED_BELOW: u64 = CHUNK_BYTES as u64 / 4;
 
-/// Marks a folder of an overlay that hides what is below it.
-const OPAQUE: &str = "trusted.overlay.opaque";
+/// The extended attribute that marks an overlay's folder as hiding the lower layers.
+const OPAQUE_XATTR: &str = "trusted.overlay.opaque";
 
-/// What a checkpoint's list says of one name.
+/// In a sealed job's list, the id of an owner who is none of the job's users or groups. That owner is the node.
+const NODE_ID: u32 = u32::MAX;
+
+/// The folders of a sealed job in which only the node writes.
+const NODE_FOLDERS: [&str; 2] = ["run", "checkpoint"];
+
+/// One name in a checkpoint's list.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Entry {
+    /// The path relative to the job's folder.
     path: RawText,
     mode: u32,
+    /// For a sealed job, `uid` and `gid` are ids inside its container, or [`NODE_ID`].
     uid: u32,
     gid: u32,
+    /// The folder has [`OPAQUE_XATTR`].
     #[serde(default)]
     opaque: bool,
-    /// Of a sealed job's file, whose results are found by it.
+    /// Kept only for the regular files of a sealed job, whose results are recognised by it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     modified: Option<SystemTime>,
-    /// What it is.
-    pub what: What,
+    #[serde(rename = "what")]
+    pub kind: EntryKind,
 }
 
-/// Stands for an owner who is nobody of a sealed job: the node.
-const NODE: u32 = u32::MAX;
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EntryKind {
+    /// A folder. It is listed before its contents.
+    Folder,
+    /// A symbolic link, with its target.
+    Link(RawText),
+    Fifo,
+    /// A marker that hides a file of an overlay's lower layers.
+    Whiteout,
+    /// A regular file that has chunks of its own.
+    File {
+        size: u64,
+        /// The names of its chunks in order. A chunk of zeros has an empty name.
+        chunks: Vec<String>,
+    },
+    /// A small regular file in one of the list's packs.
+    Packed {
+        /// The index of the pack.
+        pack: usize,
+        /// The offset in the pack.
+        at: usize,
+        size: usize,
+    },
+    /// A hard link to the file that is listed earlier under this path.
+    #[serde(rename = "same")]
+    HardLink(RawText),
+}
 
-/// The folders of a sealed job that only the node writes in.
-const NODES_FOLDERS: [&str; 2] = ["run", "checkpoint"];
+impl EntryKind {
+    fn is_folder(&self) -> bool {
+        matches!(self, Self::Folder)
+    }
 
-/// Checks that each entry lies in a folder that the list itself has made, so that no link is followed; and, for a sealed job, gives all
-/// to its slot and leaves it no more than files in the node's own folders. Root makes them, and another machine has written the list.
+    fn has_contents(&self) -> bool {
+        matches!(self, Self::File { .. } | Self::Packed { .. })
+    }
+}
+
+/// Checks a fetched list, which another machine has written and root will unpack. Fails at the first entry that
+/// [`scan`] could not have produced.
 ///
-/// # Errors
-/// The first entry that is not as [`look`] makes them.
-pub fn admit(entries: &mut [Entry], slot: Option<Slot>) -> io::Result<()> {
-    let mut known: BTreeMap<PathBuf, bool> = BTreeMap::new();
-    let mut files = BTreeSet::new();
+/// Each entry must lie in a folder that the list itself creates, so that no link is followed. For a sealed job, which
+/// has a `slot`, all owners are mapped into that slot, and the node's own folders may contain no links.
+pub fn sanitize(entries: &mut [Entry], slot: Option<Slot>) -> io::Result<()> {
+    let mut is_folder_by_path: BTreeMap<PathBuf, bool> = BTreeMap::new();
+    let mut link_targets = BTreeSet::new();
     for entry in entries {
-        let (path, is_folder) = (entry.path.as_path(), matches!(entry.what, What::Folder));
-        let parent = path.parent().filter(|parent| !["", "checkpoint"].iter().any(|top| parent == top));
-        // The node never looks into the folder of the job's SSH server.
-        let is_doors = path.starts_with(Path::new("run").join(gpun_init::door::FOLDER));
-        let is_nodes = slot.is_some() && !is_doors && NODES_FOLDERS.iter().any(|folder| path.starts_with(folder));
-        let is_allowed = match &entry.what {
-            What::Folder | What::File { .. } | What::Packed { .. } => true,
-            What::Fifo => !is_nodes || path.starts_with("run/steps"),
-            What::Link(_) | What::Whiteout => !is_nodes,
-            What::Same(other) => files.contains(other.as_path()) && !is_nodes,
+        let path = entry.path.as_path();
+        let is_folder = entry.kind.is_folder();
+        let belongs_to_node = slot.is_some() && is_in_node_folder(path);
+        let is_allowed = match &entry.kind {
+            EntryKind::Folder | EntryKind::File { .. } | EntryKind::Packed { .. } => true,
+            EntryKind::Fifo => !belongs_to_node || path.starts_with("run/steps"),
+            EntryKind::Link(_) | EntryKind::Whiteout => !belongs_to_node,
+            EntryKind::HardLink(target) => link_targets.contains(target.as_path()) && !belongs_to_node,
         };
-        let is_placed = parent.map_or(is_folder, |parent| known.get(parent) == Some(&true));
-        if !is_allowed || !is_placed || known.insert(path.to_owned(), is_folder).is_some() {
-            return Err(io::Error::other(format!("`{}` leads out of the checkpoint", entry.path.lossy())));
+        let is_well_placed = match path.parent() {
+            Some(parent) if parent != "" && parent != "checkpoint" => is_folder_by_path.get(parent) == Some(&true),
+            // The top level and `checkpoint` exist before the fetch, and may hold only folders.
+            _ => is_folder,
+        };
+        if !is_allowed || !is_well_placed || is_folder_by_path.contains_key(path) {
+            return Err(leads_outside(&entry.path));
         }
-        files.extend(
-            (matches!(entry.what, What::File { .. } | What::Packed { .. }) && !is_nodes).then(|| path.to_owned()),
-        );
-        let Some(slot) = slot else { continue };
-        let of_job = |id| if id == NODE { 0 } else { id };
-        (entry.uid, entry.gid, entry.mode) = match () {
-            () if is_nodes && is_folder => (0, 0, 0o755),
-            () if is_nodes && (entry.uid == NODE || path.starts_with("checkpoint")) => (0, 0, entry.mode & 0o755),
-            () => {
-                let (uid, gid) = slot.outside((of_job(entry.uid), of_job(entry.gid)));
-                (uid, gid, entry.mode)
-            }
-        };
+        is_folder_by_path.insert(path.to_owned(), is_folder);
+        if entry.kind.has_contents() && !belongs_to_node {
+            link_targets.insert(path.to_owned());
+        }
+        if let Some(slot) = slot {
+            entry.assign_owner(slot, belongs_to_node);
+        }
     }
     Ok(())
 }
 
-/// What a name stands for.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum What {
-    /// A folder; each comes before what is in it.
-    Folder,
-    /// A symbolic link.
-    Link(RawText),
-    /// A pipe.
-    Fifo,
-    /// Hides a file of an overlay's lower folders.
-    Whiteout,
-    /// A file.
-    File {
-        /// In bytes.
-        size: u64,
-        /// Names of its parts; one of nothing but zeros has none.
-        chunks: Vec<String>,
-    },
-    /// A small file, in one of the list's packs.
-    Packed {
-        /// In which.
-        pack: usize,
-        /// Where in it.
-        at: usize,
-        /// In bytes.
-        size: usize,
-    },
-    /// Another name of a file that stands before.
-    Same(RawText),
+fn is_in_node_folder(path: &Path) -> bool {
+    // The folder of the job's SSH server is an exception, because the node never looks into it.
+    let ssh_folder = Path::new("run").join(gpun_init::door::FOLDER);
+    !path.starts_with(ssh_folder) && NODE_FOLDERS.iter().any(|folder| path.starts_with(folder))
 }
 
-/// What becomes one chunk: a part of a file, or a pack of small ones.
+fn leads_outside(path: &RawText) -> io::Error {
+    io::Error::other(format!("`{}` leads out of the checkpoint", path.lossy()))
+}
+
+/// The places on disk from which one chunk is read: a part of a large file, or several small files.
 #[derive(Debug)]
-pub struct Part {
-    /// The file's place in the list; none: it is a pack.
+pub struct ChunkSource {
+    /// The index of the large file in the list, or `None` for a pack.
     pub entry: Option<usize>,
-    /// Files, and where in each how many bytes lie.
-    pieces: Vec<(PathBuf, u64, usize)>,
+    ranges: Vec<FileRange>,
 }
 
-impl Part {
-    /// Its contents.
-    ///
-    /// # Errors
-    /// A file cannot be read, or has become shorter.
+#[derive(Debug)]
+struct FileRange {
+    path: PathBuf,
+    offset: u64,
+    length: usize,
+}
+
+impl ChunkSource {
+    /// Reads the chunk. Fails if a file has become shorter since it was scanned.
     pub fn read(&self) -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::with_capacity(self.pieces.iter().map(|(.., size)| size).sum());
-        for (path, at, size) in &self.pieces {
+        let mut bytes = Vec::with_capacity(self.ranges.iter().map(|range| range.length).sum());
+        for FileRange { path, offset, length } in &self.ranges {
             let mut file =
                 OpenOptions::new().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?;
-            file.seek(SeekFrom::Start(*at))?;
-            if file.take(*size as u64).read_to_end(&mut bytes)? < *size {
+            file.seek(SeekFrom::Start(*offset))?;
+            if file.take(*length as u64).read_to_end(&mut bytes)? < *length {
                 return Err(io::Error::other(format!("{} has changed while it was saved", path.display())));
             }
         }
@@ -146,165 +169,206 @@ impl Part {
     }
 }
 
-/// The parts of all files, as they are found.
+/// Assigns the regular files of a tree to chunks, in the order in which they are found.
 #[derive(Default)]
-struct Parts {
-    of_files: Vec<Part>,
-    packs: Vec<Part>,
-    /// How much the last pack holds.
-    filled: usize,
+struct ChunkPlan {
+    file_chunks: Vec<ChunkSource>,
+    packs: Vec<ChunkSource>,
+    last_pack_bytes: usize,
+    /// The first name of each file, by device and inode. Further names are hard links.
+    first_names: BTreeMap<(u64, u64), RawText>,
 }
 
-impl Parts {
-    fn add(&mut self, entry: usize, path: &Path, size: u64) -> What {
-        if size == 0 || size >= PACKED_BELOW {
-            let piece = |at: u64| vec![(path.to_owned(), at, (size - at).min(CHUNK as u64) as usize)];
-            self.of_files.extend((0..size).step_by(CHUNK).map(|at| Part { entry: Some(entry), pieces: piece(at) }));
-            return What::File { size, chunks: Vec::new() };
+impl ChunkPlan {
+    /// Adds the file at `path`, which has this `index` and `name` in the list, and returns its kind of entry.
+    fn add_file(&mut self, index: usize, name: &RawText, path: &Path, metadata: &Metadata) -> EntryKind {
+        let inode = (metadata.dev(), metadata.ino());
+        if let Some(first_name) = self.first_names.get(&inode) {
+            return EntryKind::HardLink(first_name.clone());
         }
-        let size = size as usize;
-        if self.packs.is_empty() || self.filled + size > CHUNK {
-            self.packs.push(Part { entry: None, pieces: Vec::new() });
-            self.filled = 0;
+        self.first_names.insert(inode, name.clone());
+        let size = metadata.len();
+        if size > 0 && size < PACKED_BELOW {
+            return self.add_to_pack(path, size as usize);
         }
-        let (pack, at) = (self.packs.len() - 1, self.filled);
-        self.packs[pack].pieces.push((path.to_owned(), 0, size));
-        self.filled += size;
-        What::Packed { pack, at, size }
+        for offset in (0..size).step_by(CHUNK_BYTES) {
+            let length = (size - offset).min(CHUNK_BYTES as u64) as usize;
+            let ranges = vec![FileRange { path: path.to_owned(), offset, length }];
+            self.file_chunks.push(ChunkSource { entry: Some(index), ranges });
+        }
+        EntryKind::File { size, chunks: Vec::new() }
+    }
+
+    fn add_to_pack(&mut self, path: &Path, size: usize) -> EntryKind {
+        if self.packs.is_empty() || self.last_pack_bytes + size > CHUNK_BYTES {
+            self.packs.push(ChunkSource { entry: None, ranges: Vec::new() });
+            self.last_pack_bytes = 0;
+        }
+        let pack = self.packs.len() - 1;
+        let at = self.last_pack_bytes;
+        self.packs[pack].ranges.push(FileRange { path: path.to_owned(), offset: 0, length: size });
+        self.last_pack_bytes += size;
+        EntryKind::Packed { pack, at, size }
+    }
+
+    fn into_sources(mut self) -> Vec<ChunkSource> {
+        self.file_chunks.append(&mut self.packs);
+        self.file_chunks
     }
 }
 
-/// Nothing but zeros takes no room, here and there.
-pub fn is_zero(bytes: &[u8]) -> bool {
+/// Returns whether a chunk holds only zeros. Such a chunk is not stored, and becomes a hole in the restored file.
+pub fn is_all_zeros(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte == 0)
 }
 
-/// Writes a part of a file that [`Entry::make`] made.
-///
-/// # Errors
-/// The disk is full.
-pub fn write(path: &Path, number: usize, bytes: &[u8]) -> io::Result<()> {
+/// Writes the chunk with this index into a file that [`Entry::create`] has made.
+pub fn write_chunk(path: &Path, index: usize, bytes: &[u8]) -> io::Result<()> {
     let file = OpenOptions::new().write(true).custom_flags(libc::O_NOFOLLOW).open(path)?;
-    file.write_all_at(bytes, (number * CHUNK) as u64)
+    file.write_all_at(bytes, (index * CHUNK_BYTES) as u64)
 }
 
-/// All that is below those names of a folder, and the parts that are to be read, in the order of their names in the list.
-///
-/// # Errors
-/// Something cannot be read.
-pub fn look(base: &Path, names: &[&str], slot: Option<Slot>) -> io::Result<(Vec<Entry>, Vec<Part>)> {
-    let (mut entries, mut parts) = (Vec::new(), Parts::default());
-    // Files with several names, by device and number.
-    let mut seen: BTreeMap<(u64, u64), RawText> = BTreeMap::new();
-    let mut left: Vec<PathBuf> = names.iter().rev().map(|name| base.join(name)).collect();
-    while let Some(at) = left.pop() {
-        let meta = fs::symlink_metadata(&at)?;
-        let inside = at.strip_prefix(base).map_err(io::Error::other)?;
-        let name = RawText::from(inside);
-        let kind = meta.file_type();
-        let what = if kind.is_dir() {
-            for entry in fs::read_dir(&at)? {
-                left.push(entry?.path());
+/// Lists the trees with these names in `base`. Returns their entries, which name no chunks yet, and the chunks to read,
+/// in the order in which their names belong into the list.
+pub fn scan(base: &Path, names: &[&str], slot: Option<Slot>) -> io::Result<(Vec<Entry>, Vec<ChunkSource>)> {
+    let mut entries = Vec::new();
+    let mut plan = ChunkPlan::default();
+    let mut pending: Vec<PathBuf> = names.iter().rev().map(|name| base.join(name)).collect();
+    while let Some(path) = pending.pop() {
+        let metadata = fs::symlink_metadata(&path)?;
+        let name = RawText::from(path.strip_prefix(base).map_err(io::Error::other)?);
+        let file_type = metadata.file_type();
+        let kind = if file_type.is_dir() {
+            for child in fs::read_dir(&path)? {
+                pending.push(child?.path());
             }
-            What::Folder
-        } else if kind.is_symlink() {
-            What::Link(RawText::from(fs::read_link(&at)?.as_path()))
-        } else if kind.is_fifo() {
-            What::Fifo
-        } else if kind.is_file() {
-            match seen.get(&(meta.dev(), meta.ino())) {
-                Some(other) => What::Same(other.clone()),
-                None => {
-                    seen.insert((meta.dev(), meta.ino()), name.clone());
-                    parts.add(entries.len(), &at, meta.len())
-                }
-            }
-        } else if kind.is_char_device() && meta.rdev() == 0 {
-            What::Whiteout
+            EntryKind::Folder
+        } else if file_type.is_symlink() {
+            EntryKind::Link(RawText::from(fs::read_link(&path)?.as_path()))
+        } else if file_type.is_fifo() {
+            EntryKind::Fifo
+        } else if file_type.is_file() {
+            plan.add_file(entries.len(), &name, &path, &metadata)
+        } else if file_type.is_char_device() && metadata.rdev() == 0 {
+            EntryKind::Whiteout
         } else {
-            // Sockets are made again by the program that listens, and there are no devices.
+            // A socket is created again by the program that listens on it, and a job has no devices here.
             continue;
         };
-        let opaque = kind.is_dir() && has_xattr(&at, OPAQUE);
-        let owner = (meta.uid(), meta.gid());
-        let (uid, gid) =
-            slot.map(|slot| slot.inside(owner)).map_or(owner, |(uid, gid)| (uid.unwrap_or(NODE), gid.unwrap_or(NODE)));
-        let modified =
-            meta.modified().ok().filter(|at| slot.is_some() && kind.is_file() && *at >= SystemTime::UNIX_EPOCH);
-        entries.push(Entry { path: name, mode: meta.mode(), uid, gid, opaque, modified, what });
+        let opaque = file_type.is_dir() && has_xattr(&path, OPAQUE_XATTR);
+        let (uid, gid) = listed_owner(&metadata, slot);
+        let modified = if slot.is_some() && file_type.is_file() { listed_time(&metadata) } else { None };
+        entries.push(Entry { path: name, mode: metadata.mode(), uid, gid, opaque, modified, kind });
     }
-    parts.of_files.append(&mut parts.packs);
-    Ok((entries, parts.of_files))
+    Ok((entries, plan.into_sources()))
+}
+
+/// Returns a file's user and group as the list stores them.
+fn listed_owner(metadata: &Metadata, slot: Option<Slot>) -> (u32, u32) {
+    let owner = (metadata.uid(), metadata.gid());
+    let Some(slot) = slot else { return owner };
+    let (uid, gid) = slot.inside(owner);
+    (uid.unwrap_or(NODE_ID), gid.unwrap_or(NODE_ID))
+}
+
+/// Returns a file's time of modification, unless it lies before 1970, which cannot be serialised.
+fn listed_time(metadata: &Metadata) -> Option<SystemTime> {
+    metadata.modified().ok().filter(|time| *time >= SystemTime::UNIX_EPOCH)
 }
 
 impl Entry {
-    /// Names of a file's parts.
-    pub fn chunks(&self) -> &[String] {
-        if let What::File { chunks, .. } = &self.what { chunks } else { &[] }
+    /// Returns the names of the chunks that hold only this file.
+    pub fn chunk_names(&self) -> &[String] {
+        if let EntryKind::File { chunks, .. } = &self.kind { chunks } else { &[] }
     }
 
-    /// Gives the file that was made of it its time, once it is written.
-    ///
-    /// # Errors
-    /// It is gone.
-    pub fn finish(&self, file: &Path) -> io::Result<()> {
-        self.modified.map_or(Ok(()), |at| File::open(file)?.set_modified(at))
-    }
-
-    /// Makes it in a folder, a file with nothing but zeros. Gives a file's path.
-    ///
-    /// # Errors
-    /// It leads out of the folder, or is there already.
-    pub fn make(&self, into: &Path) -> io::Result<Option<PathBuf>> {
-        let inside = |path: &RawText| {
-            let plain = path.as_path().components().all(|part| matches!(part, Component::Normal(_)));
-            let error = || io::Error::other(format!("`{}` leads out of the checkpoint", path.lossy()));
-            plain.then(|| into.join(path.as_path())).ok_or_else(error)
-        };
-        let at = inside(&self.path)?;
-        match &self.what {
-            What::Folder => DirBuilder::new().mode(0o700).create(&at).or_else(exists)?,
-            What::Link(to) => std::os::unix::fs::symlink(to.as_path(), &at)?,
-            What::Fifo => nix::unistd::mkfifo(&at, nix::sys::stat::Mode::S_IRWXU)?,
-            What::Whiteout => nix::sys::stat::mknod(&at, SFlag::S_IFCHR, Mode::empty(), 0)?,
-            What::Same(other) => return fs::hard_link(inside(other)?, &at).map(|()| None),
-            What::File { size, .. } => create(&at)?.set_len(*size)?,
-            What::Packed { size, .. } => create(&at)?.set_len(*size as u64)?,
+    /// Replaces the owner in a sealed job's list by ids of this machine. What is given to root loses its special mode
+    /// bits, and is writable only by root.
+    fn assign_owner(&mut self, slot: Slot, is_in_node_folder: bool) {
+        let is_from_node = self.uid == NODE_ID || self.path.as_path().starts_with("checkpoint");
+        if is_in_node_folder && (self.kind.is_folder() || is_from_node) {
+            self.uid = 0;
+            self.gid = 0;
+            self.mode = if self.kind.is_folder() { 0o755 } else { self.mode & 0o755 };
+            return;
         }
-        std::os::unix::fs::lchown(&at, Some(self.uid), Some(self.gid))?;
+        // Elsewhere, the node's files go to the root of the container.
+        let uid = if self.uid == NODE_ID { 0 } else { self.uid };
+        let gid = if self.gid == NODE_ID { 0 } else { self.gid };
+        (self.uid, self.gid) = slot.outside((uid, gid));
+    }
+
+    /// Sets the time of modification of the file that was created for this entry. Call it after the last write.
+    pub fn restore_modified_time(&self, file: &Path) -> io::Result<()> {
+        match self.modified {
+            Some(time) => File::open(file)?.set_modified(time),
+            None => Ok(()),
+        }
+    }
+
+    /// Creates the entry below `base`. For a regular file, returns its path: it has its full size, but holds only
+    /// zeros.
+    pub fn create(&self, base: &Path) -> io::Result<Option<PathBuf>> {
+        let path = join_inside(base, &self.path)?;
+        match &self.kind {
+            EntryKind::Folder => create_folder(&path)?,
+            EntryKind::Link(target) => std::os::unix::fs::symlink(target.as_path(), &path)?,
+            EntryKind::Fifo => nix::unistd::mkfifo(&path, Mode::S_IRWXU)?,
+            EntryKind::Whiteout => nix::sys::stat::mknod(&path, SFlag::S_IFCHR, Mode::empty(), 0)?,
+            EntryKind::HardLink(target) => {
+                fs::hard_link(join_inside(base, target)?, &path)?;
+                return Ok(None);
+            }
+            EntryKind::File { size, .. } => create_file(&path, *size)?,
+            EntryKind::Packed { size, .. } => create_file(&path, *size as u64)?,
+        }
+        std::os::unix::fs::lchown(&path, Some(self.uid), Some(self.gid))?;
         if self.opaque {
-            set_xattr(&at, OPAQUE, b"y")?;
+            set_xattr(&path, OPAQUE_XATTR, b"y")?;
         }
-        if !matches!(self.what, What::Link(_)) {
-            fs::set_permissions(&at, Permissions::from_mode(self.mode & 0o7777))?;
+        if !matches!(self.kind, EntryKind::Link(_)) {
+            fs::set_permissions(&path, Permissions::from_mode(self.mode & 0o7777))?;
         }
-        Ok(matches!(self.what, What::File { .. } | What::Packed { .. }).then_some(at))
+        Ok(self.kind.has_contents().then_some(path))
     }
 }
 
-fn create(at: &Path) -> io::Result<File> {
-    OpenOptions::new().create_new(true).write(true).mode(0o600).open(at)
+/// Appends a listed path to `base`. Fails if it is absolute or contains `..`.
+fn join_inside(base: &Path, path: &RawText) -> io::Result<PathBuf> {
+    if !path.as_path().components().all(|component| matches!(component, Component::Normal(_))) {
+        return Err(leads_outside(path));
+    }
+    Ok(base.join(path.as_path()))
 }
 
-fn exists(error: io::Error) -> io::Result<()> {
-    if error.kind() == io::ErrorKind::AlreadyExists { Ok(()) } else { Err(error) }
+fn create_file(path: &Path, size: u64) -> io::Result<()> {
+    OpenOptions::new().create_new(true).write(true).mode(0o600).open(path)?.set_len(size)
+}
+
+fn create_folder(path: &Path) -> io::Result<()> {
+    match DirBuilder::new().mode(0o700).create(path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        result => result,
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// `a/` is a folder, `a>` a link, `a=b` another name of b, and `a` a file.
+    /// Builds a list from words: `a/` is a folder, `a>` a symbolic link, `a=b` a hard link to `b`, and `a` a file. A
+    /// path that contains `job` belongs to user 5, all others to the node.
     fn entries(words: &str) -> Vec<Entry> {
         let entry = |word: &str| {
-            let (path, what) = match word.split_once('=') {
-                Some((path, other)) => (path, What::Same(other.into())),
-                None if word.ends_with('/') => (word, What::Folder),
-                None if word.ends_with('>') => (word, What::Link("/etc".into())),
-                None => (word, What::File { size: 0, chunks: Vec::new() }),
+            let (path, kind) = match word.split_once('=') {
+                Some((path, other)) => (path, EntryKind::HardLink(other.into())),
+                None if word.ends_with('/') => (word, EntryKind::Folder),
+                None if word.ends_with('>') => (word, EntryKind::Link("/etc".into())),
+                None => (word, EntryKind::File { size: 0, chunks: Vec::new() }),
             };
-            let (path, uid) = (path.trim_end_matches(['/', '>']).into(), if word.contains("job") { 5 } else { NODE });
-            Entry { path, mode: 0o4777, uid, gid: uid, opaque: false, modified: None, what }
+            let path = path.trim_end_matches(['/', '>']).into();
+            let uid = if word.contains("job") { 5 } else { NODE_ID };
+            Entry { path, mode: 0o4777, uid, gid: uid, opaque: false, modified: None, kind }
         };
         words.split(' ').map(entry).collect()
     }
@@ -320,15 +384,16 @@ mod tests {
             "tmp/a",
         ];
         for words in forged {
-            admit(&mut entries(words), None).and(Ok(words)).unwrap_err();
+            sanitize(&mut entries(words), None).and(Ok(words)).unwrap_err();
         }
         for words in ["run/ run/steps>", "checkpoint/img/ checkpoint/img/a>", "run/ run/a upper/ upper/b=run/a"] {
-            admit(&mut entries(words), slot).and(Ok(words)).unwrap_err();
+            sanitize(&mut entries(words), slot).and(Ok(words)).unwrap_err();
         }
         let mut sound = entries("run/ run/job/ run/init run/job.out upper/ upper/job");
-        admit(&mut sound, slot).unwrap();
+        sanitize(&mut sound, slot).unwrap();
         let made: Vec<_> = sound.iter().map(|entry| (entry.uid, entry.mode)).collect();
-        let (root, user) = (1 << 30, (1 << 30) + 5);
+        let root = 1 << 30;
+        let user = root + 5;
         assert_eq!(made, [(0, 0o755), (0, 0o755), (0, 0o755), (user, 0o4777), (root, 0o4777), (user, 0o4777)]);
     }
 }

@@ -1,0 +1,326 @@
+//! Freezes a job and has CRIU write the images of its processes.
+
+use std::fmt::Display;
+use std::fs::{self, DirBuilder, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use gpun_init::Order;
+use nix::sys::signal::{SIGKILL, killpg};
+use nix::unistd::Pid;
+
+use super::room::{self, Reservation};
+use super::unsavable::ObstacleRemover;
+use super::vault::Vault;
+use super::{DumpPurpose, PRIVATE_FOLDERS, criu, gpu, in_depot, notes, swrk};
+use crate::container::{bundle, direct};
+use crate::launch::folder::JobDir;
+use crate::launch::spec::LaunchSpec;
+use crate::step::away::{self, Standing};
+use crate::sys::cgroup::Cgroups;
+use crate::sys::process::{hold_init, is_in_vfork};
+use crate::sys::{self, Held, Linux, Sys};
+
+/// How often a dump is tried. The count starts again whenever a process that was in the way has been ended.
+const DUMP_TRIES: u32 = 3;
+
+/// How long the job runs between two tries.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long one try looks for a moment at which no process is in `vfork`.
+const VFORK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long process 1 may take to make itself inspectable.
+const OPEN_INIT_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Freezes a job and dumps it. The job stays frozen, and its steps are paused until the returned value is dropped.
+///
+/// `stays` says that the job will run on. Its dump then leaves room in the vault for jobs that have to leave.
+///
+/// # Errors
+/// The message tells the job's user why it cannot be saved. The caller must let the job continue with [`go_on`].
+pub fn dump(dir: &JobDir, within: Duration, stays: bool) -> io::Result<Standing> {
+    let purpose = if stays { DumpPurpose::Periodic } else { DumpPurpose::Leaving };
+    let reservation = Reservation::open(dir)?;
+    dump_into(&reservation, dir, dump_time(within), purpose).inspect_err(|_| discard_failed_dump(dir))
+}
+
+/// Returns how much of a grace period its dump may take. The node kills the job when the grace is over, so a dump that
+/// is too slow gives up just before, while it can still say why.
+pub(crate) fn dump_time(grace: Duration) -> Duration {
+    grace.saturating_sub((grace / 10).min(Duration::from_millis(500)))
+}
+
+/// Frees the disk space of a dump that has failed. CRIU's log stays.
+pub(super) fn discard_failed_dump(dir: &JobDir) {
+    for folder in [dir.images(), dir.checkpoint().join("all")] {
+        // The next dump removes whatever is left.
+        let _ = sys::tree::remove(&folder);
+    }
+}
+
+/// Checks that the job can be saved, claims disk space through `reservation`, pauses the job's steps and dumps it.
+pub(super) fn dump_into(
+    reservation: &Reservation<'_>,
+    dir: &JobDir,
+    within: Duration,
+    purpose: DumpPurpose,
+) -> io::Result<Standing> {
+    let deadline = Instant::now() + within;
+    let is_periodic = purpose == DumpPurpose::Periodic;
+    let spec = dir.read_launch()?;
+    let criu = spec.means.criu.as_ref().ok_or_else(|| cannot_save("CRIU is not installed on this node"))?;
+    if spec.moves.nodes > 1 {
+        return Err(cannot_save("it runs on several nodes"));
+    }
+    // A controller of an earlier version would not restore such a job.
+    if spec.hold && spec.moves.nodes == 0 {
+        return Err(cannot_save("its srun or salloc is outside of it"));
+    }
+    if spec.resume.is_some() {
+        make_init_inspectable(dir, spec.identity.uid).map_err(cannot_save)?;
+    }
+
+    let vault = Vault::open(&spec.means.vault).map_err(|error| vault_failure(&spec, &error))?;
+    let cgroups = Cgroups::detect(&Linux)?;
+    let memory_bytes = cgroups.anonymous_bytes(&Linux, &spec.cgroup());
+    let copy_bytes = if is_periodic { room::copy_bytes(dir, &PRIVATE_FOLDERS) } else { 0 };
+    let total_bytes = memory_bytes.saturating_add(copy_bytes);
+    reservation.reserve(total_bytes).map_err(cannot_save)?;
+    vault.expect(memory_bytes, is_periodic).map_err(|error| vault_failure(&spec, &error))?;
+    if is_periodic {
+        in_depot::make_room(dir, &spec, &vault, total_bytes).map_err(cannot_save)?;
+    }
+
+    let mut obstacles = ObstacleRemover::new(dir, &spec, &cgroups, purpose)?;
+    obstacles.end_processes_in_other_namespaces()?;
+    let mut standing = Standing::begin_or(dir, |step, files, error| obstacles.end_stuck_step(step, files, error))
+        .map_err(cannot_save)?;
+    let dumper = Dumper { dir, spec: &spec, cgroups: &cgroups, criu, reservation, copy_bytes, purpose, deadline };
+    dumper.dump_with_retries(&mut standing, &mut obstacles)?;
+    vault.expect(image_bytes(dir)?, is_periodic).map_err(|error| vault_failure(&spec, &error))?;
+    Ok(standing)
+}
+
+fn cannot_save(why: impl Display) -> io::Error {
+    io::Error::other(format!("the job cannot be saved: {why}"))
+}
+
+fn vault_failure(spec: &LaunchSpec, error: &io::Error) -> io::Error {
+    cannot_save(format!("the vault {}: {error}", spec.means.vault.at))
+}
+
+fn image_bytes(dir: &JobDir) -> io::Result<u64> {
+    let files = fs::read_dir(dir.images())?.flatten();
+    Ok(files.filter_map(|file| file.metadata().ok()).map(|metadata| metadata.len()).sum())
+}
+
+/// The facts that all tries of one dump share.
+struct Dumper<'a> {
+    dir: &'a JobDir,
+    spec: &'a LaunchSpec,
+    cgroups: &'a Cgroups,
+    /// The node's `criu` program.
+    criu: &'a Path,
+    reservation: &'a Reservation<'a>,
+    /// The disk space that the copy of the private folders takes, in addition to the images.
+    copy_bytes: u64,
+    purpose: DumpPurpose,
+    deadline: Instant,
+}
+
+impl Dumper<'_> {
+    /// Takes the job off its GPUs and dumps it. A failure is often transient: a command in the job may have been
+    /// talking to the controller, or have just begun to use a GPU. So the job runs for a moment and is tried again.
+    fn dump_with_retries(&self, standing: &mut Standing, obstacles: &mut ObstacleRemover<'_>) -> io::Result<()> {
+        let mut tries_left = DUMP_TRIES;
+        loop {
+            tries_left -= 1;
+            let dumped = match gpu::take_off(self.dir, self.spec, self.cgroups, self.deadline) {
+                Ok(()) => {
+                    self.reserve_for_gpu_memory()?;
+                    self.freeze_and_dump(standing)
+                }
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => Err(error),
+                Err(error) => {
+                    self.end_gpu_users(obstacles, &error)?;
+                    tries_left = DUMP_TRIES;
+                    continue;
+                }
+            };
+            let Err(error) = dumped else { return Ok(()) };
+            if tries_left == 0 || Instant::now() + RETRY_INTERVAL >= self.deadline {
+                return Err(cannot_save(error));
+            }
+            gpu::put_on(self.dir, self.deadline).map_err(cannot_save)?;
+            self.cgroups.freeze(&Linux, &self.spec.cgroup(), false)?;
+            std::thread::sleep(RETRY_INTERVAL);
+            if obstacles.end_culprits(&criu::read_log(self.dir, criu::DUMP_LOG), &error.to_string())? {
+                tries_left = DUMP_TRIES;
+            }
+        }
+    }
+
+    /// Ends the processes that could not be taken off the GPUs, so that the rest of the job can be saved. Fails with
+    /// `cause` if none was ended.
+    fn end_gpu_users(&self, obstacles: &ObstacleRemover<'_>, cause: &io::Error) -> io::Result<()> {
+        let may_end = !gpu::is_off(self.dir) && Instant::now() < self.deadline;
+        if may_end && obstacles.end_processes(&gpu::user_pids(self.spec, self.cgroups), &cause.to_string())? {
+            return Ok(());
+        }
+        Err(cannot_save(cause))
+    }
+
+    /// Enlarges the claim on the disk if the job's GPU memory has been moved into host memory.
+    fn reserve_for_gpu_memory(&self) -> io::Result<()> {
+        if !gpu::is_off(self.dir) {
+            return Ok(());
+        }
+        let memory_bytes = self.cgroups.anonymous_bytes(&Linux, &self.spec.cgroup());
+        self.reservation.reserve(memory_bytes.saturating_add(self.copy_bytes)).map_err(cannot_save)
+    }
+
+    fn freeze_and_dump(&self, standing: &mut Standing) -> io::Result<()> {
+        freeze(self.cgroups, &self.spec.cgroup())?;
+        self.prepare_folders(standing)?;
+        self.run_criu()?;
+        if self.spec.equipped().is_some() {
+            gpu::add_record_to_dump(self.dir)?;
+        }
+        let pids = self.cgroups.processes(&Linux, &self.spec.cgroup());
+        notes::record(self.dir, self.spec, &pids, self.purpose, self.deadline)?;
+        // The process that restores the job reads the images without root's privileges.
+        make_readable(&self.dir.images())
+    }
+
+    /// Replaces the job's checkpoint folder by one that holds the state of the steps and what CRIU needs to run.
+    fn prepare_folders(&self, standing: &mut Standing) -> io::Result<()> {
+        let folder = self.dir.checkpoint();
+        sys::tree::remove(&folder)?;
+        for name in ["img", "work"] {
+            DirBuilder::new().recursive(true).mode(0o700).create(folder.join(name))?;
+        }
+        standing.write(&folder.join("img"))?;
+        criu::install_wrapper(&Linux, self.dir, self.criu, &self.spec.identity)?;
+        // A restore may have changed the options.
+        fs::write(self.dir.bundle().join(bundle::CRIU_OPTIONS), bundle::CRIU_OPTIONS_TEXT)
+    }
+
+    /// Runs CRIU on the frozen job: through the OCI runtime if that started the job, otherwise directly.
+    fn run_criu(&self) -> io::Result<()> {
+        let (mut command, _open_files) = if direct::was_used(self.spec) {
+            let (command, open_files) = swrk::dump_command(self.dir, self.spec)?;
+            (command, Some(open_files))
+        } else {
+            (self.runtime_command(), None)
+        };
+        let mut child = command.process_group(0).spawn()?;
+        let Some(status) = sys::wait_until(&mut child, self.deadline)? else {
+            // The whole group is killed, because CRIU would outlive the runtime for a while.
+            let _ = killpg(Pid::from_raw(child.id() as i32), SIGKILL);
+            child.wait()?;
+            return Err(io::Error::other("its memory was not written in time"));
+        };
+        // Only the exit status says whether the images are complete.
+        if !status.success() {
+            return Err(io::Error::other(criu::explain_failure(self.dir, criu::DUMP_LOG)));
+        }
+        Ok(())
+    }
+
+    fn runtime_command(&self) -> Command {
+        let mut command = Command::new(&self.spec.runc);
+        command.stdin(Stdio::null()).arg("--root").arg(&self.spec.runc_root);
+        command.arg("checkpoint").args(criu::folder_arguments(self.dir));
+        command.args(["--leave-running", "--tcp-established", "--file-locks"]).arg(self.spec.container_id());
+        command
+    }
+}
+
+/// Freezes a job so that CRIU can dump it.
+///
+/// CRIU hangs on a process that is both stopped, as by Ctrl-Z, and frozen. Such a process is sent SIGCONT and SIGSTOP
+/// while frozen: it runs no instruction, and CRIU saves it as stopped.
+pub(super) fn freeze(cgroups: &Cgroups, group: &str) -> io::Result<()> {
+    let mut stopped = Vec::new();
+    for pid in cgroups.processes(&Linux, group) {
+        if gpu::is_stopped(pid)
+            && let Ok(process) = Held::open(pid)
+        {
+            stopped.push((pid, process));
+        }
+    }
+    let members = freeze_outside_vfork(cgroups, group)?;
+    for (pid, process) in &stopped {
+        if members.contains(pid) && process.signal(libc::SIGCONT).is_ok() {
+            let _ = process.signal(libc::SIGSTOP);
+        }
+    }
+    Ok(())
+}
+
+/// Freezes a group, and returns its processes.
+///
+/// CRIU hangs on a parent that waits in `vfork` for a frozen child, and shells start every command that way. So the
+/// group is thawed for a moment, again and again, until no process shares its parent's memory.
+fn freeze_outside_vfork(cgroups: &Cgroups, group: &str) -> io::Result<Vec<i32>> {
+    let started = Instant::now();
+    loop {
+        // The state that the steps report next has to be final. CRIU itself waits longer for a process that is stuck.
+        cgroups.freeze_and_wait(&Linux, group)?;
+        let members = cgroups.processes(&Linux, group);
+        if !members.iter().copied().any(is_in_vfork) {
+            return Ok(members);
+        }
+        if started.elapsed() > VFORK_TIMEOUT {
+            return Err(io::Error::other("one of its processes stays between vfork and exec"));
+        }
+        cgroups.freeze(&Linux, group, false)?;
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Thaws a job and resumes its steps after a dump, successful or not. Its programs must be back on their GPUs.
+pub fn go_on(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, cgroups: &Cgroups) -> io::Result<()> {
+    // The job is thawed even if its steps cannot be resumed.
+    let steps_resumed = away::go_on(sys, dir);
+    let thawed = cgroups.freeze(sys, &spec.cgroup(), false);
+    steps_resumed.and(thawed)?;
+    if let Some(running) = dir.read_running()?
+        && spec.resume.is_some()
+    {
+        // This undoes `make_init_inspectable`.
+        sys.order(running.init_pid, Order::Open(false))?;
+    }
+    Ok(())
+}
+
+/// Orders process 1 of a restored job to let others inspect it. CRIU looks at it from within the job's user namespace,
+/// and after a restore the kernel allows that only if anybody may.
+fn make_init_inspectable(dir: &JobDir, uid: u32) -> io::Result<()> {
+    let running = dir.read_running()?.ok_or_else(|| io::Error::other("it does not run"))?;
+    hold_init(&running)?.order(Order::Open(true))?;
+    let started = Instant::now();
+    // The files of process 1 in `/proc` belong to root until it has obeyed.
+    let stat = format!("/proc/{}/stat", running.init_pid);
+    while !is_owned_by(&stat, uid) && started.elapsed() < OPEN_INIT_TIMEOUT {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
+}
+
+fn is_owned_by(path: &str, uid: u32) -> bool {
+    fs::metadata(path).is_ok_and(|metadata| metadata.uid() == uid)
+}
+
+fn make_readable(folder: &Path) -> io::Result<()> {
+    fs::set_permissions(folder, Permissions::from_mode(0o755))?;
+    for entry in fs::read_dir(folder)? {
+        fs::set_permissions(entry?.path(), Permissions::from_mode(0o644))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,161 @@
+//! Restores a job from its checkpoint. The steps are [`fetch`], [`furnish`], [`put_back`] and [`restore`], in this
+//! order.
+
+use std::ffi::OsString;
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use gpun_init::door;
+
+use super::vault::Vault;
+use super::written::FilesChanged;
+use super::{IMAGES_FOLDER, PRIVATE_FOLDERS, criu, in_depot, notes};
+use crate::container::hosts::RESOLVER_COPY;
+use crate::launch::folder::{JobDir, NOTICE, STREAMS};
+use crate::launch::shim_mode::ShimMode;
+use crate::launch::spec::{AWAY, LaunchSpec};
+use crate::step::away;
+use crate::sys::{self, Sys};
+
+/// The exit code of `gpund-shim restore` when the job cannot continue on this node. Its last line of output says why.
+pub const NOT_HERE: i32 = 66;
+
+/// The exit code of `gpund-shim restore` when the job cannot continue on any node. Its last line of output says why.
+pub const NOWHERE: i32 = 67;
+
+/// The files of the run folder that belong to one node or attempt, and so are not taken from a checkpoint.
+const NOT_RESTORED: [&str; 3] = [RESOLVER_COPY, NOTICE, door::STAY];
+
+/// Returns the folder where the fetched private folders wait until the container is prepared.
+fn fetched_folder(dir: &JobDir) -> PathBuf {
+    dir.checkpoint().join("from")
+}
+
+/// Downloads the checkpoint from which the job continues, if it has one. Waits for a vault that is unreachable.
+pub fn fetch(dir: &JobDir) -> io::Result<()> {
+    let spec = dir.read_launch()?;
+    let Some(manifest) = &spec.resume else { return Ok(()) };
+    sys::raw::keep_freed_memory();
+    let folder = dir.checkpoint();
+    let fetched = fetched_folder(dir);
+    let started = Instant::now();
+    loop {
+        sys::tree::remove(&folder)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(fetched.join("checkpoint"))?;
+        match Vault::open(&spec.means.vault)?.fetch(manifest, &fetched, spec.resume_at) {
+            Ok(()) => break,
+            Err(error) if error.kind() == io::ErrorKind::TimedOut && started.elapsed() < AWAY => {
+                std::thread::sleep(Duration::from_secs(1));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    in_depot::prune(dir, &spec);
+    fs::rename(fetched.join(IMAGES_FOLDER), folder.join("img"))?;
+    DirBuilder::new().mode(0o700).create(folder.join("work"))
+}
+
+/// Returns the lengths of a sealed job's output streams in the fetched checkpoint, in the order of [`STREAMS`].
+pub fn stream_lengths(dir: &JobDir) -> Vec<u64> {
+    let run = fetched_folder(dir).join("run");
+    STREAMS.iter().map(|name| fs::metadata(run.join(name)).map_or(0, |metadata| metadata.len())).collect()
+}
+
+/// Moves the fetched private folders into place, except the run folder. Call it before the container is prepared.
+pub fn furnish(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
+    let fetched = fetched_folder(dir);
+    for name in PRIVATE_FOLDERS {
+        let source = fetched.join(name);
+        if name == "run" || sys.kind(&source).is_err() {
+            continue;
+        }
+        let target = dir.path().join(name);
+        sys.remove_tree(&target)?;
+        sys.rename(&source, &target)?;
+    }
+    Ok(())
+}
+
+/// Completes a prepared container from the checkpoint: restores its run folder and its steps, and installs CRIU's
+/// wrapper. Returns the arguments with which [`restore`] must start the OCI runtime.
+pub fn put_back(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<Vec<String>> {
+    restore_run_folder(sys, dir)?;
+    away::arrive(sys, dir, &spec.node_name)?;
+    if !away::saved(&dir.images()).is_empty() {
+        let arguments = [ShimMode::Steps.word(), dir.path().to_string_lossy().into_owned()];
+        let (succeeded, output) = sys.run(Path::new("/proc/self/exe"), &arguments)?;
+        if !succeeded {
+            return Err(io::Error::other(output));
+        }
+    }
+    let criu = spec.means.criu.as_ref().ok_or_else(|| io::Error::other("CRIU is not installed on this node"))?;
+    criu::install_wrapper(sys, dir, criu, &spec.identity)?;
+    Ok(runtime_arguments(dir, spec))
+}
+
+/// Moves the files of the fetched run folder into the prepared one, which is mounted already and cannot be replaced.
+/// So the job keeps the `init` program with which it started, whatever version this node has.
+fn restore_run_folder(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
+    let fetched_run = fetched_folder(dir).join("run");
+    for name in sys.list(&fetched_run)? {
+        if NOT_RESTORED.contains(&name.as_str()) {
+            continue;
+        }
+        let target = dir.run().join(&name);
+        if sys.remove_tree(&target).is_err() {
+            sys.remove_file(&target)?;
+        }
+        sys.rename(&fetched_run.join(&name), &target)?;
+    }
+    Ok(())
+}
+
+fn runtime_arguments(dir: &JobDir, spec: &LaunchSpec) -> Vec<String> {
+    let mut arguments = vec!["--root".to_owned(), spec.runc_root.to_string_lossy().into_owned(), "restore".to_owned()];
+    arguments.extend(criu::folder_arguments(dir));
+    arguments.extend(["--detach", "--tcp-established", "--file-locks"].map(str::to_owned));
+    arguments.extend(["--bundle".to_owned(), dir.bundle().to_string_lossy().into_owned()]);
+    arguments.extend(["--pid-file".to_owned(), dir.pid_file().to_string_lossy().into_owned()]);
+    arguments.push(spec.container_id());
+    arguments
+}
+
+/// Adapts the checkpoint to this machine, and replaces this process by the OCI runtime with these arguments.
+///
+/// Returns only on failure, with the exit code to use ([`NOT_HERE`] or [`NOWHERE`]) and the cause.
+pub fn restore(dir: &JobDir, arguments: impl Iterator<Item = OsString>) -> (i32, io::Error) {
+    let error = match prepare_runtime(dir) {
+        Ok(mut runtime) => runtime.args(arguments).exec(),
+        Err(error) => error,
+    };
+    let is_outdated = error.get_ref().is_some_and(|cause| cause.is::<FilesChanged>());
+    let code = if is_outdated { NOWHERE } else { NOT_HERE };
+    (code, error)
+}
+
+/// Adapts the images to this machine, and returns the runtime's command without arguments.
+fn prepare_runtime(dir: &JobDir) -> io::Result<Command> {
+    let spec = dir.read_launch()?;
+    notes::apply(dir, &spec)?;
+    let (uid, gid) = spec.user();
+    let mut runtime = Command::new(&spec.runc);
+    runtime.env("CRIU_CONFIG_FILE", notes::restore_options_file(dir));
+    runtime.env("GPUN_PIPE_OWNER", format!("{uid} {gid}"));
+    Ok(runtime)
+}
+
+/// Returns why the restore failed, in the words of CRIU or of the OCI runtime.
+pub fn restore_problem(dir: &JobDir) -> String {
+    criu::explain_failure(dir, criu::RESTORE_LOG)
+}
+
+/// Unmounts what an interrupted restore left in the runtime's folder. Call it before that folder is removed: the mount
+/// leads to the root file system that all jobs share, which would be removed with it.
+pub fn unmount_remains(sys: &dyn Sys, spec: &LaunchSpec) {
+    let _ = sys.unmount(&spec.runc_root.join(spec.container_id()).join("criu-root"));
+}
