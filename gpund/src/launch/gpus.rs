@@ -1,4 +1,4 @@
-//! GPUs as a node found them, and as a launch gets them.
+//! Describes GPUs as a node has found them, and as a launch gets them.
 
 use std::path::PathBuf;
 
@@ -11,72 +11,68 @@ use crate::sys::device::Device;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Unit {
-    /// Its identity.
     pub uuid: String,
-    /// Its PCI address, as sysfs writes it.
+    /// The PCI address, in the form that sysfs uses.
     pub pci: String,
-    /// What a saved program needs of it.
+    /// The model and driver, which must match for a saved program to continue.
     pub chip: Chip,
-    /// Its memory, if it tells.
+    /// `None` if the driver does not report it.
     pub memory_mib: Option<u64>,
-    /// Its NUMA node.
+    /// The NUMA node, if known.
     pub numa: Option<u32>,
     /// See [`gpun_core::gpu::Gpu::link`].
     pub link: Option<u32>,
-    /// What sort it is.
     pub sort: Sort,
-    /// The node's configuration names its device file.
+    /// The node's configuration names the GPU's device file.
     pub is_named: bool,
-    /// What a program opens to use it; its own file first.
+    /// The devices that a program opens to use the GPU. The GPU's own comes first.
     pub devices: Vec<Device>,
 }
 
-/// The sorts of GPUs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Sort {
-    /// A whole one of NVIDIA's.
+    /// A whole NVIDIA GPU.
     #[default]
     Nvidia,
     /// A MIG instance.
     Mig,
     /// A vGPU.
     Virtual,
-    /// One of AMD's, or a partition of one.
+    /// An AMD GPU, or a partition of one.
     Amd,
 }
 
-/// GPUs with their driver: those of a machine, a node or a job.
+/// A list of GPUs with their driver: those of a machine, a node or a job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Found {
-    /// Below this folder are the driver's libraries, and `dev`, `proc` and `sys`.
+    /// The folder below which the driver's libraries, `dev`, `proc` and `sys` lie.
     pub root: PathBuf,
     /// The folder of the real libcuda.
     pub libraries: Option<PathBuf>,
-    /// In the order of their positions.
+    /// The GPUs in the order of their positions.
     pub units: Vec<Unit>,
-    /// Why there may be more.
+    /// The reason why the list may be incomplete.
     pub problem: Option<String>,
 }
 
-/// What a job gets of GPUs that were found.
+/// The GPUs that a job gets from those which its node has found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Given {
-    /// Its GPUs.
     pub found: Found,
-    /// Whether its programs on them may be saved, or why not.
+    /// The terms on which the job's programs on these GPUs may be saved, or why they may not.
     pub permit: Result<Permit, String>,
-    /// The node's folder.
     pub node_dir: PathBuf,
-    /// Its `/dev` is one bind of a folder that the node fills, and it gets the driver. Not so after a checkpoint that had neither.
+    /// The job's `/dev` is one bind mount of a folder that the node fills, and the job gets the driver's libraries.
+    /// This is `false` for a job whose checkpoint had neither.
     pub is_equipped: bool,
 }
 
-/// What a trial that passed allows.
+/// The terms on which programs on a model of GPU may be saved, as `gpun doctor --gpu` has found them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Permit {
-    /// How fast the driver copied a GPU's memory, in bytes a second; 0: not known.
+    /// How fast the driver copied a GPU's memory, in bytes per second. 0 means unknown.
     pub bytes_s: u64,
     /// A program with forked children was saved too.
     pub forks: bool,

@@ -1,4 +1,5 @@
-//! One attempt as data on disk. The daemon and the supervisor share this and nothing else.
+//! Describes one attempt of a job as data on disk. The daemon and the job's supervisor share this module and nothing
+//! else.
 
 pub mod attempts;
 pub mod error;

@@ -1,7 +1,8 @@
 //! The files of a sealed job's ended attempt, while they are on their way to the depot.
 //!
-//! When an attempt ends, its workspace, home and output are moved into a *parcel* in the node's outbox. The attempt's own folder
-//! can then be removed and its CPUs and GPUs given to others, and the parcel stays until the depot has all of it.
+//! When an attempt ends, its workspace, home and output are moved into a *parcel* in the node's outbox. The attempt's
+//! own folder can then be removed and its CPUs and GPUs given to others. The parcel stays until the depot has all of
+//! it.
 //!
 //! | name in a parcel | contents |
 //! | --- | --- |
@@ -11,8 +12,8 @@
 //! | `synced`, `waits`, `abandoned` | empty; see [`ParcelMark`] |
 //! | others | the notes of [`gpun_depot::attempt`] |
 //!
-//! The folder is made in the attempt's own when that starts. Packing then only renames and creates empty files, which also works
-//! on a disk that the job has filled.
+//! The parcel's folder is created inside the attempt's when that starts. Packing then only renames files and creates
+//! empty ones, which also works on a disk that the job has filled.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -43,22 +44,23 @@ const ENDINGS: [DepotOccasion; 5] = [
     DepotOccasion::Rescued,
 ];
 
-/// Whose files a parcel holds, and where they go.
+/// Says whose files a parcel holds, and to which depot they are sent.
 #[derive(Serialize, Deserialize)]
 struct ParcelLabel {
     job_id: u32,
     attempt: u32,
     uid: u32,
     depot: PathBuf,
-    /// The run of the machine in which the job ran.
+    /// The boot of the machine in which the job ran.
     boot_id: String,
 }
 
+/// An empty file in a parcel that records a fact about it.
 #[derive(Clone, Copy)]
 pub(crate) enum ParcelMark {
     /// The files are known to be on disk.
     Synced,
-    /// A round of sending has left something.
+    /// A round of sending has ended with files left over.
     Waits,
     /// The parcel is to be removed without being sent.
     Abandoned,
@@ -78,7 +80,7 @@ impl ParcelMark {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Parcel(PathBuf);
 
-/// Returns a running attempt whose workspace and home are in that folder: its own, or a checkpoint's copy.
+/// Describes a running attempt whose workspace and home lie in `files_in`: its own folder, or a checkpoint's copy.
 pub(crate) fn running_attempt(dir: &JobDir, spec: &LaunchSpec, files_in: &Path) -> SealedAttempt {
     let files = AttemptFiles {
         workspace: files_in.join("workspace"),
@@ -100,8 +102,8 @@ impl Parcel {
 
     /// Returns the parcels in a node's outbox.
     pub(crate) fn all(node_dir: &Path) -> Vec<Self> {
-        let items = fs::read_dir(node_dir.join(OUTBOX_FOLDER)).into_iter().flatten().flatten();
-        items.map(|item| Self(item.path())).collect()
+        let entries = fs::read_dir(node_dir.join(OUTBOX_FOLDER)).into_iter().flatten().flatten();
+        entries.map(|entry| Self(entry.path())).collect()
     }
 
     /// Returns the parcel that an attempt has before it is packed.
@@ -109,7 +111,7 @@ impl Parcel {
         Self(dir.path().join(PARCEL_FOLDER))
     }
 
-    /// Returns the place of an attempt's parcel in the outbox.
+    /// Returns the parcel that an attempt has in the outbox once it is packed.
     pub(crate) fn packed(dir: &JobDir) -> Self {
         let node_dir = dir.path().ancestors().nth(2).unwrap_or(dir.path());
         Self(node_dir.join(OUTBOX_FOLDER).join(dir.path().file_name().unwrap_or_default()))
@@ -155,7 +157,7 @@ impl Parcel {
         }
         File::open(parcel.0.join(LABEL_FILE))?.sync_all()?;
         let mut packed = Self::packed(dir);
-        // A cluster that was restored from a backup gives out a job's number again.
+        // A cluster that was restored from a backup reuses job ids.
         while packed.0.exists() {
             packed.0.add_extension("again");
         }
@@ -164,6 +166,7 @@ impl Parcel {
         Ok(packed)
     }
 
+    /// Returns the parcel's files and their owner, as the depot's client needs them.
     pub(crate) fn attempt(&self) -> io::Result<SealedAttempt> {
         let label = self.label()?;
         let files = AttemptFiles {
@@ -175,11 +178,12 @@ impl Parcel {
         Ok(SealedAttempt { socket: label.depot, job_id: label.job_id, number: label.attempt, uid: label.uid, files })
     }
 
+    /// Returns how the attempt ended, and the metadata of the file that says so.
     fn ending(&self) -> Option<(DepotOccasion, fs::Metadata)> {
         ENDINGS.into_iter().find_map(|ending| Some((ending, fs::metadata(self.0.join(ending.as_str_name())).ok()?)))
     }
 
-    /// Returns what the depot is told of the attempt's end. Files that a restart of the machine may have torn are marked so.
+    /// Returns how the attempt ended, for the depot. The result also shows if a reboot may have torn the files.
     pub(crate) fn occasion(&self) -> io::Result<DepotOccasion> {
         let may_be_torn = self.label()?.boot_id != boot_id() && !self.has_mark(ParcelMark::Synced);
         Ok(match self.ending().map(|(ending, _)| ending) {
@@ -213,12 +217,12 @@ impl Parcel {
         Ok(())
     }
 
-    /// Removes the parcel by way of the node's trash, so that a part of it is never taken for the whole.
+    /// Moves the parcel into the node's trash before removing it, so that a part of it is never taken for the whole.
     pub(crate) fn remove(&self) -> io::Result<()> {
         let node_dir = self.0.ancestors().nth(2).ok_or(io::ErrorKind::InvalidInput)?;
-        let aside = node_dir.join(format!("trash/parcel-{:x}", rand::random::<u64>()));
-        fs::rename(&self.0, &aside)?;
-        tree::remove(&aside)
+        let trashed = node_dir.join(format!("trash/parcel-{:x}", rand::random::<u64>()));
+        fs::rename(&self.0, &trashed)?;
+        tree::remove(&trashed)
     }
 }
 
@@ -230,7 +234,7 @@ mod tests {
     #[test]
     fn files_of_before_a_restart_are_trusted_only_if_they_were_flushed() {
         use DepotOccasion::{Ended, EndedUnsynced, Evicted, Rescued};
-        for (ending, is_flushed, right) in
+        for (ending, is_flushed, expected) in
             [(Ended, true, Ended), (Ended, false, EndedUnsynced), (Evicted, false, Rescued)]
         {
             let node = tempfile::tempdir().unwrap();
@@ -248,7 +252,7 @@ mod tests {
             let label = ParcelLabel { boot_id: "earlier".to_owned(), ..parcel.label().unwrap() };
             write_json(&parcel.0.join(LABEL_FILE), &label, false).unwrap();
             parcel.sync().unwrap();
-            assert_eq!(parcel.occasion().unwrap(), right);
+            assert_eq!(parcel.occasion().unwrap(), expected);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 
-/// What a process of `gpund-shim` does. Unless arguments are named, it takes the job's folder.
+/// The task of a `gpund-shim` process. Unless other arguments are named, it takes the job's folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum ShimMode {
     /// `FOLDER STEP GRANT`: runs a step, with srun's connection as standard input.
@@ -27,9 +27,9 @@ pub enum ShimMode {
     Fetch,
     /// Sends a sealed job's output to the depot while it runs.
     Courier,
-    /// Sends its output and its files, as they are now.
+    /// Sends a sealed job's output and its files to the depot, as they are now.
     Return,
-    /// `SOCKET NODE NAME UID GID [GROUP...]`: brings home what a user's sealed jobs have written.
+    /// `SOCKET NODE NAME UID GID [GROUP...]`: delivers the results of a user's sealed jobs to that user's folders.
     Porter,
     /// `PATH FROM NAME UID GID [GROUP...]`: prints a part of a user's file.
     Output,
@@ -40,7 +40,7 @@ pub enum ShimMode {
 }
 
 impl ShimMode {
-    /// The argument that selects it.
+    /// Returns the argument that selects this mode.
     pub fn word(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }

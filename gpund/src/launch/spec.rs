@@ -1,7 +1,7 @@
-//! What a launch is: everything that the per-job supervisor needs to know, as one file, `launch.json`.
+//! The launch: everything that a job's supervisor needs to know, in one file, `launch.json`.
 //!
-//! gpund writes it (see [`super::folder::JobDir::prepare`]), `gpund-shim` reads it. Paths are final: patterns such as
-//! `%j` are expanded before.
+//! The daemon writes it (see [`super::folder::JobDir::prepare`]), and `gpund-shim` reads it. Paths in it are final:
+//! patterns such as `%j` have been expanded. A job outlives upgrades, so every later field has a default.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -15,51 +15,50 @@ use crate::sys::identity::Identity;
 use crate::sys::slot::Slot;
 use crate::sys::text::RawText;
 
-/// How long a job waits for a vault or a depot that is away, so that it need not begin again.
+/// How long a job waits for an unreachable vault or depot, so that it need not start over.
 pub(crate) const AWAY: std::time::Duration = std::time::Duration::from_secs(600);
 
-/// The file beside [`Sealed::stage`] which says that a sealed job has started on this machine. Nodes try one again if it is removed.
+/// The name of the file beside [`Sealed::stage`] which proves that a sealed job has started on this machine. If it is
+/// removed, the nodes run another trial.
 pub(crate) const SEALING_PROOF: &str = "sealing.proof";
 
 /// One attempt of one job on this node. Serialised as `launch.json` in the job's folder.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LaunchSpec {
-    /// The job's id.
     pub job_id: u32,
-    /// Which attempt of the job: `(job_id, attempt)` is unique for ever.
+    /// The number of the attempt. `(job_id, attempt)` is unique for ever.
     pub attempt: u32,
-    /// This node's name; also the host name inside.
+    /// This node's name, which is also the host name in the container.
     pub node_name: String,
-    /// Who it runs as.
+    /// The user and groups as which the job runs.
     pub identity: Identity,
-    /// Where the script starts. When it cannot be entered, the script starts in `/tmp` with a warning in its output.
+    /// The script's working directory. If it cannot be entered, the script starts in `/tmp` with a warning in its
+    /// output.
     pub work_dir: RawText,
     /// The script's arguments, without the script itself.
     pub args: Vec<RawText>,
     /// The whole environment of the script as `NAME=value`; nothing is inherited from gpund.
     pub env: Vec<RawText>,
-    /// The script's standard streams.
     pub stdio: Stdio,
-    /// File mode creation mask of the script.
+    /// The script's file mode creation mask.
     pub umask: u32,
     /// Soft limits, clamped to the node's hard ones.
     pub rlimits: Vec<Rlimit>,
-    /// What the container may use.
     pub limits: Limits,
-    /// The container's root file system.
     pub root: Root,
-    /// Further binds, applied in this order after the root's own.
+    /// Further bind mounts, applied in this order after the root's own.
     pub mounts: Vec<Mount>,
-    /// Parent of the job's cgroup, absolute in every hierarchy and unique to the node, such as `/gpun_c1_n1`.
+    /// The parent of the job's cgroup, such as `/gpun_c1_n1`. It is absolute in every hierarchy, and unique to the
+    /// node.
     pub cgroup_parent: String,
     /// The OCI runtime.
     pub runc: PathBuf,
     /// The supervisor starts a plain container itself, without the runtime.
     #[serde(default)]
     pub direct_start: bool,
-    /// `runc --root`: a folder of the node's own.
+    /// The argument of `runc --root`, a folder that belongs to this node alone.
     pub runc_root: PathBuf,
-    /// The node's folder for what its jobs share: unpacked images, root skeletons. Made when missing.
+    /// The node's folder for what its jobs share: unpacked images and root skeletons. It is created when missing.
     pub share: PathBuf,
     /// The static `gpun-init` as written by [`crate::container::embed::install_init`].
     pub init: PathBuf,
@@ -69,127 +68,120 @@ pub struct LaunchSpec {
     /// How long tasks of steps may take to end after the script, in seconds.
     #[serde(default)]
     pub kill_wait_s: u32,
-    /// Names another container of the job, beside its first: see [`crate::step::own_container`].
+    /// The name of a further container of the job, or `None` for its first. See [`crate::step::own_container`].
     #[serde(default)]
     pub part: Option<String>,
     /// Names and addresses of the job's nodes.
     #[serde(default)]
     pub hosts: Vec<(String, IpAddr)>,
-    /// The administrator's programs around the job.
     #[serde(default)]
     pub hooks: Hooks,
-    /// What this node has for checkpoints.
     #[serde(default)]
     pub means: Means,
-    /// The checkpoint from which the job goes on, by its name in the vault; none: it starts from its beginning.
+    /// The manifest of the checkpoint from which the job continues, or `None` if it starts from its beginning.
     #[serde(default)]
     pub resume: Option<String>,
-    /// The one before.
+    /// The manifest of the checkpoint before `resume`.
     #[serde(default)]
     pub resume_before: Option<String>,
-    /// The node that saved it, in case that the vault is not shared.
+    /// The address of the node that saved `resume`, in case the vault is not shared.
     #[serde(default)]
     pub resume_at: Option<SocketAddr>,
-    /// How it came here, and whether it can leave.
     #[serde(default)]
     pub moves: Moves,
-    /// Its GPUs, where the node has found them.
+    /// The job's GPUs, if the node has found them.
     #[serde(default)]
     pub gpus: Option<Given>,
-    /// The way to the depot. It is empty for the doctor's sealed job, whose files stay on the node.
+    /// The socket that leads to the depot. It is empty for the doctor's sealed job, whose files stay on the node.
     #[serde(default)]
     pub depot: PathBuf,
-    /// Given: it has nothing of this machine. `identity` then has the numbers that its user has here, outside of the container.
+    /// Set if the job is sealed, and so has none of this machine's users and files. `identity` then holds the ids that
+    /// its user has on this machine, outside of the container.
     #[serde(default)]
     pub sealed: Option<Sealed>,
 }
 
-/// What a sealed job has in the place of the machine's users and files.
+/// The parts that a sealed job gets in place of the machine's users and files.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Sealed {
-    /// Its numbers.
+    /// The range of this machine's user and group ids that the job uses.
     pub slot: Slot,
-    /// An empty folder that anybody may reach. In the supervisor's mount namespace it holds all that the runtime needs, which is
-    /// nobody of this machine for a part of its work.
+    /// An empty folder that anybody can reach. In the supervisor's mount namespace it holds all that the runtime needs,
+    /// because the runtime does a part of its work under ids that belong to no user of this machine.
     pub stage: PathBuf,
-    /// The `gpun` that it gets.
+    /// The `gpun` program that the job gets.
     pub gpun: PathBuf,
-    /// The folders that it may read of the machine, by their names below `/offers`.
+    /// The machine's folders that the job may read: the name below `/offers`, and the path on the machine.
     pub offers: Vec<(String, String)>,
 }
 
-/// An image that the depot has.
+/// An image that is stored in the depot.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct InDepot {
     /// See [`gpun_core::depot::Pinned::digest`].
     pub digest: [u8; 32],
-    /// It is a file or folder that its user has sent.
+    /// The image is a file or folder that the job's user has sent.
     pub is_sent: bool,
 }
 
 impl InDepot {
-    /// From a [`gpun_core::depot::Pinned`] as the wire carries it; none: that is empty, or is none.
+    /// Decodes a [`gpun_core::depot::Pinned`] as the wire carries it. Returns `None` if it is empty or invalid.
     pub fn read(pinned: &[u8]) -> Option<Self> {
         let pinned: gpun_core::depot::Pinned = gpun_proto::decode(pinned).ok()?;
         Some(Self { digest: pinned.digest.0, is_sent: pinned.is_sent })
     }
 }
 
-/// What a node has to know of a job's moves.
+/// The facts about how a job came to this node, and how it can leave.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Moves {
-    /// A line for its standard error on how it continues; `{time}` is filled in.
+    /// A line for the job's standard error that says how it continues. `{time}` is filled in.
     pub notice: String,
-    /// It has not run since its checkpoint.
+    /// The job has not run since its checkpoint.
     pub is_latest: bool,
-    /// How many nodes it has; 0: the controller is of an earlier version.
+    /// The number of the job's nodes. 0 means that the controller is of an earlier version.
     pub nodes: u32,
-    /// It saves its work itself.
+    /// The job saves its work itself.
     pub by_itself: bool,
-    /// The host name that its processes know, if they started on another node.
+    /// The host name that the job's processes know, if they started on another node.
     pub first_node: String,
-    /// It is a session: what cannot be saved of it is ended, and the rest moves.
+    /// The job is a session: the parts that cannot be saved are ended, and the rest moves.
     pub session: bool,
 }
 
-/// The script's standard streams; opened inside the container, as the user.
+/// The script's standard streams. They are opened inside the container, as the user.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Stdio {
-    /// Standard input.
     pub stdin: RawText,
-    /// Standard output.
     pub stdout: RawText,
-    /// Standard error; the same path as `stdout` shares its descriptor.
+    /// If this is the same path as `stdout`, the two share a descriptor.
     pub stderr: RawText,
-    /// What happens to files that exist.
     pub open_mode: OpenMode,
 }
 
-/// What happens to an output file that exists.
+/// The way in which an existing output file is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum OpenMode {
-    /// It is emptied first.
     Truncate,
-    /// It grows.
     Append,
 }
 
 /// One soft resource limit.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Rlimit {
-    /// The name without `RLIMIT_`, upper case: `NOFILE`, `STACK`, `CORE`, ...
+    /// The name in upper case without `RLIMIT_`, such as `NOFILE`.
     pub name: String,
-    /// The soft limit in the limit's own unit; `u64::MAX` is unlimited.
+    /// The soft limit in the limit's own unit. `u64::MAX` means unlimited.
     pub soft: u64,
 }
 
 /// Names of Linux resource limits, by their numbers.
 #[rustfmt::skip]
 const RLIMITS: [&str; 16] = [
-    "CPU", "FSIZE", "DATA", "STACK", "CORE", "RSS", "NPROC", "NOFILE", "MEMLOCK", "AS", "LOCKS", "SIGPENDING", "MSGQUEUE",
-    "NICE", "RTPRIO", "RTTIME",
+    "CPU", "FSIZE", "DATA", "STACK", "CORE", "RSS", "NPROC", "NOFILE", "MEMLOCK", "AS", "LOCKS", "SIGPENDING",
+    "MSGQUEUE", "NICE", "RTPRIO", "RTTIME",
 ];
 
 impl Rlimit {
@@ -198,46 +190,49 @@ impl Rlimit {
         Some(Self { name: (*RLIMITS.get(number as usize)?).to_owned(), soft })
     }
 
-    /// The limit's number for `setrlimit`.
+    /// Returns the limit's number for `setrlimit`.
     pub fn number(&self) -> Option<u32> {
-        (0..).zip(RLIMITS).find_map(|(number, name)| (name == self.name).then_some(number))
+        RLIMITS.iter().position(|name| *name == self.name).map(|index| index as u32)
     }
 }
 
-/// What the container may use.
+/// The resources that the container may use.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Limits {
-    /// CPUs; none: no limit and the default weight.
+    /// `None` means no limit and the default weight.
     pub cpu: Option<CpuLimit>,
-    /// Memory with swap in MiB; none: unlimited.
+    /// The limit on memory and swap together. `None` means unlimited.
     pub memory_mib: Option<u64>,
-    /// Most processes and threads.
+    /// The limit on the number of processes and threads.
     pub pids_max: Option<u32>,
-    /// Device files that it may open, beside those that every container has. From the node's own configuration only.
+    /// The device files that the job may open, in addition to those that every container has. They come only from the
+    /// node's own configuration.
     #[serde(default)]
     pub devices: Vec<PathBuf>,
-    /// What the job asked for with `--tmp`, in MiB: so much it may write to its private folders in any case.
+    /// The space that the job asked for with `--tmp`. It may write this much to its private folders in any case.
     #[serde(default)]
     pub tmp_mib: u64,
-    /// What all unpacked images may take, in bytes; `None`: any room.
+    /// The most bytes that all unpacked images may take together. `None` means unlimited.
     #[serde(default)]
     pub image_cache: Option<u64>,
-    /// The most that it may write here, in bytes, whatever it has asked for.
+    /// The most bytes that the job may write on this machine, whatever it has asked for.
     #[serde(default)]
     pub disk_max: Option<u64>,
-    /// The share of the disk's free room that its image may take, in percent; `None`: [`crate::container::image::IMAGE_PERCENT`].
+    /// The share of the disk's free space that the job's image may take. `None` means
+    /// [`crate::container::image::IMAGE_PERCENT`].
     #[serde(default)]
     pub image_percent: Option<u32>,
 }
 
-/// CPUs of a job.
+/// The CPUs of a job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CpuLimit {
-    /// How many CPUs: the weight among the node's jobs.
+    /// The number of CPUs, which is the job's weight among the node's jobs.
     pub count: u32,
-    /// Whether `count` CPUs are also the most it gets. False on a node whose CPUs are only stated, unless it has a policy.
+    /// The job also gets no more than `count` CPUs. This is `false` on a node whose CPUs are only stated, unless it has
+    /// a policy.
     pub quota: bool,
-    /// The CPUs it is bound to, as `0-3,8`; none: any. Only where the CPUs are real.
+    /// The CPUs to which the job is bound, such as `0-3,8`. `None` means any. It is set only where the CPUs are real.
     pub list: Option<String>,
 }
 
@@ -245,8 +240,8 @@ pub struct CpuLimit {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Root {
-    /// The host's `/usr /bin /sbin /lib* /etc /opt` read-only, a private `/tmp` and `/var/tmp`, the user's home, the work
-    /// directory and the folders of the output files.
+    /// The host's `/usr /bin /sbin /lib* /etc /opt` read-only, a private `/tmp` and `/var/tmp`, the user's home, the
+    /// work directory and the folders of the output files.
     Host {
         /// Host folders bound writable at their own path when they exist, such as `/home` and `/scratch`.
         writable: Vec<PathBuf>,
@@ -260,66 +255,68 @@ pub enum Root {
 pub struct ImageRoot {
     /// An OCI layout folder, an `oci-archive` tarball or a `docker save` tarball; tarballs may be gzipped.
     pub path: PathBuf,
-    /// Which image, when the layout or archive holds several: its tag or `org.opencontainers.image.ref.name`.
+    /// Selects an image if the layout or archive holds several, by its tag or `org.opencontainers.image.ref.name`.
     pub tag: Option<String>,
-    /// The manifest (OCI) or config (`docker save`) digest that it must have, as `sha256:...`.
+    /// The digest that the manifest (OCI) or the config (`docker save`) must have, as `sha256:...`.
     pub digest: Option<String>,
     /// The root file system cannot be written.
     pub read_only: bool,
-    /// The user owns what is root's in the image, and its tasks are root to themselves. They gain no right outside.
+    /// The user owns what belongs to root in the image, and the job's tasks see themselves as root. They gain no rights
+    /// outside.
     #[serde(default)]
     pub remap_root: bool,
     /// The image's entrypoint is started with the script as its argument.
     pub entrypoint: bool,
     /// The user's home is bound writable.
     pub mount_home: bool,
-    /// Where the script starts; none: the image's working directory, else `/`.
+    /// The script's working directory. `None` means that of the image, or else `/`.
     pub work_dir: Option<RawText>,
     /// Variables for which the job's value wins over the image's.
     pub env_override: Vec<String>,
-    /// Given: it comes from there, and `path` is only its name.
+    /// Set if the image comes from the depot. `path` is then only its name.
     #[serde(default)]
     pub in_depot: Option<InDepot>,
 }
 
-/// A bind of a host file or folder.
+/// A bind mount of a file or folder of the host.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Mount {
-    /// On the host, absolute.
+    /// An absolute path on the host.
     pub source: RawText,
-    /// In the container, absolute.
+    /// An absolute path in the container.
     pub target: RawText,
-    /// Whether it is read-only.
     pub read_only: bool,
-    /// A missing source is skipped, not an error.
+    /// A missing source is skipped rather than an error.
     pub optional: bool,
-    /// The user asked for it: it is refused when that user cannot reach the source.
+    /// The user asked for this mount, so it is refused if that user cannot reach the source.
     pub by_user: bool,
 }
 
 impl LaunchSpec {
-    /// How messages to the job's user begin.
+    /// Returns the prefix of messages to the job's user.
     pub fn signature(&self) -> String {
         let host = nix::unistd::gethostname().unwrap_or_default();
         signature(&self.node_name, &host.to_string_lossy())
     }
 
-    /// Its user and group, as the cluster and the job itself count them.
+    /// Returns the job's uid and gid, as the cluster and the job itself see them.
     pub fn user(&self) -> (u32, u32) {
-        self.slot().map_or((self.identity.uid, self.identity.gid), |slot| (slot.uid, slot.gid))
+        match self.slot() {
+            Some(slot) => (slot.uid, slot.gid),
+            None => (self.identity.uid, self.identity.gid),
+        }
     }
 
-    /// The numbers of a sealed job.
+    /// Returns the ids of a sealed job, or `None` for any other.
     pub fn slot(&self) -> Option<Slot> {
         self.sealed.as_ref().map(|sealed| sealed.slot)
     }
 
-    /// The node's folder.
     pub(crate) fn node_dir(&self) -> &Path {
         self.share.parent().unwrap_or(&self.share)
     }
 
-    /// Whether the launch has a [way to the depot](Self::depot).
+    /// Returns whether the launch names a [socket of the depot](Self::depot).
     pub fn has_depot(&self) -> bool {
         !self.depot.as_os_str().is_empty()
     }
@@ -329,79 +326,85 @@ impl LaunchSpec {
         gpun_depot::client::Depot::for_job(&self.depot, self.job_id, self.attempt)
     }
 
-    /// Its GPUs, if its container is [equipped](Given::is_equipped) for them.
+    /// Returns the job's GPUs, if its container is [equipped](Given::is_equipped) for them.
     pub(crate) fn equipped(&self) -> Option<&Given> {
         self.gpus.as_ref().filter(|given| given.is_equipped)
     }
 
-    /// The cluster's folder on this machine: the one mount that is not the user's.
+    /// Returns the cluster's folder on this machine, which is the one mount that the user did not ask for.
     pub(crate) fn cluster_dir(&self) -> Option<&Path> {
         self.mounts.iter().find(|mount| !mount.by_user).map(|mount| mount.source.as_path())
     }
 
-    /// The address under which other nodes reach this one.
+    /// Returns the address at which other nodes reach this one.
     pub(crate) fn own_address(&self) -> Option<IpAddr> {
         self.hosts.iter().find(|(name, _)| *name == self.node_name).map(|(_, address)| *address)
     }
 
-    /// The container's id in `runc_root`.
+    /// Returns the container's id in `runc_root`.
     pub fn container_id(&self) -> String {
         let job = format!("job_{}.{}", self.job_id, self.attempt);
-        self.part.iter().fold(job, |job, part| format!("{job}.{part}"))
+        match &self.part {
+            Some(part) => format!("{job}.{part}"),
+            None => job,
+        }
     }
 
-    /// The job's cgroup in every hierarchy, absolute: `<cgroup_parent>/job_<id>`. The attempt is no part of it: two
-    /// attempts of one job never run at once on a node, and scripts read the job's id from it.
+    /// Returns the job's cgroup in every hierarchy: `<cgroup_parent>/job_<id>`. The attempt is not part of it: two
+    /// attempts of one job never run at once on a node, and scripts read the job's id from the path.
     pub fn cgroup(&self) -> String {
         let job = format!("{}/job_{}", self.cgroup_parent.trim_end_matches('/'), self.job_id);
-        self.part.iter().fold(job, |job, part| format!("{job}/{part}"))
+        match &self.part {
+            Some(part) => format!("{job}/{part}"),
+            None => job,
+        }
     }
 }
 
-/// What this node has for checkpoints.
+/// The tools with which a node saves and restores jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Means {
-    /// CRIU; none: it is not installed.
+    /// The `criu` program, or `None` if it is not installed.
     pub criu: Option<PathBuf>,
-    /// Where the vault is.
     #[serde(flatten)]
     pub vault: Place,
 }
 
-/// The programs.
+/// The administrator's programs that run around each job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hooks {
-    /// Before the container is made.
+    /// Runs before the container is created.
     pub prolog: Option<PathBuf>,
-    /// When nothing of the job is left.
+    /// Runs when nothing of the job is left.
     pub epilog: Option<PathBuf>,
 }
 
-/// Where the vault is, as `gpund.toml` says.
+/// The location of the vault and the terms of its use, as `gpund.toml` sets them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
     /// A folder, or `s3://BUCKET/PREFIX`.
     #[serde(rename = "vault")]
     pub at: String,
-    /// What an S3 service needs besides, by the names of the AWS tools.
+    /// Further settings for an S3 service, under the names that the AWS tools use.
     #[serde(default, rename = "vault_options")]
     pub options: BTreeMap<String, String>,
-    /// How much this node may send and fetch, over all its jobs.
+    /// The limit on this node's traffic with the vault, over all its jobs.
     #[serde(default, rename = "vault_pace")]
     pub pace: Option<Pace>,
-    /// Given: `at` is the depot's socket, and the vault is that of this job and attempt there.
+    /// A job and its attempt, if the vault is theirs in the depot. `at` is then the depot's socket.
     #[serde(default, rename = "vault_job")]
     pub job: Option<(u32, u32)>,
-    /// Files are stored with the owners that the job sees, and come from a lab that is not trusted.
+    /// Set for a sealed job. Its files are stored with the owners that the job sees, and come from a lab that is not
+    /// trusted.
     #[serde(default, rename = "vault_slot")]
     pub slot: Option<Slot>,
 }
 
-/// A limit.
+/// A limit on the rate of a node's traffic with the vault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pace {
-    /// In MiB, each second.
+    /// The rate in MiB per second.
     pub mib_s: u32,
-    /// The file.
+    /// The file through which the node's processes share the limit.
     pub file: PathBuf,
 }

@@ -1,9 +1,9 @@
-//! A sample for tests and benches, which override the fields that matter to them.
+//! A sample launch for tests and benchmarks, which override the fields that matter to them.
 
 use super::spec::{LaunchSpec, Limits, OpenMode, Root, Stdio};
 use crate::sys::identity::Identity;
 
-/// A job of the user alice, without limits or output.
+/// Returns a job of the user alice, without limits or output.
 pub fn spec() -> LaunchSpec {
     LaunchSpec {
         job_id: 7,

@@ -1,7 +1,8 @@
-//! Whether a person works at the machine.
+//! Finds out whether a person is working at the machine.
 //!
-//! logind lists the sessions, but its idle hint is not enough: it is never set for SSH without a terminal, nor by some desktops. So a
-//! locked desktop is idle too, and a text session is in use only while it is new, somebody types in it, or its processes compute.
+//! logind lists the sessions, but its idle hint is not enough: it is never set for SSH without a terminal, nor by some
+//! desktops. So a locked desktop counts as idle too, and a text session is in use only while it is new, somebody types
+//! in it, or its processes compute.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,34 +22,35 @@ const ACTIVITY_WINDOW: Duration = Duration::from_secs(30);
 /// A session computes if it takes more than one CPU divided by this.
 const BUSY_SHARE: u32 = 20;
 
-/// Describes a login that is in use, if there is one.
+/// Holds the description of a login that is in use, or `None` if there is none.
 pub type LoginWatch = watch::Receiver<Option<String>>;
 
-/// Keeps the answer up to date in a thread, until it is dropped.
+/// Starts a thread that keeps the returned value up to date, until that is dropped.
 pub fn watch() -> LoginWatch {
-    let (answer, watch) = watch::channel(None);
+    let (sender, receiver) = watch::channel(None);
     let started = std::thread::Builder::new().name("logins".to_owned()).spawn(move || {
         let mut meters = BTreeMap::new();
-        while answer.send(login_in_use(&mut meters)).is_ok() {
+        while sender.send(login_in_use(&mut meters)).is_ok() {
             std::thread::sleep(POLL_INTERVAL);
         }
     });
     if let Err(error) = started {
-        tracing::error!(%error, "logins cannot be watched");
+        tracing::error!(%error, "cannot start the thread that watches logins");
     }
-    watch
+    receiver
 }
 
-/// True if the machine has a logind to ask.
-pub fn is_possible() -> bool {
+/// Returns whether the machine has a logind to ask.
+pub fn has_logind() -> bool {
     Path::new("/run/systemd/seats").exists() && program("loginctl").is_some()
 }
 
 fn loginctl(arguments: &[&str]) -> Option<String> {
-    let ran = Command::new(program("loginctl")?).args(arguments).stdin(Stdio::null()).output().ok()?;
-    ran.status.success().then(|| String::from_utf8_lossy(&ran.stdout).into_owned())
+    let output = Command::new(program("loginctl")?).args(arguments).stdin(Stdio::null()).output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
+/// Returns the description of a login that is in use. `meters` keeps the CPU use of each text session between calls.
 fn login_in_use(meters: &mut BTreeMap<String, CpuMeter>) -> Option<String> {
     let Some(list) = loginctl(&["list-sessions", "--no-legend"]) else {
         return Some("assumed, because `loginctl` fails".to_owned());
@@ -75,10 +77,10 @@ struct LoginSession(String);
 
 #[derive(Debug, PartialEq, Eq)]
 enum LoginState {
-    /// Also a session that is no person's.
+    /// The person is away, or the session belongs to no person.
     Idle,
     AtDesktop,
-    /// A console or SSH, whose processes decide.
+    /// A console or SSH session. Its processes decide whether it is in use.
     Text,
 }
 
@@ -103,7 +105,8 @@ impl LoginSession {
     }
 }
 
-/// A session that cannot be measured, as with cgroup v1, counts as active.
+/// Returns whether a text session computes or gets input. One that cannot be measured, as with cgroup v1, counts as
+/// active.
 fn is_text_session_active(cgroup: &Path, meter: &mut CpuMeter) -> bool {
     let stat = fs::read_to_string(cgroup.join("cpu.stat")).unwrap_or_default();
     let Some(used_us) = stat.lines().find_map(|line| line.strip_prefix("usage_usec ")?.parse().ok()) else {
@@ -132,6 +135,7 @@ struct CpuMeter {
 }
 
 impl CpuMeter {
+    /// Takes the CPU time that the session has `used` in all, and returns whether this window or the last was busy.
     fn is_busy(&mut self, now: Instant, used: Duration) -> bool {
         let (since, used_before) = *self.window.get_or_insert((now, used));
         let computes = used.saturating_sub(used_before) > ACTIVITY_WINDOW / BUSY_SHARE;
@@ -160,21 +164,21 @@ mod tests {
             ("Class=manager Type=unspecified State=active IdleHint=no", Idle),
             ("Class=background Type=unspecified State=active IdleHint=no", Idle),
         ];
-        for (session, right) in rows {
-            assert_eq!(LoginSession(session.replace(' ', "\n")).state(), right, "{session}");
+        for (session, expected) in rows {
+            assert_eq!(LoginSession(session.replace(' ', "\n")).state(), expected, "{session}");
         }
     }
 
     #[test]
     fn a_session_is_busy_while_it_is_new_or_computes() {
-        // The second, and the seconds of CPU time until then → busy.
+        // Each row has the time in seconds, the CPU time used until then, and whether the session is busy.
         let rows = [(0, 50, true), (29, 50, true), (30, 51, false), (40, 53, true), (60, 53, true), (90, 54, false)];
         let start = Instant::now();
         let mut meter = CpuMeter::default();
-        for (second, used_s, right) in rows {
+        for (second, used_s, expected) in rows {
             assert_eq!(
                 meter.is_busy(start + Duration::from_secs(second), Duration::from_secs(used_s)),
-                right,
+                expected,
                 "{second}"
             );
         }

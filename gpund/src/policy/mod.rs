@@ -1,4 +1,7 @@
-//! The owner's policy on the node: it is kept on disk, and holds without a controller. [`gpun_node::policy`] decides.
+//! Applies the owner's policy on a node. The policy is kept on disk, and holds without a controller.
+//!
+//! This module gathers the facts: the time, the logins, the machine's memory and the use of its GPUs.
+//! [`gpun_node::policy`] decides what is withheld, and which jobs must leave.
 
 mod hours;
 mod logins;
@@ -22,110 +25,106 @@ use crate::eviction::EvictionOrder;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::probe;
 
-/// Between two looks at the clock, the GPUs, the memory and the logins.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How often the clock, the GPUs, the memory and the logins are checked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The controller is told the policy, and when jobs are sent away because the present hours end.
+/// The terms that the controller is told: the policy, and the time at which jobs are sent away because the current
+/// hours end.
 pub type Offer = (Policy, Option<TimeMs>);
 
-fn file(node_dir: &Path) -> PathBuf {
+fn policy_file(node_dir: &Path) -> PathBuf {
     node_dir.join("policy")
 }
 
-/// The policy of a node.
-///
-/// # Errors
-/// It has one that cannot be read.
+/// Reads a node's policy. A node without a policy file has the default one.
 pub fn read(node_dir: &Path) -> io::Result<InForce> {
-    match fs::read(file(node_dir)) {
+    match fs::read(policy_file(node_dir)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(InForce::default()),
-        bytes => gpun_proto::decode(&bytes?)
-            .map_err(|error| io::Error::other(format!("{} is damaged: {error}", file(node_dir).display()))),
+        Err(error) => Err(error),
+        Ok(bytes) => gpun_proto::decode(&bytes)
+            .map_err(|error| io::Error::other(format!("{} is damaged: {error}", policy_file(node_dir).display()))),
     }
 }
 
-/// A node's policy, and what it needs to know.
+/// A node's policy, with the facts on which it is applied and the last decision.
 #[derive(Clone)]
 pub struct Lender {
     node_dir: PathBuf,
-    force: InForce,
+    in_force: InForce,
     sight: Sight,
     logins: Option<logins::LoginWatch>,
-    /// Describes the login that was last in use.
+    /// The description of the login that was last in use.
     last_login: String,
     /// The default of `caps.memory`.
     lendable_memory: Option<MemoryMib>,
     memory_guard: MemoryGuard,
-    /// With the second for which they were found.
-    hours: (u64, Hours),
+    hours: Hours,
+    /// The second in which the facts were last gathered, or 0 if they are due.
+    observed_s: u64,
     tenants: BTreeMap<Key, Tenant>,
     decision: Decision,
-    /// Since when that much is withheld.
+    /// Since when the current decision has withheld the same things.
     since: TimeMs,
 }
 
 impl Lender {
-    /// Of a node with so many GPUs.
-    ///
-    /// # Errors
-    /// As [`read`].
+    /// Reads the policy of a node that has `gpus` GPUs.
     pub fn open(node_dir: &Path, gpus: u32) -> io::Result<Self> {
         Ok(Self {
             node_dir: node_dir.to_owned(),
-            force: read(node_dir)?,
+            in_force: read(node_dir)?,
             sight: Sight { gpus, ..Sight::default() },
             logins: None,
             last_login: String::new(),
             lendable_memory: probe::machine_memory().map(MachineMemory::lendable),
             memory_guard: MemoryGuard::default(),
-            hours: (0, Hours::Open(None)),
+            hours: Hours::Open(None),
+            observed_s: 0,
             tenants: BTreeMap::new(),
             decision: Decision::default(),
             since: TimeMs(0),
         })
     }
 
-    /// The same under another policy, which that user has sent. It is not on disk yet.
-    ///
-    /// # Errors
-    /// Why it is refused.
+    /// Returns a copy under the encoded `policy` that the user `uid` has sent, or the reason why it is refused. The new
+    /// policy is not on disk before [`Lender::keep`] is called.
     pub fn under(&self, policy: &[u8], uid: u32, now: TimeMs) -> Result<Self, String> {
         let policy: Policy = gpun_proto::decode(policy).map_err(|_| "this version of gpund cannot read that policy")?;
-        if uid != 0 && policy.opening != self.force.policy.opening {
+        if uid != 0 && policy.opening != self.in_force.policy.opening {
             return Err("only root may change `network` and `offer`".to_owned());
         }
         if policy.hours.iter().any(|(from, until)| from >= until || *until > 2 * WEEK) {
             return Err("its hours are not within a week".to_owned());
         }
-        if let Some(gpu) = policy.gpus.as_ref().and_then(|lent| lent.last()).filter(|gpu| *gpu >= self.sight.gpus) {
+        if let Some(gpu) = policy.gpus.as_ref().and_then(|lent| lent.last())
+            && gpu >= self.sight.gpus
+        {
             return Err(format!("`gpus` names number {gpu}; this node has {}, counted from 0", self.sight.gpus));
         }
         if let Some((name, path)) = policy.opening.offers.iter().find(|(_, path)| !Path::new(path).is_dir()) {
             return Err(format!("the offer {name} is {path}, and there is no such folder"));
         }
-        if policy.reclaims_login && !logins::is_possible() {
+        if policy.reclaims_login && !logins::has_logind() {
             return Err("`reclaim` has \"login\", and this machine has no logind to ask".to_owned());
         }
-        Ok(Self { force: InForce { policy, since: now, ..self.force }, hours: (0, self.hours.1), ..self.clone() })
+        Ok(Self { in_force: InForce { policy, since: now, ..self.in_force }, observed_s: 0, ..self.clone() })
     }
 
-    /// Puts it on disk.
-    ///
-    /// # Errors
-    /// The node's folder cannot be written.
+    /// Writes the policy to disk.
     pub fn keep(&self) -> io::Result<()> {
-        gpun_proto::file::replace(&file(&self.node_dir), &gpun_proto::encode(&self.force), 0o600)
+        gpun_proto::file::replace(&policy_file(&self.node_dir), &gpun_proto::encode(&self.in_force), 0o600)
     }
 
-    /// Adds to a launch the offers that these features name, and the limits of a lent machine.
+    /// Adds to a launch the offered folders that `features` name, and the limits of a lent machine.
     pub fn furnish(&self, spec: &mut LaunchSpec, features: &[String]) {
-        let policy = &self.force.policy;
+        let policy = &self.in_force.policy;
         if let Some(sealed) = &mut spec.sealed {
             sealed.offers = policy.opening.offers.iter().filter(|(name, _)| features.contains(name)).cloned().collect();
         }
-        spec.limits.disk_max = policy.disk.map(|most| most.0.saturating_mul(1 << 20));
+        spec.limits.disk_max = policy.disk.map(|mib| mib.0.saturating_mul(1 << 20));
         spec.limits.image_cache = spec.limits.image_cache.into_iter().chain(spec.limits.disk_max).min();
-        // A node whose CPUs were stated binds no job to CPUs. Without a quota its guests could take those that the owner keeps.
+        // A node whose CPUs were stated binds no job to CPUs. Without a quota, its guests could take those that the
+        // owner keeps.
         if self.has_policy()
             && let Some(cpu) = &mut spec.limits.cpu
         {
@@ -133,14 +132,14 @@ impl Lender {
         }
     }
 
-    /// A job with these GPUs is here since then.
+    /// Registers a job that has these GPUs and arrived at the time `came`.
     pub fn admit(&mut self, spec: &LaunchSpec, gpus: &BTreeSet<u32>, came: TimeMs) {
         let cpu = spec.limits.cpu.as_ref();
         let tenant = Tenant {
             came,
             user: spec.identity.user_name.clone(),
             cpus: cpu.map_or(0, |cpu| cpu.count),
-            last_cpu: cpu.and_then(|cpu| cpu.list.as_ref()?.rsplit([',', '-']).next()?.parse().ok()),
+            last_cpu: cpu.and_then(|cpu| last_cpu(cpu.list.as_ref()?)),
             memory: spec.limits.memory_mib.unwrap_or(0),
             gpus: gpus.clone(),
             offers: spec.sealed.as_ref().map(|sealed| sealed.offers.clone()).unwrap_or_default(),
@@ -148,63 +147,83 @@ impl Lender {
         self.tenants.insert(Key::new(spec.job_id, spec.attempt), tenant);
     }
 
-    /// A job has ended.
+    /// Forgets a job that has ended.
     pub fn dismiss(&mut self, key: Key) {
         self.tenants.remove(&key);
     }
 
-    /// Counts the promises that a typed order breaks, and the one before it had not.
+    /// Counts the jobs that the owner's `order` evicts within their promised time, except those that the order `before`
+    /// had evicted already.
     pub fn count_broken(&mut self, order: &EvictionOrder, before: Option<&EvictionOrder>) {
-        let hits = |order: &EvictionOrder, one: &Tenant| {
-            order.leave.is_some() && (order.gpus.is_empty() || !order.gpus.is_disjoint(&one.gpus))
-        };
-        let is_early = |one: &&Tenant| TimeMs(order.since_ms) < one.came.plus_s(self.force.policy.promise_s);
-        let early = self.tenants.values().filter(is_early);
-        let count = early.filter(|one| hits(order, one) && !before.is_some_and(|before| hits(before, one))).count();
-        if count > 0 {
-            self.force.promises_broken = self.force.promises_broken.saturating_add(count as u32);
+        let mut broken: u32 = 0;
+        for tenant in self.tenants.values() {
+            let is_promised = TimeMs(order.since_ms) < tenant.came.plus_s(self.in_force.policy.promise_s);
+            let was_evicted = before.is_some_and(|before| evicts(before, tenant));
+            if is_promised && evicts(order, tenant) && !was_evicted {
+                broken += 1;
+            }
+        }
+        if broken > 0 {
+            self.in_force.promises_broken = self.in_force.promises_broken.saturating_add(broken);
             let _ = self.keep();
         }
     }
 
-    /// Decides anew. `computing` gives the GPUs on which a process outside of the jobs computes. Gives when to do so again.
+    /// Decides anew, and returns how soon to do so again. `computing` returns the GPUs on which a process outside of
+    /// the jobs computes.
     pub fn look(&mut self, now: TimeMs, computing: impl FnOnce() -> Vec<u32>) -> Option<Duration> {
-        let policy = &self.force.policy;
-        if self.hours.0 != now.0 / 1000 {
-            let zone = if policy.hours.is_empty() { TimeZone::UTC } else { TimeZone::system() };
-            self.hours = (now.0 / 1000, hours::at(&policy.hours, &zone, now));
-            self.logins = policy.reclaims_login.then(|| self.logins.take().unwrap_or_else(logins::watch));
-            if let Some(login) = self.logins.as_ref().and_then(|watch| watch.borrow().clone()) {
-                self.sight.worked = Some(now);
-                self.last_login = login;
-            }
-            if self.has_policy()
-                && let Some(memory) = probe::machine_memory()
-            {
-                self.memory_guard.observe(memory, now, &self.tenants);
-            }
-            let computing = policy.reclaims_gpu.then(computing).unwrap_or_default();
-            self.sight.computed.extend(computing.into_iter().map(|gpu| (gpu, now)));
+        let now_s = now.0 / 1000;
+        if self.observed_s != now_s {
+            self.observed_s = now_s;
+            self.observe(now, computing);
         }
-        let mut decision = decide(&self.force, now, self.hours.1, &self.sight, &self.tenants);
-        self.memory_guard.restrict(&mut decision, now, policy.quiet_s);
-        if (decision.closed, &decision.withheld) != (self.decision.closed, &self.decision.withheld) {
+        let mut decision = decide(&self.in_force, now, self.hours, &self.sight, &self.tenants);
+        self.memory_guard.restrict(&mut decision, now, self.in_force.policy.quiet_s);
+        if decision.closed != self.decision.closed || decision.withheld != self.decision.withheld {
             self.since = now;
         }
         self.decision = decision;
-        self.has_policy().then_some(LOOK_EVERY)
+        self.has_policy().then_some(CHECK_INTERVAL)
+    }
+
+    /// Gathers the facts that the policy asks about.
+    fn observe(&mut self, now: TimeMs, computing: impl FnOnce() -> Vec<u32>) {
+        let policy = &self.in_force.policy;
+        let zone = if policy.hours.is_empty() { TimeZone::UTC } else { TimeZone::system() };
+        self.hours = hours::state_at(&policy.hours, &zone, now);
+        if policy.reclaims_login {
+            let login = self.logins.get_or_insert_with(logins::watch).borrow().clone();
+            if let Some(login) = login {
+                self.sight.worked = Some(now);
+                self.last_login = login;
+            }
+        } else {
+            // This also ends the thread that watches the logins.
+            self.logins = None;
+        }
+        if self.has_policy()
+            && let Some(memory) = probe::machine_memory()
+        {
+            self.memory_guard.observe(memory, now, &self.tenants);
+        }
+        if policy.reclaims_gpu {
+            for gpu in computing() {
+                self.sight.computed.insert(gpu, now);
+            }
+        }
     }
 
     pub(crate) fn has_policy(&self) -> bool {
-        self.force.policy != Policy::default()
+        self.in_force.policy != Policy::default()
     }
 
     pub(crate) fn cpu_cap(&self) -> Option<u32> {
-        self.force.policy.cpus
+        self.in_force.policy.cpus
     }
 
+    /// Returns the most memory that is lent. Without a policy there is no cap, and no reserve for the owner.
     pub(crate) fn memory_cap(&self) -> Option<MemoryMib> {
-        if self.has_policy() { self.force.policy.memory.or(self.lendable_memory) } else { None }
+        if self.has_policy() { self.in_force.policy.memory.or(self.lendable_memory) } else { None }
     }
 
     pub(crate) fn memory_of_each_guest(&self) -> Vec<MemoryMib> {
@@ -215,58 +234,79 @@ impl Lender {
         !self.tenants.is_empty()
     }
 
-    /// The jobs that it sends away.
+    /// Returns the jobs that the policy sends away.
     pub fn leaving(&self) -> &BTreeSet<Key> {
         &self.decision.leaving
     }
 
-    /// What the controller is to hear, with what the owner has typed.
+    /// Returns the eviction notice for the controller: what the policy withholds, combined with what the owner has
+    /// `typed`. A notice without GPUs is about the whole machine, and takes precedence.
     pub fn notice(&self, typed: Option<EvictionNotice>) -> Option<EvictionNotice> {
-        let notice = |reason: &str, until, gpus| EvictionNotice {
-            since: self.since,
-            until,
-            uid: 0,
-            reason: reason.to_owned(),
-            gpus,
-        };
-        let withheld = self.decision.withheld.iter().copied();
-        match (typed, self.decision.closed, self.hours.1) {
-            (Some(typed), ..) if typed.gpus.is_empty() => Some(typed),
-            (_, Some(why), Hours::Closed(until)) => Some(notice(why, until, Default::default())),
-            (_, Some(why), Hours::Open(_)) => Some(notice(why, None, Default::default())),
-            (Some(typed), ..) => Some(EvictionNotice { gpus: typed.gpus.iter().chain(withheld).collect(), ..typed }),
-            (None, ..) => (withheld.len() > 0).then(|| notice("kept by its owner's policy", None, withheld.collect())),
+        if typed.as_ref().is_some_and(|typed| typed.gpus.is_empty()) {
+            return typed;
         }
+        if let Some(why) = self.decision.closed {
+            let until = match self.hours {
+                Hours::Closed(opens) => opens,
+                Hours::Open(_) => None,
+            };
+            return Some(EvictionNotice { until, ..self.policy_notice(why) });
+        }
+        let withheld = self.decision.withheld.iter().copied();
+        if let Some(typed) = typed {
+            return Some(EvictionNotice { gpus: typed.gpus.iter().chain(withheld).collect(), ..typed });
+        }
+        if self.decision.withheld.is_empty() {
+            return None;
+        }
+        Some(EvictionNotice { gpus: withheld.collect(), ..self.policy_notice("kept by its owner's policy") })
     }
 
-    /// Brings an offer up to date. True if it has changed.
+    /// Returns a notice from the policy that withholds the whole machine, without an end.
+    fn policy_notice(&self, reason: &str) -> EvictionNotice {
+        EvictionNotice { since: self.since, until: None, uid: 0, reason: reason.to_owned(), gpus: Default::default() }
+    }
+
+    /// Brings an offer up to date, and returns whether it has changed.
     pub fn update(&self, offer: &mut Offer) -> bool {
         // A job that cannot be saved has to end before the saving begins, which would end it.
-        let closes = match self.hours.1 {
+        let closes = match self.hours {
             Hours::Open(Some(end)) => Some(TimeMs(end.0.saturating_sub(GRACE_S * 1000))),
             Hours::Open(None) | Hours::Closed(_) => None,
         };
-        let mut policy = self.force.policy.clone();
+        let mut policy = self.in_force.policy.clone();
         policy.memory = self.memory_cap();
-        let has_changed = (&offer.0, offer.1) != (&policy, closes);
-        *offer = (policy, closes);
+        let current = (policy, closes);
+        let has_changed = *offer != current;
+        *offer = current;
         has_changed
     }
 
-    /// Adds its part to an answer for the owner.
+    /// Adds the policy and its effects to an answer for the owner.
     pub fn describe(&self, answer: &mut OwnerAnswer) {
-        let (Hours::Open(change) | Hours::Closed(change)) = self.hours.1;
+        let (Hours::Open(change) | Hours::Closed(change)) = self.hours;
         let gpus: Vec<String> = self.decision.withheld.iter().map(|gpu| format!("GPU {gpu}")).collect();
         answer.withheld = match self.decision.closed {
             Some(WORKED_AT) => format!("the machine: {WORKED_AT} ({})", self.last_login),
             Some(why) => format!("the machine: {why}"),
             None => gpus.join(", "),
         };
-        (answer.policy, answer.hours_change_ms) = (gpun_proto::encode(&self.force), change.map_or(0, |at| at.0));
+        answer.policy = gpun_proto::encode(&self.in_force);
+        answer.hours_change_ms = change.map_or(0, |time| time.0);
         for guest in &mut answer.guests {
             guest.sent_away = self.leaving().contains(&Key::new(guest.job_id, guest.attempt));
         }
     }
+}
+
+/// Returns the last number of a CPU list like `0-3,8`.
+fn last_cpu(list: &str) -> Option<u32> {
+    list.rsplit([',', '-']).next()?.parse().ok()
+}
+
+/// Returns whether an owner's order makes this job leave. An order without GPUs is about the whole machine.
+fn evicts(order: &EvictionOrder, tenant: &Tenant) -> bool {
+    order.leave.is_some() && (order.gpus.is_empty() || !order.gpus.is_disjoint(&tenant.gpus))
 }
 
 #[cfg(test)]
@@ -307,7 +347,8 @@ mod tests {
     #[test]
     fn a_policy_limits_the_cpu_time_and_the_disk_of_each_job() {
         let capped = Policy { disk: Some(MemoryMib(5)), ..Policy::default() };
-        // The policy → whether the job has a CPU quota, and the bytes for its own files and for unused images.
+        // Each row has a policy, whether the job gets a CPU quota, and its limits for its own files and for unused
+        // images.
         let rows = [
             (Policy::default(), false, None, 1 << 30),
             (lending(), true, None, 1 << 30),
@@ -327,7 +368,8 @@ mod tests {
     fn only_a_machine_with_a_policy_keeps_a_reserve_and_reclaims() {
         let lendable = probe::machine_memory().unwrap().lendable();
         let all = Policy { memory: Some(MemoryMib(u64::MAX)), ..lending() };
-        // The policy → the most memory that is offered, and whether a GPU on which the owner computes is kept back.
+        // Each row has a policy, the most memory that is offered, and whether a GPU on which the owner computes is
+        // withheld.
         let rows = [
             (Policy::default(), None, false),
             (lending(), Some(lendable), true),

@@ -1,4 +1,5 @@
-//! Keeps the machine from suspending while it has jobs. Suspending would not save them, and the cluster would give them up.
+//! Keeps the machine from suspending while it has jobs. A suspend does not save them, and the cluster would give them
+//! up.
 
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -10,7 +11,8 @@ const RETAKE_INTERVAL: Duration = Duration::from_secs(2);
 
 const REASON: &str = "Jobs of the cluster are running. `gpun drain --now` moves them away.";
 
-/// An inhibitor lock of logind. Its holder exits when its input is closed, so the lock does not outlast the daemon.
+/// An inhibitor lock of logind, held by a child process. That child exits when its input is closed, so the lock does
+/// not outlast the daemon.
 #[derive(Default)]
 pub(crate) struct SleepLock {
     holder: Option<Child>,
@@ -18,13 +20,14 @@ pub(crate) struct SleepLock {
 }
 
 impl SleepLock {
-    /// Takes the lock unless it is held. Returns when to call again.
+    /// Takes the lock unless it is held. Returns how soon to call again, or `None` if the lock is held or cannot be
+    /// had.
     pub(crate) fn hold(&mut self) -> Option<Duration> {
         if self.holder.as_mut().is_some_and(|holder| matches!(holder.try_wait(), Ok(None))) {
             return None;
         }
         if self.last_taken.is_none_or(|taken| taken.elapsed() >= RETAKE_INTERVAL) {
-            if !logins::is_possible() {
+            if !logins::has_logind() {
                 return None;
             }
             self.last_taken = Some(Instant::now());

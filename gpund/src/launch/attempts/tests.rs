@@ -54,12 +54,12 @@ fn exit(attempt: u32) -> ExitRecord {
 }
 
 /// The ledger with its disk, as the daemon keeps them together.
-struct Kept {
+struct StoredLedger {
     disk: Disk,
     ledger: Ledger<()>,
 }
 
-impl Kept {
+impl StoredLedger {
     fn open(dir: &Path) -> (Self, Vec<(Key, bool)>) {
         let disk = Disk::open(dir).unwrap();
         let saved = disk.load().unwrap();
@@ -80,11 +80,11 @@ impl Kept {
 
     fn desire(&mut self, document: &Desired, now_ms: u64) -> bool {
         let changed = self.ledger.desire(document, now_ms);
-        changed
-            .iter()
-            .flatten()
-            .filter(|key| self.ledger.saved(**key).is_some())
-            .for_each(|key| self.save(key.attempt.0));
+        for key in changed.iter().flatten() {
+            if self.ledger.saved(*key).is_some() {
+                self.save(key.attempt.0);
+            }
+        }
         changed.is_some()
     }
 
@@ -94,7 +94,7 @@ impl Kept {
         has_folder.then(|| self.disk.to_trash(key(attempt)).unwrap()).flatten()
     }
 
-    /// Folder, `agent.json`, supervisor.
+    /// Leaves on disk what a started attempt has: its folder, `agent.json`, and the first trace of a supervisor.
     fn start(&mut self, attempt: u32) {
         assert!(self.ledger.accept(launch(attempt)));
         fs::create_dir_all(self.disk.job_dir(key(attempt)).path()).unwrap();
@@ -110,13 +110,13 @@ const OVER: bool = true;
 #[test]
 fn what_was_asked_and_done_survives_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut kept, found) = Kept::open(dir.path());
+    let (mut stored, found) = StoredLedger::open(dir.path());
     assert!(found.is_empty());
-    kept.start(1);
-    assert!(!kept.ledger.accept(launch(1)), "its launch comes again");
-    assert!(kept.desire(&document(9, &[(1, Some(60))]), 100));
-    kept.record(&AgentAction::Term { key: key(1), cause: Cause::TimeLimit }, 300);
-    kept.record(
+    stored.start(1);
+    assert!(!stored.ledger.accept(launch(1)), "its launch comes again");
+    assert!(stored.desire(&document(9, &[(1, Some(60))]), 100));
+    stored.record(&AgentAction::Term { key: key(1), cause: Cause::TimeLimit }, 300);
+    stored.record(
         &AgentAction::Signal {
             key: key(1),
             number: 4,
@@ -126,11 +126,11 @@ fn what_was_asked_and_done_survives_a_restart() {
         },
         310,
     );
-    kept.record(&AgentAction::Kill { key: key(1), cause: Cause::Cancelled }, 400);
+    stored.record(&AgentAction::Kill { key: key(1), cause: Cause::Cancelled }, 400);
 
-    let (mut again, found) = Kept::open(dir.path());
+    let (mut restarted, found) = StoredLedger::open(dir.path());
     assert_eq!(found, [(key(1), STARTED)]);
-    let held = &again.ledger.view.held[&key(1)];
+    let held = &restarted.ledger.view.held[&key(1)];
     assert_eq!(held.stage, Stage::Found);
     assert_eq!(
         held.wish,
@@ -163,48 +163,50 @@ fn what_was_asked_and_done_survives_a_restart() {
         warned_grace_s: None,
     };
     assert_eq!(held.done, done);
-    assert_eq!(again.ledger.entry(key(1)).unwrap().notices.of(Cause::Cancelled), Some("cancelled {time}"));
-    assert!(!again.ledger.accept(launch(1)), "never started twice");
-    again.ledger.ended(key(1), exit(1));
+    assert_eq!(restarted.ledger.entry(key(1)).unwrap().notices.of(Cause::Cancelled), Some("cancelled {time}"));
+    assert!(!restarted.ledger.accept(launch(1)), "never started twice");
+    restarted.ledger.ended(key(1), exit(1));
     assert!(
-        matches!(&again.ledger.reports(key(1))[1].event, JobEvent::Ended(ended) if ended.how == EndedHow::TimeLimit)
+        matches!(&restarted.ledger.reports(key(1))[1].event, JobEvent::Ended(ended) if ended.how == EndedHow::TimeLimit)
     );
 }
 
 #[test]
 fn what_was_prepared_but_not_started_is_started_afresh() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut kept, _) = Kept::open(dir.path());
-    kept.ledger.accept(launch(1));
-    let folder = kept.disk.job_dir(key(1));
+    let (mut stored, _) = StoredLedger::open(dir.path());
+    stored.ledger.accept(launch(1));
+    let folder = stored.disk.job_dir(key(1));
     fs::create_dir_all(folder.run()).unwrap();
     fs::write(folder.launch(), "{}").unwrap();
-    let (mut again, found) = Kept::open(dir.path());
+    let (mut restarted, found) = StoredLedger::open(dir.path());
     assert!(found.is_empty() && !folder.path().exists());
-    assert!(again.ledger.accept(launch(1)));
+    assert!(restarted.ledger.accept(launch(1)));
 }
 
 #[test]
 fn what_no_supervisor_began_is_started_afresh_too() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut kept, _) = Kept::open(dir.path());
-    kept.ledger.accept(launch(1));
-    let folder = kept.disk.job_dir(key(1));
+    let (mut stored, _) = StoredLedger::open(dir.path());
+    stored.ledger.accept(launch(1));
+    let folder = stored.disk.job_dir(key(1));
     fs::create_dir_all(folder.run()).unwrap();
-    kept.disk.write_record(key(1), &Record::default()).unwrap();
+    stored.disk.write_record(key(1), &Record::default()).unwrap();
     let supervisor = folder.lock().unwrap().unwrap();
-    assert_eq!(Kept::open(dir.path()).1, [(key(1), STARTED)], "one lives and is about to begin");
+    assert_eq!(StoredLedger::open(dir.path()).1, [(key(1), STARTED)], "one lives and is about to begin");
     drop(supervisor);
-    assert_eq!(Kept::open(dir.path()).1, []);
+    assert_eq!(StoredLedger::open(dir.path()).1, []);
     assert!(!folder.path().exists());
 }
 
 #[test]
 fn reports_come_again_until_they_are_taken_and_the_folder_stays_so_long() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut kept, _) = Kept::open(dir.path());
-    kept.start(1);
-    let events = |kept: &Kept| kept.ledger.reports(key(1)).into_iter().map(|report| report.event).collect::<Vec<_>>();
+    let (mut stored, _) = StoredLedger::open(dir.path());
+    stored.start(1);
+    let events = |stored: &StoredLedger| {
+        stored.ledger.reports(key(1)).into_iter().map(|report| report.event).collect::<Vec<_>>()
+    };
     let started = JobEvent::Launched { at: TimeMs(1_000) };
     let over = JobEvent::Ended(Ended {
         at: TimeMs(2_000),
@@ -216,93 +218,94 @@ fn reports_come_again_until_they_are_taken_and_the_folder_stays_so_long() {
         checkpoint: None,
         ran_ms: Some(1000),
     });
-    assert!(events(&kept).is_empty());
-    kept.ledger.running(key(1), TimeMs(1_000), 60);
-    assert_eq!(events(&kept), std::slice::from_ref(&started));
-    kept.ledger.start_taken(key(1));
-    assert!(events(&kept).is_empty());
-    kept.disk.job_dir(key(1)).write_exit(&exit(1)).unwrap();
-    assert!(kept.ledger.ended(key(1), exit(1)) && !kept.ledger.ended(key(1), exit(1)));
-    assert_eq!(events(&kept), std::slice::from_ref(&over));
+    assert!(events(&stored).is_empty());
+    stored.ledger.running(key(1), TimeMs(1_000), 60);
+    assert_eq!(events(&stored), std::slice::from_ref(&started));
+    stored.ledger.start_taken(key(1));
+    assert!(events(&stored).is_empty());
+    stored.disk.job_dir(key(1)).write_exit(&exit(1)).unwrap();
+    assert!(stored.ledger.ended(key(1), exit(1)) && !stored.ledger.ended(key(1), exit(1)));
+    assert_eq!(events(&stored), std::slice::from_ref(&over));
 
-    // Killed here, the next process says all of it.
-    let (mut again, found) = Kept::open(dir.path());
+    // If the daemon is killed here, the next one reports all events again.
+    let (mut restarted, found) = StoredLedger::open(dir.path());
     assert_eq!(found, [(key(1), OVER)]);
-    assert_eq!(events(&again), [started.clone(), over.clone()]);
-    again.ledger.exit_taken(key(1));
-    assert!(events(&again).is_empty());
-    assert_eq!(again.ledger.view.held[&key(1)].stage, Stage::Ended { settled: true });
-    again.ledger.nothing_taken();
-    assert_eq!(events(&again), [started, over], "a new stream");
-    assert_eq!(again.ledger.view.held[&key(1)].stage, Stage::Ended { settled: false });
+    assert_eq!(events(&restarted), [started.clone(), over.clone()]);
+    restarted.ledger.exit_taken(key(1));
+    assert!(events(&restarted).is_empty());
+    assert_eq!(restarted.ledger.view.held[&key(1)].stage, Stage::Ended { settled: true });
+    restarted.ledger.nothing_taken();
+    assert_eq!(events(&restarted), [started, over], "a new stream");
+    assert_eq!(restarted.ledger.view.held[&key(1)].stage, Stage::Ended { settled: false });
 
     // The first process still waits for its supervisor to leave.
-    kept.ledger.exit_taken(key(1));
-    assert_eq!(kept.ledger.view.held[&key(1)].stage, Stage::Ended { settled: false });
-    kept.ledger.closed(key(1));
-    assert_eq!(kept.ledger.view.held[&key(1)].stage, Stage::Ended { settled: true });
+    stored.ledger.exit_taken(key(1));
+    assert_eq!(stored.ledger.view.held[&key(1)].stage, Stage::Ended { settled: false });
+    stored.ledger.closed(key(1));
+    assert_eq!(stored.ledger.view.held[&key(1)].stage, Stage::Ended { settled: true });
 }
 
 #[test]
 fn a_forgotten_attempt_never_comes_back_by_an_older_document() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut kept, _) = Kept::open(dir.path());
-    kept.start(2);
-    kept.ledger.ended(key(2), exit(2));
-    let aside = kept.forget(2, 500).unwrap();
-    assert!(aside.exists() && !kept.disk.job_dir(key(2)).path().exists());
-    assert!(!kept.ledger.accept(launch(2)) && !kept.ledger.accept(launch(1)), "past");
-    assert!(kept.ledger.accept(launch(3)));
-    assert!(kept.forget(3, 500).is_none(), "nothing of it was on disk");
-    drop(kept);
+    let (mut stored, _) = StoredLedger::open(dir.path());
+    stored.start(2);
+    stored.ledger.ended(key(2), exit(2));
+    let aside = stored.forget(2, 500).unwrap();
+    assert!(aside.exists() && !stored.disk.job_dir(key(2)).path().exists());
+    assert!(!stored.ledger.accept(launch(2)) && !stored.ledger.accept(launch(1)), "past");
+    assert!(stored.ledger.accept(launch(3)));
+    assert!(stored.forget(3, 500).is_none(), "nothing of it was on disk");
+    drop(stored);
 
-    let (mut again, found) = Kept::open(dir.path());
+    let (mut restarted, found) = StoredLedger::open(dir.path());
     assert!(found.is_empty() && aside.exists(), "the trash is emptied apart from the ledger");
-    assert!(!again.desire(&document(499, &[(2, None)]), 0));
-    assert!(again.ledger.view.missing.is_empty());
-    assert!(again.desire(&document(500, &[(3, None)]), 77));
-    assert_eq!(again.ledger.view.missing[&key(3)], 77);
-    assert!(again.desire(&document(501, &[(3, None)]), 99));
-    assert_eq!(again.ledger.view.missing[&key(3)], 77, "since the first time");
-    again.ledger.defer(&[key(3).job].into());
-    assert!(again.ledger.view.missing.is_empty(), "a deferred launch has no deadline");
-    assert!(again.desire(&document(501, &[(3, None)]), 100));
-    assert_eq!(again.ledger.view.missing[&key(3)], 100, "until a document no longer defers it");
-    again.ledger.accept(launch(3));
-    again.desire(&document(502, &[(3, None)]), 100);
-    assert!(again.ledger.view.missing.is_empty());
+    assert!(!restarted.desire(&document(499, &[(2, None)]), 0));
+    assert!(restarted.ledger.view.missing.is_empty());
+    assert!(restarted.desire(&document(500, &[(3, None)]), 77));
+    assert_eq!(restarted.ledger.view.missing[&key(3)], 77);
+    assert!(restarted.desire(&document(501, &[(3, None)]), 99));
+    assert_eq!(restarted.ledger.view.missing[&key(3)], 77, "since the first time");
+    restarted.ledger.defer(&[key(3).job].into());
+    assert!(restarted.ledger.view.missing.is_empty(), "a deferred launch has no deadline");
+    assert!(restarted.desire(&document(501, &[(3, None)]), 100));
+    assert_eq!(restarted.ledger.view.missing[&key(3)], 100, "until a document no longer defers it");
+    restarted.ledger.accept(launch(3));
+    restarted.desire(&document(502, &[(3, None)]), 100);
+    assert!(restarted.ledger.view.missing.is_empty());
 }
 
 #[test]
 fn an_attempt_without_a_supervisor_is_given_up_on_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut kept, _) = Kept::open(dir.path());
-    let (cause, reason) = (Some(Cause::Missing), "nothing here".to_owned());
-    let exit = kept.ledger.give_up(key(1), cause, ExitKind::NodeFailed, reason, TimeMs(5));
-    kept.disk.write_end(key(1), &exit, &kept.ledger.saved(key(1)).unwrap()).unwrap();
-    let told = kept.ledger.reports(key(1));
+    let (mut stored, _) = StoredLedger::open(dir.path());
+    let cause = Some(Cause::Missing);
+    let reason = "nothing here".to_owned();
+    let exit = stored.ledger.give_up(key(1), cause, ExitKind::NodeFailed, reason, TimeMs(5));
+    stored.disk.write_end(key(1), &exit, &stored.ledger.saved(key(1)).unwrap()).unwrap();
+    let told = stored.ledger.reports(key(1));
     assert!(
         matches!(&told[..], [JobReport { event: JobEvent::Ended(e), .. }] if e.how == EndedHow::Lost && e.at == TimeMs(5))
     );
-    let (again, found) = Kept::open(dir.path());
+    let (restarted, found) = StoredLedger::open(dir.path());
     assert_eq!(found, [(key(1), OVER)]);
-    assert_eq!(again.ledger.reports(key(1)), told);
-    let mode = fs::metadata(again.disk.job_dir(key(1)).path()).unwrap().permissions().mode();
+    assert_eq!(restarted.ledger.reports(key(1)), told);
+    let mode = fs::metadata(restarted.disk.job_dir(key(1)).path()).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o700);
 }
 
 #[test]
 fn other_things_in_the_folder_are_left_alone_and_torn_files_do_not_stop_the_node() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut kept, _) = Kept::open(dir.path());
-    kept.start(1);
-    let folder = kept.disk.job_dir(key(1));
+    let (mut stored, _) = StoredLedger::open(dir.path());
+    stored.start(1);
+    let folder = stored.disk.job_dir(key(1));
     fs::write(folder.path().join("agent.json"), "{\"wish\":").unwrap();
     fs::write(dir.path().join("floor.json"), "").unwrap();
     let other = dir.path().join("jobs/lost+found");
     fs::create_dir(&other).unwrap();
-    let (again, found) = Kept::open(dir.path());
+    let (restarted, found) = StoredLedger::open(dir.path());
     assert_eq!(found, [(key(1), STARTED)]);
-    assert_eq!(again.ledger.view.held[&key(1)].wish, Instructions::default());
+    assert_eq!(restarted.ledger.view.held[&key(1)].wish, Instructions::default());
     assert!(other.exists());
 }
