@@ -1,4 +1,4 @@
-//! Everything that can happen to the daemon's loop.
+//! The events that other tasks send to the daemon's loop.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,123 +16,110 @@ use gpun_proto::step::frame;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::oneshot;
 
+/// An input to the daemon's loop.
 #[derive(Debug)]
 pub enum Event {
-    /// The stream to the controller.
     Link(LinkEvent),
-    /// A job's supervisor.
     Job(Key, ShimEvent),
-    /// Somebody asks for a step.
     Step(StepRequest),
-    /// The machine's owner says something.
     Owner(OwnerRequest),
-    /// The process of a step is gone.
+    /// The process that serves this step of this attempt has exited.
     StepOver(Key, u32),
-    /// The daemon is asked to stop.
+    /// The daemon must exit. Its jobs continue to run.
     Stop,
 }
 
-/// What the daemon hears of the stream.
+/// An event on the stream to the controller.
 #[derive(Debug)]
 pub enum LinkEvent {
-    /// A controller has taken this node in; messages go out here.
+    /// A controller has accepted this node. Messages for it go into this channel.
     Up(UnboundedSender<FromNode>),
     /// The version of reports that the next stream's controller reads.
     Reads(u16),
-    /// What this node shall have.
+    /// A new desired document, with launches for attempts that it lists.
     Sync(Desired, Vec<pb::Launch>),
     /// Reports up to this number are in the replicated log.
     Taken(u64),
-    /// A controller has heard what was said at that time of the boot clock, or there was none.
+    /// A controller has answered a message sent at this time of the boot clock, or no controller was running then.
     Answered(u64),
-    /// What the processes of a job use is asked for, by this number.
+    /// The controller asks which resources a job's processes use. The answer repeats the number.
     Measure(u64, JobId),
-    /// Something is asked for the dashboard.
+    /// The controller passes on a request from the dashboard.
     Asked(pb::NodeAsk),
-    /// The stream is gone.
+    /// The stream has closed.
     Down,
-    /// Jobs on the last document whose launches come later.
+    /// These jobs are on the last document, but their launches come later.
     Deferred(BTreeSet<JobId>),
 }
 
-/// What the daemon hears of one job.
+/// An event from the supervisor of one job.
 #[derive(Debug)]
 pub enum ShimEvent {
-    /// How far it is.
     Phase(Phase),
-    /// It runs on, and could not be saved.
+    /// The job could not be saved, for this reason. It continues to run.
     NotSaved(String),
-    /// It runs on, and could go on from here.
+    /// A checkpoint was taken. The job continues to run.
     Saved(Leaving),
-    /// Its supervisor has paused it, since then by the boot clock.
+    /// The supervisor has paused the job, at this time of the boot clock.
     Paused(u64),
-    /// Its supervisor is gone; always the last word.
+    /// The supervisor has exited. This is always the last event of an attempt.
     Closed,
 }
 
-/// A question of somebody who may ask it.
+/// A request from a user who has been authorised to act as the machine's owner.
 #[derive(Debug)]
 pub struct OwnerRequest {
-    /// Who.
     pub uid: u32,
-    /// What.
     pub ask: owner_ask::Ask,
-    /// Where the answer goes.
     pub answer: oneshot::Sender<OwnerAnswer>,
 }
 
 impl OwnerRequest {
-    /// Asks the daemon, and waits for its answer.
-    ///
-    /// # Errors
-    /// The daemon stops.
-    pub async fn send(news: &UnboundedSender<Event>, uid: u32, ask: owner_ask::Ask) -> io::Result<OwnerAnswer> {
+    /// Sends a request to the daemon's loop, and waits for the answer. Fails if the daemon is stopping.
+    pub async fn send(events: &UnboundedSender<Event>, uid: u32, ask: owner_ask::Ask) -> io::Result<OwnerAnswer> {
         let (answer, answered) = oneshot::channel();
-        let _ = news.send(Event::Owner(Self { uid, ask, answer }));
+        let _ = events.send(Event::Owner(Self { uid, ask, answer }));
         answered.await.map_err(io::Error::other)
     }
 }
 
-/// Somebody who asks for a step.
+/// A connection on which `srun` asks for a step.
 #[derive(Debug)]
 pub struct StepRequest {
-    /// What it says.
     pub hello: StepHello,
-    /// The connection, blocking, with nothing read beyond the hello.
+    /// The connection, in blocking mode. Nothing beyond the hello has been read from it.
     pub stream: StdStream,
-    /// What it had to answer; none: it is on this machine.
+    /// The challenge that the hello had to answer. `None` means that the client is on this machine.
     pub nonce: Option<[u8; 32]>,
-    /// Its place among the user's connections.
+    /// Counts this connection against its user's limit.
     pub pass: Pass,
 }
 
 impl StepRequest {
-    /// Makes the key of this connection, of the step's secret. Nobody needs one within a machine.
+    /// Derives the connection's key from the step's secret, and stores it in `hello.random` for the step's process.
+    /// A connection within the machine has no key.
     pub fn agree(&mut self, secret: &Digest) {
         self.hello.random = self.key(secret).map(|key| key.bytes().to_vec()).unwrap_or_default();
         self.nonce = None;
     }
 
-    /// The key that [`StepRequest::agree`] will make.
+    /// Returns the key that [`StepRequest::agree`] will store.
     pub(crate) fn key(&self, secret: &Digest) -> Option<Session> {
         self.nonce.map(|nonce| Session::new(secret, &nonce, &self.hello))
     }
 
-    /// Takes the connection apart: one end for the step's process, and one to hold until the step is over.
-    ///
-    /// # Errors
-    /// There are no more file descriptors.
+    /// Duplicates the connection. Returns one copy for the step's process, and one to hold until the step is over.
     pub fn hold(self) -> io::Result<(StdStream, StepConnection)> {
         let held = StepConnection { _stream: self.stream.try_clone()?, _pass: self.pass };
         Ok((self.stream, held))
     }
 
-    /// Tells why nothing is started, as far as anybody listens.
+    /// Tells the client why no step is started, if it still listens.
     pub fn refuse(self, why: &str) {
         self.turn_away(from_step::Message::Refused(why.to_owned()));
     }
 
-    /// Tells that another try may succeed.
+    /// Tells the client that the step cannot start yet, and that it should try again.
     pub fn put_off(self, why: &str) {
         self.turn_away(from_step::Message::Busy(why.to_owned()));
     }
@@ -144,7 +131,7 @@ impl StepRequest {
     }
 }
 
-/// A connection of a step that runs: the step's process has it too.
+/// The daemon's copy of a running step's connection.
 #[derive(Debug)]
 pub struct StepConnection {
     _stream: StdStream,

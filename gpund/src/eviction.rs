@@ -1,4 +1,5 @@
-//! The owner's order to clear the machine or some of its GPUs. It is on disk before it is carried out, and needs no controller.
+//! The owner's order to clear the machine or some of its GPUs. The order is on disk before it is carried out, and needs
+//! no controller.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -12,79 +13,79 @@ use serde::{Deserialize, Serialize};
 
 use crate::launch::folder::write_json;
 
-/// Longest reason that is kept, in bytes.
+/// The longest time that the owner can allow for saving the jobs.
+const GRACE_MAX_S: u64 = 3600;
+
+/// The length to which the owner's reason is cut.
 pub(crate) const REASON_MAX_BYTES: usize = 256;
 
-/// The owner's latest order; kept as `owner.json` in the node's folder until the machine is lent again.
+/// The owner's latest order. It is stored as `owner.json` in the node's folder until the machine is lent again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvictionOrder {
-    /// Since when, in Unix milliseconds.
+    /// The time of the order, in Unix milliseconds.
     pub since_ms: u64,
-    /// Until when; none: until it is lent again.
+    /// The time at which the order expires. `None` means that it lasts until the owner resumes lending.
     pub until_ms: Option<u64>,
-    /// Who.
+    /// The user who gave the order.
     pub uid: u32,
-    /// Why.
     pub reason: String,
-    /// Positions of the GPUs that are taken; empty: the whole machine.
+    /// The positions of the GPUs that are taken back. Empty means the whole machine.
     #[serde(default)]
     pub gpus: BTreeSet<u32>,
-    /// What becomes of the jobs; none: they end in their own time.
+    /// How running jobs are removed. `None` lets them finish.
     pub leave: Option<Eviction>,
 }
 
 impl EvictionOrder {
-    /// From an authorised request, on a machine with `gpus` GPUs. Those of the order `before` stay taken, on the new terms.
+    /// Builds the order for an authorised request, on a machine with `gpu_count` GPUs. GPUs that the `previous` order
+    /// took stay taken, on the new terms.
     ///
-    /// # Errors
-    /// A GPU does not exist, or the whole machine is taken already.
-    pub fn new(drain: OwnerDrain, before: Option<&Self>, gpus: u32, uid: u32, now: TimeMs) -> Result<Self, String> {
+    /// A request for single GPUs is refused if one does not exist, or if the whole machine is taken already.
+    pub fn new(
+        drain: OwnerDrain,
+        previous: Option<&Self>,
+        gpu_count: u32,
+        uid: u32,
+        now: TimeMs,
+    ) -> Result<Self, String> {
         let leave = match drain.leave() {
             OwnerLeave::Stay => None,
-            OwnerLeave::Saved => Some(Eviction::Saved { within_s: drain.within_s.clamp(1, 3600) }),
+            OwnerLeave::Saved => Some(Eviction::Saved { within_s: drain.within_s.clamp(1, GRACE_MAX_S) }),
             OwnerLeave::Killed => Some(Eviction::Killed),
         };
-        let printable = drain.reason.chars().filter(|sign| !sign.is_control());
-        let reason = printable.scan(0, |bytes, sign| {
-            *bytes += sign.len_utf8();
-            (*bytes <= REASON_MAX_BYTES).then_some(sign)
-        });
-        let until_ms = (drain.for_s > 0).then(|| now.0.saturating_add(drain.for_s.saturating_mul(1000)));
-        let mut word = Self {
+        let mut order = Self {
             since_ms: now.0,
-            until_ms,
+            until_ms: (drain.for_s > 0).then(|| now.0.saturating_add(drain.for_s.saturating_mul(1000))),
             uid,
-            reason: reason.collect(),
+            reason: sanitize_reason(&drain.reason),
             gpus: drain.gpus.into_iter().collect(),
             leave,
         };
-        match (word.gpus.last(), before) {
-            (None, _) => {}
-            (Some(last), _) if *last >= gpus => {
-                return Err(match gpus {
-                    0 => "this node has no GPUs".to_owned(),
-                    1 => "this node has one GPU, number 0".to_owned(),
-                    many => format!("this node has {many} GPUs, numbers 0 to {}", many - 1),
-                });
-            }
-            (_, Some(before)) if before.gpus.is_empty() => {
+        let Some(&highest_gpu) = order.gpus.last() else { return Ok(order) };
+        if highest_gpu >= gpu_count {
+            return Err(match gpu_count {
+                0 => "this node has no GPUs".to_owned(),
+                1 => "this node has one GPU, number 0".to_owned(),
+                many => format!("this node has {many} GPUs, numbers 0 to {}", many - 1),
+            });
+        }
+        if let Some(previous) = previous {
+            if previous.gpus.is_empty() {
                 return Err("the whole machine is yours already; `gpun resume` lends it again".to_owned());
             }
-            (_, Some(before)) => {
-                word.gpus.extend(&before.gpus);
-                word.until_ms = word.until_ms.zip(before.until_ms).map(|(one, other)| one.max(other));
-            }
-            (_, None) => {}
+            order.gpus.extend(&previous.gpus);
+            // No GPU is lent again earlier than either order drain.
+            order.until_ms = order.until_ms.zip(previous.until_ms).map(|(new, old)| new.max(old));
         }
-        Ok(word)
+        Ok(order)
     }
 
-    /// True once the time allowed for saving is over.
+    /// Returns true once the time allowed for saving is over.
     pub(crate) fn is_grace_over(&self, now: TimeMs) -> bool {
         matches!(self.leave, Some(Eviction::Saved { within_s }) if now >= TimeMs(self.since_ms).plus_s(within_s))
     }
 
-    /// As the controller hears it.
+    /// Returns the order in the form that the controller receives.
     pub fn taken_back(&self) -> EvictionNotice {
         EvictionNotice {
             since: TimeMs(self.since_ms),
@@ -96,14 +97,24 @@ impl EvictionOrder {
     }
 }
 
+/// Removes control characters from the owner's reason, and cuts it to [`REASON_MAX_BYTES`].
+fn sanitize_reason(text: &str) -> String {
+    let mut reason = String::new();
+    for character in text.chars().filter(|character| !character.is_control()) {
+        if reason.len() + character.len_utf8() > REASON_MAX_BYTES {
+            break;
+        }
+        reason.push(character);
+    }
+    reason
+}
+
+/// Returns the path of the stored order.
 pub(crate) fn file(node_dir: &Path) -> PathBuf {
     node_dir.join("owner.json")
 }
 
-/// Reads the order that is on disk.
-///
-/// # Errors
-/// The file is there and cannot be read.
+/// Reads the stored order. Returns `None` if there is none.
 pub fn read(node_dir: &Path) -> io::Result<Option<EvictionOrder>> {
     match fs::read(file(node_dir)) {
         Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
@@ -112,13 +123,10 @@ pub fn read(node_dir: &Path) -> io::Result<Option<EvictionOrder>> {
     }
 }
 
-/// Stores an order, or removes it. It is on disk when this returns.
-///
-/// # Errors
-/// The folder cannot be written.
-pub fn write(node_dir: &Path, word: Option<&EvictionOrder>) -> io::Result<()> {
-    match word {
-        Some(word) => write_json(&file(node_dir), word, true),
+/// Stores an order durably, or removes the stored one if given `None`.
+pub fn write(node_dir: &Path, order: Option<&EvictionOrder>) -> io::Result<()> {
+    match order {
+        Some(order) => write_json(&file(node_dir), order, true),
         None => crate::sys::gone_is_fine(fs::remove_file(file(node_dir))),
     }
 }
@@ -149,11 +157,11 @@ mod tests {
             (drain(OwnerLeave::Killed, 5, 0, &long), Some(Eviction::Killed), None, &long[..256]),
         ];
         let dir = tempfile::tempdir().unwrap();
-        for (said, leave, until_ms, reason) in rows {
-            let word = EvictionOrder::new(said, None, 0, 1000, TimeMs(1000)).unwrap();
-            assert_eq!((word.leave, word.until_ms, word.reason.as_str()), (leave, until_ms, reason));
-            write(dir.path(), Some(&word)).unwrap();
-            assert_eq!(read(dir.path()).unwrap(), Some(word));
+        for (drain, leave, until_ms, reason) in rows {
+            let order = EvictionOrder::new(drain, None, 0, 1000, TimeMs(1000)).unwrap();
+            assert_eq!((order.leave, order.until_ms, order.reason.as_str()), (leave, until_ms, reason));
+            write(dir.path(), Some(&order)).unwrap();
+            assert_eq!(read(dir.path()).unwrap(), Some(order));
         }
         write(dir.path(), None).unwrap();
         write(dir.path(), None).unwrap();
@@ -162,16 +170,16 @@ mod tests {
 
     #[test]
     fn the_owner_may_take_some_gpus_and_then_more() {
-        let word = |gpus: &[u32], for_s, before: Option<&EvictionOrder>| {
+        let order = |gpus: &[u32], for_s, before: Option<&EvictionOrder>| {
             let drain = OwnerDrain { gpus: gpus.to_vec(), for_s, ..OwnerDrain::default() };
             EvictionOrder::new(drain, before, 4, 0, TimeMs(0))
         };
-        let some = word(&[0, 2], 60, None).unwrap();
-        let more = word(&[1], 10, Some(&some)).unwrap();
+        let some = order(&[0, 2], 60, None).unwrap();
+        let more = order(&[1], 10, Some(&some)).unwrap();
         assert_eq!((more.gpus.clone(), more.until_ms), ([0, 1, 2].into(), Some(60_000)));
-        assert_eq!(word(&[3], 0, Some(&more)).unwrap().until_ms, None, "none is lent again earlier than was ordered");
-        let whole = word(&[], 0, Some(&more)).unwrap();
+        assert_eq!(order(&[3], 0, Some(&more)).unwrap().until_ms, None, "none is lent again earlier than was ordered");
+        let whole = order(&[], 0, Some(&more)).unwrap();
         assert!(whole.gpus.is_empty());
-        assert!(word(&[1], 0, Some(&whole)).is_err() && word(&[4], 0, None).is_err());
+        assert!(order(&[1], 0, Some(&whole)).is_err() && order(&[4], 0, None).is_err());
     }
 }

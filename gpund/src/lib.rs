@@ -23,7 +23,6 @@ pub mod doctor;
 pub mod event;
 pub mod eviction;
 mod former;
-mod former_guests;
 pub mod gpu;
 pub mod launch;
 pub mod launcher;
@@ -37,7 +36,6 @@ pub mod porters;
 #[cfg(test)]
 mod released;
 pub mod scratch;
-mod sessions;
 pub mod shim;
 pub mod step;
 pub mod sys;

@@ -1,4 +1,4 @@
-//! Words on a job's standard error.
+//! Writes the node's notices, such as the reason for a cancellation, to a job's standard error.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::as_user;
 
-/// The text with `{time}` replaced by the present local time, ending in a line feed.
+/// Replaces `{time}` in a text by the local time, and makes sure that the text ends in a line feed.
 pub fn line(text: &str) -> String {
     line_at(text, &jiff::ZonedDateTime::now())
 }
@@ -20,20 +20,18 @@ fn line_at(text: &str, now: &jiff::ZonedDateTime) -> String {
     line
 }
 
-/// Appends a text to the job's standard error from outside its container, for when that is gone. It is opened as the
-/// job's user, so that a link leads nowhere that the user could not write anyway; it is never made.
+/// Appends a text to the job's standard error from outside its container, which may have exited.
 ///
-/// # Errors
-/// It is not there, is no regular file, or the user may not write it.
+/// The file is opened as the job's user, so that a link cannot lead to anything that the user may not write. It must be
+/// an existing regular file.
 pub fn append(spec: &LaunchSpec, text: &str) -> io::Result<()> {
-    let who = &spec.identity;
-    as_user(who.uid, who.gid, &who.groups, || {
+    let user = &spec.identity;
+    as_user(user.uid, user.gid, &user.groups, || {
         let mut options = OpenOptions::new();
         options.append(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK | libc::O_NOCTTY);
         let mut file = options.open(spec.stdio.stderr.as_path())?;
-        let kind = file.metadata()?.file_type();
-        if !kind.is_file() {
-            return Err(io::Error::other("no regular file"));
+        if !file.metadata()?.is_file() {
+            return Err(io::Error::other("not a regular file"));
         }
         file.write_all(line(text).as_bytes())
     })
@@ -44,11 +42,11 @@ pub(crate) fn append_apart(spec: &LaunchSpec, text: String) {
     let spec = spec.clone();
     let started = std::thread::Builder::new().name("gpun-notice".into()).spawn(move || {
         if let Err(error) = append(&spec, &text) {
-            tracing::info!(job = spec.container_id(), %error, "the job's standard error can't be appended to");
+            tracing::info!(job = spec.container_id(), %error, "cannot append to the job's standard error");
         }
     });
     if let Err(error) = started {
-        tracing::warn!(%error, "a job's user is not told why it ended");
+        tracing::warn!(%error, "cannot start a thread to tell a job's user why the job ended");
     }
 }
 

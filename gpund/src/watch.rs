@@ -1,14 +1,16 @@
-//! One task a job: starts the supervisor or finds it again, tells the daemon what it says, and carries orders to it. When
-//! the supervisor is gone before its time, what it left is cleaned up here.
+//! The daemon's side of the connection to a job's supervisor.
+//!
+//! One task for each attempt starts the supervisor or reconnects to it, passes its events to the daemon's loop, and
+//! passes the loop's commands back. If the supervisor dies early, that task cleans up after it.
 
 use std::fs::File;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use gpun_node::agent::Key;
 use gpun_node::phase::{ExitRecord, Phase};
-use gpun_node::shimlink::{Event as Line, Request, ShimCommand};
+use gpun_node::shimlink::{Event as ShimMessage, Request, ShimCommand};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
@@ -26,174 +28,163 @@ use crate::sys::{Linux, Sys};
 #[doc(hidden)]
 pub use crate::former::watch::*;
 
-/// How long until a supervisor that lives but does not answer is tried again.
-const AGAIN: Duration = Duration::from_millis(200);
+#[doc(hidden)]
+pub use SupervisorWatcher as Watch;
 
-/// What a task needs to know.
-pub struct Watch {
-    /// Which attempt.
+/// The wait before reconnecting to a supervisor that is alive but does not answer.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Follows the supervisor of one attempt.
+pub struct SupervisorWatcher {
     pub key: Key,
-    /// Its folder.
     pub dir: JobDir,
-    /// The supervisor's program, if it is still to be started.
+    /// The supervisor's program, if the supervisor has yet to be started.
     pub start: Option<PathBuf>,
-    /// Said on the job's standard error when the kernel killed a process of it for want of memory; may be empty.
+    /// The text for the job's standard error if the kernel killed one of its processes because memory ran out. It may
+    /// be empty.
     pub oom_notice: String,
-    /// Where the daemon hears of it.
+    /// The channel to the daemon's loop.
     pub news: UnboundedSender<Event>,
 }
 
-impl Watch {
-    /// Runs until the supervisor is gone.
-    pub async fn run(self, mut orders: UnboundedReceiver<ShimCommand>) {
-        let child = match &self.start {
-            None => None,
-            Some(shim) => match start(self.dir.clone(), shim.clone()).await {
-                Ok(child) => child,
-                Err(error) => {
-                    tracing::error!(job = %self.key, %error, "the supervisor can't be started");
-                    None
-                }
-            },
-        };
+impl SupervisorWatcher {
+    /// Runs until the job's end has been reported and the supervisor has exited.
+    pub async fn run(self, mut commands: UnboundedReceiver<ShimCommand>) {
+        let child = self.start_if_needed().await;
         loop {
-            match self.listen(&mut orders).await {
+            match self.relay(&mut commands).await {
                 Ok(true) => break,
                 Ok(false) => {}
                 Err(error) => tracing::debug!(job = %self.key, %error, "the supervisor does not answer"),
             }
-            if self.settle().await {
+            if let Some(exit) = self.recover_exit().await {
+                self.report_phase(Phase::Ended(exit)).await;
                 break;
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
         if let Some(mut child) = child
             && let Err(error) = child.wait().await
         {
-            tracing::warn!(job = %self.key, %error, "the supervisor can't be waited for");
+            tracing::warn!(job = %self.key, %error, "cannot wait for the supervisor");
         }
-        self.tell(ShimEvent::Closed);
+        self.report(ShimEvent::Closed);
     }
 
-    fn tell(&self, news: ShimEvent) {
-        // The daemon ends first: then nobody has to hear it.
-        let _ = self.news.send(Event::Job(self.key, news));
+    async fn start_if_needed(&self) -> Option<Child> {
+        let shim = self.start.clone()?;
+        let dir = self.dir.clone();
+        run_blocking(move || start_supervisor(&dir, &shim)).await.unwrap_or_else(|error| {
+            tracing::error!(job = %self.key, %error, "cannot start the supervisor");
+            None
+        })
     }
 
-    /// Talks with the supervisor until it closes. True: the end was told.
-    async fn listen(&self, orders: &mut UnboundedReceiver<ShimCommand>) -> io::Result<bool> {
+    fn report(&self, event: ShimEvent) {
+        // Sending fails only if the daemon is stopping.
+        let _ = self.news.send(Event::Job(self.key, event));
+    }
+
+    /// Connects to the supervisor, and relays events and commands until it closes the connection. Returns true if it
+    /// has reported the job's end.
+    async fn relay(&self, commands: &mut UnboundedReceiver<ShimCommand>) -> io::Result<bool> {
         let dir = File::open(self.dir.path())?;
         let mut stream = UnixStream::connect(socket_path(&dir)).await?;
         drop(dir);
         let (reader, mut writer) = stream.split();
         let mut lines = BufReader::new(reader).lines();
-        let (mut seq, mut ended, mut orders_open) = (0, false, true);
+        let mut seq = 0;
+        let mut has_ended = false;
+        let mut takes_commands = true;
         loop {
             tokio::select! {
-                line = lines.next_line() => match line? {
-                    None => return Ok(ended),
-                    Some(line) => ended |= self.hear(&line).await?,
-                },
-                order = orders.recv(), if orders_open => match order {
-                    None => orders_open = false,
-                    Some(act) => {
-                        seq += 1;
-                        let mut line = serde_json::to_vec(&Request { seq, act })?;
-                        line.push(b'\n');
-                        if let Err(error) = writer.write_all(&line).await {
-                            // It may have closed after its last word, which is still to be read.
-                            tracing::debug!(job = %self.key, %error, "an order did not reach the supervisor");
-                            orders_open = false;
-                        }
-                    }
-                },
-            }
-        }
-    }
-
-    /// Tells what one line says. True: it was the end.
-    async fn hear(&self, line: &str) -> io::Result<bool> {
-        match serde_json::from_str(line)? {
-            Line::Phase(phase) => {
-                let ended = matches!(phase, Phase::Ended(_));
-                self.phase(phase).await;
-                Ok(ended)
-            }
-            Line::Saved(saved) => {
-                self.tell(ShimEvent::Saved(saved));
-                Ok(false)
-            }
-            Line::NotSaved { why } => {
-                tracing::info!(job = %self.key, why, "not saved");
-                self.tell(ShimEvent::NotSaved(why));
-                Ok(false)
-            }
-            Line::Paused { since_ms } => {
-                self.tell(ShimEvent::Paused(since_ms));
-                Ok(false)
-            }
-            Line::Done { seq, error, usage: _ } => {
-                if let Some(error) = error {
-                    tracing::warn!(job = %self.key, seq, error, "the supervisor could not do as ordered");
+                line = lines.next_line() => {
+                    let Some(line) = line? else { return Ok(has_ended) };
+                    let message = serde_json::from_str(&line)?;
+                    has_ended |= matches!(message, ShimMessage::Phase(Phase::Ended(_)));
+                    self.on_message(message).await;
                 }
-                Ok(false)
+                command = commands.recv(), if takes_commands => {
+                    let Some(act) = command else {
+                        takes_commands = false;
+                        continue;
+                    };
+                    seq += 1;
+                    let mut line = serde_json::to_vec(&Request { seq, act })?;
+                    line.push(b'\n');
+                    if let Err(error) = writer.write_all(&line).await {
+                        // The supervisor may have closed the connection after a last event that is still unread.
+                        tracing::debug!(job = %self.key, %error, "a command did not reach the supervisor");
+                        takes_commands = false;
+                    }
+                }
             }
         }
     }
 
-    async fn phase(&self, phase: Phase) {
+    async fn on_message(&self, message: ShimMessage) {
+        match message {
+            ShimMessage::Phase(phase) => self.report_phase(phase).await,
+            ShimMessage::Saved(saved) => self.report(ShimEvent::Saved(saved)),
+            ShimMessage::NotSaved { why } => {
+                tracing::info!(job = %self.key, why, "not saved");
+                self.report(ShimEvent::NotSaved(why));
+            }
+            ShimMessage::Paused { since_ms } => self.report(ShimEvent::Paused(since_ms)),
+            ShimMessage::Done { seq, error: Some(error), .. } => {
+                tracing::warn!(job = %self.key, seq, error, "the supervisor could not carry out a command");
+            }
+            ShimMessage::Done { error: None, .. } => {}
+        }
+    }
+
+    async fn report_phase(&self, phase: Phase) {
         if let Phase::Ended(exit) = &phase
             && exit.oom
             && !self.oom_notice.is_empty()
         {
-            self.say_oom().await;
+            self.append_oom_notice().await;
         }
-        self.tell(ShimEvent::Phase(phase));
+        self.report(ShimEvent::Phase(phase));
     }
 
-    async fn say_oom(&self) {
-        let (dir, text) = (self.dir.clone(), self.oom_notice.clone());
-        let said = spawn_blocking(move || notice::append(&dir.read_launch()?, &text)).await;
-        if let Ok(Err(error)) = said {
-            tracing::info!(job = %self.key, %error, "the job's standard error can't be appended to");
-        }
-    }
-
-    /// Looks what there is without the supervisor's word. True: the end was told.
-    async fn settle(&self) -> bool {
+    async fn append_oom_notice(&self) {
         let dir = self.dir.clone();
-        let end = spawn_blocking(move || end_without_shim(&dir)).await;
-        match end.map_err(io::Error::other).flatten() {
-            Ok(Some(exit)) => {
-                self.phase(Phase::Ended(exit)).await;
-                true
-            }
-            Ok(None) => false,
-            Err(error) => {
-                tracing::error!(job = %self.key, %error, "what a lost supervisor left can't be cleaned up; trying again");
-                false
-            }
+        let text = self.oom_notice.clone();
+        let appended = spawn_blocking(move || notice::append(&dir.read_launch()?, &text)).await;
+        if let Ok(Err(error)) = appended {
+            tracing::info!(job = %self.key, %error, "cannot append to the job's standard error");
         }
+    }
+
+    /// Finds the job's end without the supervisor's help. Returns `None` if the caller must try again.
+    async fn recover_exit(&self) -> Option<ExitRecord> {
+        let dir = self.dir.clone();
+        run_blocking(move || exit_from_folder(&dir)).await.unwrap_or_else(|error| {
+            tracing::error!(job = %self.key, %error, "cannot clean up after a lost supervisor; trying again");
+            None
+        })
     }
 }
 
-/// Starts the supervisor. `None`: the job's user may not run here, and the job's end is on disk.
-async fn start(dir: JobDir, shim: PathBuf) -> io::Result<Option<Child>> {
-    let start = move || {
-        let spec = dir.read_launch()?;
-        match accounts::check(&spec) {
-            Ok(()) => Command::from(dir.shim_command(&shim)?).spawn().map(Some),
-            Err(error) => {
-                let key = Key::new(spec.job_id, spec.attempt);
-                dir.write_exit(&ExitRecord::unstarted(key, error.kind, error.reason, Linux.now_ms())).map(|()| None)
-            }
-        }
-    };
-    spawn_blocking(start).await.map_err(io::Error::other).flatten()
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
-/// The end of a job whose supervisor is gone, cleaned up. None: the supervisor lives.
-fn end_without_shim(dir: &JobDir) -> io::Result<Option<ExitRecord>> {
+/// Starts the supervisor. If the job's user may not run here, writes the job's end instead and returns `None`.
+fn start_supervisor(dir: &JobDir, shim: &Path) -> io::Result<Option<Child>> {
+    let spec = dir.read_launch()?;
+    if let Err(error) = accounts::check(&spec) {
+        let key = Key::new(spec.job_id, spec.attempt);
+        dir.write_exit(&ExitRecord::unstarted(key, error.kind, error.reason, Linux.now_ms()))?;
+        return Ok(None);
+    }
+    Command::from(dir.shim_command(shim)?).spawn().map(Some)
+}
+
+/// Reads a job's end from its folder, or cleans up and writes one if the supervisor has died without doing so. Returns
+/// `None` if the supervisor is still at work.
+fn exit_from_folder(dir: &JobDir) -> io::Result<Option<ExitRecord>> {
     let found = recover::inspect(dir.path())?;
     if let Phase::Ended(exit) = found.phase {
         return Ok(Some(exit));

@@ -1,8 +1,12 @@
-//! The per-job supervisor: parent of one container, outlives gpund.
+//! The supervisor of one job: the parent of its container, which outlives gpund.
 //!
-//! Started by [`gpund::launch::folder::JobDir::shim_command`] with the job's folder as its argument, its lock as standard input
-//! and its listening socket as standard output.
+//! [`gpund::launch::folder::JobDir::shim_command`] starts it with the job's folder as its argument, the job's lock as
+//! standard input, and its listening socket as standard output.
+//!
+//! With a [`ShimMode`] as its first argument, the program instead does one task for a supervisor or for gpund. The last
+//! line that such a process prints when it fails is shown to the job's user.
 
+use std::env::ArgsOs;
 use std::ffi::OsString;
 use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
@@ -16,6 +20,7 @@ use gpun_node::phase::ExitKind;
 use gpund::container::helpers::HelperGroup;
 use gpund::launch::folder::JobDir;
 use gpund::launch::shim_mode::ShimMode;
+use gpund::launch::spec::LaunchSpec;
 use gpund::shim::supervisor::{self, Supervisor};
 use gpund::shim::{socket, workspace};
 use gpund::step::{ahead, away, pmi, run};
@@ -23,6 +28,7 @@ use gpund::sys::cgroup::Cgroups;
 use gpund::sys::{self, Linux};
 use gpund::{checkpoint, gpu};
 use nix::sys::resource::{Resource, setrlimit};
+use nix::sys::stat::{Mode, umask};
 
 /// The most memory that unpacking an image may take, in bytes.
 const UNPACK_MEMORY: u64 = 2 << 30;
@@ -30,71 +36,108 @@ const UNPACK_MEMORY: u64 = 2 << 30;
 fn main() -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,
-        Err(e) => {
-            eprintln!("gpund-shim: {e:#}");
+        Err(error) => {
+            eprintln!("gpund-shim: {error:#}");
             ExitCode::FAILURE
         }
     }
 }
 
+/// The arguments that follow the mode.
+struct ModeArguments {
+    mode: ShimMode,
+    rest: ArgsOs,
+}
+
+impl ModeArguments {
+    fn word(&mut self) -> Result<OsString> {
+        self.rest.next().with_context(|| format!("gpund-shim {} lacks an argument", self.mode.word()))
+    }
+
+    fn text(&mut self) -> Result<String> {
+        Ok(self.word()?.to_string_lossy().into_owned())
+    }
+
+    fn job_dir(&mut self) -> Result<JobDir> {
+        Ok(JobDir::new(self.word()?))
+    }
+
+    fn number(&mut self) -> Result<u64> {
+        parse_number(&self.word()?)
+    }
+
+    fn step(&mut self) -> Result<u32> {
+        Ok(self.number()?.try_into()?)
+    }
+
+    fn seconds(&mut self) -> Result<Duration> {
+        Ok(Duration::from_secs(self.number()?))
+    }
+
+    /// Parses all remaining arguments as user and group ids.
+    fn ids(self) -> Result<Vec<u32>> {
+        self.rest.map(|id| Ok(parse_number(&id)?.try_into()?)).collect()
+    }
+}
+
+fn parse_number(word: &OsString) -> Result<u64> {
+    word.to_str().and_then(|word| word.parse().ok()).context("not a number")
+}
+
 fn run() -> Result<()> {
-    let mut args = std::env::args_os().skip(1);
-    let first = args.next().context("usage: gpund-shim JOB_FOLDER; gpund starts it")?;
+    let mut args = std::env::args_os();
+    let first = args.nth(1).context("usage: gpund-shim JOB_FOLDER; gpund starts it")?;
     let Some(mode) = first.to_str().and_then(|word| ShimMode::from_str(word, false).ok()) else {
         ensure!(args.next().is_none(), "there is no mode {}", first.display());
         return supervise(JobDir::new(first));
     };
-    let mut next = || args.next().with_context(|| format!("gpund-shim {} lacks an argument", mode.word()));
-    let number = |word: OsString| word.to_str().and_then(|word| word.parse::<u64>().ok()).context("not a number");
-    // The last line of an error is what the job's user reads.
-    let ids = |rest: std::iter::Skip<std::env::ArgsOs>| -> Result<Vec<u32>> {
-        rest.map(|id| Ok(number(id)?.try_into()?)).collect()
-    };
-    match mode {
-        ShimMode::Step => {
-            let (dir, step, grant) = (JobDir::new(next()?), number(next()?)?.try_into()?, next()?);
-            // The daemon of before an upgrade does not say it.
-            run_step(&dir, step, &grant, next().is_ok_and(|word| word == ahead::WAITS))?;
-        }
+    run_mode(ModeArguments { mode, rest: args })
+}
+
+fn run_mode(mut args: ModeArguments) -> Result<()> {
+    match args.mode {
+        ShimMode::Step => run_step(args)?,
         ShimMode::Steps => {
-            let dir = JobDir::new(next()?);
+            let dir = args.job_dir()?;
             away::start_again(&dir, &dir.images())?;
         }
         ShimMode::StepAgain => {
             sys::become_session_leader();
-            run::again(&JobDir::new(next()?), number(next()?)?.try_into()?)?;
+            run::again(&args.job_dir()?, args.step()?)?;
         }
         ShimMode::Pmix => pmi::helper::run()?,
-        ShimMode::Gpu => match (&*next()?.to_string_lossy(), next()?) {
-            ("off", folder) => checkpoint::gpu::off(&JobDir::new(folder))?,
-            ("on", folder) => checkpoint::gpu::on(&JobDir::new(folder))?,
-            (what, path) => gpu::run(what, path.as_ref())?,
+        ShimMode::Gpu => match args.text()?.as_str() {
+            "off" => checkpoint::gpu::off(&args.job_dir()?)?,
+            "on" => checkpoint::gpu::on(&args.job_dir()?)?,
+            task => gpu::run(task, args.word()?.as_ref())?,
         },
-        ShimMode::Unpack => unpack(&JobDir::new(next()?))?,
-        ShimMode::Dump => drop(checkpoint::dump(&JobDir::new(next()?), Duration::from_secs(number(next()?)?), false)?),
-        ShimMode::Keep => {
-            checkpoint::keep_and_log(&JobDir::new(next()?), Duration::from_secs(number(next()?)?), log_line)?
+        ShimMode::Unpack => unpack(&args.job_dir()?)?,
+        ShimMode::Dump => {
+            checkpoint::dump(&args.job_dir()?, args.seconds()?, false)?;
         }
-        ShimMode::Save => checkpoint::save(&JobDir::new(next()?), number(next()?)?)?,
-        ShimMode::Fetch => fetch(&JobDir::new(next()?))?,
-        ShimMode::Courier => {
-            workspace::courier(&JobDir::new(next()?), |why| eprintln!("the job's output waits: {why}"))?
-        }
-        ShimMode::Return => workspace::give_back(&JobDir::new(next()?))?,
+        ShimMode::Keep => checkpoint::keep_and_log(&args.job_dir()?, args.seconds()?, log_line)?,
+        ShimMode::Save => checkpoint::save(&args.job_dir()?, args.number()?)?,
+        ShimMode::Fetch => fetch(&args.job_dir()?)?,
+        ShimMode::Courier => workspace::courier(&args.job_dir()?, |why| eprintln!("the job's output waits: {why}"))?,
+        ShimMode::Return => workspace::give_back(&args.job_dir()?)?,
         ShimMode::Send => {
-            let code = workspace::send_parcel(next()?.as_ref(), Duration::from_secs(number(next()?)?), log_line)?;
+            let code = workspace::send_parcel(args.word()?.as_ref(), args.seconds()?, log_line)?;
             std::process::exit(code.into())
         }
         ShimMode::Porter => {
-            let (socket, node, name) = (next()?, next()?, next()?);
-            gpund::porters::run(socket.as_ref(), &node.to_string_lossy(), &name.to_string_lossy(), &ids(args)?)?;
+            let socket = args.word()?;
+            let node = args.text()?;
+            let user_name = args.text()?;
+            gpund::porters::run(socket.as_ref(), &node, &user_name, &args.ids()?)?;
         }
         ShimMode::Output => {
-            let (path, from, name) = (next()?, number(next()?)?, next()?);
-            gpund::output::run(&path, from, &name.to_string_lossy(), &ids(args)?)?;
+            let path = args.word()?;
+            let offset = args.number()?;
+            let user_name = args.text()?;
+            gpund::output::run(&path, offset, &user_name, &args.ids()?)?;
         }
         ShimMode::Restore => {
-            let (code, error) = checkpoint::restore(&JobDir::new(next()?), args);
+            let (code, error) = checkpoint::restore(&args.job_dir()?, args.rest);
             eprintln!("{error}");
             std::process::exit(code)
         }
@@ -110,39 +153,52 @@ fn supervise(dir: JobDir) -> Result<()> {
     if dir.lock()?.is_some() {
         bail!("{} is not locked: start it as gpund does", dir.path().display());
     }
-    let (listener, log_start) = inherited()?;
+    let listener = inherited_listener()?;
+    let log_start = log_length()?;
     sys::become_session_leader();
     sys::become_subreaper()?;
-    nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
+    reset_umask();
     let children = sys::child_signal_fd()?;
     let spec = dir.read_launch().context("cannot read launch.json")?;
     dir.reserve_exit().context("cannot reserve room for exit.json")?;
-    let system = Linux;
-    let cgroups = Cgroups::detect(&system).context("cannot read the mounted cgroups")?;
-    if let Err(e) = cgroups.leave_service(&system, &spec.cgroup_parent) {
-        // Stopping gpund's service may then stop this job; that is no reason not to run it.
-        eprintln!("gpund-shim: cannot leave the service's cgroup: {e}");
-    }
-    let mut supervisor = Supervisor::new(&system, dir.clone(), spec, cgroups);
+    let cgroups = leave_service_cgroup(&spec)?;
+    let mut supervisor = Supervisor::new(&Linux, dir.clone(), spec, cgroups);
     socket::run(&mut supervisor, &listener, &children, log_start)?;
-    socket::remove_socket(&system, &dir)?;
+    socket::remove_socket(&Linux, &dir)?;
     Ok(())
 }
 
-fn run_step(dir: &JobDir, step: u32, grant: &OsString, waits: bool) -> Result<()> {
-    let grant = serde_json::from_str(&grant.to_string_lossy()).context("cannot read the step's grant")?;
-    sys::become_session_leader();
-    nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
-    let spec = dir.read_launch().context("cannot read launch.json")?;
+fn reset_umask() {
+    umask(Mode::from_bits_truncate(0o022));
+}
+
+/// Moves this process out of gpund's service, so that stopping the service does not stop the job. Returns the machine's
+/// cgroups.
+fn leave_service_cgroup(spec: &LaunchSpec) -> Result<Cgroups> {
     let cgroups = Cgroups::detect(&Linux).context("cannot read the mounted cgroups")?;
-    if let Err(e) = cgroups.leave_service(&Linux, &spec.cgroup_parent) {
-        eprintln!("gpund-shim: cannot leave the service's cgroup: {e}");
+    if let Err(error) = cgroups.leave_service(&Linux, &spec.cgroup_parent) {
+        // The job is at risk then, but that is no reason not to run it.
+        eprintln!("gpund-shim: cannot leave the service's cgroup: {error}");
     }
+    Ok(cgroups)
+}
+
+/// Serves one step. Standard input is the connection to its `srun`.
+fn run_step(mut args: ModeArguments) -> Result<()> {
+    let dir = args.job_dir()?;
+    let step = args.step()?;
+    let grant = serde_json::from_str(&args.text()?).context("cannot read the step's grant")?;
+    // A daemon from before an upgrade does not pass this argument.
+    let waits = args.word().is_ok_and(|word| word == ahead::WAITS);
+    sys::become_session_leader();
+    reset_umask();
+    let spec = dir.read_launch().context("cannot read launch.json")?;
+    leave_service_cgroup(&spec)?;
     if waits && !ahead::is_released()? {
         return Ok(());
     }
     let socket: OwnedFd = std::io::stdin().as_fd().try_clone_to_owned()?;
-    run::run(dir, step, grant, socket)
+    run::run(&dir, step, grant, socket)
 }
 
 fn fetch(dir: &JobDir) -> Result<()> {
@@ -166,11 +222,14 @@ fn unpack(dir: &JobDir) -> Result<()> {
     std::process::exit(if refused { supervisor::UNPACK_REFUSED } else { 1 })
 }
 
-/// Copies of the inherited descriptors that the runtime does not inherit in its turn.
-fn inherited() -> Result<(UnixListener, u64)> {
-    let stdout: OwnedFd = std::io::stdout().as_fd().try_clone_to_owned()?;
-    let listener = UnixListener::from(stdout);
+/// Returns a copy of the listening socket on standard output. The OCI runtime does not inherit the copy.
+fn inherited_listener() -> Result<UnixListener> {
+    let listener = UnixListener::from(std::io::stdout().as_fd().try_clone_to_owned()?);
     listener.local_addr().context("standard output is not a socket: start it as gpund does")?;
-    let log: File = std::io::stderr().as_fd().try_clone_to_owned()?.into();
-    Ok((listener, log.metadata()?.len()))
+    Ok(listener)
+}
+
+fn log_length() -> Result<u64> {
+    let log = File::from(std::io::stderr().as_fd().try_clone_to_owned()?);
+    Ok(log.metadata()?.len())
 }

@@ -1,21 +1,20 @@
-//! The administrator's programs before and after each job on this machine: `prolog` and `epilog` of gpund.toml. They run as root,
-//! outside of the container. One that fails drains the node.
+//! Runs the administrator's programs before and after each job on this machine: `prolog` and `epilog` of gpund.toml.
+//! They run as root, outside the container. If one fails, the node is drained.
 
 use std::path::Path;
 
 use crate::launch::spec::LaunchSpec;
 use crate::sys::text::RawText;
 
-/// How long one may run, in seconds.
-const LIMIT_S: u32 = 300;
+/// How long a prolog or epilog may run.
+const TIMEOUT_S: u32 = 300;
 
-/// What runs a program with a limit of time and an environment of its own.
+/// The program through which a hook is started, so that it gets an environment of its own.
 pub const RUNNER: &str = "/usr/bin/env";
 
-/// Arguments of [`RUNNER`]. The program finds the job's own Slurm variables.
+/// Returns the arguments of [`RUNNER`] that run `program` with the job's Slurm variables and a time limit.
 pub fn arguments(program: &Path, context: &str, spec: &LaunchSpec) -> Vec<String> {
-    let user = &spec.identity;
-    let mut all = vec![
+    let mut arguments = vec![
         "-i".to_owned(),
         "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".to_owned(),
         format!("SLURM_SCRIPT_CONTEXT={context}"),
@@ -23,21 +22,23 @@ pub fn arguments(program: &Path, context: &str, spec: &LaunchSpec) -> Vec<String
         format!("SLURM_JOBID={}", spec.job_id),
         format!("SLURM_JOB_UID={}", spec.user().0),
         format!("SLURM_JOB_GID={}", spec.user().1),
-        format!("SLURM_JOB_USER={}", user.user_name),
+        format!("SLURM_JOB_USER={}", spec.identity.user_name),
         format!("SLURMD_NODENAME={}", spec.node_name),
     ];
-    let is_told = |variable: &&String| {
-        let name = variable.split('=').next().unwrap_or_default();
-        let is_known = all.iter().any(|have| have.strip_prefix(name).is_some_and(|rest| rest.starts_with('=')));
-        // Whoever submitted the job chose all others.
-        !is_known && (name.starts_with("SLURM_JOB_") || name == "SLURM_CLUSTER_NAME" || name == "CUDA_VISIBLE_DEVICES")
-    };
-    let of_job: Vec<String> = spec.env.iter().map(RawText::lossy).collect();
-    let told: Vec<String> = of_job.iter().filter(is_told).cloned().collect();
-    all.extend(told);
-    all.extend(["/usr/bin/timeout", "-k", "5"].map(str::to_owned));
-    all.extend([LIMIT_S.to_string(), program.to_string_lossy().into_owned()]);
-    all
+    let inherited: Vec<String> =
+        spec.env.iter().map(RawText::lossy).filter(|variable| is_inherited(variable, &arguments)).collect();
+    arguments.extend(inherited);
+    arguments.extend(["/usr/bin/timeout", "-k", "5"].map(str::to_owned));
+    arguments.extend([TIMEOUT_S.to_string(), program.to_string_lossy().into_owned()]);
+    arguments
+}
+
+/// Returns true if a hook gets this `NAME=value` from the job's environment. It must not replace one of the `fixed`
+/// variables, and must not be one that the job's user chose.
+fn is_inherited(variable: &str, fixed: &[String]) -> bool {
+    let name = variable.split('=').next().unwrap_or_default();
+    let is_fixed = fixed.iter().any(|entry| entry.strip_prefix(name).is_some_and(|rest| rest.starts_with('=')));
+    !is_fixed && (name.starts_with("SLURM_JOB_") || name == "SLURM_CLUSTER_NAME" || name == "CUDA_VISIBLE_DEVICES")
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What runs in `gpund-shim`, the supervisor of one job, and the clean-up after one that was killed.
+//! The code of `gpund-shim`, which supervises one job, and the clean-up after a supervisor that was killed.
 
 pub mod hooks;
 pub mod recover;

@@ -1,4 +1,4 @@
-//! What a launch left behind, and how to take it away when its supervisor or its runtime was killed.
+//! Finds and removes what a launch left behind when its supervisor or its runtime was killed, or the power failed.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -18,37 +18,46 @@ use crate::launch::spec::LaunchSpec;
 use crate::sys::Sys;
 use crate::sys::cgroup::Cgroups;
 
-/// Why an orphan could not be cleaned.
+/// The most rounds of killing an orphaned OCI runtime, a millisecond apart.
+const RUNTIME_KILL_ROUNDS: u32 = 2_000;
+
+/// The reason why [`clean_orphan`] failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CleanError {
-    /// There is nothing to clean: the supervisor lives.
+    /// The job is not an orphan.
     #[error("the supervisor of {0} lives; talk to it instead")]
     Alive(PathBuf),
-    /// A file of the folder cannot be read or written.
+    /// A file in the job's folder cannot be read or written.
     #[error("cannot read or write in {path}")]
     Folder {
-        /// The job's folder.
         path: PathBuf,
-        /// The system's reason.
         #[source]
         source: io::Error,
     },
-    /// Something is left; try again later.
+    /// Something of the job could not be removed. The caller should try again later.
     #[error("something of {path} is left on the node; it will be tried again")]
     Left {
-        /// The job's folder.
         path: PathBuf,
-        /// The system's reason.
         #[source]
         source: io::Error,
     },
 }
 
-/// What the job's folder says. Reads only files and the shim's lock; fails with `NotFound` when there is none.
+impl CleanError {
+    fn folder(dir: &JobDir) -> impl FnOnce(io::Error) -> Self {
+        |source| Self::Folder { path: dir.path().into(), source }
+    }
+
+    fn left(dir: &JobDir) -> impl FnOnce(io::Error) -> Self {
+        |source| Self::Left { path: dir.path().into(), source }
+    }
+}
+
+/// Reads a job's phase from its folder, and tests the supervisor's lock. Fails with `NotFound` if there is no folder.
 pub fn inspect(job_dir: &Path) -> io::Result<Inspection> {
     let dir = JobDir::new(job_dir);
     std::fs::metadata(dir.path())?;
-    // The lock first: a shim that ends between the two looks writes exit.json before it lets go.
+    // The lock is tested first, because a supervisor writes exit.json before it releases the lock.
     let shim_alive = dir.shim_alive()?;
     let phase = match (dir.read_exit()?, dir.read_running()?) {
         (Some(exit), _) => Phase::Ended(exit),
@@ -58,60 +67,76 @@ pub fn inspect(job_dir: &Path) -> io::Result<Inspection> {
     Ok(Inspection { phase, shim_alive })
 }
 
-/// Takes away all that a launch left whose supervisor is gone, and writes its `exit.json`: the script's own end when it
-/// had come to it, else [`ExitKind::NodeFailed`]. Idempotent; the record of a launch that ended in order is only read.
+/// Removes everything of a launch whose supervisor has died, and writes its `exit.json`.
+///
+/// The record holds the script's own end if the script got that far, and [`ExitKind::NodeFailed`] otherwise. If there
+/// is a record already, it is returned and nothing else is done.
 pub fn clean_orphan(sys: &dyn Sys, job_dir: &Path) -> Result<ExitRecord, CleanError> {
     let dir = JobDir::new(job_dir);
-    let folder = |source| CleanError::Folder { path: job_dir.into(), source };
-    // Held to the end, so that no supervisor starts meanwhile.
-    let Some(_lock) = dir.lock().map_err(folder)? else { return Err(CleanError::Alive(job_dir.into())) };
-    if let Some(exit) = dir.read_exit().map_err(folder)? {
+    // The lock is held to the end, so that no supervisor starts meanwhile.
+    let Some(_lock) = dir.lock().map_err(CleanError::folder(&dir))? else {
+        return Err(CleanError::Alive(job_dir.into()));
+    };
+    if let Some(exit) = dir.read_exit().map_err(CleanError::folder(&dir))? {
         return Ok(exit);
     }
-    let spec = match dir.read_launch() {
-        Ok(spec) => spec,
-        // Files that nothing waits for are not written at once: a power cut takes them, and with them all that ran.
-        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::NotFound) => {
-            let record = record_of_nothing(sys, job_dir).map_err(folder)?;
-            unmount_below(sys, &[dir.path()]).map_err(|source| CleanError::Left { path: job_dir.into(), source })?;
-            if Parcel::unpacked(&dir).is_labelled() && dir.workspace().exists() {
-                Parcel::pack(&dir, DepotOccasion::Rescued).map_err(folder)?;
-            }
-            // The runtime's folder of it, where the node keeps those of all its jobs.
-            let name = format!("job_{}.{}", record.job_id, record.attempt);
-            if let Some(node) = job_dir.ancestors().nth(2) {
-                let _ = sys.remove_tree(&node.join("runc").join(name));
-            }
-            dir.write_exit(&record).map_err(folder)?;
-            return Ok(record);
+    let record = match dir.read_launch() {
+        Ok(spec) => {
+            let record = orphan_record(sys, &dir, &spec).map_err(CleanError::folder(&dir))?;
+            remove_remains(sys, &dir, &spec, &record).map_err(CleanError::left(&dir))?;
+            record
         }
-        Err(error) => return Err(folder(error)),
+        // launch.json is not flushed to disk, so a power cut can take it, together with all of the job's processes.
+        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::NotFound) => {
+            clean_after_power_cut(sys, &dir)?
+        }
+        Err(error) => return Err(CleanError::folder(&dir)(error)),
     };
-    let record = orphan_record(sys, &dir, &spec).map_err(folder)?;
-    take_away(sys, &dir, &spec, &record).map_err(|source| CleanError::Left { path: job_dir.into(), source })?;
-    dir.write_exit(&record).map_err(folder)?;
+    dir.write_exit(&record).map_err(CleanError::folder(&dir))?;
     Ok(record)
 }
 
-/// The end of an attempt of which only the folder's name is left.
-fn record_of_nothing(sys: &dyn Sys, job_dir: &Path) -> io::Result<ExitRecord> {
-    let name = job_dir.file_name().and_then(|name| name.to_str()).and_then(Key::parse);
-    let key = name.ok_or_else(|| io::Error::other("it is not a job's folder, and its launch.json is damaged"))?;
+/// Cleans up after an attempt that has lost its `launch.json`, and returns its end.
+fn clean_after_power_cut(sys: &dyn Sys, dir: &JobDir) -> Result<ExitRecord, CleanError> {
+    let record = power_cut_record(sys, dir.path()).map_err(CleanError::folder(dir))?;
+    unmount_below(sys, &[dir.path()]).map_err(CleanError::left(dir))?;
+    if Parcel::unpacked(dir).is_labelled() && dir.workspace().exists() {
+        Parcel::pack(dir, DepotOccasion::Rescued).map_err(CleanError::folder(dir))?;
+    }
+    // Without the launch, the runtime's state is looked for where a node normally keeps it.
+    if let Some(node_dir) = dir.path().ancestors().nth(2) {
+        let container_id = format!("job_{}.{}", record.job_id, record.attempt);
+        let _ = sys.remove_tree(&node_dir.join("runc").join(container_id));
+    }
+    Ok(record)
+}
+
+/// Builds the end of an attempt of which only the folder's name is left.
+fn power_cut_record(sys: &dyn Sys, job_dir: &Path) -> io::Result<ExitRecord> {
+    let key = job_dir.file_name().and_then(|name| name.to_str()).and_then(Key::parse);
+    let key = key.ok_or_else(|| io::Error::other("it is not a job's folder, and its launch.json is damaged"))?;
     let reason = "the machine lost power, and the job's files with it".to_owned();
     Ok(ExitRecord::unstarted(key, ExitKind::NodeFailed, reason, sys.now_ms()))
 }
 
+/// Reads the script's end, which process 1 writes before it exits.
+pub(super) fn read_script_end(sys: &dyn Sys, dir: &JobDir) -> Option<End> {
+    End::decode(&sys.read(&dir.run().join("exit")).ok()?)
+}
+
 fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<ExitRecord> {
     let cgroups = Cgroups::detect(sys)?;
-    let group = spec.cgroup();
-    let started_ms = dir.read_running()?.map_or(0, |r| r.started_ms);
-    let end = sys.read(&dir.run().join("exit")).ok().and_then(|bytes| End::decode(&bytes));
-    let lost = "the job's supervisor was killed, and the job with it".to_owned();
+    let cgroup = spec.cgroup();
+    let started_ms = dir.read_running()?.map_or(0, |running| running.started_ms);
+    let end = read_script_end(sys, dir);
     // The depot takes a sealed job's results after its end only if the node has announced that.
-    let may_end = spec.sealed.is_none() || is_announced(dir);
+    let can_deliver = spec.sealed.is_none() || is_announced(dir);
     let (kind, end) = match end {
-        Some(end) if may_end => (ExitKind::Exited, end),
-        _ => (ExitKind::NodeFailed, End { reason: lost, ..End::default() }),
+        Some(end) if can_deliver => (ExitKind::Exited, end),
+        _ => {
+            let reason = "the job's supervisor was killed, and the job with it".to_owned();
+            (ExitKind::NodeFailed, End { reason, ..End::default() })
+        }
     };
     Ok(ExitRecord {
         job_id: spec.job_id,
@@ -119,11 +144,11 @@ fn orphan_record(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec) -> io::Result<E
         kind,
         code: end.code,
         signal: end.signal,
-        oom: cgroups.oom_kills(sys, &group) > 0,
-        reason: Some(end.reason).filter(|r| !r.is_empty()),
+        oom: cgroups.oom_kills(sys, &cgroup) > 0,
+        reason: Some(end.reason).filter(|reason| !reason.is_empty()),
         started_ms,
         ended_ms: sys.now_ms(),
-        usage: cgroups.usage(sys, &group),
+        usage: cgroups.usage(sys, &cgroup),
         drain: None,
         leaving: None,
     })
@@ -142,95 +167,115 @@ fn rescue_files(dir: &JobDir, spec: &LaunchSpec, record: &ExitRecord) -> io::Res
         return Ok(());
     }
     let has_files = dir.workspace().exists() || Parcel::unpacked(dir).path().join("workspace").exists();
-    let occasion = match record.kind {
-        _ if !has_files || !dir.running().exists() => DepotOccasion::NotStarted,
-        ExitKind::Exited => DepotOccasion::Ended,
-        _ => DepotOccasion::Rescued,
+    let occasion = if !has_files || !dir.running().exists() {
+        DepotOccasion::NotStarted
+    } else if record.kind == ExitKind::Exited {
+        DepotOccasion::Ended
+    } else {
+        DepotOccasion::Rescued
     };
     Parcel::prepare(dir, spec)?;
     Parcel::pack(dir, occasion)?;
     Ok(())
 }
 
-fn take_away(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, record: &ExitRecord) -> io::Result<()> {
-    end_runtime(sys, &dir.bundle())?;
+/// Removes an orphan's runtime, mounts, processes, cgroups, files and socket.
+fn remove_remains(sys: &dyn Sys, dir: &JobDir, spec: &LaunchSpec, record: &ExitRecord) -> io::Result<()> {
+    kill_runtime(sys, &dir.bundle())?;
     let state = spec.runc_root.join(spec.container_id());
     if sys.kind(&state).is_ok() {
         let args = ["--root", &spec.runc_root.to_string_lossy(), "delete", "--force", &spec.container_id()];
-        // Its own opinion of a half-made container does not matter: what is left goes below.
+        // This may fail for a half-made container. The steps below remove what it leaves.
         let _ = sys.run(&spec.runc, &args.map(str::to_owned));
     }
-    let mounts = unmount_below(sys, &[dir.path(), &state]);
+    let unmounted = unmount_below(sys, &[dir.path(), &state]);
     let cgroups = Cgroups::detect(sys)?;
     rescue_files(dir, spec, record)?;
-    mounts.and(supervisor::clean(sys, dir, spec, &cgroups)).and(socket::remove_socket(sys, dir))
+    let cleaned = supervisor::clean(sys, dir, spec, &cgroups);
+    let socket_removed = socket::remove_socket(sys, dir);
+    unmounted.and(cleaned).and(socket_removed)
 }
 
-/// The runtime dies with its supervisor, but a moment later than the supervisor's lock is free; what it makes in that
-/// moment would be missed.
-fn end_runtime(sys: &dyn Sys, bundle: &Path) -> io::Result<()> {
-    let bundle = bundle.as_os_str().as_encoded_bytes();
-    let named = |pid: &i32| {
-        let line = sys.read(Path::new(&format!("/proc/{pid}/cmdline"))).unwrap_or_default();
-        line.split(|&b| b == 0).any(|arg| arg == bundle)
-    };
-    let runtimes = || {
-        let processes = sys.list(Path::new("/proc")).unwrap_or_default();
-        processes.iter().filter_map(|name| name.parse().ok()).filter(named).collect::<Vec<i32>>()
-    };
-    for _ in 0..2_000 {
-        if runtimes().is_empty() {
+/// Kills the OCI runtime that works on `bundle`, and waits for it.
+///
+/// The runtime dies with its supervisor, but a moment after the supervisor's lock is released. The clean-up would miss
+/// what it creates in that moment.
+fn kill_runtime(sys: &dyn Sys, bundle: &Path) -> io::Result<()> {
+    for _ in 0..RUNTIME_KILL_ROUNDS {
+        if processes_with_argument(sys, bundle).is_empty() {
             return Ok(());
         }
-        sys.kill_all(&runtimes);
+        sys.kill_all(&|| processes_with_argument(sys, bundle));
         sys.pause(Duration::from_millis(1));
     }
     Err(io::Error::other("the OCI runtime does not die"))
+}
+
+fn processes_with_argument(sys: &dyn Sys, path: &Path) -> Vec<i32> {
+    let wanted = path.as_os_str().as_encoded_bytes();
+    let mut pids = Vec::new();
+    for name in sys.list(Path::new("/proc")).unwrap_or_default() {
+        let Ok(pid) = name.parse() else { continue };
+        let command_line = sys.read(Path::new(&format!("/proc/{pid}/cmdline"))).unwrap_or_default();
+        if command_line.split(|&byte| byte == 0).any(|argument| argument == wanted) {
+            pids.push(pid);
+        }
+    }
+    pids
 }
 
 /// Detaches what is mounted below these folders in this mount namespace, the innermost first.
 pub(crate) fn unmount_below(sys: &dyn Sys, folders: &[&Path]) -> io::Result<()> {
     let mountinfo = sys.read(Path::new("/proc/self/mountinfo"))?;
     let mut result = Ok(());
-    for at in mount_points(&String::from_utf8_lossy(&mountinfo)).iter().rev() {
-        if folders.iter().any(|f| at.starts_with(f)) {
-            result = result.and(sys.unmount(at));
+    for mount_point in mount_points(&String::from_utf8_lossy(&mountinfo)).iter().rev() {
+        if folders.iter().any(|folder| mount_point.starts_with(folder)) {
+            result = result.and(sys.unmount(mount_point));
         }
     }
     result
 }
 
-/// Where a node's leftovers can lie.
+/// The places in which a node's launches can leave something behind.
 #[derive(Clone, Debug)]
 pub struct NodePlaces {
     /// [`LaunchSpec::cgroup_parent`] of this node's launches.
     pub cgroup_parent: String,
-    /// [`LaunchSpec::runc_root`].
+    /// [`LaunchSpec::runc_root`] of this node's launches.
     pub runc_root: PathBuf,
 }
 
-/// Takes away what belongs to no launch in `keep` (container ids, `job_7.1`): cgroups with all their processes, the
-/// runtime's state. Says what it took. Not while launches start that `keep` does not name.
+/// Removes the cgroups, processes and runtime state of all launches except those in `keep`, and describes what it has
+/// removed.
+///
+/// `keep` holds container ids, such as `job_7.1`. No launch outside of it may start meanwhile.
 pub fn sweep(sys: &dyn Sys, places: &NodePlaces, keep: &BTreeSet<String>) -> io::Result<Vec<String>> {
     let cgroups = Cgroups::detect(sys)?;
-    let mut taken = Vec::new();
-    let mut groups = BTreeSet::new();
+    let mut removed = Vec::new();
+    let mut job_cgroups = BTreeSet::new();
     for folder in cgroups.folders(&places.cgroup_parent) {
-        groups.extend(sys.list(&folder).unwrap_or_default().into_iter().filter(|n| n.starts_with("job_")));
+        job_cgroups.extend(sys.list(&folder).unwrap_or_default().into_iter().filter(|name| name.starts_with("job_")));
     }
-    for group in groups.iter().filter(|g| !keep.iter().any(|id| id.split('.').next() == Some(g))) {
-        let path = format!("{}/{group}", places.cgroup_parent.trim_end_matches('/'));
+    for name in &job_cgroups {
+        // A cgroup's name lacks the attempt: `job_7`.
+        if keep.iter().any(|id| id.split('.').next() == Some(name)) {
+            continue;
+        }
+        let path = format!("{}/{name}", places.cgroup_parent.trim_end_matches('/'));
         cgroups.kill(sys, &path, Duration::from_secs(10))?;
         cgroups.remove(sys, &path)?;
-        taken.push(format!("cgroup {path}"));
+        removed.push(format!("cgroup {path}"));
     }
-    for id in sys.list(&places.runc_root).unwrap_or_default().iter().filter(|id| !keep.contains(*id)) {
-        let state = places.runc_root.join(id);
+    for id in sys.list(&places.runc_root).unwrap_or_default() {
+        if keep.contains(&id) {
+            continue;
+        }
+        let state = places.runc_root.join(&id);
         unmount_below(sys, &[&state])?;
         sys.remove_tree(&state)?;
-        taken.push(format!("container {id}"));
+        removed.push(format!("container {id}"));
     }
-    Ok(taken)
+    Ok(removed)
 }
 
 /// Removes the node's own, empty cgroup when the node is taken down for good.
@@ -238,7 +283,7 @@ pub fn remove_node_cgroup(sys: &dyn Sys, cgroup_parent: &str) -> io::Result<()> 
     Cgroups::detect(sys)?.remove(sys, cgroup_parent)
 }
 
-/// The same, after killing whatever is left in it.
+/// Kills whatever is left in the node's own cgroup, and then removes it.
 pub fn end_node_cgroup(sys: &dyn Sys, cgroup_parent: &str) -> io::Result<()> {
     Cgroups::detect(sys)?.kill(sys, cgroup_parent, Duration::from_secs(30))?;
     remove_node_cgroup(sys, cgroup_parent)
@@ -250,7 +295,7 @@ mod tests {
     use crate::container::tests::{MOUNTS, spec};
     use crate::sys::record::Record;
 
-    /// A launch whose supervisor is gone, half made: the folder is real, the rest of the system a double.
+    /// Creates a half-made launch without a supervisor. The folder is real, and the rest of the system is a double.
     fn orphan(more: &[(&str, &str)]) -> (tempfile::TempDir, Record) {
         let folder = tempfile::tempdir().unwrap();
         JobDir::prepare(folder.path(), &spec(), b"#!/bin/sh\n").unwrap();

@@ -1,11 +1,10 @@
-//! The supervisor's loop. It sleeps in `poll` until a child ends, gpund sends a request, or the lease is due.
+//! The supervisor's loop. It sleeps in `poll` until a child ends, gpund sends a request, or a check is due.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::time::Duration;
 
-use gpun_node::phase::Phase;
 use gpun_node::shimlink::{Event, Request};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
@@ -13,41 +12,47 @@ use super::supervisor::Supervisor;
 use crate::launch::folder::JobDir;
 use crate::sys::{self, Sys, gone_is_fine};
 
-/// A line from gpund longer than this is refused.
-pub(crate) const LINE_MAX: usize = 64 << 10;
+/// The most bytes of unhandled requests. A client that sends more is disconnected.
+const INPUT_MAX: usize = 64 << 10;
 
-/// One connection of gpund.
-pub(crate) struct Client {
+/// A connection from gpund, in non-blocking mode.
+struct Client {
     stream: UnixStream,
-    got: Vec<u8>,
+    /// The start of a line that is not complete yet.
+    input: Vec<u8>,
 }
 
 impl Client {
-    /// False: it does not read, and is dropped. An event is far smaller than a socket's buffer.
-    fn tell(&mut self, event: &Event) -> bool {
+    /// Sends an event. That fails only if the client has left or does not read, because an event is far smaller than a
+    /// socket's buffer.
+    fn send(&mut self, event: &Event) -> io::Result<()> {
         let mut line = serde_json::to_vec(event).unwrap_or_default();
         line.push(b'\n');
-        self.stream.write_all(&line).is_ok()
+        self.stream.write_all(&line)
     }
 
-    /// The complete lines that have come. None: it is gone.
-    fn requests(&mut self) -> Option<Vec<Vec<u8>>> {
+    fn send_all(&mut self, events: &[Event]) -> io::Result<()> {
+        events.iter().try_for_each(|event| self.send(event))
+    }
+
+    /// Returns the complete lines that have arrived, or `None` if the client must be dropped.
+    fn read_lines(&mut self) -> Option<Vec<Vec<u8>>> {
         let mut buffer = [0; 4096];
         loop {
             match self.stream.read(&mut buffer) {
                 Ok(0) => return None,
-                Ok(n) => self.got.extend_from_slice(&buffer[..n]),
-                Err(e) if e.kind() == io::ErrorKind::WouldBlock => break,
-                Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
+                Ok(length) => self.input.extend_from_slice(&buffer[..length]),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(_) => return None,
             }
-            if self.got.len() > LINE_MAX {
+            if self.input.len() > INPUT_MAX {
                 return None;
             }
         }
         let mut lines = Vec::new();
-        while let Some(end) = self.got.iter().position(|&b| b == b'\n') {
-            let mut line: Vec<u8> = self.got.drain(..=end).collect();
+        while let Some(end) = self.input.iter().position(|&byte| byte == b'\n') {
+            let mut line: Vec<u8> = self.input.drain(..=end).collect();
             line.pop();
             lines.push(line);
         }
@@ -65,27 +70,24 @@ pub fn run(
     listener.set_nonblocking(true)?;
     let mut clients: Vec<Client> = Vec::new();
     supervisor.start(log_start);
-    while !matches!(supervisor.phase(), Phase::Ended(_)) {
-        let (has_paused, longest) = supervisor.hold_lease();
-        if has_paused {
+    while !supervisor.has_ended() {
+        let lease = supervisor.check_lease();
+        if lease.has_paused {
             broadcast(&mut clients, supervisor);
         }
-        let longest = longest.min(supervisor.look_beside()).min(supervisor.check_memory());
-        let ready = wait(children.as_fd(), listener.as_fd(), &clients, longest)?;
+        let timeout = lease.wait.min(supervisor.check_sidecars()).min(supervisor.check_memory());
+        let is_signalled = wait(children.as_fd(), listener.as_fd(), &clients, timeout)?;
         accept(listener, &mut clients, supervisor);
-        if ready {
-            supervisor.shuts_down |= sys::raw::hears_shutdown(children);
-            let mut changed = false;
-            while let Some(child) = sys::reap() {
-                changed |= supervisor.child_ended(child);
-            }
-            if changed && !matches!(supervisor.phase(), Phase::Ended(_)) {
+        if is_signalled {
+            supervisor.is_shutting_down |= sys::raw::hears_shutdown(children);
+            let has_changed = reap_children(supervisor);
+            if has_changed && !supervisor.has_ended() {
                 broadcast(&mut clients, supervisor);
             }
         }
         serve(supervisor, &mut clients);
     }
-    // Who connected at the last moment hears the end as well.
+    // A client that connected at the last moment is sent the end as well.
     accept(listener, &mut clients, supervisor);
     broadcast(&mut clients, supervisor);
     drop(clients);
@@ -93,52 +95,66 @@ pub fn run(
     Ok(())
 }
 
-/// Sleeps until something is readable, for so long at most; says whether a child ended.
-fn wait(children: BorrowedFd<'_>, listener: BorrowedFd<'_>, clients: &[Client], longest: Duration) -> io::Result<bool> {
+/// Sleeps until a descriptor is readable, or `timeout` has passed. Returns true if a signal may have arrived.
+fn wait(children: BorrowedFd<'_>, listener: BorrowedFd<'_>, clients: &[Client], timeout: Duration) -> io::Result<bool> {
     let mut fds = vec![PollFd::new(children, PollFlags::POLLIN), PollFd::new(listener, PollFlags::POLLIN)];
-    fds.extend(clients.iter().map(|c| PollFd::new(c.stream.as_fd(), PollFlags::POLLIN)));
-    match poll(&mut fds, PollTimeout::try_from(longest).unwrap_or(PollTimeout::MAX)) {
+    fds.extend(clients.iter().map(|client| PollFd::new(client.stream.as_fd(), PollFlags::POLLIN)));
+    match poll(&mut fds, PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX)) {
         Ok(_) => Ok(fds[0].any().unwrap_or(true)),
         Err(nix::errno::Errno::EINTR) => Ok(true),
-        Err(e) => Err(e.into()),
+        Err(error) => Err(error.into()),
     }
 }
 
+/// Collects all children that have exited. Returns true if the job's state may have changed.
+fn reap_children(supervisor: &mut Supervisor<'_>) -> bool {
+    let mut has_changed = false;
+    while let Some(child) = sys::reap() {
+        has_changed |= supervisor.child_ended(child);
+    }
+    has_changed
+}
+
+/// Accepts the waiting connections, and sends each the job's state. The end is left to the last broadcast.
 fn accept(listener: &UnixListener, clients: &mut Vec<Client>, supervisor: &Supervisor<'_>) {
     while let Ok((stream, _)) = listener.accept() {
-        let nonblocking = stream.set_nonblocking(true).is_ok();
-        let mut client = Client { stream, got: Vec::new() };
-        let ended = matches!(supervisor.phase(), Phase::Ended(_));
-        let mut told = || supervisor.state().iter().all(|event| client.tell(event));
-        if nonblocking && (ended || told()) {
+        if stream.set_nonblocking(true).is_err() {
+            continue;
+        }
+        let mut client = Client { stream, input: Vec::new() };
+        if supervisor.has_ended() || client.send_all(&supervisor.state_events()).is_ok() {
             clients.push(client);
         }
     }
 }
 
+/// Sends the job's state and the pending events to all clients, and drops those that do not read.
 fn broadcast(clients: &mut Vec<Client>, supervisor: &mut Supervisor<'_>) {
-    let mut events = supervisor.state();
-    events.append(&mut supervisor.news);
-    clients.retain_mut(|client| events.iter().all(|event| client.tell(event)));
+    let mut events = supervisor.state_events();
+    events.append(&mut supervisor.pending_events);
+    clients.retain_mut(|client| client.send_all(&events).is_ok());
 }
 
+/// Answers the requests that have arrived, and drops clients that have left.
 fn serve(supervisor: &mut Supervisor<'_>, clients: &mut Vec<Client>) {
     clients.retain_mut(|client| {
-        let Some(lines) = client.requests() else { return false };
-        lines.iter().all(|line| match serde_json::from_slice::<Request>(line) {
-            Ok(Request { seq, act }) => {
-                let (usage, error) = match supervisor.act(act) {
-                    Ok(usage) => (usage, None),
-                    Err(e) => (None, Some(e)),
-                };
-                client.tell(&Event::Done { seq, error, usage })
-            }
-            Err(e) => client.tell(&Event::Done { seq: 0, error: Some(format!("not a request: {e}")), usage: None }),
-        })
+        let Some(lines) = client.read_lines() else { return false };
+        lines.iter().all(|line| client.send(&answer(supervisor, line)).is_ok())
     });
 }
 
-/// Removes the launch's socket: there is nobody behind it any more.
+fn answer(supervisor: &mut Supervisor<'_>, line: &[u8]) -> Event {
+    let Request { seq, act } = match serde_json::from_slice(line) {
+        Ok(request) => request,
+        Err(error) => return Event::Done { seq: 0, error: Some(format!("not a request: {error}")), usage: None },
+    };
+    match supervisor.act(act) {
+        Ok(usage) => Event::Done { seq, error: None, usage },
+        Err(error) => Event::Done { seq, error: Some(error), usage: None },
+    }
+}
+
+/// Removes the supervisor's socket, once nothing listens on it any more.
 pub fn remove_socket(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
     gone_is_fine(sys.remove_file(&dir.path().join(crate::launch::shim_client::SOCKET)))
 }

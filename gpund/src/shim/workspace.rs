@@ -1,4 +1,5 @@
-//! Moves a sealed job's files and output between its node and the depot. Each public function is a process of its own.
+//! Moves a sealed job's files and output between its node and the depot. Each public function runs in a process of its
+//! own, so that the supervisor never waits for the network.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -21,8 +22,10 @@ use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::{AWAY, LaunchSpec};
 use crate::sys::{raw, tree};
 
-/// The exit codes of `gpund-shim send` when a parcel stays: some of it was sent, or none could be.
+/// The exit code of `gpund-shim send` when it has sent only a part of the parcel.
 pub(crate) const SENT_PART: u8 = 75;
+
+/// The exit code of `gpund-shim send` when the depot has postponed the whole parcel.
 const SENT_NOTHING: u8 = 76;
 
 const OUTPUT_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,13 +48,14 @@ pub fn fetch(dir: &JobDir) -> io::Result<()> {
         if spec.resume.is_some() {
             return Ok(attempt.resume(checkpoint::stream_lengths(dir))?);
         }
+        // An earlier try may have left a part of the files.
         tree::remove(&attempt.files.workspace)?;
         tree::remove(&attempt.files.home)?;
         Ok(attempt.start(slot.user())?)
     })
 }
 
-/// Sends the output while the job runs, and its files whenever its user asks for them. It ends only when it is killed.
+/// Sends the job's output while it runs, and its files whenever its user asks for them. Runs until it is killed.
 pub fn courier(dir: &JobDir, log: impl Fn(&str)) -> io::Result<()> {
     HelperGroup::Small.join(dir)?;
     let attempt = attempt_in(dir)?;
@@ -66,6 +70,7 @@ pub fn courier(dir: &JobDir, log: impl Fn(&str)) -> io::Result<()> {
     }
 }
 
+/// Sends output until an error occurs. Sending the files is repeated with more memory if the small cgroup has too little.
 fn send_output(dir: &JobDir, attempt: &SealedAttempt) -> io::Result<std::convert::Infallible> {
     let mut uploader = attempt.open_output()?;
     loop {
@@ -85,7 +90,7 @@ fn run_give_back(dir: &JobDir, group: HelperGroup) -> io::Result<ExitStatus> {
     command.arg(ShimMode::Return.word()).arg(dir.path()).status()
 }
 
-/// True if a sender has ended as it does when its lists of files exceed its group's memory.
+/// Returns true if a sender was killed, as happens when its lists of files exceed its cgroup's memory.
 pub(crate) fn was_killed(status: ExitStatus) -> bool {
     status.signal() == Some(libc::SIGKILL)
 }
@@ -111,12 +116,12 @@ pub fn give_back(dir: &JobDir) -> io::Result<()> {
     Ok(())
 }
 
-/// Sends one round of a parcel, waiting for at most `patience` for the depot, and removes the parcel if nothing is left. Returns
-/// the process's exit code.
+/// Sends one round of a parcel, and removes the parcel if nothing is left. Waits at most `patience` for the depot.
+/// Returns the process's exit code.
 pub fn send_parcel(path: &Path, patience: Duration, log: fn(&str)) -> io::Result<u8> {
     let parcel = Parcel::at(path.to_owned());
     if parcel.has_mark(ParcelMark::Abandoned) || parcel.age() > KEPT_FOR {
-        // If the depot does not hear this, the job's last lines have named the limit all the same.
+        // The depot may miss this, but the last lines of the job's output have named the time limit already.
         let _ = parcel.attempt().map(|attempt| attempt.deposit(DepotOccasion::Abandoned));
         log("gpund-shim: its files were given up");
         return parcel.remove().map(|()| 0);
@@ -140,8 +145,8 @@ pub fn send_parcel(path: &Path, patience: Duration, log: fn(&str)) -> io::Result
     code
 }
 
-/// Runs `send`, and flushes the parcel meanwhile if that takes long. The job is reported as ended by then, so its results must
-/// outlast a power cut.
+/// Runs `send`, and flushes the parcel meanwhile if that takes long. The job is reported as ended by then, so its
+/// results must outlast a power cut.
 fn while_flushing<T>(parcel: &Parcel, send: impl FnOnce() -> T) -> T {
     let (sending, sent) = mpsc::channel::<()>();
     let parcel = parcel.clone();
@@ -156,10 +161,10 @@ fn while_flushing<T>(parcel: &Parcel, send: impl FnOnce() -> T) -> T {
     outcome
 }
 
-/// Adds a line of the node's to the job's errors, once nothing of the job is left.
-pub(super) fn add_line(dir: &JobDir, spec: &LaunchSpec, text: &str) {
-    let errors = spec.stdio.stderr.as_path().file_name();
-    if let Some(stream) = dir.streams().iter().find(|stream| stream.file_name() == errors) {
+/// Appends an error message from the node to the job's standard error, once no process of the job is left.
+pub(super) fn append_error(dir: &JobDir, spec: &LaunchSpec, text: &str) {
+    let stderr_name = spec.stdio.stderr.as_path().file_name();
+    if let Some(stream) = dir.streams().iter().find(|stream| stream.file_name() == stderr_name) {
         let line = format!("{}: error: {text}\n", spec.signature());
         let _ = File::options().append(true).open(stream).and_then(|mut file| file.write_all(line.as_bytes()));
     }

@@ -1,84 +1,114 @@
-//! What a supervisor does about a job's GPUs: has its programs put back on them, and sees that they are empty at its end.
+//! Puts a job's programs back on their GPUs after a dump or a restore, and checks that the GPUs are empty at its end.
 
 use std::path::Path;
 use std::time::Instant;
 
-use gpun_node::phase::{ExitRecord, Leaving, Phase};
+use gpun_node::phase::{ExitRecord, Leaving};
 
-use super::{KILL_PATIENCE, Supervisor, Work};
+use super::{ChildTask, GpuEviction, KILL_PATIENCE, OWN_PROGRAM, Supervisor, WorkingChild};
 use crate::checkpoint::gpu;
 use crate::gpu::monitor;
 use crate::launch::error::PrepareError;
 use crate::launch::shim_mode::ShimMode;
 use crate::sys::Reaped;
 
-/// So many movers may die while they put a job on its GPUs.
-const MOVERS_MAX: u32 = 3;
+/// The most children that may die while they put one job on its GPUs.
+const MOVE_DEATHS_MAX: u32 = 3;
 
 impl Supervisor<'_> {
-    /// Has the job's programs put on their GPUs; it stands still until then.
-    pub(super) fn start_mover(&mut self, deaths: u32) {
-        let arguments = [ShimMode::Gpu.word(), "on".to_owned(), self.dir.path().to_string_lossy().into_owned()];
+    /// Freezes the job, and starts a child that puts its programs on their GPUs. `deaths` counts the earlier tries.
+    pub(super) fn start_gpu_move(&mut self, deaths: u32) {
+        let arguments = [ShimMode::Gpu.word(), "on".to_owned(), self.folder_argument()];
         let frozen = self.cgroups.freeze(self.sys, &self.spec.cgroup(), true);
-        match frozen.and_then(|()| self.sys.spawn(Path::new("/proc/self/exe"), &arguments)) {
-            Ok(pid) => self.child = Some((pid, Work::PutOnGpus { deaths })),
-            Err(error) => self.lost_off_gpus(format!("nothing can be started to put it on its GPUs: {error}")),
+        match frozen.and_then(|()| self.sys.spawn(Path::new(OWN_PROGRAM), &arguments)) {
+            Ok(pid) => self.child = Some(WorkingChild { pid, task: ChildTask::PutOnGpus { deaths } }),
+            Err(error) => self.fail_gpu_move(format!("cannot start a process to put it on its GPUs: {error}")),
         }
     }
 
-    pub(super) fn mover_ended(&mut self, child: &Reaped, deaths: u32) {
+    pub(super) fn on_gpu_move_exit(&mut self, child: &Reaped, deaths: u32) {
+        if self.has_ended() {
+            return;
+        }
         match child.code_signal() {
-            _ if matches!(self.phase, Phase::Ended(_)) => {}
-            (0, 0) => match (self.arrived.take(), self.leaves_by.take().filter(|_| !self.stays)) {
-                (Some(running), _) => self.begin_running(running),
-                (None, by) => {
-                    self.go_on();
-                    let left_s = by.map(|by| by.saturating_duration_since(Instant::now()).as_secs().max(1));
-                    self.unsaved = left_s.and_then(|left_s| self.leave(left_s).err()).or(self.unsaved.take());
-                }
-            },
-            (_, 0) => self.lost_off_gpus(self.last_words()),
-            (_, libc::SIGALRM) => self.lost_off_gpus("the GPU's driver did not answer in time".to_owned()),
-            _ if !self.killed && deaths + 1 < MOVERS_MAX => self.start_mover(deaths + 1),
+            (0, 0) => self.complete_gpu_move(),
+            (_, 0) => self.fail_gpu_move(self.last_log_line()),
+            (_, libc::SIGALRM) => self.fail_gpu_move("the GPU's driver did not answer in time".to_owned()),
+            _ if !self.is_killed && deaths + 1 < MOVE_DEATHS_MAX => self.start_gpu_move(deaths + 1),
             (_, signal) => {
-                self.lost_off_gpus(format!("the process that calls the GPU's driver ended with signal {signal}"))
+                self.fail_gpu_move(format!("the process that calls the GPU's driver ended with signal {signal}"));
             }
         }
     }
 
-    fn lost_off_gpus(&mut self, why: String) {
-        if self.arrived.take().is_some() {
-            return self.finish(Err(PrepareError::node(why)));
+    /// Lets the job run, and starts an eviction that had to wait for the move.
+    fn complete_gpu_move(&mut self) {
+        let postponed_eviction = self.postponed_eviction.take();
+        if let Some(running) = self.restored.take() {
+            return self.enter_running(running);
         }
-        let why = self.unsaved.take().or(self.keep_failure.take()).unwrap_or(why);
-        // What does not die is named in the job's end.
-        let _ = self.evict(Leaving::GpuUnsavable, why);
+        self.resume_after_dump();
+        if let Some(deadline) = postponed_eviction
+            && !self.is_eviction_withdrawn
+        {
+            let within_s = deadline.saturating_duration_since(Instant::now()).as_secs().max(1);
+            if let Err(why) = self.start_eviction(within_s) {
+                self.unsaved_reason = Some(why);
+            }
+        }
     }
 
-    pub(super) fn evict(&mut self, how: Leaving, why: String) -> Result<(), String> {
-        if !self.killed {
-            self.evicted = Some((how, why));
+    /// Ends a job that cannot get back on its GPUs.
+    fn fail_gpu_move(&mut self, why: String) {
+        if self.restored.take().is_some() {
+            return self.fail_start(PrepareError::node(why));
+        }
+        // If a failed dump came first, its reason tells the user more.
+        let why = self.unsaved_reason.take().or(self.checkpoint_failure.take()).unwrap_or(why);
+        // Processes that do not die are named in the exit record.
+        let _ = self.evict_for_gpus(Leaving::GpuUnsavable, why);
+    }
+
+    /// Kills the job so that it returns to the queue, unless it has been killed for another reason already.
+    pub(super) fn evict_for_gpus(&mut self, leaving: Leaving, reason: String) -> Result<(), String> {
+        if !self.is_killed {
+            self.gpu_eviction = Some(GpuEviction { leaving, reason });
         }
         self.kill()
     }
 
-    /// Waits until the job's GPUs are empty of it, and adds to its end what they have to do with it.
-    pub(super) fn leave_gpus(&mut self, record: &mut ExitRecord) {
-        let Some(given) = &self.spec.gpus else { return };
-        // The owner is told that the machine is free when the group is gone.
+    /// Waits until the job has left its GPUs, and records their usage and their part in its end.
+    ///
+    /// This must happen before the cgroup is removed, because that tells the owner that the machine is free.
+    pub(super) fn vacate_gpus(&mut self, record: &mut ExitRecord) {
+        let Some(gpus) = &self.spec.gpus else { return };
         let are_dead = self.cgroups.kill(self.sys, &self.spec.cgroup(), KILL_PATIENCE).is_ok();
-        let is_empty = are_dead && monitor::wait_until_empty(&self.dir, given);
+        let is_empty = are_dead && monitor::wait_until_empty(&self.dir, gpus);
         record.usage.gpu = monitor::used(&self.dir).map(|used| used.figures());
-        let fault = monitor::Faults::read(&given.node_dir).against(given);
+        let fault = monitor::Faults::read(&gpus.node_dir).against(gpus);
         if fault.is_none() && !is_empty {
-            let undying = || format!("processes of job {}, which has GPUs, do not die", self.spec.job_id);
-            self.drain = Some(if are_dead { self.last_words() } else { undying() });
+            self.drain_reason = Some(if are_dead {
+                self.last_log_line()
+            } else {
+                format!("processes of job {}, which has GPUs, do not die", self.spec.job_id)
+            });
         }
-        // It may have failed of a fault before the order came, or of being taken off its GPUs.
-        if (record.code, record.signal) != (0, 0) && !self.killed {
-            let was_off = gpu::is_off(&self.dir).then(|| "it ended while it was off its GPUs".to_owned());
-            self.evicted =
-                fault.map(|why| (Leaving::GpuFailed, why)).or(was_off.map(|why| (Leaving::GpuUnsavable, why)));
+        let has_failed = record.code != 0 || record.signal != 0;
+        if has_failed && !self.is_killed {
+            self.gpu_eviction = self.blame_gpus(fault);
         }
+    }
+
+    /// Explains a job's failure by its GPUs, if it can. The job may have died of a GPU fault before gpund evicted it, or
+    /// of being taken off its GPUs.
+    fn blame_gpus(&self, fault: Option<String>) -> Option<GpuEviction> {
+        if let Some(reason) = fault {
+            return Some(GpuEviction { leaving: Leaving::GpuFailed, reason });
+        }
+        if gpu::is_off(&self.dir) {
+            let reason = "it ended while it was off its GPUs".to_owned();
+            return Some(GpuEviction { leaving: Leaving::GpuUnsavable, reason });
+        }
+        None
     }
 }

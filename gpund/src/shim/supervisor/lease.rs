@@ -1,85 +1,104 @@
-//! The supervisor's own hold on the node's lease (ADR 0007). gpund pauses a job before the controller may start it elsewhere, but
-//! gpund may be dead or stopped.
+//! Enforces the node's lease in the supervisor (ADR 0007). gpund pauses a job before the controller may start it
+//! elsewhere, but gpund may be dead or stopped.
 
 use std::time::Duration;
 
 use gpun_node::agent::lease_ms;
-use gpun_node::phase::Phase;
 use gpun_proto::client::is_vacant;
 
 use super::Supervisor;
 use crate::launch::attempts::KeptLease;
 use crate::sys::clock::boot_ms;
 
-/// The lease is read at least this often: it may be shortened, and a timer does not run while the machine sleeps.
-const LOOK_MS: u64 = 5_000;
+/// The longest time between two readings of the lease. The lease may be shortened, and a timer does not run while the
+/// machine sleeps.
+const CHECK_INTERVAL_MS: u64 = 5_000;
 
-/// So long after the lease's end no controller has given the node up yet.
+/// For this long after the lease's end, no controller has given up on the node yet.
 const MARGIN_MS: u64 = 1_000;
 
-/// What the supervisor knows of the lease, by the boot clock.
+/// The wait before trying again to pause a job whose lease has ended.
+const PAUSE_RETRY_MS: u64 = MARGIN_MS / 10;
+
+/// The supervisor's view of the lease. All times are on the boot clock.
 #[derive(Debug, Default)]
 pub(super) struct Lease {
-    /// When it last found by itself that the job runs nowhere else.
+    /// The last time at which the supervisor knew for itself that the job runs nowhere else.
     renewed_ms: u64,
-    /// When the lease ends, or is read again.
-    look_ms: u64,
-    /// Since when the job is paused.
+    next_check_ms: u64,
+    /// The time at which the supervisor paused the job.
     pub paused_ms: Option<u64>,
 }
 
+pub(in crate::shim) struct LeaseCheck {
+    /// True if this very check has paused the job.
+    pub has_paused: bool,
+    /// The time until the next check.
+    pub wait: Duration,
+}
+
 impl Lease {
-    /// gpund has stopped or resumed the job. It resumes a paused one only on a controller's word.
-    pub(super) fn take_order(&mut self, on: bool) {
-        if !on && self.paused_ms.take().is_some() {
+    /// Notes that gpund has paused or resumed the job. gpund resumes a job that the supervisor paused only after a
+    /// controller has answered, so that renews the lease.
+    pub(super) fn on_freeze_command(&mut self, is_frozen: bool) {
+        if !is_frozen && self.paused_ms.take().is_some() {
             self.renewed_ms = boot_ms();
         }
-        self.look_ms = 0;
+        self.next_check_ms = 0;
     }
 
-    /// The job was resumed after a dump, whatever the lease says.
-    pub(super) fn look_again(&mut self) {
-        (self.paused_ms, self.look_ms) = (None, 0);
+    /// Schedules a check at once, because the end of a dump resumes the job whatever the lease says.
+    pub(super) fn on_resumed_after_dump(&mut self) {
+        self.paused_ms = None;
+        self.next_check_ms = 0;
     }
 
-    /// True if it has ended. `nobody_runs`: no controller runs that could give the node up.
-    fn has_ended(&mut self, kept: &KeptLease, now_ms: u64, nobody_runs: impl FnOnce() -> bool) -> bool {
+    /// Returns true if the lease has ended. Within the margin it is renewed instead, if no controller runs that could
+    /// give up on the node.
+    fn has_ended(&mut self, kept: &KeptLease, now_ms: u64, no_controller_runs: impl FnOnce() -> bool) -> bool {
         if kept.node_down_s == 0 {
             return false;
         }
         let end_ms = kept.answered_ms.max(self.renewed_ms).saturating_add(lease_ms(kept.node_down_s));
         if now_ms < end_ms {
-            self.look_ms = self.look_ms.min(end_ms);
+            self.next_check_ms = self.next_check_ms.min(end_ms);
             return false;
         }
-        let is_renewed = now_ms - end_ms < MARGIN_MS && nobody_runs();
-        if is_renewed {
-            (self.renewed_ms, self.look_ms) = (now_ms, now_ms);
+        if now_ms - end_ms < MARGIN_MS && no_controller_runs() {
+            self.renewed_ms = now_ms;
+            self.next_check_ms = now_ms;
+            return false;
         }
-        !is_renewed
+        true
     }
 }
 
+fn no_controller_runs(kept: &KeptLease) -> bool {
+    !kept.controllers.is_empty() && kept.controllers.iter().all(|address| is_vacant(address))
+}
+
 impl Supervisor<'_> {
-    /// Pauses the job if the lease has ended. Says whether it did so now, and when to ask again.
-    pub(in crate::shim) fn hold_lease(&mut self) -> (bool, Duration) {
+    /// Pauses the job if the lease has ended.
+    pub(in crate::shim) fn check_lease(&mut self) -> LeaseCheck {
         let now_ms = boot_ms();
         let mut has_paused = false;
-        if now_ms >= self.lease.look_ms {
-            self.lease.look_ms = now_ms + LOOK_MS;
-            let has_ended = KeptLease::read(&self.dir).is_some_and(|kept| {
-                let nobody_runs = || !kept.controllers.is_empty() && kept.controllers.iter().all(|one| is_vacant(one));
-                self.lease.has_ended(&kept, now_ms, nobody_runs)
-            });
-            if has_ended && self.lease.paused_ms.is_none() {
-                // While a child works on the job it stands still, or has not started.
-                let runs = matches!(self.phase, Phase::Running(_)) && self.child.is_none();
-                has_paused = runs && self.cgroups.freeze(self.sys, &self.spec.cgroup(), true).is_ok();
+        if now_ms >= self.lease.next_check_ms {
+            self.lease.next_check_ms = now_ms + CHECK_INTERVAL_MS;
+            if let Some(kept) = KeptLease::read(&self.dir)
+                && self.lease.has_ended(&kept, now_ms, || no_controller_runs(&kept))
+                && self.lease.paused_ms.is_none()
+            {
+                has_paused = self.try_pause();
                 self.lease.paused_ms = has_paused.then_some(now_ms);
-                self.lease.look_ms = now_ms + MARGIN_MS / 10;
+                self.lease.next_check_ms = now_ms + PAUSE_RETRY_MS;
             }
         }
-        (has_paused, Duration::from_millis(self.lease.look_ms - now_ms))
+        LeaseCheck { has_paused, wait: Duration::from_millis(self.lease.next_check_ms - now_ms) }
+    }
+
+    fn try_pause(&self) -> bool {
+        // While a child works on the job, the job is frozen already or has not started.
+        self.is_running() && self.child.is_none() && self.cgroups.freeze(self.sys, &self.spec.cgroup(), true).is_ok()
     }
 }
 

@@ -1,10 +1,10 @@
-//! A job on a machine that runs out of memory. The kernel kills jobs first, and that is no fault of theirs: the attempt ends as a
-//! failure of the node, so the job goes back to its checkpoint or starts again.
+//! Handles a job on a machine that runs out of memory. The kernel kills jobs first, which is not their fault. The
+//! attempt therefore ends as a failure of the node, and the job returns to its checkpoint or starts again.
 
 use std::path::Path;
 use std::time::Duration;
 
-use gpun_node::phase::{ExitKind, ExitRecord, Phase};
+use gpun_node::phase::{ExitKind, ExitRecord};
 
 use super::Supervisor;
 use crate::container::OOM_SCORE_ADJ;
@@ -13,7 +13,8 @@ use crate::sys::probe;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Supervisor<'_> {
-    /// Gives the processes of a restored job their score. CRIU restores the one from the checkpoint, and lets the job lower it.
+    /// Sets the OOM score of a restored job's processes. CRIU restores the score from the checkpoint, and lets the job
+    /// lower it.
     pub(super) fn raise_oom_scores(&self) {
         for pid in self.cgroups.processes(self.sys, &self.spec.cgroup()) {
             let file = format!("/proc/{pid}/oom_score_adj");
@@ -22,21 +23,20 @@ impl Supervisor<'_> {
         }
     }
 
-    /// True if the machine's lack of memory has killed a process of the job. One that was given the reserve too is itself the cause.
+    /// Returns true if a process of the job was killed because the machine ran out of memory. A job whose limit reaches
+    /// into the machine's reserve is itself the cause, and does not count as starved.
     pub(super) fn is_starved(&self) -> bool {
         if !self.cgroups.has_outside_oom_kill(self.sys, &self.spec.cgroup()) {
             return false;
         }
-        self.spec
-            .limits
-            .memory_mib
-            .zip(probe::machine_memory())
-            .is_some_and(|(mib, machine)| mib <= machine.lendable().0)
+        let Some(limit_mib) = self.spec.limits.memory_mib else { return false };
+        probe::machine_memory().is_some_and(|machine| limit_mib <= machine.lendable().0)
     }
 
-    /// Ends a starved job, so that it is not saved and its script does not continue without that process. Returns when to check again.
+    /// Ends a starved job, so that it is not saved and its script does not continue without the killed process. Returns
+    /// the time until the next check.
     pub(in crate::shim) fn check_memory(&mut self) -> Duration {
-        if !self.cgroups.is_v2() || self.killed || !matches!(self.phase, Phase::Running(_)) {
+        if !self.cgroups.is_v2() || self.is_killed || !self.is_running() {
             return Duration::MAX;
         }
         if self.is_starved()
@@ -49,9 +49,9 @@ impl Supervisor<'_> {
 
     pub(super) fn record_starvation(&mut self, record: &mut ExitRecord) {
         // A dump may lack the process that was killed.
-        self.left_ms = None;
+        self.dumped_ms = None;
         if record.started_ms > 0 {
-            self.unrestored = None;
+            self.restore_failure = None;
         }
         record.kind = ExitKind::NodeFailed;
         record.oom = false;

@@ -1,4 +1,5 @@
-//! What a supervisor does for a sealed job besides: it keeps its network and its courier, and gives its files back at its end.
+//! The supervisor's extra duties for a sealed job: it keeps the job's network and output uploader running, and hands
+//! its files to the node's outbox at the end.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,7 +8,7 @@ use gpun_node::agent::Cause;
 use gpun_node::phase::{ExitKind, ExitRecord, Leaving};
 use gpun_proto::pb::DepotOccasion;
 
-use super::Supervisor;
+use super::{OWN_PROGRAM, Supervisor, log};
 use crate::container::helpers::HelperGroup;
 use crate::container::network::Network;
 use crate::container::runtime_error::last_line;
@@ -18,11 +19,14 @@ use crate::launch::shim_mode::ShimMode;
 use crate::launch::spec::SEALING_PROOF;
 use crate::shim::workspace;
 
-/// Between two looks at the firewall's rules, which a reload of the lab's own removes.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// The time between two checks of the firewall's rules, which a reload of the lab's own firewall removes.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// After so many looks, a child that has died is started again.
-const START_AGAIN: u32 = 10;
+/// A sidecar that has died is restarted once in this many checks.
+const CHECKS_PER_RESTART: u32 = 10;
+
+/// The check at which the output uploader is first started. A shorter job needs none, because its end sends everything.
+const UPLOADER_FIRST_CHECK: u32 = 4;
 
 /// How long the files of a job that has to leave wait for the depot before its end is reported.
 const EVICTED_WAIT: Duration = Duration::from_secs(15);
@@ -30,79 +34,89 @@ const EVICTED_WAIT: Duration = Duration::from_secs(15);
 /// How long the files of any job wait for a depot of version 20, which takes none after the end is reported.
 const OLD_DEPOT_WAIT: Duration = Duration::from_secs(3600);
 
-/// What lives beside a sealed job.
+/// The network of a sealed job, and the processes that run sidecars its container.
 #[derive(Default)]
-pub(super) struct Beside {
+pub(super) struct Sidecars {
     network: Option<Network>,
+    /// The pid of pasta, which connects the job's network to the machine's.
     pasta: Option<i32>,
-    courier: Option<i32>,
-    looks: u32,
+    /// The pid of the process that sends the job's output to the depot.
+    uploader: Option<i32>,
+    checks: u32,
 }
 
-impl Beside {
-    /// True if that child was one of them.
-    pub(super) fn ended(&mut self, pid: i32) -> bool {
-        [&mut self.pasta, &mut self.courier].into_iter().any(|child| child.take_if(|have| *have == pid).is_some())
+impl Sidecars {
+    /// Forgets a child that has exited, so that it is restarted. Returns false if it was not a sidecar.
+    pub(super) fn forget(&mut self, pid: i32) -> bool {
+        for sidecar in [&mut self.pasta, &mut self.uploader] {
+            if *sidecar == Some(pid) {
+                *sidecar = None;
+                return true;
+            }
+        }
+        false
     }
 }
 
-fn no_network(error: std::io::Error) -> PrepareError {
+fn network_error(error: std::io::Error) -> PrepareError {
     PrepareError::node(format!("cannot give the job a network: {error}"))
 }
 
 impl Supervisor<'_> {
-    /// Makes a sealed job's network, once its container is prepared.
+    /// Creates a sealed job's network, once its container is prepared.
     pub(super) fn open_network(&mut self) -> Result<(), PrepareError> {
         let Some(sealed) = &self.spec.sealed else { return Ok(()) };
-        let network = Network::new(&self.spec, sealed).map_err(no_network)?;
+        let network = Network::new(&self.spec, sealed).map_err(network_error)?;
         let connected = network.connect();
         if connected.is_err() {
+            // The node has to prove again that it can run sealed jobs.
             let _ = self.sys.remove_file(&sealed.stage.with_file_name(SEALING_PROOF));
         }
-        self.beside.pasta = connected.map_err(no_network)?;
-        self.beside.network = Some(network);
+        self.sidecars.pasta = connected.map_err(network_error)?;
+        self.sidecars.network = Some(network);
         Ok(())
     }
 
-    /// Starts a child that makes, saves or restores the job's processes, in the job's network.
+    /// Calls `start` inside the job's network, for a child that creates, saves or restores the job's processes.
     pub(super) fn in_network(&self, start: impl FnOnce() -> Result<i32, PrepareError>) -> Result<i32, PrepareError> {
-        match &self.beside.network {
+        match &self.sidecars.network {
             Some(network) => network.inside(start).map_err(|error| PrepareError::node(error.to_string()))?,
             None => start(),
         }
     }
 
-    /// Keeps the firewall's rules, pasta and the courier. Gives when that is to be done again.
-    pub(in crate::shim) fn look_beside(&mut self) -> Duration {
-        let Some(network) = &self.beside.network else { return Duration::MAX };
-        // Without the rules the job has no way out.
-        if let (Some(pasta), Err(error)) = (self.beside.pasta, self.beside.pasta.map_or(Ok(()), |_| network.guard())) {
-            super::log(&format!("the job's network is cut: {error}"));
+    /// Keeps the firewall's rules in place, and the sidecars running. Returns the time until the next check.
+    pub(in crate::shim) fn check_sidecars(&mut self) -> Duration {
+        let Some(network) = &self.sidecars.network else { return Duration::MAX };
+        // A job must not reach the outside without the rules.
+        if let Some(pasta) = self.sidecars.pasta
+            && let Err(error) = network.guard()
+        {
+            log(&format!("the job's network is cut: {error}"));
             let _ = self.sys.kill(pasta, libc::SIGKILL);
         }
-        self.beside.looks += 1;
-        if self.beside.looks.is_multiple_of(START_AGAIN) && self.beside.pasta.is_none() {
+        self.sidecars.checks += 1;
+        let turn = self.sidecars.checks % CHECKS_PER_RESTART;
+        if turn == 0 && self.sidecars.pasta.is_none() {
             if let Some(message) = network.last_message() {
-                super::log(&format!("pasta has ended; it last said: {message}"));
+                log(&format!("pasta has ended; it last said: {message}"));
             }
             match network.connect() {
-                Ok(pasta) => self.beside.pasta = pasta,
-                Err(error) => super::log(&no_network(error).reason),
+                Ok(pasta) => self.sidecars.pasta = pasta,
+                Err(error) => log(&network_error(error).reason),
             }
         }
-        if !self.spec.has_depot() {
-            return LOOK_EVERY;
+        let lacks_uploader = self.spec.has_depot() && self.sidecars.uploader.is_none();
+        if turn == UPLOADER_FIRST_CHECK && lacks_uploader && self.child.is_none() {
+            self.sidecars.uploader = self.spawn_shim(ShimMode::Courier, &[]).ok();
         }
-        // A short job needs none: its end sends all.
-        if self.beside.looks % START_AGAIN == 4 && self.beside.courier.is_none() && self.child.is_none() {
-            self.beside.courier = self.start_own(ShimMode::Courier, &[]).ok();
-        }
-        LOOK_EVERY
+        CHECK_INTERVAL
     }
 
-    /// Moves the files of a sealed job, of which no process is left, into the node's outbox. The daemon sends them from there.
-    pub(super) fn give_back(&mut self, record: &mut ExitRecord) {
-        for pid in [self.beside.pasta.take(), self.beside.courier.take()].into_iter().flatten() {
+    /// Moves the files of a sealed job, of which no process is left, into the node's outbox. The daemon sends them from
+    /// there.
+    pub(super) fn hand_over_files(&mut self, record: &mut ExitRecord) {
+        for pid in [self.sidecars.pasta.take(), self.sidecars.uploader.take()].into_iter().flatten() {
             let _ = self.sys.kill(pid, libc::SIGKILL);
         }
         let is_announced = running_attempt(&self.dir, &self.spec, self.dir.path()).files.ticket().is_some();
@@ -110,32 +124,42 @@ impl Supervisor<'_> {
         if self.spec.sealed.is_none() || (occasion == DepotOccasion::NotStarted && !is_announced) {
             return;
         }
-        let words = if record.oom { Some("the job has run out of memory") } else { record.reason.as_deref() };
-        if let (Some(words), None) = (words, &record.leaving) {
-            workspace::add_line(&self.dir, &self.spec, words);
+        let reason = if record.oom { Some("the job has run out of memory") } else { record.reason.as_deref() };
+        if let Some(reason) = reason
+            && record.leaving.is_none()
+        {
+            workspace::append_error(&self.dir, &self.spec, reason);
         }
-        let problem = match Parcel::pack(&self.dir, occasion) {
-            Err(error) => Some(error.to_string()),
-            Ok(parcel) if !is_announced => self.send_now(&parcel, OLD_DEPOT_WAIT).err(),
-            Ok(parcel) => {
-                // The owner may switch the machine off as soon as the drain returns. What is not sent now is sent later.
-                // After a preemption the machine stays, and another job waits for these CPUs and GPUs.
-                if matches!(occasion, DepotOccasion::Saved | DepotOccasion::Evicted) && !is_preempted(&self.dir) {
-                    let _ = self.send_now(&parcel, EVICTED_WAIT);
-                }
-                None
-            }
-        };
         // A job whose results are missing must not count as completed. A checkpoint has its own copy of them.
-        if let (Some(problem), true) = (problem, occasion != DepotOccasion::Saved) {
+        if let Err(problem) = self.pack_and_send(occasion, is_announced)
+            && occasion != DepotOccasion::Saved
+        {
             record.kind = ExitKind::NodeFailed;
             record.reason = Some(format!("{} cannot pass on its results: {problem}", self.spec.node_name));
         }
     }
 
+    /// Packs the job's files, and sends them at once if they should not wait for the daemon. The depot accepts files
+    /// after the job's end only if they were announced.
+    fn pack_and_send(&self, occasion: DepotOccasion, is_announced: bool) -> Result<(), String> {
+        let parcel = Parcel::pack(&self.dir, occasion).map_err(|error| error.to_string())?;
+        if !is_announced {
+            return self.send_now(&parcel, OLD_DEPOT_WAIT);
+        }
+        // The owner may switch the machine off as soon as the drain returns. After a preemption the machine stays, and
+        // another job waits for these CPUs and GPUs.
+        if matches!(occasion, DepotOccasion::Saved | DepotOccasion::Evicted) && !is_preempted(&self.dir) {
+            // The daemon sends the rest later.
+            let _ = self.send_now(&parcel, EVICTED_WAIT);
+        }
+        Ok(())
+    }
+
     fn occasion(&self, record: &ExitRecord) -> DepotOccasion {
+        if record.started_ms == 0 {
+            return DepotOccasion::NotStarted;
+        }
         match record.leaving {
-            _ if record.started_ms == 0 => DepotOccasion::NotStarted,
             Some(Leaving::Saved { .. }) => DepotOccasion::Saved,
             Some(_) => DepotOccasion::Evicted,
             None if end_cause(&self.dir) == Some(Cause::Released) => DepotOccasion::Evicted,
@@ -145,7 +169,7 @@ impl Supervisor<'_> {
 
     /// Sends a parcel before the attempt's end is reported. The error says why some of it is left.
     fn send_now(&self, parcel: &Parcel, patience: Duration) -> Result<(), String> {
-        let shim = Path::new("/proc/self/exe");
+        let shim = Path::new(OWN_PROGRAM);
         let command = workspace::send_command(shim, parcel, patience, &self.spec.cgroup_parent, HelperGroup::Large);
         let ran = command.and_then(|mut command| command.output()).map_err(|error| error.to_string())?;
         if ran.status.success() {

@@ -1,5 +1,5 @@
-//! The jobs that were last sent away. The owner learns their fate from the node, because a controller may be out of reach, and does
-//! not show a lent machine the jobs of others.
+//! Remembers the jobs that were last sent away. The owner learns their fate from the node, because a controller may be
+//! unreachable, and does not show other people's jobs to a lent machine.
 
 use std::collections::VecDeque;
 

@@ -1,0 +1,229 @@
+//! Carries out the node's actions on jobs, and passes on to it what supervisors and steps report.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use gpun_core::TimeMs;
+use gpun_core::command::JobEvent;
+use gpun_node::Act;
+use gpun_node::agent::Key;
+use gpun_node::ledger::{self, Record};
+use gpun_node::phase::{ExitKind, ExitRecord, Phase, Running};
+use gpun_node::shimlink::{ShimCommand, Target};
+use gpun_proto::pb;
+use tokio::sync::mpsc::unbounded_channel;
+
+use super::{Daemon, NodeEvent, cleanup, now};
+use crate::event::ShimEvent;
+use crate::launch::folder::JobDir;
+use crate::notice;
+use crate::step::keeper::World;
+use crate::sys::{clock, probe};
+use crate::watch::SupervisorWatcher;
+
+/// The most rounds of the agent in a row. One action may make another due, as when a launch turns out to be impossible.
+const AGENT_ROUNDS_MAX: usize = 100;
+
+/// The pause after [`AGENT_ROUNDS_MAX`] rounds.
+const AGENT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// The reason why no supervisor was started for an attempt.
+struct LaunchFailure {
+    kind: ExitKind,
+    reason: String,
+}
+
+impl Daemon {
+    /// Carries out all actions that are due. Returns the time until the next one may be.
+    pub(super) fn run_agent(&mut self) -> Option<Duration> {
+        for _ in 0..AGENT_ROUNDS_MAX {
+            let now = now();
+            let (actions, wake_ms) = self.node.turn(now);
+            if actions.is_empty() {
+                return wake_ms.map(|wake_ms| Duration::from_millis(wake_ms.saturating_sub(now.boot_ms).max(1)));
+            }
+            for action in actions {
+                self.carry_out(action);
+            }
+        }
+        tracing::error!(rounds = AGENT_ROUNDS_MAX, "the agent still has work after the last round; pausing");
+        Some(AGENT_BACKOFF)
+    }
+
+    pub(super) fn carry_out(&mut self, action: Act<Box<pb::Launch>>) {
+        match action {
+            Act::Launch(key, launch, record) => {
+                if let Err(LaunchFailure { kind, reason }) = self.launch(key, &launch, &record) {
+                    tracing::warn!(job = %key, reason, "job not started");
+                    self.tell_node(NodeEvent::NotLaunched(key, kind, reason));
+                }
+            }
+            Act::Save(key, record) => {
+                if let Err(error) = self.disk.write_record(key, &record) {
+                    tracing::error!(job = %key, %error, "cannot write agent.json");
+                }
+            }
+            Act::SaveEnd(key, exit, record) => {
+                if let Err(error) = self.disk.write_end(key, &exit, &record) {
+                    tracing::error!(job = %key, %error, "cannot write an attempt's end");
+                }
+            }
+            Act::Order(key, ShimCommand::Notice { text }) => {
+                self.send_to_supervisor(key, ShimCommand::Notice { text: notice::line(&text) });
+            }
+            Act::Order(key, command) => self.send_to_supervisor(key, command),
+            Act::Forget(key, as_of) => self.forget(key, as_of),
+        }
+    }
+
+    /// Sends a command, unless the supervisor has exited. In that case the job's end is on its way to the loop.
+    fn send_to_supervisor(&self, key: Key, command: ShimCommand) {
+        if let Some(supervisor) = self.supervisors.get(&key) {
+            let _ = supervisor.send(command);
+        }
+    }
+
+    /// Prepares an attempt's folder, and starts its supervisor in the background.
+    fn launch(&mut self, key: Key, launch: &pb::Launch, record: &Record) -> Result<(), LaunchFailure> {
+        let mut spec =
+            self.site.spec(launch).map_err(|error| LaunchFailure { kind: error.kind(), reason: error.to_string() })?;
+        spec.kill_wait_s = u32::try_from(record.wish.kill_wait_s).unwrap_or(u32::MAX);
+        spec.moves.by_itself = record.wish.by_itself;
+        self.lender.furnish(&mut spec, &launch.features);
+        JobDir::prepare(self.disk.job_dir(key).path(), &spec, &launch.script)
+            .map_err(|error| self.folder_failure("made", &error))?;
+        self.disk.write_record(key, record).map_err(|error| self.folder_failure("written", &error))?;
+        self.lender.admit(&spec, &record.wish.gpus, probe::now());
+        self.spawn_watcher(key, Some(self.shim.clone()));
+        Ok(())
+    }
+
+    fn folder_failure(&self, participle: &str, error: &io::Error) -> LaunchFailure {
+        let reason = format!("the job's folder on node {} can't be {participle}: {error}", self.site.node_name);
+        LaunchFailure { kind: ExitKind::NodeFailed, reason }
+    }
+
+    /// Takes over an attempt that an earlier daemon launched.
+    pub(super) fn adopt(&mut self, key: Key) {
+        tracing::info!(job = %key, "found a job that was started");
+        self.spawn_watcher(key, None);
+        if let Some(held) = self.node.ledger.view.held.get(&key)
+            && let Ok(spec) = self.disk.job_dir(key).read_launch()
+        {
+            let started = self.started(key).unwrap_or_else(probe::now);
+            self.lender.admit(&spec, &held.wish.gpus, started);
+        }
+    }
+
+    /// Spawns the task that talks to an attempt's supervisor. With a program in `start`, it first starts that.
+    fn spawn_watcher(&mut self, key: Key, start: Option<PathBuf>) {
+        let (sender, commands) = unbounded_channel();
+        self.supervisors.insert(key, sender);
+        let entry = self.node.ledger.entry(key);
+        let oom_notice = entry.map(|entry| entry.notices.out_of_memory.clone()).unwrap_or_default();
+        let watcher = SupervisorWatcher { key, dir: self.disk.job_dir(key), start, oom_notice, news: self.events() };
+        tokio::spawn(watcher.run(commands));
+    }
+
+    /// Moves the folder of an ended attempt to the trash, and cleans up after it in the background.
+    fn forget(&mut self, key: Key, as_of: TimeMs) {
+        self.lender.dismiss(key);
+        if as_of > self.node.ledger.floor() {
+            self.disk.write_floor(as_of);
+        }
+        let cause = self.node.ledger.view.held.get(&key).and_then(|held| held.done.cause);
+        match self.disk.to_trash(key) {
+            Ok(folder) => {
+                self.tell_node(NodeEvent::Forgotten(key, as_of));
+                if let Some(folder) = folder {
+                    tokio::spawn(cleanup::clean_up_attempt(key, folder, cause));
+                }
+            }
+            Err(error) => {
+                tracing::error!(job = %key, %error, "cannot move a job's folder to the trash");
+                self.tell_node(NodeEvent::NotForgotten(key));
+            }
+        }
+    }
+
+    /// Returns when an attempt's container started, or `None` if it has not.
+    pub(super) fn started(&self, key: Key) -> Option<TimeMs> {
+        self.node.ledger.entry(key)?.started
+    }
+
+    /// Starts the steps that are due, kills broken ones, and reports steps that have ended. Returns when to call this
+    /// again.
+    pub(super) fn check_steps(&mut self) -> Option<Duration> {
+        let world = World {
+            runs: &|key| self.node.runs(key),
+            dir: &|key| self.disk.job_dir(key),
+            shim: &self.shim,
+            node: &self.site.node_name,
+        };
+        let (reports, wait) = self.steps.look(self.node.desired(), &world, &self.events);
+        for (key, step) in self.steps.take_broken() {
+            self.send_to_supervisor(key, ShimCommand::Signal { signal: libc::SIGKILL, to: Target::Step(step) });
+        }
+        if !reports.is_empty() {
+            self.tell_node(NodeEvent::Reports(reports));
+        }
+        wait
+    }
+
+    pub(super) fn on_shim_event(&mut self, key: Key, event: ShimEvent) {
+        match event {
+            ShimEvent::Phase(Phase::Creating) => self.tell_node(NodeEvent::Creating(key)),
+            ShimEvent::Phase(Phase::Running(running)) => {
+                let since_ms = self.init_start_ms(&running);
+                self.tell_node(NodeEvent::Running { key, started: TimeMs(running.started_ms), since_ms });
+            }
+            ShimEvent::Phase(Phase::Ended(exit)) => self.on_job_ended(key, exit),
+            ShimEvent::Saved(saved) => {
+                let started_ms = self.started(key).map_or(0, |at| at.0);
+                if let Some(checkpoint) = ledger::checkpoint(&saved, started_ms, &self.node.ledger.processor) {
+                    self.tell_node(NodeEvent::Kept(key, JobEvent::Saved(checkpoint)));
+                }
+            }
+            ShimEvent::NotSaved(why) => {
+                self.tell_node(NodeEvent::Kept(key, JobEvent::NotSaved { why }));
+                self.tell_node(NodeEvent::NotSaved(key));
+            }
+            ShimEvent::Paused(since_ms) => self.tell_node(NodeEvent::Paused(key, since_ms)),
+            ShimEvent::Closed => {
+                self.supervisors.remove(&key);
+                self.tell_node(NodeEvent::Closed(key));
+            }
+        }
+    }
+
+    fn on_job_ended(&mut self, key: Key, exit: ExitRecord) {
+        tracing::info!(
+            job = %key,
+            kind = ?exit.kind,
+            code = exit.code,
+            signal = exit.signal,
+            reason = exit.reason,
+            "ended"
+        );
+        self.lender.dismiss(key);
+        if let Some(held) = self.node.ledger.view.held.get(&key) {
+            self.former_guests.record(&exit, &held.done);
+        }
+        self.job_ended.notify_one();
+        // The controller ignores the end of a step that is reported after the end of its job.
+        self.steps.attempt_ended(key, &self.disk.job_dir(key));
+        self.check_steps();
+        self.tell_node(NodeEvent::Ended(key, exit));
+    }
+
+    /// Returns when the container's process 1 started, by the boot clock.
+    fn init_start_ms(&self, running: &Running) -> u64 {
+        let now_ms = clock::boot_ms();
+        // The supervisor reports 0 if the process had exited before it could read the time.
+        if running.init_start_ticks == 0 {
+            return now_ms;
+        }
+        running.init_start_ticks.saturating_mul(self.clock_tick_ms).min(now_ms)
+    }
+}

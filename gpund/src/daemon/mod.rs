@@ -1,0 +1,274 @@
+//! The node daemon's event loop.
+//!
+//! [`Node`] decides what happens to each job, and does no I/O. [`Daemon`] tells it what the controller, the supervisors
+//! and the clock report, and carries out the actions that it returns.
+//!
+//! One task owns all of this state. Other tasks, such as the link to the controller or the watcher of a supervisor,
+//! send it an [`Event`]. After each batch of events the loop runs all of its checks. Each check returns how long it can
+//! wait, and the loop sleeps for the shortest of these times, or until the next event.
+//!
+//! | module | duty |
+//! | --- | --- |
+//! | `controller` | messages from and to the controller |
+//! | `jobs` | the node's actions, and what supervisors report |
+//! | `owner` | requests of the machine's owner |
+//! | `policy` | the owner's standing policy |
+//! | `sessions` | jobs in which people work |
+//! | `cleanup` | leftovers of attempts that are over |
+
+mod cleanup;
+mod controller;
+mod former_guests;
+mod jobs;
+mod owner;
+mod policy;
+mod sessions;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use gpun_core::checkpoint::EvictionNotice;
+use gpun_core::job::Owner;
+use gpun_core::layout::GPU;
+use gpun_node::agent::Key;
+use gpun_node::shimlink::ShimCommand;
+use gpun_node::{Node, Now};
+use gpun_proto::pb::{self, FromNode};
+use nix::unistd::{SysconfVar, sysconf};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::{Notify, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+
+use crate::container::helpers::{self, HelperLimits};
+use crate::disk_use::DiskUse;
+use crate::eviction::{self, EvictionOrder};
+use crate::launch::attempts::Disk;
+use crate::launcher::Site;
+use crate::network::controller::RegisteredTerms;
+use crate::policy::sleep::SleepLock;
+use crate::policy::{Lender, Offer};
+use crate::porters::Porters;
+use crate::step::keeper::Keeper;
+use crate::sys::cgroup::Cgroups;
+use crate::sys::{Linux, clock, probe, processor};
+use former_guests::FormerGuests;
+use sessions::Sessions;
+
+pub use crate::event::Event;
+#[doc(hidden)]
+pub use crate::former::daemon::*;
+
+/// The longest sleep of the loop. The agent's clock runs while the machine is suspended, but the timer's does not.
+const SLEEP_MAX: Duration = Duration::from_secs(30);
+
+/// The most events that are handled between two rounds of checks.
+const BATCH_MAX: usize = 512;
+
+type NodeEvent = gpun_node::Event<Box<pb::Launch>>;
+
+/// The node daemon: the I/O around a [`Node`].
+pub struct Daemon {
+    site: Site,
+    cgroups: Cgroups,
+    /// The path of the `gpund-shim` program.
+    shim: PathBuf,
+    disk: Disk,
+    node: Node<Box<pb::Launch>>,
+    events: UnboundedSender<Event>,
+
+    /// The channel to each supervisor that has not closed its connection for good.
+    supervisors: BTreeMap<Key, UnboundedSender<ShimCommand>>,
+    /// The unit of a process's start time in `/proc`.
+    clock_tick_ms: u64,
+    steps: Keeper,
+    sessions: Sessions,
+    /// Held while a job is measured.
+    measuring: Arc<Mutex<()>>,
+    job_ended: Arc<Notify>,
+
+    /// The stream to the controller, while there is one.
+    link: Option<UnboundedSender<FromNode>>,
+    link_lost: Option<Instant>,
+    registered: watch::Sender<RegisteredTerms>,
+    /// The version of reports that the controller reads.
+    report_version: u16,
+    reports_sent: Option<Instant>,
+    /// The users for whom a porter must run.
+    porters: watch::Sender<Vec<Owner>>,
+
+    /// The owner's order, while the machine or some of its GPUs are not lent.
+    eviction_order: Option<EvictionOrder>,
+    /// The notice that the link passes on to the controller, from the owner's order and policy.
+    taken_back: watch::Sender<Option<EvictionNotice>>,
+    lender: Lender,
+    /// The part of the owner's policy that the link passes on to the controller.
+    offer: watch::Sender<Offer>,
+    helper_limits: watch::Sender<HelperLimits>,
+    sleep_lock: SleepLock,
+    former_guests: FormerGuests,
+    disk_use: DiskUse,
+}
+
+impl Daemon {
+    /// Creates a daemon that takes over the jobs of an earlier one. Returns it with the receiver for [`Daemon::run`].
+    pub fn start(site: Site, shim: PathBuf, launches_max: usize) -> io::Result<(Self, UnboundedReceiver<Event>)> {
+        let (events, receiver) = unbounded_channel();
+        let disk = Disk::open(&site.node_dir)?;
+        let floor = disk.floor()?;
+        let found = disk.load()?;
+        let unfinished: Vec<Key> = found.iter().filter(|saved| saved.exit.is_none()).map(|saved| saved.key).collect();
+        // This is above every number of an earlier process, which cannot have sent a million messages a second.
+        let first_message = probe::now().0.saturating_mul(1000);
+        let mut daemon = Self {
+            lender: Lender::open(&site.node_dir, gpu_count(&site))?,
+            site,
+            cgroups: Cgroups::detect(&Linux)?,
+            shim,
+            disk,
+            node: Node::new(launches_max, floor, found, first_message),
+            events,
+            supervisors: BTreeMap::new(),
+            clock_tick_ms: clock_tick_ms(),
+            steps: Keeper::default(),
+            sessions: Sessions::default(),
+            measuring: Arc::default(),
+            job_ended: Arc::default(),
+            link: None,
+            link_lost: None,
+            registered: watch::Sender::default(),
+            report_version: gpun_core::version::UNSAID,
+            reports_sent: None,
+            porters: watch::Sender::default(),
+            eviction_order: None,
+            taken_back: watch::Sender::new(None),
+            offer: watch::Sender::default(),
+            helper_limits: watch::Sender::default(),
+            sleep_lock: SleepLock::default(),
+            former_guests: FormerGuests::default(),
+            disk_use: DiskUse::default(),
+        };
+        daemon.node.ledger.processor = processor::found();
+        daemon.node.ledger.view.answered_ms = daemon.disk.answered().unwrap_or_else(clock::boot_ms);
+        let order = eviction::read(&daemon.site.node_dir)?;
+        daemon.set_eviction_order(order);
+        daemon.remove_leftovers();
+        let trash = daemon.disk.trash();
+        // The loop does not wait for this, because a job may have left very many files.
+        spawn_blocking(move || cleanup::empty_trash(&trash));
+        for key in unfinished {
+            daemon.adopt(key);
+        }
+        daemon.apply_policy();
+        Ok((daemon, receiver))
+    }
+
+    /// Returns a sender of events for this daemon.
+    pub fn events(&self) -> UnboundedSender<Event> {
+        self.events.clone()
+    }
+
+    /// Returns a handle that is notified when a job has ended, and may have left files in the [outbox](crate::outbox).
+    pub fn job_ended(&self) -> Arc<Notify> {
+        self.job_ended.clone()
+    }
+
+    /// Subscribes to the notice that tells the controller which resources the owner has taken back.
+    pub fn taken_back(&self) -> watch::Receiver<Option<EvictionNotice>> {
+        self.taken_back.subscribe()
+    }
+
+    /// Subscribes to the part of the owner's policy that the controller needs.
+    pub fn offer(&self) -> watch::Receiver<Offer> {
+        self.offer.subscribe()
+    }
+
+    /// Returns the sender through which the link reports the terms that the controller has recorded.
+    pub fn registered(&self) -> watch::Sender<RegisteredTerms> {
+        self.registered.clone()
+    }
+
+    /// Runs until [`Event::Stop`] arrives. Jobs continue to run after that.
+    pub async fn run(mut self, mut events: UnboundedReceiver<Event>) {
+        let mut batch = Vec::with_capacity(BATCH_MAX);
+        self.spawn_background_tasks();
+        loop {
+            let sleep = self.run_checks();
+            tokio::select! {
+                _ = events.recv_many(&mut batch, BATCH_MAX) => {}
+                () = tokio::time::sleep(sleep) => {}
+            }
+            for event in batch.drain(..) {
+                match event {
+                    Event::Stop => return,
+                    Event::Link(event) => self.on_link_event(event),
+                    Event::Job(key, event) => self.on_shim_event(key, event),
+                    Event::Step(request) => self.steps.ask(request),
+                    Event::Owner(request) => self.on_owner_request(request),
+                    Event::StepOver(key, step) => self.steps.over(key, step),
+                }
+            }
+        }
+    }
+
+    fn spawn_background_tasks(&self) {
+        // A machine that is apart runs nothing as a user of the cluster, whatever a controller says.
+        if !self.site.apart {
+            let socket = self.site.cluster_dir.join(gpun_proto::DEPOT_SOCKET);
+            let porters = Porters { shim: self.shim.clone(), socket, node: self.site.node_name.clone() };
+            tokio::spawn(porters.keep(self.porters.subscribe()));
+        }
+        let limits = self.helper_limits.subscribe();
+        tokio::spawn(helpers::keep_limited(self.cgroups.clone(), self.site.cgroup_parent(), limits));
+    }
+
+    /// Does everything that is due, and returns how long the loop may sleep. Later checks use the results of earlier
+    /// ones, so the order matters.
+    fn run_checks(&mut self) -> Duration {
+        self.expire_eviction_order();
+        let waits = [
+            self.apply_policy(),
+            self.run_agent(),
+            self.check_sessions(),
+            self.check_steps(),
+            self.send_reports(),
+            self.update_sleep_lock(),
+        ];
+        waits.into_iter().flatten().fold(SLEEP_MAX, Duration::min)
+    }
+
+    /// Passes an event to the node, and carries out the actions that it returns.
+    fn tell_node(&mut self, event: NodeEvent) {
+        for action in self.node.on(event, now()) {
+            self.carry_out(action);
+        }
+    }
+}
+
+fn gpu_count(site: &Site) -> u32 {
+    site.gres.iter().filter(|gres| gres.name == GPU).map(|gres| gres.count).fold(0, u32::saturating_add)
+}
+
+fn clock_tick_ms() -> u64 {
+    let ticks_per_second = match sysconf(SysconfVar::CLK_TCK) {
+        Ok(Some(ticks)) if ticks > 0 => ticks as u64,
+        _ => 100,
+    };
+    1000 / ticks_per_second
+}
+
+fn now() -> Now {
+    Now { boot_ms: clock::boot_ms(), wall: probe::now() }
+}
+
+/// Stores a value in a watch channel, and wakes the receivers only if it differs from the last one.
+fn publish<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|current| {
+        let has_changed = *current != value;
+        *current = value;
+        has_changed
+    });
+}

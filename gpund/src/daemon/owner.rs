@@ -1,0 +1,166 @@
+//! Handles the requests of the machine's owner: status, drain, resume and shutdown. None of them needs a controller.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::time::Duration;
+
+use gpun_node::agent::{Key, Stage};
+use gpun_proto::pb::owner_ask::Ask;
+use gpun_proto::pb::{Guest, OwnerAnswer, OwnerDrain};
+
+use super::{Daemon, gpu_count};
+use crate::event::OwnerRequest;
+use crate::eviction::{self, EvictionOrder};
+use crate::gpu::monitor::Faults;
+use crate::launch::spec::LaunchSpec;
+use crate::sys::{Linux, probe};
+
+/// How long a controller counts as reachable after a stream's end. Each change of the owner's terms ends the stream.
+const RECONNECT_WAIT: Duration = Duration::from_secs(5);
+
+impl Daemon {
+    pub(super) fn on_owner_request(&mut self, request: OwnerRequest) {
+        // An earlier event of this batch may have changed the order or the policy, and the answer must reflect that.
+        self.apply_policy();
+        let uid = request.uid;
+        let answer = match request.ask {
+            Ask::Look(_) => Ok(self.owner_status()),
+            Ask::Policy(policy) => Ok(self.set_policy(&policy, uid)),
+            Ask::Drain(drain) => self.drain(drain, uid).map(|()| self.owner_status()),
+            Ask::Resume(_) => self.resume(uid).map(|()| self.owner_status()),
+            Ask::Shutdown(drain) => self.shut_down(drain, uid).map(|()| self.owner_status()),
+        };
+        // The client may have disconnected.
+        let _ = request.answer.send(answer.unwrap_or_else(|reason| self.refusal(reason)));
+    }
+
+    fn drain(&mut self, drain: OwnerDrain, uid: u32) -> Result<(), String> {
+        let previous = self.eviction_order.as_ref();
+        let order = EvictionOrder::new(drain, previous, gpu_count(&self.site), uid, probe::now())?;
+        self.lender.count_broken(&order, previous);
+        self.store_eviction_order(Some(order), uid)
+    }
+
+    fn resume(&mut self, uid: u32) -> Result<(), String> {
+        if let Err(error) = Faults::clear(&self.site.node_dir) {
+            tracing::error!(%error, "cannot offer failed GPUs again");
+        }
+        self.store_eviction_order(None, uid)
+    }
+
+    /// Sends the jobs away. The order is not stored, so that it ends with the next boot.
+    fn shut_down(&mut self, drain: OwnerDrain, uid: u32) -> Result<(), String> {
+        tracing::info!(uid, "the machine shuts down; sending its jobs away");
+        let order = EvictionOrder::new(drain, None, gpu_count(&self.site), uid, probe::now())?;
+        self.set_eviction_order(Some(order));
+        Ok(())
+    }
+
+    /// Writes an order to disk, and then puts it in force. One that cannot be written is refused, because a restart
+    /// would undo it.
+    fn store_eviction_order(&mut self, order: Option<EvictionOrder>, uid: u32) -> Result<(), String> {
+        tracing::info!(uid, ?order, "received an order from the machine's owner");
+        eviction::write(&self.site.node_dir, order.as_ref()).map_err(|error| self.cannot_write(&error))?;
+        self.set_eviction_order(order);
+        Ok(())
+    }
+
+    /// Puts an order in force. `None` lends the machine again.
+    pub(super) fn set_eviction_order(&mut self, order: Option<EvictionOrder>) {
+        let view = &mut self.node.ledger.view;
+        view.leave = order.as_ref().and_then(|order| order.leave);
+        view.leave_gpus = order.as_ref().map(|order| order.gpus.clone()).unwrap_or_default();
+        self.eviction_order = order;
+    }
+
+    /// Lends the machine again when the time for which its owner wanted it is over.
+    pub(super) fn expire_eviction_order(&mut self) {
+        let Some(until_ms) = self.eviction_order.as_ref().and_then(|order| order.until_ms) else { return };
+        if until_ms > probe::now().0 {
+            return;
+        }
+        tracing::info!("the owner's order has expired; lending the machine again");
+        if let Err(error) = eviction::write(&self.site.node_dir, None) {
+            tracing::error!(%error, "cannot remove owner.json");
+        }
+        self.set_eviction_order(None);
+    }
+
+    pub(super) fn cannot_write(&self, error: &io::Error) -> String {
+        format!("cannot write to {}: {error}", self.site.node_dir.display())
+    }
+
+    pub(super) fn refusal(&self, reason: String) -> OwnerAnswer {
+        OwnerAnswer { refused: reason, ..self.owner_status() }
+    }
+
+    /// Describes the machine, its guests and the terms in force.
+    pub(super) fn owner_status(&self) -> OwnerAnswer {
+        let mut answer = OwnerAnswer {
+            node: self.site.node_name.clone(),
+            guests: self.guests(),
+            is_registering: self.is_registering(),
+            former_guests: self.former_guests.to_vec(),
+            gpu_uuids: self.site.gpus.nvidia_uuids(),
+            disk_bytes: self.disk_use.bytes,
+            ..OwnerAnswer::default()
+        };
+        if let Some(order) = &self.eviction_order {
+            answer.taken_ms = order.since_ms;
+            answer.until_ms = order.until_ms.unwrap_or(0);
+            answer.reason = order.reason.clone();
+            answer.gpus = order.gpus.iter().copied().collect();
+        }
+        self.lender.describe(&mut answer);
+        answer
+    }
+
+    /// Returns true while a reachable controller still places jobs by the owner's previous order or policy.
+    fn is_registering(&self) -> bool {
+        let is_reachable = self.link.is_some() || self.link_lost.is_some_and(|lost| lost.elapsed() < RECONNECT_WAIT);
+        let registered = self.registered.borrow();
+        is_reachable && (registered.taken_back != *self.taken_back.borrow() || registered.offer != *self.offer.borrow())
+    }
+
+    /// Lists the attempts that have been launched and have not ended.
+    fn guests(&self) -> Vec<Guest> {
+        let held = &self.node.ledger.view.held;
+        held.iter()
+            .filter(|(_, held)| !matches!(held.stage, Stage::Ended { .. } | Stage::Ready))
+            .filter_map(|(key, held)| self.guest(*key, &held.wish.gpus))
+            .collect()
+    }
+
+    fn guest(&self, key: Key, gpus: &BTreeSet<u32>) -> Option<Guest> {
+        let spec = self.disk.job_dir(key).read_launch().ok()?;
+        let started = self.started(key);
+        let gone = started.is_some() && self.has_vacated(&spec);
+        let order = self.eviction_order.as_ref();
+        Some(Guest {
+            job_id: key.job.0,
+            attempt: key.attempt.0,
+            uid: spec.user().0,
+            user: spec.identity.user_name,
+            since_ms: started.map_or(0, |at| at.0),
+            cpus: spec.limits.cpu.map_or(0, |cpu| cpu.count),
+            memory_mib: spec.limits.memory_mib.unwrap_or(0),
+            devices: spec.limits.devices.iter().map(|path| path.display().to_string()).collect(),
+            in_the_way: order.is_some_and(|order| order.gpus.is_empty() || !order.gpus.is_disjoint(gpus)),
+            gone,
+            sent_away: false,
+        })
+    }
+
+    /// Returns true if a job that was started no longer occupies the machine.
+    fn has_vacated(&self, spec: &LaunchSpec) -> bool {
+        let cgroup = spec.cgroup();
+        if !self.cgroups.folders(&cgroup).iter().any(|folder| folder.exists()) {
+            return true;
+        }
+        // The cgroups stay until the GPU driver has forgotten the job. The owner waits for that only during the grace
+        // period.
+        self.eviction_order.as_ref().is_some_and(|order| order.is_grace_over(probe::now()))
+            && spec.gpus.is_some()
+            && self.cgroups.processes(&Linux, &cgroup).is_empty()
+    }
+}

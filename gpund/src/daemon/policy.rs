@@ -1,0 +1,60 @@
+//! Applies the owner's standing policy, which [`crate::policy`] evaluates, to the rest of the daemon.
+
+use std::time::Duration;
+
+use gpun_proto::pb::{self, OwnerAnswer};
+
+use super::{Daemon, publish};
+use crate::container::helpers::HelperLimits;
+use crate::eviction::EvictionOrder;
+use crate::sys::probe;
+
+impl Daemon {
+    /// Evaluates the policy, and passes the result to the agent, the link and the helpers' cgroups. The link also gets
+    /// the owner's order. Returns when the policy has to be evaluated again.
+    pub(super) fn apply_policy(&mut self) -> Option<Duration> {
+        let wait = self.lender.look(probe::now(), || self.site.gpus.used_by_others());
+        self.node.ledger.view.sent_away.clone_from(self.lender.leaving());
+
+        let ordered = self.eviction_order.as_ref().map(EvictionOrder::taken_back);
+        publish(&self.taken_back, self.lender.notice(ordered));
+        self.offer.send_if_modified(|offer| self.lender.update(offer));
+        let limits =
+            HelperLimits::new(self.lender.cpu_cap(), self.lender.memory_cap(), &self.lender.memory_of_each_guest());
+        publish(&self.helper_limits, limits);
+
+        if self.lender.has_policy() {
+            self.disk_use.update(&self.site.node_dir);
+        }
+        wait
+    }
+
+    /// Keeps the machine awake while it has guests. Returns when to call this again.
+    pub(super) fn update_sleep_lock(&mut self) -> Option<Duration> {
+        if self.lender.has_guests() {
+            return self.sleep_lock.hold();
+        }
+        self.sleep_lock.release();
+        None
+    }
+
+    /// Checks a new policy from user `uid`, and puts it in force unless it is only a test. The answer shows its effect.
+    pub(super) fn set_policy(&mut self, request: &pb::OwnerPolicy, uid: u32) -> OwnerAnswer {
+        let mut lender = match self.lender.under(&request.policy, uid, probe::now()) {
+            Ok(lender) => lender,
+            Err(reason) => return self.refusal(reason),
+        };
+        lender.look(probe::now(), || self.site.gpus.used_by_others());
+        let mut answer = self.owner_status();
+        lender.describe(&mut answer);
+        if request.is_test {
+            return answer;
+        }
+        if let Err(error) = lender.keep() {
+            return self.refusal(self.cannot_write(&error));
+        }
+        tracing::info!(uid, "the machine's owner set a policy");
+        self.lender = lender;
+        answer
+    }
+}

@@ -1,0 +1,151 @@
+//! Dumps a running job, either for a checkpoint after which it continues, or for an eviction that ends it.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use gpun_node::phase::{Leaving, Phase};
+use gpun_node::shimlink::Event;
+
+use super::{ChildTask, DumpPurpose, OWN_PROGRAM, Supervisor, WorkingChild, has_succeeded, log};
+use crate::checkpoint::{self, gpu};
+use crate::container::runtime_error::last_line;
+use crate::launch::folder::write_json;
+use crate::launch::shim_mode::ShimMode;
+use crate::sys::Reaped;
+
+/// How long a job may be frozen for a checkpoint.
+const CHECKPOINT_WITHIN_S: u64 = 120;
+
+/// The number of checkpoints that are kept. One is too few, because the newest may not be in the replicated log yet.
+const CHECKPOINTS_KEPT: usize = 2;
+
+impl Supervisor<'_> {
+    /// Starts a checkpoint, after which the job continues.
+    pub(super) fn start_checkpoint(&mut self) -> Result<(), String> {
+        if !self.is_running() || self.child.is_some() || self.dumped_ms.is_some() {
+            return Err("it is being saved already, or does not run".into());
+        }
+        self.start_dump(DumpPurpose::Checkpoint, CHECKPOINT_WITHIN_S)
+    }
+
+    /// Starts a dump, after which the job is ended. A `within_s` of 0 means that the job must not be saved.
+    pub(super) fn start_eviction(&mut self, within_s: u64) -> Result<(), String> {
+        self.is_eviction_withdrawn = false;
+        match self.phase {
+            Phase::Ended(_) => return Err("the job has ended".into()),
+            Phase::Creating => return Err("it has not started".into()),
+            Phase::Running(_) => {}
+        }
+        if self.dumped_ms.is_some() || self.is_dumping_for_eviction() {
+            return Ok(());
+        }
+        if within_s == 0 {
+            self.unsaved_reason = Some("checkpoints are turned off for it".to_owned());
+            return Ok(());
+        }
+        // A checkpoint that is under way is no longer needed. The job is resumed first, because its steps have to run
+        // in order to get ready for the next dump.
+        if let Some(dump) = self.abandon_dump() {
+            self.sys.kill(dump.pid, libc::SIGKILL).map_err(|error| error.to_string())?;
+            self.resume_after_dump();
+        }
+        if self.is_moving_to_gpus() {
+            self.postponed_eviction = Some(Instant::now() + Duration::from_secs(within_s));
+            return Ok(());
+        }
+        self.start_dump(DumpPurpose::Eviction, within_s)
+    }
+
+    pub(super) fn is_dumping_for_eviction(&self) -> bool {
+        self.child_task() == Some(ChildTask::Dump(DumpPurpose::Eviction))
+    }
+
+    /// Returns the child that dumps the job, if there is one. Its exit is ignored from now on.
+    pub(super) fn abandon_dump(&mut self) -> Option<WorkingChild> {
+        self.child.take_if(|child| matches!(child.task, ChildTask::Dump(_)))
+    }
+
+    fn start_dump(&mut self, purpose: DumpPurpose, within_s: u64) -> Result<(), String> {
+        let mode = match purpose {
+            DumpPurpose::Checkpoint => ShimMode::Keep,
+            DumpPurpose::Eviction => ShimMode::Dump,
+        };
+        let pid = self.in_network(|| self.spawn_shim(mode, &[within_s.to_string()])).map_err(|error| error.reason)?;
+        self.child = Some(WorkingChild { pid, task: ChildTask::Dump(purpose) });
+        self.dump_deadline = match purpose {
+            DumpPurpose::Checkpoint => None,
+            DumpPurpose::Eviction => Some(Instant::now() + checkpoint::dump_time(Duration::from_secs(within_s))),
+        };
+        Ok(())
+    }
+
+    pub(super) fn on_dump_exit(&mut self, child: &Reaped, purpose: DumpPurpose) {
+        if !self.is_running() {
+            return;
+        }
+        match purpose {
+            DumpPurpose::Checkpoint => self.complete_checkpoint(child),
+            DumpPurpose::Eviction => self.complete_eviction(child),
+        }
+    }
+
+    fn complete_checkpoint(&mut self, child: &Reaped) {
+        // The dump may lack a process that the kernel has killed.
+        if self.is_starved() {
+            return;
+        }
+        let saved = if has_succeeded(child) { checkpoint::saved(self.sys, &self.dir) } else { None };
+        let Some(saved) = saved else {
+            let why = self.last_log_line();
+            self.pending_events.push(Event::NotSaved { why: why.clone() });
+            self.checkpoint_failure = Some(why);
+            // The child may have been killed while the job was frozen.
+            return self.resume_after_dump();
+        };
+        self.lease.on_resumed_after_dump();
+        self.checkpoints.push_back(saved.clone());
+        while self.checkpoints.len() > CHECKPOINTS_KEPT {
+            if let Some(Leaving::Saved { manifest, .. }) = self.checkpoints.pop_front() {
+                checkpoint::forget(&self.spec, &manifest);
+            }
+        }
+        let _ = write_json(&self.dir.path().join(checkpoint::KEPT), &self.checkpoints, false);
+        self.pending_events.push(Event::Saved(saved));
+    }
+
+    fn complete_eviction(&mut self, child: &Reaped) {
+        if self.is_eviction_withdrawn {
+            return self.resume_after_dump();
+        }
+        if !has_succeeded(child) {
+            self.unsaved_reason = Some(self.last_log_line());
+            return self.resume_after_dump();
+        }
+        self.dumped_ms = Some(self.sys.now_ms());
+        if let Err(error) = self.kill() {
+            log(&format!("cannot end the job after its dump: {error}"));
+        }
+    }
+
+    /// Lets the job run again. If it is off its GPUs, that happens only after it has been put back on them.
+    pub(super) fn resume_after_dump(&mut self) {
+        self.lease.on_resumed_after_dump();
+        if gpu::is_off(&self.dir) {
+            return self.start_gpu_move(0);
+        }
+        if let Err(error) = checkpoint::go_on(self.sys, &self.dir, &self.spec, &self.cgroups) {
+            log(&format!("cannot resume the job after the dump: {error}"));
+        }
+    }
+
+    /// Moves the dump of an evicted job into the vault, and waits for that. No process of the job may be left.
+    pub(super) fn save_dump(&self, dumped_ms: u64) -> Result<Leaving, String> {
+        let arguments = [ShimMode::Save.word(), self.folder_argument(), dumped_ms.to_string()];
+        let (has_succeeded, output) =
+            self.sys.run(Path::new(OWN_PROGRAM), &arguments).map_err(|error| error.to_string())?;
+        if !has_succeeded {
+            return Err(last_line(&output).to_owned());
+        }
+        checkpoint::saved(self.sys, &self.dir).ok_or_else(|| "it is not in the vault".to_owned())
+    }
+}

@@ -1,0 +1,132 @@
+//! Carries out gpund's commands. Signals and notices become orders to the container's process 1.
+
+use std::io;
+use std::time::Instant;
+
+use gpun_init::Order;
+use gpun_node::phase::{Leaving, Phase, Usage};
+use gpun_node::shimlink::{ShimCommand, Target};
+
+use super::{KILL_PATIENCE, Supervisor};
+use crate::checkpoint::gpu;
+use crate::launch::folder::JobDir;
+use crate::step::own_container;
+use crate::sys::process::hold_init;
+
+impl Supervisor<'_> {
+    /// Carries out a command. Only [`ShimCommand::Usage`] returns a value.
+    pub fn act(&mut self, command: ShimCommand) -> Result<Option<Usage>, String> {
+        match command {
+            ShimCommand::Usage => return Ok(Some(self.cgroups.usage(self.sys, &self.spec.cgroup()))),
+            ShimCommand::Kill | ShimCommand::Signal { signal: libc::SIGKILL, to: Target::All } => self.kill()?,
+            ShimCommand::Signal { signal, to } => self.signal(signal, to)?,
+            ShimCommand::Save => self.start_checkpoint()?,
+            ShimCommand::Release { within_s } => self.start_eviction(within_s)?,
+            ShimCommand::Stay => self.is_eviction_withdrawn = true,
+            ShimCommand::SendAway => {
+                self.mark_sent_away();
+                self.order_init(Order::AwaitAll)?;
+            }
+            ShimCommand::Fail { reason } => self.kill_for_fault(reason)?,
+            ShimCommand::Evict { reason } => self.evict_for_gpus(Leaving::GpuFailed, reason)?,
+            ShimCommand::Freeze { on } => self.set_frozen(on)?,
+            ShimCommand::Notice { text } => {
+                self.sys.create(&self.dir.notice(), text.as_bytes(), 0o644, None).map_err(|error| error.to_string())?;
+                self.order_init(Order::Notice)?;
+            }
+        }
+        Ok(None)
+    }
+
+    fn signal(&mut self, signal: i32, to: Target) -> Result<(), String> {
+        let Ok(number @ 1..=64) = u8::try_from(signal) else { return Err(format!("there is no signal {signal}")) };
+        // An earlier gpund sends no `SendAway`.
+        if signal == libc::SIGTERM && to == Target::All && self.unsaved_reason.is_some() && !self.is_eviction_withdrawn
+        {
+            self.mark_sent_away();
+        }
+        self.order_init(match to {
+            Target::Script => Order::Script(number),
+            Target::Group => Order::Group(number),
+            Target::Steps => Order::Steps(number),
+            Target::Step(step) => Order::Step(step, number),
+            Target::All => Order::All(number),
+        })
+    }
+
+    fn set_frozen(&mut self, is_frozen: bool) -> Result<(), String> {
+        // The job would run without its GPU memory.
+        if !is_frozen && gpu::is_off(&self.dir) {
+            return Ok(());
+        }
+        self.lease.on_freeze_command(is_frozen);
+        self.cgroups
+            .freeze(self.sys, &self.spec.cgroup(), is_frozen)
+            .map_err(|error| format!("cannot pause or resume the job: {error}"))
+    }
+
+    /// Creates the file that tells the job's steps why they end. A full disk must not keep the job from its signal, so
+    /// errors are ignored.
+    fn mark_sent_away(&self) {
+        let _ = self.sys.create(&self.dir.sent_away(), b"", 0o600, None);
+    }
+
+    /// Sends an order to process 1, or queues it until that process exists.
+    fn order_init(&mut self, order: Order) -> Result<(), String> {
+        match &self.phase {
+            Phase::Creating => self.queued_orders.push_back(order),
+            Phase::Running(running) => {
+                self.sys.order(running.init_pid, order).map_err(|error| error.to_string())?;
+                if matches!(order, Order::Steps(_) | Order::Step(..) | Order::All(_)) {
+                    self.order_step_containers(order);
+                }
+            }
+            Phase::Ended(_) => return Err("the job has ended".into()),
+        }
+        Ok(())
+    }
+
+    /// Sends an order to process 1 of each step that has a container of its own.
+    fn order_step_containers(&self, order: Order) {
+        let folder = self.dir.path().join(own_container::FOLDER);
+        for name in self.sys.list_dirs(&folder).unwrap_or_default() {
+            if let Ok(Some(running)) = JobDir::new(folder.join(name)).read_running()
+                && let Ok(init) = hold_init(&running)
+            {
+                // A container that has just ended needs no signal.
+                let _ = init.order(order);
+            }
+        }
+    }
+
+    fn kill_for_fault(&mut self, reason: String) -> Result<(), String> {
+        if self.has_ended() || self.is_killed {
+            return Err("the job was ended before".into());
+        }
+        self.fault = Some(reason);
+        self.kill()
+    }
+
+    /// Kills the job, and the child that works on it. The attempt ends when their exits are collected.
+    pub(super) fn kill(&mut self) -> Result<(), String> {
+        self.is_killed = true;
+        let is_late = self.dump_deadline.is_some_and(|deadline| deadline <= Instant::now());
+        if is_late && self.is_dumping_for_eviction() {
+            self.unsaved_reason = Some("saving it took too long".to_owned());
+        }
+        // The child is killed first, because a process that CRIU traces does not die.
+        if let Some(child) = self.abandon_dump().or(self.child) {
+            self.sys.kill(child.pid, libc::SIGKILL).map_err(|error| error.to_string())?;
+        }
+        self.kill_container().map_err(|error| error.to_string())
+    }
+
+    pub(super) fn kill_container(&self) -> io::Result<()> {
+        if let Phase::Running(running) = &self.phase {
+            // With process 1 the kernel ends the whole pid namespace, however fast the job forks. The process has not
+            // been collected, so its pid cannot belong to another.
+            let _ = self.sys.kill(running.init_pid, libc::SIGKILL);
+        }
+        self.cgroups.kill(self.sys, &self.spec.cgroup(), KILL_PATIENCE)
+    }
+}

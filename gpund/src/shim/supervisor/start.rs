@@ -1,0 +1,230 @@
+//! Takes an attempt from its launch to a running container. The steps appear here in the order in which they run.
+
+use std::io;
+use std::path::Path;
+
+use gpun_init::Order;
+use gpun_node::phase::{Leaving, Phase, Running};
+
+use super::finish::Outcome;
+use super::{ChildTask, Supervisor, UNPACK_REFUSED, WorkingChild, has_succeeded, log};
+use crate::checkpoint::{self, gpu};
+use crate::container::{self, direct, image, runtime_error};
+use crate::launch::error::{PrepareError, on_node};
+use crate::launch::folder::write_json;
+use crate::launch::shim_mode::ShimMode;
+use crate::launch::spec::{LaunchSpec, Root};
+use crate::shim::hooks;
+use crate::sys::Reaped;
+use crate::sys::process::start_ticks;
+
+impl Supervisor<'_> {
+    /// Begins the launch. If that fails, the attempt is cleaned up and ends. `log_start` is the log's present length.
+    pub fn start(&mut self, log_start: u64) {
+        self.log_start = log_start;
+        let Some(prolog) = &self.spec.hooks.prolog else { return self.unpack_image() };
+        let arguments = hooks::arguments(prolog, "prolog_slurmd", &self.spec);
+        let spawned = self.sys.spawn(Path::new(hooks::RUNNER), &arguments).map_err(on_node("cannot start", prolog));
+        self.await_child(ChildTask::Prolog, spawned);
+    }
+
+    /// Records the child that performs the next step, or ends the attempt if that child could not be started.
+    fn await_child(&mut self, task: ChildTask, spawned: Result<i32, PrepareError>) {
+        match spawned {
+            Ok(pid) => self.child = Some(WorkingChild { pid, task }),
+            Err(error) => self.fail_start(error),
+        }
+    }
+
+    pub(super) fn fail_start(&mut self, error: PrepareError) {
+        self.finish(Outcome::NotStarted(error));
+    }
+
+    pub(super) fn on_prolog_exit(&mut self, child: &Reaped) {
+        if self.is_killed {
+            return self.fail_start(PrepareError::node("killed"));
+        }
+        let status = match child.code_signal() {
+            (0, 0) => return self.unpack_image(),
+            (code, 0) => format!("exit code {code}"),
+            (_, signal) => format!("signal {signal}"),
+        };
+        self.drain_reason = Some("Prolog error".to_owned());
+        self.fail_start(PrepareError::node(format!("the node's prolog failed with {status}")));
+    }
+
+    fn unpack_image(&mut self) {
+        match &self.spec.root {
+            Root::Image(image) if !image::is_unpacked(self.sys, &self.dir, &self.spec, image) => {
+                self.await_child(ChildTask::Unpack, self.spawn_shim(ShimMode::Unpack, &[]));
+            }
+            _ => self.fetch_files(),
+        }
+    }
+
+    pub(super) fn on_unpack_exit(&mut self, child: &Reaped) {
+        let error = match child.code_signal() {
+            (0, 0) if !self.is_killed => return self.fetch_files(),
+            (UNPACK_REFUSED, 0) => PrepareError::request(self.last_log_line()),
+            // A Rust program aborts when an allocation fails.
+            (_, libc::SIGABRT) => PrepareError::request("the image needs too much memory to be unpacked".to_owned()),
+            (_, 0) => PrepareError::node(self.last_log_line()),
+            (_, signal) => {
+                PrepareError::node(format!("the process that unpacks the image was killed by signal {signal}"))
+            }
+        };
+        self.fail_start(error);
+    }
+
+    /// Fetches the checkpoint of a job that is restored, or the workspace of a sealed job.
+    fn fetch_files(&mut self) {
+        if self.is_restore() || self.spec.sealed.is_some() {
+            self.await_child(ChildTask::Fetch, self.spawn_shim(ShimMode::Fetch, &[]));
+        } else {
+            self.create_container();
+        }
+    }
+
+    pub(super) fn on_fetch_exit(&mut self, child: &Reaped) {
+        if has_succeeded(child) && !self.is_killed {
+            return self.create_container();
+        }
+        let what = if self.is_restore() { "checkpoint" } else { "workspace" };
+        self.fail_start(PrepareError::node(format!("its {what} cannot be read: {}", self.last_log_line())));
+    }
+
+    /// Returns true if this attempt continues from a checkpoint.
+    pub(super) fn is_restore(&self) -> bool {
+        self.spec.resume.is_some()
+    }
+
+    /// Prepares the container, and starts it: directly if that is possible, and otherwise through the OCI runtime.
+    fn create_container(&mut self) {
+        let launch = if self.is_restore() {
+            match gpu::arrive(&self.dir, &mut self.spec) {
+                Ok(launch) => launch,
+                Err(error) => return self.fail_start(PrepareError::node(error.to_string())),
+            }
+        } else {
+            self.spec.clone()
+        };
+        let arguments = match self.prepare_container(&launch) {
+            Ok(arguments) => arguments,
+            Err(error) => return self.fail_start(error),
+        };
+        self.runtime_started_ms = self.sys.now_ms();
+        if direct::suits(&self.spec) {
+            match direct::start(&self.dir, &self.cgroups) {
+                Ok(pid) => return self.enter_running(self.describe_init(pid)),
+                Err(error) => log(&format!("no direct start, so the OCI runtime is used: {error}")),
+            }
+        }
+        self.await_child(ChildTask::Create, self.in_network(|| self.spawn_runtime(&arguments)));
+    }
+
+    /// Sets up the bundle, the network and a restored job's files. Returns the arguments for the OCI runtime.
+    fn prepare_container(&mut self, launch: &LaunchSpec) -> Result<Vec<String>, PrepareError> {
+        const CANNOT_PUT_BACK: &str = "cannot put back the files of";
+        if self.is_restore() {
+            checkpoint::furnish(self.sys, &self.dir).map_err(on_node(CANNOT_PUT_BACK, self.dir.path()))?;
+        }
+        container::prepare(self.sys, &self.dir, launch, &self.cgroups)?;
+        self.open_network()?;
+        if self.is_restore() {
+            checkpoint::put_back(self.sys, &self.dir, &self.spec).map_err(on_node(CANNOT_PUT_BACK, self.dir.path()))
+        } else {
+            Ok(container::runtime_args(&self.dir, &self.spec))
+        }
+    }
+
+    fn spawn_runtime(&self, arguments: &[String]) -> Result<i32, PrepareError> {
+        if self.is_restore() {
+            return self.spawn_shim(ShimMode::Restore, arguments);
+        }
+        self.sys.spawn(&self.spec.runc, arguments).map_err(on_node("cannot start the OCI runtime", &self.spec.runc))
+    }
+
+    pub(super) fn on_runtime_exit(&mut self, child: &Reaped) {
+        if !has_succeeded(child) {
+            self.restore_failure = match child.code_signal() {
+                (checkpoint::NOWHERE, 0) => Some(Leaving::Outdated),
+                (_, 0) => Some(Leaving::NotRestored),
+                // The runtime was killed, so the job may have run for a moment.
+                _ => None,
+            };
+            return self.fail_start(self.explain_runtime_failure(child));
+        }
+        let running = match self.read_init_pid() {
+            Ok(pid) => self.describe_init(pid),
+            Err(error) => {
+                return self.fail_start(PrepareError::node(format!("the OCI runtime left no pid file: {error}")));
+            }
+        };
+        if gpu::is_off(&self.dir) {
+            self.restored = Some(running);
+            return self.start_gpu_move(0);
+        }
+        self.enter_running(running);
+    }
+
+    fn explain_runtime_failure(&self, child: &Reaped) -> PrepareError {
+        let (code, signal) = child.code_signal();
+        if signal != 0 {
+            return PrepareError::node(format!("the OCI runtime was killed by signal {signal}"));
+        }
+        if self.is_restore() {
+            return PrepareError::node(match code {
+                // These codes come from the shim's own checks, and not from CRIU.
+                checkpoint::NOT_HERE | checkpoint::NOWHERE => self.last_log_line(),
+                _ => checkpoint::restore_problem(&self.dir),
+            });
+        }
+        let message = runtime_error::message(&self.dir.log_from(self.log_start));
+        let reason = if message.is_empty() { format!("exit code {code}") } else { message };
+        PrepareError {
+            kind: runtime_error::kind(&reason, &self.spec),
+            reason: format!("{}: {reason}", self.spec.runc.display()),
+        }
+    }
+
+    fn read_init_pid(&self) -> io::Result<i32> {
+        let text = self.sys.read(&self.dir.pid_file())?;
+        String::from_utf8_lossy(&text).trim().parse().map_err(io::Error::other)
+    }
+
+    fn describe_init(&self, pid: i32) -> Running {
+        let stat = self.sys.read(Path::new(&format!("/proc/{pid}/stat"))).unwrap_or_default();
+        Running {
+            init_pid: pid,
+            init_start_ticks: start_ticks(&String::from_utf8_lossy(&stat)).unwrap_or(0),
+            // The job may have begun well before the runtime exits, and must not look shorter than it was.
+            started_ms: self.runtime_started_ms,
+        }
+    }
+
+    /// Enters [`Phase::Running`], and catches up on what happened while the container was created.
+    pub(super) fn enter_running(&mut self, running: Running) {
+        let init_pid = running.init_pid;
+        // Without this file, a restarted gpund merely shows the wrong phase until it has reconnected.
+        let _ = write_json(&self.dir.running(), &running, false);
+        self.phase = Phase::Running(running);
+        if let Some(index) = self.early_exits.iter().position(|child| child.pid == init_pid) {
+            let init = self.early_exits.swap_remove(index);
+            self.child_ended(init);
+            return;
+        }
+        self.early_exits.clear();
+        if self.is_killed {
+            let _ = self.kill_container();
+        }
+        if self.is_restore() {
+            self.raise_oom_scores();
+            // The job may have been saved while process 1 was open to inspection.
+            self.queued_orders.push_front(Order::Open(false));
+            self.queued_orders.push_front(Order::Notice);
+        }
+        while let Some(order) = self.queued_orders.pop_front() {
+            let _ = self.sys.order(init_pid, order);
+        }
+    }
+}
