@@ -18,7 +18,7 @@ use super::{Daemon, NodeEvent, cleanup, now};
 use crate::event::ShimEvent;
 use crate::launch::folder::JobDir;
 use crate::notice;
-use crate::step::keeper::World;
+use crate::step::keeper::NodeContext;
 use crate::sys::{clock, probe};
 use crate::watch::SupervisorWatcher;
 
@@ -155,13 +155,13 @@ impl Daemon {
     /// Starts the steps that are due, kills broken ones, and reports steps that have ended. Returns when to call this
     /// again.
     pub(super) fn check_steps(&mut self) -> Option<Duration> {
-        let world = World {
+        let context = NodeContext {
             runs: &|key| self.node.runs(key),
             dir: &|key| self.disk.job_dir(key),
             shim: &self.shim,
             node: &self.site.node_name,
         };
-        let (reports, wait) = self.steps.look(self.node.desired(), &world, &self.events);
+        let (reports, wait) = self.steps.look(self.node.desired(), &context, &self.events);
         for (key, step) in self.steps.take_broken() {
             self.send_to_supervisor(key, ShimCommand::Signal { signal: libc::SIGKILL, to: Target::Step(step) });
         }

@@ -52,7 +52,7 @@ use crate::network::controller::RegisteredTerms;
 use crate::policy::sleep::SleepLock;
 use crate::policy::{Lender, Offer};
 use crate::porters::Porters;
-use crate::step::keeper::Keeper;
+use crate::step::keeper::StepKeeper;
 use crate::sys::cgroup::Cgroups;
 use crate::sys::{Linux, clock, probe, processor};
 use former_guests::FormerGuests;
@@ -84,7 +84,7 @@ pub struct Daemon {
     supervisors: BTreeMap<Key, UnboundedSender<ShimCommand>>,
     /// The unit of a process's start time in `/proc`.
     clock_tick_ms: u64,
-    steps: Keeper,
+    steps: StepKeeper,
     sessions: Sessions,
     /// Held while a job is measured.
     measuring: Arc<Mutex<()>>,
@@ -133,7 +133,7 @@ impl Daemon {
             events,
             supervisors: BTreeMap::new(),
             clock_tick_ms: clock_tick_ms(),
-            steps: Keeper::default(),
+            steps: StepKeeper::default(),
             sessions: Sessions::default(),
             measuring: Arc::default(),
             job_ended: Arc::default(),

@@ -70,7 +70,8 @@ pub fn courier(dir: &JobDir, log: impl Fn(&str)) -> io::Result<()> {
     }
 }
 
-/// Sends output until an error occurs. Sending the files is repeated with more memory if the small cgroup has too little.
+/// Sends output until an error occurs. Sending the files is repeated with more memory if the small cgroup has too
+/// little.
 fn send_output(dir: &JobDir, attempt: &SealedAttempt) -> io::Result<std::convert::Infallible> {
     let mut uploader = attempt.open_output()?;
     loop {

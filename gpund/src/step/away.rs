@@ -1,7 +1,16 @@
-//! Steps stand still while their job is saved, and go on with it where it is restored.
+//! Pauses a job's steps while the job is saved, and continues them where it is restored.
 //!
-//! srun's connection leads out of the job and cannot be saved. So srun closes it before, and comes back when the file
-//! [`AWAY`] is gone from the container. What the step's process knows goes with the job's processes, as a [`Session`].
+//! srun's connection leads out of the job, and cannot be saved. So srun closes it before the dump, and reconnects when
+//! the file [`AWAY`] has disappeared from the container. The step's process is outside the job too. Its state is stored
+//! beside the job's images as a [`SavedStep`], from which a new process continues.
+//!
+//! The dumping process hands each step's process a connection, on which they exchange:
+//!
+//! 1. a line from the step: `stands`, or the reason why it cannot pause;
+//! 2. a byte from the dumper, once the job is frozen;
+//! 3. a line from the step: its [`SavedStep`] as JSON.
+//!
+//! The step stays paused until the dumper closes the connection.
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::UnixStream as StdStream;
@@ -16,198 +25,194 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::sync::oneshot;
 
-use super::grant::Grant;
+use super::grant::StepGrant;
 use super::record::{StepEnd, StepFiles};
 use super::returns;
 use crate::launch::folder::JobDir;
 use crate::launch::shim_mode::ShimMode;
-use crate::sys::{Linux, Sys, gone_is_fine};
+use crate::sys::{Sys, gone_is_fine};
 
-/// How long a step may take to come to where it can stand still: it may be starting or ending.
+#[doc(hidden)]
+pub use {
+    DumperConnection as Dumper, NOT_NOW as AGAIN, PauseRequest as Ask, PausedSteps as Standing, SavedStep as Session,
+    SavedTask as TaskLeft,
+};
+
+/// How long a step that is starting or ending may take to reach a state in which it can pause.
 const SETTLE_WAIT: Duration = Duration::from_secs(5);
 
-/// Between two questions.
-const ASK_AGAIN: Duration = Duration::from_millis(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A step cannot stand still just now.
-pub const AGAIN: &str = "it is being started, or is ending";
+/// The answer of a step that has paused.
+const PAUSED: &str = "stands";
 
-/// A step's process says so when its tasks may come.
+/// The answer of a step that cannot pause at the moment, but may soon.
+pub const NOT_NOW: &str = "it is being started, or is ending";
+
+/// The line by which a restored step's process says that its tasks may be restored.
 pub const READY: &str = "ready";
 
-/// The longest session that is read, in bytes.
-const SESSION_MAX: u64 = 64 << 20;
+const SAVED_STEP_BYTES_MAX: u64 = 64 << 20;
 
-/// What the process of a step knows, besides what it finds in the job.
+/// The state of a step's process, apart from what it can find in the restored job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Session {
-    /// What it may use.
-    pub grant: Grant,
-    /// Its tasks.
-    pub tasks: Vec<TaskLeft>,
-    /// What is known of its end.
+pub struct SavedStep {
+    pub grant: StepGrant,
+    pub tasks: Vec<SavedTask>,
+    /// The step's end, as far as the tasks that have ended determine it.
     pub end: StepEnd,
-    /// How many messages srun has heard.
+    /// The number of messages that srun has acknowledged.
     pub heard: u64,
-    /// Those that it has not.
+    /// The frames that srun has not acknowledged.
     pub unheard: Vec<Vec<u8>>,
-    /// How many of srun's messages were dealt with.
+    /// The number of messages that were received from srun.
     pub taken: u64,
-    /// The number of its task's terminal in the container.
+    /// The number of the task's terminal in the container.
     #[serde(default)]
     pub terminal: Option<u32>,
-    /// It is an SSH connection.
+    /// True if the step is an SSH connection.
     #[serde(default)]
     pub is_connection: bool,
-    /// What those who looked on have not heard; none: nobody did.
+    /// The frames that watchers have missed. `None` means that there were no watchers.
     #[serde(default)]
     pub watched: Option<Vec<Vec<u8>>>,
 }
 
-/// One task of it.
+/// One task of a [`SavedStep`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TaskLeft {
-    /// Its number in the step.
+pub struct SavedTask {
+    /// The task's number in the step.
     pub number: u32,
-    /// That of its files.
+    /// The number in the names of the task's files. See [`super::task::sequence`].
     pub sequence: u32,
-    /// Its process, as the container counts them.
+    /// The task's pid inside the container.
     pub inside: Option<i32>,
-    /// Its exit code and signal.
+    /// The exit code and signal, if the task has ended.
     pub end: Option<(u8, u8)>,
-    /// Its input has not ended.
+    /// True if the task's input is still open.
     pub input: bool,
 }
 
-/// What the conversation with srun asks the one that looks after the tasks.
-pub enum Ask {
-    /// To stand still: whether that is possible, or why not.
+/// A request within the step's process, from the conversation with srun to the code that follows the tasks.
+pub enum PauseRequest {
+    /// Pause the step. An error says why that is impossible.
     Stand(oneshot::Sender<Result<(), &'static str>>),
-    /// What it knows; what it says meanwhile is in the conversation.
-    Tell(oneshot::Sender<Session>),
-    /// To go on.
+    /// Describe the tasks. Messages for srun that arise meanwhile are queued before the answer is sent.
+    Tell(oneshot::Sender<SavedStep>),
+    /// Continue after a pause.
     GoOn,
 }
 
-fn inside(dir: &JobDir, path: &str) -> PathBuf {
-    dir.run().join(Path::new(path).file_name().unwrap_or_default())
+/// Returns the path on the host of a file in the container's `/.gpun`.
+fn host_path(dir: &JobDir, container_path: &str) -> PathBuf {
+    dir.run().join(Path::new(container_path).file_name().unwrap_or_default())
 }
 
-fn file(images: &Path, step: u32) -> PathBuf {
+fn saved_step_path(images: &Path, step: u32) -> PathBuf {
     images.join(format!("step-{step}.json"))
 }
 
-/// The steps in a checkpoint, in their order.
+fn step_in_file_name(name: &str) -> Option<u32> {
+    name.strip_prefix("step-")?.strip_suffix(".json")?.parse().ok()
+}
+
+/// Lists the steps in a checkpoint, in ascending order.
 pub fn saved(images: &Path) -> Vec<u32> {
-    let names =
-        fs::read_dir(images).into_iter().flatten().flatten().filter_map(|file| file.file_name().into_string().ok());
+    let Ok(entries) = fs::read_dir(images) else { return Vec::new() };
     let mut steps: Vec<u32> =
-        names.filter_map(|name| name.strip_prefix("step-")?.strip_suffix(".json")?.parse().ok()).collect();
+        entries.flatten().filter_map(|entry| step_in_file_name(entry.file_name().to_str()?)).collect();
     steps.sort_unstable();
     steps
 }
 
-/// Reads what a step was when it was saved.
-///
-/// # Errors
-/// It is not there.
-pub fn read(images: &Path, step: u32) -> io::Result<Session> {
-    Ok(serde_json::from_slice(&fs::read(file(images, step))?)?)
+/// Reads a step's state from a checkpoint.
+pub fn read(images: &Path, step: u32) -> io::Result<SavedStep> {
+    Ok(serde_json::from_slice(&fs::read(saved_step_path(images, step))?)?)
 }
 
-/// The steps of a job that stand still for as long as this is held.
-pub struct Standing {
+/// The steps of a job, which stay paused until this is dropped.
+pub struct PausedSteps {
     dir: JobDir,
+    /// The number of each step, and the connection to its process.
     steps: Vec<(u32, BufReader<StdStream>)>,
 }
 
-impl Standing {
-    /// Has all steps of a job stand still, and none begin.
-    ///
-    /// # Errors
-    /// Which can't, and why. They go on.
+impl PausedSteps {
+    /// Pauses all steps of a job, and keeps new ones from beginning. If one cannot pause, the error says which and why,
+    /// and the others continue.
     pub fn begin(dir: &JobDir) -> io::Result<Self> {
         Self::begin_or(dir, |_, _, error| Err(error))
     }
 
-    /// The same. Of a step that can't, `otherwise` decides: the job is saved without one that it has ended.
+    /// Like [`PausedSteps::begin`], but calls `on_failure` for each step that cannot pause. That may end the step and
+    /// return `Ok`, so that the job is saved without it.
     pub(crate) fn begin_or(
         dir: &JobDir,
-        mut otherwise: impl FnMut(u32, &StepFiles, io::Error) -> io::Result<()>,
+        mut on_failure: impl FnMut(u32, &StepFiles, io::Error) -> io::Result<()>,
     ) -> io::Result<Self> {
-        fs::write(inside(dir, AWAY), b"")?;
-        // Without a step there is no folder.
-        let names = Linux.list(&dir.path().join("steps")).unwrap_or_default();
-        let numbers = names.into_iter().filter_map(|name| name.strip_suffix(".lock")?.parse().ok());
-        let mut standing = Self { dir: dir.clone(), steps: Vec::new() };
-        // All at once: each may take seconds, and the machine's owner waits.
-        let numbers: Vec<u32> = numbers.collect();
-        for some in numbers.chunks(gpun_core::checkpoint::STEPS_MAX) {
-            let ask = |step: u32| {
+        fs::write(host_path(dir, AWAY), b"")?;
+        let mut paused = Self { dir: dir.clone(), steps: Vec::new() };
+        // The steps are asked in parallel, because each may take seconds while the machine's owner waits.
+        for batch in StepFiles::begun_steps(dir.path()).chunks(gpun_core::checkpoint::STEPS_MAX) {
+            let mut threads = Vec::new();
+            for &step in batch {
                 let files = StepFiles::new(dir.path(), step);
-                thread::Builder::new().spawn(move || stand(&files, step))
-            };
-            let asked: Vec<_> = some.iter().map(|step| ask(*step)).collect();
-            for (step, answer) in some.iter().zip(asked) {
-                match answer?.join().unwrap_or_else(|_| Err(io::Error::other("a step cannot be asked"))) {
-                    Ok(stream) => standing.steps.extend(stream.map(|stream| (*step, BufReader::new(stream)))),
-                    Err(error) => otherwise(*step, &StepFiles::new(dir.path(), *step), error)?,
+                threads.push((step, thread::Builder::new().spawn(move || pause_step(&files, step))));
+            }
+            for (step, thread) in threads {
+                match thread?.join().unwrap_or_else(|_| Err(io::Error::other("a step cannot be asked"))) {
+                    Ok(Some(stream)) => paused.steps.push((step, BufReader::new(stream))),
+                    Ok(None) => {}
+                    Err(error) => on_failure(step, &StepFiles::new(dir.path(), step), error)?,
                 }
             }
         }
-        Ok(standing)
+        Ok(paused)
     }
 
-    /// Writes what each knows beside the job's images. The job is frozen.
-    ///
-    /// # Errors
-    /// One does not answer.
+    /// Writes each step's state beside the job's images, and marks the step as having left. The job must be frozen.
     pub fn write(&mut self, images: &Path) -> io::Result<()> {
         for (step, stream) in &mut self.steps {
             stream.get_mut().write_all(b"t")?;
             let mut line = Vec::new();
-            stream.by_ref().take(SESSION_MAX).read_until(b'\n', &mut line)?;
-            let session: Session = serde_json::from_slice(&line)?;
-            fs::write(file(images, *step), serde_json::to_vec(&session)?)?;
+            stream.by_ref().take(SAVED_STEP_BYTES_MAX).read_until(b'\n', &mut line)?;
+            let saved: SavedStep = serde_json::from_slice(&line)?;
+            fs::write(saved_step_path(images, *step), serde_json::to_vec(&saved)?)?;
             StepFiles::new(self.dir.path(), *step).set_left()?;
         }
         Ok(())
     }
 }
 
-/// The step's process, once it stands still; none: it has ended.
-fn stand(files: &StepFiles, step: u32) -> io::Result<Option<StdStream>> {
+/// Pauses one step, and returns the connection to its process. Returns `None` if the step has ended.
+fn pause_step(files: &StepFiles, step: u32) -> io::Result<Option<StdStream>> {
     let begun = Instant::now();
-    loop {
-        if !files.is_alive() {
-            return Ok(None);
-        }
-        let (here, there) = StdStream::pair()?;
-        here.set_read_timeout(Some(SETTLE_WAIT))?;
+    while files.is_alive() {
+        let (ours, theirs) = StdStream::pair()?;
+        ours.set_read_timeout(Some(SETTLE_WAIT))?;
         let mut answer = String::new();
-        let mut reader = BufReader::new(here);
-        if returns::ask_to_stand(&files.socket(), &there).is_ok() {
-            drop(there);
+        let mut reader = BufReader::new(ours);
+        if returns::ask_to_stand(&files.socket(), &theirs).is_ok() {
+            drop(theirs);
             reader.read_line(&mut answer)?;
         }
         match answer.trim_end() {
-            "stands" => return Ok(Some(reader.into_inner())),
-            "" | AGAIN if begun.elapsed() < SETTLE_WAIT => thread::sleep(ASK_AGAIN),
+            PAUSED => return Ok(Some(reader.into_inner())),
+            "" | NOT_NOW if begun.elapsed() < SETTLE_WAIT => thread::sleep(RETRY_INTERVAL),
             "" => return Err(io::Error::other(format!("step {step} does not pause"))),
             why => return Err(io::Error::other(format!("step {step}: {why}"))),
         }
     }
+    Ok(None)
 }
 
-/// True while the job is being saved, and once it has left: a step that began now would not be in its checkpoint.
+/// Returns true while the job is being saved, and once it has left. A step that began then would be missing from the
+/// checkpoint.
 pub(super) fn is_away(dir: &JobDir) -> bool {
-    inside(dir, AWAY).exists() || dir.read_exit().is_ok_and(|exit| exit.is_some_and(|exit| exit.leaving.is_some()))
+    host_path(dir, AWAY).exists() || matches!(dir.read_exit(), Ok(Some(exit)) if exit.leaving.is_some())
 }
 
-/// Lets srun come back, and new steps begin: the job goes on here.
-///
-/// # Errors
-/// The job's folder can't be written.
+/// Lets srun reconnect and new steps begin, for a job that continues on this node after a dump.
 pub fn go_on(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
     let folder = dir.path().join("steps");
     for name in sys.list(&folder).unwrap_or_default() {
@@ -215,59 +220,54 @@ pub fn go_on(sys: &dyn Sys, dir: &JobDir) -> io::Result<()> {
             gone_is_fine(sys.remove_file(&folder.join(name)))?;
         }
     }
-    gone_is_fine(sys.remove_file(&inside(dir, AWAY)))
+    gone_is_fine(sys.remove_file(&host_path(dir, AWAY)))
 }
 
-/// Tells the job where it is now. srun looks for its node by that name.
-///
-/// # Errors
-/// The job's folder can't be written.
+/// Tells a restored job the name of its new node, by which srun finds that node, and lets srun reconnect.
 pub fn arrive(sys: &dyn Sys, dir: &JobDir, node: &str) -> io::Result<()> {
-    gone_is_fine(sys.remove_file(&inside(dir, HERE)))?;
-    sys.create(&inside(dir, HERE), node.as_bytes(), 0o644, None)?;
-    gone_is_fine(sys.remove_file(&inside(dir, AWAY)))
+    gone_is_fine(sys.remove_file(&host_path(dir, HERE)))?;
+    sys.create(&host_path(dir, HERE), node.as_bytes(), 0o644, None)?;
+    gone_is_fine(sys.remove_file(&host_path(dir, AWAY)))
 }
 
-/// Starts a process for each step of a checkpoint, before the tasks are there: they must find somebody who reads.
-///
-/// # Errors
-/// One can't begin.
+/// Starts a process for each step in a checkpoint, and waits until each is ready. This must precede the restore, so
+/// that the tasks' pipes have a reader.
 pub fn start_again(dir: &JobDir, images: &Path) -> io::Result<()> {
     for step in saved(images) {
         let mut command = Command::new("/proc/self/exe");
         command.arg(ShimMode::StepAgain.word()).arg(dir.path()).arg(step.to_string());
-        // Whoever started this process waits for the end of its standard error.
+        // The child must not inherit this process's standard error, because the parent waits for that to close.
         let log = fs::OpenOptions::new().append(true).create(true).open(dir.path().join("shim.log"))?;
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn()?;
-        let mut said = String::new();
+        let mut answer = String::new();
         if let Some(stdout) = child.stdout.take() {
-            BufReader::new(stdout).read_line(&mut said)?;
+            BufReader::new(stdout).read_line(&mut answer)?;
         }
-        if said.trim_end() != READY {
-            return Err(io::Error::other(format!("step {step} cannot continue here: {}", said.trim_end())));
+        if answer.trim_end() != READY {
+            return Err(io::Error::other(format!("step {step} cannot continue here: {}", answer.trim_end())));
         }
     }
     Ok(())
 }
 
-/// The other end of [`Standing`]'s connection.
-pub struct Dumper(pub UnixStream);
+/// The step's end of a connection from [`PausedSteps`].
+pub struct DumperConnection(pub UnixStream);
 
-impl Dumper {
-    /// Says whether the step stands still, or why not.
-    pub async fn answer(&mut self, answer: Result<(), &str>) -> bool {
-        let line = format!("{}\n", answer.err().unwrap_or("stands"));
+impl DumperConnection {
+    /// Reports that the step has paused, or why it cannot. Returns false if the dumper has disconnected.
+    pub async fn answer(&mut self, verdict: Result<(), &str>) -> bool {
+        let line = format!("{}\n", verdict.err().unwrap_or(PAUSED));
         self.0.write_all(line.as_bytes()).await.is_ok()
     }
 
-    /// True when it wants to know what the step knows; false when the step may go on.
+    /// Waits for the dumper. Returns true if it asks for the step's state, and false if the step may continue.
     pub async fn asks(&mut self) -> bool {
         self.0.read_u8().await.is_ok()
     }
 
-    /// Tells it.
-    pub async fn tell(&mut self, session: &Session) {
-        let mut line = serde_json::to_vec(session).unwrap_or_default();
+    /// Sends the step's state.
+    pub async fn tell(&mut self, saved: &SavedStep) {
+        let mut line = serde_json::to_vec(saved).unwrap_or_default();
         line.push(b'\n');
         let _ = self.0.write_all(&line).await;
     }

@@ -1,4 +1,4 @@
-//! What a step may use of its node, besides what its job may.
+//! The share of its job's CPUs and memory that a step may use, and the binding of its tasks to those CPUs.
 
 use gpun_core::desired::DesiredStep;
 use gpun_proto::pb::StepBind;
@@ -6,28 +6,32 @@ use serde::{Deserialize, Serialize};
 
 use crate::sys::probe::Place;
 
-/// In the environment of the step's process: the key of the connection that it begins with, if that comes over a network.
-pub const SESSION: &str = "GPUN_STEP_KEY";
+#[doc(hidden)]
+pub use {SESSION_KEY_VARIABLE as SESSION, StepGrant as Grant};
 
-/// What gpund tells the step's process.
+/// The environment variable that gives a step's process the key of its first connection, if that crosses a network.
+pub const SESSION_KEY_VARIABLE: &str = "GPUN_STEP_KEY";
+
+/// The resources of a step on this node, which gpund passes to the step's process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Grant {
-    /// Its CPUs, by their numbers on this machine.
+pub struct StepGrant {
+    /// The step's CPUs, by their numbers on this machine.
     pub cpus: Vec<u32>,
-    /// Memory of all its tasks; `None`: the job's.
+    /// The memory limit for all tasks together. `None` means that only the job's limit applies.
     pub memory_mib: Option<u64>,
 }
 
-impl From<&DesiredStep> for Grant {
+impl From<&DesiredStep> for StepGrant {
     fn from(step: &DesiredStep) -> Self {
         Self { cpus: step.cpus.iter().collect(), memory_mib: step.memory.map(|memory| memory.0) }
     }
 }
 
-impl Grant {
-    /// The CPUs to which the `local`th of `tasks` is bound; `None`: to none in particular.
+impl StepGrant {
+    /// Returns the CPUs for the `local`th of `tasks` tasks, or `None` if it is not bound. `place` returns the socket
+    /// and core of a CPU.
     ///
-    /// Where nothing was said, tasks get CPUs of their own if each can have as many as it asked for.
+    /// By default, tasks get CPUs of their own if each can have as many as it asked for.
     pub fn cpus_of(
         &self,
         bind: &StepBind,
@@ -35,42 +39,48 @@ impl Grant {
         local: usize,
         place: &dyn Fn(u32) -> Place,
     ) -> Option<Vec<u32>> {
-        let listed = || bind.cpus.get(local % bind.cpus.len().max(1)).map(|cpus| cpus.numbers.clone());
-        let around = |is_near: fn(Place, Place) -> bool| {
-            let own: Vec<Place> = self.own_share(bind, tasks, local)?.into_iter().map(place).collect();
-            let near = |cpu: &u32| own.iter().any(|one| is_near(*one, place(*cpu)));
-            Some(self.cpus.iter().copied().filter(near).collect())
-        };
         let cpus = match bind.kind.as_str() {
-            "none" => None,
-            "map_cpu" | "mask_cpu" => listed(),
-            "rank" => Some(vec![*self.cpus.get(local % self.cpus.len().max(1))?]),
-            "cores" => around(|a, b| a == b),
-            "sockets" | "ldoms" => around(|a, b| a.socket == b.socket),
-            _ => self.own_share(bind, tasks, local),
+            "none" => return None,
+            "map_cpu" | "mask_cpu" => round_robin(&bind.cpus, local)?.numbers.clone(),
+            "rank" => vec![*round_robin(&self.cpus, local)?],
+            "cores" => self.widen(self.own_share(bind, tasks, local)?, place),
+            "sockets" | "ldoms" => self.widen(self.own_share(bind, tasks, local)?, |cpu| place(cpu).socket),
+            _ => self.own_share(bind, tasks, local)?.to_vec(),
         };
-        cpus.filter(|cpus| !cpus.is_empty())
+        if cpus.is_empty() { None } else { Some(cpus) }
     }
 
-    fn own_share(&self, bind: &StepBind, tasks: usize, local: usize) -> Option<Vec<u32>> {
-        let each = (bind.each as usize).max(1);
-        if self.cpus.len() < tasks.checked_mul(each)? {
+    /// Divides the step's CPUs among its tasks, and returns one task's part. Returns `None` if there are too few.
+    fn own_share(&self, bind: &StepBind, tasks: usize, local: usize) -> Option<&[u32]> {
+        let needed = (bind.each as usize).max(1);
+        if self.cpus.len() < tasks.checked_mul(needed)? {
             return None;
         }
-        // What is left over is shared out too, unless a number was said.
-        let each = if bind.each == 0 { self.cpus.len() / tasks.max(1) } else { each };
-        self.cpus.get(local * each..(local + 1) * each).map(<[u32]>::to_vec)
+        // Spare CPUs are shared out too, unless the user gave a number for each task.
+        let each = if bind.each == 0 { self.cpus.len() / tasks.max(1) } else { needed };
+        self.cpus.get(local * each..(local + 1) * each)
+    }
+
+    /// Returns all of the step's CPUs that are in the same unit, such as a core or a socket, as one of `share`.
+    fn widen<Unit: PartialEq>(&self, share: &[u32], unit_of: impl Fn(u32) -> Unit) -> Vec<u32> {
+        let units: Vec<Unit> = share.iter().map(|cpu| unit_of(*cpu)).collect();
+        self.cpus.iter().copied().filter(|cpu| units.contains(&unit_of(*cpu))).collect()
     }
 }
 
-/// CPUs as a hexadecimal mask.
+fn round_robin<T>(items: &[T], index: usize) -> Option<&T> {
+    items.get(index.checked_rem(items.len())?)
+}
+
+/// Formats CPUs as a hexadecimal mask, without a prefix.
 pub fn mask(cpus: &[u32]) -> String {
-    let digits = cpus.iter().max().map_or(1, |last| last / 4 + 1);
-    let digit = |place: u32| {
-        let bits = (0..4).filter(|bit| cpus.contains(&(place * 4 + bit))).fold(0, |bits, bit| bits | 1 << bit);
-        char::from_digit(bits, 16).unwrap_or('0')
-    };
-    (0..digits).rev().map(digit).collect()
+    let digit_count = cpus.iter().max().map_or(1, |highest| highest / 4 + 1);
+    let mut text = String::new();
+    for position in (0..digit_count).rev() {
+        let digit = (0..4).filter(|bit| cpus.contains(&(position * 4 + bit))).map(|bit| 1 << bit).sum();
+        text.push(char::from_digit(digit, 16).unwrap_or('0'));
+    }
+    text
 }
 
 #[cfg(test)]
@@ -106,7 +116,7 @@ mod tests {
             ("mask_cpu", 1, &[&[0, 1]], 2, &[Some(&[0, 1]), Some(&[0, 1])]),
             ("mask_cpu", 1, &[], 1, &[None]),
         ];
-        let grant = Grant { cpus: vec![0, 1, 2, 8], memory_mib: None };
+        let grant = StepGrant { cpus: vec![0, 1, 2, 8], memory_mib: None };
         for (kind, each, cpus, tasks, right) in rows {
             let bind = StepBind { kind: kind.to_owned(), each, cpus: list(cpus), verbose: false };
             for (local, right) in right.iter().enumerate() {

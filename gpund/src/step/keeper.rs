@@ -1,7 +1,10 @@
-//! Which steps may be started, run, or have ended. What is wanted comes with the desired document; what was is in the steps'
-//! files, so that nothing is lost when this process ends.
+//! The daemon's part in steps: admits srun's connections, starts a process for each step, and reports the steps' ends.
+//!
+//! The desired document says which steps should exist. The steps' files say what has happened to them, so a restart of
+//! the daemon loses nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -15,56 +18,94 @@ use gpun_proto::step::{BEING_SAVED, opens};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::Instant;
 
-use super::ahead::Ahead;
+use super::ahead::GatedProcess;
 use super::record::{StepEnd, StepFiles};
 use super::returns;
 use crate::event::{Event, StepConnection, StepRequest};
 use crate::launch::folder::JobDir;
 use crate::sys::probe;
 
-/// How long somebody who asks may be ahead of the document that names the step.
+#[doc(hidden)]
+pub use {NodeContext as World, StepKeeper as Keeper};
+
+/// How long a request waits for the document that lists its step. srun may hear of the step before the node does.
 const DOCUMENT_WAIT: Duration = Duration::from_secs(10);
 
-/// A step for which nobody ever asks is given up after this long.
-const NOBODY_WAIT: Duration = Duration::from_secs(60);
+/// A listed step for which no srun has connected is given up after this long.
+const SRUN_WAIT: Duration = Duration::from_secs(60);
 
-/// Steps whose process is nobody's child here are looked after this often.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// The time between two checks of waiting requests, and of steps whose process is not this daemon's child.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What is known of steps.
+const BEING_STARTED: &str = "the step is being started";
+
+/// The steps that the desired document lists.
+type ListedSteps<'a> = BTreeMap<StepKey, &'a DesiredStep>;
+
+/// A request that cannot be answered yet.
+struct WaitingRequest {
+    since: Instant,
+    request: StepRequest,
+    /// The process that was started for the request in advance, and the attempt for which it was started.
+    process: Option<(Key, GatedProcess)>,
+}
+
+/// Tracks the steps of all jobs on this node.
 #[derive(Default)]
-pub struct Keeper {
-    /// Who waits, since when, and the process that was started for them in that attempt.
-    asked: Vec<(Instant, StepRequest, Option<(Key, Ahead)>)>,
-    /// Since when a step is on the document.
-    seen: BTreeMap<StepKey, Instant>,
-    /// Steps whose processes are this one's children, with another hold on srun's connection.
+pub struct StepKeeper {
+    waiting: Vec<WaitingRequest>,
+    /// The time at which each step was first listed while its job was running.
+    listed_since: BTreeMap<StepKey, Instant>,
+    /// The steps whose processes are this daemon's children, each with a copy of srun's connection.
     children: BTreeMap<StepKey, StepConnection>,
-    /// Connections of steps that have ended. They stay open until the end is in the log, and srun until then: what comes after
-    /// it finds the step's CPUs free.
+    /// The connections of steps that have ended. They keep srun waiting until the end is in the replicated log, so that
+    /// the script's next command finds the step's CPUs free.
     closing: BTreeMap<StepKey, StepConnection>,
-    /// Jobs that have just left the document with a step, and when.
+    /// The ids of jobs that have recently left the document while they had a step, and when.
     departed: BTreeMap<u32, Instant>,
-    /// Ends that are on their way to the log.
+    /// The ends that are on their way to the replicated log.
     told: Told,
-    /// Steps whose process died before their tasks ended.
+    /// The steps whose process died before their tasks ended.
     broken: Vec<StepKey>,
 }
 
-impl Keeper {
-    /// Somebody asks.
-    pub fn ask(&mut self, asked: StepRequest) {
-        self.asked.push((Instant::now(), asked, None));
+/// The facts about the node that a [`StepKeeper`] needs.
+pub struct NodeContext<'a> {
+    /// Returns true if an attempt's container runs.
+    pub runs: &'a dyn Fn(Key) -> bool,
+    /// Returns an attempt's folder.
+    pub dir: &'a dyn Fn(Key) -> JobDir,
+    /// The program that runs steps.
+    pub shim: &'a Path,
+    /// The node's name.
+    pub node: &'a str,
+}
+
+impl NodeContext<'_> {
+    fn files(&self, (key, step): StepKey) -> StepFiles {
+        StepFiles::new((self.dir)(key).path(), step)
     }
 
-    /// The process of a step is gone.
+    fn spawn(&self, key: Key, step: &DesiredStep, request: &StepRequest) -> io::Result<GatedProcess> {
+        GatedProcess::spawn(self.shim, &(self.dir)(key), step, request)
+    }
+}
+
+impl StepKeeper {
+    /// Queues a request for the next [`StepKeeper::look`].
+    pub fn ask(&mut self, request: StepRequest) {
+        self.waiting.push(WaitingRequest { since: Instant::now(), request, process: None });
+    }
+
+    /// Notes that the process of a step has exited.
     pub fn over(&mut self, key: Key, step: u32) {
-        if let Some(stream) = self.children.remove(&(key, step)) {
-            self.closing.insert((key, step), stream);
+        if let Some(connection) = self.children.remove(&(key, step)) {
+            self.closing.insert((key, step), connection);
         }
     }
 
-    /// An attempt has ended. Its steps that have recorded their ends are over, also if their processes have not been collected yet.
+    /// Notes that an attempt has ended. Its steps that have recorded their ends count as over, even if their processes
+    /// have not been collected yet.
     pub(crate) fn attempt_ended(&mut self, key: Key, dir: &JobDir) {
         let steps: Vec<u32> = self.children.range((key, 0)..=(key, u32::MAX)).map(|((_, step), _)| *step).collect();
         for step in steps {
@@ -74,183 +115,220 @@ impl Keeper {
         }
     }
 
-    /// Steps whose tasks may still run although nobody attends to them: they are to be killed.
+    /// Returns the steps whose process has died. Their tasks may still run, and the caller must kill them.
     pub fn take_broken(&mut self) -> Vec<StepKey> {
         std::mem::take(&mut self.broken)
     }
 
-    /// A stream was lost: ends are told again.
+    /// Makes the keeper report all unconfirmed ends again, after the stream to the controller was lost.
     pub fn nothing_taken(&mut self) {
         self.told.nothing_taken();
     }
 
-    /// Lets in who may, turns away who may not, and gives what there is to report; and when to look again.
+    /// Answers the waiting requests that can be answered. Returns the ends to report, and when to call this again.
     pub fn look(
         &mut self,
         desired: Option<&Desired>,
-        world: &World<'_>,
-        news: &UnboundedSender<Event>,
+        context: &NodeContext<'_>,
+        events: &UnboundedSender<Event>,
     ) -> (Vec<JobReport>, Option<Duration>) {
-        let wanted: BTreeMap<StepKey, &DesiredStep> = desired
-            .iter()
-            .flat_map(|desired| &desired.jobs)
-            .flat_map(|job| {
-                let key = Key { job: job.job, attempt: job.attempt };
-                job.steps.iter().map(move |step| ((key, step.step), step))
-            })
-            .collect();
-        let is_here = |job: u32| desired.is_none_or(|desired| desired.jobs.iter().any(|here| here.job.0 == job));
-        let gone = self.seen.keys().filter(|key| !wanted.contains_key(key)).map(|(key, _)| key.job.0);
-        self.departed.extend(gone.map(|job| (job, Instant::now())));
-        self.departed.retain(|job, since| since.elapsed() < DOCUMENT_WAIT && !is_here(*job));
-        self.seen.retain(|key, _| wanted.contains_key(key));
-        // Its end is in the log: a job may have any number of steps, and their files must not pile up.
-        let over = |(key, step): StepKey| StepFiles::new((world.dir)(key).path(), step).remove();
-        self.told.settle(|key| wanted.contains_key(key)).into_iter().for_each(over);
-        self.closing.retain(|key, _| wanted.contains_key(key));
-        for key in wanted.keys().filter(|(key, _)| (world.runs)(*key)) {
-            self.seen.entry(*key).or_insert_with(Instant::now);
-        }
-        self.let_in(&wanted, world, news);
-        let reports = self.ends(&wanted, world);
-        let wake = (!self.asked.is_empty()).then_some(LOOK_EVERY);
-        let strangers = wanted.keys().any(|key| !self.children.contains_key(key) && !self.told.has(key));
-        (reports, wake.or(strangers.then_some(LOOK_EVERY)))
+        let listed = listed_steps(desired);
+        self.update_departed(desired, &listed);
+        self.follow_document(&listed, context);
+        self.answer_requests(&listed, context, events);
+        let reports = self.report_ends(&listed, context);
+        // No event announces the end of a step that is not this daemon's child.
+        let has_unwatched_step = listed.keys().any(|step| !self.children.contains_key(step) && !self.told.has(step));
+        let must_poll = !self.waiting.is_empty() || has_unwatched_step;
+        (reports, must_poll.then_some(POLL_INTERVAL))
     }
 
-    fn let_in(&mut self, wanted: &BTreeMap<StepKey, &DesiredStep>, world: &World<'_>, news: &UnboundedSender<Event>) {
-        // However many connections ask for a step, only the first gets a process ahead.
-        let mut prepared = BTreeSet::new();
-        for (since, mut asked, ahead) in std::mem::take(&mut self.asked) {
-            let (job, number, attach) = (asked.hello.job_id, asked.hello.step, asked.hello.attach);
-            let found = wanted.iter().find(|((key, step), _)| key.job.0 == job && *step == number);
-            let ahead = ahead.filter(|(of, _)| found.is_some_and(|((key, _), _)| key == of));
-            match found {
-                Some((_, step))
-                    if !opens(&step.token, &asked.hello, asked.nonce.as_ref().map(|nonce| &nonce[..]), world.node) =>
-                {
-                    asked.refuse("the step is another's");
-                }
-                Some(((key, _), step)) if (world.runs)(*key) => {
-                    let (key, number) = (*key, step.step);
-                    let files = StepFiles::new((world.dir)(key).path(), number);
-                    if attach && !files.is_begun() {
-                        asked.put_off("the step is being started");
-                        continue;
-                    }
-                    if files.is_begun() {
-                        // An older job's steps were numbered otherwise, so a new one may find the files of an old one.
-                        if let Err(error) = (world.dir)(key).check_takes_steps() {
-                            asked.refuse(&error.to_string());
-                            continue;
-                        }
-                        asked.agree(&step.token);
-                        self.let_back((key, number), &files, asked);
-                        continue;
-                    }
-                    match start(world, key, step, asked, ahead.map(|(_, ahead)| ahead), news) {
-                        Ok(stream) => drop(self.children.insert((key, number), stream)),
-                        Err(error) => tracing::warn!(job = %key, step = number, %error, "a step can't be started"),
-                    }
-                }
-                // Its container is being made, which takes as long as its image is large.
-                Some(((key, _), step)) => {
-                    let start = || Some((*key, Ahead::start(world.shim, &(world.dir)(*key), step, &asked).ok()?));
-                    let ahead = if !attach && prepared.insert((*key, number)) { ahead.or_else(start) } else { None };
-                    self.asked.push((since, asked, ahead));
-                }
-                // Its srun finds out from the controller where it is, and does not wait here meanwhile.
-                None if !attach && self.departed.contains_key(&job) => asked.put_off(BEING_SAVED),
-                None if since.elapsed() > DOCUMENT_WAIT => asked.refuse("this node knows no such step"),
-                None => self.asked.push((since, asked, None)),
+    fn update_departed(&mut self, desired: Option<&Desired>, listed: &ListedSteps<'_>) {
+        for step @ (key, _) in self.listed_since.keys() {
+            if !listed.contains_key(step) {
+                self.departed.insert(key.job.0, Instant::now());
+            }
+        }
+        self.departed.retain(|job_id, since| {
+            since.elapsed() < DOCUMENT_WAIT
+                && desired.is_some_and(|desired| desired.jobs.iter().all(|job| job.job.0 != *job_id))
+        });
+    }
+
+    /// Forgets the steps that the document no longer lists, and notes the new ones.
+    fn follow_document(&mut self, listed: &ListedSteps<'_>, context: &NodeContext<'_>) {
+        self.listed_since.retain(|step, _| listed.contains_key(step));
+        // These ends are in the replicated log. A job may have any number of steps, so their files must not pile up.
+        for step in self.told.settle(|step| listed.contains_key(step)) {
+            context.files(step).remove();
+        }
+        self.closing.retain(|step, _| listed.contains_key(step));
+        for step in listed.keys().filter(|(key, _)| (context.runs)(*key)) {
+            self.listed_since.entry(*step).or_insert_with(Instant::now);
+        }
+    }
+
+    fn answer_requests(
+        &mut self,
+        listed: &ListedSteps<'_>,
+        context: &NodeContext<'_>,
+        events: &UnboundedSender<Event>,
+    ) {
+        let mut has_process = BTreeSet::new();
+        for WaitingRequest { since, request, process } in std::mem::take(&mut self.waiting) {
+            let hello = &request.hello;
+            let found = listed.iter().find(|((key, number), _)| key.job.0 == hello.job_id && *number == hello.step);
+            let Some((&(key, number), &step)) = found else {
+                drop(process);
+                self.answer_unlisted(since, request);
+                continue;
+            };
+            let process = process.filter(|(attempt, _)| *attempt == key).map(|(_, process)| process);
+            if !opens(&step.token, hello, request.nonce.as_ref().map(|nonce| &nonce[..]), context.node) {
+                request.refuse("the step is another's");
+            } else if (context.runs)(key) {
+                self.admit(key, step, request, process, context, events);
+            } else {
+                // The job's container is being created, which takes long for a large image. However many connections
+                // ask for a step, only the first gets a process in advance.
+                let is_first = !hello.attach && has_process.insert((key, number));
+                let process = if is_first { process.or_else(|| context.spawn(key, step, &request).ok()) } else { None };
+                self.waiting.push(WaitingRequest { since, request, process: process.map(|process| (key, process)) });
             }
         }
     }
 
-    /// srun comes back to a step that runs: a connection broke.
-    fn let_back(&mut self, step: StepKey, files: &StepFiles, asked: StepRequest) {
-        match returns::hand_over(&files.socket(), &asked.hello, &asked.stream) {
-            // Who looks on is not waited for at the end.
-            Ok(()) if asked.hello.attach => {}
-            Ok(()) => {
-                let Ok((_, new)) = asked.hold() else { return };
-                match self.children.get_mut(&step) {
-                    Some(held) => *held = new,
-                    None => drop(self.closing.insert(step, new)),
-                }
-            }
-            Err(_) if files.is_alive() || (asked.hello.attach && files.read_end().is_none()) => {
-                asked.put_off("the step is being started")
-            }
-            Err(_) => asked.refuse("the step was started before"),
+    /// Answers a request for a step that the document does not list, or lets it wait for the next document.
+    fn answer_unlisted(&mut self, since: Instant, request: StepRequest) {
+        if !request.hello.attach && self.departed.contains_key(&request.hello.job_id) {
+            // srun then asks the controller where the job has gone, instead of waiting here.
+            request.put_off(BEING_SAVED);
+        } else if since.elapsed() > DOCUMENT_WAIT {
+            request.refuse("this node knows no such step");
+        } else {
+            self.waiting.push(WaitingRequest { since, request, process: None });
         }
     }
 
-    fn ends(&mut self, wanted: &BTreeMap<StepKey, &DesiredStep>, world: &World<'_>) -> Vec<JobReport> {
-        let (children, seen, broken) = (&self.children, &self.seen, &mut self.broken);
-        self.told.tell(wanted.keys().copied(), |(key, step)| {
-            if children.contains_key(&(key, step)) {
+    /// Connects an authenticated request to its step's process, which is started if the step has not begun.
+    fn admit(
+        &mut self,
+        key: Key,
+        step: &DesiredStep,
+        mut request: StepRequest,
+        process: Option<GatedProcess>,
+        context: &NodeContext<'_>,
+        events: &UnboundedSender<Event>,
+    ) {
+        let step_key = (key, step.step);
+        let files = context.files(step_key);
+        if files.is_begun() {
+            // An older job's steps were numbered differently, so a new step may find the files of an old one.
+            if let Err(error) = (context.dir)(key).check_takes_steps() {
+                return request.refuse(&error.to_string());
+            }
+            request.agree(&step.token);
+            return self.hand_over(step_key, &files, request);
+        }
+        if request.hello.attach {
+            return request.put_off(BEING_STARTED);
+        }
+        match start_step(context, key, step, request, process, events) {
+            Ok(connection) => {
+                self.children.insert(step_key, connection);
+            }
+            Err(error) => tracing::warn!(job = %key, step = step.step, %error, "cannot start a step"),
+        }
+    }
+
+    /// Passes a connection to the process of a running step: that of a watcher, or of an srun that reconnects.
+    fn hand_over(&mut self, step: StepKey, files: &StepFiles, request: StepRequest) {
+        let is_watcher = request.hello.attach;
+        if returns::hand_over(&files.socket(), &request.hello, &request.stream).is_err() {
+            if files.is_alive() || (is_watcher && files.read_end().is_none()) {
+                return request.put_off(BEING_STARTED);
+            }
+            return request.refuse("the step was started before");
+        }
+        // A watcher need not wait until the step's end is in the replicated log.
+        if is_watcher {
+            return;
+        }
+        let Ok((_, connection)) = request.hold() else { return };
+        if let Some(held) = self.children.get_mut(&step) {
+            *held = connection;
+        } else {
+            self.closing.insert(step, connection);
+        }
+    }
+
+    /// Returns the reports for the listed steps that have ended, and notes the broken ones.
+    fn report_ends(&mut self, listed: &ListedSteps<'_>, context: &NodeContext<'_>) -> Vec<JobReport> {
+        self.told.tell(listed.keys().copied(), |step @ (_, number)| {
+            if self.children.contains_key(&step) {
                 return None;
             }
-            let files = StepFiles::new((world.dir)(key).path(), step);
-            let nobody = seen.get(&(key, step)).is_some_and(|since| since.elapsed() > NOBODY_WAIT);
+            let files = context.files(step);
+            let is_overdue = self.listed_since.get(&step).is_some_and(|since| since.elapsed() > SRUN_WAIT);
             let end = match files.read_end() {
                 Some(end) => end,
                 None if files.has_left() => return None,
                 None if files.is_begun() && !files.is_alive() => {
-                    broken.push((key, step));
-                    lost(9)
+                    self.broken.push(step);
+                    lost_end(libc::SIGKILL as u8)
                 }
-                None if !files.is_begun() && nobody => lost(0),
+                None if !files.is_begun() && is_overdue => lost_end(0),
                 None => return None,
             };
-            Some(ended(step, &end))
+            Some(to_report(number, &end))
         })
     }
 }
 
-/// What of the node the keeper has to know.
-pub struct World<'a> {
-    /// Whether an attempt's container runs.
-    pub runs: &'a dyn Fn(Key) -> bool,
-    /// An attempt's folder.
-    pub dir: &'a dyn Fn(Key) -> JobDir,
-    /// The program that runs steps.
-    pub shim: &'a Path,
-    /// The node's name.
-    pub node: &'a str,
+fn listed_steps(desired: Option<&Desired>) -> ListedSteps<'_> {
+    let mut listed = BTreeMap::new();
+    for job in desired.iter().flat_map(|desired| &desired.jobs) {
+        let key = Key { job: job.job, attempt: job.attempt };
+        for step in &job.steps {
+            listed.insert((key, step.step), step);
+        }
+    }
+    listed
 }
 
-fn start(
-    world: &World<'_>,
+/// Lets a step's process begin, and returns the daemon's copy of the connection. [`Event::StepOver`] follows when the
+/// process exits.
+fn start_step(
+    context: &NodeContext<'_>,
     key: Key,
     step: &DesiredStep,
-    asked: StepRequest,
-    ahead: Option<Ahead>,
-    news: &UnboundedSender<Event>,
-) -> std::io::Result<StepConnection> {
-    let ahead = match ahead.and_then(Ahead::if_alive) {
-        Some(ahead) => ahead,
-        None => Ahead::start(world.shim, &(world.dir)(key), step, &asked)?,
+    request: StepRequest,
+    process: Option<GatedProcess>,
+    events: &UnboundedSender<Event>,
+) -> io::Result<StepConnection> {
+    let process = match process.and_then(GatedProcess::if_alive) {
+        Some(process) => process,
+        None => context.spawn(key, step, &request)?,
     };
-    let (_, held) = asked.hold()?;
-    let mut child = ahead.release()?;
-    let (news, number) = (news.clone(), step.step);
+    let (_, connection) = request.hold()?;
+    let mut child = process.release()?;
+    let events = events.clone();
+    let number = step.step;
     tokio::spawn(async move {
         if let Err(error) = child.wait().await {
-            tracing::warn!(job = %key, step = number, %error, "a step's process can't be waited for");
+            tracing::warn!(job = %key, step = number, %error, "cannot wait for a step's process");
         }
-        let _ = news.send(Event::StepOver(key, number));
+        let _ = events.send(Event::StepOver(key, number));
     });
-    Ok(held)
+    Ok(connection)
 }
 
-/// The end of a step of which nobody can tell.
-fn lost(signal: u8) -> StepEnd {
+/// Makes up the end of a step that has no process to record one.
+fn lost_end(signal: u8) -> StepEnd {
     StepEnd { ended_ms: probe::now().0, signal, cancelled: true, ..StepEnd::default() }
 }
 
-fn ended(step: u32, end: &StepEnd) -> StepEnded {
+fn to_report(step: u32, end: &StepEnd) -> StepEnded {
     StepEnded {
         step,
         at: TimeMs(end.ended_ms),
@@ -264,6 +342,6 @@ fn ended(step: u32, end: &StepEnd) -> StepEnded {
         cancelled: end.cancelled,
         oom: end.oom,
         timed_out: end.timed_out,
-        ran_ms: Some(end.ran_ms).filter(|ran_ms| *ran_ms > 0),
+        ran_ms: (end.ran_ms > 0).then_some(end.ran_ms),
     }
 }

@@ -1,216 +1,253 @@
-//! The conversation of a step's process with srun. It outlives its connections: what srun may lack is kept, and said again when it
-//! comes back.
+//! A reliable link between a step's process and srun, which outlives the connections that carry it (ADR 0006).
+//!
+//! Both sides count the messages that they have received, and acknowledge them. Messages that srun has not acknowledged
+//! are kept, and are sent again when it reconnects.
 
-use std::io;
+use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use gpun_proto::outbox::{Inbox, Outbox};
-use gpun_proto::pb::{FromStep, StepLeave, StepReady, ToStep, from_step::Message as Say, to_step::Message as Heard};
+use gpun_proto::pb::from_step::Message as ToSrun;
+use gpun_proto::pb::to_step::Message as FromSrun;
+use gpun_proto::pb::{FromStep, StepLeave, StepReady, ToStep};
 use gpun_proto::seal::{Session, Side};
 use gpun_proto::step::{Frames, PIECE_BYTES, frame, is_afar};
-use tokio::io::Interest;
+use tokio::io::{Interest, Ready};
 use tokio::net::UnixStream;
 use tokio::time::{Instant, timeout_at};
 
-use super::away::{Dumper, Session as Saved};
-use super::returns::{Came, Returns};
+use super::away::{DumperConnection, SavedStep};
+use super::returns::{Handover, HandoverSocket};
 
-/// srun may come back for so long after the other machine fell silent. It tries for as long.
+#[doc(hidden)]
+pub use {SrunEvent as Turn, SrunLink as Line};
+
+/// How long srun may take to reconnect after its machine has fallen silent. srun keeps trying for the same time.
 const SILENCE_WAIT: Duration = Duration::from_secs(60);
 
-/// The same after the other machine said that nobody is there. It does so for a broken network, and for an srun that was killed
-/// while something was on its way to it.
+/// How long srun may take to reconnect after its machine has reset the connection. That happens when the network
+/// breaks, but also when srun is killed while data is on its way to it.
 const RESET_WAIT: Duration = Duration::from_secs(10);
 
-/// What happened.
-pub enum Turn {
-    /// srun says something.
-    Heard(Heard),
-    /// It has heard something, so there may be room for more.
+/// An event on a [`SrunLink`].
+pub enum SrunEvent {
+    /// srun has sent a message.
+    Heard(FromSrun),
+    /// srun has acknowledged messages, so there may be room for more.
     Room,
-    /// Somebody else wants to look on.
+    /// A watcher has connected, with this key.
     Joined(UnixStream, Option<Session>),
-    /// The job is to be saved.
-    Dumper(Dumper),
-    /// It closed because it was told to, and will be back.
+    /// The job is about to be saved.
+    Dumper(DumperConnection),
+    /// srun has disconnected after [`SrunLink::leave`], and will be back.
     Left,
-    /// It is gone for good, or speaks no sense.
+    /// srun has disconnected for good, or has broken the protocol.
     Gone,
 }
 
-/// The conversation.
-pub struct Line {
+/// The state of the connection after a read.
+enum ConnectionState {
+    Open,
+    Closed,
+}
+
+/// The step's side of the link to srun.
+pub struct SrunLink {
     stream: Option<UnixStream>,
     frames: Frames,
     outbox: Outbox,
     inbox: Inbox,
-    /// While there is no connection: how long one is waited for.
-    until: Instant,
-    returns: Returns,
-    /// It was told to close.
+    /// While there is no connection, the time at which srun counts as gone.
+    reconnect_deadline: Instant,
+    handovers: HandoverSocket,
+    /// True from when srun is asked to disconnect until it does.
     is_leaving: bool,
 }
 
-impl Line {
-    /// Begins; srun was let in.
-    pub fn new(stream: UnixStream, session: Option<Session>, returns: Returns) -> Self {
-        let mut line = Self {
+impl SrunLink {
+    /// Starts a link on the connection of an srun that has been authenticated.
+    pub fn new(stream: UnixStream, session: Option<Session>, handovers: HandoverSocket) -> Self {
+        let mut link = Self {
             stream: None,
             frames: Frames::default(),
             outbox: Outbox::default(),
             inbox: Inbox::default(),
-            until: Instant::now(),
-            returns,
+            reconnect_deadline: Instant::now(),
+            handovers,
             is_leaving: false,
         };
-        line.connect(0, stream, session);
-        line
+        link.connect(0, stream, session);
+        link
     }
 
-    /// Goes on with one that was saved; srun will be back.
-    pub fn again(session: &Saved, returns: Returns) -> Self {
+    /// Restores a saved link, which waits for srun to reconnect.
+    pub fn again(saved: &SavedStep, handovers: HandoverSocket) -> Self {
         Self {
             stream: None,
             frames: Frames::default(),
-            outbox: Outbox::again(session.heard, session.unheard.clone()),
-            inbox: Inbox::again(session.taken),
-            until: Instant::now() + SILENCE_WAIT,
-            returns,
+            outbox: Outbox::again(saved.heard, saved.unheard.clone()),
+            inbox: Inbox::again(saved.taken),
+            reconnect_deadline: Instant::now() + SILENCE_WAIT,
+            handovers,
             is_leaving: false,
         }
     }
 
-    /// Notes in a session how far both sides are.
-    pub fn save(&mut self, session: &mut Saved) {
-        (session.heard, session.unheard) = self.outbox.left();
-        session.taken = self.inbox.tell();
+    /// Stores the counters of both sides and the unacknowledged messages in `saved`.
+    pub fn save(&mut self, saved: &mut SavedStep) {
+        (saved.heard, saved.unheard) = self.outbox.left();
+        saved.taken = self.inbox.tell();
     }
 
-    /// Whether srun is there.
     pub fn is_connected(&self) -> bool {
         self.stream.is_some()
     }
 
-    /// Has srun close, and come back later.
+    /// Asks srun to disconnect, and to come back later.
     pub fn leave(&mut self) {
-        self.say(&FromStep { message: Some(Say::Leave(StepLeave {})) });
+        self.say(&FromStep { message: Some(ToSrun::Leave(StepLeave {})) });
         self.is_leaving = true;
     }
 
-    /// From now on srun is expected.
+    /// Restarts the time in which srun has to reconnect.
     pub fn expect_back(&mut self) {
-        self.until = Instant::now() + SILENCE_WAIT;
+        self.reconnect_deadline = Instant::now() + SILENCE_WAIT;
     }
 
-    /// The newest connection counts, if srun has all that is not kept any more.
-    fn connect(&mut self, heard: u64, stream: UnixStream, session: Option<Session>) {
-        let ready = StepReady { heard: self.inbox.tell() };
-        let ready = frame(&FromStep { message: Some(Say::Ready(ready)) });
-        if self.outbox.begin(ready, heard, session.and_then(|key| key.seal(Side::Step))).is_ok() {
-            self.frames = Frames::default();
-            self.frames.open_with(session.and_then(|key| key.seal(Side::Client)));
-            (self.stream, self.is_leaving) = (Some(stream), false);
-        }
-    }
-
-    /// Says something, as soon as srun takes it.
+    /// Queues a message, which [`SrunLink::turn`] sends.
     pub fn say(&mut self, message: &FromStep) {
         self.outbox.say(frame(message));
     }
 
-    /// Whether more may be said that can wait.
+    /// Returns false while so much is unacknowledged that messages which can wait should do so.
     pub fn has_room(&self) -> bool {
         self.outbox.has_room()
     }
 
-    /// Whether srun has dealt with everything.
+    /// Returns true if srun has acknowledged every message.
     pub fn is_heard(&self) -> bool {
         self.outbox.is_heard()
     }
 
-    fn came(&mut self, came: Came) -> Option<Turn> {
-        match came {
-            Came::Dumper(stream) => Some(Turn::Dumper(Dumper(stream))),
-            Came::Back(hello, stream) if hello.attach => Some(Turn::Joined(stream, Session::read(&hello.random))),
-            Came::Back(hello, stream) => {
+    /// Sends queued messages to srun until an event occurs. The future can be dropped at any time without a loss.
+    pub async fn turn(&mut self) -> SrunEvent {
+        loop {
+            if let Some(event) = self.next_received() {
+                return event;
+            }
+            if let Some(event) = self.wait_for_io().await {
+                return event;
+            }
+        }
+    }
+
+    /// Decodes the next message that has arrived, if there is a complete one.
+    fn next_received(&mut self) -> Option<SrunEvent> {
+        let message = match self.frames.next_message::<ToStep>() {
+            Ok(None) => return None,
+            Ok(Some(ToStep { message: Some(message) })) => message,
+            Ok(Some(_)) | Err(_) => return Some(SrunEvent::Gone),
+        };
+        if let FromSrun::Heard(count) = message {
+            return Some(if self.outbox.heard(count).is_ok() { SrunEvent::Room } else { SrunEvent::Gone });
+        }
+        let input_bytes = if let FromSrun::Input(piece) = &message { piece.bytes.len() } else { 0 };
+        if let Some(count) = self.inbox.took(input_bytes) {
+            self.outbox.say_aside(frame(&FromStep { message: Some(ToSrun::Heard(count)) }));
+        }
+        Some(SrunEvent::Heard(message))
+    }
+
+    /// Waits for a new connection, or until the present one is ready, and then transfers what it can.
+    async fn wait_for_io(&mut self) -> Option<SrunEvent> {
+        let Some(stream) = &self.stream else {
+            return match timeout_at(self.reconnect_deadline, self.handovers.next()).await {
+                Ok(handover) => self.on_handover(handover),
+                Err(_) => Some(SrunEvent::Gone),
+            };
+        };
+        let has_output = !self.outbox.rest().is_empty();
+        let interest = if has_output { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
+        let ready = tokio::select! {
+            ready = stream.ready(interest) => ready,
+            // An srun that was asked to leave may be back before its disconnection is noticed.
+            handover = self.handovers.next(), if !self.is_leaving => return self.on_handover(handover),
+        };
+        match ready.and_then(|ready| transfer(stream, ready, &mut self.outbox, &mut self.frames)) {
+            Ok(ConnectionState::Open) => None,
+            Ok(ConnectionState::Closed) | Err(_) if self.is_leaving => {
+                self.stream = None;
+                self.is_leaving = false;
+                self.expect_back();
+                Some(SrunEvent::Left)
+            }
+            Err(error) if is_afar(stream) => {
+                let is_reset = matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe);
+                self.reconnect_deadline = Instant::now() + if is_reset { RESET_WAIT } else { SILENCE_WAIT };
+                self.stream = None;
+                None
+            }
+            // srun closes the connection in order when it exits, and a local connection breaks for no other reason.
+            Ok(ConnectionState::Closed) | Err(_) => Some(SrunEvent::Gone),
+        }
+    }
+
+    fn on_handover(&mut self, handover: Handover) -> Option<SrunEvent> {
+        match handover {
+            Handover::Dumper(stream) => Some(SrunEvent::Dumper(DumperConnection(stream))),
+            Handover::Back(hello, stream) if hello.attach => {
+                Some(SrunEvent::Joined(stream, Session::read(&hello.random)))
+            }
+            Handover::Back(hello, stream) => {
                 self.connect(hello.heard, stream, Session::read(&hello.random));
                 None
             }
         }
     }
 
-    /// Carries what was said to srun, until something happens. It can be dropped at any moment without a loss.
-    pub async fn turn(&mut self) -> Turn {
-        loop {
-            match self.frames.next_message::<ToStep>() {
-                Ok(Some(ToStep { message: Some(Heard::Heard(count)) })) => {
-                    return if self.outbox.heard(count).is_ok() { Turn::Room } else { Turn::Gone };
-                }
-                Ok(Some(ToStep { message: Some(message) })) => {
-                    let bytes = if let Heard::Input(piece) = &message { piece.bytes.len() } else { 0 };
-                    if let Some(count) = self.inbox.took(bytes) {
-                        self.outbox.say_aside(frame(&FromStep { message: Some(Say::Heard(count)) }));
-                    }
-                    return Turn::Heard(message);
-                }
-                Ok(Some(_)) => return Turn::Gone,
-                Ok(None) => {}
-                Err(_) => return Turn::Gone,
-            }
-            let Some(stream) = &self.stream else {
-                let Ok(came) = timeout_at(self.until, self.returns.next()).await else { return Turn::Gone };
-                match self.came(came) {
-                    Some(turn) => return turn,
-                    None => continue,
-                }
-            };
-            let is_writing = !self.outbox.rest().is_empty();
-            let interest = if is_writing { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
-            let ready = tokio::select! {
-                ready = stream.ready(interest) => ready,
-                // An srun that was told to close may be back before that is noticed.
-                came = self.returns.next(), if !self.is_leaving => match self.came(came) {
-                    Some(turn) => return turn,
-                    None => continue,
-                },
-            };
-            let moved = ready.and_then(|ready| {
-                let mut broken = None;
-                if ready.is_writable() && is_writing {
-                    match stream.try_write(self.outbox.rest()) {
-                        Ok(bytes) => self.outbox.wrote(bytes),
-                        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                        // What srun said before is still read.
-                        Err(error) => broken = Some(error),
-                    }
-                }
-                let mut buffer = vec![0; PIECE_BYTES];
-                match stream.try_read(&mut buffer) {
-                    Ok(read @ 1..) => {
-                        self.frames.push(&buffer[..read]);
-                        Ok(true)
-                    }
-                    Err(error) if broken.is_none() && error.kind() == io::ErrorKind::WouldBlock => Ok(true),
-                    // Only the first to ask is told why a connection broke; the next one sees an end.
-                    other => broken.map_or(other.map(|_| false), Err),
-                }
-            });
-            match moved {
-                Ok(true) => {}
-                Ok(false) | Err(_) if self.is_leaving => {
-                    (self.stream, self.is_leaving) = (None, false);
-                    self.expect_back();
-                    return Turn::Left;
-                }
-                // It closed, as it does when it ends.
-                Ok(false) => return Turn::Gone,
-                Err(error) if is_afar(stream) => {
-                    let is_reset = matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe);
-                    self.until = Instant::now() + if is_reset { RESET_WAIT } else { SILENCE_WAIT };
-                    self.stream = None;
-                }
-                Err(_) => return Turn::Gone,
-            }
+    /// Switches to a new connection from an srun that has received `heard` messages. The connection is dropped if srun
+    /// lacks messages that are no longer kept.
+    fn connect(&mut self, heard: u64, stream: UnixStream, session: Option<Session>) {
+        let ready = StepReady { heard: self.inbox.tell() };
+        let ready = frame(&FromStep { message: Some(ToSrun::Ready(ready)) });
+        if self.outbox.begin(ready, heard, session.and_then(|key| key.seal(Side::Step))).is_ok() {
+            self.frames = Frames::default();
+            self.frames.open_with(session.and_then(|key| key.seal(Side::Client)));
+            self.stream = Some(stream);
+            self.is_leaving = false;
         }
+    }
+}
+
+/// Writes from `outbox` and reads into `frames`, as far as that is possible without waiting.
+fn transfer(
+    stream: &UnixStream,
+    ready: Ready,
+    outbox: &mut Outbox,
+    frames: &mut Frames,
+) -> io::Result<ConnectionState> {
+    let mut write_error = None;
+    if ready.is_writable() && !outbox.rest().is_empty() {
+        match stream.try_write(outbox.rest()) {
+            Ok(length) => outbox.wrote(length),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            Err(error) => write_error = Some(error),
+        }
+    }
+    let mut buffer = vec![0; PIECE_BYTES];
+    let read = stream.try_read(&mut buffer);
+    // What srun sent before the connection broke is still read.
+    if let Ok(length @ 1..) = read {
+        frames.push(&buffer[..length]);
+        return Ok(ConnectionState::Open);
+    }
+    // Only the first call on a broken connection learns the cause. The next one sees an ordinary end.
+    if let Some(error) = write_error {
+        return Err(error);
+    }
+    match read {
+        Ok(_) => Ok(ConnectionState::Closed),
+        Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(ConnectionState::Open),
+        Err(error) => Err(error),
     }
 }

@@ -1,24 +1,39 @@
-//! Which processes a task has started, by what the kernel says of them.
+//! Finds out from `/proc` which processes a task has started.
 
 use std::path::Path;
 
 use crate::sys::Sys;
 
-/// How many parents are looked at: a job decides how deep its processes are nested.
+/// The most ancestors that are examined. A job can nest its processes as deeply as it likes.
 const DEPTH_MAX: usize = 64;
 
-/// True if the process, or one above it, is in the session of one of these tasks. Each task leads a session.
-pub fn descends_from(sys: &dyn Sys, pid: i32, tasks: &[i32]) -> bool {
-    let ancestors = std::iter::successors(parent_and_session(sys, pid), |(parent, _)| parent_and_session(sys, *parent));
-    ancestors.take(DEPTH_MAX).any(|(_, session)| tasks.contains(&session))
+struct ProcessStat {
+    parent: i32,
+    session: i32,
 }
 
-fn parent_and_session(sys: &dyn Sys, pid: i32) -> Option<(i32, i32)> {
+/// Returns true if a process or one of its ancestors is in the session of one of these tasks. Each task leads a
+/// session.
+pub fn descends_from(sys: &dyn Sys, mut pid: i32, tasks: &[i32]) -> bool {
+    for _ in 0..DEPTH_MAX {
+        let Some(stat) = read_stat(sys, pid) else { return false };
+        if tasks.contains(&stat.session) {
+            return true;
+        }
+        pid = stat.parent;
+    }
+    false
+}
+
+fn read_stat(sys: &dyn Sys, pid: i32) -> Option<ProcessStat> {
     let stat = sys.read(Path::new(&format!("/proc/{pid}/stat"))).ok()?;
     let stat = String::from_utf8_lossy(&stat);
-    // The program's name may hold anything. State, parent, process group and session follow it.
-    let mut numbers = stat.rsplit_once(')')?.1.split_whitespace().map(|field| field.parse().ok());
-    Some((numbers.nth(1)??, numbers.nth(1)??))
+    // The program's name may contain anything. State, parent, process group and session follow it.
+    let (_, after_name) = stat.rsplit_once(')')?;
+    let mut fields = after_name.split_whitespace();
+    let parent = fields.nth(1)?.parse().ok()?;
+    let session = fields.nth(1)?.parse().ok()?;
+    Some(ProcessStat { parent, session })
 }
 
 #[cfg(test)]

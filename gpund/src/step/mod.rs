@@ -1,25 +1,26 @@
-//! Steps on this node: srun proves with a token that a step is its own, and a process of its own, `gpund-shim step`, runs it.
+//! Runs the steps that `srun` starts on this node.
 //!
-//! | module | noun |
-//! | --- | --- |
-//! | [`keeper`] | which steps may be started, run, or have ended |
-//! | [`ahead`] | a step's process until it may begin |
-//! | [`run`] | the process that runs one step: its tasks, their streams, srun at the other end |
-//! | [`grant`] | what a step may use of the node |
-//! | [`line`] | the conversation with srun, which outlives its connections |
-//! | [`returns`] | how a new connection of a step that runs reaches its process |
-//! | [`away`] | steps stand still while their job is saved, and go on elsewhere |
-//! | [`own_container`] | a container of a step's own |
-//! | [`pmi`] | what the tasks of an MPI program ask the node |
-//! | `ssh` | a step that is a connection to the job's SSH server |
-//! | [`talk`] | what goes between the tasks and srun |
-//! | [`task`] | one task: its pipes or its terminal |
-//! | `terminal` | a task's terminal, which is saved with its job |
-//! | `placed` | the container and the control group in which a step runs |
-//! | `lineage` | which processes a task has started |
-//! | [`status`] | what process 1 and the tasks say of them |
-//! | [`watchers`] | who looks on at a step |
-//! | [`record`] | how a step ended, as a file |
+//! srun connects to gpund, and proves with a token that the step is its own. gpund passes the connection to a new
+//! process, `gpund-shim step`, which runs the step to its end.
+//!
+//! | module | runs in | duty |
+//! | --- | --- | --- |
+//! | [`keeper`] | gpund | admits connections, and reports the ends of steps |
+//! | [`ahead`] | both | holds a step's process until it may begin |
+//! | [`grant`] | both | the CPUs and memory of a step |
+//! | [`record`] | both | a step's files, among them its end |
+//! | [`returns`] | both | passes later connections to a step's process |
+//! | [`away`] | dump, step | pauses steps while their job is saved, and continues them elsewhere |
+//! | [`run`] | step | the entry points of the process |
+//! | `prepared`, [`task`] | step | create the tasks' pipes and files |
+//! | `running`, [`status`] | step | follow the tasks |
+//! | `placed`, `lineage` | step | the container and cgroup of the tasks |
+//! | `streams`, `terminal` | step | forward the tasks' input and output |
+//! | `talk`, [`line`](mod@line) | step | the conversation with srun, which outlives its connections |
+//! | [`watchers`] | step | `sattach` |
+//! | [`own_container`] | step | `srun --container-image` |
+//! | [`pmi`] | step | the servers through which MPI tasks find each other |
+//! | `ssh` | step | a step that is a connection to the job's SSH server |
 
 pub mod ahead;
 pub mod away;
@@ -30,11 +31,14 @@ mod lineage;
 pub mod own_container;
 mod placed;
 pub mod pmi;
+mod prepared;
 pub mod record;
 pub mod returns;
 pub mod run;
+mod running;
 mod ssh;
 pub mod status;
+mod streams;
 mod talk;
 pub mod task;
 mod terminal;

@@ -1,7 +1,7 @@
-//! A container of a step's own, inside of what its job has: `srun --container-image` in a script.
+//! Gives a step a container of its own, within its job's resources: `srun --container-image` in a script.
 //!
-//! It is made and watched by a supervisor, as a job's is, in a folder below the job's. One with a name stays until the job ends, and
-//! later steps of the job that name it run in it.
+//! A supervisor creates and watches that container as it does a job's, in a folder below the job's. A container with a
+//! name stays until the job ends, and later steps of the job that give the same name run in it.
 
 use std::fs::{DirBuilder, File};
 use std::io;
@@ -21,51 +21,49 @@ use crate::sys::process::hold_init;
 use crate::sys::text::RawText;
 use crate::sys::{Linux, Sys, tree};
 
-/// Where a job's other containers are, below its folder.
+#[doc(hidden)]
+pub use OwnContainer as Own;
+
+/// The subfolder of a job's folder that holds its steps' containers.
 pub const FOLDER: &str = "containers";
 
-/// Between two looks at a container that is being made.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+/// The time between two checks of a container that is being created.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Most containers of a job beside its first: each has a small process of root's.
+/// The most containers that a job may have beside its first. Each costs a small process of root's.
 const CONTAINERS_MAX: usize = 64;
 
-/// Longest name, in bytes: it is part of paths.
+/// The longest name of a container, in bytes. The name becomes part of paths.
 const NAME_MAX: usize = 64;
 
-/// The container, while the step runs.
-pub struct Own {
-    /// Its folder.
+/// A running container in which a step's tasks run instead of the job's.
+pub struct OwnContainer {
     pub dir: JobDir,
-    /// What it was made from.
     pub spec: LaunchSpec,
-    /// Its process 1.
     pub running: Running,
-    /// Its supervisor; `None`: it stays when the step ends.
+    /// The supervisor of a container that ends with the step. `None` means that the container has a name, and stays.
     supervisor: Option<Child>,
 }
 
-impl Own {
-    /// Makes the container, or finds it by its name, and gives the tasks its environment and folder.
-    ///
-    /// # Errors
-    /// Why there is none, for the user.
+impl OwnContainer {
+    /// Creates the container, or finds it by its name. Sets the environment and working folder in `launch` to those
+    /// that the tasks have in it. Errors are worded for the user.
     pub async fn open(
         job: &JobDir,
-        of_job: &LaunchSpec,
+        job_spec: &LaunchSpec,
         step: u32,
         wanted: &StepContainer,
         launch: &mut StepLaunch,
     ) -> io::Result<Self> {
-        if of_job.sealed.is_some() {
+        if job_spec.sealed.is_some() {
             return Err(io::Error::other("the steps of a job with --workspace=sync run in its own image"));
         }
-        let name = part(&wanted.name, step)?;
+        let name = part_name(&wanted.name, step)?;
         let folder = job.path().join(FOLDER);
         DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
-        // Two steps may name the same container at once: one of them makes it.
-        let making = File::create(folder.join("lock"))?;
-        making.lock()?;
+        // Two steps may name the same container at once, and only one of them must create it.
+        let creation_lock = File::create(folder.join("lock"))?;
+        creation_lock.lock()?;
         let dir = JobDir::new(folder.join(&name));
         let mut supervisor = None;
         if !dir.shim_alive().unwrap_or(false) {
@@ -73,32 +71,28 @@ impl Own {
                 let why = format!("the job has no container named {}: give --container-image too", wanted.name);
                 return Err(io::Error::other(why));
             }
-            // What an earlier one left.
-            tree::remove(dir.path())?;
-            // The lock is no container.
-            if std::fs::read_dir(&folder)?.count() > CONTAINERS_MAX {
-                return Err(io::Error::other(format!("the job has {CONTAINERS_MAX} containers, and may have no more")));
-            }
-            Cgroups::detect(&Linux)?.make_room_below(&Linux, &of_job.cgroup())?;
-            let spec = spec(of_job, &name, wanted, launch);
-            JobDir::prepare(dir.path(), &spec, b"")?;
+            make_room(&folder, &dir, job_spec)?;
+            JobDir::prepare(dir.path(), &container_spec(job_spec, &name, wanted, launch), b"")?;
             let child = Command::from(dir.shim_command(&std::env::current_exe()?)?).spawn()?;
-            supervisor = Some(child).filter(|_| wanted.name.is_empty());
+            if wanted.name.is_empty() {
+                supervisor = Some(child);
+            }
         }
-        drop(making);
-        let running = wait_for(&dir).await?;
+        drop(creation_lock);
+
+        let running = wait_until_running(&dir).await?;
         let spec = dir.read_launch()?;
-        // The job's user may have written anything there by now.
+        // The job's user may have written anything to this file by now.
         let task = Task::decode(&Linux.read(&dir.run().join("task"))?)
-            .map_err(|_| io::Error::other("the container's task can't be read"))?;
-        // As Pyxis has it: what the image says of a variable counts, unless the step named it.
-        let said = std::mem::take(&mut launch.environment);
-        launch.environment = if supervisor.is_some() { task.env } else { with_own(task.env, said) };
+            .map_err(|_| io::Error::other("cannot read the container's task"))?;
+        // As in Pyxis, the image's value of a variable wins, unless the step has named that variable.
+        let of_step = std::mem::take(&mut launch.environment);
+        launch.environment = if supervisor.is_some() { task.env } else { refresh_step_variables(task.env, of_step) };
         launch.work_dir = task.work_dir;
         Ok(Self { dir, spec, running, supervisor })
     }
 
-    /// Ends it, unless it has a name, and waits until nothing of it is left.
+    /// Ends the container unless it has a name, and waits until nothing of it is left.
     pub async fn close(mut self) {
         let Some(mut supervisor) = self.supervisor.take() else { return };
         if let Ok(init) = hold_init(&self.running) {
@@ -109,10 +103,20 @@ impl Own {
     }
 }
 
-/// The folder's name, and the control group's.
-fn part(name: &str, step: u32) -> io::Result<String> {
-    let plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    if !plain || name.len() > NAME_MAX {
+/// Removes what an earlier container left in `dir`, checks the limit, and lets the job's cgroup have children.
+fn make_room(containers: &Path, dir: &JobDir, job_spec: &LaunchSpec) -> io::Result<()> {
+    tree::remove(dir.path())?;
+    // One of the entries is the lock file.
+    if std::fs::read_dir(containers)?.count() > CONTAINERS_MAX {
+        return Err(io::Error::other(format!("the job has {CONTAINERS_MAX} containers, and may have no more")));
+    }
+    Cgroups::detect(&Linux)?.make_room_below(&Linux, &job_spec.cgroup())
+}
+
+/// Returns the name of the container's folder and cgroup. `name` is the user's, and may be empty.
+fn part_name(name: &str, step: u32) -> io::Result<String> {
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    if !is_plain || name.len() > NAME_MAX {
         let why =
             format!("--container-name={name}: a name is made of letters, digits, '-', '_' and '.', at most {NAME_MAX}");
         return Err(io::Error::other(why));
@@ -120,13 +124,14 @@ fn part(name: &str, step: u32) -> io::Result<String> {
     Ok(if name.is_empty() { format!("step_{step}") } else { format!("name_{name}") })
 }
 
-/// Whether a control group below a job's may be such a container's.
+/// Returns true if a cgroup of this name below a job's may belong to such a container.
 pub fn is_part(group: &str) -> bool {
     group.starts_with("step_") || group.starts_with("name_")
 }
 
-fn spec(of_job: &LaunchSpec, name: &str, wanted: &StepContainer, launch: &StepLaunch) -> LaunchSpec {
-    let none = || RawText::from("/dev/null");
+/// Derives the container's launch from its job's.
+fn container_spec(job_spec: &LaunchSpec, name: &str, wanted: &StepContainer, launch: &StepLaunch) -> LaunchSpec {
+    let null = RawText::from("/dev/null");
     let mounts = wanted.mounts.iter().map(|mount| Mount {
         source: RawText(mount.source.clone()),
         target: RawText(mount.target.clone()),
@@ -137,7 +142,7 @@ fn spec(of_job: &LaunchSpec, name: &str, wanted: &StepContainer, launch: &StepLa
     LaunchSpec {
         part: Some(name.to_owned()),
         env: launch.environment.iter().cloned().map(RawText).collect(),
-        stdio: Stdio { stdin: none(), stdout: none(), stderr: none(), open_mode: OpenMode::Append },
+        stdio: Stdio { stdin: null.clone(), stdout: null.clone(), stderr: null, open_mode: OpenMode::Append },
         root: Root::Image(ImageRoot {
             path: Path::new(&wanted.image).to_owned(),
             tag: None,
@@ -146,12 +151,12 @@ fn spec(of_job: &LaunchSpec, name: &str, wanted: &StepContainer, launch: &StepLa
             remap_root: wanted.remap_root,
             entrypoint: false,
             mount_home: wanted.mount_home,
-            work_dir: Some(wanted.work_dir.as_str()).filter(|dir| !dir.is_empty()).map(RawText::from),
+            work_dir: (!wanted.work_dir.is_empty()).then(|| RawText::from(wanted.work_dir.as_str())),
             env_override: wanted.environment.clone(),
             in_depot: InDepot::read(&wanted.pinned),
         }),
-        // The node's own, such as the cluster's folder, come along.
-        mounts: of_job.mounts.iter().filter(|mount| !mount.by_user).cloned().chain(mounts).collect(),
+        // The node's own mounts, such as the cluster's folder, are inherited from the job.
+        mounts: job_spec.mounts.iter().filter(|mount| !mount.by_user).cloned().chain(mounts).collect(),
         args: Vec::new(),
         hooks: Hooks::default(),
         hold: true,
@@ -161,20 +166,22 @@ fn spec(of_job: &LaunchSpec, name: &str, wanted: &StepContainer, launch: &StepLa
         resume_at: None,
         // No job with such a container is saved.
         moves: Moves { by_itself: true, ..Moves::default() },
-        ..of_job.clone()
+        ..job_spec.clone()
     }
 }
 
-/// What the image set stays; the step's own variables are new for each step.
-fn with_own(image: Vec<Vec<u8>>, step: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
-    let name = |entry: &[u8]| entry.split(|byte| *byte == b'=').next().unwrap_or_default().to_vec();
-    let of_slurm = |name: &[u8]| name.starts_with(b"SLURM") || name.starts_with(b"PMI");
-    let mut all: Vec<Vec<u8>> = image.into_iter().filter(|entry| !of_slurm(&name(entry))).collect();
-    all.extend(step.into_iter().filter(|entry| of_slurm(&name(entry))));
-    all
+/// Returns the environment of a named container, with its Slurm and PMI variables replaced by those of the step.
+fn refresh_step_variables(of_container: Vec<Vec<u8>>, of_step: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+    let mut environment: Vec<Vec<u8>> = of_container.into_iter().filter(|entry| !is_step_variable(entry)).collect();
+    environment.extend(of_step.into_iter().filter(|entry| is_step_variable(entry)));
+    environment
 }
 
-async fn wait_for(dir: &JobDir) -> io::Result<Running> {
+fn is_step_variable(entry: &[u8]) -> bool {
+    entry.starts_with(b"SLURM") || entry.starts_with(b"PMI")
+}
+
+async fn wait_until_running(dir: &JobDir) -> io::Result<Running> {
     loop {
         if let Some(exit) = dir.read_exit()? {
             let why = exit.reason.unwrap_or_else(|| "its container has ended".to_owned());
@@ -186,7 +193,7 @@ async fn wait_for(dir: &JobDir) -> io::Result<Running> {
         if !dir.shim_alive()? && dir.read_exit()?.is_none() {
             return Err(io::Error::other("the supervisor of its container was killed"));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -199,15 +206,16 @@ mod tests {
         for (name, right) in
             [("", Some("step_7")), ("torch-2.1", Some("name_torch-2.1")), ("../x", None), ("a b", None)]
         {
-            assert_eq!(part(name, 7).ok().as_deref(), right, "{name}");
+            assert_eq!(part_name(name, 7).ok().as_deref(), right, "{name}");
         }
-        assert!(part(&"x".repeat(NAME_MAX + 1), 7).is_err());
+        assert!(part_name(&"x".repeat(NAME_MAX + 1), 7).is_err());
     }
 
     #[test]
     fn a_named_container_gets_each_steps_own_variables() {
         let list = |entries: &[&str]| entries.iter().map(|entry| entry.as_bytes().to_vec()).collect::<Vec<_>>();
-        let env = with_own(list(&["PATH=/image", "SLURM_STEP_ID=1"]), list(&["PATH=/host", "SLURM_STEP_ID=2"]));
+        let env =
+            refresh_step_variables(list(&["PATH=/image", "SLURM_STEP_ID=1"]), list(&["PATH=/host", "SLURM_STEP_ID=2"]));
         assert_eq!(env, list(&["PATH=/image", "SLURM_STEP_ID=2"]));
     }
 }

@@ -1,6 +1,8 @@
-//! Where a step is in the machine: below process 1 of a container, and in a control group of its own.
+//! A step's position in the machine: below process 1 of a container, and in a cgroup of its own.
 
+use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -11,8 +13,8 @@ use gpun_proto::pb::StepBind;
 use nix::sched::{CloneFlags, CpuSet, sched_setaffinity, setns};
 use nix::unistd::Pid;
 
-use super::away::Session;
-use super::grant::Grant;
+use super::away::SavedStep;
+use super::grant::StepGrant;
 use super::lineage;
 use super::record::StepFiles;
 use crate::launch::folder::JobDir;
@@ -21,205 +23,249 @@ use crate::sys::cgroup::Cgroups;
 use crate::sys::process::hold_init;
 use crate::sys::{Held, Linux, Sys, probe};
 
-/// How long killed processes may resist.
+/// How long processes may resist SIGKILL.
 const KILL_PATIENCE: Duration = Duration::from_secs(10);
 
-/// Where a job's process numbers go on from: the first, and how many there are. They stay well below the 32768 that any next node allows.
-const FIRST_PIDS: (u16, u16) = (2000, 24_000);
+/// The range from which a job's next pid is drawn. It ends well below 32768, which any node allows that the job may
+/// move to.
+const SCATTERED_PIDS: std::ops::Range<u16> = 2000..26_000;
 
-/// Process 1 of the job's container.
-pub(super) struct Init {
+/// A handle to process 1 of a container. Its pid may be reused once it has exited, so whatever is read from `/proc` by
+/// that pid counts only if the process is alive afterwards.
+pub(super) struct ContainerInit {
+    /// The pid on the host.
     pub(super) pid: i32,
     pub(super) process: Held,
 }
 
-impl Init {
+/// A child of a container's process 1.
+pub(super) struct InitChild {
+    pub(super) container_pid: i32,
+    host_pid: i32,
+}
+
+impl ContainerInit {
     pub(super) fn hold(running: &Running) -> io::Result<Self> {
         Ok(Self { pid: running.init_pid, process: hold_init(running)? })
     }
 
+    pub(super) fn is_alive(&self) -> bool {
+        self.process.lives()
+    }
+
+    fn check_alive(&self) -> io::Result<()> {
+        if self.is_alive() { Ok(()) } else { Err(io::Error::other("the job has ended")) }
+    }
+
+    /// Sends an order to process 1. A failure is only logged.
     pub(super) fn order(&self, order: Order) {
         if let Err(error) = self.process.order(order) {
-            eprintln!("gpund-shim step: process 1 takes no order: {error}");
+            eprintln!("gpund-shim step: cannot send an order to process 1: {error}");
         }
     }
 
-    /// See [`scatter_pids`]. A job does without it.
+    /// Makes the container's pids continue from a random number. An editor that has noted its server's pid in the home
+    /// folder then finds no such process in another job. A failure is only logged.
     pub(super) fn scatter_pids(&self) {
-        if let Err(error) = scatter_pids(self) {
-            eprintln!("gpund-shim step: the job's process numbers stay as they are: {error}");
+        if let Err(error) = self.try_scatter_pids() {
+            eprintln!("gpund-shim step: cannot randomise the job's pids: {error}");
         }
     }
 
-    /// Its root folder, opened; an error if it has ended.
-    pub(super) fn root(&self) -> io::Result<std::fs::File> {
-        use std::os::unix::fs::OpenOptionsExt;
-        let mut options = std::fs::OpenOptions::new();
-        let file = options.read(true).custom_flags(libc::O_PATH).open(format!("/proc/{}/root", self.pid))?;
-        if self.process.lives() { Ok(file) } else { Err(io::Error::other("the job has ended")) }
+    fn try_scatter_pids(&self) -> io::Result<()> {
+        let namespace = File::open(format!("/proc/{}/ns/pid", self.pid))?;
+        self.check_alive()?;
+        let last_pid = rand::random_range(SCATTERED_PIDS);
+        // `setns` affects all later children of the calling thread, so it gets a thread of its own.
+        let thread = std::thread::spawn(move || set_last_pid(namespace, last_pid));
+        thread.join().unwrap_or_else(|_| Err(io::Error::other("its thread has failed")))
     }
 
-    /// Returns the number inside the container of a process that is its child.
-    pub(super) fn child_number(&self, pid: i32) -> Option<i32> {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        let is_child = last_number(&status, "PPid:")? == self.pid && self.process.lives();
+    /// Opens the container's root folder.
+    pub(super) fn open_root(&self) -> io::Result<File> {
+        let root = OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(format!("/proc/{}/root", self.pid))?;
+        self.check_alive()?;
+        Ok(root)
+    }
+
+    /// Translates a pid on the host to the pid inside the container. Returns `None` unless it is a child of process 1.
+    pub(super) fn container_pid_of_child(&self, host_pid: i32) -> Option<i32> {
+        let status = fs::read_to_string(format!("/proc/{host_pid}/status")).ok()?;
+        let is_child = last_number(&status, "PPid:")? == self.pid && self.is_alive();
         if is_child { last_number(&status, "NSpid:") } else { None }
     }
 
-    /// Returns its children's numbers inside and outside. While some end, the kernel's list may leave out others.
-    pub(super) fn children(&self) -> Vec<(i32, i32)> {
-        let path = format!("/proc/{0}/task/{0}/children", self.pid);
-        let text = std::fs::read_to_string(path).unwrap_or_default();
-        let pids = text.split_whitespace().filter_map(|pid| pid.parse().ok());
-        pids.filter_map(|pid| Some((self.child_number(pid)?, pid))).collect()
+    /// Lists the children of process 1. While some of them exit, the kernel's list may omit others.
+    pub(super) fn children(&self) -> Vec<InitChild> {
+        let list = fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.pid)).unwrap_or_default();
+        let mut children = Vec::new();
+        for host_pid in list.split_whitespace().filter_map(|pid| pid.parse().ok()) {
+            if let Some(container_pid) = self.container_pid_of_child(host_pid) {
+                children.push(InitChild { container_pid, host_pid });
+            }
+        }
+        children
     }
 }
 
-/// Where the step is in the machine.
-pub(super) struct Placed<'a> {
+/// Sets the last pid of a pid namespace. The setting applies to its writer's namespace, so a child in there writes it.
+fn set_last_pid(namespace: File, last_pid: u16) -> io::Result<()> {
+    setns(namespace, CloneFlags::CLONE_NEWPID)?;
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", &format!("echo {last_pid} > /proc/sys/kernel/ns_last_pid")]).env_clear().stdin(Stdio::null());
+    if shell.status()?.success() { Ok(()) } else { Err(io::Error::other("cannot write ns_last_pid")) }
+}
+
+/// Returns the last number in the line of a process's `status` that begins with `name`.
+fn last_number(status: &str, name: &str) -> Option<i32> {
+    status.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().last()?.parse().ok()
+}
+
+/// The container, cgroup and CPUs of one step.
+pub(super) struct Placement<'a> {
     pub(super) dir: JobDir,
-    system: &'a Linux,
     cgroups: &'a Cgroups,
-    group: String,
-    job_group: String,
-    oom_before: u64,
-    pub(super) step: u32,
-    pub(super) init: Init,
-    pub(super) grant: Grant,
-    /// How tasks are bound to the CPUs of `grant`; `None`: these are not the machine's own.
+    step_cgroup: String,
+    job_cgroup: String,
+    /// The number of OOM kills in the job before the step began.
+    oom_kills_before: u64,
+    step: u32,
+    pub(super) init: ContainerInit,
+    pub(super) grant: StepGrant,
+    /// How tasks are bound to the CPUs of `grant`. They are not bound if those are not the machine's real CPUs.
     pub(super) bind: Option<StepBind>,
     pub(super) node: String,
 }
 
-impl<'a> Placed<'a> {
+impl<'a> Placement<'a> {
     pub(super) fn new(
         dir: &JobDir,
         cgroups: &'a Cgroups,
         spec: &LaunchSpec,
         step: u32,
-        init: Init,
-        grant: Grant,
+        init: ContainerInit,
+        grant: StepGrant,
     ) -> Self {
-        let job_group = spec.cgroup();
-        let group = format!("{job_group}/step_{step}");
-        let oom_before = cgroups.oom_kills(&Linux, &job_group);
-        let node = spec.node_name.clone();
+        let job_cgroup = spec.cgroup();
         Self {
             dir: dir.clone(),
-            system: &Linux,
             cgroups,
-            group,
-            job_group,
-            oom_before,
+            step_cgroup: format!("{job_cgroup}/step_{step}"),
+            oom_kills_before: cgroups.oom_kills(&Linux, &job_cgroup),
+            job_cgroup,
             step,
             init,
             grant,
             bind: None,
-            node,
+            node: spec.node_name.clone(),
         }
     }
 
-    /// Puts the tasks of a step that was restored into its group, with what they have started.
-    pub(super) fn take_back(&self, session: &Session, files: &StepFiles) {
+    /// Returns true if the job is being ended because it has to leave this machine.
+    pub(super) fn is_sent_away(&self) -> bool {
+        self.dir.sent_away().exists()
+    }
+
+    /// Has process 1 send a signal to the step's tasks.
+    pub(super) fn signal_tasks(&self, signal: u8) {
+        self.init.order(Order::Step(self.step, signal));
+    }
+
+    /// Moves the tasks of a restored step into its cgroup, together with the processes that they have started.
+    pub(super) fn adopt_restored(&self, saved: &SavedStep, files: &StepFiles) {
         let children = self.init.children();
-        let live = session.tasks.iter().filter(|task| task.end.is_none());
-        let found = live.filter_map(|task| {
-            let (_, pid) = children.iter().find(|(inside, _)| Some(*inside) == task.inside)?;
-            Some((task.number, *pid))
-        });
-        let tasks: Vec<(u32, i32)> = found.collect();
-        for (_, pid) in &tasks {
-            if let Err(error) = self.enter(*pid, session.tasks.len(), 0) {
-                eprintln!("gpund-shim step: a task is not put into the step's group: {error}");
+        let mut tasks = Vec::new();
+        for task in saved.tasks.iter().filter(|task| task.end.is_none()) {
+            let Some(child) = children.iter().find(|child| Some(child.container_pid) == task.inside) else { continue };
+            if let Err(error) = self.enter(child.host_pid, saved.tasks.len(), 0) {
+                eprintln!("gpund-shim step: cannot put a task into the step's cgroup: {error}");
             }
+            tasks.push((task.number, child.host_pid));
         }
-        let leaders: Vec<i32> = tasks.iter().map(|(_, pid)| *pid).collect();
-        for controller in std::iter::once("freezer").chain(self.grant.memory_mib.map(|_| "memory")) {
-            let belongs = |pid| self.init.process.lives() && lineage::descends_from(self.system, pid, &leaders);
-            self.cgroups.gather(self.system, controller, &self.job_group, &self.group, &belongs);
+        let task_pids: Vec<i32> = tasks.iter().map(|(_, pid)| *pid).collect();
+        self.gather_descendants("freezer", &task_pids);
+        if self.grant.memory_mib.is_some() {
+            self.gather_descendants("memory", &task_pids);
         }
-        note(files, &tasks);
+        record_task_pids(files, &tasks);
     }
 
-    /// Moves a task into the step's group, so that whatever it leaves behind is found. Version 1: only where processes are
-    /// frozen, as counters are the job's, and where memory is limited if the step has a limit of its own. Returns the CPUs to which
-    /// the task was bound.
-    pub(super) fn enter(&self, pid: i32, tasks: usize, local: usize) -> io::Result<Option<Vec<u32>>> {
+    fn gather_descendants(&self, controller: &str, task_pids: &[i32]) {
+        self.cgroups.gather(&Linux, controller, &self.job_cgroup, &self.step_cgroup, &|pid| {
+            self.init.is_alive() && lineage::descends_from(&Linux, pid, task_pids)
+        });
+    }
+
+    /// Binds the `local`th of `task_count` tasks to its CPUs, and moves it into the step's cgroup, so that whatever it
+    /// leaves behind is found. Returns the CPUs, if it was bound.
+    ///
+    /// With cgroup v1 the task moves only in the freezer's hierarchy, because the counters are the job's. It also moves
+    /// in the memory hierarchy if the step has a limit of its own.
+    pub(super) fn enter(&self, pid: i32, task_count: usize, local: usize) -> io::Result<Option<Vec<u32>>> {
         let task = Held::open(pid)?;
-        if self.init.child_number(pid).is_none() {
+        if self.init.container_pid_of_child(pid).is_none() {
             return Err(io::Error::other("it has ended"));
         }
-        let bound = self.bind.as_ref().and_then(|bind| self.grant.cpus_of(bind, tasks, local, &probe::place));
-        if let Some(cpus) = &bound {
-            let mut set = CpuSet::new();
-            cpus.iter().try_for_each(|cpu| set.set(*cpu as usize))?;
-            sched_setaffinity(Pid::from_raw(pid), &set)?;
+        let cpus = self.bind.as_ref().and_then(|bind| self.grant.cpus_of(bind, task_count, local, &probe::place));
+        if let Some(cpus) = &cpus {
+            set_affinity(pid, cpus)?;
         }
-        if let Some(folder) = self.cgroups.folder("freezer", &self.group) {
-            self.join(&folder, pid)?;
+        if let Some(folder) = self.cgroups.folder("freezer", &self.step_cgroup) {
+            join_cgroup(&folder, pid)?;
         }
-        if let (Some(mib), Some(folder)) = (self.grant.memory_mib, self.cgroups.folder("memory", &self.group)) {
-            self.join(&folder, pid)?;
-            let bytes = mib.saturating_mul(1 << 20);
-            self.cgroups.limit_memory(self.system, &self.job_group, &self.group, bytes)?;
+        if let Some(limit_mib) = self.grant.memory_mib
+            && let Some(folder) = self.cgroups.folder("memory", &self.step_cgroup)
+        {
+            join_cgroup(&folder, pid)?;
+            let bytes = limit_mib.saturating_mul(1 << 20);
+            self.cgroups.limit_memory(&Linux, &self.job_cgroup, &self.step_cgroup, bytes)?;
         }
-        if task.lives() { Ok(bound) } else { Err(io::Error::other("it ended meanwhile")) }
+        if task.lives() { Ok(cpus) } else { Err(io::Error::other("it ended meanwhile")) }
     }
 
-    fn join(&self, folder: &Path, pid: i32) -> io::Result<()> {
-        match std::fs::create_dir(folder) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-            _ => {}
-        }
-        self.system.write(&folder.join("cgroup.procs"), pid.to_string().as_bytes())
-    }
-
-    /// With the job's first process its whole group goes, and soon there may be another of that name: the job's next attempt.
-    pub(super) fn kill(&self) {
-        let is_ours = || self.init.process.lives();
-        if let Err(error) = self.cgroups.kill_while(self.system, &self.group, KILL_PATIENCE, &is_ours) {
+    /// Kills the processes in the step's cgroup, but only while the container lives. After that the job's cgroup is
+    /// removed, and its name may soon belong to the job's next attempt.
+    pub(super) fn kill_cgroup(&self) {
+        if let Err(error) = self.cgroups.kill_while(&Linux, &self.step_cgroup, KILL_PATIENCE, &|| self.init.is_alive())
+        {
             eprintln!("gpund-shim step: {error}");
         }
     }
 
-    pub(super) fn remove(&self) {
-        if self.init.process.lives() {
-            let _ = self.cgroups.remove(self.system, &self.group);
+    pub(super) fn remove_cgroup(&self) {
+        if self.init.is_alive() {
+            let _ = self.cgroups.remove(&Linux, &self.step_cgroup);
         }
     }
 
+    /// Returns true if the job's or the step's memory limit has killed a process since the step began.
     pub(super) fn had_oom(&self) -> bool {
-        self.cgroups.oom_kills(self.system, &self.job_group) > self.oom_before
-            || (self.grant.memory_mib.is_some() && self.cgroups.oom_kills(self.system, &self.group) > 0)
+        self.cgroups.oom_kills(&Linux, &self.job_cgroup) > self.oom_kills_before
+            || (self.grant.memory_mib.is_some() && self.cgroups.oom_kills(&Linux, &self.step_cgroup) > 0)
     }
 }
 
-/// Notes which processes the tasks are. Without that, all of them are measured as one.
-pub(super) fn note(files: &StepFiles, tasks: &[(u32, i32)]) {
+fn set_affinity(pid: i32, cpus: &[u32]) -> io::Result<()> {
+    let mut set = CpuSet::new();
+    for cpu in cpus {
+        set.set(*cpu as usize)?;
+    }
+    Ok(sched_setaffinity(Pid::from_raw(pid), &set)?)
+}
+
+/// Moves a process into the cgroup with this folder, which is created if necessary.
+fn join_cgroup(folder: &Path, pid: i32) -> io::Result<()> {
+    if let Err(error) = fs::create_dir(folder)
+        && error.kind() != io::ErrorKind::AlreadyExists
+    {
+        return Err(error);
+    }
+    Linux.write(&folder.join("cgroup.procs"), pid.to_string().as_bytes())
+}
+
+/// Records the number and host pid of each task. If that fails, all tasks are measured as one.
+pub(super) fn record_task_pids(files: &StepFiles, tasks: &[(u32, i32)]) {
     if let Err(error) = files.write_tasks(tasks) {
-        eprintln!("gpund-shim step: its tasks can't be noted: {error}");
+        eprintln!("gpund-shim step: cannot record the tasks' pids: {error}");
     }
-}
-
-/// Returns the last number in a line of a process's `status`.
-fn last_number(status: &str, name: &str) -> Option<i32> {
-    status.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().last()?.parse().ok()
-}
-
-/// Lets the job's process numbers go on from a random place. An editor that has noted its server's number in the home then finds no
-/// process of that number in another job. The kernel's setting is that of the namespace of who writes it.
-fn scatter_pids(init: &Init) -> io::Result<()> {
-    let space = std::fs::File::open(format!("/proc/{}/ns/pid", init.pid))?;
-    if !init.process.lives() {
-        return Err(io::Error::other("the job has ended"));
-    }
-    let first = FIRST_PIDS.0 + rand::random_range(0..FIRST_PIDS.1);
-    let write = move || {
-        setns(space, CloneFlags::CLONE_NEWPID)?;
-        let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", &format!("echo {first} > /proc/sys/kernel/ns_last_pid")]).env_clear().stdin(Stdio::null());
-        shell.status()?.success().then_some(()).ok_or_else(|| io::Error::other("ns_last_pid cannot be written"))
-    };
-    // The namespace is that of this thread's children from then on.
-    std::thread::spawn(write).join().unwrap_or_else(|_| Err(io::Error::other("its thread has failed")))
 }

@@ -1,5 +1,13 @@
-//! How a step ended, as a file in its job's folder: `steps/N.end`. Beside it `steps/N.lock` is locked while the step's process
-//! lives, and is there once it was ever started.
+//! The files in a job's folder that record what has happened to each of its steps.
+//!
+//! | file in `steps/` | meaning |
+//! | --- | --- |
+//! | `N.lock` | The step has begun. The file is locked while the step's process lives. |
+//! | `N.sock` | The step's process accepts further connections here. |
+//! | `N.tasks` | The file lists the number and pid of each task. |
+//! | `N.ssh` | The step is an SSH connection. |
+//! | `N.left` | The step was saved with its job, and has no end on this node. |
+//! | `N.end` | The file holds the [`StepEnd`]. |
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
@@ -9,41 +17,51 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::launch::folder::write_json;
+use crate::sys::{Linux, Sys};
 
 /// How a step ended.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepEnd {
-    /// When, in milliseconds since 1970.
+    /// The time of the end, in Unix milliseconds.
     pub ended_ms: u64,
-    /// How long it ran; 0: that is not known.
+    /// How long the step ran, or 0 if that is unknown.
     #[serde(default)]
     pub ran_ms: u64,
-    /// Exit code of the task with the greatest.
+    /// The exit code of the task with the greatest wait status.
     pub code: u8,
-    /// Its signal; 0: none.
+    /// The signal that ended that task, or 0.
     pub signal: u8,
-    /// It was ended from outside, or nobody ever asked for its tasks.
+    /// True if the step was ended from outside, or if no srun ever asked for its tasks.
     pub cancelled: bool,
-    /// The kernel killed one of it for want of memory.
+    /// True if the kernel killed a task because memory ran out.
     pub oom: bool,
-    /// It reached its own time limit.
+    /// True if the step reached its own time limit.
     #[serde(default)]
     pub timed_out: bool,
-    /// The biggest task, in KiB.
+    /// The peak memory of the largest task.
     pub max_rss_kib: u64,
-    /// CPU time of all tasks in user mode, in microseconds.
+    /// The CPU time of all tasks in user mode.
     pub user_us: u64,
-    /// CPU time of all tasks in the kernel, in microseconds.
+    /// The CPU time of all tasks in the kernel.
     pub system_us: u64,
 }
 
 impl StepEnd {
-    /// With its times.
+    /// Fills in the time of the end and the duration.
     #[must_use]
     pub fn at(self, started_ms: u64, ended_ms: u64) -> Self {
         Self { ended_ms, ran_ms: ended_ms.saturating_sub(started_ms), ..self }
     }
 }
+
+const FOLDER: &str = "steps";
+
+const LOCK: &str = "lock";
+const SOCKET: &str = "sock";
+const TASKS: &str = "tasks";
+const SSH: &str = "ssh";
+const LEFT: &str = "left";
+const END: &str = "end";
 
 /// The files of one step.
 #[derive(Clone, Debug)]
@@ -53,135 +71,109 @@ pub struct StepFiles {
 }
 
 impl StepFiles {
-    /// Of that step of the job with this folder.
     pub fn new(job_dir: &Path, step: u32) -> Self {
-        Self { folder: job_dir.join("steps"), step }
+        Self { folder: job_dir.join(FOLDER), step }
     }
 
-    fn end(&self) -> PathBuf {
-        self.folder.join(format!("{}.end", self.step))
+    fn path(&self, extension: &str) -> PathBuf {
+        self.folder.join(format!("{}.{extension}", self.step))
     }
 
-    fn lock_path(&self) -> PathBuf {
-        self.folder.join(format!("{}.lock", self.step))
-    }
-
-    /// Where its process takes connections of an srun that comes back.
+    /// Returns the path of the socket through which later connections reach the step's process.
     pub fn socket(&self) -> PathBuf {
-        self.folder.join(format!("{}.sock", self.step))
+        self.path(SOCKET)
     }
 
-    /// Claims the step for the process that runs it; the claim holds while the file is open. None: it was started before.
-    ///
-    /// # Errors
-    /// The folder can't be written.
+    /// Claims the step for the calling process, for as long as the returned file is open. Returns `None` if the step
+    /// has begun before.
     pub fn claim(&self) -> io::Result<Option<File>> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.folder)?;
-        // Locked before it has its name: whoever finds it without a lock takes the step's process for dead.
-        let aside = self.folder.join(format!("{}.{}", self.step, std::process::id()));
-        let file = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&aside)?;
+        // The file is locked before it gets its name, because an unlocked one means that the step's process has died.
+        let temporary = self.path(&std::process::id().to_string());
+        let file = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&temporary)?;
         file.lock()?;
-        let named = fs::hard_link(&aside, self.lock_path());
-        fs::remove_file(&aside)?;
-        match named {
+        let linked = fs::hard_link(&temporary, self.path(LOCK));
+        fs::remove_file(&temporary)?;
+        match linked {
+            Ok(()) => Ok(Some(file)),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(None),
-            other => other.map(|()| Some(file)),
+            Err(error) => Err(error),
         }
     }
 
-    /// Whether it was ever started.
+    /// Returns true if the step has ever been claimed.
     pub fn is_begun(&self) -> bool {
-        self.lock_path().exists()
+        self.path(LOCK).exists()
     }
 
-    /// Whether the process that runs it lives.
+    /// Returns true if the step's process holds its claim.
     pub fn is_alive(&self) -> bool {
-        let Ok(file) = File::open(self.lock_path()) else { return false };
+        let Ok(file) = File::open(self.path(LOCK)) else { return false };
         matches!(file.try_lock(), Err(TryLockError::WouldBlock))
     }
 
-    /// Whether any step of the job with this folder has a process that has not recorded its end yet.
+    /// Lists the steps of a job that have begun, in no particular order.
+    pub(super) fn begun_steps(job_dir: &Path) -> Vec<u32> {
+        // A job that never had a step has no such folder.
+        let names = Linux.list(&job_dir.join(FOLDER)).unwrap_or_default();
+        names.iter().filter_map(|name| name.strip_suffix(".lock")?.parse().ok()).collect()
+    }
+
+    /// Returns true if any step of a job has a process that has not recorded its end yet.
     pub fn any_alive(job_dir: &Path) -> bool {
-        let names =
-            fs::read_dir(Self::new(job_dir, 0).folder).into_iter().flatten().flatten().map(|file| file.file_name());
-        let mut steps = names.filter_map(|name| name.to_str()?.strip_suffix(".lock")?.parse().ok());
-        steps.any(|step| Self::new(job_dir, step).is_alive())
+        Self::begun_steps(job_dir).into_iter().any(|step| Self::new(job_dir, step).is_alive())
     }
 
-    fn tasks_path(&self) -> PathBuf {
-        self.folder.join(format!("{}.tasks", self.step))
-    }
-
-    /// Notes the numbers and processes of its tasks, for whoever measures them.
-    ///
-    /// # Errors
-    /// The folder can't be written.
+    /// Records the number and host pid of each task, so that the tasks can be measured separately.
     pub fn write_tasks(&self, tasks: &[(u32, i32)]) -> io::Result<()> {
-        write_json(&self.tasks_path(), &tasks, false)
+        write_json(&self.path(TASKS), &tasks, false)
     }
 
-    /// Its tasks; none where that is not known.
+    /// Returns the number and host pid of each task, or nothing if they were not recorded.
     pub fn read_tasks(&self) -> Vec<(u32, i32)> {
-        fs::read(self.tasks_path()).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
+        let Ok(json) = fs::read(self.path(TASKS)) else { return Vec::new() };
+        serde_json::from_slice(&json).unwrap_or_default()
     }
 
-    fn connection_path(&self) -> PathBuf {
-        self.folder.join(format!("{}.ssh", self.step))
-    }
-
-    /// Notes that it is an SSH connection.
-    ///
-    /// # Errors
-    /// The folder can't be written.
+    /// Marks the step as an SSH connection.
     pub fn set_connection(&self) -> io::Result<()> {
-        fs::write(self.connection_path(), b"")
+        fs::write(self.path(SSH), b"")
     }
 
-    /// Whether it is one.
+    /// Returns true if the step is an SSH connection.
     pub fn is_connection(&self) -> bool {
-        self.connection_path().exists()
+        self.path(SSH).exists()
     }
 
-    fn left_path(&self) -> PathBuf {
-        self.folder.join(format!("{}.left", self.step))
-    }
-
-    /// Whether it went on elsewhere with its job: it has no end here.
+    /// Returns true if the step continues elsewhere with its job, and so has no end on this node.
     pub fn has_left(&self) -> bool {
-        self.left_path().exists()
+        self.path(LEFT).exists()
     }
 
-    /// Notes that it goes on elsewhere, unless its job does not.
-    ///
-    /// # Errors
-    /// The folder can't be written.
+    /// Marks the step as continuing elsewhere. [`super::away::go_on`] removes the mark if the job stays after all.
     pub fn set_left(&self) -> io::Result<()> {
-        fs::write(self.left_path(), b"")
+        fs::write(self.path(LEFT), b"")
     }
 
-    /// How it ended; none: not yet.
+    /// Returns the step's end, or `None` if it has not been recorded.
     pub fn read_end(&self) -> Option<StepEnd> {
-        serde_json::from_slice(&fs::read(self.end()).ok()?).ok()
+        serde_json::from_slice(&fs::read(self.path(END)).ok()?).ok()
     }
 
-    /// Removes the files of a step that nobody asks about any more.
+    /// Removes the step's files.
     pub fn remove(&self) {
-        for path in
-            [self.end(), self.socket(), self.tasks_path(), self.left_path(), self.connection_path(), self.lock_path()]
-        {
-            // What stays goes with the job's folder.
-            let _ = fs::remove_file(path);
+        for extension in [END, SOCKET, TASKS, LEFT, SSH, LOCK] {
+            // A file that stays is removed with the job's folder.
+            let _ = fs::remove_file(self.path(extension));
         }
     }
 
-    /// Records how it ended. This outlives every process; with the machine the job goes too, so nothing is written through to the disk.
-    ///
-    /// # Errors
-    /// The folder can't be written.
+    /// Records the step's end. The file has to outlive processes, but not the machine, whose crash ends the job too. It
+    /// is therefore not flushed to disk.
     pub fn write_end(&self, end: &StepEnd) -> io::Result<()> {
-        // A client that goes away is how a connection ends.
+        // The normal end of an SSH connection is that its client goes away.
         let is_hung_up = (end.cancelled || end.signal > 0) && self.is_connection();
         let end = if is_hung_up { &StepEnd { code: 0, signal: 0, cancelled: false, ..end.clone() } } else { end };
-        write_json(&self.end(), end, false)
+        write_json(&self.path(END), end, false)
     }
 }

@@ -1,8 +1,10 @@
-//! How a connection that takes the place of a broken one reaches the step's process: gpund, at whose door srun knocks, sends it
-//! there through a socket in the job's folder.
+//! Passes further connections to the process of a running step.
+//!
+//! gpund accepts the connections of watchers, and of an srun that reconnects. It sends their descriptors to a datagram
+//! socket in the job's folder, on which the step's process listens. A dump uses the same socket.
 
 use std::io::{self, IoSlice};
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::{UnixDatagram as StdDatagram, UnixStream as StdStream};
 use std::path::Path;
 
@@ -14,81 +16,80 @@ use tokio::net::{UnixDatagram, UnixStream};
 
 use crate::sys::raw;
 
-/// Longest message, in bytes: a hello.
+#[doc(hidden)]
+pub use {Handover as Came, HandoverSocket as Returns};
+
+/// The size of the longest message, which is a hello.
 const MESSAGE_MAX: usize = 1024;
 
-/// What is said instead of a hello by who wants the step to stand still.
-const STAND: &[u8] = b"stand";
+/// The message that a dump sends instead of a hello.
+const PAUSE_REQUEST: &[u8] = b"stand";
 
-/// Where they arrive.
-pub struct Returns(UnixDatagram);
+/// The socket on which a step's process receives connections.
+pub struct HandoverSocket(UnixDatagram);
 
-/// What arrives there.
-pub enum Came {
-    /// srun, or somebody who looks on.
+/// A connection that has arrived on a [`HandoverSocket`].
+pub enum Handover {
+    /// The connection of srun or of a watcher, with the hello that gpund has read from it.
     Back(StepHello, UnixStream),
-    /// Who saves the job: the step is to stand still.
+    /// The connection of a process that saves the job, and asks the step to pause.
     Dumper(UnixStream),
 }
 
-impl Returns {
-    /// Listens at that path, below folders that only root may enter.
-    ///
-    /// # Errors
-    /// The socket can't be made.
+impl HandoverSocket {
+    /// Listens at `path`, which must be in a folder that only root may enter.
     pub fn open(path: &Path) -> io::Result<Self> {
         by_folder(path, UnixDatagram::bind).map(Self)
     }
 
-    /// The next connection, and how it was begun.
-    pub async fn next(&self) -> Came {
+    /// Waits for the next connection. Invalid messages are skipped.
+    pub async fn next(&self) -> Handover {
+        let mut buffer = [0; MESSAGE_MAX];
         loop {
-            let received = self.0.async_io(Interest::READABLE, || {
-                let mut buffer = [0; MESSAGE_MAX];
-                let (bytes, stream) = raw::receive_with_descriptor(self.0.as_fd(), &mut buffer)?;
-                let said = buffer.get(..bytes).unwrap_or_default();
-                if said == STAND {
-                    return Ok(stream.map(|stream| (None, stream)));
-                }
-                let mut frames = Frames::default();
-                frames.push(said);
-                let hello = frames.next_message::<StepHello>().ok().flatten();
-                Ok(hello.zip(stream).map(|(hello, stream)| (Some(hello), stream)))
-            });
-            let Ok(Some((hello, stream))) = received.await else { continue };
-            let stream = StdStream::from(stream);
-            match (hello, stream.set_nonblocking(true).and_then(|()| UnixStream::from_std(stream))) {
-                (Some(hello), Ok(stream)) => return Came::Back(hello, stream),
-                (None, Ok(stream)) => return Came::Dumper(stream),
-                (_, Err(_)) => {}
+            let received =
+                self.0.async_io(Interest::READABLE, || raw::receive_with_descriptor(self.0.as_fd(), &mut buffer)).await;
+            if let Ok((length, Some(descriptor))) = received
+                && let Some(handover) = decode(buffer.get(..length).unwrap_or_default(), descriptor)
+            {
+                return handover;
             }
         }
     }
 }
 
-/// Sends a connection to the process that listens at that path.
-///
-/// # Errors
-/// Nobody listens there.
+fn decode(message: &[u8], descriptor: OwnedFd) -> Option<Handover> {
+    if message == PAUSE_REQUEST {
+        return Some(Handover::Dumper(to_async(descriptor).ok()?));
+    }
+    let mut frames = Frames::default();
+    frames.push(message);
+    let hello = frames.next_message::<StepHello>().ok()??;
+    Some(Handover::Back(hello, to_async(descriptor).ok()?))
+}
+
+fn to_async(descriptor: OwnedFd) -> io::Result<UnixStream> {
+    let stream = StdStream::from(descriptor);
+    stream.set_nonblocking(true)?;
+    UnixStream::from_std(stream)
+}
+
+/// Sends a connection to the process that listens at `path`. Fails if none does.
 pub fn hand_over(path: &Path, hello: &StepHello, stream: &StdStream) -> io::Result<()> {
     send(path, &frame(hello), stream)
 }
 
-/// Asks the process that listens at that path to stand still for as long as `stream`'s other end is open.
-///
-/// # Errors
-/// Nobody listens there.
+/// Asks the process that listens at `path` to pause while the other end of `stream` is open. Fails if none listens.
 pub fn ask_to_stand(path: &Path, stream: &StdStream) -> io::Result<()> {
-    send(path, STAND, stream)
+    send(path, PAUSE_REQUEST, stream)
 }
 
 fn send(path: &Path, bytes: &[u8], stream: &StdStream) -> io::Result<()> {
     by_folder(path, |path| {
         let socket = StdDatagram::unbound()?;
         let descriptors = [stream.as_raw_fd()];
-        let with = [ControlMessage::ScmRights(&descriptors)];
-        let to = UnixAddr::new(&path)?;
-        sendmsg(socket.as_raw_fd(), &[IoSlice::new(bytes)], &with, MsgFlags::MSG_DONTWAIT, Some(&to))?;
+        let control = [ControlMessage::ScmRights(&descriptors)];
+        let address = UnixAddr::new(&path)?;
+        sendmsg(socket.as_raw_fd(), &[IoSlice::new(bytes)], &control, MsgFlags::MSG_DONTWAIT, Some(&address))?;
         Ok(())
     })
 }
@@ -106,12 +107,12 @@ mod tests {
         let (mut here, there) = StdStream::pair().unwrap();
         let hello = StepHello { heard: 5, ..StepHello::default() };
         assert!(hand_over(&path, &hello, &there).is_err(), "nobody listens");
-        let returns = Returns::open(&path).unwrap();
-        // One that brings nothing is passed over.
+        let returns = HandoverSocket::open(&path).unwrap();
+        // A message without a connection is skipped.
         StdDatagram::unbound().unwrap().send_to(b"junk", &path).unwrap();
         hand_over(&path, &hello, &there).unwrap();
         drop(there);
-        let Came::Back(hello, stream) = returns.next().await else { panic!("srun came") };
+        let Handover::Back(hello, stream) = returns.next().await else { panic!("srun came") };
         let mut stream = stream.into_std().unwrap();
         stream.write_all(b"back").unwrap();
         drop(stream);

@@ -1,4 +1,4 @@
-//! A step that is a connection to the job's SSH server (ADR 0017). The server is put into a job at its first connection.
+//! A step that is a connection to the job's SSH server (ADR 0017). The first connection installs the server in the job.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -7,8 +7,8 @@ use std::os::unix::fs::{DirBuilderExt, lchown};
 use gpun_init::{Order, RUN_DIR, Task, door};
 use gpun_proto::pb::{StepLaunch, StepTask};
 
-use super::placed::Init;
-use super::task::{self, Place};
+use super::placed::ContainerInit;
+use super::task::{self, PipeFolder};
 use crate::launch::folder::JobDir;
 use crate::launch::spec::LaunchSpec;
 use crate::sys::text::to_hex;
@@ -16,14 +16,15 @@ use crate::sys::{Linux, Sys};
 
 static PROGRAM: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/gpun-ssh"));
 
-fn role(name: &str) -> Vec<Vec<u8>> {
-    vec![format!("{RUN_DIR}/{}", door::PROGRAM).into_bytes(), name.into()]
+/// Returns the command line that runs the SSH program in a mode, `start` or `join`.
+fn command_line(mode: &str) -> Vec<Vec<u8>> {
+    vec![format!("{RUN_DIR}/{}", door::PROGRAM).into_bytes(), mode.into()]
 }
 
-/// Makes a launch that of a connection, whatever else its client has asked for.
-pub(super) fn fit(launch: &mut StepLaunch) {
+/// Turns a launch into one task that joins the SSH server. Only the client's environment and key are kept.
+pub(super) fn rewrite_launch(launch: &mut StepLaunch) {
     *launch = StepLaunch {
-        argv: role("join"),
+        argv: command_line("join"),
         work_dir: b"/".to_vec(),
         tasks: vec![StepTask { input: true, ..StepTask::default() }],
         environment: std::mem::take(&mut launch.environment),
@@ -32,41 +33,43 @@ pub(super) fn fit(launch: &mut StepLaunch) {
     };
 }
 
-/// Has process 1 start the server unless it runs. That task is nobody's: it stays out of the step's group, and so outlives the step.
+/// Has process 1 start the server, unless it runs already. That task stays out of the step's cgroup, and so outlives
+/// the step.
 pub(super) fn start_server(
-    (dir, spec): (&JobDir, &LaunchSpec),
+    dir: &JobDir,
+    spec: &LaunchSpec,
     step: u32,
     launch: &StepLaunch,
-    init: &Init,
-    place: &mut Place,
+    init: &ContainerInit,
+    folder: &mut PipeFolder,
 ) -> io::Result<()> {
     install(dir, spec, init)?;
     let key = format!("{}={}", door::KEY, to_hex(&launch.ssh_key)).into_bytes();
-    let [stdin, stdout, stderr] = [(); 3].map(|()| b"/dev/null".to_vec());
     let env = launch.environment.iter().cloned().chain([key]).collect();
     let server = Task {
-        argv: role("start"),
+        argv: command_line("start"),
         env,
         work_dir: b"/".to_vec(),
         umask: spec.umask,
-        stdin,
-        stdout,
-        stderr,
+        stdin: b"/dev/null".to_vec(),
+        stdout: b"/dev/null".to_vec(),
+        stderr: b"/dev/null".to_vec(),
         ..Task::default()
     };
     let sequence = task::sequence(step, 1);
-    place.file(&sequence.to_string(), &server.encode())?;
+    folder.file(&sequence.to_string(), &server.encode())?;
     crate::sys::wait_for_orders(init.pid);
     init.order(Order::Start(sequence));
     Ok(())
 }
 
-/// What is there may have come with a checkpoint, and is left as it is.
-fn install(dir: &JobDir, spec: &LaunchSpec, init: &Init) -> io::Result<()> {
-    let one_by_one = File::open(dir.path())?;
-    one_by_one.lock()?;
-    let (program, folder) = (dir.run().join(door::PROGRAM), dir.run().join(door::FOLDER));
-    // A restore lets the numbers begin at 1 again.
+/// Puts the server's program and folder into the job. Existing ones may have come with a checkpoint, and are kept.
+fn install(dir: &JobDir, spec: &LaunchSpec, init: &ContainerInit) -> io::Result<()> {
+    let install_lock = File::open(dir.path())?;
+    install_lock.lock()?;
+    let program = dir.run().join(door::PROGRAM);
+    let folder = dir.run().join(door::FOLDER);
+    // The marker is in the attempt's folder, because a restore makes the pids begin at 1 again.
     if File::create_new(dir.path().join("scattered")).is_ok() {
         init.scatter_pids();
     }

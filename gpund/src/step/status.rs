@@ -1,7 +1,7 @@
-//! What is told of a step's tasks: a datagram socket in the container's `/.gpun/steps`.
+//! Receives reports about a step's tasks on a datagram socket in the container's `/.gpun/steps`.
 //!
-//! Whoever runs in the job may write there, so nothing is taken on its word: the kernel says which process sent a message, and
-//! only process 1 may say that a task started or ended.
+//! Every process of the job can write to that socket, so a report is not trusted by itself. The kernel says which
+//! process sent it, and only process 1 may report that a task has started or ended.
 
 use std::fs;
 use std::io::{self, IoSliceMut};
@@ -14,55 +14,55 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, UnixAddr, UnixCredentials,
 use tokio::io::Interest;
 use tokio::net::UnixDatagram;
 
-/// Longest message, in bytes.
-const MESSAGE_MAX: usize = 256;
+#[doc(hidden)]
+pub use {StatusSocket as Status, TaskStatus as Said};
 
-/// What a message says.
+const MESSAGE_BYTES_MAX: usize = 256;
+
+/// The most messages that [`StatusSocket::waiting`] reads, so that a process which writes without end cannot hold it
+/// up.
+const WAITING_MAX: usize = 10_000;
+
+/// A report about one task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Said {
-    /// The task was forked.
+pub enum TaskStatus {
+    /// Process 1 has forked the task.
     Started {
-        /// Its number inside the container.
+        /// The task's pid inside the container.
         pid: i32,
     },
-    /// It has opened its streams and waits for its byte.
+    /// The task has opened its streams, and waits at the start pipe.
     Ready,
-    /// It has ended.
+    /// Process 1 has collected the task.
     Ended {
-        /// Exit code.
         code: u8,
-        /// Signal; 0: none.
+        /// The signal that ended the task, or 0.
         signal: u8,
-        /// Biggest process, in KiB.
+        /// The peak memory of the task's largest process.
         max_rss_kib: u64,
-        /// CPU time in user mode, in microseconds.
+        /// The CPU time in user mode.
         user_us: u64,
-        /// CPU time in the kernel, in microseconds.
+        /// The CPU time in the kernel.
         system_us: u64,
     },
 }
 
-/// The socket.
-pub struct Status(UnixDatagram);
+/// The socket on which a step receives reports about its tasks.
+pub struct StatusSocket(UnixDatagram);
 
-impl Status {
-    /// Listens at that path, for processes of that user.
-    ///
-    /// # Errors
-    /// The socket can't be made.
-    pub fn open(path: &Path, owner: (u32, u32)) -> io::Result<Self> {
+impl StatusSocket {
+    /// Listens at `path`, for processes of the given user.
+    pub fn open(path: &Path, (uid, gid): (u32, u32)) -> io::Result<Self> {
         let socket = by_folder(path, UnixDatagram::bind)?;
         setsockopt(&socket, sockopt::PassCred, &true)?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
-        chown(path, Some(owner.0), Some(owner.1))?;
+        chown(path, Some(uid), Some(gid))?;
         Ok(Self(socket))
     }
 
-    /// The next message: who sent it, by its number on the host, of which task it speaks, and what it says.
-    ///
-    /// # Errors
-    /// The socket is broken.
-    pub async fn next(&self) -> io::Result<(i32, u32, Said)> {
+    /// Waits for the next valid report. Returns the sender's pid on the host, the task's sequence number, and the
+    /// report.
+    pub async fn next(&self) -> io::Result<(i32, u32, TaskStatus)> {
         loop {
             if let Some(message) = self.0.async_io(Interest::READABLE, || self.receive()).await? {
                 return Ok(message);
@@ -70,11 +70,10 @@ impl Status {
         }
     }
 
-    /// Messages that have come already.
-    pub fn waiting(&self) -> Vec<(i32, u32, Said)> {
+    /// Returns the reports that have arrived, in the form of [`StatusSocket::next`], without waiting.
+    pub fn waiting(&self) -> Vec<(i32, u32, TaskStatus)> {
         let mut found = Vec::new();
-        // Whoever writes without end is not listened to without end.
-        for _ in 0..10_000 {
+        for _ in 0..WAITING_MAX {
             match self.receive() {
                 Ok(message) => found.extend(message),
                 Err(_) => break,
@@ -83,9 +82,9 @@ impl Status {
         found
     }
 
-    /// One message; none: it makes no sense.
-    fn receive(&self) -> io::Result<Option<(i32, u32, Said)>> {
-        let mut buffer = [0; MESSAGE_MAX];
+    /// Reads one message without waiting. Returns `None` if it is not a valid report.
+    fn receive(&self) -> io::Result<Option<(i32, u32, TaskStatus)>> {
+        let mut buffer = [0; MESSAGE_BYTES_MAX];
         let mut space = nix::cmsg_space!(UnixCredentials);
         let mut parts = [IoSliceMut::new(&mut buffer)];
         let received = recvmsg::<UnixAddr>(self.0.as_raw_fd(), &mut parts, Some(&mut space), MsgFlags::MSG_DONTWAIT)?;
@@ -95,18 +94,20 @@ impl Status {
             _ => None,
         });
         let text = std::str::from_utf8(buffer.get(..bytes).unwrap_or_default()).unwrap_or_default();
-        Ok(sender.zip(parse(text)).map(|(sender, (task, said))| (sender, task, said)))
+        Ok(sender.zip(parse(text)).map(|(sender, (task, report))| (sender, task, report)))
     }
 }
 
-fn parse(text: &str) -> Option<(u32, Said)> {
+/// Parses `start SEQUENCE PID`, `open SEQUENCE` or `exit SEQUENCE CODE SIGNAL RSS USER SYSTEM`.
+fn parse(text: &str) -> Option<(u32, TaskStatus)> {
     let mut words = text.split(' ');
-    let (what, task) = (words.next()?, words.next()?.parse().ok()?);
+    let kind = words.next()?;
+    let task = words.next()?.parse().ok()?;
     let numbers = words.map(|word| word.parse().ok()).collect::<Option<Vec<u64>>>()?;
-    let said = match (what, numbers.as_slice()) {
-        ("start", &[pid]) => Said::Started { pid: i32::try_from(pid).ok()? },
-        ("open", []) => Said::Ready,
-        ("exit", &[code, signal, max_rss_kib, user_us, system_us]) => Said::Ended {
+    let report = match (kind, numbers.as_slice()) {
+        ("start", &[pid]) => TaskStatus::Started { pid: i32::try_from(pid).ok()? },
+        ("open", []) => TaskStatus::Ready,
+        ("exit", &[code, signal, max_rss_kib, user_us, system_us]) => TaskStatus::Ended {
             code: u8::try_from(code).ok()?,
             signal: u8::try_from(signal).ok()?,
             max_rss_kib,
@@ -115,7 +116,7 @@ fn parse(text: &str) -> Option<(u32, Said)> {
         },
         _ => return None,
     };
-    Some((task, said))
+    Some((task, report))
 }
 
 #[cfg(test)]
@@ -124,10 +125,10 @@ mod tests {
 
     #[test]
     fn only_whole_messages_are_read() {
-        let ended = Said::Ended { code: 1, signal: 0, max_rss_kib: 5, user_us: 6, system_us: 7 };
-        for (text, said) in [
-            ("start 7 12", Some((7, Said::Started { pid: 12 }))),
-            ("open 7", Some((7, Said::Ready))),
+        let ended = TaskStatus::Ended { code: 1, signal: 0, max_rss_kib: 5, user_us: 6, system_us: 7 };
+        for (text, report) in [
+            ("start 7 12", Some((7, TaskStatus::Started { pid: 12 }))),
+            ("open 7", Some((7, TaskStatus::Ready))),
             ("exit 7 1 0 5 6 7", Some((7, ended))),
             ("exit 7 1 0 5 6", None),
             ("exit 7 256 0 5 6 7", None),
@@ -137,7 +138,7 @@ mod tests {
             ("", None),
             ("yes 1 2", None),
         ] {
-            assert_eq!(parse(text), said, "{text}");
+            assert_eq!(parse(text), report, "{text}");
         }
     }
 
@@ -145,12 +146,13 @@ mod tests {
     async fn the_kernel_says_who_speaks() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("s");
-        let status = Status::open(&path, (nix::unistd::getuid().as_raw(), nix::unistd::getgid().as_raw())).unwrap();
+        let status =
+            StatusSocket::open(&path, (nix::unistd::getuid().as_raw(), nix::unistd::getgid().as_raw())).unwrap();
         let sender = std::os::unix::net::UnixDatagram::unbound().unwrap();
         for text in ["junk", "open 3"] {
             sender.send_to(text.as_bytes(), &path).unwrap();
         }
-        assert_eq!(status.next().await.unwrap(), (std::process::id() as i32, 3, Said::Ready));
+        assert_eq!(status.next().await.unwrap(), (std::process::id() as i32, 3, TaskStatus::Ready));
         assert_eq!(status.waiting(), []);
     }
 }

@@ -1,271 +1,221 @@
-//! What goes between the tasks and srun: the conversation, and who carries each stream to it and from it.
+//! The task that talks to srun and to watchers on behalf of a step, and pauses that exchange while the job is saved.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use gpun_proto::pb::{FromStep, StepDone, TaskBytes, from_step::Message as Say, to_step::Message as Heard};
-use gpun_proto::step::PIECE_BYTES;
-use tokio::io::AsyncWriteExt;
-use tokio::net::unix::pipe;
-use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver, WeakSender};
-use tokio::sync::{RwLock, oneshot};
+use gpun_proto::pb::{FromStep, StepDone, from_step::Message as ToSrun, to_step::Message as FromSrun};
+use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::away::{AGAIN, Ask, Dumper};
-use super::line::{Line, Turn};
+use super::away::{DumperConnection, NOT_NOW, PauseRequest};
+use super::line::{SrunEvent, SrunLink};
 use super::record::StepFiles;
+use super::streams::{ClosedValve, Valve};
 use super::watchers::Watchers;
 
 /// How long the streams may stay open after the last task has ended and all that it left was killed.
-pub const DRAIN_WAIT: Duration = Duration::from_secs(5);
+pub(super) const DRAIN_WAIT: Duration = Duration::from_secs(5);
 
-/// How long srun may take to close when the job is to be saved, and the tasks to take the input that is under way.
+/// Before a dump, the time in which srun must disconnect and the tasks must take their queued input.
 const LEAVE_WAIT: Duration = Duration::from_secs(3);
 
-/// Between two looks at the input.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-pub enum Input {
-    Bytes(Vec<u8>),
-    End,
-}
+/// srun has disconnected for good.
+struct SrunGone;
 
-/// What holds the streams while the step stands still.
-#[derive(Clone, Default)]
-pub struct Valve {
-    /// Held while a piece is read from a task and handed on.
-    reads: Arc<RwLock<()>>,
-    /// Pieces of input that no task has taken yet.
-    pub inputs: Arc<AtomicUsize>,
-    outputs: Arc<Mutex<Vec<Output>>>,
-}
-
-/// A stream of a task's, and whether it is its standard error.
-struct Output {
-    from: Weak<pipe::Receiver>,
-    task: u32,
-    is_error: bool,
-}
-
-impl Valve {
-    /// What the tasks have written and nobody has read. Nobody may read meanwhile, and the tasks stand still.
-    fn rest(&self) -> Vec<FromStep> {
-        let (mut pieces, mut buffer) = (Vec::new(), vec![0; PIECE_BYTES]);
-        let outputs = self.outputs.lock().unwrap_or_else(PoisonError::into_inner);
-        for (output, from) in outputs.iter().filter_map(|output| Some((output, output.from.upgrade()?))) {
-            while let Ok(read @ 1..) = nix::unistd::read(&from, &mut buffer) {
-                pieces.push(piece(output.task, output.is_error, &buffer[..read]));
-            }
-        }
-        pieces
-    }
-}
-
-fn piece(task: u32, is_error: bool, bytes: &[u8]) -> FromStep {
-    let piece = TaskBytes { task, bytes: bytes.to_vec() };
-    FromStep { message: Some(if is_error { Say::Error(piece) } else { Say::Output(piece) }) }
-}
-
-/// What the conversation needs.
-pub struct Talk {
-    pub line: Line,
+/// The exchange of messages between a step and its srun.
+pub(super) struct Conversation {
+    pub link: SrunLink,
     pub watchers: Watchers,
+    /// The tasks' output and the acknowledgements of their input. It is read only while srun keeps up.
     pub data: Receiver<FromStep>,
-    pub words: UnboundedReceiver<FromStep>,
-    pub said: Sender<Heard>,
-    pub asks: Sender<Ask>,
+    /// Other messages for srun, such as a task's end. They are sent at once.
+    pub control: UnboundedReceiver<FromStep>,
+    /// The channel that takes srun's messages to the running step.
+    pub from_srun: Sender<FromSrun>,
+    pub pause_requests: Sender<PauseRequest>,
     pub valve: Valve,
     pub files: StepFiles,
 }
 
-/// Speaks with srun: words at once, data as it is taken. Ends, after a last word, when no more of either can come and srun has it
-/// all; or when srun is gone, or is not listened to any more.
-pub async fn converse(mut talk: Talk, mut ending: oneshot::Receiver<()>) {
-    let (mut data_open, mut words_open, mut ended) = (true, true, false);
-    let mut last_piece = Instant::now();
-    while data_open || words_open {
-        let Talk { line, watchers, data, words, said, .. } = &mut talk;
-        tokio::select! {
-            turn = line.turn() => match turn {
-                Turn::Heard(message) => drop(said.send(message).await),
-                // What waited while there was no room is not late.
-                Turn::Room => last_piece = Instant::now(),
-                Turn::Joined(stream, session) => watchers.join(stream, session),
-                Turn::Dumper(dumper) => {
-                    if !stand(&mut talk, dumper).await {
-                        return;
+impl Conversation {
+    /// Runs until `data` and `control` have closed and srun has received everything. It ends early if srun is gone, or
+    /// if the step no longer listens to srun. `tasks_ended` fires when the last task has ended.
+    pub(super) async fn run(mut self, mut tasks_ended: oneshot::Receiver<()>) {
+        let mut is_data_open = true;
+        let mut is_control_open = true;
+        let mut have_tasks_ended = false;
+        let mut last_activity = Instant::now();
+        while is_data_open || is_control_open {
+            let takes_data = is_data_open && self.link.has_room();
+            tokio::select! {
+                event = self.link.turn() => match event {
+                    SrunEvent::Heard(message) => {
+                        let _ = self.from_srun.send(message).await;
                     }
-                    last_piece = Instant::now();
+                    // Output that had to wait for srun does not count as late.
+                    SrunEvent::Room => last_activity = Instant::now(),
+                    SrunEvent::Joined(stream, session) => self.watchers.join(stream, session),
+                    SrunEvent::Dumper(dumper) => {
+                        if self.pause_for_dump(dumper).await.is_err() {
+                            return;
+                        }
+                        last_activity = Instant::now();
+                    }
+                    SrunEvent::Left => {}
+                    SrunEvent::Gone => return,
+                },
+                message = self.control.recv(), if is_control_open => match message {
+                    Some(message) => self.broadcast(&message),
+                    None => is_control_open = false,
+                },
+                piece = self.data.recv(), if takes_data => match piece {
+                    Some(piece) => {
+                        last_activity = Instant::now();
+                        self.broadcast(&piece);
+                    }
+                    None => is_data_open = false,
+                },
+                () = self.from_srun.closed() => return,
+                _ = &mut tasks_ended, if !have_tasks_ended => {
+                    have_tasks_ended = true;
+                    last_activity = Instant::now();
                 }
-                Turn::Left => {}
-                Turn::Gone => return,
-            },
-            word = words.recv(), if words_open => match word {
-                Some(word) => pass(line, watchers, &word),
-                None => words_open = false,
-            },
-            piece = data.recv(), if data_open && line.has_room() => match piece {
-                Some(piece) => {
-                    last_piece = Instant::now();
-                    pass(line, watchers, &piece);
-                }
-                None => data_open = false,
-            },
-            () = said.closed() => return,
-            _ = &mut ending, if !ended => {
-                ended = true;
-                last_piece = Instant::now();
+                // A process outside the step holds its output open.
+                () = sleep_until(last_activity + DRAIN_WAIT), if have_tasks_ended && takes_data => is_data_open = false,
             }
-            // Somebody outside the step holds its output open.
-            () = sleep_until(last_piece + DRAIN_WAIT), if ended && data_open && line.has_room() => data_open = false,
         }
+        self.broadcast(&FromStep { message: Some(ToSrun::Done(StepDone {})) });
+        // gpund holds the connection too, and closes it when the step's end is in the replicated log.
+        flush(&mut self.link).await;
     }
-    let Talk { mut line, mut watchers, .. } = talk;
-    let done = FromStep { message: Some(Say::Done(StepDone {})) };
-    watchers.tell(&done);
-    line.say(&done);
-    // The connection is gpund's too, which closes it when the step's end is in the log.
-    finish(&mut line).await;
-}
 
-/// Tells srun and all who look on.
-fn pass(line: &mut Line, watchers: &mut Watchers, message: &FromStep) {
-    watchers.tell(message);
-    line.say(message);
-}
+    /// Sends a message to all watchers and to srun.
+    fn broadcast(&mut self, message: &FromStep) {
+        self.watchers.tell(message);
+        self.link.say(message);
+    }
 
-/// Stays until srun has heard everything, or is gone.
-pub async fn finish(line: &mut Line) {
-    while !line.is_heard() {
-        match line.turn().await {
-            Turn::Gone => return,
-            Turn::Dumper(mut dumper) => drop(dumper.answer(Err(AGAIN)).await),
-            _ => {}
+    /// Sends everything that waits in the two channels, whether or not srun keeps up.
+    fn broadcast_queued(&mut self) {
+        while let Ok(piece) = self.data.try_recv() {
+            self.broadcast(&piece);
+        }
+        while let Ok(message) = self.control.try_recv() {
+            self.broadcast(&message);
         }
     }
-}
 
-/// Stands still while the job is saved: srun closes, nothing is read from the tasks, and what is known is told. False: srun is gone.
-async fn stand(talk: &mut Talk, mut dumper: Dumper) -> bool {
-    let Talk { line, watchers, data, words, said, asks, valve, files } = talk;
-    let (answer, answered) = oneshot::channel();
-    let can = match asks.send(Ask::Stand(answer)).await {
-        Ok(()) if line.is_connected() => answered.await.unwrap_or(Err(AGAIN)),
-        _ => Err(AGAIN),
-    };
-    if can.is_err() {
-        dumper.answer(can).await;
-        return true;
+    /// Brings the step to rest, describes it to the dumper, and returns when the job continues on this node.
+    async fn pause_for_dump(&mut self, mut dumper: DumperConnection) -> Result<(), SrunGone> {
+        if let Err(obstacle) = self.pause_step().await {
+            dumper.answer(Err(obstacle)).await;
+            return Ok(());
+        }
+        self.watchers.leave();
+        let closed_valve = self.close_valve().await;
+        let deadline = Instant::now() + LEAVE_WAIT;
+        let verdict = if self.disconnect_srun(deadline).await? {
+            self.wait_for_input_taken(deadline).await
+        } else {
+            Err("its srun does not take what the tasks print")
+        };
+        if dumper.answer(verdict).await {
+            self.describe_step(&mut dumper).await;
+        }
+        // An srun outside the job reconnects at once. If the job leaves, that srun must not learn that the tasks are
+        // killed here.
+        while self.files.has_left() || !self.files.is_begun() {
+            sleep(POLL_INTERVAL).await;
+        }
+        drop(closed_valve);
+        let _ = self.pause_requests.send(PauseRequest::GoOn).await;
+        self.link.expect_back();
+        self.watchers.expect_back();
+        Ok(())
     }
-    watchers.leave();
-    let mut take = |line: &mut Line, watchers: &mut Watchers, rest: &[FromStep]| {
-        while let Ok(piece) = data.try_recv() {
-            pass(line, watchers, &piece);
+
+    /// Asks the running step to pause. The error says why it cannot.
+    async fn pause_step(&mut self) -> Result<(), &'static str> {
+        let (answer, answered) = oneshot::channel();
+        let sent = self.pause_requests.send(PauseRequest::Stand(answer)).await;
+        if sent.is_err() || !self.link.is_connected() {
+            return Err(NOT_NOW);
         }
-        while let Ok(word) = words.try_recv() {
-            pass(line, watchers, &word);
-        }
-        rest.iter().for_each(|piece| pass(line, watchers, piece));
-    };
-    let closing = valve.reads.clone().write_owned();
-    tokio::pin!(closing);
-    let closed = loop {
-        tokio::select! {
-            closed = &mut closing => break closed,
-            () = sleep(LOOK_EVERY) => take(line, watchers, &[]),
-        }
-    };
-    take(line, watchers, &[]);
-    line.leave();
-    let until = Instant::now() + LEAVE_WAIT;
-    let has_left = loop {
-        match timeout_at(until, line.turn()).await {
-            Ok(Turn::Heard(message)) => drop(said.send(message).await),
-            Ok(Turn::Left) => break Ok(()),
-            Ok(Turn::Gone) => return false,
-            Ok(Turn::Room | Turn::Joined(..) | Turn::Dumper(_)) => {}
-            Err(_) => break Err("its srun does not take what the tasks print"),
-        }
-    };
-    while has_left.is_ok() && valve.inputs.load(Ordering::Relaxed) > 0 && Instant::now() < until {
-        take(line, watchers, &[]);
-        sleep(LOOK_EVERY).await;
+        answered.await.unwrap_or(Err(NOT_NOW))
     }
-    let is_read =
-        if valve.inputs.load(Ordering::Relaxed) == 0 { Ok(()) } else { Err("a task does not read its input") };
-    if dumper.answer(has_left.and(is_read)).await {
+
+    /// Stops the forwarders of output. They may be blocked on a full channel, so that is emptied meanwhile.
+    async fn close_valve(&mut self) -> ClosedValve {
+        let closing = self.valve.close();
+        tokio::pin!(closing);
+        let closed = loop {
+            tokio::select! {
+                closed = &mut closing => break closed,
+                () = sleep(POLL_INTERVAL) => self.broadcast_queued(),
+            }
+        };
+        self.broadcast_queued();
+        closed
+    }
+
+    /// Asks srun to disconnect and come back later. Returns false if it has not done so by the deadline.
+    async fn disconnect_srun(&mut self, deadline: Instant) -> Result<bool, SrunGone> {
+        self.link.leave();
+        while let Ok(event) = timeout_at(deadline, self.link.turn()).await {
+            match event {
+                SrunEvent::Heard(message) => {
+                    let _ = self.from_srun.send(message).await;
+                }
+                SrunEvent::Left => return Ok(true),
+                SrunEvent::Gone => return Err(SrunGone),
+                SrunEvent::Room | SrunEvent::Joined(..) | SrunEvent::Dumper(_) => {}
+            }
+        }
+        Ok(false)
+    }
+
+    async fn wait_for_input_taken(&mut self, deadline: Instant) -> Result<(), &'static str> {
+        while self.valve.has_queued_input() {
+            if Instant::now() >= deadline {
+                return Err("a task does not read its input");
+            }
+            self.broadcast_queued();
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Sends the step's state each time the dumper asks for it, until the dumper disconnects.
+    async fn describe_step(&mut self, dumper: &mut DumperConnection) {
         while dumper.asks().await {
             let (answer, answered) = oneshot::channel();
-            let _ = asks.send(Ask::Tell(answer)).await;
-            let Ok(mut session) = answered.await else { break };
-            // CRIU leaves what is in the pipes to who reads them.
-            take(line, watchers, &valve.rest());
-            line.save(&mut session);
-            (session.watched, session.is_connection) = (watchers.missed().cloned(), files.is_connection());
-            dumper.tell(&session).await;
-        }
-    }
-    // An srun outside of the job comes back at once, and must not hear that the tasks are killed here.
-    while files.has_left() || !files.is_begun() {
-        sleep(LOOK_EVERY).await;
-    }
-    drop(closed);
-    let _ = asks.send(Ask::GoOn).await;
-    line.expect_back();
-    watchers.expect_back();
-    true
-}
-
-/// Carries a task's output to srun, up to its end.
-pub async fn carry(from: pipe::Receiver, task: u32, is_error: bool, data: Sender<FromStep>, valve: Valve) {
-    let mut buffer = vec![0; PIECE_BYTES];
-    let from = Arc::new(from);
-    let output = Output { from: Arc::downgrade(&from), task, is_error };
-    valve.outputs.lock().unwrap_or_else(PoisonError::into_inner).push(output);
-    while from.readable().await.is_ok() {
-        let _open = valve.reads.read().await;
-        let read = match from.try_read(&mut buffer) {
-            Ok(read @ 1..) => read,
-            Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => continue,
-            _ => return,
-        };
-        if data.send(piece(task, is_error, &buffer[..read])).await.is_err() {
-            return;
+            let _ = self.pause_requests.send(PauseRequest::Tell(answer)).await;
+            let Ok(mut saved) = answered.await else { return };
+            // CRIU leaves the contents of these pipes to their reader.
+            let unread = self.valve.drain_outputs();
+            self.broadcast_queued();
+            for piece in &unread {
+                self.broadcast(piece);
+            }
+            self.link.save(&mut saved);
+            saved.watched = self.watchers.missed().cloned();
+            saved.is_connection = self.files.is_connection();
+            dumper.tell(&saved).await;
         }
     }
 }
 
-/// Carries srun's input to a task; each piece that was taken makes room for another. A task may end without reading all, and then
-/// nobody takes the rest: this must not keep the way to srun open. A terminal stays open, and is told of the end by `end_key`.
-pub async fn feed(
-    mut to: pipe::Sender,
-    end_key: Option<u8>,
-    mut inputs: Receiver<Input>,
-    task: u32,
-    data: WeakSender<FromStep>,
-    valve: Valve,
-) {
-    while let Some(input) = inputs.recv().await {
-        let bytes = match (input, end_key) {
-            (Input::Bytes(bytes), _) => bytes,
-            (Input::End, Some(key)) if to.write_all(&[key]).await.is_ok() => continue,
-            (Input::End, _) => break,
-        };
-        let written = to.write_all(&bytes).await;
-        if let Some(data) = data.upgrade().filter(|_| written.is_ok()) {
-            let _ = data.send(FromStep { message: Some(Say::InputTaken(task)) }).await;
-        }
-        valve.inputs.fetch_sub(1, Ordering::Relaxed);
-        if written.is_err() {
-            break;
-        }
-    }
-    // Nobody takes the rest.
-    inputs.close();
-    while let Some(input) = inputs.recv().await {
-        if let Input::Bytes(_) = input {
-            valve.inputs.fetch_sub(1, Ordering::Relaxed);
+/// Waits until srun has acknowledged every message, or is gone.
+pub(super) async fn flush(link: &mut SrunLink) {
+    while !link.is_heard() {
+        match link.turn().await {
+            SrunEvent::Gone => return,
+            SrunEvent::Dumper(mut dumper) => {
+                dumper.answer(Err(NOT_NOW)).await;
+            }
+            _ => {}
         }
     }
 }

@@ -1,7 +1,8 @@
-//! One task of a step: named pipes in the container's `/.gpun/steps`, or a terminal of the container's.
+//! Prepares one task of a step: its description for process 1, and its streams. These are either named pipes in the
+//! container's `/.gpun/steps`, or one of the container's terminals.
 
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
@@ -14,233 +15,257 @@ use nix::unistd::mkfifo;
 use tokio::net::UnixListener;
 use tokio::net::unix::pipe;
 
-use super::status::Status;
+use super::status::StatusSocket;
 use super::terminal::Terminal;
 use crate::launch::spec::{LaunchSpec, Root};
-use crate::sys::raw;
+use crate::sys::{gone_is_fine, raw};
 
-/// The number under which process 1 starts a task, `index` being below [`STEP_TASKS`].
+#[doc(hidden)]
+pub use {PipeFolder as Place, TaskContext as Common, TaskStreams as Ends};
+
+/// Returns the number by which process 1 knows a task, and which names its files. `index` must be below [`STEP_TASKS`].
 pub fn sequence(step: u32, index: u32) -> u32 {
     (step % STEPS) * STEP_TASKS + index
 }
 
-/// The folder of the steps' pipes, inside and outside of the container.
-pub struct Place {
-    /// On the host.
+/// The folder that holds the pipes and sockets of a job's steps, and is visible inside the container. The entries that
+/// were created through this handle are removed when it is dropped.
+pub struct PipeFolder {
+    /// The folder's path on the host.
     pub outside: PathBuf,
-    owner: (u32, u32),
-    made: Vec<PathBuf>,
+    uid: u32,
+    gid: u32,
+    created: Vec<PathBuf>,
 }
 
-impl Place {
-    /// Makes the folder if it is missing.
-    ///
-    /// # Errors
-    /// It can't be made.
+/// Returns the path inside the container of an entry of the [`PipeFolder`].
+fn container_path(name: &str) -> Vec<u8> {
+    format!("{RUN_DIR}/steps/{name}").into_bytes()
+}
+
+impl PipeFolder {
+    /// Creates the folder in `run` if it is missing.
     pub fn make(run: &Path, spec: &LaunchSpec) -> io::Result<Self> {
         let outside = run.join("steps");
-        match fs::create_dir(&outside) {
-            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
-            _ => {}
+        if let Err(error) = fs::create_dir(&outside)
+            && error.kind() != io::ErrorKind::AlreadyExists
+        {
+            return Err(error);
         }
         fs::set_permissions(&outside, fs::Permissions::from_mode(0o755))?;
-        Ok(Self { outside, owner: (spec.identity.uid, spec.identity.gid), made: Vec::new() })
+        Ok(Self { outside, uid: spec.identity.uid, gid: spec.identity.gid, created: Vec::new() })
     }
 
-    /// The path for something new. A checkpoint may have brought along what an earlier step of that number left there.
-    fn free(&self, name: &str) -> io::Result<PathBuf> {
+    /// Returns the host path for a new entry. A checkpoint may have brought along what an earlier step of the same
+    /// number left there, so that is removed.
+    fn fresh_path(&self, name: &str) -> io::Result<PathBuf> {
         let path = self.outside.join(name);
-        crate::sys::gone_is_fine(fs::remove_file(&path)).map(|()| path)
+        gone_is_fine(fs::remove_file(&path))?;
+        Ok(path)
     }
 
-    /// Makes a pipe that only the job's user may open; gives its path outside and inside.
-    ///
-    /// # Errors
-    /// It can't be made.
+    fn give_to_user(&self, path: &Path) -> io::Result<()> {
+        chown(path, Some(self.uid), Some(self.gid))
+    }
+
+    /// Creates a pipe that only the job's user may open. Returns its paths on the host and inside the container.
     pub fn pipe(&mut self, name: &str) -> io::Result<(PathBuf, Vec<u8>)> {
-        let path = self.free(name)?;
+        let path = self.fresh_path(name)?;
         mkfifo(&path, Mode::from_bits_truncate(0o600))?;
-        self.made.push(path.clone());
-        chown(&path, Some(self.owner.0), Some(self.owner.1))?;
-        Ok((path, format!("{RUN_DIR}/steps/{name}").into_bytes()))
+        self.created.push(path.clone());
+        self.give_to_user(&path)?;
+        Ok((path, container_path(name)))
     }
 
-    /// Makes the socket on which is told what becomes of tasks; gives its path inside too.
-    ///
-    /// # Errors
-    /// It can't be made.
-    pub fn status(&mut self, name: &str) -> io::Result<(Status, Vec<u8>)> {
-        let path = self.free(name)?;
-        let status = Status::open(&path, self.owner)?;
-        self.made.push(path);
-        Ok((status, format!("{RUN_DIR}/steps/{name}").into_bytes()))
+    /// Creates the socket for reports about the tasks. Returns it with its path inside the container.
+    pub fn status(&mut self, name: &str) -> io::Result<(StatusSocket, Vec<u8>)> {
+        let path = self.fresh_path(name)?;
+        let status = StatusSocket::open(&path, (self.uid, self.gid))?;
+        self.created.push(path);
+        Ok((status, container_path(name)))
     }
 
-    /// Makes a socket to which only the job's user may connect; gives its path inside too.
-    ///
-    /// # Errors
-    /// It can't be made.
+    /// Creates a socket to which only the job's user may connect. Returns it with its path inside the container.
     pub fn socket(&mut self, name: &str) -> io::Result<(UnixListener, Vec<u8>)> {
-        let path = self.free(name)?;
+        let path = self.fresh_path(name)?;
         let socket = by_folder(&path, UnixListener::bind)?;
-        self.made.push(path.clone());
+        self.created.push(path.clone());
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
-        chown(&path, Some(self.owner.0), Some(self.owner.1))?;
-        Ok((socket, format!("{RUN_DIR}/steps/{name}").into_bytes()))
+        self.give_to_user(&path)?;
+        Ok((socket, container_path(name)))
     }
 
-    /// Lets everything stay: it goes elsewhere with the job.
-    pub fn leave(&mut self) {
-        self.made.clear();
-    }
-
-    /// Opens the pipes of a task that is being restored, which are there.
-    ///
-    /// # Errors
-    /// They aren't.
-    pub fn open(&mut self, sequence: u32, has_input: bool) -> io::Result<Ends> {
-        let paths = ["out", "err", "in"].map(|end| self.outside.join(format!("{sequence}.{end}")));
-        self.made.extend(paths.iter().cloned().chain([self.outside.join(sequence.to_string())]));
-        let [output, error, input] = paths;
-        let input = has_input.then(|| pipe::OpenOptions::new().read_write(true).open_sender(input)).transpose()?;
-        let open = |path| pipe::OpenOptions::new().open_receiver(path);
-        Ok(Ends::Pipes { input, output: open(output)?, error: open(error)? })
-    }
-
-    /// Once the tasks are restored: lets those of their outputs end that nobody has open any more. A pipe that never had a writer
-    /// does not.
-    pub(super) fn end_unused(&self) {
-        for path in self.made.iter().filter(|path| path.extension().is_some_and(|end| end == "out" || end == "err")) {
-            let _ = OpenOptions::new().write(true).custom_flags(libc::O_NONBLOCK).open(path);
-        }
-    }
-
+    /// Creates a file that only the job's user may read.
     pub(super) fn file(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let path = self.free(name)?;
+        let path = self.fresh_path(name)?;
         let mut file = OpenOptions::new().create_new(true).write(true).mode(0o400).open(&path)?;
-        self.made.push(path.clone());
-        io::Write::write_all(&mut file, bytes)?;
-        chown(&path, Some(self.owner.0), Some(self.owner.1))
+        self.created.push(path.clone());
+        file.write_all(bytes)?;
+        self.give_to_user(&path)
+    }
+
+    /// Keeps the entries from being removed, because they move to another node with the job.
+    pub fn leave(&mut self) {
+        self.created.clear();
+    }
+
+    /// Opens the existing pipes of a task that is being restored, and takes over the removal of its files.
+    pub fn open(&mut self, sequence: u32, has_input: bool) -> io::Result<TaskStreams> {
+        let paths = ["out", "err", "in"].map(|stream| self.outside.join(format!("{sequence}.{stream}")));
+        self.created.extend_from_slice(&paths);
+        self.created.push(self.outside.join(sequence.to_string()));
+        let [output, error, input] = paths;
+        let input = if has_input { Some(open_input(&input)?) } else { None };
+        Ok(TaskStreams::Pipes { input, output: open_output(&output)?, error: open_output(&error)? })
+    }
+
+    /// Ends the outputs that no restored task has open. A pipe reports its end only after it has had a writer, so each
+    /// is opened for a moment.
+    pub(super) fn close_unused_outputs(&self) {
+        for path in &self.created {
+            if path.extension().is_some_and(|stream| stream == "out" || stream == "err") {
+                let _ = open_as_writer(path);
+            }
+        }
     }
 }
 
-impl Drop for Place {
+impl Drop for PipeFolder {
     fn drop(&mut self) {
-        for path in &self.made {
-            // The job's end may have taken it away already.
+        for path in &self.created {
+            // The end of the job may have removed the entry already.
             let _ = fs::remove_file(path);
         }
     }
 }
 
-/// Where a task's bytes go in and come out.
-pub enum Ends {
-    /// Pipes.
+fn open_input(path: &Path) -> io::Result<pipe::Sender> {
+    pipe::OpenOptions::new().read_write(true).open_sender(path)
+}
+
+fn open_output(path: &Path) -> io::Result<pipe::Receiver> {
+    pipe::OpenOptions::new().open_receiver(path)
+}
+
+fn open_as_writer(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).custom_flags(libc::O_NONBLOCK).open(path)
+}
+
+/// The step's ends of a task's standard streams.
+pub enum TaskStreams {
     Pipes {
-        /// Standard input; none: it has none.
+        /// `None` means that the task reads from `/dev/null`.
         input: Option<pipe::Sender>,
-        /// Standard output.
         output: pipe::Receiver,
-        /// Standard error.
         error: pipe::Receiver,
     },
-    /// A terminal's other side.
+    /// The master side of the task's terminal.
     Terminal(OwnedFd),
 }
 
-/// What the step's tasks have in common.
-pub struct Common<'a> {
-    /// The job.
+/// The settings that all tasks of a step share.
+pub struct TaskContext<'a> {
     pub spec: &'a LaunchSpec,
-    /// What srun wants started.
     pub launch: &'a StepLaunch,
-    /// The container's root folder, where a terminal is wanted.
+    /// The container's root folder. It is needed only for a terminal.
     pub root: Option<&'a File>,
-    /// The socket for what becomes of tasks, inside.
+    /// The path of the status socket inside the container.
     pub status: Vec<u8>,
-    /// The pipe on which tasks wait, inside.
+    /// The path inside the container of the pipe at which the tasks wait before they start.
     pub go: Vec<u8>,
 }
 
-/// Prepares a task: its file for process 1, and its ends. `pmi` is the socket of its MPI library, inside. The files are to be held
-/// until the task has opened its own sides: else its output would seem to have ended.
+/// Creates a task's streams, and writes its description for process 1. `pmi` is the path inside the container of the
+/// socket for its MPI library, or empty.
 ///
-/// # Errors
-/// The pipes, the terminal or the file can't be made.
+/// The caller must hold the returned files until the task has opened its streams. Otherwise its output would seem to
+/// have ended.
 pub fn prepare(
-    place: &mut Place,
-    common: &Common<'_>,
-    asked: &StepTask,
+    folder: &mut PipeFolder,
+    context: &TaskContext<'_>,
+    request: &StepTask,
     sequence: u32,
     pmi: Vec<u8>,
-) -> io::Result<(Ends, Vec<File>)> {
-    let Common { spec, launch, .. } = common;
+) -> io::Result<(TaskStreams, Vec<File>)> {
+    let TaskContext { spec, launch, .. } = context;
     let mut task = Task {
         signature: spec.signature().into_bytes(),
-        argv: if asked.argv.is_empty() { launch.argv.clone() } else { asked.argv.clone() },
-        env: merged(&launch.environment, &asked.environment),
+        argv: if request.argv.is_empty() { launch.argv.clone() } else { request.argv.clone() },
+        env: merge_environments(&launch.environment, &request.environment),
         work_dir: launch.work_dir.clone(),
         umask: launch.umask,
         rlimits: launch.rlimits.iter().map(|limit| (limit.resource, limit.soft)).collect(),
-        status: common.status.clone(),
-        go: common.go.clone(),
+        status: context.status.clone(),
+        go: context.go.clone(),
         pmi,
         is_root: matches!(&spec.root, Root::Image(image) if image.remap_root && spec.identity.uid != 0),
         ..Task::default()
     };
-    let ends = match &launch.terminal {
-        Some(size) => {
-            let root = common.root.ok_or_else(|| io::Error::other("the container's terminals are not known"))?;
-            let raw::Terminal { number, ours: master, theirs: keep } = raw::open_terminal(root, spec.identity.uid)?;
-            resize(&master, size)?;
-            let inside = format!("/dev/pts/{number}").into_bytes();
-            task.terminal = inside;
-            let ours = Terminal(master);
-            ours.offer(place.socket(&format!("{sequence}.tty"))?.0)?;
-            (Ends::Terminal(ours.0), vec![keep])
-        }
-        None => pipes(place, &mut task, asked.input, sequence)?,
+    let streams = match &launch.terminal {
+        Some(size) => create_terminal(folder, context, &mut task, size, sequence)?,
+        None => create_pipes(folder, &mut task, request.input, sequence)?,
     };
-    place.file(&sequence.to_string(), &task.encode())?;
-    Ok(ends)
+    folder.file(&sequence.to_string(), &task.encode())?;
+    Ok(streams)
 }
 
-fn pipes(place: &mut Place, task: &mut Task, has_input: bool, sequence: u32) -> io::Result<(Ends, Vec<File>)> {
-    let (out_path, out_inside) = place.pipe(&format!("{sequence}.out"))?;
-    let (err_path, err_inside) = place.pipe(&format!("{sequence}.err"))?;
-    (task.stdout, task.stderr) = (out_inside, err_inside);
-    let output = pipe::OpenOptions::new().open_receiver(&out_path)?;
-    let error = pipe::OpenOptions::new().open_receiver(&err_path)?;
-    let keep =
-        [out_path, err_path].map(|path| OpenOptions::new().write(true).custom_flags(libc::O_NONBLOCK).open(path));
-    let mut keep = keep.into_iter().collect::<io::Result<Vec<_>>>()?;
+fn create_terminal(
+    folder: &mut PipeFolder,
+    context: &TaskContext<'_>,
+    task: &mut Task,
+    size: &WindowSize,
+    sequence: u32,
+) -> io::Result<(TaskStreams, Vec<File>)> {
+    let root = context.root.ok_or_else(|| io::Error::other("the container's terminals are not known"))?;
+    let raw::Terminal { number, ours: master, theirs: slave } = raw::open_terminal(root, context.spec.identity.uid)?;
+    resize(&master, size)?;
+    task.terminal = format!("/dev/pts/{number}").into_bytes();
+    let terminal = Terminal(master);
+    let (socket, _) = folder.socket(&format!("{sequence}.tty"))?;
+    terminal.offer_to_init(socket)?;
+    Ok((TaskStreams::Terminal(terminal.0), vec![slave]))
+}
+
+fn create_pipes(
+    folder: &mut PipeFolder,
+    task: &mut Task,
+    has_input: bool,
+    sequence: u32,
+) -> io::Result<(TaskStreams, Vec<File>)> {
+    let (output_path, output_inside) = folder.pipe(&format!("{sequence}.out"))?;
+    let (error_path, error_inside) = folder.pipe(&format!("{sequence}.err"))?;
+    task.stdout = output_inside;
+    task.stderr = error_inside;
+    let output = open_output(&output_path)?;
+    let error = open_output(&error_path)?;
+    let mut held_open = vec![open_as_writer(&output_path)?, open_as_writer(&error_path)?];
     task.stdin = b"/dev/null".to_vec();
-    let input = has_input
-        .then(|| {
-            let (path, inside) = place.pipe(&format!("{sequence}.in"))?;
-            task.stdin = inside;
-            // Input may have ended before the task opens it.
-            keep.push(OpenOptions::new().read(true).write(true).open(&path)?);
-            pipe::OpenOptions::new().read_write(true).open_sender(path)
-        })
-        .transpose()?;
-    Ok((Ends::Pipes { input, output, error }, keep))
+    let mut input = None;
+    if has_input {
+        let (input_path, input_inside) = folder.pipe(&format!("{sequence}.in"))?;
+        task.stdin = input_inside;
+        // The input may have ended before the task opens it.
+        held_open.push(OpenOptions::new().read(true).write(true).open(&input_path)?);
+        input = Some(open_input(&input_path)?);
+    }
+    Ok((TaskStreams::Pipes { input, output, error }, held_open))
 }
 
-/// Tells a terminal how big its window is.
-///
-/// # Errors
-/// It is gone.
+/// Sets the size of a terminal's window.
 pub fn resize(master: &OwnedFd, size: &WindowSize) -> io::Result<()> {
-    let clamp = |n: u32| u16::try_from(n).unwrap_or(u16::MAX);
-    raw::set_window_size(master.as_fd(), clamp(size.rows), clamp(size.columns))
+    let rows = u16::try_from(size.rows).unwrap_or(u16::MAX);
+    let columns = u16::try_from(size.columns).unwrap_or(u16::MAX);
+    raw::set_window_size(master.as_fd(), rows, columns)
 }
 
-/// Variables, those of the task in place of the step's.
-fn merged(common: &[Vec<u8>], own: &[Vec<u8>]) -> Vec<Vec<u8>> {
-    let name = |entry: &[u8]| entry.iter().position(|byte| *byte == b'=').map(|at| entry[..at].to_vec());
-    let kept = common.iter().filter(|entry| !own.iter().any(|mine| name(mine) == name(entry)));
-    kept.chain(own).cloned().collect()
+/// Joins two lists of `NAME=value`. The task's variables replace the step's.
+fn merge_environments(of_step: &[Vec<u8>], of_task: &[Vec<u8>]) -> Vec<Vec<u8>> {
+    let kept = of_step.iter().filter(|entry| !of_task.iter().any(|own| variable_name(own) == variable_name(entry)));
+    kept.chain(of_task).cloned().collect()
+}
+
+fn variable_name(entry: &[u8]) -> Option<&[u8]> {
+    entry.iter().position(|byte| *byte == b'=').map(|end| &entry[..end])
 }
 
 #[cfg(test)]
@@ -265,7 +290,7 @@ mod tests {
     #[test]
     fn a_tasks_variables_stand_for_the_steps() {
         let entries = |list: &[&str]| list.iter().map(|entry| entry.as_bytes().to_vec()).collect::<Vec<_>>();
-        let all = merged(&entries(&["A=1", "B=2", "bare"]), &entries(&["B=3", "C=4"]));
+        let all = merge_environments(&entries(&["A=1", "B=2", "bare"]), &entries(&["B=3", "C=4"]));
         assert_eq!(all, entries(&["A=1", "bare", "B=3", "C=4"]));
     }
 }

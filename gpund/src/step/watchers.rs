@@ -1,83 +1,108 @@
-//! Who looks on at a step besides its srun: `sattach`. One that does not keep up is left behind. When the job is saved they
-//! leave as srun does, and what is said until they are back is kept for them.
+//! Serves those who watch a step besides its srun, with `sattach`.
+//!
+//! A watcher that does not keep up is disconnected. When the job is saved, watchers leave as srun does, and the
+//! messages that they miss are kept until they are back.
 
 use std::time::{Duration, Instant};
 
-use gpun_proto::pb::{FromStep, StepLeave, StepReady, ToStep, from_step::Message as Say, to_step::Message as Heard};
+use gpun_proto::pb::{
+    FromStep, StepLeave, StepReady, ToStep, from_step::Message as ToSrun, to_step::Message as FromSrun,
+};
 use gpun_proto::seal::{Seal, Session, Side};
 use gpun_proto::step::{Frames, PIECE_BYTES, frame};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-/// Frames that may wait for a watcher, each of a piece at most: about a megabyte.
+/// The most frames that may wait for one watcher. Each holds at most one piece, so this is about a megabyte.
 const WAITING_MAX: usize = 16;
 
-/// Most watchers of a step.
 const WATCHERS_MAX: usize = 16;
 
-/// For so long after a step goes on, and up to so many bytes, what it says is kept for watchers that come back.
-const MISSED_MAX: (Duration, usize) = (Duration::from_secs(30), 1 << 20);
+/// How long missed messages are kept after the step has continued.
+const MISSED_KEPT_FOR: Duration = Duration::from_secs(30);
+
+/// If the missed messages exceed this size, all of them are dropped.
+const MISSED_BYTES_MAX: usize = 1 << 20;
+
+/// A frame counts as at least this size, which also bounds the number of missed frames.
+const FRAME_COST_MIN: usize = 256;
+
+/// The frames that were sent since the watchers were asked to leave.
+struct MissedFrames {
+    frames: Vec<Vec<u8>>,
+    /// The time at which the step continued. `None` means that it is still paused.
+    resumed: Option<Instant>,
+}
 
 /// The watchers of a step.
 pub struct Watchers {
+    /// The queue of frames for each watcher.
     list: Vec<Sender<Vec<u8>>>,
-    /// The frames since watchers were told to leave, and from when the step has gone on.
-    missed: Option<(Vec<Vec<u8>>, Option<Instant>)>,
-    said: Sender<Heard>,
+    missed: Option<MissedFrames>,
+    to_step: Sender<FromSrun>,
 }
 
 impl Watchers {
-    /// None so far. What they say goes to `said`.
-    pub fn new(said: Sender<Heard>) -> Self {
-        Self { list: Vec::new(), missed: None, said }
+    /// Creates an empty set of watchers, whose messages will go to `to_step`.
+    pub fn new(to_step: Sender<FromSrun>) -> Self {
+        Self { list: Vec::new(), missed: None, to_step }
     }
 
-    /// Of a step that was restored, with what [`Watchers::missed`] gave.
+    /// Keeps frames for the watchers of a restored step. `missed` is what [`Watchers::missed`] returned at the dump.
     #[must_use]
     pub fn expecting(self, missed: Option<Vec<Vec<u8>>>) -> Self {
-        Self { missed: missed.map(|frames| (frames, Some(Instant::now()))), ..self }
+        Self { missed: missed.map(|frames| MissedFrames { frames, resumed: Some(Instant::now()) }), ..self }
     }
 
-    /// Has them close, and look for the step again.
+    /// Asks the watchers to disconnect, and to look for the step again.
     pub fn leave(&mut self) {
         self.list.retain(|watcher| !watcher.is_closed());
-        let leave = frame(&FromStep { message: Some(Say::Leave(StepLeave {})) });
-        self.missed = (!self.list.is_empty()).then(|| (Vec::new(), None));
-        self.list.drain(..).for_each(|watcher| drop(watcher.try_send(leave.clone())));
+        self.missed =
+            if self.list.is_empty() { None } else { Some(MissedFrames { frames: Vec::new(), resumed: None }) };
+        let leave = frame(&FromStep { message: Some(ToSrun::Leave(StepLeave {})) });
+        for watcher in self.list.drain(..) {
+            let _ = watcher.try_send(leave.clone());
+        }
     }
 
-    /// The step goes on where it is.
+    /// Notes that the step continues on this node, which starts the time in which watchers have to come back.
     pub fn expect_back(&mut self) {
-        self.missed.iter_mut().for_each(|(_, since)| *since = Some(Instant::now()));
+        if let Some(missed) = &mut self.missed {
+            missed.resumed = Some(Instant::now());
+        }
     }
 
-    /// What was said since they left; none: there were none.
+    /// Returns the frames that were sent since the watchers left, or `None` if no watcher is expected back.
     pub fn missed(&mut self) -> Option<&mut Vec<Vec<u8>>> {
-        self.missed.take_if(|(_, since)| since.is_some_and(|since| since.elapsed() > MISSED_MAX.0));
-        self.missed.as_mut().map(|(frames, _)| frames)
+        if self.missed.as_ref()?.resumed.is_some_and(|resumed| resumed.elapsed() > MISSED_KEPT_FOR) {
+            self.missed = None;
+        }
+        self.missed.as_mut().map(|missed| &mut missed.frames)
     }
 
-    /// One more. It hears what is said from now on.
+    /// Adds a watcher, unless there are too many. It receives the missed frames, and everything from now on.
     pub fn join(&mut self, stream: UnixStream, session: Option<Session>) {
         self.list.retain(|watcher| !watcher.is_closed());
         if self.list.len() >= WATCHERS_MAX {
             return;
         }
         let missed = self.missed().cloned().unwrap_or_default();
-        let (watcher, frames) = channel(WAITING_MAX + missed.len());
-        let ready = FromStep { message: Some(Say::Ready(StepReady::default())) };
-        // There is room for these.
-        [frame(&ready)].into_iter().chain(missed).for_each(|frame| drop(watcher.try_send(frame)));
+        // The channel has room for all that is sent here.
+        let (watcher, queue) = channel(WAITING_MAX + missed.len());
+        let _ = watcher.try_send(frame(&FromStep { message: Some(ToSrun::Ready(StepReady::default())) }));
+        for frame in missed {
+            let _ = watcher.try_send(frame);
+        }
         self.list.push(watcher);
-        tokio::spawn(attend(stream, session, frames, self.said.clone()));
+        tokio::spawn(serve_watcher(stream, session, queue, self.to_step.clone()));
     }
 
-    /// Tells all of them.
+    /// Sends a message to all watchers, and drops those whose queue is full.
     pub fn tell(&mut self, message: &FromStep) {
         if let Some(missed) = self.missed() {
             missed.push(frame(message));
-            if missed.iter().map(|frame| frame.len().max(256)).sum::<usize>() > MISSED_MAX.1 {
+            if missed.iter().map(|frame| frame.len().max(FRAME_COST_MIN)).sum::<usize>() > MISSED_BYTES_MAX {
                 self.missed = None;
             }
         }
@@ -88,39 +113,44 @@ impl Watchers {
     }
 }
 
-async fn attend(mut stream: UnixStream, session: Option<Session>, mut waiting: Receiver<Vec<u8>>, said: Sender<Heard>) {
+/// Sends the frames in `queue` to one watcher, and passes on its keys, signals and window sizes.
+async fn serve_watcher(
+    mut stream: UnixStream,
+    session: Option<Session>,
+    mut queue: Receiver<Vec<u8>>,
+    to_step: Sender<FromSrun>,
+) {
     let mut frames = Frames::default();
     frames.open_with(session.and_then(|key| key.seal(Side::Client)));
-    // From the second frame on: with the first, the watcher is let in.
-    let mut seal = None;
+    // The first frame, which admits the watcher, is not encrypted.
+    let mut seal: Option<Seal> = None;
     let mut buffer = vec![0; PIECE_BYTES];
-    let (mut from, mut to) = stream.split();
+    let (mut reader, mut writer) = stream.split();
     loop {
         tokio::select! {
-            bytes = waiting.recv() => match bytes {
-                Some(mut bytes) => {
-                    seal.iter_mut().for_each(|seal: &mut Seal| seal.close(&mut bytes));
-                    if to.write_all(&bytes).await.is_err() {
-                        return;
-                    }
-                    seal = seal.or_else(|| session.and_then(|key| key.seal(Side::Step)));
+            bytes = queue.recv() => {
+                let Some(mut bytes) = bytes else { return };
+                match &mut seal {
+                    Some(seal) => seal.close(&mut bytes),
+                    None => seal = session.and_then(|key| key.seal(Side::Step)),
                 }
-                None => return,
-            },
-            read = from.read(&mut buffer) => match read {
-                Ok(read @ 1..) => frames.push(&buffer[..read]),
-                _ => return,
-            },
+                if writer.write_all(&bytes).await.is_err() {
+                    return;
+                }
+            }
+            read = reader.read(&mut buffer) => {
+                let Ok(length @ 1..) = read else { return };
+                frames.push(&buffer[..length]);
+            }
         }
-        // Keys come in small pieces.
+        // A watcher has no reason to send large frames, because keys come in small pieces.
         if frames.waiting() > 2 * PIECE_BYTES {
             return;
         }
         while let Ok(Some(ToStep { message: Some(message) })) = frames.next_message() {
-            // Keys, signals and sizes. Only srun starts tasks and ends their input.
-            if matches!(message, Heard::Input(_) | Heard::Signal(_) | Heard::Resize(_))
-                && said.send(message).await.is_err()
-            {
+            // Only srun may start tasks and end their input.
+            let is_allowed = matches!(message, FromSrun::Input(_) | FromSrun::Signal(_) | FromSrun::Resize(_));
+            if is_allowed && to_step.send(message).await.is_err() {
                 return;
             }
         }
@@ -135,13 +165,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_watcher_hears_what_comes_and_may_be_left_behind() {
-        let (said, mut hear) = channel(4);
-        let mut watchers = Watchers::new(said);
+        let (to_step, mut received) = channel(4);
+        let mut watchers = Watchers::new(to_step);
         let (mut here, there) = UnixStream::pair().unwrap();
         watchers.tell(&FromStep::default());
         watchers.join(there, None);
         let piece = TaskBytes { task: 1, bytes: vec![7; PIECE_BYTES] };
-        let message = FromStep { message: Some(Say::Output(piece.clone())) };
+        let message = FromStep { message: Some(ToSrun::Output(piece.clone())) };
         watchers.tell(&message);
         let mut frames = Frames::default();
         let mut heard: Vec<FromStep> = Vec::new();
@@ -154,10 +184,10 @@ mod tests {
             }
         }
         assert_eq!(heard[1], message);
-        for message in [Heard::InputEnd(1), Heard::Input(piece)] {
+        for message in [FromSrun::InputEnd(1), FromSrun::Input(piece)] {
             here.write_all(&frame(&ToStep { message: Some(message) })).await.unwrap();
         }
-        assert!(matches!(hear.recv().await, Some(Heard::Input(_))), "the end of input is srun's to say");
+        assert!(matches!(received.recv().await, Some(FromSrun::Input(_))), "the end of input is srun's to say");
         for _ in 0..200 {
             watchers.tell(&message);
             tokio::task::yield_now().await;

@@ -27,7 +27,10 @@ const SIGKILL: u8 = libc::SIGKILL as u8;
 pub(super) enum Outcome {
     NotStarted(PrepareError),
     /// Process 1 has exited. `signal` is the signal that killed it, or 0.
-    Ran { started_ms: u64, signal: i32 },
+    Ran {
+        started_ms: u64,
+        signal: i32,
+    },
 }
 
 impl Supervisor<'_> {

@@ -99,8 +99,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Explains a job's failure by its GPUs, if it can. The job may have died of a GPU fault before gpund evicted it, or
-    /// of being taken off its GPUs.
+    /// Explains a job's failure by its GPUs, if it can. The job may have died of a GPU fault before gpund evicted it,
+    /// or of being taken off its GPUs.
     fn blame_gpus(&self, fault: Option<String>) -> Option<GpuEviction> {
         if let Some(reason) = fault {
             return Some(GpuEviction { leaving: Leaving::GpuFailed, reason });

@@ -78,7 +78,9 @@ enum ChildTask {
     Create,
     Dump(DumpPurpose),
     /// Puts the job's programs back on their GPUs. `deaths` counts the children that died trying.
-    PutOnGpus { deaths: u32 },
+    PutOnGpus {
+        deaths: u32,
+    },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -34,7 +34,7 @@ const EVICTED_WAIT: Duration = Duration::from_secs(15);
 /// How long the files of any job wait for a depot of version 20, which takes none after the end is reported.
 const OLD_DEPOT_WAIT: Duration = Duration::from_secs(3600);
 
-/// The network of a sealed job, and the processes that run sidecars its container.
+/// The network of a sealed job, and the processes that run beside its container.
 #[derive(Default)]
 pub(super) struct Sidecars {
     network: Option<Network>,

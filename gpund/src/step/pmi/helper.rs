@@ -1,7 +1,7 @@
-//! MPI programs of Open MPI: a process that runs the host's PMIx library, as the job's user.
+//! Serves programs of Open MPI through a helper process that runs the host's PMIx library as the job's user.
 //!
-//! It reads the program as a line of JSON, then frames; what it says are frames too: a letter, a rank, a length, and bytes. It ends
-//! with the step's process.
+//! The helper first reads a description of the program as a line of JSON. After that both sides exchange frames: a kind
+//! of one letter, a rank, a length, and bytes. The helper exits when the step's process closes its standard input.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, BufRead, Read, Write};
@@ -16,7 +16,7 @@ use tokio::process::{ChildStdin, ChildStdout, Command};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::timeout;
 
-use super::{News, Order, Pmi};
+use super::{Pmi, PmiEvent, ServerCommand};
 use crate::launch::shim_mode::ShimMode;
 use crate::sys::identity::Identity;
 use crate::sys::pmix::{self, Fence, Told};
@@ -24,10 +24,13 @@ use crate::sys::pmix::{self, Fence, Told};
 /// How long the library may take to be ready.
 const READY_WAIT: Duration = Duration::from_secs(20);
 
-/// Longest frame, in bytes. Open MPI says 50 for each task.
+/// The most bytes in one frame. Open MPI sends 50 for each task.
 const FRAME_MAX: u32 = 16 << 20;
 
-/// What a frame is about.
+/// The size of a frame's kind, rank and length. The numbers are little-endian.
+const HEADER_BYTES: usize = 9;
+
+/// The kinds of frames. `JOINED` goes to the helper, and all others come from it.
 mod kind {
     pub const VARIABLES: u8 = b'v';
     pub const READY: u8 = b'r';
@@ -39,8 +42,9 @@ mod kind {
     pub const JOINED: u8 = b'J';
 }
 
+/// The fields of a [`pmix::Program`], as they are sent to the helper.
 #[derive(Serialize, Deserialize)]
-struct Line {
+struct ProgramDescription {
     name: String,
     nodes: Vec<String>,
     ranks: Vec<Vec<u32>>,
@@ -54,15 +58,16 @@ struct Frame {
     bytes: Vec<u8>,
 }
 
-fn head(kind: u8, rank: u32, length: usize) -> [u8; 9] {
-    let mut head = [kind; 9];
-    head[1..5].copy_from_slice(&rank.to_le_bytes());
-    head[5..].copy_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_le_bytes());
-    head
+fn encode_header(kind: u8, rank: u32, length: usize) -> [u8; HEADER_BYTES] {
+    let mut header = [kind; HEADER_BYTES];
+    header[1..5].copy_from_slice(&rank.to_le_bytes());
+    header[5..].copy_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_le_bytes());
+    header
 }
 
-fn read_head(head: [u8; 9]) -> io::Result<(u8, u32, usize)> {
-    let [kind, a, b, c, d, length @ ..] = head;
+/// Returns a frame's kind, rank and length.
+fn decode_header(header: [u8; HEADER_BYTES]) -> io::Result<(u8, u32, usize)> {
+    let [kind, a, b, c, d, length @ ..] = header;
     let length = u32::from_le_bytes(length);
     if length > FRAME_MAX {
         return Err(io::Error::other("a frame of the MPI helper is too long"));
@@ -70,61 +75,65 @@ fn read_head(head: [u8; 9]) -> io::Result<(u8, u32, usize)> {
     Ok((kind, u32::from_le_bytes([a, b, c, d]), length as usize))
 }
 
-/// The helper's own side: what the library tells, on standard output; fences that wait for standard input.
-struct Teller(Arc<Mutex<VecDeque<Fence>>>);
-
-fn tell(kind: u8, rank: u32, bytes: &[u8]) {
-    let mut out = io::stdout().lock();
-    // Without a reader the step is over, and this process ends by itself.
-    let _ =
-        out.write_all(&head(kind, rank, bytes.len())).and_then(|()| out.write_all(bytes)).and_then(|()| out.flush());
+/// Turns the library's callbacks in the helper into frames on standard output.
+struct LibraryCallbacks {
+    /// The fences that wait for a `JOINED` frame, the oldest first.
+    fences: Arc<Mutex<VecDeque<Fence>>>,
 }
 
-impl Told for Teller {
+fn write_frame(kind: u8, rank: u32, bytes: &[u8]) {
+    let mut out = io::stdout().lock();
+    // Without a reader the step is over, and this process exits by itself.
+    let _ = out
+        .write_all(&encode_header(kind, rank, bytes.len()))
+        .and_then(|()| out.write_all(bytes))
+        .and_then(|()| out.flush());
+}
+
+impl Told for LibraryCallbacks {
     fn connected(&self, rank: u32) {
-        tell(kind::CONNECTED, rank, &[]);
+        write_frame(kind::CONNECTED, rank, &[]);
     }
 
     fn finalized(&self, rank: u32) {
-        tell(kind::FINALIZED, rank, &[]);
+        write_frame(kind::FINALIZED, rank, &[]);
     }
 
     fn aborted(&self, rank: u32, status: i32) {
-        tell(kind::ABORTED, rank, status.to_string().as_bytes());
+        write_frame(kind::ABORTED, rank, status.to_string().as_bytes());
     }
 
     fn fence(&self, data: Vec<u8>, fence: Fence) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push_back(fence);
-        tell(kind::FENCE, 0, &data);
+        self.fences.lock().unwrap_or_else(PoisonError::into_inner).push_back(fence);
+        write_frame(kind::FENCE, 0, &data);
     }
 }
 
-/// Runs as the helper, until standard input ends.
-///
-/// # Errors
-/// The library can't be used, which was also told; or standard input is damaged.
+/// Runs the helper until its standard input ends. If the library cannot be used, the step's process is sent the reason.
 pub fn run() -> io::Result<()> {
-    // Started as `/proc/self/exe`, it would be "exe" in `top`.
+    // The process was started as `/proc/self/exe`, and would appear as "exe" in `top`.
     nix::sys::prctl::set_name(c"gpund-shim")?;
     let mut input = io::stdin().lock();
     let mut line = String::new();
     input.read_line(&mut line)?;
-    let Line { name, nodes, ranks, here, owner } = serde_json::from_str(&line)?;
+    let ProgramDescription { name, nodes, ranks, here, owner } = serde_json::from_str(&line)?;
     let fences = Arc::new(Mutex::new(VecDeque::new()));
     let program = pmix::Program { name, nodes, ranks, here, owner };
-    let variables = pmix::serve(&program, Box::new(Teller(fences.clone())))
-        .inspect_err(|error| tell(kind::FAILED, 0, error.to_string().as_bytes()))?;
+    let variables = pmix::serve(&program, Box::new(LibraryCallbacks { fences: fences.clone() }))
+        .inspect_err(|error| write_frame(kind::FAILED, 0, error.to_string().as_bytes()))?;
     for (rank, variables) in variables {
-        tell(kind::VARIABLES, rank, &variables.join(&0));
+        write_frame(kind::VARIABLES, rank, &variables.join(&0));
     }
-    tell(kind::READY, 0, &[]);
-    let mut start = [0; 9];
-    while input.read_exact(&mut start).is_ok() {
-        let (kind, _, length) = read_head(start)?;
+    write_frame(kind::READY, 0, &[]);
+    let mut header = [0; HEADER_BYTES];
+    while input.read_exact(&mut header).is_ok() {
+        let (kind, _, length) = decode_header(header)?;
         let mut bytes = vec![0; length];
         input.read_exact(&mut bytes)?;
         let waiting = fences.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
-        if let Some(fence) = waiting.filter(|_| kind == kind::JOINED) {
+        if let Some(fence) = waiting
+            && kind == kind::JOINED
+        {
             fence.open(bytes);
         }
     }
@@ -132,11 +141,10 @@ pub fn run() -> io::Result<()> {
     Ok(())
 }
 
-/// Starts the helper for a step's tasks on this node; gives the variables that each of them needs, by its rank. `adopt` puts the
-/// process where the job's are counted.
+/// Starts the helper for a step's tasks on this node. Returns the environment variables that each task needs, by its
+/// rank, and a handle to the server. Errors are worded for the user.
 ///
-/// # Errors
-/// In words for the user.
+/// `adopt` is called with the helper's pid, and must move it into the job's cgroup.
 pub async fn start(
     mpi: &StepMpi,
     user: &Identity,
@@ -150,119 +158,126 @@ pub async fn start(
         .env_clear()
         .env("PMIX_MCA_gds", "hash")
         .env("PATH", "/usr/bin:/bin")
-        // Without it the library crashes for a user who has no account on this machine.
+        // Without `HOME` the library crashes for a user who has no account on this machine.
         .env("HOME", user.home.as_path())
         .current_dir("/");
     command.uid(user.uid).gid(user.gid).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut child = command.spawn()?;
-    let (Some(mut to), Some(mut from), Some(pid)) = (child.stdin.take(), child.stdout.take(), child.id()) else {
+    let (Some(mut stdin), Some(mut stdout), Some(pid)) = (child.stdin.take(), child.stdout.take(), child.id()) else {
         return Err(io::Error::other("the MPI helper has no pipes"));
     };
     adopt(pid)?;
-    let ranks = mpi.ranks.iter().map(|ranks| ranks.ranks.clone()).collect();
-    let owner = (user.uid, user.gid);
-    let line = Line { name: mpi.name.clone(), nodes: mpi.nodes.clone(), ranks, here: mpi.here as usize, owner };
-    to.write_all(format!("{}\n", serde_json::to_string(&line)?).as_bytes()).await?;
-    let variables = timeout(READY_WAIT, read_variables(&mut from)).await;
+    let program = ProgramDescription {
+        name: mpi.name.clone(),
+        nodes: mpi.nodes.clone(),
+        ranks: mpi.ranks.iter().map(|ranks| ranks.ranks.clone()).collect(),
+        here: mpi.here as usize,
+        owner: (user.uid, user.gid),
+    };
+    stdin.write_all(format!("{}\n", serde_json::to_string(&program)?).as_bytes()).await?;
+    let variables = timeout(READY_WAIT, read_variables(&mut stdout)).await;
     let variables = variables.map_err(|_| io::Error::other("the MPI helper is not ready in time"))??;
-    let (pmi, orders, news) = Pmi::new();
+    let (pmi, commands, events) = Pmi::new();
     tokio::spawn(async move {
-        attend(from, to, orders, &news).await;
-        // Both pipes are closed by now.
+        relay_events(stdout, stdin, commands, &events).await;
+        // The helper's standard input is closed by now, so it exits.
         let _ = child.wait().await;
     });
     Ok((variables, pmi))
 }
 
-async fn read_variables(from: &mut ChildStdout) -> io::Result<BTreeMap<u32, Vec<Vec<u8>>>> {
-    let mut all = BTreeMap::new();
+/// Reads the frames with which the helper begins, up to `READY`.
+async fn read_variables(stdout: &mut ChildStdout) -> io::Result<BTreeMap<u32, Vec<Vec<u8>>>> {
+    let mut by_rank = BTreeMap::new();
     loop {
-        let Frame { kind, rank, bytes } = read(from).await?;
+        let Frame { kind, rank, bytes } = read_frame(stdout).await?;
         match kind {
             kind::VARIABLES => {
-                all.insert(rank, bytes.split(|byte| *byte == 0).map(<[u8]>::to_vec).collect());
+                by_rank.insert(rank, bytes.split(|byte| *byte == 0).map(<[u8]>::to_vec).collect());
             }
-            kind::READY => return Ok(all),
+            kind::READY => return Ok(by_rank),
             _ => return Err(io::Error::other(String::from_utf8_lossy(&bytes).into_owned())),
         }
     }
 }
 
-async fn read(from: &mut ChildStdout) -> io::Result<Frame> {
-    let mut start = [0; 9];
-    from.read_exact(&mut start).await?;
-    let (kind, rank, length) = read_head(start)?;
+async fn read_frame(stdout: &mut ChildStdout) -> io::Result<Frame> {
+    let mut header = [0; HEADER_BYTES];
+    stdout.read_exact(&mut header).await?;
+    let (kind, rank, length) = decode_header(header)?;
     let mut bytes = vec![0; length];
-    from.read_exact(&mut bytes).await?;
+    stdout.read_exact(&mut bytes).await?;
     Ok(Frame { kind, rank, bytes })
 }
 
-/// Between the helper and srun. The library does not notice that a task has ended.
-async fn attend(
-    mut from: ChildStdout,
-    mut to: ChildStdin,
-    mut orders: UnboundedReceiver<Order>,
-    news: &UnboundedSender<News>,
+/// Relays between the helper and the step, until the program has to be aborted or the step is over.
+async fn relay_events(
+    mut stdout: ChildStdout,
+    mut stdin: ChildStdin,
+    mut commands: UnboundedReceiver<ServerCommand>,
+    events: &UnboundedSender<PmiEvent>,
 ) {
-    let (heard, mut hear) = tokio::sync::mpsc::channel(4);
+    // Frames are read in a separate task, because `select!` could cancel a read halfway.
+    let (sender, mut frames) = tokio::sync::mpsc::channel(4);
     tokio::spawn(async move {
-        while let Ok(frame) = read(&mut from).await {
-            if heard.send(frame).await.is_err() {
+        while let Ok(frame) = read_frame(&mut stdout).await {
+            if sender.send(frame).await.is_err() {
                 return;
             }
         }
     });
-    let mut partakers = Partakers::default();
+    let mut participants = Participants::default();
     loop {
-        let why = tokio::select! {
-            frame = hear.recv() => match frame {
+        let abort_reason = tokio::select! {
+            frame = frames.recv() => match frame {
                 Some(Frame { kind: kind::FENCE, bytes, .. }) => {
-                    let _ = news.send(News::Fence(bytes));
+                    let _ = events.send(PmiEvent::Fence(bytes));
                     None
                 }
-                Some(Frame { kind: kind::CONNECTED, rank, .. }) => partakers.connected(rank),
-                Some(Frame { kind: kind::FINALIZED, rank, .. }) => partakers.finalized(rank),
+                Some(Frame { kind: kind::CONNECTED, rank, .. }) => participants.connected(rank),
+                Some(Frame { kind: kind::FINALIZED, rank, .. }) => participants.finalized(rank),
                 Some(Frame { kind: kind::ABORTED, rank, bytes }) => {
                     Some(format!("task {rank} called MPI_Abort ({})", String::from_utf8_lossy(&bytes)))
                 }
                 Some(_) => None,
                 None => Some("the PMIx library's process has ended".to_owned()),
             },
-            order = orders.recv() => match order {
-                Some(Order::Fenced(joined)) => {
-                    let start = head(kind::JOINED, 0, joined.len());
-                    let _ = to.write_all(&start).await;
-                    let _ = to.write_all(&joined).await;
+            command = commands.recv() => match command {
+                Some(ServerCommand::Fenced(joined)) => {
+                    let _ = stdin.write_all(&encode_header(kind::JOINED, 0, joined.len())).await;
+                    let _ = stdin.write_all(&joined).await;
                     None
                 }
-                Some(Order::Ended(rank)) => partakers.ended(rank),
+                Some(ServerCommand::Ended(rank)) => participants.ended(rank),
                 None => return,
             },
         };
-        if let Some(why) = why {
-            let _ = news.send(News::Abort(why));
+        if let Some(why) = abort_reason {
+            let _ = events.send(PmiEvent::Abort(why));
             return;
         }
     }
 }
 
-/// Which tasks take part in the program. If one is missing, the others would wait for it for ever.
+/// Tracks which tasks take part in the program. The library does not notice that a task has ended, so the others would
+/// wait for it for ever. Each method returns the reason to abort the program, if there is one.
 #[derive(Debug, Default)]
-struct Partakers {
+struct Participants {
+    /// The tasks between `MPI_Init` and `MPI_Finalize`.
     live: BTreeSet<u32>,
-    finished: BTreeSet<u32>,
-    ended: BTreeSet<u32>,
+    finalized: BTreeSet<u32>,
+    ended_before_init: BTreeSet<u32>,
 }
 
-impl Partakers {
+impl Participants {
     fn connected(&mut self, rank: u32) -> Option<String> {
         self.live.insert(rank);
-        self.missing()
+        self.check_for_missing()
     }
 
     fn finalized(&mut self, rank: u32) -> Option<String> {
         self.live.remove(&rank);
-        self.finished.insert(rank);
+        self.finalized.insert(rank);
         None
     }
 
@@ -270,14 +285,18 @@ impl Partakers {
         if self.live.contains(&rank) {
             return Some(format!("task {rank} ended before MPI_Finalize"));
         }
-        if !self.finished.contains(&rank) {
-            self.ended.insert(rank);
+        if !self.finalized.contains(&rank) {
+            self.ended_before_init.insert(rank);
         }
-        self.missing()
+        self.check_for_missing()
     }
 
-    fn missing(&self) -> Option<String> {
-        let task = self.ended.first().filter(|_| !self.live.is_empty())?;
+    fn check_for_missing(&self) -> Option<String> {
+        // A program may do without MPI altogether.
+        if self.live.is_empty() {
+            return None;
+        }
+        let task = self.ended_before_init.first()?;
         Some(format!("task {task} ended before MPI_Init, and the others wait for it"))
     }
 }
@@ -288,7 +307,7 @@ mod tests {
 
     #[test]
     fn a_program_without_one_of_its_tasks_is_given_up() {
-        type Event = fn(&mut Partakers) -> Option<String>;
+        type Event = fn(&mut Participants) -> Option<String>;
         let rows: [(&[Event], Option<&str>); 5] = [
             (&[|p| p.ended(0), |p| p.ended(1)], None),
             (&[|p| p.connected(0), |p| p.finalized(0), |p| p.ended(0)], None),
@@ -296,16 +315,16 @@ mod tests {
             (&[|p| p.connected(0), |p| p.ended(1)], Some("task 1 ended before MPI_Init, and the others wait for it")),
             (&[|p| p.ended(1), |p| p.connected(0)], Some("task 1 ended before MPI_Init, and the others wait for it")),
         ];
-        for (events, right) in rows {
-            let mut partakers = Partakers::default();
-            let last = events.iter().map(|event| event(&mut partakers)).last().flatten();
-            assert_eq!(last.as_deref(), right);
+        for (history, expected) in rows {
+            let mut participants = Participants::default();
+            let last = history.iter().map(|event| event(&mut participants)).last().flatten();
+            assert_eq!(last.as_deref(), expected);
         }
     }
 
     #[test]
     fn frames_have_a_limit() {
-        assert_eq!(read_head(head(b'F', 7, 300)).unwrap(), (b'F', 7, 300));
-        assert!(read_head(head(b'F', 7, FRAME_MAX as usize + 1)).is_err());
+        assert_eq!(decode_header(encode_header(b'F', 7, 300)).unwrap(), (b'F', 7, 300));
+        assert!(decode_header(encode_header(b'F', 7, FRAME_MAX as usize + 1)).is_err());
     }
 }

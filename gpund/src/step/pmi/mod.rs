@@ -1,12 +1,14 @@
-//! MPI programs: their tasks find each other through the node. Those of MPICH speak PMI-1 or PMI-2, which is answered here; those
-//! of Open MPI speak PMIx, for which the host's library runs in a process of its own.
+//! The servers through which the tasks of an MPI program find each other.
 //!
-//! For the first two each task has a socket of its own, made for the job's user; whatever comes through it is that user's word and no more.
+//! Programs built with MPICH speak PMI-1 or PMI-2, which the step's process answers itself. Each task has a socket of
+//! its own for that. The socket belongs to the job's user, so nothing that comes through it is trusted.
 //!
-//! | module | noun |
+//! Programs built with Open MPI speak PMIx, for which the host's library runs in a separate process.
+//!
+//! | module | duty |
 //! | --- | --- |
-//! | [`wire`] | requests and answers as bytes |
-//! | [`server`] | what is answered |
+//! | [`wire`] | the encoding of PMI-1 and PMI-2 |
+//! | [`server`] | the answers in PMI-1 and PMI-2 |
 //! | [`helper`] | the process with the PMIx library |
 
 use std::collections::BTreeMap;
@@ -15,129 +17,138 @@ use std::future::pending;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixListener;
 use tokio::net::unix::OwnedWriteHalf;
-use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel};
+use tokio::sync::mpsc::{Sender, UnboundedReceiver, UnboundedSender, channel, unbounded_channel};
 
-use self::server::{Act, Server};
+use self::server::{Server, ServerAction};
 
 pub mod helper;
 pub mod server;
 pub mod wire;
 
-/// Bytes that are read at once.
-const PIECE: usize = 4096;
+#[doc(hidden)]
+pub use PmiEvent as News;
 
-/// What srun has to know of an MPI program.
+const READ_BUFFER_BYTES: usize = 4096;
+
+/// An event of an MPI program that srun has to handle.
 #[derive(Debug)]
-pub enum News {
-    /// All tasks here wait for those of other nodes. What they put is to be joined with the others' part.
+pub enum PmiEvent {
+    /// All tasks on this node wait for those of other nodes. srun must join these bytes with those of the other nodes.
     Fence(Vec<u8>),
-    /// The program can't go on, and why.
+    /// The program cannot continue, for this reason.
     Abort(String),
 }
 
-enum Order {
+/// A message from [`Pmi`] to the task that serves the program.
+enum ServerCommand {
     Fenced(Vec<u8>),
     Ended(u32),
 }
 
-/// The tasks' server, while they run.
+/// A handle to the server of a step's tasks, whichever protocol it speaks. The server stops when this is dropped.
 pub struct Pmi {
-    orders: UnboundedSender<Order>,
-    news: UnboundedReceiver<News>,
+    commands: UnboundedSender<ServerCommand>,
+    events: UnboundedReceiver<PmiEvent>,
 }
 
 impl Pmi {
-    /// With the other ends, for whoever attends to the tasks.
-    fn new() -> (Self, UnboundedReceiver<Order>, UnboundedSender<News>) {
-        let (orders, to_do) = unbounded_channel();
-        let (tell, news) = unbounded_channel();
-        (Self { orders, news }, to_do, tell)
+    /// Creates a handle, and returns it with the server's ends of its channels.
+    fn new() -> (Self, UnboundedReceiver<ServerCommand>, UnboundedSender<PmiEvent>) {
+        let (commands, command_receiver) = unbounded_channel();
+        let (event_sender, events) = unbounded_channel();
+        (Self { commands, events }, command_receiver, event_sender)
     }
 
-    /// Answers each task on its socket.
+    /// Starts to serve PMI-1 and PMI-2. `sockets` holds each task's number and socket.
     pub fn start(server: Server, sockets: Vec<(u32, UnixListener)>) -> Self {
-        let (pmi, orders, news) = Self::new();
-        tokio::spawn(serve(server, sockets, orders, news));
+        let (pmi, commands, events) = Self::new();
+        tokio::spawn(serve(server, sockets, commands, events));
         pmi
     }
 
-    /// The next thing that srun has to know.
-    pub async fn next(&mut self) -> News {
-        match self.news.recv().await {
-            Some(news) => news,
+    /// Waits for the next event. Never returns once the server has stopped.
+    pub async fn next(&mut self) -> PmiEvent {
+        match self.events.recv().await {
+            Some(event) => event,
             None => pending().await,
         }
     }
 
-    /// The tasks of all nodes have come to the fence.
+    /// Tells the server that the tasks of all nodes have reached the fence, and what they have contributed.
     pub fn fenced(&self, joined: Vec<u8>) {
-        let _ = self.orders.send(Order::Fenced(joined));
+        let _ = self.commands.send(ServerCommand::Fenced(joined));
     }
 
-    /// A task has ended.
+    /// Tells the server that a task has ended.
     pub fn ended(&self, task: u32) {
-        let _ = self.orders.send(Order::Ended(task));
+        let _ = self.commands.send(ServerCommand::Ended(task));
     }
 }
 
-enum Heard {
-    Came(OwnedWriteHalf),
-    Bytes(Vec<u8>),
+/// An event on the socket of one task.
+enum SocketEvent {
+    Connected(OwnedWriteHalf),
+    Received(Vec<u8>),
 }
 
+/// Does the I/O for a [`Server`].
 async fn serve(
     mut server: Server,
     sockets: Vec<(u32, UnixListener)>,
-    mut orders: UnboundedReceiver<Order>,
-    news: UnboundedSender<News>,
+    mut commands: UnboundedReceiver<ServerCommand>,
+    events: UnboundedSender<PmiEvent>,
 ) {
-    let (heard, mut hear): (Sender<(u32, Heard)>, Receiver<(u32, Heard)>) = channel(4);
+    let (sender, mut from_tasks) = channel(4);
     for (task, socket) in sockets {
-        tokio::spawn(listen(socket, task, heard.clone()));
+        tokio::spawn(read_from_task(socket, task, sender.clone()));
     }
-    let mut tasks = BTreeMap::new();
+    let mut writers = BTreeMap::new();
     loop {
-        let acts = tokio::select! {
-            heard = hear.recv() => match heard {
-                Some((task, Heard::Came(way))) => {
-                    tasks.insert(task, way);
+        let actions = tokio::select! {
+            event = from_tasks.recv() => match event {
+                Some((task, SocketEvent::Connected(writer))) => {
+                    writers.insert(task, writer);
                     continue;
                 }
-                Some((task, Heard::Bytes(bytes))) => server.hear(task, &bytes),
+                Some((task, SocketEvent::Received(bytes))) => server.hear(task, &bytes),
                 None => return,
             },
-            order = orders.recv() => match order {
-                Some(Order::Fenced(joined)) => server.fenced(&joined),
-                Some(Order::Ended(task)) => server.ended(task),
+            command = commands.recv() => match command {
+                Some(ServerCommand::Fenced(joined)) => server.fenced(&joined),
+                Some(ServerCommand::Ended(task)) => server.ended(task),
                 None => return,
             },
         };
-        for act in acts {
-            match act {
-                Act::Answer(task, bytes) => {
-                    if let Some(way) = tasks.get_mut(&task) {
-                        // One that does not read holds up the tasks of its own step and nobody else.
-                        let _ = way.write_all(&bytes).await;
+        for action in actions {
+            match action {
+                ServerAction::Answer(task, bytes) => {
+                    if let Some(writer) = writers.get_mut(&task) {
+                        // A task that does not read holds up only the tasks of its own step.
+                        let _ = writer.write_all(&bytes).await;
                     }
                 }
-                Act::Fence(put) => drop(news.send(News::Fence(put))),
-                Act::Abort(why) => drop(news.send(News::Abort(why))),
+                ServerAction::Fence(contribution) => {
+                    let _ = events.send(PmiEvent::Fence(contribution));
+                }
+                ServerAction::Abort(why) => {
+                    let _ = events.send(PmiEvent::Abort(why));
+                }
             }
         }
     }
 }
 
-/// Takes the task's connection, the first that comes, and hands on what it says.
-async fn listen(socket: UnixListener, task: u32, heard: Sender<(u32, Heard)>) {
+/// Accepts the first connection on a task's socket, and forwards what arrives on it.
+async fn read_from_task(socket: UnixListener, task: u32, to_server: Sender<(u32, SocketEvent)>) {
     let Ok((stream, _)) = socket.accept().await else { return };
     drop(socket);
-    let (mut from, to) = stream.into_split();
-    if heard.send((task, Heard::Came(to))).await.is_err() {
+    let (mut reader, writer) = stream.into_split();
+    if to_server.send((task, SocketEvent::Connected(writer))).await.is_err() {
         return;
     }
-    let mut buffer = [0; PIECE];
-    while let Ok(read @ 1..) = from.read(&mut buffer).await {
-        if heard.send((task, Heard::Bytes(buffer[..read].to_vec()))).await.is_err() {
+    let mut buffer = [0; READ_BUFFER_BYTES];
+    while let Ok(length @ 1..) = reader.read(&mut buffer).await {
+        if to_server.send((task, SocketEvent::Received(buffer[..length].to_vec()))).await.is_err() {
             return;
         }
     }

@@ -1,235 +1,251 @@
-//! What a node answers to the tasks of an MPI program, as a pure function: bytes and events in, acts out.
+//! Answers the PMI-1 and PMI-2 requests of an MPI program's tasks on one node. This module does no I/O: it takes bytes
+//! and events, and returns actions.
 //!
-//! Tasks put values, meet in a fence, and then read what all the others put. A node collects what its own tasks put; srun joins the
-//! nodes' parts, as it alone is connected to all of them.
+//! Tasks put values, meet in a fence, and then read what all the others have put. A node collects what its own tasks
+//! put. srun joins the nodes' parts, because it alone is connected to all of them.
 
 use std::collections::BTreeMap;
 
 use super::wire::{NotPmi, Reader, Request, Version};
 
-/// What MPICH is told of the longest key and value.
+#[doc(hidden)]
+pub use {ProgramInfo as Facts, ServerAction as Act};
+
+/// The longest key and value, as they are reported to MPICH.
 const KEY_MAX: usize = 256;
 const VALUE_MAX: usize = 1024;
 
-/// Most bytes that the tasks of a node put between two fences. MPICH puts 600 for each task.
+/// The most bytes that the tasks of a node may put between two fences. MPICH puts 600 for each task.
 const PUT_MAX: usize = 4 << 20;
 
-/// Most bytes that are known of all tasks: the process that keeps them is root's.
+/// The most bytes that all tasks may put together. The process that stores them is root's, and counts for no job.
 const KNOWN_MAX: usize = 32 << 20;
 
-/// Most values that only this node's tasks tell each other, and most questions that wait for one.
-const LOCAL_MAX: usize = 4096;
+/// The most node attributes, and the most requests that may wait for one.
+const NODE_ATTRIBUTES_MAX: usize = 4096;
 
-/// What the tasks ask about.
+/// The field of an answer that reports success.
+const OK: (&str, &str) = ("rc", "0");
+
+/// The field of an answer that reports failure.
+const FAILED: (&str, &str) = ("rc", "-1");
+
+/// The facts about an MPI program that its tasks can ask for.
 #[derive(Debug, Clone, Default)]
-pub struct Facts {
-    /// Names the step, and the space of its values.
+pub struct ProgramInfo {
+    /// The name of the step, which also names its key-value space.
     pub name: String,
-    /// Tasks of the step, on all nodes.
+    /// The number of tasks on all nodes.
     pub size: u32,
-    /// Which task is on which node, as `(vector,(first node,nodes,tasks on each),...)`.
+    /// The distribution of tasks over nodes, as `(vector,(first node,nodes,tasks on each),...)`.
     pub mapping: String,
 }
 
-/// What is to be done.
+/// An action that the caller of a [`Server`] must carry out.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Act {
-    /// Send this to a task.
+pub enum ServerAction {
+    /// Send these bytes to this task.
     Answer(u32, Vec<u8>),
-    /// All tasks here wait: srun is to be told what they put.
+    /// All tasks on this node wait in the fence. Send srun what they have put.
     Fence(Vec<u8>),
-    /// The program can't go on: the step is to be ended.
+    /// The program cannot continue, for this reason. End the step.
     Abort(String),
 }
 
-/// The tasks of one node.
+/// The PMI server for the tasks of one step on one node.
 #[derive(Debug, Default)]
 pub struct Server {
-    facts: Facts,
+    program: ProgramInfo,
     clients: BTreeMap<u32, Client>,
-    /// What is known since the last fence, and how much that is.
+    /// The values that the tasks of all nodes have put before the last fence.
     values: BTreeMap<String, String>,
-    known: usize,
-    /// What was put here since then.
-    put: Vec<u8>,
-    /// What only this node's tasks tell each other.
-    local: BTreeMap<String, String>,
-    /// Who waits for a value of `local`.
-    wants: Vec<(u32, Request)>,
-    is_over: bool,
+    /// The encoded size of everything that went into `values`.
+    known_bytes: usize,
+    /// The encoded keys and values that this node's tasks have put since the last fence.
+    contribution: Vec<u8>,
+    /// The values that only this node's tasks share. They need no fence.
+    node_attributes: BTreeMap<String, String>,
+    /// The requests that wait for a node attribute, each with its task.
+    attribute_waiters: Vec<(u32, Request)>,
+    is_aborted: bool,
 }
 
 #[derive(Debug, Default)]
 struct Client {
     reader: Reader,
-    /// It has begun and not yet finished: the others count on it.
+    /// True between the task's `init` and `finalize`, when the others count on it.
     takes_part: bool,
-    /// What it asked when it came to the fence.
+    /// The request with which the task waits in the fence.
     fence: Option<Request>,
     has_ended: bool,
 }
 
 impl Server {
-    /// A server for these tasks.
-    pub fn new(facts: Facts, tasks: impl IntoIterator<Item = u32>) -> Self {
+    /// Creates a server for the tasks with these numbers.
+    pub fn new(program: ProgramInfo, tasks: impl IntoIterator<Item = u32>) -> Self {
         let clients = tasks.into_iter().map(|task| (task, Client::default())).collect();
-        Self { facts, clients, ..Self::default() }
+        Self { program, clients, ..Self::default() }
     }
 
-    /// A task says something.
-    pub fn hear(&mut self, task: u32, bytes: &[u8]) -> Vec<Act> {
-        // After the end nothing is read any more, and so nothing may be kept.
-        let Some(client) = self.clients.get_mut(&task).filter(|_| !self.is_over) else { return Vec::new() };
-        client.reader.push(bytes);
-        let mut acts = Vec::new();
-        while let Some(client) = self.clients.get_mut(&task).filter(|_| !self.is_over) {
+    /// Handles bytes from a task.
+    pub fn hear(&mut self, task: u32, bytes: &[u8]) -> Vec<ServerAction> {
+        let mut actions = Vec::new();
+        // After an abort no request is read any more, so the bytes would pile up.
+        if self.is_aborted {
+            return actions;
+        }
+        if let Some(client) = self.clients.get_mut(&task) {
+            client.reader.push(bytes);
+        }
+        while !self.is_aborted
+            && let Some(client) = self.clients.get_mut(&task)
+        {
             match client.reader.next_request() {
-                Ok(Some(request)) => self.answer(task, request, &mut acts),
+                Ok(Some(request)) => self.handle(task, request, &mut actions),
                 Ok(None) => break,
-                Err(NotPmi) => self.abort(format!("task {task} sent what is not a PMI message"), &mut acts),
+                Err(NotPmi) => self.abort(format!("task {task} sent what is not a PMI message"), &mut actions),
             }
         }
-        acts
+        actions
     }
 
-    /// srun sends what the tasks of all nodes put.
-    pub fn fenced(&mut self, joined: &[u8]) -> Vec<Act> {
-        self.known += joined.len();
-        if self.known > KNOWN_MAX {
-            let mut acts = Vec::new();
-            self.abort("its tasks tell each other too much".to_owned(), &mut acts);
-            return acts;
+    /// Takes in what the tasks of all nodes have put, and releases this node's tasks from the fence.
+    pub fn fenced(&mut self, joined: &[u8]) -> Vec<ServerAction> {
+        let mut actions = Vec::new();
+        self.known_bytes += joined.len();
+        if self.known_bytes > KNOWN_MAX {
+            self.abort("its tasks tell each other too much".to_owned(), &mut actions);
+            return actions;
         }
-        self.values.extend(pairs(joined));
-        let waiting = self.clients.iter_mut().filter_map(|(task, client)| Some((*task, client.fence.take()?)));
-        let answer = |(task, request): (u32, Request)| {
-            Act::Answer(
-                task,
-                match request.version {
-                    Version::One => request.answer("barrier_out", &[("rc", "0")]),
-                    Version::Two => request.answer("kvs-fence-response", &[("rc", "0")]),
-                },
-            )
-        };
-        waiting.map(answer).collect()
+        self.values.extend(decode_pairs(joined));
+        for (task, client) in &mut self.clients {
+            let Some(request) = client.fence.take() else { continue };
+            let command = match request.version {
+                Version::One => "barrier_out",
+                Version::Two => "kvs-fence-response",
+            };
+            actions.push(ServerAction::Answer(*task, request.answer(command, &[OK])));
+        }
+        actions
     }
 
-    /// A task has ended. The others would wait for it for ever, unless it had finished.
-    pub fn ended(&mut self, task: u32) -> Vec<Act> {
-        let mut acts = Vec::new();
-        let Some(client) = self.clients.get_mut(&task) else { return acts };
+    /// Handles the end of a task. Aborts the program if the others would wait for that task for ever.
+    pub fn ended(&mut self, task: u32) -> Vec<ServerAction> {
+        let mut actions = Vec::new();
+        let Some(client) = self.clients.get_mut(&task) else { return actions };
         client.has_ended = true;
         if std::mem::take(&mut client.takes_part) {
-            self.abort(format!("task {task} ended before MPI_Finalize"), &mut acts);
+            self.abort(format!("task {task} ended before MPI_Finalize"), &mut actions);
         } else {
-            self.look_for_missing(&mut acts);
+            self.abort_if_fence_is_stuck(&mut actions);
         }
-        acts
+        actions
     }
 
-    fn look_for_missing(&mut self, acts: &mut Vec<Act>) {
-        let waits = self.clients.values().any(|client| client.fence.is_some());
-        let missing = self.clients.iter().find(|(_, client)| client.has_ended).map(|(task, _)| *task);
-        if let Some(task) = missing.filter(|_| waits) {
-            self.abort(format!("task {task} ended before MPI_Init, and the others wait for it"), acts);
-        }
-    }
-
-    fn abort(&mut self, why: String, acts: &mut Vec<Act>) {
-        if !std::mem::replace(&mut self.is_over, true) {
-            acts.push(Act::Abort(why));
+    fn abort_if_fence_is_stuck(&mut self, actions: &mut Vec<ServerAction>) {
+        if self.clients.values().any(|client| client.fence.is_some())
+            && let Some((task, _)) = self.clients.iter().find(|(_, client)| client.has_ended)
+        {
+            self.abort(format!("task {task} ended before MPI_Init, and the others wait for it"), actions);
         }
     }
 
-    fn answer(&mut self, task: u32, request: Request, acts: &mut Vec<Act>) {
-        let size = self.facts.size.to_string();
-        let rank = task.to_string();
-        let name = self.facts.name.clone();
-        let mut say = |command: &str, fields: &[(&str, &str)]| {
-            acts.push(Act::Answer(task, request.answer(command, fields)));
-        };
+    fn abort(&mut self, why: String, actions: &mut Vec<ServerAction>) {
+        if !self.is_aborted {
+            self.is_aborted = true;
+            actions.push(ServerAction::Abort(why));
+        }
+    }
+
+    /// Handles the requests that concern other tasks or may have to wait, and leaves the rest to [`Server::answer`].
+    fn handle(&mut self, task: u32, request: Request, actions: &mut Vec<ServerAction>) {
         match request.command.as_str() {
-            "init" => {
-                self.take_part(task, true);
-                let version = request.get("pmi_version").unwrap_or("1");
-                let subversion = if version == "2" { "0" } else { "1" };
-                // Its own request is answered in the first protocol, whichever follows.
-                say("response_to_init", &[("pmi_version", version), ("pmi_subversion", subversion), ("rc", "0")]);
-            }
-            "get_maxes" => {
-                let (key, value) = (KEY_MAX.to_string(), VALUE_MAX.to_string());
-                say("maxes", &[("kvsname_max", &key), ("keylen_max", &key), ("vallen_max", &value)]);
-            }
-            "get_appnum" => say("appnum", &[("appnum", "0")]),
-            "get_universe_size" => say("universe_size", &[("size", &size)]),
-            "get_my_kvsname" => say("my_kvsname", &[("kvsname", &name)]),
-            "get" => match self.value(request.get("key")) {
-                Some(value) => say("get_result", &[("rc", "0"), ("msg", "success"), ("value", &value)]),
-                None => say("get_result", &[("rc", "-1"), ("msg", "key_not_found"), ("value", "unknown")]),
-            },
-            "put" => match self.put(&request) {
-                Ok(()) => say("put_result", &[("rc", "0"), ("msg", "success")]),
-                Err(why) => say("put_result", &[("rc", "-1"), ("msg", why)]),
-            },
-            "barrier_in" | "kvs-fence" => self.wait(task, request, acts),
-            "finalize" => {
-                self.take_part(task, false);
-                match request.version {
-                    Version::One => say("finalize_ack", &[("rc", "0")]),
-                    Version::Two => say("finalize-response", &[("rc", "0")]),
-                }
-            }
+            "barrier_in" | "kvs-fence" => self.enter_fence(task, request, actions),
             "abort" => {
                 let why = request.get("msg").or(request.get("exitcode")).unwrap_or_default();
-                self.abort(format!("task {task} called MPI_Abort ({why})"), acts);
+                self.abort(format!("task {task} called MPI_Abort ({why})"), actions);
             }
-            "endcmd" => say("spawn_result", &[("rc", "-1"), ("msg", "not_supported")]),
-            // The lines before it.
-            "" => {}
-            "fullinit" => {
-                let version = [("pmi-version", "2"), ("pmi-subversion", "0")];
-                let place = [("rank", rank.as_str()), ("size", &size), ("appnum", "0")];
-                let rest = [("debugged", "FALSE"), ("pmiverbose", "FALSE")];
-                say("fullinit-response", &[&[("rc", "0")], &version[..], &place[..], &rest[..]].concat());
-            }
-            "job-getid" => say("job-getid-response", &[("rc", "0"), ("jobid", &name)]),
-            "info-getjobattr" | "kvs-get" => {
-                let command = format!("{}-response", request.command);
-                match self.value(request.get("key")) {
-                    Some(value) => say(&command, &[("rc", "0"), ("found", "TRUE"), ("value", &value)]),
-                    None => say(&command, &[("rc", "0"), ("found", "FALSE")]),
-                }
-            }
-            "kvs-put" => match self.put(&request) {
-                Ok(()) => say("kvs-put-response", &[("rc", "0")]),
-                Err(why) => say("kvs-put-response", &[("rc", "-1"), ("errmsg", why)]),
-            },
             "info-putnodeattr" => {
-                say("info-putnodeattr-response", &[("rc", "0")]);
-                self.put_local(&request, acts);
+                actions.push(ServerAction::Answer(task, request.answer("info-putnodeattr-response", &[OK])));
+                self.put_node_attribute(&request, actions);
             }
-            "info-getnodeattr" => match self.local.get(request.get("key").unwrap_or_default()) {
-                Some(value) => {
-                    say("info-getnodeattr-response", &[("rc", "0"), ("found", "TRUE"), ("value", value)]);
+            "info-getnodeattr" => self.get_node_attribute(task, request, actions),
+            // This is one of the lines of a spawn request, which is answered at its `endcmd`.
+            "" => {}
+            _ => actions.push(ServerAction::Answer(task, self.answer(task, &request))),
+        }
+    }
+
+    /// Carries out a request that has exactly one immediate answer, and returns that answer.
+    fn answer(&mut self, task: u32, request: &Request) -> Vec<u8> {
+        let size = self.program.size.to_string();
+        match request.command.as_str() {
+            "init" => {
+                self.set_takes_part(task, true);
+                let version = request.get("pmi_version").unwrap_or("1");
+                let subversion = if version == "2" { "0" } else { "1" };
+                // This request is answered in PMI-1, whichever protocol follows.
+                request.answer("response_to_init", &[("pmi_version", version), ("pmi_subversion", subversion), OK])
+            }
+            "finalize" => {
+                self.set_takes_part(task, false);
+                match request.version {
+                    Version::One => request.answer("finalize_ack", &[OK]),
+                    Version::Two => request.answer("finalize-response", &[OK]),
                 }
-                None if request.get("wait").is_some_and(|wait| wait.eq_ignore_ascii_case("true"))
-                    && self.wants.len() < LOCAL_MAX =>
-                {
-                    self.wants.push((task, request));
-                }
-                None => say("info-getnodeattr-response", &[("rc", "0"), ("found", "FALSE")]),
+            }
+
+            // The requests of PMI-1.
+            "get_maxes" => {
+                let key = KEY_MAX.to_string();
+                let value = VALUE_MAX.to_string();
+                request.answer("maxes", &[("kvsname_max", &key), ("keylen_max", &key), ("vallen_max", &value)])
+            }
+            "get_appnum" => request.answer("appnum", &[("appnum", "0")]),
+            "get_universe_size" => request.answer("universe_size", &[("size", &size)]),
+            "get_my_kvsname" => request.answer("my_kvsname", &[("kvsname", &self.program.name)]),
+            "get" => match self.value(request.get("key")) {
+                Some(value) => request.answer("get_result", &[OK, ("msg", "success"), ("value", &value)]),
+                None => request.answer("get_result", &[FAILED, ("msg", "key_not_found"), ("value", "unknown")]),
             },
+            "put" => match self.put(request) {
+                Ok(()) => request.answer("put_result", &[OK, ("msg", "success")]),
+                Err(why) => request.answer("put_result", &[FAILED, ("msg", why)]),
+            },
+            "endcmd" => request.answer("spawn_result", &[FAILED, ("msg", "not_supported")]),
+
+            // The requests of PMI-2.
+            "fullinit" => {
+                let fields = [
+                    OK,
+                    ("pmi-version", "2"),
+                    ("pmi-subversion", "0"),
+                    ("rank", &task.to_string()),
+                    ("size", &size),
+                    ("appnum", "0"),
+                    ("debugged", "FALSE"),
+                    ("pmiverbose", "FALSE"),
+                ];
+                request.answer("fullinit-response", &fields)
+            }
+            "job-getid" => request.answer("job-getid-response", &[OK, ("jobid", &self.program.name)]),
+            "info-getjobattr" | "kvs-get" => lookup_answer(request, self.value(request.get("key")).as_deref()),
+            "kvs-put" => match self.put(request) {
+                Ok(()) => request.answer("kvs-put-response", &[OK]),
+                Err(why) => request.answer("kvs-put-response", &[FAILED, ("errmsg", why)]),
+            },
+
             other => {
                 let command = match request.version {
                     Version::One => format!("{other}_result"),
                     Version::Two => format!("{other}-response"),
                 };
-                say(&command, &[("rc", "-1"), ("errmsg", "not_supported")]);
+                request.answer(&command, &[FAILED, ("errmsg", "not_supported")])
             }
         }
     }
 
-    fn take_part(&mut self, task: u32, takes_part: bool) {
+    fn set_takes_part(&mut self, task: u32, takes_part: bool) {
         if let Some(client) = self.clients.get_mut(&task) {
             client.takes_part = takes_part;
         }
@@ -237,65 +253,83 @@ impl Server {
 
     fn value(&self, key: Option<&str>) -> Option<String> {
         match key? {
-            "PMI_process_mapping" => Some(self.facts.mapping.clone()),
-            "universeSize" => Some(self.facts.size.to_string()),
+            "PMI_process_mapping" => Some(self.program.mapping.clone()),
+            "universeSize" => Some(self.program.size.to_string()),
             key => self.values.get(key).cloned(),
         }
     }
 
+    /// Adds a key and its value to this node's part of the next fence. The error is the message for the task.
     fn put(&mut self, request: &Request) -> Result<(), &'static str> {
         let (Some(key), Some(value)) = (request.get("key"), request.get("value")) else { return Err("no_key") };
         if key.len() > KEY_MAX || value.len() > VALUE_MAX {
             return Err("too_long");
         }
-        if self.put.len() + key.len() + value.len() > PUT_MAX {
+        if self.contribution.len() + key.len() + value.len() > PUT_MAX {
             return Err("too_many");
         }
         for text in [key, value] {
-            // Both are below 64 KiB.
-            self.put.extend((text.len() as u16).to_le_bytes());
-            self.put.extend(text.as_bytes());
+            // Both lengths are below 64 KiB.
+            self.contribution.extend((text.len() as u16).to_le_bytes());
+            self.contribution.extend(text.as_bytes());
         }
         Ok(())
     }
 
-    fn put_local(&mut self, request: &Request, acts: &mut Vec<Act>) {
-        let (Some(key), Some(value)) = (request.get("key"), request.get("value")) else { return };
-        if self.local.len() >= LOCAL_MAX || key.len() > KEY_MAX || value.len() > VALUE_MAX {
-            return;
+    fn get_node_attribute(&mut self, task: u32, request: Request, actions: &mut Vec<ServerAction>) {
+        let value = self.node_attributes.get(request.get("key").unwrap_or_default());
+        let wants_to_wait = request.get("wait").is_some_and(|wait| wait.eq_ignore_ascii_case("true"));
+        if value.is_none() && wants_to_wait && self.attribute_waiters.len() < NODE_ATTRIBUTES_MAX {
+            self.attribute_waiters.push((task, request));
+        } else {
+            actions.push(ServerAction::Answer(task, lookup_answer(&request, value.map(String::as_str))));
         }
-        self.local.insert(key.to_owned(), value.to_owned());
-        let (found, wants) =
-            std::mem::take(&mut self.wants).into_iter().partition(|(_, one)| one.get("key") == Some(key));
-        self.wants = wants;
-        let found: Vec<(u32, Request)> = found;
-        acts.extend(found.into_iter().map(|(task, asked)| {
-            let fields = [("rc", "0"), ("found", "TRUE"), ("value", value)];
-            Act::Answer(task, asked.answer("info-getnodeattr-response", &fields))
-        }));
     }
 
-    fn wait(&mut self, task: u32, request: Request, acts: &mut Vec<Act>) {
+    /// Stores a node attribute, and answers the requests that wait for it. One that exceeds a limit is ignored.
+    fn put_node_attribute(&mut self, request: &Request, actions: &mut Vec<ServerAction>) {
+        let (Some(key), Some(value)) = (request.get("key"), request.get("value")) else { return };
+        if self.node_attributes.len() >= NODE_ATTRIBUTES_MAX || key.len() > KEY_MAX || value.len() > VALUE_MAX {
+            return;
+        }
+        self.node_attributes.insert(key.to_owned(), value.to_owned());
+        for (task, waiting) in self.attribute_waiters.extract_if(.., |(_, waiting)| waiting.get("key") == Some(key)) {
+            actions.push(ServerAction::Answer(task, lookup_answer(&waiting, Some(value))));
+        }
+    }
+
+    fn enter_fence(&mut self, task: u32, request: Request, actions: &mut Vec<ServerAction>) {
         if let Some(client) = self.clients.get_mut(&task) {
             client.fence = Some(request);
         }
         if self.clients.values().all(|client| client.fence.is_some()) {
-            acts.push(Act::Fence(std::mem::take(&mut self.put)));
+            actions.push(ServerAction::Fence(std::mem::take(&mut self.contribution)));
         } else {
-            self.look_for_missing(acts);
+            self.abort_if_fence_is_stuck(actions);
         }
     }
 }
 
-/// Reads what nodes put, one node's after the other's.
-fn pairs(mut bytes: &[u8]) -> impl Iterator<Item = (String, String)> {
-    let mut text = move || {
-        let (length, rest) = bytes.split_first_chunk::<2>()?;
-        let (text, rest) = rest.split_at_checked(u16::from_le_bytes(*length).into())?;
-        bytes = rest;
-        Some(String::from_utf8_lossy(text).into_owned())
-    };
-    std::iter::from_fn(move || Some((text()?, text()?)))
+/// Encodes the answer to a PMI-2 request that looks up a key.
+fn lookup_answer(request: &Request, value: Option<&str>) -> Vec<u8> {
+    let command = format!("{}-response", request.command);
+    match value {
+        Some(value) => request.answer(&command, &[OK, ("found", "TRUE"), ("value", value)]),
+        None => request.answer(&command, &[OK, ("found", "FALSE")]),
+    }
+}
+
+/// Decodes the keys and values in the joined contributions of the nodes, up to the first that is cut short.
+fn decode_pairs(mut bytes: &[u8]) -> impl Iterator<Item = (String, String)> {
+    std::iter::from_fn(move || Some((take_text(&mut bytes)?, take_text(&mut bytes)?)))
+}
+
+/// Removes a text from the front of `bytes`. Its length precedes it, in two bytes.
+fn take_text(bytes: &mut &[u8]) -> Option<String> {
+    let (length, rest) = bytes.split_first_chunk::<2>()?;
+    let (text, rest) = rest.split_at_checked(u16::from_le_bytes(*length).into())?;
+    *bytes = rest;
+    Some(String::from_utf8_lossy(text).into_owned())
 }
 
 #[cfg(test)]
@@ -303,14 +337,14 @@ mod tests {
     use super::*;
 
     fn server(tasks: std::ops::Range<u32>) -> Server {
-        let facts = Facts { name: "7.0".into(), size: 4, mapping: "(vector,(0,2,2))".into() };
-        Server::new(facts, tasks)
+        let program = ProgramInfo { name: "7.0".into(), size: 4, mapping: "(vector,(0,2,2))".into() };
+        Server::new(program, tasks)
     }
 
-    /// What a task is answered.
+    /// Sends a task's text to the server, and returns the answers to that task.
     fn ask(server: &mut Server, task: u32, text: &str) -> String {
-        let answers = server.hear(task, text.as_bytes()).into_iter().map(|act| match act {
-            Act::Answer(to, bytes) if to == task => String::from_utf8(bytes).unwrap(),
+        let answers = server.hear(task, text.as_bytes()).into_iter().map(|action| match action {
+            ServerAction::Answer(to, bytes) if to == task => String::from_utf8(bytes).unwrap(),
             other => format!("{other:?}"),
         });
         answers.collect()
@@ -360,9 +394,9 @@ mod tests {
             assert_eq!(ask(&mut server, 1, &two(asked)), two(answer), "{asked}");
         }
         assert_eq!(server.hear(1, two("cmd=info-getnodeattr;thrid=3;key=k;wait=TRUE;").as_bytes()), []);
-        let acts = server.hear(0, two("cmd=info-putnodeattr;key=k;value=v;").as_bytes());
+        let actions = server.hear(0, two("cmd=info-putnodeattr;key=k;value=v;").as_bytes());
         let late = two("cmd=info-getnodeattr-response;thrid=3;rc=0;found=TRUE;value=v;");
-        assert_eq!(acts[1], Act::Answer(1, late.into_bytes()));
+        assert_eq!(actions[1], ServerAction::Answer(1, late.into_bytes()));
     }
 
     #[test]
@@ -375,16 +409,16 @@ mod tests {
             ask(node, task, &format!("cmd=put kvsname=7.0 key=k{task} value=v{task}\n"));
         }
         for task in 0..4 {
-            let acts = nodes[task as usize / 2].hear(task, b"cmd=barrier_in\n");
-            match acts.as_slice() {
+            let actions = nodes[task as usize / 2].hear(task, b"cmd=barrier_in\n");
+            match actions.as_slice() {
                 [] => assert!(task.is_multiple_of(2)),
-                [Act::Fence(part)] => parts.push(part.clone()),
+                [ServerAction::Fence(part)] => parts.push(part.clone()),
                 other => panic!("{other:?}"),
             }
         }
         for (node, tasks) in nodes.iter_mut().zip([[0, 1], [2, 3]]) {
             let released = node.fenced(&parts.concat());
-            assert_eq!(released, tasks.map(|task| Act::Answer(task, b"cmd=barrier_out rc=0\n".to_vec())));
+            assert_eq!(released, tasks.map(|task| ServerAction::Answer(task, b"cmd=barrier_out rc=0\n".to_vec())));
             for key in 0..4 {
                 let answer = ask(node, tasks[0], &format!("cmd=get kvsname=7.0 key=k{key}\n"));
                 assert!(answer.ends_with(&format!("value=v{key}\n")), "{answer}");
@@ -394,7 +428,7 @@ mod tests {
 
     #[test]
     fn nobody_waits_for_a_task_that_has_ended() {
-        let aborted = |acts: &[Act]| matches!(acts, [Act::Abort(_)]);
+        let aborted = |actions: &[ServerAction]| matches!(actions, [ServerAction::Abort(_)]);
         let mut died = server(0..2);
         ask(&mut died, 0, "cmd=init pmi_version=1 pmi_subversion=1\n");
         assert!(aborted(&died.ended(0)));
@@ -421,16 +455,16 @@ mod tests {
     fn what_is_known_has_a_limit() {
         let mut server = server(0..1);
         let part = vec![0; PUT_MAX];
-        let fences = (0..).find(|_| server.fenced(&part).iter().any(|act| matches!(act, Act::Abort(_))));
+        let fences = (0..).find(|_| server.fenced(&part).iter().any(|action| matches!(action, ServerAction::Abort(_))));
         assert_eq!(fences, Some(KNOWN_MAX / PUT_MAX));
     }
 
     #[test]
     fn damaged_parts_are_read_as_far_as_they_go() {
         let part = b"\x01\0a\x01\0b\x02\0c";
-        assert_eq!(pairs(part).collect::<Vec<_>>(), [("a".to_owned(), "b".to_owned())]);
+        assert_eq!(decode_pairs(part).collect::<Vec<_>>(), [("a".to_owned(), "b".to_owned())]);
         for cut in 0..part.len() {
-            assert!(pairs(&part[..cut]).count() <= 1);
+            assert!(decode_pairs(&part[..cut]).count() <= 1);
         }
     }
 }

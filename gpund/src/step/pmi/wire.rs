@@ -1,49 +1,54 @@
-//! How requests and answers look. PMI-1 is lines of words; PMI-2 begins with such a line, then each message has its length before it.
+//! Encodes and decodes the messages of PMI-1 and PMI-2.
+//!
+//! A PMI-1 message is a line of `name=value` words. PMI-2 begins with one such line. After that, each message is its
+//! length in six characters, followed by `name=value;` fields.
 
-use std::borrow::Cow;
-
-/// Longest message of a task, in bytes. Values have at most 1024.
+/// The size of the longest message from a task. A value has at most 1024 bytes.
 const MESSAGE_MAX: usize = 8 << 10;
 
-/// Most fields of a message: each costs more memory than its bytes.
+/// The most fields in a message. Each costs more memory than its bytes.
 const FIELDS_MAX: usize = 32;
 
-/// Which of the two protocols a task speaks.
+/// The width of the length that precedes a PMI-2 message.
+const LENGTH_WIDTH: usize = 6;
+
+/// The protocol that a task speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Version {
-    /// Lines.
     #[default]
     One,
-    /// Messages with their lengths.
     Two,
 }
 
-/// What a task asks.
+/// A request from a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
-    /// The protocol it came in.
+    /// The protocol in which the request came, and in which it is answered.
     pub version: Version,
-    /// What is wanted.
+    /// The value of the field `cmd`, or empty if there is none.
     pub command: String,
     fields: Vec<(String, String)>,
 }
 
-/// A task sends what is no message.
+/// The error for bytes that are not a PMI message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NotPmi;
 
 impl Request {
-    /// The value of a field.
+    /// Returns the value of a field.
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.fields.iter().find(|(have, _)| have == name).map(|(_, value)| value.as_str())
+        self.fields.iter().find(|(field, _)| field == name).map(|(_, value)| value.as_str())
     }
 
-    /// An answer with these fields, in the request's protocol. A thread that asked is named again: it waits for its own answer.
+    /// Encodes an answer to this request. In PMI-2 it repeats the id of the thread that asked, which waits for its own
+    /// answer.
     pub fn answer(&self, command: &str, fields: &[(&str, &str)]) -> Vec<u8> {
         match self.version {
             Version::One => {
                 let mut line = format!("cmd={command}");
-                fields.iter().for_each(|(name, value)| line.push_str(&format!(" {name}={value}")));
+                for (name, value) in fields {
+                    line.push_str(&format!(" {name}={value}"));
+                }
                 line.push('\n');
                 line.into_bytes()
             }
@@ -53,95 +58,113 @@ impl Request {
                 for (name, value) in thread.iter().chain(fields) {
                     body.push_str(&format!("{name}={};", value.replace(';', ";;")));
                 }
-                format!("{:>6}{body}", body.len()).into_bytes()
+                format!("{:>LENGTH_WIDTH$}{body}", body.len()).into_bytes()
             }
         }
     }
 }
 
-/// Puts a task's bytes together to requests.
+/// Assembles the bytes from one task into requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reader {
     version: Version,
     bytes: Vec<u8>,
 }
 
+/// The position of a complete message in a [`Reader`]'s buffer.
+struct MessageBounds {
+    text: std::ops::Range<usize>,
+    /// The size of the message, including its length or line feed.
+    size: usize,
+}
+
 impl Reader {
-    /// Takes more bytes.
     pub fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// The next request, once it is whole.
-    ///
-    /// # Errors
-    /// What came is none. The task is not to be listened to any more.
+    /// Returns the next request, or `None` until it is complete. After an error, the caller must stop reading from this
+    /// task.
     pub fn next_request(&mut self) -> Result<Option<Request>, NotPmi> {
-        let (start, end, used) = match self.version {
-            Version::One => match self.bytes.iter().position(|byte| *byte == b'\n') {
-                Some(end) => (0, end, end + 1),
-                None if self.bytes.len() > MESSAGE_MAX => return Err(NotPmi),
-                None => return Ok(None),
-            },
-            Version::Two => {
-                let Some(length) = self.bytes.first_chunk::<6>() else { return Ok(None) };
-                let length = std::str::from_utf8(length).map_err(|_| NotPmi)?.trim();
-                let end = 6 + length.parse::<usize>().ok().filter(|length| *length <= MESSAGE_MAX).ok_or(NotPmi)?;
-                if self.bytes.len() < end {
-                    return Ok(None);
-                }
-                (6, end, end)
-            }
+        let bounds = match self.version {
+            Version::One => self.find_line()?,
+            Version::Two => self.find_sized_message()?,
         };
-        let text = std::str::from_utf8(&self.bytes[start..end]).map_err(|_| NotPmi)?;
+        let Some(bounds) = bounds else { return Ok(None) };
+        let text = std::str::from_utf8(&self.bytes[bounds.text]).map_err(|_| NotPmi)?;
         let fields = match self.version {
-            Version::One => words(text),
-            Version::Two => parts(text),
+            Version::One => parse_pmi1_fields(text),
+            Version::Two => parse_pmi2_fields(text),
         };
         if fields.len() > FIELDS_MAX {
             return Err(NotPmi);
         }
+        self.bytes.drain(..bounds.size);
         let mut request = Request { version: self.version, command: String::new(), fields };
-        self.bytes.drain(..used);
-        // A request for new processes is several lines; its last one stands for it.
+        // A request to spawn processes has several lines. Only the last, `endcmd`, gets a command.
         request.command = request.get("cmd").unwrap_or_default().to_owned();
         if request.command == "init" && request.get("pmi_version") == Some("2") {
             self.version = Version::Two;
         }
         Ok(Some(request))
     }
+
+    fn find_line(&self) -> Result<Option<MessageBounds>, NotPmi> {
+        match self.bytes.iter().position(|byte| *byte == b'\n') {
+            Some(end) => Ok(Some(MessageBounds { text: 0..end, size: end + 1 })),
+            None if self.bytes.len() > MESSAGE_MAX => Err(NotPmi),
+            None => Ok(None),
+        }
+    }
+
+    fn find_sized_message(&self) -> Result<Option<MessageBounds>, NotPmi> {
+        let Some(digits) = self.bytes.first_chunk::<LENGTH_WIDTH>() else { return Ok(None) };
+        let length: usize = std::str::from_utf8(digits).map_err(|_| NotPmi)?.trim().parse().map_err(|_| NotPmi)?;
+        if length > MESSAGE_MAX {
+            return Err(NotPmi);
+        }
+        let size = LENGTH_WIDTH + length;
+        if self.bytes.len() < size {
+            return Ok(None);
+        }
+        Ok(Some(MessageBounds { text: LENGTH_WIDTH..size, size }))
+    }
 }
 
-/// `cmd=put key=a value=b c`: a value goes on to the end of its line.
-fn words(line: &str) -> Vec<(String, String)> {
-    let (line, value) = match line.find(" value=") {
-        Some(at) => (&line[..at], Some(&line[at + " value=".len()..])),
+/// Parses a line such as `cmd=put key=a value=b c`. The field `value` extends to the end of the line, and a word
+/// without `=` is a command.
+fn parse_pmi1_fields(line: &str) -> Vec<(String, String)> {
+    let (words, value) = match line.split_once(" value=") {
+        Some((words, value)) => (words, Some(value)),
         None => (line, None),
     };
-    let fields = line.split_whitespace().map(|word| match word.split_once('=') {
-        Some((name, value)) => (name.to_owned(), value.to_owned()),
-        None => ("cmd".to_owned(), word.to_owned()),
-    });
-    fields.chain(value.map(|value| ("value".to_owned(), value.to_owned()))).collect()
+    let mut fields = Vec::new();
+    for word in words.split_whitespace() {
+        let (name, value) = word.split_once('=').unwrap_or(("cmd", word));
+        fields.push((name.to_owned(), value.to_owned()));
+    }
+    if let Some(value) = value {
+        fields.push(("value".to_owned(), value.to_owned()));
+    }
+    fields
 }
 
-/// `cmd=kvs-put;key=a;value=b;;c;`: a semicolon in a value is doubled.
-fn parts(body: &str) -> Vec<(String, String)> {
+/// Parses a message such as `cmd=kvs-put;key=a;value=b;;c;`. A semicolon in a value is doubled.
+fn parse_pmi2_fields(body: &str) -> Vec<(String, String)> {
     let mut fields = Vec::new();
     let mut rest = body;
     while !rest.is_empty() {
-        let end = end_of_part(rest);
+        let end = end_of_field(rest);
         if let Some((name, value)) = rest[..end].split_once('=') {
-            let value: Cow<'_, str> = if value.contains(";;") { value.replace(";;", ";").into() } else { value.into() };
-            fields.push((name.to_owned(), value.into_owned()));
+            fields.push((name.to_owned(), value.replace(";;", ";")));
         }
         rest = rest.get(end + 1..).unwrap_or_default();
     }
     fields
 }
 
-/// The place of the first single semicolon.
-fn end_of_part(text: &str) -> usize {
+/// Returns the position of the first semicolon that is not doubled, or the text's length.
+fn end_of_field(text: &str) -> usize {
     let bytes = text.as_bytes();
     let mut at = 0;
     while at < bytes.len() {
@@ -160,19 +183,19 @@ mod tests {
 
     #[test]
     fn both_protocols_are_read_however_they_are_cut() {
-        let spoken: &[u8] = b"cmd=init pmi_version=2 pmi_subversion=0\n    33cmd=kvs-put;key=a;value=x;;y=z;;;";
-        for cut in 0..=spoken.len() {
+        let input: &[u8] = b"cmd=init pmi_version=2 pmi_subversion=0\n    33cmd=kvs-put;key=a;value=x;;y=z;;;";
+        for cut in 0..=input.len() {
             let mut reader = Reader::default();
-            let mut heard = Vec::new();
-            for piece in [&spoken[..cut], &spoken[cut..]] {
+            let mut requests = Vec::new();
+            for piece in [&input[..cut], &input[cut..]] {
                 reader.push(piece);
                 while let Some(request) = reader.next_request().unwrap() {
-                    heard.push(request);
+                    requests.push(request);
                 }
             }
-            let commands: Vec<&str> = heard.iter().map(|request| request.command.as_str()).collect();
+            let commands: Vec<&str> = requests.iter().map(|request| request.command.as_str()).collect();
             assert_eq!(commands, ["init", "kvs-put"], "cut at {cut}");
-            assert_eq!((heard[1].get("key"), heard[1].get("value")), (Some("a"), Some("x;y=z;")));
+            assert_eq!((requests[1].get("key"), requests[1].get("value")), (Some("a"), Some("x;y=z;")));
         }
     }
 
@@ -189,9 +212,9 @@ mod tests {
     #[test]
     fn what_is_no_message_is_refused() {
         let many = format!("{}\n", "a=b ".repeat(FIELDS_MAX + 1));
-        for spoken in [&b"\xff\xfe\n"[..], &[b'x'; MESSAGE_MAX + 1], many.as_bytes()] {
+        for input in [&b"\xff\xfe\n"[..], &[b'x'; MESSAGE_MAX + 1], many.as_bytes()] {
             let mut reader = Reader::default();
-            reader.push(spoken);
+            reader.push(input);
             assert_eq!(reader.next_request(), Err(NotPmi));
         }
         for length in ["999999", "  -1  ", "abcdef"] {
