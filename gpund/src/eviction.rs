@@ -74,7 +74,7 @@ impl EvictionOrder {
                 return Err("the whole machine is yours already; `gpun resume` lends it again".to_owned());
             }
             order.gpus.extend(&previous.gpus);
-            // No GPU is lent again earlier than either order drain.
+            // No GPU is lent again earlier than either order says.
             order.until_ms = order.until_ms.zip(previous.until_ms).map(|(new, old)| new.max(old));
         }
         Ok(order)

@@ -1,4 +1,5 @@
-//! Paths and names that released versions had, so that programs written against them still compile. New code does not use them.
+//! The paths and names that released versions had, so that programs written against them still compile. New code must
+//! not use them.
 
 pub use crate::{
     container::{bundle, embed, hostroot, target},

@@ -1,18 +1,21 @@
 //! The node daemon.
 //!
-//! [`gpun_node`] decides what happens to each job; [`daemon`] is the loop around it. Imports go down this table only.
+//! [`gpun_node`] decides what happens to each job, and [`daemon`] is the loop around it. Imports go only down this
+//! table, or stay within a row.
 //!
 //! | module | duty |
 //! | --- | --- |
-//! | [`daemon`], [`doctor`], [`launcher`], [`config`], [`watch`], [`measure`], [`scratch`], [`porters`], [`outbox`] | the daemon itself |
+//! | [`daemon`], [`doctor`], [`launcher`], [`config`], [`policy`] | the daemon itself |
+//! | [`watch`], [`measure`], [`scratch`], [`outbox`] | the daemon's background work |
 //! | [`network`] | connections to controllers, users, `srun` and the owner |
+//! | [`output`], [`porters`] | children that work as a user |
 //! | [`shim`] | the supervisor of one job |
 //! | [`checkpoint`] | saving and restoring a job |
 //! | [`step`] | the tasks of `srun` |
 //! | [`container`] | from a launch to a bundle, and its start |
 //! | [`gpu`] | finding and watching GPUs |
-//! | [`launch`], [`event`], [`eviction`], [`notice`] | data that those share |
-//! | [`sys`] | the machine |
+//! | [`launch`], [`event`], [`eviction`], [`notice`] | data that the modules above share |
+//! | [`sys`] | system calls, cgroups and facts about the machine |
 
 pub mod checkpoint;
 pub mod config;

@@ -1,7 +1,7 @@
-//! The node daemon's program: command line, log, lock, signals.
+//! The node daemon's program: reads its configuration, opens its sockets, and starts its tasks.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
-use std::io::Write;
+use std::io::{self, Write};
 use std::net::TcpListener;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -14,7 +14,8 @@ use clap::{Parser, Subcommand};
 use gpun_core::node::Inventory;
 use gpun_proto::admission::{Gate, Limits, raise_file_limit};
 use gpun_proto::folders::{BADGE_FILE, CLUSTER_KEY_FILE};
-use gpun_proto::trust::Badge;
+use gpun_proto::step::{SOCKET_FOLDER, owner_socket_name, socket_name};
+use gpun_proto::trust::{Badge, Tls};
 use gpund::checkpoint::vault::Vault;
 use gpund::checkpoint::vault::direct::Desk;
 use gpund::config::{Args, Machine};
@@ -24,27 +25,30 @@ use gpund::event::Event;
 use gpund::gpu::{Gpus, monitor};
 use gpund::launch::spec::Place;
 use gpund::launcher::{Site, cgroup_parent};
-use gpund::network::controller::{Link, remembered};
-use gpund::network::users::{self, Way};
+use gpund::network::controller::{ControllerLink, remembered};
+use gpund::network::users::{self, ControllerRoute};
 use gpund::network::{owner, steps};
 use gpund::outbox::Outbox;
 use gpund::shim::recover;
 use gpund::sys::{Linux, cgroup, firewall, probe, slot};
 use gpund::{doctor, scratch};
 use nix::sys::resource::{RLIM_INFINITY, Resource, getrlimit, setrlimit};
+use tokio::net::UnixListener;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 
-/// How often the image store is looked through.
-const COLLECT_EVERY: Duration = Duration::from_secs(3600);
+/// The time between two searches for old image layers and checkpoints.
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The usual soft limit of open files, which holds where it can't be raised.
-const FILES_AT_LEAST: u64 = 1024;
+/// The usual soft limit of open files, which is assumed if the limit cannot be raised.
+const DEFAULT_FILE_LIMIT: u64 = 1024;
 
 /// What `gpun` has this program do besides being the daemon.
 #[derive(Parser)]
 #[command(name = "gpund")]
-enum Chore {
+enum Subtask {
     /// For `gpun doctor`: print as JSON whether this machine can run and save jobs
     Doctor {
         /// The cluster's folder
@@ -78,12 +82,12 @@ enum Chore {
     },
 }
 
-impl Chore {
+impl Subtask {
     fn run(self) -> Result<()> {
         match self {
             Self::Doctor { dir, trial } => {
                 lift_hard_limits();
-                let machine = Machine::read(&dir.join("gpund.toml"))?;
+                let machine = read_machine(&dir)?;
                 let mut findings = doctor::examine(&machine);
                 if trial {
                     findings.push(doctor::try_move(&machine, &dir, &shim()?));
@@ -93,16 +97,15 @@ impl Chore {
             }
             Self::TryGpus { dir, node, settle } => {
                 lift_hard_limits();
-                let machine = Machine::read(&dir.join("gpund.toml"))?;
+                let machine = read_machine(&dir)?;
                 let report = doctor::gpus::run(&machine, &dir, &shim()?, node.as_deref(), Duration::from_secs(settle))?;
                 Ok(serde_json::to_writer(std::io::stdout(), &report)?)
             }
-            Self::TrySealing { dir } => {
-                doctor::sealing::prove(&Machine::read(&dir.join("gpund.toml"))?, &dir, &shim()?)
-            }
+            Self::TrySealing { dir } => doctor::sealing::prove(&read_machine(&dir)?, &dir, &shim()?),
             Self::Clean { dir, node } => {
                 let dir = fs::canonicalize(dir)?;
-                let (group, node_dir) = (cgroup_parent(&dir, &node), dir.join("nodes").join(&node));
+                let group = cgroup_parent(&dir, &node);
+                let node_dir = dir.join("nodes").join(&node);
                 recover::end_node_cgroup(&Linux, &group)
                     .with_context(|| format!("cannot remove control group {group}"))?;
                 slot::release(|folder| folder.starts_with(&node_dir));
@@ -113,19 +116,19 @@ impl Chore {
 }
 
 fn main() -> ExitCode {
-    if std::env::args_os().nth(1).is_some_and(|word| word.to_str().is_some_and(Chore::has_subcommand)) {
-        let Err(error) = Chore::parse().run() else { return ExitCode::SUCCESS };
+    if std::env::args_os().nth(1).is_some_and(|word| word.to_str().is_some_and(Subtask::has_subcommand)) {
+        let Err(error) = Subtask::parse().run() else { return ExitCode::SUCCESS };
         let _ = writeln!(std::io::stderr(), "{error:#}");
         return ExitCode::FAILURE;
     }
     let args = Args::parse();
     gpun_proto::log::start(args.log_json);
-    // A job takes a socket, and each connection a file.
-    let files = raise_file_limit().unwrap_or_else(|error| {
+    // Each job and each connection takes a file descriptor.
+    let file_limit = raise_file_limit().unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot raise the limit of open files");
-        FILES_AT_LEAST
+        DEFAULT_FILE_LIMIT
     });
-    match run(&args, files) {
+    match run(&args, file_limit) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
@@ -134,6 +137,11 @@ fn main() -> ExitCode {
     }
 }
 
+fn read_machine(cluster_dir: &Path) -> Result<Machine> {
+    Ok(Machine::read(&cluster_dir.join("gpund.toml"))?)
+}
+
+/// Returns the path of the `gpund-shim` program.
 fn shim() -> Result<PathBuf> {
     let shim = std::env::current_exe()?.with_file_name("gpund-shim");
     if !shim.is_file() {
@@ -142,72 +150,101 @@ fn shim() -> Result<PathBuf> {
     Ok(shim)
 }
 
-/// Lets jobs lock memory and grow their stacks as far as their submitters could. systemd gives services and login sessions a hard
-/// limit of 8 MiB of locked memory. Without the capability the limits stay.
+/// Lets jobs lock memory and grow their stacks as far as their submitters could. systemd gives services and login
+/// sessions a hard limit of 8 MiB of locked memory. Without `CAP_SYS_RESOURCE` the limits stay as they are.
 fn lift_hard_limits() {
     for resource in [Resource::RLIMIT_MEMLOCK, Resource::RLIMIT_STACK] {
         let _ = getrlimit(resource).and_then(|(soft, _)| setrlimit(resource, soft, RLIM_INFINITY));
     }
 }
 
-fn run(args: &Args, files: u64) -> Result<()> {
+/// Everything that is prepared before the asynchronous runtime starts.
+struct NodeSetup {
+    name: String,
+    machine: Machine,
+    site: Site,
+    shim: PathBuf,
+    tls: Tls,
+    inventory: Inventory,
+    launches_max: usize,
+    /// Says whether this machine can run sealed jobs.
+    seals: watch::Receiver<bool>,
+    /// The controllers' addresses.
+    controllers: watch::Sender<Vec<String>>,
+    controllers_file: PathBuf,
+    sockets: Sockets,
+}
+
+/// The sockets on which the daemon accepts connections, apart from those that it serves in a controller's place.
+struct Sockets {
+    /// The path of the socket for an srun on this machine.
+    steps: PathBuf,
+    /// The path of the socket for the machine's owner.
+    owner: PathBuf,
+    /// The port for an srun on another machine.
+    network: Option<TcpListener>,
+    /// Serves checkpoints to other nodes on that port.
+    desk: Option<Desk>,
+}
+
+fn run(args: &Args, file_limit: u64) -> Result<()> {
     let dir = fs::canonicalize(&args.dir)
         .with_context(|| format!("the cluster's folder {} does not exist; `gpun up` makes it", args.dir.display()))?;
     let node_dir = dir.join("nodes").join(&args.node);
-    DirBuilder::new().recursive(true).mode(0o755).create(&node_dir).with_context(|| at(&node_dir))?;
-    // Also one that an earlier version made: unpacked images lie below it, with other users' files and programs that would
-    // run as root.
-    fs::set_permissions(&node_dir, fs::Permissions::from_mode(0o700)).with_context(|| at(&node_dir))?;
-    let _lock = lock(&node_dir, &args.node)?;
-    let badge = node_dir.join(BADGE_FILE);
-    let tls = Badge::read(&badge).and_then(|badge| badge.tls()).with_context(|| {
-        format!(
-            "{} can't be read: `gpun up` makes it, or `gpun join` on a machine without a controller",
-            badge.display()
-        )
-    })?;
-    let machine = Machine::read(&dir.join("gpund.toml"))?;
-    machine.missing().iter().for_each(|what| tracing::warn!("gpund.toml: {what}"));
+    create_folder(&node_dir)?;
+    // This also closes a folder that an earlier version made. The unpacked images below it hold other users' files, and
+    // programs that would run as root.
+    fs::set_permissions(&node_dir, fs::Permissions::from_mode(0o700)).with_context(|| cannot_create(&node_dir))?;
+    let _lock = lock_node(&node_dir, &args.node)?;
+    let setup = set_up(args, &dir, &node_dir)?;
+    let socket_paths = [setup.sockets.steps.clone(), setup.sockets.owner.clone()];
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let keep_images = Duration::from_secs(u64::from(setup.machine.image_keep_days) * 86_400);
+    runtime.spawn(keep_house(image::store(&setup.site.share()), keep_images, setup.site.means.vault.clone()));
+    runtime.block_on(serve(setup, Gate::new(Limits::for_files(file_limit))))?;
+
+    for path in socket_paths {
+        let _ = fs::remove_file(path);
+    }
+    // Blocking work that is still under way is not waited for. The next start finds what it had left to do.
+    runtime.shutdown_background();
+    let _ = fs::remove_file(node_dir.join("gpund.pid"));
+    tracing::info!("stopped; jobs keep running");
+    Ok(())
+}
+
+/// Reads the configuration, examines the machine, and starts the threads that watch it.
+fn set_up(args: &Args, dir: &Path, node_dir: &Path) -> Result<NodeSetup> {
+    let tls = read_credentials(node_dir)?;
+    let machine = read_machine(dir)?;
+    for what in machine.missing() {
+        tracing::warn!("gpund.toml: {what}");
+    }
     let mut stated = args.stated()?;
     if machine.private_tmp {
-        // The jobs' `/tmp` lies there. The machine's own may be in memory.
-        stated.tmp_disk_mib.get_or_insert_with(|| probe::disk_mib(&node_dir));
+        // The jobs' `/tmp` is in the node's folder. The machine's own may be in memory.
+        stated.tmp_disk_mib.get_or_insert_with(|| probe::disk_mib(node_dir));
     }
     let shim = shim()?;
-    let root = args.driver_root.as_deref().or((!args.no_gpus).then_some(Path::new("/"))).filter(|_| machine.find_gpus);
-    let (gpus, offered) =
-        Gpus::open((&shim, machine.criu()), &node_dir, root, &mut stated.gres).with_context(|| at(&node_dir))?;
+    let (gpus, gpu_gres) = Gpus::open((&shim, machine.criu()), node_dir, driver_root(args, &machine), &mut stated.gres)
+        .with_context(|| cannot_create(node_dir))?;
     let gpus = Arc::new(gpus);
     let mut inventory = Inventory { gpu_problem: gpus.found.problem.clone(), ..probe::inventory(&stated)? };
-    inventory.gres.splice(..0, offered);
+    inventory.gres.splice(..0, gpu_gres);
     inventory.has_depot = true;
     inventory.apart = machine.apart;
+
     lift_hard_limits();
     if let Err(error) = cgroup::favor_moves(&Linux) {
         tracing::info!(%error, "the kernel moves processes between control groups slowly; jobs start about 0.1 s later");
     }
-    let doors = dir.join(gpun_proto::step::SOCKET_FOLDER);
-    DirBuilder::new().recursive(true).mode(0o755).create(&doors).with_context(|| at(&doors))?;
-    let seals = doctor::sealing::watch(&machine, &dir).context("cannot try sealed jobs")?;
-    let door = doors.join(gpun_proto::step::socket_name(&args.node));
-    let owner_door = doors.join(gpun_proto::step::owner_socket_name(&args.node));
-    let site = Site { gpus: gpus.clone(), ..Site::new(&machine, &dir, &args.node, &inventory)? };
-    let mut trial = Command::new(std::env::current_exe()?);
-    trial.arg("try-gpus").arg(&dir).args(["--node", &args.node]);
-    let idle = monitor::Idle { after_s: machine.gpu_idle_s, ends: machine.gpu_idle_ends };
-    monitor::start(gpus.clone(), shim.clone(), idle, trial).context("cannot watch the GPUs")?;
-    let vault = &site.means.vault;
-    let desk = match Desk::open(vault) {
-        Ok(desk) => desk,
-        // Otherwise a mistake would be found only at the first eviction.
-        Err(error) if error.kind() == std::io::ErrorKind::InvalidInput => {
-            return Err(error).context("gpund.toml is wrong");
-        }
-        Err(error) => {
-            tracing::error!(%error, vault = vault.at, "jobs can't be saved");
-            None
-        }
-    };
+    let socket_dir = dir.join(SOCKET_FOLDER);
+    create_folder(&socket_dir)?;
+    let seals = doctor::sealing::watch(&machine, dir).context("cannot try sealed jobs")?;
+    let site = Site { gpus, ..Site::new(&machine, dir, &args.node, &inventory)? };
+    watch_gpus(&site, &machine, &shim, dir)?;
+    let desk = open_desk(&site.means.vault)?;
     let launches_max = machine.launches_max.unwrap_or_else(|| probe::usable_cpus() + 2);
     tracing::info!(
         node = args.node,
@@ -216,173 +253,221 @@ fn run(args: &Args, files: u64) -> Result<()> {
         launches_max,
         "node daemon starts"
     );
-    // Bound before the controller hears of this node: whoever is told the port finds it.
-    let network = steps::open_network(&args.controllers, &node_dir.join("step.port")).inspect_err(|error| {
-        tracing::warn!(%error, "steps are not reached from other machines: no port can be listened on");
-    });
-    let network = network.ok();
-    let steps_at = network.as_ref().and_then(|listener| listener.local_addr().ok());
-    // Those that were added since this node was set up are known from them.
+
+    // The port is bound before the controller hears of this node, so that anyone who is told the port can connect.
+    let network = steps::open_network(&args.controllers, &node_dir.join("step.port"))
+        .inspect_err(|error| tracing::warn!(%error, "cannot listen on a port; other machines cannot reach steps"))
+        .ok();
+    let sockets = Sockets {
+        steps: socket_dir.join(socket_name(&args.node)),
+        owner: socket_dir.join(owner_socket_name(&args.node)),
+        network,
+        desk,
+    };
     let controllers_file = node_dir.join("controllers");
-    let mut controllers = remembered(&controllers_file);
-    controllers.extend(args.controllers.iter().filter(|one| !controllers.contains(one)).cloned().collect::<Vec<_>>());
-    let controllers = watch::Sender::new(controllers);
-    let way = Way { tls: tls.clone(), controllers: controllers.subscribe(), apart: machine.apart };
-    let users = (site.cluster_dir.clone(), way);
-    let link = |daemon: &Daemon| Link {
-        controllers,
-        controllers_file,
-        name: args.node.clone(),
+    let controllers = watch::Sender::new(known_controllers(&controllers_file, &args.controllers));
+    let name = args.node.clone();
+    Ok(NodeSetup {
+        name,
+        machine,
+        site,
+        shim,
         tls,
         inventory,
+        launches_max,
+        seals,
+        controllers,
+        controllers_file,
+        sockets,
+    })
+}
+
+fn read_credentials(node_dir: &Path) -> Result<Tls> {
+    let path = node_dir.join(BADGE_FILE);
+    Badge::read(&path).and_then(|badge| badge.tls()).with_context(|| {
+        format!("cannot read {}: `gpun up` makes it, or `gpun join` on a machine without a controller", path.display())
+    })
+}
+
+/// Returns the folder below which GPU drivers are searched for, or `None` if GPUs must not be searched for.
+fn driver_root<'a>(args: &'a Args, machine: &Machine) -> Option<&'a Path> {
+    if !machine.find_gpus {
+        return None;
+    }
+    match &args.driver_root {
+        Some(root) => Some(root),
+        None if args.no_gpus => None,
+        None => Some(Path::new("/")),
+    }
+}
+
+fn watch_gpus(site: &Site, machine: &Machine, shim: &Path, dir: &Path) -> Result<()> {
+    let mut trial = Command::new(std::env::current_exe()?);
+    trial.arg("try-gpus").arg(dir).args(["--node", &site.node_name]);
+    let idle = monitor::Idle { after_s: machine.gpu_idle_s, ends: machine.gpu_idle_ends };
+    monitor::start(site.gpus.clone(), shim.to_owned(), idle, trial).context("cannot watch the GPUs")?;
+    Ok(())
+}
+
+/// Opens the vault for other nodes. Only a mistake in its settings keeps the daemon from starting, because that would
+/// otherwise be found at the first eviction.
+fn open_desk(vault: &Place) -> Result<Option<Desk>> {
+    match Desk::open(vault) {
+        Ok(desk) => Ok(desk),
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => Err(error).context("gpund.toml is wrong"),
+        Err(error) => {
+            tracing::error!(%error, vault = vault.at, "cannot open the vault; jobs can't be saved");
+            Ok(None)
+        }
+    }
+}
+
+/// Returns the stored addresses of controllers, which include those added since this node was set up, followed by the
+/// other addresses from the command line.
+fn known_controllers(file: &Path, from_arguments: &[String]) -> Vec<String> {
+    let mut controllers = remembered(file);
+    let others: Vec<String> = from_arguments.iter().filter(|address| !controllers.contains(address)).cloned().collect();
+    controllers.extend(others);
+    controllers
+}
+
+/// Removes old image layers and checkpoints from time to time. Never returns.
+async fn keep_house(image_store: PathBuf, keep_images: Duration, vault: Place) {
+    loop {
+        remove_old_layers(image_store.clone(), keep_images).await;
+        remove_old_checkpoints(vault.clone()).await;
+        tokio::time::sleep(HOUSEKEEPING_INTERVAL).await;
+    }
+}
+
+async fn remove_old_layers(store: PathBuf, keep: Duration) {
+    match spawn_blocking(move || image::collect::collect(&store, SystemTime::now(), keep)).await {
+        Ok(Ok(removed)) if removed.layers.is_empty() => {}
+        Ok(Ok(removed)) => tracing::info!(layers = ?removed.layers, "removed unused image layers"),
+        Ok(Err(error)) => tracing::warn!(%error, "cannot remove old image layers"),
+        Err(error) => tracing::warn!(%error, "the search for old image layers failed"),
+    }
+}
+
+async fn remove_old_checkpoints(vault: Place) {
+    match spawn_blocking(move || Vault::open(&vault).and_then(|vault| vault.sweep(vault.time()?))).await {
+        Ok(Ok(0)) => {}
+        Ok(Ok(chunks)) => tracing::info!(chunks, "removed parts of old checkpoints"),
+        Ok(Err(error)) => tracing::warn!(%error, "cannot remove old checkpoints"),
+        Err(error) => tracing::warn!(%error, "the search for old checkpoints failed"),
+    }
+}
+
+/// Starts the daemon and all tasks around it, and runs until a signal stops it. `gate` limits each user's connections.
+async fn serve(setup: NodeSetup, gate: Gate) -> Result<()> {
+    let NodeSetup { machine, site, shim, sockets, .. } = setup;
+    let cluster_dir = site.cluster_dir.clone();
+    let node_dir = site.node_dir.clone();
+    let cgroup_parent = site.cgroup_parent();
+    let gpus = site.gpus.clone();
+    let (daemon, events) = Daemon::start(site, shim.clone(), setup.launches_max).context("cannot read the ledger")?;
+
+    let offer = daemon.offer();
+    scratch::start_capped(node_dir.join("jobs"), machine.tmp_percent, move || offer.borrow().0.disk)
+        .context("cannot watch what jobs write")?;
+    let outbox = Outbox {
+        node_dir: node_dir.clone(),
+        shim,
+        cgroup_parent,
+        disk_percent: machine.tmp_percent,
+        job_ended: daemon.job_ended(),
+    };
+    let offer = daemon.offer();
+    tokio::spawn(outbox.keep_sending(move || offer.borrow().0.disk));
+    stop_on_signal(daemon.events())?;
+
+    tokio::spawn(steps::serve(listen(&sockets.steps)?, gate.clone(), daemon.events()));
+    tokio::spawn(owner::serve(listen(&sockets.owner)?, gate.clone(), machine.owners, daemon.events()));
+    let route =
+        ControllerRoute { tls: setup.tls.clone(), controllers: setup.controllers.subscribe(), apart: machine.apart };
+    users::serve_guests(&node_dir, &gate, &route, daemon.events())
+        .context("cannot open the sockets for sealed jobs")?;
+    serve_users(cluster_dir, &gate, route)?;
+    let mut steps_at = None;
+    if let Some(listener) = sockets.network {
+        steps_at = listener.local_addr().ok();
+        let listener = tokio::net::TcpListener::from_std(listener)?;
+        tokio::spawn(steps::serve_network(listener, gate, daemon.events(), sockets.desk));
+    }
+
+    let link = ControllerLink {
+        controllers: setup.controllers,
+        controllers_file: setup.controllers_file,
+        name: setup.name,
+        tls: setup.tls,
+        inventory: setup.inventory,
         taken_back: daemon.taken_back(),
         offer: daemon.offer(),
         gpus,
         steps_at,
         news: daemon.events(),
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let store = image::store(&site.share());
-    let vault = site.means.vault.clone();
-    let keep = Duration::from_secs(u64::from(machine.image_keep_days) * 86_400);
-    runtime.spawn(async move {
-        loop {
-            collect_images(store.clone(), keep).await;
-            sweep(vault.clone()).await;
-            tokio::time::sleep(COLLECT_EVERY).await;
-        }
-    });
-    let gate = Gate::new(Limits::for_files(files));
-    let doors = Doors { local: &door, owner: &owner_door, owners: machine.owners.clone(), network, desk, users, gate };
-    runtime.block_on(serve(site, &shim, launches_max, machine.tmp_percent, link, seals, doors))?;
-    let _ = fs::remove_file(&door);
-    let _ = fs::remove_file(&owner_door);
-    // Nothing waits for blocking work that is still under way: what it had to do is found again at the next start.
-    runtime.shutdown_background();
-    let _ = fs::remove_file(node_dir.join("gpund.pid"));
-    tracing::info!("stopped; jobs keep running");
+    tokio::spawn(link.run_with(setup.seals, daemon.registered()));
+    daemon.run(events).await;
     Ok(())
 }
 
-/// Where srun asks for its step.
-struct Doors<'a> {
-    /// A socket of this machine.
-    local: &'a Path,
-    /// The same for the machine's owner, and the group that may act as the owner.
-    owner: &'a Path,
-    /// See `owner`.
-    owners: Option<String>,
-    /// For other machines.
-    network: Option<TcpListener>,
-    /// What they may ask for there besides steps.
-    desk: Option<Desk>,
-    /// For users of a machine without a controller: the cluster's folder, and the way to one.
-    users: (PathBuf, Way),
-    /// Limits the connections of each user.
-    gate: Gate,
-}
-
-async fn sweep(vault: Place) {
-    let swept = move || Vault::open(&vault).and_then(|vault| vault.sweep(vault.time()?));
-    match tokio::task::spawn_blocking(swept).await {
-        Ok(Ok(0)) => {}
-        Ok(Ok(chunks)) => tracing::info!(chunks, "parts of old checkpoints are gone"),
-        Ok(Err(error)) => tracing::warn!(%error, "old checkpoints cannot be removed"),
-        Err(error) => tracing::warn!(%error, "old checkpoints can't be looked for"),
-    }
-}
-
-async fn collect_images(store: PathBuf, keep: Duration) {
-    let collected = tokio::task::spawn_blocking(move || image::collect::collect(&store, SystemTime::now(), keep));
-    match collected.await {
-        Ok(Ok(taken)) if taken.layers.is_empty() => {}
-        Ok(Ok(taken)) => tracing::info!(layers = ?taken.layers, "image layers that nobody used for long are gone"),
-        Ok(Err(error)) => tracing::warn!(%error, "old image layers cannot be removed"),
-        Err(error) => tracing::warn!(%error, "old image layers can't be looked for"),
-    }
-}
-
-async fn serve(
-    site: Site,
-    shim: &Path,
-    launches_max: usize,
-    tmp_percent: u32,
-    link: impl FnOnce(&Daemon) -> Link,
-    seals: watch::Receiver<bool>,
-    doors: Doors<'_>,
-) -> Result<()> {
-    let gate = doors.gate;
-    let node_dir = site.node_dir.clone();
-    let cgroup_parent = site.cgroup_parent();
-    let (daemon, events) = Daemon::start(site, shim.to_owned(), launches_max).context("the ledger can't be read")?;
-    let offer = daemon.offer();
-    scratch::start_capped(node_dir.join("jobs"), tmp_percent, move || offer.borrow().0.disk)
-        .context("cannot watch what jobs write")?;
-    let outbox = Outbox {
-        node_dir: node_dir.clone(),
-        shim: shim.to_owned(),
-        cgroup_parent,
-        disk_percent: tmp_percent,
-        job_ended: daemon.job_ended(),
-    };
-    let offer = daemon.offer();
-    tokio::spawn(outbox.keep_sending(move || offer.borrow().0.disk));
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+/// Sends [`Event::Stop`] on SIGTERM or SIGINT. SIGHUP is ignored, so that the daemon outlives its terminal.
+fn stop_on_signal(events: UnboundedSender<Event>) -> io::Result<()> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hangup = signal(SignalKind::hangup())?;
-    let stop = daemon.events();
     tokio::spawn(async move {
         loop {
             tokio::select! {
                 _ = terminate.recv() => break,
                 _ = interrupt.recv() => break,
-                // Its terminal may go.
                 _ = hangup.recv() => {}
             }
         }
-        let _ = stop.send(Event::Stop);
+        let _ = events.send(Event::Stop);
     });
-    let door = doors.local;
-    let listener = steps::open(door).with_context(|| format!("{} can't be listened on", door.display()))?;
-    tokio::spawn(steps::serve(listener, gate.clone(), daemon.events()));
-    let listener =
-        steps::open(doors.owner).with_context(|| format!("{} can't be listened on", doors.owner.display()))?;
-    tokio::spawn(owner::serve(listener, gate.clone(), doors.owners.clone(), daemon.events()));
-    let (dir, way) = doors.users;
-    users::serve_guests(&node_dir, &gate, &way, daemon.events()).context("sealed jobs can't be let in")?;
-    if dir.join(CLUSTER_KEY_FILE).exists() {
-        tokio::spawn(users::serve_after_controllers(dir, gate.clone(), way));
-    } else {
-        users::serve(&dir, &gate, &way).with_context(|| format!("users can't be let in at {}", dir.display()))?;
-    }
-    if let Some(listener) = doors.network {
-        let listener = tokio::net::TcpListener::from_std(listener)?;
-        tokio::spawn(steps::serve_network(listener, gate, daemon.events(), doors.desk));
-    }
-    tokio::spawn(link(&daemon).run_with(seals, daemon.registered()));
-    daemon.run(events).await;
     Ok(())
 }
 
-fn at(path: &Path) -> String {
-    format!("{} can't be made", path.display())
+/// Serves the sockets for users. On a controller's machine, that happens only while the controller is down.
+fn serve_users(cluster_dir: PathBuf, gate: &Gate, route: ControllerRoute) -> Result<()> {
+    if cluster_dir.join(CLUSTER_KEY_FILE).exists() {
+        tokio::spawn(users::serve_after_controllers(cluster_dir, gate.clone(), route));
+        return Ok(());
+    }
+    users::serve(&cluster_dir, gate, &route)
+        .with_context(|| format!("cannot open the sockets for users in {}", cluster_dir.display()))
 }
 
-/// One daemon a node: the lock is held until this process ends, and the file says which process that is.
-fn lock(node_dir: &Path, node: &str) -> Result<File> {
+fn listen(path: &Path) -> Result<UnixListener> {
+    steps::open(path).with_context(|| format!("cannot listen on {}", path.display()))
+}
+
+fn create_folder(path: &Path) -> Result<()> {
+    DirBuilder::new().recursive(true).mode(0o755).create(path).with_context(|| cannot_create(path))
+}
+
+fn cannot_create(path: &Path) -> String {
+    format!("cannot create {}", path.display())
+}
+
+/// Makes sure that only one daemon runs for a node, and writes its pid file. The lock lasts while the file is open.
+fn lock_node(node_dir: &Path, node: &str) -> Result<File> {
     let path = node_dir.join("gpund.lock");
     let lock = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&path);
-    let lock = lock.with_context(|| format!("{} can't be opened", path.display()))?;
+    let lock = lock.with_context(|| format!("cannot open {}", path.display()))?;
     match lock.try_lock() {
         Ok(()) => {}
         Err(TryLockError::WouldBlock) => {
             bail!("node {node} already runs on this machine, see gpund.pid in {}", node_dir.display())
         }
         Err(TryLockError::Error(error)) => {
-            return Err(error).with_context(|| format!("{} can't be locked", path.display()));
+            return Err(error).with_context(|| format!("cannot lock {}", path.display()));
         }
     }
-    let pid = node_dir.join("gpund.pid");
-    let mut file = File::create(&pid).with_context(|| at(&pid))?;
-    writeln!(file, "{}", std::process::id()).with_context(|| at(&pid))?;
+    let pid_path = node_dir.join("gpund.pid");
+    let mut pid_file = File::create(&pid_path).with_context(|| cannot_create(&pid_path))?;
+    writeln!(pid_file, "{}", std::process::id()).with_context(|| cannot_create(&pid_path))?;
     Ok(lock)
 }

@@ -1,4 +1,4 @@
-//! What the processes of a job use at this moment, by the kernel's count. For `sstat`.
+//! Measures from `/proc` what the processes of a running job use at this moment, for `sstat`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,180 +15,257 @@ use crate::step::own_container;
 use crate::step::record::StepFiles;
 use crate::sys::cgroup::{BESIDE, Cgroups};
 
-/// Most processes of a step that are looked at.
+/// The most processes of one cgroup that are measured.
 const PROCESSES_MAX: usize = 4096;
 
-/// How far up a task is looked for. What is further below it counts for the first task.
+/// The most ancestors of a process among which its task is searched. A deeper process counts for the first task.
 const ANCESTORS_MAX: usize = 64;
 
-/// One process.
+/// The counters of one process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Process {
+struct ProcessUsage {
     pid: i32,
     parent: i32,
-    /// Its own, and of children that have ended, in clock ticks.
+    /// The CPU time of the process and of its children that have ended, in clock ticks.
     ticks: u64,
     page_faults: u64,
     virtual_bytes: u64,
     resident_pages: u64,
+    /// The CPU on which the process last ran.
     cpu: u32,
     peak_bytes: u64,
     read_bytes: u64,
     written_bytes: u64,
-    /// Bytes and percent.
+    /// The GPU memory in bytes, and the GPU utilisation in percent.
     gpu: Option<(u64, u64)>,
 }
 
-/// What the machine counts in.
+/// The units of the kernel's counters.
 #[derive(Clone, Copy, Debug)]
-struct Units {
+struct KernelUnits {
     page_bytes: u64,
     tick_ms: u64,
 }
 
-/// Measures the batch script of a job and its steps, as far as they run here.
+impl KernelUnits {
+    fn detect() -> Self {
+        Self {
+            page_bytes: read_sysconf(SysconfVar::PAGE_SIZE).unwrap_or(4096),
+            tick_ms: 1000 / read_sysconf(SysconfVar::CLK_TCK).unwrap_or(100).max(1),
+        }
+    }
+}
+
+fn read_sysconf(name: SysconfVar) -> Option<u64> {
+    sysconf(name).ok()??.try_into().ok()
+}
+
+/// Measures the batch script of a job and its steps, as far as they run on this node.
 pub fn job(cgroups: &Cgroups, dir: &JobDir, spec: &LaunchSpec) -> Vec<StepUse> {
     with_gpus(cgroups, dir, spec, &Gpus::default())
 }
 
-/// The same, with what their processes had of these GPUs at the last sample.
+/// Like [`job`], but adds what the processes used of `gpus` at the last sample.
 pub(crate) fn with_gpus(cgroups: &Cgroups, dir: &JobDir, spec: &LaunchSpec, gpus: &Gpus) -> Vec<StepUse> {
-    let tell = spec.gpus.iter().flat_map(|given| &given.found.units).any(|unit| unit.sort != Sort::Amd);
-    let process = |pid| Some(Process { gpu: tell.then(|| gpus.used_by(pid)), ..process(pid)? });
-    let Some(group) = cgroups.folder("freezer", &spec.cgroup()) else { return Vec::new() };
-    let ask = |name, usual| sysconf(name).ok().flatten().and_then(|value| u64::try_from(value).ok()).unwrap_or(usual);
-    let units =
-        Units { page_bytes: ask(SysconfVar::PAGE_SIZE, 4096), tick_ms: 1000 / ask(SysconfVar::CLK_TCK, 100).max(1) };
-    let mut found = Vec::new();
-    let init = dir.read_running().ok().flatten().map(|running| running.init_pid);
-    let beside = group.join(BESIDE);
-    let own = pids(&group).chain(pids(&beside));
-    let script: Vec<Process> = own.filter(|pid| Some(*pid) != init).filter_map(process).collect();
-    if let Some(first) = script.iter().map(|process| process.pid).min().filter(|_| !spec.hold) {
-        found.push(usage(None, &[(0, first)], &script, units));
+    let Some(job_cgroup) = cgroups.folder("freezer", &spec.cgroup()) else { return Vec::new() };
+    let has_sampled_gpu = spec.gpus.iter().flat_map(|given| &given.found.units).any(|unit| unit.sort != Sort::Amd);
+    let gpus = has_sampled_gpu.then_some(gpus);
+    let units = KernelUnits::detect();
+    let mut steps = Vec::new();
+
+    let script = read_processes(&script_pids(dir, &job_cgroup), gpus);
+    // A job that only holds its resources has no script.
+    if !spec.hold
+        && let Some(first_pid) = script.iter().map(|process| process.pid).min()
+    {
+        steps.push(sum_by_task(None, &[(0, first_pid)], &script, units));
     }
-    // A step with a container of its own has its group below that, which may have the same name.
-    let containers =
-        folders(&group).into_iter().filter(|(name, _)| own_container::is_part(name)).map(|(_, folder)| folder);
-    for container in containers.chain([group.clone()]) {
-        for (name, folder) in folders(&container).into_iter().filter(|(name, folder)| !folder.join(name).is_dir()) {
-            let Some(step) = name.strip_prefix("step_").and_then(|step| step.parse().ok()) else { continue };
-            let processes: Vec<Process> = pids(&folder).filter_map(process).collect();
-            if !processes.is_empty() {
-                let tasks = StepFiles::new(dir.path(), step).read_tasks();
-                found.push(usage(Some(step), &tasks, &processes, units));
-            }
+    for (step, cgroup) in step_cgroups(&job_cgroup) {
+        let processes = read_processes(&read_pids(&cgroup), gpus);
+        if !processes.is_empty() {
+            let tasks = StepFiles::new(dir.path(), step).read_tasks();
+            steps.push(sum_by_task(Some(step), &tasks, &processes, units));
         }
     }
-    found.sort_by_key(|one| one.step);
-    found
+    steps.sort_by_key(|usage| usage.step);
+    steps
 }
 
-fn folders(folder: &Path) -> Vec<(String, PathBuf)> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let folders = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+/// Lists the processes of a job that belong to no step, without the container's process 1.
+fn script_pids(dir: &JobDir, job_cgroup: &Path) -> Vec<i32> {
+    let init_pid = dir.read_running().ok().flatten().map(|running| running.init_pid);
+    let mut pids = read_pids(job_cgroup);
+    pids.extend(read_pids(&job_cgroup.join(BESIDE)));
+    pids.retain(|pid| Some(*pid) != init_pid);
+    pids
+}
+
+/// Lists the number and the cgroup of each step of a job.
+fn step_cgroups(job_cgroup: &Path) -> Vec<(u32, PathBuf)> {
+    // A step with a container of its own has its cgroup below that container's.
+    let mut parents: Vec<PathBuf> = subfolders(job_cgroup)
+        .into_iter()
+        .filter(|(name, _)| own_container::is_part(name))
+        .map(|(_, path)| path)
+        .collect();
+    parents.push(job_cgroup.to_owned());
+    let mut steps = Vec::new();
+    for (name, path) in parents.iter().flat_map(|parent| subfolders(parent)) {
+        // A container without a name is called after its step, so `step_1/step_1` is the step's cgroup.
+        let is_container = path.join(&name).is_dir();
+        if !is_container && let Some(step) = name.strip_prefix("step_").and_then(|step| step.parse().ok()) {
+            steps.push((step, path));
+        }
+    }
+    steps
+}
+
+/// Lists the name and path of each folder in `folder`.
+fn subfolders(folder: &Path) -> Vec<(String, PathBuf)> {
+    let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
+    let folders = entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
     folders.filter_map(|entry| Some((entry.file_name().into_string().ok()?, entry.path()))).collect()
 }
 
-fn pids(group: &Path) -> impl Iterator<Item = i32> {
-    let text = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
-    let pids: Vec<i32> = text.lines().filter_map(|pid| pid.parse().ok()).take(PROCESSES_MAX).collect();
-    pids.into_iter()
+fn read_pids(cgroup: &Path) -> Vec<i32> {
+    let text = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
+    text.lines().filter_map(|pid| pid.parse().ok()).take(PROCESSES_MAX).collect()
 }
 
-/// Reads a process; none: it has ended.
-fn process(pid: i32) -> Option<Process> {
-    let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
-    parse(pid, &read("stat"), &read("status"), &read("io"))
+/// Reads the counters of those processes that still exist.
+fn read_processes(pids: &[i32], gpus: Option<&Gpus>) -> Vec<ProcessUsage> {
+    let mut processes = Vec::new();
+    for &pid in pids {
+        let [stat, status, io] =
+            ["stat", "status", "io"].map(|file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default());
+        if let Some(process) = parse(pid, &stat, &status, &io) {
+            processes.push(ProcessUsage { gpu: gpus.map(|gpus| gpus.used_by(pid)), ..process });
+        }
+    }
+    processes
 }
 
-/// From `/proc/PID/stat`, `status` and `io`.
-fn parse(pid: i32, stat: &str, status: &str, io: &str) -> Option<Process> {
-    // The program's name may hold blanks and parentheses.
-    let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    // Counted as in proc(5), where the third field follows the name.
-    let field = |number: usize| fields.get(number - 3).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);
-    let line = |text: &str, name: &str| {
-        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        value.and_then(|value| value.split_whitespace().next()?.parse::<u64>().ok()).unwrap_or(0)
-    };
-    Some(Process {
+/// The fields of `/proc/PID/stat` that follow the program's name.
+struct StatFields<'a>(Vec<&'a str>);
+
+impl StatFields<'_> {
+    /// Returns a field by its number in proc(5), where the first after the name is number 3. A missing field is 0.
+    fn get(&self, number: usize) -> u64 {
+        self.0.get(number - 3).and_then(|text| text.parse().ok()).unwrap_or(0)
+    }
+}
+
+/// Parses `/proc/PID/stat`, `status` and `io`. Returns `None` if `stat` is empty because the process has exited.
+fn parse(pid: i32, stat: &str, status: &str, io: &str) -> Option<ProcessUsage> {
+    // The program's name may contain blanks and parentheses.
+    let (_, after_name) = stat.rsplit_once(')')?;
+    let fields = StatFields(after_name.split_whitespace().collect());
+    Some(ProcessUsage {
         pid,
-        parent: i32::try_from(field(4)).unwrap_or(0),
-        ticks: (14..=17).map(field).fold(0, u64::saturating_add),
-        page_faults: field(12).saturating_add(field(13)),
-        virtual_bytes: field(23),
-        resident_pages: field(24),
-        cpu: u32::try_from(field(39)).unwrap_or(0),
-        peak_bytes: line(status, "VmHWM").saturating_mul(1024),
-        read_bytes: line(io, "read_bytes"),
-        written_bytes: line(io, "write_bytes"),
+        parent: i32::try_from(fields.get(4)).unwrap_or(0),
+        ticks: (14..=17).map(|number| fields.get(number)).fold(0, u64::saturating_add),
+        page_faults: fields.get(12).saturating_add(fields.get(13)),
+        virtual_bytes: fields.get(23),
+        resident_pages: fields.get(24),
+        cpu: u32::try_from(fields.get(39)).unwrap_or(0),
+        peak_bytes: labelled_number(status, "VmHWM").saturating_mul(1024),
+        read_bytes: labelled_number(io, "read_bytes"),
+        written_bytes: labelled_number(io, "write_bytes"),
         gpu: None,
     })
 }
 
-/// Adds up the processes for each task; what belongs to no task counts for the first.
-fn usage(step: Option<u32>, tasks: &[(u32, i32)], processes: &[Process], units: Units) -> StepUse {
+/// Returns the number in the line `LABEL: NUMBER`, or 0 if there is none.
+fn labelled_number(text: &str, label: &str) -> u64 {
+    let value = text.lines().find_map(|line| line.strip_prefix(label)?.strip_prefix(':'));
+    value.and_then(|value| value.split_whitespace().next()?.parse().ok()).unwrap_or(0)
+}
+
+/// Adds up the processes of each task. `tasks` holds each task's number and pid. A process that belongs to no task
+/// counts for the first.
+fn sum_by_task(step: Option<u32>, tasks: &[(u32, i32)], processes: &[ProcessUsage], units: KernelUnits) -> StepUse {
     let parents: BTreeMap<i32, i32> = processes.iter().map(|process| (process.pid, process.parent)).collect();
     let mut sums: Vec<TaskUse> = tasks.iter().map(|(task, _)| TaskUse { task: *task, ..TaskUse::default() }).collect();
     if sums.is_empty() {
         sums.push(TaskUse::default());
     }
     for process in processes {
-        let line = std::iter::successors(Some(process.pid), |pid| parents.get(pid).copied()).take(ANCESTORS_MAX);
-        let task = line.filter_map(|pid| tasks.iter().position(|(_, task)| *task == pid)).next().unwrap_or(0);
-        let Some(sum) = sums.get_mut(task) else { continue };
-        let add = |sum: &mut u64, more: u64| *sum = sum.saturating_add(more);
-        add(&mut sum.resident_bytes, process.resident_pages.saturating_mul(units.page_bytes));
-        add(&mut sum.virtual_bytes, process.virtual_bytes);
-        add(&mut sum.cpu_ms, process.ticks.saturating_mul(units.tick_ms));
-        add(&mut sum.page_faults, process.page_faults);
-        add(&mut sum.read_bytes, process.read_bytes);
-        add(&mut sum.written_bytes, process.written_bytes);
-        if let Some((bytes, percent)) = process.gpu {
-            add(sum.gpu_bytes.get_or_insert(0), bytes);
-            add(&mut sum.gpu_percent, percent);
-        }
-        sum.peak_bytes = sum.peak_bytes.max(process.peak_bytes);
+        let sum = &mut sums[find_task(process.pid, &parents, tasks).unwrap_or(0)];
+        add_process(sum, process, units);
         if tasks.iter().any(|(_, pid)| *pid == process.pid) {
-            sum.cpu_khz = frequency(process.cpu);
+            sum.cpu_khz = cpu_khz(process.cpu);
         }
     }
-    sums.iter_mut().for_each(|sum| sum.peak_bytes = sum.peak_bytes.max(sum.resident_bytes));
+    for sum in &mut sums {
+        sum.peak_bytes = sum.peak_bytes.max(sum.resident_bytes);
+    }
     StepUse { step, tasks: sums, pids: processes.iter().map(|process| process.pid.unsigned_abs()).collect() }
 }
 
-/// How fast a CPU runs now, in kHz; 0: unknown.
-fn frequency(cpu: u32) -> u64 {
+/// Returns the index in `tasks` of the process itself or of its nearest ancestor.
+fn find_task(mut pid: i32, parents: &BTreeMap<i32, i32>, tasks: &[(u32, i32)]) -> Option<usize> {
+    for _ in 0..ANCESTORS_MAX {
+        if let Some(index) = tasks.iter().position(|(_, task_pid)| *task_pid == pid) {
+            return Some(index);
+        }
+        pid = *parents.get(&pid)?;
+    }
+    None
+}
+
+fn add_process(sum: &mut TaskUse, process: &ProcessUsage, units: KernelUnits) {
+    add(&mut sum.resident_bytes, process.resident_pages.saturating_mul(units.page_bytes));
+    add(&mut sum.virtual_bytes, process.virtual_bytes);
+    add(&mut sum.cpu_ms, process.ticks.saturating_mul(units.tick_ms));
+    add(&mut sum.page_faults, process.page_faults);
+    add(&mut sum.read_bytes, process.read_bytes);
+    add(&mut sum.written_bytes, process.written_bytes);
+    if let Some((bytes, percent)) = process.gpu {
+        add(sum.gpu_bytes.get_or_insert(0), bytes);
+        add(&mut sum.gpu_percent, percent);
+    }
+    sum.peak_bytes = sum.peak_bytes.max(process.peak_bytes);
+}
+
+fn add(sum: &mut u64, amount: u64) {
+    *sum = sum.saturating_add(amount);
+}
+
+/// Returns the present frequency of a CPU, or 0 if it is unknown.
+fn cpu_khz(cpu: u32) -> u64 {
     let path = format!("/sys/devices/system/cpu/cpu{cpu}/cpufreq/scaling_cur_freq");
     if let Some(khz) = fs::read_to_string(path).ok().and_then(|text| text.trim().parse().ok()) {
         return khz;
     }
-    mhz(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default(), cpu)
+    cpuinfo_khz(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default(), cpu).unwrap_or(0)
 }
 
-/// From `/proc/cpuinfo`, in kHz.
-fn mhz(cpuinfo: &str, cpu: u32) -> u64 {
-    let of_cpu = cpuinfo.split("\n\n").find(|block| {
-        let number = block.lines().find_map(|line| line.strip_prefix("processor")?.split_once(':'));
-        number.is_some_and(|(_, number)| number.trim().parse() == Ok(cpu))
-    });
-    let speed = of_cpu.and_then(|block| block.lines().find_map(|line| line.strip_prefix("cpu MHz")?.split_once(':')));
-    speed.and_then(|(_, mhz)| mhz.trim().split('.').next()?.parse::<u64>().ok()).map_or(0, |mhz| mhz * 1000)
+/// Finds a CPU's frequency in the text of `/proc/cpuinfo`. It is rounded down to whole MHz.
+fn cpuinfo_khz(cpuinfo: &str, cpu: u32) -> Option<u64> {
+    let mut blocks = cpuinfo.split("\n\n");
+    let block =
+        blocks.find(|block| cpuinfo_value(block, "processor").is_some_and(|number| number.parse() == Ok(cpu)))?;
+    let mhz: u64 = cpuinfo_value(block, "cpu MHz")?.split('.').next()?.parse().ok()?;
+    Some(mhz * 1000)
+}
+
+fn cpuinfo_value<'a>(block: &'a str, label: &str) -> Option<&'a str> {
+    let (_, value) = block.lines().find_map(|line| line.strip_prefix(label)?.split_once(':'))?;
+    Some(value.trim())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const UNITS: Units = Units { page_bytes: 4096, tick_ms: 10 };
+    const UNITS: KernelUnits = KernelUnits { page_bytes: 4096, tick_ms: 10 };
 
     #[test]
     fn a_process_is_read_whatever_its_name() {
         let stat = "7 (a) R 1 (b) S 5 7 7 0 -1 4194560 100 200 3 4 10 20 30 40 20 0 1 0 900 8192 2 \
             18446744073709551615 1 1 0 0 0 0 0 0 0 0 0 0 17 6 0 0 0 0 0";
         let read = parse(7, stat, "Name:\ta\nVmHWM:\t      12 kB\n", "rchar: 9\nread_bytes: 4096\nwrite_bytes: 512\n");
-        let right = Process {
+        let expected = ProcessUsage {
             pid: 7,
             parent: 5,
             ticks: 100,
@@ -201,15 +278,20 @@ mod tests {
             written_bytes: 512,
             gpu: None,
         };
-        assert_eq!(read, Some(right));
+        assert_eq!(read, Some(expected));
         assert_eq!(parse(7, "", "", ""), None, "it has ended");
         assert!(parse(7, "7 (x) Z", "", "").is_some(), "short");
     }
 
     #[test]
     fn children_count_for_their_task_and_strays_for_the_first() {
-        let process =
-            |pid, parent, pages| Process { pid, parent, resident_pages: pages, ticks: 1, ..Process::default() };
+        let process = |pid, parent, pages| ProcessUsage {
+            pid,
+            parent,
+            resident_pages: pages,
+            ticks: 1,
+            ..ProcessUsage::default()
+        };
         // 30 is below 20, 40 lost its parent, 50 and 51 are each other's.
         let all = [
             process(10, 1, 1),
@@ -219,16 +301,16 @@ mod tests {
             process(50, 51, 16),
             process(51, 50, 32),
         ];
-        let step = usage(Some(3), &[(4, 10), (5, 20)], &all, UNITS);
+        let step = sum_by_task(Some(3), &[(4, 10), (5, 20)], &all, UNITS);
         let tasks: Vec<_> =
             step.tasks.iter().map(|task| (task.task, task.resident_bytes / 4096, task.cpu_ms)).collect();
         assert_eq!((tasks, step.pids.len()), (vec![(4, 57, 40), (5, 6, 20)], 6));
-        assert_eq!(usage(None, &[], &all, UNITS).tasks.len(), 1, "nothing is known of its tasks");
+        assert_eq!(sum_by_task(None, &[], &all, UNITS).tasks.len(), 1, "nothing is known of its tasks");
     }
 
     #[test]
     fn a_cpus_speed_is_found() {
         let text = "processor\t: 0\ncpu MHz\t\t: 2600.123\n\nprocessor\t: 1\ncpu MHz\t\t: 800\n";
-        assert_eq!([mhz(text, 0), mhz(text, 1), mhz(text, 2)], [2_600_000, 800_000, 0]);
+        assert_eq!([0, 1, 2].map(|cpu| cpuinfo_khz(text, cpu)), [Some(2_600_000), Some(800_000), None]);
     }
 }

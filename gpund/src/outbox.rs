@@ -1,10 +1,11 @@
 //! Sends the parcels of ended sealed jobs to the depot, each by a child process, until the depot has all of them.
 //!
-//! A parcel that the depot cannot take stays for 14 days. All parcels together may take as much of the disk as one job. Beyond
-//! that the oldest are given up, and the depot is told.
+//! A parcel that the depot cannot take stays for 14 days. All parcels together may take as much of the disk as one job.
+//! Beyond that the oldest are given up, and the depot is told.
 //!
-//! Senders run under the owner's caps. One whose lists of files exceed that memory is killed by the kernel. Its parcel is then sent
-//! without a memory limit, one such parcel at a time, because the results would otherwise be lost on a machine that stays full.
+//! Senders run under the owner's caps. The kernel kills a sender whose lists of files exceed that memory. Its parcel is
+//! then sent without a memory limit, one such parcel at a time, because the results would otherwise be lost on a
+//! machine that stays full.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -30,7 +31,7 @@ const SENDERS_MAX: usize = 8;
 /// The pause after a round that left something. It doubles while rounds send nothing.
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 
-/// A user's `gpun workspace pull` waits for the next round.
+/// The longest pause between two rounds. It is short because a user's `gpun workspace pull` waits for the next round.
 const RETRY_LONGEST: Duration = Duration::from_secs(15);
 
 const MEASURE_INTERVAL: Duration = Duration::from_secs(600);
@@ -41,7 +42,7 @@ const SPARED_FOR: Duration = Duration::from_secs(3600);
 /// A node's outbox.
 pub struct Outbox {
     pub node_dir: PathBuf,
-    /// `gpund-shim`.
+    /// The path of the `gpund-shim` program.
     pub shim: PathBuf,
     /// The node's control group.
     pub cgroup_parent: String,
@@ -53,23 +54,24 @@ pub struct Outbox {
 
 /// The schedule of one parcel's rounds.
 struct ParcelRounds {
-    /// `None` while a round runs.
+    /// The time of the next round, or `None` while a round runs.
     next: Option<Instant>,
     pause: Duration,
     group: HelperGroup,
     /// The last error, which is logged only once.
-    said: String,
+    last_error: String,
 }
 
 /// How a round ended.
 struct RoundEnd {
     has_advanced: bool,
     was_killed: bool,
-    said: String,
+    /// The sender's error message, or empty.
+    error: String,
 }
 
 impl Outbox {
-    /// Runs for ever. `owners_cap` returns `caps.disk` of the policy in force.
+    /// Sends parcels as they appear, and never returns. `owners_cap` returns `caps.disk` of the policy in force.
     pub async fn keep_sending(self, owners_cap: impl Fn() -> Option<MemoryMib>) {
         let mut parcels: BTreeMap<Parcel, ParcelRounds> = BTreeMap::new();
         let mut rounds = JoinSet::new();
@@ -100,6 +102,7 @@ impl Outbox {
         }
     }
 
+    /// Measures the parcels in the background, and marks the oldest as abandoned until the rest fits.
     fn limit_size(&self, parcels: Vec<Parcel>, owners_cap: Option<MemoryMib>) {
         let Ok(disk) = nix::sys::statvfs::statvfs(&self.node_dir) else { return };
         let share = disk.blocks().saturating_mul(disk.fragment_size()) / 100 * u64::from(self.disk_percent);
@@ -120,7 +123,7 @@ impl Outbox {
 fn begin_due_rounds(parcels: &mut BTreeMap<Parcel, ParcelRounds>, now: Instant) -> Vec<(Parcel, HelperGroup)> {
     let mut running: Vec<HelperGroup> =
         parcels.values().filter(|state| state.next.is_none()).map(|state| state.group).collect();
-    // The longest due goes first, so parcels that keep waiting do not hold up a new one for long.
+    // The parcel that has been due longest is first, so those that keep failing do not hold up a new one for long.
     let mut due: Vec<_> = parcels.iter_mut().filter(|(_, state)| state.next.is_some_and(|at| at <= now)).collect();
     due.sort_by_key(|(_, state)| state.next);
     let mut begun = Vec::new();
@@ -137,12 +140,14 @@ fn begin_due_rounds(parcels: &mut BTreeMap<Parcel, ParcelRounds>, now: Instant) 
 
 impl ParcelRounds {
     fn new() -> Self {
-        Self { next: Some(Instant::now()), pause: RETRY_FIRST, group: HelperGroup::Small, said: String::new() }
+        Self { next: Some(Instant::now()), pause: RETRY_FIRST, group: HelperGroup::Small, last_error: String::new() }
     }
 
+    /// Schedules the next round after one has ended.
     fn note_round(&mut self, parcel: &Parcel, end: RoundEnd) {
+        let path = parcel.path().display();
         if end.was_killed && self.group == HelperGroup::Small {
-            tracing::warn!(path = %parcel.path().display(), "the sender of a job's files was killed; retrying without a memory limit");
+            tracing::warn!(%path, "the sender of a job's files was killed; retrying without a memory limit");
             self.group = HelperGroup::Large;
         }
         if end.has_advanced {
@@ -150,21 +155,21 @@ impl ParcelRounds {
         }
         self.next = Some(Instant::now() + self.pause);
         self.pause = RETRY_LONGEST.min(self.pause * 2);
-        if !end.said.is_empty() && end.said != self.said {
-            tracing::warn!(path = %parcel.path().display(), why = end.said, "cannot send a job's files; retrying later");
+        if !end.error.is_empty() && end.error != self.last_error {
+            tracing::warn!(%path, why = end.error, "cannot send a job's files; retrying later");
         }
-        self.said = end.said;
+        self.last_error = end.error;
     }
 }
 
 async fn run_round(shim: PathBuf, cgroup_parent: String, parcel: Parcel, group: HelperGroup) -> (Parcel, RoundEnd) {
     let end = match run_sender(&shim, &cgroup_parent, &parcel, group).await {
-        Ok(ran) => RoundEnd {
-            has_advanced: ran.status.code() == Some(SENT_PART.into()),
-            was_killed: was_killed(ran.status),
-            said: String::from_utf8_lossy(&ran.stderr).trim_end().to_owned(),
+        Ok(output) => RoundEnd {
+            has_advanced: output.status.code() == Some(SENT_PART.into()),
+            was_killed: was_killed(output.status),
+            error: String::from_utf8_lossy(&output.stderr).trim_end().to_owned(),
         },
-        Err(error) => RoundEnd { has_advanced: false, was_killed: false, said: error.to_string() },
+        Err(error) => RoundEnd { has_advanced: false, was_killed: false, error: error.to_string() },
     };
     (parcel, end)
 }
@@ -180,7 +185,8 @@ fn size_of(folder: &Path) -> u64 {
     tree::measure(folder, unlimited).ok().flatten().map_or(0, |amount| amount.bytes)
 }
 
-/// Returns the indexes of the parcels to give up, given their ages and sizes. The newest stays, as its job was allowed its size.
+/// Returns the indexes of the parcels to give up, given their ages and sizes. The newest always stays, because its job
+/// was allowed that size.
 fn to_abandon(parcels: &[(Duration, u64)], limit: u64) -> Vec<usize> {
     let mut oldest_first: Vec<usize> = (0..parcels.len()).collect();
     oldest_first.sort_by_key(|index| std::cmp::Reverse(parcels[*index].0));
@@ -263,11 +269,11 @@ mod tests {
         assert_eq!(begin_due_rounds(&mut parcels, later).len(), SENDERS_MAX);
         assert_eq!(begin_due_rounds(&mut parcels, later), []);
         for killed in [parcel(0), parcel(1)] {
-            let end = RoundEnd { has_advanced: false, was_killed: true, said: String::new() };
+            let end = RoundEnd { has_advanced: false, was_killed: true, error: String::new() };
             parcels.get_mut(&killed).unwrap().note_round(&killed, end);
         }
-        let right = [(parcel(SENDERS_MAX), HelperGroup::Small), (parcel(0), HelperGroup::Large)];
-        assert_eq!(begin_due_rounds(&mut parcels, later), right);
+        let expected = [(parcel(SENDERS_MAX), HelperGroup::Small), (parcel(0), HelperGroup::Large)];
+        assert_eq!(begin_due_rounds(&mut parcels, later), expected);
         parcels.remove(&parcel(2));
         assert_eq!(begin_due_rounds(&mut parcels, later), []);
         parcels.remove(&parcel(0));
@@ -276,16 +282,16 @@ mod tests {
 
     #[test]
     fn the_oldest_parcels_go_until_the_rest_fits() {
-        // Ages in minutes and sizes, under a limit of 10 → those that are given up.
+        // Each row has the parcels' ages in minutes and their sizes, and those that are given up under a limit of 10.
         let rows: [(&[(u64, u64)], &[usize]); 4] = [
             (&[(90, 5), (80, 5)], &[]),
             (&[(70, 4), (90, 4), (80, 4)], &[1]),
             (&[(90, 20), (80, 20)], &[0]),
             (&[(90, 1), (50, 20), (40, 20)], &[0]),
         ];
-        for (parcels, right) in rows {
+        for (parcels, expected) in rows {
             let parcels: Vec<_> = parcels.iter().map(|(age, size)| (Duration::from_secs(age * 60), *size)).collect();
-            assert_eq!(to_abandon(&parcels, 10), right, "{parcels:?}");
+            assert_eq!(to_abandon(&parcels, 10), expected, "{parcels:?}");
         }
     }
 }

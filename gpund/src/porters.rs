@@ -1,5 +1,7 @@
-//! Porters: one process for each user whose sealed jobs were submitted on this machine, as long as the controller says so. It runs as
-//! that user, and does what [`gpun_depot::porter`] says.
+//! Runs a *porter* for each user whose sealed jobs were submitted on this machine, while the controller asks for one.
+//!
+//! A porter is a process of that user. It moves files between the user's folders and the depot, as
+//! [`gpun_depot::porter`] describes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,28 +21,28 @@ use tokio::time::sleep;
 
 use crate::launch::shim_mode::ShimMode;
 
-/// After a porter has failed.
-const PAUSE: Duration = Duration::from_millis(500);
+/// The wait before a porter that has failed is started again.
+const RESTART_DELAY: Duration = Duration::from_millis(500);
 
-/// What starts porters.
+/// Starts and restarts the porters of a node.
 #[derive(Clone)]
 pub struct Porters {
-    /// `gpund-shim`.
+    /// The path of the `gpund-shim` program.
     pub shim: PathBuf,
-    /// The way to the depot.
+    /// The path of the depot's socket.
     pub socket: PathBuf,
     /// This node's name.
     pub node: String,
 }
 
 impl Porters {
-    /// Keeps a porter for each of the users that are wanted. One that is not needed any more ends by itself.
+    /// Keeps a porter running for each user in `wanted`. A porter that has no more work exits by itself.
     pub async fn keep(self, mut wanted: Receiver<Vec<Owner>>) {
         let mut running: BTreeMap<u32, JoinHandle<()>> = BTreeMap::new();
         loop {
             running.retain(|_, task| !task.is_finished());
-            let users: Vec<u32> = wanted.borrow_and_update().iter().map(|owner| owner.uid).collect();
-            for uid in users {
+            let uids: Vec<u32> = wanted.borrow_and_update().iter().map(|owner| owner.uid).collect();
+            for uid in uids {
                 running.entry(uid).or_insert_with(|| spawn(self.clone().keep_one(uid, wanted.clone())));
             }
             if wanted.changed().await.is_err() {
@@ -49,55 +51,63 @@ impl Porters {
         }
     }
 
+    /// Runs one user's porter again and again while it is wanted. A failure that repeats is logged only once.
     async fn keep_one(self, uid: u32, wanted: Receiver<Vec<Owner>>) {
-        let find = || wanted.borrow().iter().find(|owner| owner.uid == uid).cloned();
-        let mut last = Vec::new();
-        while let Some(owner) = find() {
+        let mut last_error = Vec::new();
+        while let Some(owner) = find_user(&wanted, uid) {
             let mut command = Command::new(&self.shim);
-            command.arg(ShimMode::Porter.word()).arg(&self.socket).arg(&self.node).args(user_words(&owner));
-            let said = match command.env_clear().current_dir("/").stdin(Stdio::null()).output().await {
-                Ok(ran) if ran.status.success() => continue,
-                Ok(ran) => ran.stderr,
+            command.arg(ShimMode::Porter.word()).arg(&self.socket).arg(&self.node).args(user_arguments(&owner));
+            let error = match command.env_clear().current_dir("/").stdin(Stdio::null()).output().await {
+                Ok(output) if output.status.success() => continue,
+                Ok(output) => output.stderr,
                 Err(error) => error.to_string().into_bytes(),
             };
-            if std::mem::replace(&mut last, said) != last {
-                tracing::warn!(user = owner.user, why = %String::from_utf8_lossy(&last).trim_end(), "a porter has failed");
+            if error != last_error {
+                let why = String::from_utf8_lossy(&error);
+                tracing::warn!(user = owner.user, why = %why.trim_end(), "a porter has failed");
+                last_error = error;
             }
-            sleep(PAUSE).await;
+            sleep(RESTART_DELAY).await;
         }
     }
 }
 
-/// `NAME UID GID [GROUP...]`, for [`become_user`] in a child.
-pub(crate) fn user_words(owner: &Owner) -> Vec<String> {
-    let ids = [&owner.uid, &owner.gid].into_iter().chain(&owner.groups).map(u32::to_string);
-    std::iter::once(owner.user.clone()).chain(ids).collect()
+fn find_user(wanted: &Receiver<Vec<Owner>>, uid: u32) -> Option<Owner> {
+    wanted.borrow().iter().find(|owner| owner.uid == uid).cloned()
 }
 
-/// Becomes the user with these numbers: the user's, then those of the groups.
+/// Returns the arguments `NAME UID GID [GROUP...]`, which a child passes to [`become_user`].
+pub(crate) fn user_arguments(owner: &Owner) -> Vec<String> {
+    let mut arguments = vec![owner.user.clone(), owner.uid.to_string(), owner.gid.to_string()];
+    arguments.extend(owner.groups.iter().map(u32::to_string));
+    arguments
+}
+
+/// Changes this process's user for good. `ids` holds the uid, the gid and the other groups. Fails if the uid has
+/// another name on this machine.
 pub(crate) fn become_user(name: &str, ids: &[u32]) -> io::Result<()> {
     let &[uid, gid, ..] = ids else { return Err(io::ErrorKind::InvalidInput.into()) };
-    if local_name(uid)?.is_some_and(|here| here != name) {
+    if local_name(uid)?.is_some_and(|local| local != name) {
         return Err(io::Error::other(format!("user number {uid} belongs to somebody else on this machine")));
     }
-    setgroups(&ids[1..].iter().copied().map(Gid::from_raw).collect::<Vec<_>>())?;
-    setgid(gid.into()).and_then(|()| setuid(uid.into()))?;
+    let groups: Vec<Gid> = ids[1..].iter().copied().map(Gid::from_raw).collect();
+    setgroups(&groups)?;
+    setgid(gid.into())?;
+    setuid(uid.into())?;
     Ok(())
 }
 
-/// Becomes the user, and works until there has been nothing to do for a while.
-///
-/// # Errors
-/// The number is another person's here, or the depot is away.
+/// Runs a porter in this process: becomes the user, and works until there has been nothing to do for a while.
 pub fn run(socket: &Path, node: &str, name: &str, ids: &[u32]) -> io::Result<()> {
     let daemon = getppid();
     become_user(name, ids)?;
-    // Each task says which bits its files go without.
+    // Each of the porter's tasks brings a umask of its own.
     nix::sys::stat::umask(nix::sys::stat::Mode::empty());
-    // Only now: a change of user clears it.
+    // A change of user clears this setting, so it comes afterwards. The daemon may have exited in between.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
     if getppid() != daemon {
         return Ok(());
     }
-    gpun_depot::porter::work(socket, &DepotDue { node: node.to_owned(), pull: 0 }).map(drop)
+    gpun_depot::porter::work(socket, &DepotDue { node: node.to_owned(), pull: 0 })?;
+    Ok(())
 }

@@ -1,6 +1,8 @@
-//! A job outlives upgrades with the supervisor and the process 1 that started it, and a checkpoint takes that process 1 along. So
-//! every later version has to read what these wrote, and to write what they read. `tests/released` has files that the released
-//! commits wrote for `sbatch --wrap 'srun --mem=100 sleep 100'`; they stay as they are.
+//! Tests that this version can work with the jobs of released versions.
+//!
+//! A job outlives upgrades with the supervisor and the process 1 that started it, and a checkpoint takes that process 1
+//! along. So every later version has to read what these wrote, and to write what they read. `tests/released` has files
+//! that the released commits wrote for `sbatch --wrap 'srun --mem=100 sleep 100'`. They must never be changed.
 
 use std::path::{Path, PathBuf};
 
@@ -51,7 +53,9 @@ fn process_1_of_04f654c_gets_the_tasks_and_orders_that_it_knows() {
         (Order::Step(3, 9), 0x2000_0309),
         (Order::Start(gpun_init::STEP_TASKS + 1), 0x4000_1001),
     ];
-    rows.into_iter().for_each(|(order, value)| assert_eq!(order.encode(), value, "{order:?}"));
+    for (order, value) in rows {
+        assert_eq!(order.encode(), value, "{order:?}");
+    }
 }
 
 #[test]
@@ -67,5 +71,7 @@ fn the_supervisor_of_04f654c_gets_the_requests_that_it_knows() {
         (ShimCommand::Save, json!("save")),
         (ShimCommand::Stay, json!("stay")),
     ];
-    rows.into_iter().for_each(|(act, right)| assert_eq!(json!(act), right));
+    for (command, expected) in rows {
+        assert_eq!(json!(command), expected);
+    }
 }

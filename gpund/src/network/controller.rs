@@ -1,6 +1,11 @@
-//! The one stream to a controller: this node dials, proves itself, and starts again whenever the stream ends.
+//! The node's one stream to a controller.
+//!
+//! The node dials the controllers in turn, the leader first. It introduces itself with a hello that holds its inventory
+//! and its owner's terms, and then passes the controller's messages to the daemon's loop. The inventory is sent only in
+//! the hello, so the node ends the stream and dials again whenever it changes.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -25,50 +30,50 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Streaming;
 
-use super::{leaders, relay};
+use super::leaders::{self, Leader};
+use super::relay;
 use crate::event::{Event, LinkEvent};
 use crate::gpu::Gpus;
 use crate::launch::attempts::write_dialled;
 use crate::sys::clock::boot_ms;
 use crate::sys::probe;
 
-/// Longest wait for each word of the handshake.
+#[doc(hidden)]
+pub use ControllerLink as Link;
+
+/// How long each message of the handshake may take.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// First wait after a round of controllers that did not answer; it doubles from round to round.
+/// The first wait after a round in which no controller answered. It doubles with each such round.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 
-/// Longest wait between two rounds.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// A stream that lasted this long was a good one: the next wait is short again.
-const GOOD: Duration = Duration::from_secs(5);
+/// A stream that lasts this long resets the backoff.
+const STABLE_AFTER: Duration = Duration::from_secs(5);
 
-/// Why a stream ended.
+/// The shortest time between two heartbeats, whatever the controller asks for.
+const BEAT_MIN_MS: u32 = 100;
+
+/// The reason why a stream ended.
 #[derive(Debug, Error)]
 pub enum LinkError {
-    /// Nobody answers.
     #[error(transparent)]
     Connect(#[from] client::ConnectError),
-    /// It answers, but not in time.
-    #[error("the controller did not speak within {0:?}")]
+    #[error("the controller did not answer within {0:?}")]
     Silent(Duration),
-    /// It refused, or the stream broke.
+    /// The controller refused the node, or the stream broke.
     #[error("{}", .0.message())]
     Refused(Box<tonic::Status>),
-    /// It closed the stream.
     #[error("the controller closed the stream")]
     Closed,
-    /// It says what it should not.
     #[error("the controller sent {0} where it should not; is it of the same version as this node?")]
     OutOfPlace(&'static str),
-    /// Its document can't be read.
-    #[error("the controller's document can't be read; is it of the same version as this node?")]
+    #[error("cannot read the controller's document; is it of the same version as this node?")]
     Document(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// Something else is to be said at the beginning of a stream.
+    /// The leader, the cluster's key or the contents of the hello have changed. The node dials again at once.
     #[error("the node has to introduce itself anew")]
     Changed,
-    /// The daemon ended.
     #[error("the daemon stops")]
     Stop,
 }
@@ -79,28 +84,39 @@ impl From<tonic::Status> for LinkError {
     }
 }
 
-/// How to find and convince a controller.
-pub struct Link {
-    /// Addresses of controllers, as `host:port`.
+/// Keeps the node connected to a controller.
+pub struct ControllerLink {
+    /// The addresses of the controllers, as `host:port`. The link updates them, and keeps the leader's first.
     pub controllers: watch::Sender<Vec<String>>,
-    /// They are kept here for the next start: a file in the node's folder.
+    /// The file in the node's folder that stores the addresses for the next start.
     pub controllers_file: PathBuf,
     /// This node's name.
     pub name: String,
-    /// What this node shows.
+    /// This node's credentials.
     pub tls: Tls,
-    /// What this node has.
+    /// This node's resources, before the owner's policy is applied.
     pub inventory: Inventory,
-    /// Whether the machine's owner has it for himself. The controller hears of a change by a new stream.
+    /// The resources that the machine's owner has taken back. A change starts a new stream.
     pub taken_back: watch::Receiver<Option<EvictionNotice>>,
-    /// On which terms it is lent, likewise.
+    /// The terms on which the machine is lent. A change starts a new stream.
     pub offer: watch::Receiver<crate::policy::Offer>,
-    /// Its GPUs. A change of what is said of them takes a new stream too.
+    /// This node's GPUs. A change of their description starts a new stream.
     pub gpus: Arc<Gpus>,
-    /// Where its steps are reached over the network.
+    /// The address at which other machines reach this node's steps.
     pub steps_at: Option<SocketAddr>,
-    /// Where the daemon hears of it.
+    /// The channel to the daemon's loop.
     pub news: UnboundedSender<Event>,
+}
+
+/// How a round of dialling all controllers has ended.
+enum RoundEnd {
+    /// Each controller was tried. `was_stable` is true if one of the streams lasted for [`STABLE_AFTER`].
+    Exhausted {
+        was_stable: bool,
+    },
+    /// See [`LinkError::Changed`].
+    Changed,
+    Stop,
 }
 
 /// The owner's order and policy, as a controller has recorded them.
@@ -110,52 +126,29 @@ pub struct RegisteredTerms {
     pub(crate) offer: crate::policy::Offer,
 }
 
-impl Link {
+impl ControllerLink {
     /// Keeps one stream up until the daemon ends.
     pub async fn run(self) {
         let (_, unchanging) = watch::channel(self.inventory.seals);
         self.run_with(unchanging, watch::Sender::default()).await;
     }
 
-    /// Keeps the stream up for a node whose [`Inventory::seals`] may change. The controller hears of a change by a new stream.
-    /// `registered` gets what each stream has had recorded.
+    /// Like [`ControllerLink::run`], for a node whose [`Inventory::seals`] may change, which starts a new stream.
+    /// `registered` receives the terms that the controller has recorded from each hello.
     pub async fn run_with(mut self, mut seals: watch::Receiver<bool>, registered: watch::Sender<RegisteredTerms>) {
         let mut backoff = BACKOFF_MIN;
         let mut leader = leaders::follow(self.controllers.subscribe(), self.tls.clone());
         write_dialled(self.node_dir(), &self.controllers.borrow());
         loop {
-            let (mut good, mut changed) = (false, false);
-            let controllers = leader.borrow_and_update().first(&self.controllers.borrow());
-            // Users are passed on in this order.
-            self.controllers.send_if_modified(|have| std::mem::replace(have, controllers.clone()) != controllers);
-            for address in &controllers {
-                let before = Instant::now();
-                let ended = tokio::select! {
-                    ended = self.stream(address, &mut seals, &registered) => ended,
-                    () = leaders::other_than(&mut leader, address) => self.tell(LinkEvent::Down).and(Err(LinkError::Changed)),
-                };
-                let error = match ended {
-                    Err(LinkError::Stop) => return,
-                    Err(LinkError::Changed) => {
-                        changed = true;
-                        break;
-                    }
-                    Err(error) => error,
-                    Ok(never) => match never {},
-                };
-                good |= before.elapsed() >= GOOD;
-                tracing::warn!(address, error = %with_causes(&error), "no stream to the controller");
+            match self.dial_each_controller(&mut leader, &mut seals, &registered).await {
+                RoundEnd::Stop => return,
+                RoundEnd::Changed => continue,
+                RoundEnd::Exhausted { was_stable: true } => backoff = BACKOFF_MIN,
+                RoundEnd::Exhausted { was_stable: false } => {}
             }
-            if changed {
-                continue;
-            }
-            // Where no controller runs, none gives this node up; one that is started later waits for the whole time first.
-            let now_ms = boot_ms();
-            let is_vacant = self.controllers.borrow().iter().all(|address| client::is_vacant(address));
-            if is_vacant && self.tell(LinkEvent::Answered(now_ms)).is_err() {
+            if self.renew_lease_if_no_controller_runs().is_err() {
                 return;
             }
-            backoff = if good { BACKOFF_MIN } else { backoff };
             tokio::select! {
                 () = sleep(jitter(backoff)) => {}
                 Ok(()) = leader.changed() => {}
@@ -164,53 +157,99 @@ impl Link {
         }
     }
 
+    /// Tries the controllers in turn, and stays with each until its stream ends.
+    async fn dial_each_controller(
+        &mut self,
+        leader: &mut watch::Receiver<Leader>,
+        seals: &mut watch::Receiver<bool>,
+        registered: &watch::Sender<RegisteredTerms>,
+    ) -> RoundEnd {
+        let controllers = leader.borrow_and_update().put_first(&self.controllers.borrow());
+        // Users' connections are forwarded in this order too.
+        if *self.controllers.borrow() != controllers {
+            self.controllers.send_replace(controllers.clone());
+        }
+        let mut was_stable = false;
+        for address in &controllers {
+            let begun = Instant::now();
+            let Err(error) = tokio::select! {
+                ended = self.run_stream(address, seals, registered) => ended,
+                () = leaders::wait_for_other_than(leader, address) => {
+                    self.notify(LinkEvent::Down).and(Err(LinkError::Changed))
+                }
+            };
+            match error {
+                LinkError::Stop => return RoundEnd::Stop,
+                LinkError::Changed => return RoundEnd::Changed,
+                error => tracing::warn!(address, error = %with_causes(&error), "no stream to the controller"),
+            }
+            was_stable |= begun.elapsed() >= STABLE_AFTER;
+        }
+        RoundEnd::Exhausted { was_stable }
+    }
+
+    /// Counts the absence of all controllers as an answer. None can give up on this node then, and one that starts
+    /// later first waits for the whole timeout.
+    fn renew_lease_if_no_controller_runs(&self) -> Result<(), LinkError> {
+        let now_ms = boot_ms();
+        if self.controllers.borrow().iter().all(|address| client::is_vacant(address)) {
+            self.notify(LinkEvent::Answered(now_ms))?;
+        }
+        Ok(())
+    }
+
     fn node_dir(&self) -> &Path {
         self.controllers_file.parent().unwrap_or(Path::new("/"))
     }
 
-    /// The cluster's folder, unless a controller keeps it.
+    /// Returns the cluster's folder if this machine has only joined. On a controller's machine, the controller keeps
+    /// that folder up to date.
     fn joined_dir(&self) -> Option<&Path> {
         self.node_dir().ancestors().nth(2).filter(|dir| !dir.join(CLUSTER_KEY_FILE).exists())
     }
 
     /// Trusts the cluster's new key from now on, and no other.
-    fn take_key(&self, welcome: &pb::Welcome) -> io::Result<()> {
+    fn adopt_cluster_key(&self, welcome: &pb::Welcome) -> io::Result<()> {
         let cluster = PublicKey(welcome.cluster.as_slice().try_into().map_err(io::Error::other)?);
         let file = self.node_dir().join(BADGE_FILE);
         let badge = Badge::read(&file)?.renewed(cluster, welcome.certificate.clone());
         let tls = badge.tls()?;
         badge.write(&file)?;
         self.tls.replace(&tls);
-        self.joined_dir().map_or(Ok(()), |dir| cluster.write(&dir.join(CLUSTER_PUBLIC_FILE)))
+        if let Some(dir) = self.joined_dir() {
+            cluster.write(&dir.join(CLUSTER_PUBLIC_FILE))?;
+        }
+        Ok(())
     }
 
-    /// Keeps where the controllers are. A single one names no address: it is where this stream has found it.
-    fn take_addresses(&self, address: &str, mut addresses: Vec<String>) -> io::Result<()> {
-        let peers = self.joined_dir().map_or(Ok(()), |dir| folders::set_peers(dir, &addresses));
+    /// Uses and stores the controllers' addresses. A single controller sends none, and stays at the `current` address.
+    /// The addresses are used even if they cannot be stored.
+    fn adopt_addresses(&self, current: &str, mut addresses: Vec<String>) -> io::Result<()> {
+        let peers_stored = self.joined_dir().map_or(Ok(()), |dir| folders::set_peers(dir, &addresses));
         if addresses.is_empty() {
-            addresses.push(address.to_owned());
+            addresses.push(current.to_owned());
         }
-        let sorted = |addresses: &[String]| addresses.iter().cloned().collect::<BTreeSet<_>>();
-        if sorted(&self.controllers.borrow()) == sorted(&addresses) {
-            return peers;
+        if BTreeSet::from_iter(self.controllers.borrow().iter()) == BTreeSet::from_iter(&addresses) {
+            return peers_stored;
         }
-        addresses.sort_by_key(|one| one != address);
+        addresses.sort_by_key(|address| address != current);
         write_dialled(self.node_dir(), &addresses);
-        let kept = remember(&self.controllers_file, &addresses);
+        let addresses_stored = store_addresses(&self.controllers_file, &addresses);
         self.controllers.send_replace(addresses);
-        peers.and(kept)
+        peers_stored.and(addresses_stored)
     }
 
-    /// One stream, from the dial to its end.
-    async fn stream(
+    /// Runs one stream, from dialling to its end.
+    async fn run_stream(
         &mut self,
         address: &str,
         seals: &mut watch::Receiver<bool>,
         registered: &watch::Sender<RegisteredTerms>,
-    ) -> Result<std::convert::Infallible, LinkError> {
+    ) -> Result<Infallible, LinkError> {
         let mut client = client::connect_link(address, &self.tls).await?;
         let (out, outbound) = unbounded_channel();
-        let attached = in_time(client.attach(paced_request(UnboundedReceiverStream::new(outbound)))).await?;
+        let attached =
+            within_handshake_timeout(client.attach(paced_request(UnboundedReceiverStream::new(outbound)))).await?;
         let mut inbound = Inbound(attached?.into_inner());
         let mut gpus = self.gpus.described.subscribe();
         let terms = RegisteredTerms {
@@ -224,122 +263,134 @@ impl Link {
             taken_back: terms.taken_back.clone().map(Box::new),
             ..policy.offered(&self.inventory, *closes)
         };
-        let hello = pb::Hello {
-            inventory: gpun_proto::encode(&inventory),
-            wire_version: WIRE_VERSION,
-            step_port: self.steps_at.map_or(0, |at| at.port()).into(),
-            version: ENTRY_VERSION.into(),
-            cluster: Badge::read(&self.node_dir().join(BADGE_FILE)).map_or(Vec::new(), |own| own.cluster.0.to_vec()),
-        };
-        let said_ms = boot_ms();
+        let hello = self.hello(&inventory);
+        let sent_ms = boot_ms();
         send(&out, from_node::Message::Hello(hello))?;
-        let to_node::Message::Welcome(welcome) = in_time(inbound.next()).await?? else {
+
+        let to_node::Message::Welcome(welcome) = within_handshake_timeout(inbound.next()).await?? else {
             return Err(LinkError::OutOfPlace("no welcome"));
         };
         tracing::info!(address, node_id = welcome.node_id, cluster = welcome.cluster_name, "attached");
         registered.send_replace(terms);
         if !welcome.cluster.is_empty() {
-            match self.take_key(&welcome) {
-                // The next stream shows the controller that it was taken.
+            match self.adopt_cluster_key(&welcome) {
+                // The next hello shows the controller that the node has the new key.
                 Ok(()) => return Err(LinkError::Changed),
-                Err(error) => tracing::error!(%error, "the cluster's new key can't be kept; the former one is trusted"),
+                Err(error) => tracing::error!(%error, "cannot store the cluster's new key; still trusting the old one"),
             }
         }
-        self.tell(LinkEvent::Answered(said_ms))?;
-        self.tell(LinkEvent::Reads(version::said(welcome.version)))?;
-        self.tell(LinkEvent::Up(out.clone()))?;
+
+        self.notify(LinkEvent::Answered(sent_ms))?;
+        self.notify(LinkEvent::Reads(version::said(welcome.version)))?;
+        self.notify(LinkEvent::Up(out.clone()))?;
+        let beat = Duration::from_millis(welcome.beat_ms.max(BEAT_MIN_MS).into());
         let end = tokio::select! {
-            end = self.talk(address, inbound, &out, Duration::from_millis(u64::from(welcome.beat_ms.max(100)))) => end,
+            end = self.exchange_messages(address, inbound, &out, beat) => end,
             _ = gpus.changed() => Err(LinkError::Changed),
             Ok(()) = seals.changed() => Err(LinkError::Changed),
         };
-        self.tell(LinkEvent::Down)?;
+        self.notify(LinkEvent::Down)?;
         end
     }
 
-    async fn talk(
+    fn hello(&self, inventory: &Inventory) -> pb::Hello {
+        let badge = Badge::read(&self.node_dir().join(BADGE_FILE));
+        pb::Hello {
+            inventory: gpun_proto::encode(inventory),
+            wire_version: WIRE_VERSION,
+            step_port: self.steps_at.map_or(0, |address| address.port()).into(),
+            version: ENTRY_VERSION.into(),
+            cluster: badge.map_or(Vec::new(), |badge| badge.cluster.0.to_vec()),
+        }
+    }
+
+    /// Handles the controller's messages, and sends a heartbeat every `beat`, until the stream has to end.
+    async fn exchange_messages(
         &mut self,
         address: &str,
         mut inbound: Inbound,
         out: &UnboundedSender<FromNode>,
         beat: Duration,
-    ) -> Result<std::convert::Infallible, LinkError> {
+    ) -> Result<Infallible, LinkError> {
         let mut pieces = SyncReader::default();
         let mut beats = interval(beat);
         beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                message = inbound.next() => self.hear(address, message?, &mut pieces)?,
-                changed = self.taken_back.changed() => return Err(if changed.is_ok() { LinkError::Changed } else { LinkError::Stop }),
+                message = inbound.next() => self.on_message(address, message?, &mut pieces)?,
+                changed = self.taken_back.changed() => {
+                    return Err(if changed.is_ok() { LinkError::Changed } else { LinkError::Stop });
+                }
                 Ok(()) = self.offer.changed() => return Err(LinkError::Changed),
                 _ = beats.tick() => send(out, from_node::Message::Health(health(&self.gpus)))?,
             }
         }
     }
 
-    fn hear(&mut self, address: &str, message: to_node::Message, pieces: &mut SyncReader) -> Result<(), LinkError> {
+    fn on_message(&self, address: &str, message: to_node::Message, pieces: &mut SyncReader) -> Result<(), LinkError> {
+        use to_node::Message;
         match message {
-            to_node::Message::Controllers(known) => {
-                if let Err(error) = self.take_addresses(address, known.addresses) {
-                    tracing::warn!(%error, "where the controllers are can't be kept for the next start");
+            Message::Controllers(known) => {
+                if let Err(error) = self.adopt_addresses(address, known.addresses) {
+                    tracing::warn!(%error, "cannot store the controllers' addresses for the next start");
                 }
-                Ok(())
             }
-            to_node::Message::Sync(sync) => self.hear_sync(sync, &[]),
-            to_node::Message::SyncPiece(piece) => match pieces.push(&piece) {
-                Ok(Some(paced)) => self.hear_sync(paced.sync.unwrap_or_default(), &paced.deferred),
-                Ok(None) => Ok(()),
-                Err(error) => Err(LinkError::Document(error.into())),
-            },
-            to_node::Message::ReportsTaken(number) => self.tell(LinkEvent::Taken(number)),
-            to_node::Message::Beat(beat) => self.tell(LinkEvent::Answered(beat.said)),
-            to_node::Message::Measure(asked) => self.tell(LinkEvent::Measure(asked.number, JobId(asked.job_id))),
-            to_node::Message::Ask(asked) => self.tell(LinkEvent::Asked(asked)),
-            to_node::Message::Relay(asked) => {
+            Message::Sync(sync) => self.on_sync(sync, &[])?,
+            Message::SyncPiece(piece) => {
+                if let Some(paced) = pieces.push(&piece).map_err(|error| LinkError::Document(error.into()))? {
+                    self.on_sync(paced.sync.unwrap_or_default(), &paced.deferred)?;
+                }
+            }
+            Message::ReportsTaken(number) => self.notify(LinkEvent::Taken(number))?,
+            Message::Beat(beat) => self.notify(LinkEvent::Answered(beat.said))?,
+            Message::Measure(request) => self.notify(LinkEvent::Measure(request.number, JobId(request.job_id)))?,
+            Message::Ask(request) => self.notify(LinkEvent::Asked(request))?,
+            Message::Relay(request) => {
                 if let Some(steps_at) = self.steps_at {
-                    tokio::spawn(relay::carry(address.to_owned(), self.tls.clone(), asked, steps_at));
+                    tokio::spawn(relay::carry(address.to_owned(), self.tls.clone(), request, steps_at));
                 }
-                Ok(())
             }
-            to_node::Message::Welcome(_) => Err(LinkError::OutOfPlace("a welcome")),
+            Message::Welcome(_) => return Err(LinkError::OutOfPlace("a welcome")),
         }
+        Ok(())
     }
 
-    fn hear_sync(&self, sync: pb::Sync, deferred: &[u32]) -> Result<(), LinkError> {
+    fn on_sync(&self, sync: pb::Sync, deferred: &[u32]) -> Result<(), LinkError> {
         let desired = gpun_proto::decode(&sync.desired).map_err(|error| LinkError::Document(error.into()))?;
-        self.tell(LinkEvent::Sync(desired, sync.launches))?;
-        self.tell(LinkEvent::Deferred(deferred.iter().copied().map(JobId).collect()))
+        self.notify(LinkEvent::Sync(desired, sync.launches))?;
+        self.notify(LinkEvent::Deferred(deferred.iter().copied().map(JobId).collect()))
     }
 
-    fn tell(&self, news: LinkEvent) -> Result<(), LinkError> {
-        self.news.send(Event::Link(news)).map_err(|_| LinkError::Stop)
+    /// Sends an event to the daemon's loop.
+    fn notify(&self, event: LinkEvent) -> Result<(), LinkError> {
+        self.news.send(Event::Link(event)).map_err(|_| LinkError::Stop)
     }
 }
 
-/// The addresses that were kept; none: nothing was.
+/// Reads the controllers' addresses that an earlier run has stored. Returns none if the file cannot be read.
 pub fn remembered(file: &Path) -> Vec<String> {
     fs::read_to_string(file).unwrap_or_default().lines().map(str::to_owned).collect()
 }
 
-fn remember(file: &Path, addresses: &[String]) -> io::Result<()> {
+fn store_addresses(file: &Path, addresses: &[String]) -> io::Result<()> {
     gpun_proto::file::replace(file, addresses.join("\n").as_bytes(), 0o644)
 }
 
-async fn in_time<T>(wait: impl Future<Output = T>) -> Result<T, LinkError> {
+async fn within_handshake_timeout<T>(wait: impl Future<Output = T>) -> Result<T, LinkError> {
     timeout(HANDSHAKE_TIMEOUT, wait).await.map_err(|_| LinkError::Silent(HANDSHAKE_TIMEOUT))
 }
 
-/// What the controller says.
+/// The messages from the controller.
 struct Inbound(Streaming<ToNode>);
 
 impl Inbound {
-    /// The next message; one that this version does not know is passed over.
+    /// Waits for the next message, and skips those that this version does not know.
     async fn next(&mut self) -> Result<to_node::Message, LinkError> {
         loop {
             let message = self.0.message().await?.ok_or(LinkError::Closed)?;
             match message.message {
                 Some(message) => return Ok(message),
-                None => tracing::debug!("a message of a kind that this version does not know"),
+                None => tracing::debug!("skipping a message of an unknown kind"),
             }
         }
     }
@@ -359,7 +410,8 @@ fn health(gpus: &Gpus) -> pb::Health {
     }
 }
 
-/// Between half of it and the whole, so that the nodes of a restarted controller do not all come at once.
+/// Returns a random time between half of `wait` and all of it, so that the nodes of a restarted controller do not all
+/// dial at once.
 fn jitter(wait: Duration) -> Duration {
     let parts = RandomState::new().hash_one(0) % 512;
     wait * (512 + parts as u32) / 1024

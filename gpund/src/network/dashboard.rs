@@ -1,6 +1,8 @@
-//! What the controller asks for the dashboard: an owner's orders, a job's output, and a link to a notebook.
+//! Answers the requests that the controller passes on from the dashboard: an owner's orders, a job's output, and a link
+//! to a notebook.
 //!
-//! The controller cannot speak for the owner by itself. It has to show a ticket, which this daemon gave to an owner on its socket.
+//! The controller cannot speak for the owner by itself. It has to show a ticket, which this daemon has issued to an
+//! owner on its local socket.
 
 use std::io;
 use std::path::PathBuf;
@@ -19,74 +21,87 @@ use crate::event::{Event, OwnerRequest};
 use crate::output;
 use crate::sys::probe;
 
-/// How long a ticket counts, in seconds.
-const TICKET_S: u64 = 12 * 3600;
+const TICKET_LIFETIME_S: u64 = 12 * 3600;
 
-/// Signs tickets. So a restart of the daemon ends them all.
-static KEY: LazyLock<[u8; 32]> = LazyLock::new(rand::random);
+/// The key that signs tickets. It is not stored, so a restart of the daemon invalidates all tickets.
+static TICKET_KEY: LazyLock<[u8; 32]> = LazyLock::new(rand::random);
 
-/// Questions that may wait for a file or another process at a time.
-static WAITING: Semaphore = Semaphore::const_new(16);
+/// Limits the requests that wait for a file or another process at the same time.
+static SLOW_REQUESTS: Semaphore = Semaphore::const_new(16);
 
-/// A ticket for a user who may speak for the owner.
+/// Issues a ticket to a user who may act as the machine's owner.
 pub fn ticket(uid: u32) -> String {
-    token::sign(&*KEY, &json!({"uid": uid, "exp": probe::now().as_s() + TICKET_S}))
+    token::sign(&*TICKET_KEY, &json!({"uid": uid, "exp": probe::now().as_s() + TICKET_LIFETIME_S}))
 }
 
-/// What answers.
+/// Returns the user to whom a ticket was issued, if it is genuine and has not expired.
+fn verify_ticket(ticket: &str) -> Option<u32> {
+    let claims = token::verify(&*TICKET_KEY, ticket, probe::now().as_s()).ok()?;
+    claims["uid"].as_u64()?.try_into().ok()
+}
+
+/// The handler of one request from the dashboard.
 pub struct Dashboard {
-    /// The daemon.
+    /// The channel to the daemon's loop.
     pub news: UnboundedSender<Event>,
-    /// `gpund-shim`.
+    /// The path of the `gpund-shim` program.
     pub shim: PathBuf,
-    /// The cluster's folder.
     pub cluster_dir: PathBuf,
-    /// The machine's users are not the cluster's.
+    /// True if the machine's users are not the cluster's.
     pub apart: bool,
 }
 
 impl Dashboard {
-    /// Answers one question.
+    /// Answers a request. An error becomes a refusal, whose text speaks of this node as "it".
     pub async fn answer(self, NodeAsk { number, ask }: NodeAsk) -> NodeAnswer {
-        let turn = WAITING.try_acquire();
+        let turn = SLOW_REQUESTS.try_acquire();
         let answer = match ask {
-            Some(node_ask::Ask::Owner(asked)) => self.for_owner(asked).await.map(Answer::Owner),
+            Some(node_ask::Ask::Owner(request)) => self.for_owner(request).await.map(Answer::Owner),
             Some(_) if self.apart => Err(io::Error::other("it has none of the cluster's users")),
             Some(_) if turn.is_err() => Err(io::Error::other("it is busy; try again")),
-            Some(node_ask::Ask::Output(asked)) => output::read(&self.shim, &asked).await.map(Answer::Output),
-            Some(node_ask::Ask::App(asked)) => self.app(asked).await,
+            Some(node_ask::Ask::Output(request)) => output::read(&self.shim, &request).await.map(Answer::Output),
+            Some(node_ask::Ask::App(request)) => self.link_to_app(request).await,
             None => Err(io::Error::other("this version of gpund does not know what was asked")),
         };
         NodeAnswer { number, answer: Some(answer.unwrap_or_else(|error| Answer::Refused(error.to_string()))) }
     }
 
-    async fn app(self, asked: Publish) -> io::Result<Answer> {
-        if asked.again.is_none() {
+    /// Asks this machine's web proxy for the address of an app that is published already, or for a link to it.
+    async fn link_to_app(self, request: Publish) -> io::Result<Answer> {
+        if request.again.is_none() {
             return Err(io::Error::other("only users publish apps"));
         }
-        let answer = tokio::task::spawn_blocking(move || gate::ask(&self.cluster_dir, &asked)).await??;
+        let answer = tokio::task::spawn_blocking(move || gate::ask(&self.cluster_dir, &request)).await??;
         answer.map(Answer::App).ok_or_else(|| io::Error::other("no web proxy runs there"))
     }
 
+    /// Carries out an owner's request. A shutdown, and any change of the policy beyond its hours, is refused.
     async fn for_owner(&self, ByTicket { ticket, ask }: ByTicket) -> io::Result<OwnerAnswer> {
-        let claims = token::verify(&*KEY, &ticket, probe::now().as_s()).ok();
-        let uid = claims.and_then(|claims| claims["uid"].as_u64()?.try_into().ok()).ok_or_else(|| {
-            io::Error::other("its daemon has restarted, or this login is old: run `gpun web` there again")
-        })?;
-        let send = |ask| OwnerRequest::send(&self.news, uid, ask);
-        let ask = ask.and_then(|ask| ask.ask);
-        let is_allowed = match &ask {
-            Some(Ask::Look(_) | Ask::Drain(_) | Ask::Resume(_)) => true,
-            Some(Ask::Policy(sent)) => changes_only_hours(&send(Ask::Look(OwnerLook {})).await?.policy, &sent.policy),
-            Some(Ask::Shutdown(_)) | None => false,
+        let Some(uid) = verify_ticket(&ticket) else {
+            return Err(io::Error::other("its daemon has restarted, or this login is old: run `gpun web` there again"));
         };
-        send(ask.filter(|_| is_allowed).ok_or_else(|| io::Error::other("that is done only on the machine itself"))?)
-            .await
+        match ask.and_then(|ask| ask.ask) {
+            Some(ask) if self.is_allowed(uid, &ask).await? => OwnerRequest::send(&self.news, uid, ask).await,
+            _ => Err(io::Error::other("that is done only on the machine itself")),
+        }
+    }
+
+    async fn is_allowed(&self, uid: u32, ask: &Ask) -> io::Result<bool> {
+        match ask {
+            Ask::Look(_) | Ask::Drain(_) | Ask::Resume(_) => Ok(true),
+            Ask::Policy(sent) => {
+                let status = OwnerRequest::send(&self.news, uid, Ask::Look(OwnerLook {})).await?;
+                Ok(changes_only_hours(&status.policy, &sent.policy))
+            }
+            Ask::Shutdown(_) => Ok(false),
+        }
     }
 }
 
+/// Returns true if two encoded policies differ at most in their hours, and in the text that they were parsed from.
 fn changes_only_hours(in_force: &[u8], sent: &[u8]) -> bool {
-    let (Ok(InForce { policy, .. }), Ok(sent)) = (decode(in_force), decode::<Policy>(sent)) else { return false };
+    let Ok(InForce { policy, .. }) = decode(in_force) else { return false };
+    let Ok(sent) = decode::<Policy>(sent) else { return false };
     policy == Policy { text: policy.text.clone(), hours: policy.hours.clone(), ..sent }
 }
 
@@ -101,9 +116,10 @@ mod tests {
     async fn the_controller_needs_a_ticket_and_changes_only_the_hours_of_a_policy() {
         let (news, mut events) = tokio::sync::mpsc::unbounded_channel();
         tokio::spawn(async move {
-            while let Some(Event::Owner(asked)) = events.recv().await {
-                let (node, policy) = (asked.uid.to_string(), encode(&InForce::default()));
-                let _ = asked.answer.send(OwnerAnswer { node, policy, ..OwnerAnswer::default() });
+            while let Some(Event::Owner(request)) = events.recv().await {
+                let node = request.uid.to_string();
+                let policy = encode(&InForce::default());
+                let _ = request.answer.send(OwnerAnswer { node, policy, ..OwnerAnswer::default() });
             }
         });
         let dashboard = Dashboard { news, shim: PathBuf::new(), cluster_dir: PathBuf::new(), apart: true };

@@ -1,6 +1,7 @@
-//! Hears from the controllers which of them leads. A stream to a machine that is gone stays silent for many seconds before it
-//! breaks, and jobs would wait for that.
+//! Learns from the controllers which of them leads. A stream to a machine that has crashed stays silent for many
+//! seconds before it breaks, and jobs would have to wait for that.
 
+use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
@@ -11,59 +12,69 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-/// Between two tries to reach a controller.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The controller that has named the latest term.
+/// The controller that has announced the latest Raft term.
 #[derive(Debug, Clone, Default)]
 pub struct Leader {
     term: u64,
-    /// Where it is; empty if none has.
+    /// The controller's address. It is empty until one has announced a term.
     pub address: String,
 }
 
 impl Leader {
-    /// These addresses, its own first.
-    pub fn first(&self, addresses: &[String]) -> Vec<String> {
+    /// Returns the addresses with the leader's moved to the front.
+    pub fn put_first(&self, addresses: &[String]) -> Vec<String> {
         let mut addresses = addresses.to_vec();
         addresses.sort_by_key(|address| *address != self.address);
         addresses
     }
 }
 
-/// Keeps a connection to each of several controllers, for as long as the runtime lives.
-pub fn follow(mut controllers: watch::Receiver<Vec<String>>, tls: Tls) -> watch::Receiver<Leader> {
-    let (leader, heard) = watch::channel(Leader::default());
-    tokio::spawn(async move {
-        loop {
-            let addresses = controllers.borrow_and_update().clone();
-            let mut listening = JoinSet::new();
-            for address in addresses.iter().filter(|_| addresses.len() > 1) {
-                let (address, tls, leader) = (address.clone(), tls.clone(), leader.clone());
-                listening.spawn(async move {
-                    loop {
-                        let Err(error) = listen(&address, &tls, &leader).await;
-                        tracing::debug!(address, %error, "a controller does not say whether it leads");
-                        sleep(PAUSE).await;
-                    }
-                });
-            }
-            let is_same =
-                |now: &[String]| now.len() == addresses.len() && now.iter().all(|one| addresses.contains(one));
-            if controllers.wait_for(|now| !is_same(now)).await.is_err() {
-                return;
-            }
-            // A cluster that was restored counts its terms from the backup's.
-            leader.send_if_modified(|leader| {
-                leader.term = 0;
-                false
-            });
-        }
-    });
-    heard
+/// Spawns a task that keeps a connection to each controller, and returns a receiver of the leader.
+pub fn follow(controllers: watch::Receiver<Vec<String>>, tls: Tls) -> watch::Receiver<Leader> {
+    let (sender, receiver) = watch::channel(Leader::default());
+    tokio::spawn(follow_all(controllers, tls, sender));
+    receiver
 }
 
-async fn listen(address: &str, tls: &Tls, leader: &watch::Sender<Leader>) -> io::Result<std::convert::Infallible> {
+/// Listens to all controllers, and starts over whenever the set of controllers changes.
+async fn follow_all(mut controllers: watch::Receiver<Vec<String>>, tls: Tls, leader: watch::Sender<Leader>) {
+    loop {
+        let addresses = controllers.borrow_and_update().clone();
+        // These tasks are aborted at the end of each round.
+        let mut listeners = JoinSet::new();
+        // A single controller needs no watching.
+        if addresses.len() > 1 {
+            for address in &addresses {
+                listeners.spawn(follow_one(address.clone(), tls.clone(), leader.clone()));
+            }
+        }
+        if controllers.wait_for(|current| !has_same_members(current, &addresses)).await.is_err() {
+            return;
+        }
+        // A cluster that was restored counts its terms from the backup's.
+        leader.send_if_modified(|leader| {
+            leader.term = 0;
+            false
+        });
+    }
+}
+
+fn has_same_members(current: &[String], previous: &[String]) -> bool {
+    current.len() == previous.len() && current.iter().all(|address| previous.contains(address))
+}
+
+async fn follow_one(address: String, tls: Tls, leader: watch::Sender<Leader>) {
+    loop {
+        let Err(error) = read_terms(&address, &tls, &leader).await;
+        tracing::debug!(address, %error, "cannot learn whether a controller leads; retrying");
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Reads the terms in which one controller leads, until the connection fails.
+async fn read_terms(address: &str, tls: &Tls, leader: &watch::Sender<Leader>) -> io::Result<Infallible> {
     let mut stream = dial(address, tls, &Errand::Terms).await?;
     loop {
         let term = stream.read_u64().await?;
@@ -77,8 +88,8 @@ async fn listen(address: &str, tls: &Tls, leader: &watch::Sender<Leader>) -> io:
     }
 }
 
-/// Ends when a controller other than the one at `address` begins to lead.
-pub async fn other_than(leader: &mut watch::Receiver<Leader>, address: &str) {
+/// Waits until a controller other than the one at `address` begins to lead.
+pub async fn wait_for_other_than(leader: &mut watch::Receiver<Leader>, address: &str) {
     while leader.changed().await.is_ok() {
         if leader.borrow_and_update().address != address {
             return;

@@ -1,13 +1,13 @@
-//! The machine's owner: takes it back, and lends it again.
+//! The socket on which the machine's owner takes the machine back, lends it again and sets its policy.
 //!
-//! The kernel says who calls. The owner is root, or a member of
-//! the group that `gpund.toml` names.
+//! The kernel reports the caller's uid. Root counts as the owner, and so do the members of the group that `gpund.toml`
+//! names as `owners`.
 
 use std::io;
 use std::time::Duration;
 
 use gpun_proto::admission::Gate;
-use gpun_proto::pb::{OwnerAnswer, OwnerAsk};
+use gpun_proto::pb::{OwnerAnswer, OwnerAsk, owner_ask::Ask};
 use gpun_proto::step::{Frames, frame};
 use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -17,20 +17,19 @@ use tokio::time::timeout;
 
 use crate::event::{Event, OwnerRequest};
 
-/// Longest question, in bytes.
-const ASK_MAX_BYTES: usize = 32 << 10;
+const REQUEST_MAX_BYTES: usize = 32 << 10;
 
-/// A connection on which nothing is asked for so long is closed.
-const IDLE: Duration = Duration::from_secs(60);
+/// A connection on which nothing arrives for this long is closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Hears the owner, for as long as the daemon lives.
-pub async fn serve(listener: UnixListener, gate: Gate, owners: Option<String>, news: UnboundedSender<Event>) {
+/// Passes the owner's requests to the daemon's loop. Never returns.
+pub async fn serve(listener: UnixListener, gate: Gate, owners: Option<String>, events: UnboundedSender<Event>) {
     loop {
-        let busy = |why: &str| frame(&OwnerAnswer { refused: why.to_owned(), ..OwnerAnswer::default() });
-        let (stream, pass) = gate.accept(&listener, busy).await;
-        let (owners, news) = (owners.clone(), news.clone());
+        let (stream, pass) = gate.accept(&listener, |why| frame(&refusal(why))).await;
+        let owners = owners.clone();
+        let events = events.clone();
         tokio::spawn(async move {
-            if let Err(error) = talk(stream, owners.as_deref(), &news).await {
+            if let Err(error) = serve_connection(stream, owners.as_deref(), &events).await {
                 tracing::debug!(%error, "cannot read a request on the owner's socket");
             }
             drop(pass);
@@ -38,41 +37,58 @@ pub async fn serve(listener: UnixListener, gate: Gate, owners: Option<String>, n
     }
 }
 
-async fn talk(mut stream: UnixStream, owners: Option<&str>, news: &UnboundedSender<Event>) -> io::Result<()> {
+async fn serve_connection(
+    mut stream: UnixStream,
+    owners: Option<&str>,
+    events: &UnboundedSender<Event>,
+) -> io::Result<()> {
     let uid = stream.peer_cred()?.uid();
     let mut frames = Frames::default();
-    let mut buffer = vec![0; ASK_MAX_BYTES];
+    let mut buffer = vec![0; REQUEST_MAX_BYTES];
     loop {
-        let Ok(got) = timeout(IDLE, stream.read(&mut buffer)).await else { return Ok(()) };
-        let got = got?;
-        if got == 0 || frames.waiting() + got > ASK_MAX_BYTES {
+        let Ok(read) = timeout(IDLE_TIMEOUT, stream.read(&mut buffer)).await else { return Ok(()) };
+        let length = read?;
+        if length == 0 || frames.waiting() + length > REQUEST_MAX_BYTES {
             return Ok(());
         }
-        frames.push(buffer.get(..got).unwrap_or_default());
+        frames.push(&buffer[..length]);
         while let Some(OwnerAsk { ask }) = frames.next_message().map_err(io::Error::other)? {
-            let refused = |why: String| OwnerAnswer { refused: why, ..OwnerAnswer::default() };
-            let answer = match ask {
-                Some(ask) if may(uid, owners) => {
-                    OwnerAnswer { ticket: super::dashboard::ticket(uid), ..OwnerRequest::send(news, uid, ask).await? }
-                }
-                Some(_) => refused(match owners {
-                    Some(group) => format!("only root and the group {group} can drain this machine or set its terms"),
-                    None => {
-                        "only root can drain this machine or set its terms: use sudo, or name a group as `owners` in gpund.toml".to_owned()
-                    }
-                }),
-                None => refused("this version of gpund does not know what was asked".to_owned()),
-            };
+            let answer = answer(ask, uid, owners, events).await?;
             stream.write_all(&frame(&answer)).await?;
         }
     }
 }
 
-fn may(uid: u32, owners: Option<&str>) -> bool {
-    uid == 0 || owners.is_some_and(|group| is_in(uid, group).unwrap_or(false))
+/// Answers one request. Each answer to an owner carries a fresh ticket for the dashboard.
+async fn answer(
+    ask: Option<Ask>,
+    uid: u32,
+    owners: Option<&str>,
+    events: &UnboundedSender<Event>,
+) -> io::Result<OwnerAnswer> {
+    let Some(ask) = ask else { return Ok(refusal("this version of gpund does not know what was asked")) };
+    if is_owner(uid, owners) {
+        let ticket = super::dashboard::ticket(uid);
+        return Ok(OwnerAnswer { ticket, ..OwnerRequest::send(events, uid, ask).await? });
+    }
+    Ok(match owners {
+        Some(group) => refusal(&format!("only root and the group {group} can drain this machine or set its terms")),
+        None => refusal(
+            "only root can drain this machine or set its terms: use sudo, or name a group as `owners` in gpund.toml",
+        ),
+    })
 }
 
-fn is_in(uid: u32, group: &str) -> Option<bool> {
+fn refusal(why: &str) -> OwnerAnswer {
+    OwnerAnswer { refused: why.to_owned(), ..OwnerAnswer::default() }
+}
+
+fn is_owner(uid: u32, owners: Option<&str>) -> bool {
+    uid == 0 || owners.is_some_and(|group| is_in_group(uid, group).unwrap_or(false))
+}
+
+/// Returns `None` if the user or the group cannot be looked up.
+fn is_in_group(uid: u32, group: &str) -> Option<bool> {
     let group: Gid = Group::from_name(group).ok()??.gid;
     let user = User::from_uid(Uid::from_raw(uid)).ok()??;
     let name = std::ffi::CString::new(user.name).ok()?;
@@ -93,8 +109,8 @@ mod tests {
             (65_534, Some("root"), false),
             (65_534, Some("none-such"), false),
         ];
-        for (uid, owners, right) in rows {
-            assert_eq!(may(uid, owners), right, "{uid} {owners:?}");
+        for (uid, owners, expected) in rows {
+            assert_eq!(is_owner(uid, owners), expected, "{uid} {owners:?}");
         }
     }
 }

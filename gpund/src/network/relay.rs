@@ -1,5 +1,5 @@
-//! The way to this node's steps for those who can't dial it: the node dials the controller, and both pass on what the other end of
-//! the connection says.
+//! Connects an srun to this node's steps when it cannot dial the node. The node dials the controller instead, and both
+//! forward the bytes of their end of the connection.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -16,42 +16,50 @@ use tokio::sync::mpsc::channel;
 use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 
-type Problem = Box<dyn std::error::Error + Send + Sync>;
+type RelayError = Box<dyn std::error::Error + Send + Sync>;
 
-/// As long as srun looks for a way after one has broken. The step shall not take that for srun's end.
-const HOLD: Duration = Duration::from_secs(60);
+/// How long the connection to the step is kept after a relay has broken. srun tries to reconnect for that long, and the
+/// step must not conclude meanwhile that srun has exited.
+const RECONNECT_WAIT: Duration = Duration::from_secs(60);
 
-/// Opens the relay that the controller asked for, and stays until both ends have closed. It leads to the socket of this node's steps,
-/// where the caller has to prove that a step is its own.
-pub async fn carry(controller: String, tls: Tls, asked: OpenRelay, steps_at: SocketAddr) {
+/// Opens the relay that the controller asked for, and runs it until both ends have closed. The relay leads to this
+/// node's socket for steps, where the caller still has to prove that a step is its own.
+pub async fn carry(controller: String, tls: Tls, request: OpenRelay, steps_at: SocketAddr) {
     let mut step = match TcpStream::connect(steps_at).await {
         Ok(step) => step,
         Err(error) => return tracing::warn!(%error, "cannot connect to the socket of this node's steps"),
     };
-    if let Err(error) = pass_on(&controller, &tls, asked, &mut step).await {
+    if let Err(error) = relay_both_ways(&controller, &tls, request, &mut step).await {
         tracing::debug!(%error, "a relay broke");
-        sleep(HOLD).await;
+        sleep(RECONNECT_WAIT).await;
     }
+    // From here on, closing the connection is an orderly end.
     let _ = setsockopt(&step, Linger, &libc::linger { l_onoff: 0, l_linger: 0 });
 }
 
-async fn pass_on(controller: &str, tls: &Tls, asked: OpenRelay, step: &mut TcpStream) -> Result<(), Problem> {
+async fn relay_both_ways(
+    controller: &str,
+    tls: &Tls,
+    request: OpenRelay,
+    step: &mut TcpStream,
+) -> Result<(), RelayError> {
     step.set_nodelay(true)?;
-    // If this daemon dies, the step has to see a broken connection, after which srun may return, and not srun's end.
+    // If this daemon dies, the connection must be reset. The step then waits for srun to return, whereas an orderly end
+    // would mean that srun has exited.
     setsockopt(step, Linger, &libc::linger { l_onoff: 1, l_linger: 0 })?;
     let mut client = connect_link(controller, tls).await?;
     let (pieces, outbound) = channel(RELAYED_MAX);
-    pieces.send(Relayed { number: asked.number, ..Relayed::default() }).await?;
+    pieces.send(Relayed { number: request.number, ..Relayed::default() }).await?;
     let mut inbound = client.relay(ReceiverStream::new(outbound)).await?.into_inner();
     let (from_step, to_step) = step.split();
-    let mut back = pin!(relay::receive(&mut inbound, to_step));
+    let mut from_srun = pin!(relay::receive(&mut inbound, to_step));
     tokio::select! {
         // srun has left, and waits for nothing more.
-        left = &mut back => left?,
+        left = &mut from_srun => left?,
         ended = relay::send(from_step, pieces, |piece| piece) => {
             ended?;
             // The step's last output is under way until srun has closed too.
-            back.await?;
+            from_srun.await?;
         }
     }
     Ok(())

@@ -1,8 +1,8 @@
 //! Serves the users of a controller's machine while that controller is down, by passing them on to the others.
 //!
-//! They must keep their rights, so the daemon does not speak for them as a node. It signs itself a controller's certificate with
-//! the cluster's key, which this machine has, as [`gpun_proto::peers`] does. A controller that is removed while it is down cannot
-//! delete that key, so the daemon asks the leader whether it still is a member.
+//! The users must keep their rights, so the daemon does not speak for them as a node. It signs itself a controller's
+//! certificate with the cluster's key, which this machine has, as [`gpun_proto::peers`] does. A controller that is
+//! removed while it is down cannot delete that key, so the daemon asks the leader whether it still is a member.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -24,17 +24,19 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
-use super::users::{self, ClusterSocket, Way};
+use super::users::{self, ClusterSocket, ControllerRoute};
 
-/// Well below the three seconds for which commands wait for a socket.
+/// The time between two checks of the sockets. It is well below the three seconds for which commands wait for one.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Between two questions to the leader.
+/// The time between two requests for the cluster's members.
 const MEMBERSHIP_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Takes over each socket that the controller has abandoned. Returns when the machine's controllers have all left the cluster.
-pub(super) async fn run(dir: &Path, gate: &Gate, way: &Way) {
-    let stand_in = StandIn { dir: dir.to_owned(), gate: gate.clone(), way: way.clone(), is_removed: Arc::default() };
+/// Takes over each socket that the controller has abandoned. Returns when the machine's controllers have all left the
+/// cluster.
+pub(super) async fn run(dir: &Path, gate: &Gate, route: &ControllerRoute) {
+    let stand_in =
+        StandIn { dir: dir.to_owned(), gate: gate.clone(), route: route.clone(), is_removed: Arc::default() };
     let mut listeners = Listeners::default();
     let mut has_failed = false;
     while dir.join(CLUSTER_KEY_FILE).exists() {
@@ -49,7 +51,7 @@ pub(super) async fn run(dir: &Path, gate: &Gate, way: &Way) {
     }
 }
 
-/// The tasks that accept users. One stays when the controller returns: users may still wait in its listener's queue.
+/// The tasks that accept users. They stay when the controller returns, because users may still wait in their queues.
 #[derive(Default)]
 struct Listeners {
     tasks: JoinSet<()>,
@@ -96,8 +98,9 @@ fn take_over(dir: &Path, name: &str) -> io::Result<Option<(UnixListener, u64)>> 
 struct StandIn {
     dir: PathBuf,
     gate: Gate,
-    way: Way,
-    /// The leader has said that no controller of this machine is a member. Its users then have the rights of a node's.
+    route: ControllerRoute,
+    /// True if the leader has said that no controller of this machine is a member. The machine's users then have only
+    /// the rights of a node's users.
     is_removed: Arc<AtomicBool>,
 }
 
@@ -106,11 +109,11 @@ impl StandIn {
     fn watch_membership(&self, inode: u64) {
         let socket = self.dir.join(CONTROLLER_SOCKET);
         while fs::metadata(&socket).is_ok_and(|found| found.ino() == inode) && !is_abandoned(&socket) {
-            let addresses = self.way.controllers.borrow().clone();
+            let addresses = self.route.controllers.borrow().clone();
             let shown = peers::ask(&self.dir, &addresses, |quick| quick.show_members(&pb::ShowMembersRequest {}));
             if let Ok(shown) = shown {
-                let here = folders::controllers(&self.dir);
-                let is_member = shown.members.iter().any(|member| here.contains(&member.id));
+                let local_ids = folders::controllers(&self.dir);
+                let is_member = shown.members.iter().any(|member| local_ids.contains(&member.id));
                 self.is_removed.store(!is_member, Ordering::Relaxed);
             }
             thread::sleep(MEMBERSHIP_INTERVAL);
@@ -121,16 +124,16 @@ impl StandIn {
     async fn accept(self, listener: UnixListener, socket: ClusterSocket) {
         loop {
             let (stream, pass) = self.gate.accept(&listener, socket.refusal).await;
-            tokio::spawn(self.clone().pass_on(stream, pass, socket));
+            tokio::spawn(self.clone().forward(stream, pass, socket));
         }
     }
 
-    async fn pass_on(self, mut stream: UnixStream, pass: Pass, socket: ClusterSocket) {
+    async fn forward(self, mut stream: UnixStream, pass: Pass, socket: ClusterSocket) {
         // A peer that is not known has exited.
         let Ok(peer) = stream.peer_cred() else { return };
         let who = Identity { uid: peer.uid(), gid: peer.gid() };
         if self.is_removed.load(Ordering::Relaxed) {
-            return users::pass_on(stream, pass, self.way, socket.for_persons(), who).await;
+            return users::identify_and_forward(stream, pass, self.route, socket.for_persons(), who).await;
         }
         // The key is read for each connection, since it may be replaced or given up.
         let key_file = self.dir.join(CLUSTER_KEY_FILE);
@@ -138,7 +141,7 @@ impl StandIn {
         match signed.map_err(io::Error::other).flatten() {
             Ok(tls) => {
                 let errand = (socket.errand)(User { who, lent: None });
-                users::forward(stream, &Way { tls, ..self.way }, &errand, socket.refusal).await;
+                users::forward(stream, &ControllerRoute { tls, ..self.route }, &errand, socket.refusal).await;
             }
             Err(error) => {
                 let why = format!("this machine's controller is down, and the cluster's key cannot be read: {error}");

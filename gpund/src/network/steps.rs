@@ -1,4 +1,7 @@
-//! The socket on which srun asks for its step.
+//! The sockets on which srun asks for its step: a local one, and a TCP port for other machines.
+//!
+//! This module reads the first frame of each connection, and passes the connection to the daemon's loop. The proof in
+//! that frame is checked by [`crate::step::keeper`].
 
 use std::net::{IpAddr, SocketAddr, TcpListener as StdListener, ToSocketAddrs};
 use std::os::unix::fs::PermissionsExt;
@@ -16,124 +19,132 @@ use tokio::time::timeout;
 
 use crate::checkpoint::vault::direct::Desk;
 use crate::event::{Event, StepRequest};
+use crate::sys::gone_is_fine;
 
-/// How long whoever connects may take to say what it wants.
+/// How long a client may take to send its first frame.
 const HELLO_WAIT: Duration = Duration::from_secs(10);
 
-/// After an error of `accept`, such as a lack of memory, the next try waits for this long.
+/// The wait after an error of `accept`, such as a lack of memory.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// Longest first frame, in bytes.
+/// The size of the longest first frame.
 const HELLO_MAX_BYTES: usize = 1024;
 
-/// Listens at that path; everybody on the machine may ask.
-///
-/// # Errors
-/// The socket can't be made.
+/// Listens on a socket to which every user of the machine may connect. An existing socket is replaced.
 pub fn open(path: &Path) -> io::Result<UnixListener> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    gone_is_fine(fs::remove_file(path))?;
     let listener = by_folder(path, UnixListener::bind)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
     Ok(listener)
 }
 
-/// Listens on the address from which this machine speaks with a controller, and on no other: a lent machine may stand in several
-/// networks. The port stays the same as long as it is free: who lost a connection looks for the node where it was.
+/// Listens on the address from which this machine reaches a controller. It listens on no other, because a lent machine
+/// may be in several networks.
 ///
-/// # Errors
-/// No controller's address is known, or none can be listened on.
+/// The port is stored in `port_file`, and is used again if it is free, because an srun that has lost its connection
+/// looks for the node where it was.
 pub fn open_network(controllers: &[String], port_file: &Path) -> io::Result<StdListener> {
-    let before = fs::read_to_string(port_file).ok().and_then(|port| port.trim().parse().ok()).unwrap_or(0);
-    let mut problem = io::Error::other("no controller's address is known");
+    let last_port = fs::read_to_string(port_file).ok().and_then(|port| port.trim().parse().ok()).unwrap_or(0);
+    let mut last_error = io::Error::other("no controller's address is known");
     for address in controllers.iter().filter_map(|controller| controller.to_socket_addrs().ok()).flatten() {
-        match near(address, before) {
+        match listen_towards(address, last_port) {
             Ok(listener) => {
                 fs::write(port_file, format!("{}\n", listener.local_addr()?.port()))?;
                 return Ok(listener);
             }
-            Err(error) => problem = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(problem)
+    Err(last_error)
 }
 
-fn near(controller: SocketAddr, port: u16) -> io::Result<StdListener> {
-    let here = gpun_proto::client::own_address(controller)?;
-    let listener = StdListener::bind((here, port)).or_else(|_| StdListener::bind((here, 0)))?;
+fn listen_towards(controller: SocketAddr, preferred_port: u16) -> io::Result<StdListener> {
+    let address = gpun_proto::client::own_address(controller)?;
+    let listener = StdListener::bind((address, preferred_port)).or_else(|_| StdListener::bind((address, 0)))?;
     listener.set_nonblocking(true)?;
     Ok(listener)
 }
 
-/// Tells the daemon of everybody who asks, for as long as it lives.
-pub async fn serve(listener: UnixListener, gate: Gate, news: UnboundedSender<Event>) {
-    let refusal = |why: &str| {
-        if gate.should_tell() {
-            tracing::warn!(why, "connection for a step refused");
-        }
-        frame(&FromStep { message: Some(from_step::Message::Busy(why.to_owned())) })
-    };
+/// Encodes the answer that tells srun to try again later.
+pub(super) fn busy_frame(why: &str) -> Vec<u8> {
+    frame(&FromStep { message: Some(from_step::Message::Busy(why.to_owned())) })
+}
+
+/// Passes the requests from this machine to the daemon's loop. Never returns.
+pub async fn serve(listener: UnixListener, gate: Gate, events: UnboundedSender<Event>) {
     loop {
-        let (stream, pass) = gate.accept(&listener, refusal).await;
-        tokio::spawn(hand_on(local(stream, pass), news.clone()));
+        let (stream, pass) = gate.accept(&listener, |why| refuse(&gate, why)).await;
+        tokio::spawn(submit(read_local_request(stream, pass), events.clone()));
     }
 }
 
-/// Tells the daemon of everybody who asks from another machine and proves that a step is theirs.
-/// Another node, which goes on with a job, gets its checkpoint from that desk.
-pub async fn serve_network(listener: TcpListener, gate: Gate, news: UnboundedSender<Event>, desk: Option<Desk>) {
+fn refuse(gate: &Gate, why: &str) -> Vec<u8> {
+    if gate.should_tell() {
+        tracing::warn!(why, "connection for a step refused");
+    }
+    busy_frame(why)
+}
+
+/// Passes the requests from other machines to the daemon's loop. Never returns.
+///
+/// A node that continues a job fetches the job's checkpoint through the same port, from `desk`.
+pub async fn serve_network(listener: TcpListener, gate: Gate, events: UnboundedSender<Event>, desk: Option<Desk>) {
     loop {
-        let Ok((stream, from)) = listener.accept().await else {
+        let Ok((stream, peer)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_RETRY).await;
             continue;
         };
-        // The kernel does not say who is at the other end: a machine has the places of one user.
-        let Ok(pass) = gate.enter(places_of(from.ip())) else { continue };
-        tokio::spawn(hand_on(challenge(stream, pass, desk.clone()), news.clone()));
+        // The user at the other end is unknown, so a whole machine gets the connection limit of one user.
+        let Ok(pass) = gate.enter(pseudo_uid(peer.ip())) else { continue };
+        tokio::spawn(submit(read_remote_request(stream, pass, desk.clone()), events.clone()));
     }
 }
 
-async fn hand_on(asked: impl Future<Output = io::Result<Option<StepRequest>>>, news: UnboundedSender<Event>) {
-    match timeout(HELLO_WAIT, asked).await {
-        Ok(Ok(Some(asked))) => drop(news.send(Event::Step(asked))),
+/// Waits for a request to be read, and sends it to the daemon's loop.
+async fn submit(reading: impl Future<Output = io::Result<Option<StepRequest>>>, events: UnboundedSender<Event>) {
+    match timeout(HELLO_WAIT, reading).await {
+        Ok(Ok(Some(request))) => {
+            let _ = events.send(Event::Step(request));
+        }
         Ok(Ok(None)) => {}
         Ok(Err(error)) => tracing::debug!(%error, "cannot read a step request"),
         Err(_) => tracing::debug!("a connection for a step sent no request"),
     }
 }
 
-/// A number for a machine, beyond those of users.
-fn places_of(machine: IpAddr) -> u32 {
+/// Maps a machine to a number above those of users, under which its connections are counted.
+fn pseudo_uid(machine: IpAddr) -> u32 {
     let folded = match machine.to_canonical() {
         IpAddr::V4(address) => address.to_bits(),
-        // A machine may take any address within its network's half.
+        // Only the network's prefix counts, because a machine can choose the lower 64 bits freely.
         IpAddr::V6(address) => ((address.to_bits() >> 64) ^ (address.to_bits() >> 96)) as u32,
     };
     folded | 1 << 31
 }
 
-async fn local(mut stream: UnixStream, pass: Pass) -> io::Result<Option<StepRequest>> {
+async fn read_local_request(mut stream: UnixStream, pass: Pass) -> io::Result<Option<StepRequest>> {
     match first_frame::<ToStep>(&mut stream, HELLO_MAX_BYTES).await?.message {
-        Some(to_step::Message::Hello(hello)) => asked(hello, stream, pass, None).map(Some),
+        Some(to_step::Message::Hello(hello)) => to_request(hello, stream, pass, None).map(Some),
         _ => Err(io::Error::other("its first frame is not a hello")),
     }
 }
 
-async fn challenge(stream: TcpStream, pass: Pass, desk: Option<Desk>) -> io::Result<Option<StepRequest>> {
+/// Sends a challenge, and reads the answer. Returns `None` if that asks for a checkpoint, which is then served in the
+/// background.
+async fn read_remote_request(stream: TcpStream, pass: Pass, desk: Option<Desk>) -> io::Result<Option<StepRequest>> {
     let mut stream = UnixStream::from_std(across(stream.into_std()?)?)?;
     let nonce: [u8; 32] = rand::random();
     let challenge = from_step::Message::Challenge(StepChallenge { nonce: nonce.to_vec() });
     stream.write_all(&frame(&FromStep { message: Some(challenge) })).await?;
     match (first_frame::<ToStep>(&mut stream, HELLO_MAX_BYTES).await?.message, desk) {
-        (Some(to_step::Message::Hello(hello)), _) => asked(hello, stream, pass, Some(nonce)).map(Some),
+        (Some(to_step::Message::Hello(hello)), _) => to_request(hello, stream, pass, Some(nonce)).map(Some),
         (Some(to_step::Message::Object(object)), Some(desk)) => {
-            // It may take longer than a hello.
+            // The transfer may take longer than `HELLO_WAIT`.
             tokio::spawn(async move {
-                let answered = desk.answer(&object, &mut stream).await;
+                if let Err(error) = desk.answer(&object, &mut stream).await {
+                    tracing::debug!(%error, "cannot send a checkpoint to another node");
+                }
                 drop(pass);
-                answered.inspect_err(|error| tracing::debug!(%error, "a node that asked for a checkpoint is gone"))
             });
             Ok(None)
         }
@@ -141,7 +152,7 @@ async fn challenge(stream: TcpStream, pass: Pass, desk: Option<Desk>) -> io::Res
     }
 }
 
-fn asked(hello: StepHello, stream: UnixStream, pass: Pass, nonce: Option<[u8; 32]>) -> io::Result<StepRequest> {
+fn to_request(hello: StepHello, stream: UnixStream, pass: Pass, nonce: Option<[u8; 32]>) -> io::Result<StepRequest> {
     let stream = stream.into_std()?;
     stream.set_nonblocking(false)?;
     Ok(StepRequest { hello, stream, nonce, pass })

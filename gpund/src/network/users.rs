@@ -1,5 +1,8 @@
-//! Users of a machine on which no controller runs: what they say is passed on to one, with who they are. What a controller believes
-//! of that depends on the machine's role, and on whether the user's number has the same name in the cluster.
+//! Serves the users of a machine on which no controller runs, by forwarding their connections to one, together with
+//! their identity.
+//!
+//! How far the controller trusts that identity depends on the machine's role, and on whether the uid has the same name
+//! in the cluster.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,8 +15,7 @@ use gpun_proto::admission::{Gate, Pass};
 use gpun_proto::caller::sealed_job_as_user;
 use gpun_proto::errand::{Errand, Local, dial_any};
 use gpun_proto::known::{User, local_name};
-use gpun_proto::pb::{FromStep, from_step};
-use gpun_proto::step::{RELAY_SOCKET, frame};
+use gpun_proto::step::RELAY_SOCKET;
 use gpun_proto::trust::Tls;
 use gpun_proto::{CONTROLLER_SOCKET, DEPOT_SOCKET, REST_SOCKET, quick};
 use tokio::io::{AsyncWriteExt, copy_bidirectional};
@@ -29,31 +31,34 @@ use crate::event::Event;
 use crate::launch::folder::JobDir;
 use crate::sys::slot;
 
+#[doc(hidden)]
+pub use ControllerRoute as Way;
+
 /// How long a user waits while no controller can be reached.
 const CONTROLLER_WAIT: Duration = Duration::from_secs(8);
 
-/// Between two rounds of controllers.
-const PAUSE: Duration = Duration::from_millis(200);
+/// The wait after a round in which no controller could be reached.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The way to the controllers.
+/// The means by which this machine reaches the controllers.
 #[derive(Clone)]
-pub struct Way {
-    /// What this machine shows.
+pub struct ControllerRoute {
+    /// This machine's credentials.
     pub tls: Tls,
-    /// Where they are, as `HOST:PORT`; the one that is known to lead first.
+    /// The controllers' addresses, as `HOST:PORT`. The one that is known to lead comes first.
     pub controllers: Receiver<Vec<String>>,
-    /// The machine's users are not the cluster's.
+    /// True if the machine's users are not the cluster's.
     pub apart: bool,
 }
 
-/// Whom the people of a lab that is apart are passed on as: nobody has jobs under this number.
+/// The identity under which the users of a machine that is apart are forwarded. Nobody has jobs under this uid.
 const STRANGER: Identity = Identity { uid: u32::MAX - 1, gid: u32::MAX - 1 };
 
-/// What one of the sockets is for.
+/// Describes how the connections on one socket are forwarded.
 #[derive(Clone, Copy)]
-pub(super) struct Kind {
-    /// Whom a caller is passed on as. It may wait for a directory server.
-    caller: fn(Identity, &Way) -> io::Result<Local>,
+pub(super) struct SocketRole {
+    /// Returns the identity under which a caller is forwarded. It may block on a directory server.
+    identify: fn(Identity, &ControllerRoute) -> io::Result<Local>,
     errand: fn(User) -> Errand,
     refusal: fn(&str) -> Vec<u8>,
 }
@@ -62,130 +67,144 @@ pub(super) struct Kind {
 #[derive(Clone, Copy)]
 pub(super) struct ClusterSocket {
     pub name: &'static str,
+    /// Builds the first message to the controller, which says what the connection is for.
     pub errand: fn(User) -> Errand,
+    /// Encodes a refusal in the socket's protocol.
     pub refusal: fn(&str) -> Vec<u8>,
 }
 
 impl ClusterSocket {
-    /// Returns how a node lets its machine's users in at this socket.
-    pub(super) fn for_persons(self) -> Kind {
-        Kind { caller: person, errand: self.errand, refusal: self.refusal }
+    /// Returns how a node forwards its machine's users from this socket.
+    pub(super) fn for_persons(self) -> SocketRole {
+        SocketRole { identify: identify_person, errand: self.errand, refusal: self.refusal }
     }
 }
 
 pub(super) const SOCKETS: [ClusterSocket; 4] = [
     ClusterSocket { name: CONTROLLER_SOCKET, errand: Errand::Calls, refusal: quick::refusal },
-    ClusterSocket { name: RELAY_SOCKET, errand: Errand::Relay, refusal: relay_refusal },
+    ClusterSocket { name: RELAY_SOCKET, errand: Errand::Relay, refusal: steps::busy_frame },
     ClusterSocket { name: DEPOT_SOCKET, errand: Errand::Depot, refusal: gpun_depot::client::refusal },
     ClusterSocket { name: REST_SOCKET, errand: |user| Errand::Http(Some(user)), refusal: gpun_proto::http::refusal },
 ];
 
-fn relay_refusal(why: &str) -> Vec<u8> {
-    frame(&FromStep { message: Some(from_step::Message::Busy(why.to_owned())) })
-}
-
-/// Opens the sockets that a controller would have in the cluster's folder.
-///
-/// # Errors
-/// One can't be listened on.
-pub fn serve(dir: &Path, gate: &Gate, way: &Way) -> io::Result<()> {
+/// Opens the sockets that a controller would have in the cluster's folder, and serves them in the background.
+pub fn serve(dir: &Path, gate: &Gate, route: &ControllerRoute) -> io::Result<()> {
     for socket in SOCKETS {
-        if way.apart && socket.name == REST_SOCKET {
+        if route.apart && socket.name == REST_SOCKET {
             continue;
         }
-        tokio::spawn(let_in(steps::open(&dir.join(socket.name))?, gate.clone(), way.clone(), socket.for_persons()));
+        let listener = steps::open(&dir.join(socket.name))?;
+        tokio::spawn(accept(listener, gate.clone(), route.clone(), socket.for_persons()));
     }
     Ok(())
 }
 
-fn person(who: Identity, way: &Way) -> io::Result<Local> {
-    match way.apart && who.uid != 0 {
-        true => Ok(Local { who: STRANGER, name: None }),
-        false => Ok(Local { name: local_name(who.uid)?, who }),
+fn identify_person(who: Identity, route: &ControllerRoute) -> io::Result<Local> {
+    if route.apart && who.uid != 0 {
+        return Ok(Local { who: STRANGER, name: None });
     }
+    Ok(Local { name: local_name(who.uid)?, who })
 }
 
-/// Names the sealed job that a caller is in, and that job's user.
-fn guest(who: Identity, _: &Way) -> io::Result<Local> {
-    let job = slot::holder(who.uid).ok_or_else(|| io::Error::other("it is no job's"))?;
-    let launch = JobDir::new(job).read_launch()?;
+/// Identifies a caller as the sealed job that holds its uid, acting for that job's user.
+fn identify_sealed_job(who: Identity, _: &ControllerRoute) -> io::Result<Local> {
+    let job_dir = slot::holder(who.uid).ok_or_else(|| io::Error::other("it belongs to no job"))?;
+    let launch = JobDir::new(job_dir).read_launch()?;
     let (uid, gid) = launch.user();
     Ok(sealed_job_as_user(Identity { uid, gid }, JobId(launch.job_id)).into())
 }
 
-/// Opens the sockets of the node's sealed jobs, and gives them to those that run.
-///
-/// # Errors
-/// One can't be listened on.
-pub fn serve_guests(node_dir: &Path, gate: &Gate, way: &Way, news: UnboundedSender<Event>) -> io::Result<()> {
-    let [calls, of_steps] = sealed::SOCKETS.map(|name| steps::open(&node_dir.join(name)));
-    let kind = Kind { caller: guest, errand: Errand::SealedCalls, refusal: quick::refusal };
-    tokio::spawn(let_in(calls?, gate.clone(), way.clone(), kind));
-    tokio::spawn(steps::serve(of_steps?, gate.clone(), news));
-    for dir in std::fs::read_dir(node_dir.join("jobs"))?.flatten().map(|entry| JobDir::new(entry.path())) {
-        // One that is being made gets them by itself.
-        let _ =
-            dir.read_launch().ok().filter(|spec| spec.sealed.is_some()).map(|spec| sealed::link_sockets(&dir, &spec));
+/// Opens the sockets for the node's sealed jobs, serves them in the background, and links them into the jobs that run.
+pub fn serve_guests(
+    node_dir: &Path,
+    gate: &Gate,
+    route: &ControllerRoute,
+    events: UnboundedSender<Event>,
+) -> io::Result<()> {
+    let [for_calls, for_steps] = sealed::SOCKETS.map(|name| steps::open(&node_dir.join(name)));
+    let role = SocketRole { identify: identify_sealed_job, errand: Errand::SealedCalls, refusal: quick::refusal };
+    tokio::spawn(accept(for_calls?, gate.clone(), route.clone(), role));
+    tokio::spawn(steps::serve(for_steps?, gate.clone(), events));
+    for entry in std::fs::read_dir(node_dir.join("jobs"))?.flatten() {
+        let dir = JobDir::new(entry.path());
+        if let Ok(spec) = dir.read_launch()
+            && spec.sealed.is_some()
+        {
+            // This fails for a job that is still being created, which links the sockets by itself.
+            let _ = sealed::link_sockets(&dir, &spec);
+        }
     }
     Ok(())
 }
 
-/// Stands in for this machine's controller whenever it is down. Once its controllers have all left the cluster, as [`serve`].
-pub async fn serve_after_controllers(dir: PathBuf, gate: Gate, way: Way) {
-    stand_in::run(&dir, &gate, &way).await;
-    if let Err(error) = serve(&dir, &gate, &way) {
-        tracing::error!(%error, "users can't be let in");
+/// Stands in for this machine's controller whenever it is down. Once the machine's controllers have all left the
+/// cluster, continues as [`serve`].
+pub async fn serve_after_controllers(dir: PathBuf, gate: Gate, route: ControllerRoute) {
+    stand_in::run(&dir, &gate, &route).await;
+    if let Err(error) = serve(&dir, &gate, &route) {
+        tracing::error!(%error, "cannot open the sockets for users");
     }
 }
 
-async fn let_in(listener: UnixListener, gate: Gate, way: Way, kind: Kind) {
+async fn accept(listener: UnixListener, gate: Gate, route: ControllerRoute, role: SocketRole) {
     loop {
-        let (stream, pass) = gate.accept(&listener, kind.refusal).await;
-        // Without a known peer it is gone already.
+        let (stream, pass) = gate.accept(&listener, role.refusal).await;
+        // A peer that is not known has exited.
         let Ok(peer) = stream.peer_cred() else { continue };
         let who = Identity { uid: peer.uid(), gid: peer.gid() };
-        tokio::spawn(pass_on(stream, pass, way.clone(), kind, who));
+        tokio::spawn(identify_and_forward(stream, pass, route.clone(), role, who));
     }
 }
 
-pub(super) async fn pass_on(mut stream: UnixStream, _pass: Pass, way: Way, kind: Kind, who: Identity) {
+/// Looks up the caller, and forwards its connection. `_pass` counts the connection until it ends.
+pub(super) async fn identify_and_forward(
+    mut stream: UnixStream,
+    _pass: Pass,
+    route: ControllerRoute,
+    role: SocketRole,
+    who: Identity,
+) {
     let uid = who.uid;
-    let asked = way.clone();
-    let errand = match spawn_blocking(move || (kind.caller)(who, &asked)).await.map_err(io::Error::other).flatten() {
-        Ok(caller) => (kind.errand)(caller.into()),
+    let lookup_route = route.clone();
+    let caller = spawn_blocking(move || (role.identify)(who, &lookup_route)).await;
+    match caller.map_err(io::Error::other).flatten() {
+        Ok(caller) => forward(stream, &route, &(role.errand)(caller.into()), role.refusal).await,
         Err(error) => {
-            let _ = stream.write_all(&(kind.refusal)(&format!("cannot look up user number {uid}: {error}"))).await;
-            return;
+            let _ = stream.write_all(&(role.refusal)(&format!("cannot look up user number {uid}: {error}"))).await;
         }
-    };
-    forward(stream, &way, &errand, kind.refusal).await;
+    }
 }
 
-/// Carries a user's connection to a controller, until one side closes it or another controller leads.
-pub(super) async fn forward(mut stream: UnixStream, way: &Way, errand: &Errand, refusal: fn(&str) -> Vec<u8>) {
+/// Forwards a user's connection to a controller, until one side closes it or another controller leads.
+pub(super) async fn forward(
+    mut stream: UnixStream,
+    route: &ControllerRoute,
+    errand: &Errand,
+    refusal: fn(&str) -> Vec<u8>,
+) {
     let begun = Instant::now();
     loop {
-        let controllers = way.controllers.borrow().clone();
-        match dial_any(&controllers, &way.tls, errand).await {
-            Ok((address, mut there)) => {
-                // A leader's machine that is gone closes nothing.
-                let led = controllers.first() == Some(address);
-                let mut known = way.controllers.clone();
-                let is_replaced = known.wait_for(|now| led && now.first() != Some(address));
-                // Whoever waits for an answer sees that it broke.
+        let controllers = route.controllers.borrow().clone();
+        match dial_any(&controllers, &route.tls, errand).await {
+            Ok((address, mut upstream)) => {
+                // A leader whose machine has crashed closes nothing. So the connection is dropped when another takes
+                // over, which a client that waits for an answer notices.
+                let is_leader = controllers.first() == Some(address);
+                let mut updates = route.controllers.clone();
+                let replaced = updates.wait_for(|current| is_leader && current.first() != Some(address));
                 tokio::select! {
-                    _ = copy_bidirectional(&mut stream, &mut there) => {}
-                    Ok(()) = is_replaced.map_ok(drop) => {}
+                    _ = copy_bidirectional(&mut stream, &mut upstream) => {}
+                    Ok(()) = replaced.map_ok(drop) => {}
                 }
                 return;
             }
-            Err(error) => tracing::debug!(%error, "no controller is reached for a user"),
+            Err(error) => tracing::debug!(%error, "cannot reach a controller for a user"),
         }
         if begun.elapsed() > CONTROLLER_WAIT {
             let why = format!("no controller can be reached from this machine, at {}", controllers.join(", "));
             let _ = stream.write_all(&refusal(&why)).await;
             return;
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
